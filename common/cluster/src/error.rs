@@ -1,4 +1,4 @@
-//! The error of everything above the client: a kind for programs, and a message with its causes for people.
+//! The error type that the services and commands share: a kind for programs, and a message with its causes for people.
 
 use std::fmt;
 use std::io;

@@ -1,4 +1,4 @@
-//! "Did you mean …?"
+//! Suggests the name that a mistyped word may have meant, by edit distance.
 
 /// The candidate nearest to a word, if one is near enough to be meant.
 pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
@@ -6,7 +6,7 @@ pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) ->
     candidates
         .into_iter()
         .map(|candidate| (strsim::levenshtein(word, candidate), candidate))
-        // Half of a short word changed is another word.
+        // A word that differs from a candidate in more than half of its letters is no typo of it.
         .filter(|&(distance, candidate)| distance <= limit && distance * 2 <= candidate.chars().count())
         .min_by_key(|&(distance, _)| distance)
         .map(|(_, candidate)| candidate)

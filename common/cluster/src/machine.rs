@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use crate::units::ByteSize;
 
-/// This part of the memory in whole MiB, but within the bounds.
+/// The memory divided by `divisor`, rounded down to whole MiB, and clamped to between `least` and `most` bytes.
 pub(crate) fn memory_share(divisor: u64, least: u64, most: u64) -> ByteSize {
     static BYTES: LazyLock<u64> = LazyLock::new(|| {
         let system = rustix::system::sysinfo();
@@ -17,9 +17,11 @@ pub(crate) fn memory_share(divisor: u64, least: u64, most: u64) -> ByteSize {
     ByteSize(((*BYTES / divisor) >> 20 << 20).clamp(least, most))
 }
 
-/// The lowest limit of this process's groups and their ancestors, in either version: `cgroups(7)`.
+/// The lowest memory limit of this process's cgroups and their ancestors, in bytes. `groups` is the text of
+/// `/proc/self/cgroup`, and `mount` is where the cgroups are mounted. See `cgroups(7)`.
 fn cgroup_limit(groups: &str, mount: &Path) -> Option<u64> {
     let limit = |line: &str| {
+        // A line is `ID:CONTROLLERS:/PATH`. It has no controllers in version 2 of cgroups.
         let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
         let (top, files) = match controllers {
             "" => (mount.to_owned(), &["memory.max", "memory.high"][..]),

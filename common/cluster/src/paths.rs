@@ -27,6 +27,7 @@ pub fn names_directory(path: impl AsRef<Path>) -> bool {
 }
 
 /// The absolute path that the kernel would reach. Names that lead nowhere, dangling links among them, stay as they are.
+/// So does a link as the last component, unless `follows_last` is set or the path ends in `/` or `/.`.
 ///
 /// Unlike [`fs::canonicalize`], it fails at a link on a mount with `nosymfollow`: somebody else may have chosen that
 /// link's target. For the same reason, callers must not resolve the result again.
@@ -36,6 +37,7 @@ pub fn resolve(path: &Path, follows_last: bool) -> io::Result<PathBuf> {
     Ok(real)
 }
 
+/// Resolves `path` one component at a time onto `real`, the path so far. `links` counts the links that were followed.
 fn walk(real: &mut PathBuf, path: &Path, follows_last: bool, links: &mut usize) -> io::Result<()> {
     let mut components = path.components().peekable();
     while let Some(component) = components.next() {
@@ -58,7 +60,8 @@ fn walk(real: &mut PathBuf, path: &Path, follows_last: bool, links: &mut usize) 
     Ok(())
 }
 
-/// `None` unless the name is a link to something.
+/// The target of the link `name` in `dir`; `None` if that is no link, or a dangling one. Fails for any link on a mount
+/// with `nosymfollow`.
 fn link_target(dir: &Path, name: &Path) -> io::Result<Option<PathBuf>> {
     let link = dir.join(name);
     let Ok(target) = fs::read_link(&link) else { return Ok(None) };

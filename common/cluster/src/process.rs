@@ -10,10 +10,10 @@ use tokio::sync::mpsc;
 
 use crate::error::Result;
 
-/// Enough for a disk or a network file system.
+/// The most threads for blocking file I/O. This many are enough for a disk or a network file system.
 const BLOCKING_THREADS_MAX: usize = 64;
 
-/// The runtime for any command that talks to nodes. Its one thread leaves bulk data to workers.
+/// The runtime for any command that talks to nodes. It has one thread, and passes bulk data to worker threads.
 pub fn runtime() -> Result<Runtime> {
     allow_open_files();
     datastore::workers::enable();

@@ -1,4 +1,7 @@
 //! How a long procedure reports to its caller while it runs.
+//!
+//! Services print nothing. They send events to a callback, and the caller decides how to show them. A *count* is the
+//! state of a progress bar: how many units of the work are done.
 
 use std::fmt;
 use std::sync::Arc;
@@ -31,6 +34,7 @@ pub enum Event<'a> {
 }
 
 type Callback = dyn Fn(Event<'_>) + Send + Sync;
+/// Asks the user whether to go on, and returns true if so.
 type Question = dyn Fn() -> bool + Send + Sync;
 
 /// A callback for [`Event`]s. The default one drops them.
@@ -52,13 +56,14 @@ impl Progress {
         Progress { question: Some(Arc::new(question)), ..self }
     }
 
-    /// The step before a procedure destroys what its caller may not have had in mind: warns of each loss, and fails if
-    /// somebody is there to be asked and declines.
+    /// To be called before a procedure destroys something that the user may not expect to lose. Warns of each loss, and
+    /// then asks the question of `asking`, if there is one. Fails if the user declines.
     pub async fn confirm(&self, losses: impl IntoIterator<Item = String>) -> Result {
         let losses = Vec::from_iter(losses);
         losses.iter().for_each(|loss| self.warn(loss));
         let Some(question) = self.question.clone().filter(|_| !losses.is_empty()) else { return Ok(()) };
-        // The procedure's sessions must stay alive meanwhile.
+        // The question blocks, so it runs on another thread: the runtime must keep the procedure's sessions alive
+        // meanwhile.
         match tokio::task::spawn_blocking(move || question()).await? {
             true => Ok(()),
             false => Err(Failure::new(ErrorKind::Interrupted, "nothing was changed")),

@@ -18,10 +18,10 @@ pub struct TimeSpan(pub Duration);
 /// An invalid size or time.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
-    /// No unit.
+    /// The text has no unit. The second field is an example of a valid value.
     #[error("{0:?} has no unit; write it with one, such as {1}")]
     NoUnit(String, &'static str),
-    /// Not a number with a unit.
+    /// The text is not a number with a unit. The second field describes what is expected.
     #[error("{0:?} is not {1}")]
     Malformed(String, &'static str),
     /// The value overflows 64 bits.
@@ -64,7 +64,8 @@ impl FromStr for TimeSpan {
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
         let terms = terms(text, time_factor, TIME_EXAMPLE, TIME_KIND)?;
-        // In `1y6m` the second term is hardly meant as minutes.
+        // In `1y6m` the second term is hardly meant as minutes, so a unit below a day may not follow years. The units
+        // must also be in descending order.
         let has_minutes_for_months = terms.windows(2).any(|pair| pair[0].1 == 365 * DAY_NS && pair[1].1 < DAY_NS);
         if has_minutes_for_months || !terms.is_sorted_by(|one, next| one.1 > next.1) {
             return Err(UnitError::Malformed(text.trim().into(), TIME_KIND));
@@ -74,7 +75,7 @@ impl FromStr for TimeSpan {
     }
 }
 
-/// A letter alone is a power of 1024, as for `df` and `dd`.
+/// The bytes in one unit. A letter alone is a power of 1024, as for `df` and `dd`.
 fn size_factor(unit: &str) -> Option<u64> {
     // `Mb` may mean bits.
     if unit.starts_with(char::is_uppercase) && unit.ends_with('b') {
@@ -93,6 +94,7 @@ fn size_factor(unit: &str) -> Option<u64> {
     }
 }
 
+/// The nanoseconds in one unit.
 fn time_factor(unit: &str) -> Option<u64> {
     // Some programs take `M` for months, and others for minutes.
     if unit == "M" {
@@ -114,7 +116,8 @@ fn time_factor(unit: &str) -> Option<u64> {
     TIME_UNITS_NS.iter().find(|(name, _)| *name == short).map(|(_, factor)| *factor)
 }
 
-/// Reads numbers with units. Returns the value and the unit's factor of each.
+/// Splits a text such as `1h30m` into terms, each a number with a unit. Returns each term's value in bytes or
+/// nanoseconds, and the factor of its unit. `example` and `kind` are for error messages.
 fn terms(
     text: &str,
     factor_of: fn(&str) -> Option<u64>,
@@ -130,6 +133,7 @@ fn terms(
         _ if text.chars().all(is_numeric) => return Err(UnitError::NoUnit(text.into(), example)),
         _ => {}
     }
+
     let (mut terms, mut rest) = (Vec::new(), text);
     while !rest.is_empty() {
         let (number, after) = rest.split_at(rest.find(|c| !is_numeric(c)).unwrap_or(rest.len()));
@@ -175,6 +179,8 @@ impl fmt::Display for TimeSpan {
     }
 }
 
+/// Deserializes a `T` from a string, and refuses a bare number. The two strings are for error messages: an example of a
+/// valid value, and a description of what is expected.
 struct FromText<T>(std::marker::PhantomData<T>, &'static str, &'static str);
 
 impl<T: FromStr<Err = UnitError>> Visitor<'_> for FromText<T> {

@@ -1,4 +1,7 @@
 //! Validates the parsed file, also across keys, and builds a [`Cluster`].
+//!
+//! Values keep their *span*, their range of bytes in the file, so that an error can name the line and column. Relative
+//! paths are resolved against `base`, the file's directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
@@ -29,10 +32,14 @@ pub(super) const GROUPS_MAX: usize = 4096;
 const CREATED_MAX_S: u64 = 9_000_000_000;
 const PATH_LEN_MAX: usize = 4095;
 
+// The allowed values of the keys in `[limits]` and `[timeouts]`. Sizes are in bytes.
+
+/// Per second, for `replicate` and `compact`. Both may also be 0, which turns them off.
 const REPLICATE: RangeInclusive<u64> = super::REPLICATE_MIN.0..=1 << 40;
 const NODE_MEMORY: RangeInclusive<u64> = 32 << 20..=1 << 40;
 /// The minimum holds two log segments and the next one.
 const NODE_LOG: RangeInclusive<u64> = 96 << 20..=1 << 44;
+/// Objects per second, for `collect_rate` and `sweep_rate`.
 const RATE_MAX: u32 = 100_000;
 const CLIENT_MEMORY: RangeInclusive<u64> = 16 << 20..=1 << 40;
 const INLINE: RangeInclusive<u64> = 0..=64 << 10;
@@ -43,23 +50,29 @@ const COLLECT: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::fro
 const STRAY: RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(365 * 86_400);
 const SCRUB: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3650 * 86_400);
 const LAG: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(365 * 86_400);
+/// For `replace` and `unfollow`.
 const REPLACE: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(365 * 86_400);
 const SESSION: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(86_400);
 
+/// Parses and validates a file. The fields that only the topology or the enrolment supplies are left empty.
 pub(super) fn checked(source: &Source<'_>) -> Checked<Cluster> {
     let raw: file::File = toml::from_str(source.text).map_err(|error| source.syntax(&error))?;
     let base = source.file.parent().unwrap_or(Path::new("/"));
     name(source, "cluster", &raw.cluster)?;
     raw.tenant.iter().try_for_each(|tenant| name(source, "tenant", tenant))?;
+
     let regions = regions(source, base, raw.region)?;
     let nodes = nodes(source, base, raw.node, &regions)?;
     let groups = groups(source, raw.group, &nodes)?;
+
+    // Removed nodes are split off only now, because a group may name one as a founding voter.
     let (removed, nodes): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|(_, is_removed)| *is_removed);
     let bare = |nodes: Vec<(Node, bool)>| nodes.into_iter().map(|(node, _)| node).collect();
     let (removed, nodes): (Vec<Node>, Vec<Node>) = (bare(removed), bare(nodes));
     if nodes.is_empty() {
         return Err(source.error_anywhere("every [[node]] has been removed"));
     }
+
     let placements = placements(source, raw.placement, &groups)?;
     Ok(Cluster {
         file: source.file.into(),
@@ -152,6 +165,7 @@ fn nodes(source: &Source<'_>, base: &Path, raw: Vec<Spanned<file::Node>>, region
     let mut names = Unique::new("node", "name");
     let mut numbers = Unique::new("node", "number");
     let mut addresses = Unique::new("node", "address");
+    // By host: nodes on different machines may have the same data directory.
     let mut folders: BTreeMap<String, Unique> = BTreeMap::new();
     let mut nodes = Vec::new();
     for raw in raw {
@@ -168,6 +182,7 @@ fn nodes(source: &Source<'_>, base: &Path, raw: Vec<Spanned<file::Node>>, region
         if let Some(listen) = &raw.listen {
             address(source, listen)?;
         }
+
         let known = regions.iter().map(|region| region.name.as_str());
         exists(source, "region", raw.region.get_ref(), raw.region.span(), known)?;
         let data = base.join(raw.data.get_ref());
@@ -176,6 +191,7 @@ fn nodes(source: &Source<'_>, base: &Path, raw: Vec<Spanned<file::Node>>, region
             let folders = folders.entry(host.to_owned()).or_insert_with(|| Unique::new("node", "data directory"));
             folders.insert(source, data.display().to_string(), raw.data.span())?;
         }
+
         let node = Node {
             id: ReplicaId(raw.number.into_inner()),
             name: raw.name.into_inner(),
@@ -262,6 +278,7 @@ fn placements(source: &Source<'_>, raw: Vec<Spanned<file::Placement>>, groups: &
     Ok(placements)
 }
 
+/// Whether a path is absolute, is not the root, and has no empty, `.`, `..` or overlong component.
 fn is_volume_path(path: &str) -> bool {
     path.len() <= PATH_LEN_MAX
         && path.strip_prefix('/').is_some_and(|rest| {
@@ -279,10 +296,12 @@ fn volume(source: &Source<'_>, raw: file::Volume) -> Checked<Volume> {
             mode.ok_or_else(|| source.error(text.span(), problem()))?
         }
     };
+
     let created = raw.created_unix_s.map(|created| match *created.get_ref() {
         seconds if seconds <= CREATED_MAX_S => Ok(seconds),
         _ => Err(source.error(created.span(), "`created_unix_s` is out of range")),
     });
+
     let level = raw.level.map(|level| match Level(*level.get_ref()) {
         known if (Level::FIRST..=Level::NEWEST).contains(&known) => Ok(known),
         Level(found) => {
@@ -295,11 +314,13 @@ fn volume(source: &Source<'_>, raw: file::Volume) -> Checked<Volume> {
         }
     });
     let level = level.transpose()?.unwrap_or(default.level);
+
     let key = raw.key.map(|key| match u64::from_str_radix(key.get_ref(), 16) {
         Ok(id) if level >= ACCESS_LEVEL => Ok(KeyId(id)),
         _ => Err(source
             .error(key.span(), "`key` must be the id that `globalfs init --encrypt` has written, and needs level 5")),
     });
+
     Ok(Volume {
         level,
         key: key.transpose()?,
@@ -401,6 +422,7 @@ fn is_host(host: &str) -> bool {
     }
 }
 
+/// Fails unless `wanted` is among the `known` names. The error suggests a similar name, or else lists all.
 fn exists<'a>(
     source: &Source<'_>,
     kind: &str,
@@ -421,8 +443,11 @@ fn exists<'a>(
 
 /// Finds values given twice.
 struct Unique {
+    /// The kind of section, such as "node".
     kind: &'static str,
+    /// What must be unique among those sections, such as "address".
     what: &'static str,
+    /// Each value so far, with its position in the file.
     seen: BTreeMap<String, Range<usize>>,
 }
 

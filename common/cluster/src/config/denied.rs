@@ -1,7 +1,7 @@
-//! The revoked certificates and removed nodes that this process has learnt from the topology.
+//! The revoked certificates and removed nodes that this process has learnt from the topology, and refuses as peers.
 //!
 //! There is one list per process and cluster, so that it holds for every connection, whichever component has made it.
-//! Services save it: after a restart they must refuse these peers before they can ask anybody.
+//! Services save it in a file: after a restart they must refuse these peers before they can fetch the topology.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -19,25 +19,28 @@ use super::topology::Topology;
 
 const FILE_NAME: &str = "denied.json";
 
-/// By certificate directory.
+/// Each cluster's list, by the cluster's certificate directory.
 static LISTS: Mutex<BTreeMap<PathBuf, List>> = Mutex::new(BTreeMap::new());
 
 /// The union of all topologies so far. A failover can lose the latest changes, so entries accumulate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Learnt {
-    /// The cluster's fingerprint: a directory may outlive its cluster, and the next one may use the same names.
+    /// The fingerprint of the cluster's certificate authority. A directory may outlive its cluster, and the next one
+    /// may use the same names.
     cluster: String,
+    /// The serial numbers of revoked certificates, and the ids of revoked keys.
     revoked: BTreeSet<String>,
     removed_nodes: BTreeSet<String>,
-    /// Each with the latest version of the topology in which it was seen as removed.
+    /// The names of removed cache nodes, each with the latest version of the topology in which it was seen as removed.
     removed_caches: BTreeMap<String, u64>,
-    /// The newest roster, behind the rank of its topology.
+    /// The newest roster, with the rank (epoch and version) of the topology that it came from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     roster: Option<((u64, u64), Roster)>,
 }
 
 impl Learnt {
-    /// A missing or damaged file is replaced when the topology arrives.
+    /// Reads the saved list. `None` if the file is missing, damaged or from another cluster; it is then replaced when
+    /// the topology arrives.
     fn load(folder: &Path, cluster: &str) -> Option<Learnt> {
         let saved: Learnt = serde_json::from_slice(&fs::read(folder.join(FILE_NAME)).ok()?).ok()?;
         (saved.cluster == cluster).then_some(saved)
@@ -70,7 +73,9 @@ impl Learnt {
             removed_nodes: topology.nodes.iter().filter(|node| node.removed).map(|node| node.name.clone()).collect(),
             removed_caches: topology.removed_caches.iter().map(|name| (name.clone(), topology.version)).collect(),
         });
-        // An older topology, from a replica that lags, lists the cache node from before its removal.
+
+        // A removed cache node may be added again. Only a topology that is newer than the removal shows that: an older
+        // one, from a replica that lags, still lists the cache node from before its removal.
         self.removed_caches.retain(|name, removed_at| {
             topology.version <= *removed_at || topology.caches.iter().all(|cache| cache.name != *name)
         });
@@ -86,13 +91,16 @@ impl Learnt {
 }
 
 struct List {
+    /// The shared handle that the process's endpoints check.
     enforced: Denylist,
     learnt: Learnt,
-    /// The directory in which the list is saved, and the saved list.
+    /// The directory in which the list is saved.
     folder: PathBuf,
+    /// What the file there contains. `learnt` needs saving if it differs.
     saved: Learnt,
 }
 
+/// Runs `work` on the cluster's list, under the lock. The first call loads the list from the certificate directory.
 fn with_list<T>(cluster: &Cluster, work: impl FnOnce(&mut List) -> T) -> T {
     let load = || {
         // Without a readable authority this process makes no connection.
@@ -124,7 +132,8 @@ pub fn keep_in(cluster: &Cluster, folder: &Path) {
     });
 }
 
-/// Refuses the peers that `topology` revokes or removes, and the removed nodes of `cluster`, which its file may have.
+/// Refuses the peers that `topology` revokes or removes. Also refuses the removed nodes of `cluster`, because its file
+/// may mark a node as removed before the topology does.
 pub fn learn(cluster: &Cluster, topology: &Topology) {
     with_list(cluster, |list| {
         list.learnt.learn(topology);

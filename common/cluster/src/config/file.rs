@@ -1,4 +1,5 @@
-//! `cluster.toml` as it is written: strict, positions kept, nothing checked across keys yet.
+//! `cluster.toml` as serde parses it. An unknown key is an error, and `Spanned` values keep their positions in the file
+//! for error messages. `check.rs` validates the values and fills in the defaults.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,11 @@
-//! The cluster's configuration: `cluster.toml` turned into a checked type once, at the edge.
+//! The cluster's configuration, as the checked type `Cluster`.
+//!
+//! It has two sources. `Cluster::load` reads and validates the machine's `cluster.toml`, which says how to reach the
+//! cluster and has the machine-local settings. `Cluster::with_topology` then applies the *topology*, the list of
+//! regions, nodes and groups that the cluster itself stores. Until then, a `Cluster` knows only what the file says.
+//!
+//! Several regions may share one bucket. A blob in it is then only one copy, and is lost with the bucket's *host*, the
+//! region in which the bucket is located. Sharing is not declared: it is detected by comparing URLs and servers.
 
 mod check;
 pub mod contacts;
@@ -45,7 +52,8 @@ pub use follow::Follow;
 
 /// Longest `cluster.toml` that is read: a wrong path must not read a disk image.
 const FILE_BYTES_MAX: u64 = 4 << 20;
-/// The lowest rate of a replicator, per second. Below it a claim would expire before its one blob may leave.
+/// The lowest rate of a replicator, in bytes per second. At a lower rate, its claim on a pending copy would expire
+/// before the rate allows it to send that one blob.
 pub const REPLICATE_MIN: ByteSize = ByteSize(64 << 10);
 /// The client certificate that `status` and other tools use.
 pub const TOOL_CLIENT: &str = "admin";
@@ -54,18 +62,18 @@ pub const KEY_FILE: &str = "content.keys";
 /// Longest key file that is read.
 const KEY_FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// A cluster, as its file describes it.
+/// A cluster, as its file describes it and, after `with_topology`, as its topology does.
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    /// The file, absolute.
+    /// The absolute path of `cluster.toml`.
     pub file: PathBuf,
-    /// The cluster's name: that of its authority.
+    /// The cluster's name, which is also that of its certificate authority.
     pub name: String,
     /// Every client that uses this file acts as this tenant. `globalfs join` writes such files.
     pub tenant: Option<String>,
     /// Set if `setup` or `join` has made the file's directory for a server or a client.
     pub enrolment: Option<home::Enrolment>,
-    /// The roster; only the topology has it.
+    /// The machines and tokens that a cluster of `setup` accepts; only the topology has them.
     pub roster: Option<Arc<roster::Roster>>,
     /// The regions, ordered by number.
     pub regions: Vec<Region>,
@@ -107,12 +115,12 @@ pub struct Cluster {
     pub wan: Option<PathBuf>,
 }
 
-/// New directories below one directory live in the group of their creator's region.
+/// A rule of `place auto`: new directories below one directory live in the group of their creator's region.
 #[derive(Clone, Debug)]
 pub struct Rule {
-    /// That directory. It may have moved or been removed.
+    /// The directory that has the rule. It may have moved or been removed.
     pub directory: metadata::wire::types::NodeRef,
-    /// The rule holds for the directories so many levels below it.
+    /// The rule holds for the directories that are this many levels below `directory`.
     pub depth: u8,
     /// The group of each region, without removed regions and groups that are being deleted.
     pub groups: BTreeMap<String, GroupId>,
@@ -129,9 +137,10 @@ pub struct Region {
     pub bucket: BucketConfig,
     /// The `follow` setting; `None` if the file leaves it to the topology.
     pub follow: Option<Follow>,
-    /// With [`Follow::Auto`]: the cluster has a planner, and enough regions for that to leave this one out of a group.
+    /// The region gets only the learners that the planner chooses. That needs [`Follow::Auto`], a cluster of `setup`
+    /// with more than three regions, and a region that is not read-only.
     pub is_selective: bool,
-    /// The name of its cloud, within which bytes cost less.
+    /// The name of its cloud. Traffic between the regions of one cloud costs less.
     pub cloud: Option<String>,
     /// The `access` setting; `None` if the file leaves it to the topology.
     pub access: Option<Access>,
@@ -242,12 +251,12 @@ pub struct Limits {
     pub client_memory: ByteSize,
     /// Largest file whose content is stored in the metadata.
     pub inline: ByteSize,
-    /// Size of a mount's disk cache. `None` follows its disk.
+    /// Size of a mount's disk cache. With `None`, it depends on the size of the disk.
     pub cache: Option<ByteSize>,
     /// Unreferenced blobs that a node deletes per second.
     pub collect_rate: u32,
-    /// Objects per second that a region checks for never-referenced blobs; 0 disables the sweep. `None`
-    /// follows the size of its bucket.
+    /// Objects per second that a region checks for never-referenced blobs; 0 disables the sweep. With `None`, the rate
+    /// depends on the size of the bucket.
     pub sweep_rate: Option<u32>,
     /// Bytes per second that a node copies between buckets; 0 leaves that to others.
     pub replicate: ByteSize,
@@ -270,7 +279,7 @@ pub struct Timeouts {
     pub stray: Duration,
     /// The time between scrubs of a bucket.
     pub scrub: Duration,
-    /// A region that is further behind a group is a problem.
+    /// How far a region may be behind a group before that is reported as a problem.
     pub lag: Duration,
     /// How long a server of `setup` may be silent before a spare gets its replicas.
     pub replace: Duration,
@@ -278,7 +287,7 @@ pub struct Timeouts {
     pub unfollow: Duration,
 }
 
-/// The size of a disk cache that is not to follow its disk, unless `limits.cache` gives another.
+/// The default size of the disk caches that are not sized by their disk. `limits.cache` overrides it.
 pub const SMALL_CACHE: ByteSize = ByteSize(1 << 30);
 
 impl Default for Volume {
@@ -328,6 +337,7 @@ impl Cluster {
         if file.parent().and_then(Path::file_name).is_some_and(|name| name.as_encoded_bytes().starts_with(b"..")) {
             file = crate::paths::absolute(path);
         }
+
         let length = fs::metadata(&file).map_or(0, |metadata| metadata.len());
         if length > FILE_BYTES_MAX {
             return Err(Failure::new(
@@ -335,6 +345,7 @@ impl Cluster {
                 format!("{shown} exceeds the size limit for a configuration file"),
             ));
         }
+
         let text = fs::read_to_string(&file).or_kind_with(ErrorKind::Config, || format!("configuration {shown}"))?;
         let cluster = Cluster::parse(&file, &text).or_kind(ErrorKind::Config)?;
         Ok(Cluster { enrolment: cluster.home().read(home::ENROLMENT)?, ..cluster })
@@ -355,12 +366,15 @@ impl Cluster {
         self.enrolment.as_ref().is_some_and(|own| own.machine.kind == roster::Kind::Server)
     }
 
-    /// Changes with each secret and bucket that a restore needs.
+    /// A checksum of the secrets and buckets that a restore needs. When it changes, a saved recovery file is out of
+    /// date.
     pub fn recovery_edition(&self) -> u64 {
         let secrets = self.roster.iter().flat_map(|roster| roster.secrets.values().copied());
         let buckets =
             self.regions.iter().chain(&self.removed_regions).map(|region| 1 + region.history.replaced.len() as u64);
-        // A restore starts in a region that is in use.
+
+        // A restore starts in a region that is in use, so the others are a part of the checksum too. The shift keeps
+        // their terms apart from the small counts above.
         let absent = self.regions.iter().filter(|region| !region.is_in_use()).chain(&self.removed_regions);
         let absent = absent.map(|region| (u64::from(region.number) + 1) << 48);
         secrets.chain(buckets).chain(absent).fold(0, u64::wrapping_add)
@@ -394,7 +408,7 @@ impl Cluster {
         self.node(name).or_else(|unknown| self.removed.iter().find(|node| node.name == name).ok_or(unknown))
     }
 
-    /// Whether the bucket of region `other` stands in the cloud that region `own` names.
+    /// Whether the bucket of region `other` is hosted in the cloud of region `own`. False if `own` names no cloud.
     pub fn is_in_cloud_of(&self, own: u16, other: u16) -> bool {
         let cloud = self.numbered_region(own).and_then(|region| region.cloud.as_ref());
         cloud.is_some()
@@ -420,7 +434,7 @@ impl Cluster {
         group.voters.iter().filter_map(|name| self.nodes.iter().chain(&self.removed).find(|node| node.name == *name))
     }
 
-    /// The number of the region of that name; validation has ensured that it exists.
+    /// The number of the region of that name; 0 if it is unknown or removed.
     pub fn region_number(&self, name: &str) -> u16 {
         self.regions.iter().find(|region| region.name == name).map_or(0, |region| region.number)
     }
@@ -435,7 +449,7 @@ impl Cluster {
         self.regions.iter().map(|region| region.name.clone()).collect()
     }
 
-    /// The owner that a region's bucket must be marked with.
+    /// The owner that the *stamp* of a region's bucket must name. The stamp is an object that says whose bucket it is.
     pub fn owner_of_bucket(&self, region: &Region) -> Result<Owner> {
         // The fingerprint distinguishes clusters of the same name, even after the authority is replaced.
         let trust = Trust::load(&self.tls.join("ca.crt"))
@@ -445,10 +459,12 @@ impl Cluster {
 
     /// As [`Cluster::owner_of_bucket`], with the fingerprint of any authority.
     pub fn owner_under(&self, region: &Region, authority: String) -> Owner {
-        // The stamp keeps the name of a region that has been removed.
+        // Removed regions count too, because the stamp of a shared bucket may still name one.
         let all = self.regions.iter().chain(&self.removed_regions);
         let is_in_doubt = |other: &&Region| is_sharing_in_doubt(&region.bucket, &other.bucket);
         let sharing = self.ever_sharing(region).filter(|other| other.number != region.number && !is_in_doubt(other));
+
+        // Two credentials files may spell one server in different ways.
         let here = place_of(&region.bucket);
         let may_be_respelled = |other: &Region| {
             let there = place_of(&other.bucket);
@@ -477,7 +493,8 @@ impl Cluster {
 
     /// The regions that have this region's bucket, or had it when they were removed.
     fn ever_sharing(&self, region: &Region) -> impl Iterator<Item = &Region> {
-        // A mistake in the file must not make one region's bucket pass for another's.
+        // A mistake in the file must not make one region's bucket pass for another's. So two regions do not share a
+        // bucket if the topology records different ones for them, whatever the file says.
         let recorded = |region: &Region| self.recorded_buckets.get(&region.number).map(place_of);
         let (here, own) = (place_of(&region.bucket), recorded(region));
         let is_recorded_apart =
@@ -486,21 +503,23 @@ impl Cluster {
         all.filter(move |other| place_of(&other.bucket) == here && !is_recorded_apart(other))
     }
 
-    /// The region in which this region's bucket stands: of those that share it, the one that had it first. A bucket
-    /// that was lost with its region stays lost when that is removed.
+    /// The region in which this region's bucket is located: of those that share it, the one that had it first. A
+    /// removed region remains the host only if it was given up in a failover, so that its bucket still counts as lost.
     pub fn host_of_bucket<'a>(&'a self, region: &'a Region) -> &'a Region {
         let hosts = self.ever_sharing(region).filter(|other| other.lost.is_some() || !self.is_removed(other.number));
         hosts.min_by_key(|other| (other.history.is_borrowed, other.number)).unwrap_or(region)
     }
 
-    /// The regions whose buckets do not count once this one is lost too.
+    /// The numbers of the regions that would be without a bucket if this region were lost: those whose bucket is hosted
+    /// by it or by a region that is lost already, and the removed ones.
     pub fn buckets_gone_with(&self, region: &Region) -> BTreeSet<u16> {
         let is_gone = |host: &Region| host.number == region.number || host.lost.is_some();
         let gone = self.regions.iter().filter(|other| is_gone(self.host_of_bucket(other)));
         gone.chain(&self.removed_regions).map(|other| other.number).collect()
     }
 
-    /// The regions that a failover has suspended in all policies.
+    /// The regions that writers no longer wait for after a failover, each with the substitute that gets its copies, if
+    /// any.
     pub fn suspensions(&self) -> Suspensions {
         let suspension = |region: &Region| {
             let lost = region.lost.as_ref().filter(|lost| lost.is_suspended)?;
@@ -517,6 +536,8 @@ impl Cluster {
     /// The certificates that may only read, each with its region's number: those of mirrors and of cache nodes.
     pub fn read_only_certificates(&self) -> BTreeMap<PeerName, u16> {
         let peer = |role, name: &String| PeerName { role, name: name.clone() };
+        // A mirror's clients have the certificate that is named after the region, or that of a machine that has joined
+        // there.
         let mirrors = self.regions.iter().filter(|region| region.is_read_only());
         let mirrors = mirrors.flat_map(|region| {
             let machines = self.roster.iter().flat_map(|roster| roster.machines.values());
@@ -526,11 +547,14 @@ impl Cluster {
                 .chain([&region.name])
                 .map(move |name| (peer(Role::Client, name), region.number))
         });
+
+        // A cache node with the name of a node has the same certificate, which must stay able to write.
         let caches = self.caches.iter().filter(|cache| self.node(&cache.name).is_err());
         mirrors.chain(caches.map(|cache| (peer(Role::Node, &cache.name), self.region_number(&cache.region)))).collect()
     }
 
-    /// Certificate, key and authority of a member.
+    /// Loads the certificate, key and authority with which this process acts as `name` in this role. The identity
+    /// refuses the peers that `denied` lists.
     pub fn identity(&self, role: Role, name: &str) -> Result<Identity> {
         let (certificate, key) = self.identity_files(role, name);
         let identity = Identity::load(&certificate, &key, &self.authority_file());
@@ -544,6 +568,7 @@ impl Cluster {
         };
         let identity =
             identity.or_kind_with(ErrorKind::Config, || format!("certificate of {role} {name:?}{remedy}"))?;
+
         if fs::metadata(&key).is_ok_and(|metadata| metadata.mode() & 0o077 != 0) {
             tracing::warn!("the key {} can be read by other users: chmod 600 it", key.display());
         }
@@ -570,7 +595,9 @@ impl Cluster {
         self.client_identities().into_iter().find(|name| is_usable(name)).unwrap_or_else(|| TOOL_CLIENT.into())
     }
 
-    /// The certificate for a mount: this machine's only one if that is no other region's, or else the region's.
+    /// The name of the certificate for a mount. A joined machine uses its own. Otherwise, if the machine has exactly
+    /// one client certificate besides the admin's, and that is not named after a region, it is used. The default is the
+    /// region's.
     pub fn mount_identity(&self, region: &str) -> String {
         if let Some(own) = &self.enrolment {
             return own.machine.name.clone();
@@ -609,7 +636,7 @@ impl Cluster {
         self.tls.join(KEY_FILE)
     }
 
-    /// A tenant's machine has only one certificate, whichever is asked for.
+    /// The role and name of the certificate to use. A tenant's machine has only the tenant's, whichever is asked for.
     fn member<'a>(&'a self, role: Role, name: &'a str) -> (Role, &'a str) {
         self.tenant.as_deref().map_or((role, name), |tenant| (Role::Tenant, tenant))
     }
@@ -620,6 +647,7 @@ impl Cluster {
         (self.tls.join(format!("{role}.{name}.crt")), self.tls.join(format!("{role}.{name}.key")))
     }
 
+    /// The error for a name that is not among the `known` ones. `kind` is "region", "node" or "group".
     fn unknown(&self, kind: &str, name: &str, known: Vec<&str>) -> Failure {
         let mut hint = hint::suggestion(name, known.iter().copied());
         if hint.is_empty() {
@@ -674,6 +702,7 @@ pub fn load_keys(path: &Path) -> Result<Keyring> {
     let (about, mut bytes) = (|| format!("key file {}", path.display()), Vec::new());
     let read = fs::File::open(path).and_then(|file| file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut bytes));
     read.or_kind_with(ErrorKind::Config, about)?;
+    // Zero bytes suggest that the file was saved as UTF-16.
     let hint = if bytes.contains(&0) { "; it must be saved as UTF-8" } else { "" };
     Keyring::parse(&String::from_utf8_lossy(&bytes))
         .map_err(|problem| Failure::new(ErrorKind::Config, format!("{}: {problem}{hint}", about())))

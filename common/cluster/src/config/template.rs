@@ -22,13 +22,13 @@ const EXAMPLE_FOLDER: &str = r#"{ url = "/mnt/shared/us", create = true }"#;
 pub struct Plan {
     /// The name.
     pub cluster: String,
-    /// Regions with the addresses of their nodes.
+    /// Each region's name, with the addresses of its nodes.
     pub regions: Vec<(String, Vec<String>)>,
     /// The buckets, in the order of the regions; empty if none is chosen.
     pub buckets: Vec<BucketConfig>,
     /// Whether every region is to have a replica of every group.
     pub follow: bool,
-    /// A description of an emulated network, if there is to be one.
+    /// The path of the file that describes an emulated network, if there is to be one.
     pub wan_file: Option<String>,
     /// The `[limits]` section.
     pub limits: Limits,
@@ -163,7 +163,7 @@ fn regions(out: &mut String, plan: &Plan) {
     put!(out, "");
 }
 
-/// The keys that differ from their defaults, `url` first.
+/// A bucket as a TOML inline table: the keys that differ from their defaults, `url` first.
 pub fn inline_table(bucket: &BucketConfig) -> String {
     let mut table = toml::Table::try_from(bucket).unwrap_or_default();
     table.retain(|key, value| key == "path_style" || value.as_bool() != Some(false));
@@ -233,6 +233,7 @@ fn groups(out: &mut String, plan: &Plan) {
     put!(out, "");
 }
 
+/// Writes the sections `[volume]`, `[tls]`, `[limits]`, `[timeouts]` and `[wan]`.
 fn rest(out: &mut String, plan: &Plan) {
     let (limits, times) = (plan.limits, Timeouts::default());
     put!(
@@ -267,8 +268,9 @@ fn rest(out: &mut String, plan: &Plan) {
     put!(out, "[tls]");
     put!(out, "folder = \"tls\"");
     put!(out, "");
+
     put!(out, "[limits]");
-    // The defaults are this machine's, and the file is for all.
+    // A default is written commented out, because it may depend on this machine, and all machines use the file.
     let unless = |is_default: bool| if is_default { "# " } else { "" };
     let Limits { node_memory, client_memory, .. } = Limits::default();
     put!(out, "# Memory of a node, whatever the number of files. By default 1/32 of its machine's, 256MiB to 8GiB.");
@@ -303,6 +305,7 @@ fn rest(out: &mut String, plan: &Plan) {
     put!(out, "# Bytes per second that a node rewrites to compact files (see `globalfs compact`); 0 turns it off.");
     put!(out, "# compact = \"{}\"", limits.compact);
     put!(out, "");
+
     put!(out, "[timeouts]");
     put!(out, "# How long a call on a mount waits for nodes or buckets before it fails with ETIMEDOUT or EIO.");
     put!(out, "deadline = \"{}\"", TimeSpan(times.deadline));

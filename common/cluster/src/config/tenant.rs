@@ -1,4 +1,4 @@
-//! The files of a machine that has joined a tenant.
+//! The files of a machine that has joined a *tenant*: a team or partner whose machines may use only certain subvolumes.
 
 use std::fs::File;
 use std::io::Read;
@@ -12,7 +12,8 @@ use crate::error::{ErrorKind, Failure, OrKind, Result};
 /// The machine's secret, beside the certificates.
 pub const SECRET_FILE: &str = "machine.secret";
 
-/// The directory in which this user's machine keeps a tenant's files.
+/// The directory in which this user keeps a tenant's files: below `$GLOBALFS_TENANTS` if that is set, or else below
+/// `globalfs/tenants` in the user's configuration directory, which for root is `/etc`.
 pub fn directory(name: &str) -> Result<PathBuf> {
     net::pki::check_name(name).or_kind_with(ErrorKind::InvalidInput, || "tenant")?;
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);

@@ -1,5 +1,12 @@
-//! The topology: the regions, nodes and groups, as stored in the cluster itself. `cluster.toml` supplies the addresses
-//! for finding the cluster, and machine-local settings.
+//! The topology: the regions, nodes and groups, stored as one JSON document in the group `global`.
+//!
+//! Every machine also has a `cluster.toml`, which may be out of date. The topology decides which regions, nodes and
+//! groups exist, and their numbers. The file supplies the addresses for finding the cluster, and machine-local
+//! settings. The topology remembers replaced addresses and buckets, so that an outdated value in a file is not taken
+//! for a local setting.
+//!
+//! `Topology::with_file` adds a file's new entries to the topology. `Cluster::with_topology` merges the other way, and
+//! gives the configuration that a process uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -23,10 +30,12 @@ const FILE_NAME: &str = "topology";
 /// Room for 6,000 serial numbers. The rest of the document must stay changeable however many are revoked.
 const REVOKED_BYTES_MAX: usize = TOPOLOGY_BYTES_MAX / 2;
 
-/// The planner keeps each group in so many regions, so up to here all regions follow all groups.
+/// The planner keeps each group in at least this many regions. In a cluster with no more, `follow = "auto"` therefore
+/// means a replica of every group.
 const FULLY_FOLLOWING_MAX: usize = 3;
 
-/// The document in the state of the global group. Numbers are never used again, so nothing is ever taken out.
+/// The document in the state of the global group. Removed regions, nodes and groups stay in it with a mark, because
+/// their numbers must never be used again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topology {
     /// Incremented by each change. Zero means that none is stored yet, and each member follows its file.
@@ -92,21 +101,26 @@ pub struct CacheEntry {
     pub weight: u32,
 }
 
-/// A failover's record about a region.
+/// A failover's record about the region that it has given up.
+///
+/// The failover *forces* each group that has lost its quorum: one replica outside the region, the *survivor*, becomes
+/// the only voter.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lost {
-    /// For each group that was forced, the time of the last entry that its survivor had.
+    /// By the name of each forced group: the time of the last log entry that its survivor had.
     pub known_until_ns: BTreeMap<String, u64>,
-    /// For each group that was forced, its survivor's log. Earlier releases did not record it.
+    /// By the name of each forced group: how far its survivor's log went. Earlier releases did not record it.
     #[serde(default)]
     pub known_logs: BTreeMap<String, KnownLog>,
-    /// Writers do not wait for the region. The failover of an earlier release has not warned of that, and leaves it unset.
+    /// Writers do not wait for the region. A failover by an earlier release leaves this unset, because it has not
+    /// warned the operator of that effect.
     #[serde(default)]
     pub is_suspended: bool,
-    /// All groups of `known_logs` have continued elsewhere. Until then an interrupted failover may have left them here.
+    /// All groups of `known_logs` have continued in other regions. While this is false, an interrupted failover may
+    /// have left some in the lost region.
     #[serde(default)]
     pub are_groups_forced: bool,
-    /// The number of the region that gets its copies meanwhile.
+    /// The number of the region that gets the lost region's copies until it returns.
     #[serde(default)]
     pub substitute: Option<u16>,
 }
@@ -139,7 +153,8 @@ pub struct RegionEntry {
     /// The region is to have a replica of every group.
     #[serde(default)]
     pub follow: bool,
-    /// Unless the planner leaves some out. A separate field, because released programs read `follow` as a boolean.
+    /// Together with `follow`, this means `follow = "auto"`: the planner may leave out some groups. It is a separate
+    /// field because released programs read `follow` as a boolean.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follow_auto: bool,
     /// See [`Region::cloud`].
@@ -193,7 +208,8 @@ pub struct GroupEntry {
     pub name: String,
     /// The founding voters.
     pub voters: Vec<String>,
-    /// The founder's disk, as in `NodeStatus::disk`, if that disk is newer than the cluster.
+    /// The id of the founding node's disk, in hexadecimal as in `NodeStatus::disk`, if that disk is newer than the
+    /// cluster.
     #[serde(default)]
     pub disk: Option<String>,
     /// The level at which the group was founded.
@@ -236,6 +252,7 @@ impl Topology {
 
     /// Adds revoked certificates. Returns false if there is no room for all of them.
     pub fn revoke<'a>(&mut self, serials: impl IntoIterator<Item = &'a Serial>) -> bool {
+        // In the JSON list, each serial number also takes two quotes and a comma.
         let encoded_len = |serial: &String| serial.len() + r#""","#.len();
         let mut bytes: usize = self.revoked.iter().map(encoded_len).sum();
         for serial in serials.into_iter().map(Serial::to_string) {
@@ -257,7 +274,8 @@ impl Topology {
             self.removed_caches.contains(name) || self.nodes.iter().any(|node| node.removed && node.name == *name)
         };
 
-        // A server also acts as a client, and revocations are what machines remember through a failover.
+        // A removed node's key is revoked as well. A server also acts as a client, which the removal of its node does
+        // not cover. And machines remember a revocation even if a failover loses this change of the roster.
         let nodes =
             roster.machines.iter().filter(|(_, machine)| matches!(machine.kind, Kind::Server | Kind::IssuedNode));
         self.revoked.extend(nodes.filter(|(_, machine)| is_removed(&machine.name)).map(|(id, _)| id.clone()));
@@ -271,11 +289,13 @@ impl Topology {
         self.removed_caches.extend(removed.map(|old| old.name.clone()));
     }
 
-    /// Adds the entries that only the file has; the first topology thus equals the file. New groups get `level`, the
-    /// cluster's current one.
+    /// Adds the entries that only the file has; the first topology thus equals the file. The file's `follow`, `cloud`
+    /// and `access` settings and its removals of nodes are adopted too. New groups get `level`, the cluster's current
+    /// one.
     pub fn with_file(&self, file: &Cluster, level: Level) -> Result<Topology, String> {
         let mut next = self.clone();
         let base = file.file.parent().unwrap_or(Path::new("/"));
+
         for region in &file.regions {
             match next.regions.iter_mut().find(|known| known.name == region.name) {
                 Some(known) => {
@@ -303,6 +323,7 @@ impl Topology {
                 }
             }
         }
+
         let present = file.nodes.iter().map(|node| (node, false));
         for (node, removed) in present.chain(file.removed.iter().map(|node| (node, true))) {
             if let Some(known) = next.nodes.iter_mut().find(|known| known.name == node.name) {
@@ -327,6 +348,7 @@ impl Topology {
                 removed,
             });
         }
+
         for group in &file.groups {
             if next.groups.iter().all(|known| known.name != group.name) {
                 let (name, voters) = (group.name.clone(), group.voters.clone());
@@ -334,6 +356,7 @@ impl Topology {
                 next.groups.push(group);
             }
         }
+
         if next.regions.len() > REGIONS_MAX || next.groups.len() > GROUPS_MAX {
             return Err(format!(
                 "a cluster can have {REGIONS_MAX} regions and {GROUPS_MAX} groups, including removed ones"
@@ -354,6 +377,9 @@ impl NodeEntry {
             listen: self.listen.clone(),
             data: file.file.parent().unwrap_or(Path::new("/")).join(&self.data),
         };
+
+        // The file's address is outdated if `node set` has replaced it, unless this machine has recorded that the node
+        // is returning to it.
         let is_outdated = |own: &Node| {
             self.former_addresses.contains(&own.address)
                 && file.home().new_addresses().get(&own.name) != Some(&own.address)
@@ -378,10 +404,12 @@ impl RegionEntry {
         self.follow_auto = follow == Follow::Auto;
     }
 
-    /// Whether a file's bucket for this region counts. It does not if the file leaves the bucket open, or still names
-    /// one that has been replaced.
+    /// Whether `own`, a file's bucket for this region, overrides the topology's. It does not if the file has not chosen
+    /// a bucket, or still names one that has been replaced.
     fn yields_to(&self, base: &Path, own: &BucketConfig) -> bool {
         let place = |bucket: &BucketConfig| located(base, bucket.clone()).ok().as_ref().map(place_of);
+        // A replaced bucket may have the same place as the present one, with other settings. Then only an exact match
+        // is outdated.
         let is_outdated = |old: &BucketConfig| {
             *old == portable(base, own) || (place(old) == place(own) && place(old) != place(&self.bucket))
         };
@@ -402,6 +430,7 @@ impl Cluster {
     #[must_use]
     pub fn with_topology(self, topology: &Topology) -> Cluster {
         let base = self.file.parent().unwrap_or(Path::new("/")).to_owned();
+
         let region_count = topology.regions.iter().filter(|entry| !entry.removed).count();
         let has_choice = topology.roster.is_some() && region_count > FULLY_FOLLOWING_MAX;
         let region = |(number, entry): (u16, &RegionEntry)| {
@@ -421,12 +450,14 @@ impl Cluster {
             )
         };
         let (removed_regions, regions) = split_removed((0..).zip(&topology.regions).map(region));
+
         let node = |entry: &NodeEntry| (entry.as_seen_from(&self), entry.removed);
         let (removed, mut nodes) = split_removed(topology.nodes.iter().map(node));
         // A node that is only in the file so far can still be contacted.
         let is_known =
             |node: &&Node| topology.nodes.iter().any(|known| known.name == node.name || known.number == node.id.0);
         nodes.extend(self.nodes.iter().filter(|node| !is_known(node)).cloned());
+
         let group = |(id, entry): (u16, &GroupEntry)| {
             let disk = entry.disk.as_ref().and_then(|disk| u64::from_str_radix(disk, 16).ok()).map(Incarnation);
             let group = Group {
@@ -440,9 +471,12 @@ impl Cluster {
             (group, entry.removed)
         };
         let (deleted, groups) = split_removed((0..).zip(&topology.groups).map(group));
+
+        // Without a stored and complete topology, the file alone counts.
         if topology.version == 0 || regions.is_empty() || nodes.is_empty() || groups.is_empty() {
             return self;
         }
+
         // The file numbers groups by position, so translate ids by name.
         let placement = |placement: &Placement| {
             let name = &self.groups.iter().find(|group| group.id == placement.group)?.name;
@@ -450,6 +484,7 @@ impl Cluster {
             Some(Placement { path: placement.path.clone(), group })
         };
         let placements = self.placements.iter().filter_map(placement).collect();
+
         let open_group = |(region, name): (&String, &String)| {
             let group = groups.iter().find(|group| group.name == *name && !group.is_closing)?;
             regions.iter().any(|known| known.name == *region).then(|| (region.clone(), group.id))
@@ -460,6 +495,7 @@ impl Cluster {
             groups: entry.groups.iter().filter_map(open_group).collect(),
         };
         let rules = topology.rules.iter().map(rule).collect();
+
         let deleted_groups = deleted.into_iter().map(|group| group.id).collect();
         let (caches, epoch) = (topology.caches.clone(), topology.epoch);
         let chosen = (0..).zip(&topology.regions).filter(|(_, entry)| entry.bucket.url != BucketConfig::UNCHOSEN);
@@ -486,7 +522,7 @@ impl Cluster {
     }
 }
 
-/// Splits entries into removed and current ones.
+/// Splits entries into removed and current ones, in this order. The flag of an entry is true if it is removed.
 fn split_removed<T>(all: impl Iterator<Item = (T, bool)>) -> (Vec<T>, Vec<T>) {
     let (gone, present): (Vec<_>, Vec<_>) = all.partition(|(_, is_gone)| *is_gone);
     let bare = |all: Vec<(T, bool)>| all.into_iter().map(|(one, _)| one).collect();
