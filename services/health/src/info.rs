@@ -1,4 +1,4 @@
-//! Finds where a path's metadata and blobs are.
+//! `globalfs info`: finds where a path's metadata and blobs are.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +44,7 @@ pub struct Info<'a> {
     pub voters: Vec<&'a str>,
     /// The names of that group's learners.
     pub learners: Vec<&'a str>,
-    /// The regions of the inode's own policy.
+    /// The regions of the inode's own data policy, which are to keep a copy of each of its blobs.
     pub policy: Vec<String>,
     /// The contents, by offset. Ranges that no piece covers are holes.
     pub pieces: Vec<Piece>,
@@ -59,18 +59,22 @@ pub async fn of<'a>(client: &Client, cluster: &'a Cluster, path: &str) -> Result
     let attr = client.stat(path).await.map_err(|error| connect::path_failure(path, error))?;
     let policy = client.policy(path).await.map_err(|error| connect::path_failure(path, error))?;
     let policy: Vec<String> = policy.regions.iter().map(|number| region_name(cluster, *number)).collect();
+
     let (members, pieces) = (Members::ask(client, cluster).await, pieces(client, cluster, &attr).await?);
     let voters: Vec<&str> = members.voters(attr.home).iter().map(|node| node.name.as_str()).collect();
     let all = members.readable(attr.home);
     let learners: Vec<&str> = all.iter().map(|node| node.name.as_str()).filter(|name| !voters.contains(name)).collect();
     let (group, kind) = (cluster.group_name(attr.home), format!("{:?}", attr.kind).to_lowercase());
+
     let used_bytes = pieces.iter().filter(|piece| piece.blob.is_some()).map(|piece| piece.bytes).sum();
     let blobs: BTreeSet<StoredBlob> = pieces.iter().filter_map(|piece| piece.blob).collect();
     let stored_bytes = blobs.iter().map(|blob| u64::from(blob.len)).sum();
     Ok(Info { attr, kind, group, voters, learners, policy, pieces, used_bytes, stored_bytes })
 }
 
+/// Lists the pieces of a file's contents, each with the regions that have its blob. Empty for other kinds of inode.
 async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<Piece>> {
+    // The extents come in pages. `next` is the offset of the next page, and `None` after the last.
     let (mut all, mut next) = (Vec::new(), (attr.kind == FileKind::File && attr.size > 0).then_some(0));
     while let Some(offset) = next {
         let question = ReadOp::Content { ino: attr.ino, offset, len: attr.size - offset };
@@ -82,6 +86,7 @@ async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<P
                 "the file was moved or removed while it was being read: try again",
             ));
         };
+
         let (extents, inline, more) = match content {
             Content::Inline(bytes) => (Vec::new(), vec![(0, bytes)], false),
             Content::Extents { extents, more } => (extents, Vec::new(), more),
@@ -101,10 +106,13 @@ async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<P
             );
             Piece { offset: extent.offset, bytes: extent.len, kind, object, blob, ..Piece::default() }
         }));
+
+        // The next page begins after the last piece. The loop ends unless that advances within the file.
         let end = all.iter().map(|piece| piece.offset + piece.bytes).max();
         next = end.filter(|end| more && (offset + 1..attr.size).contains(end));
     }
     all.sort_by_key(|piece| piece.offset);
+
     let blobs: Vec<BlobId> = all.iter().filter_map(|piece| Some(piece.blob?.id)).collect();
     let places = client.places(attr.home, &blobs).await.map_err(connect::client_failure)?;
     for (piece, places) in all.iter_mut().filter(|piece| piece.blob.is_some()).zip(places) {

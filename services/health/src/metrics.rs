@@ -1,4 +1,5 @@
-//! The Prometheus text format. All values come from reports that exist anyway, so there is no registry.
+//! Writes the Prometheus text format. All values come from reports that exist anyway, so no metrics are registered or
+//! stored. Each name gets the prefix `globalfs_`.
 
 use std::fmt::Write;
 

@@ -1,4 +1,5 @@
-//! The rates of regions, groups and mounts between two moments.
+//! `globalfs top`: computes the load on regions, groups and mounts. Nodes and mounts report only running totals, so
+//! each rate is the difference between two readings, divided by the time between them.
 
 use std::time::Instant;
 
@@ -7,11 +8,11 @@ use fs_client::activity::MountReport;
 use serde::Serialize;
 use serde_json::Value;
 
-/// All totals at one time.
+/// One reading of all running totals.
 pub struct Totals {
     /// When they were read.
     pub at: Instant,
-    /// The [status document](health::promises::status_document).
+    /// The [status document](crate::promises::status_document).
     pub status: Value,
     /// Each local mount point with its report, or why there is none.
     pub mounts: Vec<(String, std::result::Result<MountReport, String>)>,
@@ -20,6 +21,7 @@ pub struct Totals {
 /// The rates between two [`Totals`].
 #[derive(Serialize)]
 pub struct Frame {
+    /// The version of the JSON format.
     schema: u8,
     /// One row for each region.
     pub regions: Vec<RegionRow>,
@@ -27,7 +29,7 @@ pub struct Frame {
     pub groups: Vec<GroupRow>,
     /// One row for each local mount.
     pub mounts: Vec<MountRow>,
-    /// The busiest first.
+    /// One row for each mount and kind of operation, the one with the most total time first.
     pub operations: Vec<OperationRow>,
     /// The alarms of the status document.
     pub alarms: Vec<Value>,
@@ -38,9 +40,9 @@ pub struct Frame {
 pub struct RegionRow {
     /// The region's name.
     pub name: String,
-    /// Its nodes.
+    /// The number of its nodes.
     pub nodes: usize,
-    /// Those that answer.
+    /// The number of those that answer.
     pub nodes_up: usize,
     /// Read requests of clients.
     pub reads_per_second: f64,
@@ -105,11 +107,13 @@ impl Frame {
     /// Computes the rates.
     pub fn between(cluster: &Cluster, before: &Totals, now: &Totals) -> Frame {
         let seconds = now.at.duration_since(before.at).as_secs_f64();
-        // A restart sets counters back, and a node that is down has none.
+        // The rate of the counter at a JSON pointer into the status document. It is 0 if a restart has reset the
+        // counter, or if a node that is down has reported none.
         let rate = |pointer: String| match [before, now].map(|totals| totals.status.pointer(&pointer)?.as_f64()) {
             [Some(before), Some(now)] => (now - before).max(0.0) / seconds,
             _ => 0.0,
         };
+
         let region = |name: String| {
             let nodes = || list(&now.status["nodes"]).iter().enumerate().filter(|(_, node)| node["region"] == name);
             let requests = |kind| {
@@ -125,12 +129,14 @@ impl Frame {
                 name: name.clone(),
             }
         };
+
         let group = |(at, group): (usize, &Value)| GroupRow {
             name: group["name"].as_str().unwrap_or_default().into(),
             primary: group["primary"].as_str().map(Into::into),
             updates_per_second: rate(format!("/groups/{at}/executed")),
             unfinished: list(&group["unfinished"]).len(),
         };
+
         let mut frame = Frame {
             schema: 1,
             regions: cluster.region_names().into_iter().map(region).collect(),
@@ -139,6 +145,8 @@ impl Frame {
             operations: Vec::new(),
             alarms: list(&now.status["alarms"]).to_vec(),
         };
+
+        // A mount that is new or has a new process is compared with itself, so that its rates are 0.
         for (point, report) in &now.mounts {
             let earlier =
                 before.mounts.iter().find(|(other, _)| other == point).and_then(|(_, report)| report.as_ref().ok());
@@ -156,6 +164,7 @@ impl Frame {
                 }),
             }
         }
+
         let busy = |row: &OperationRow| row.per_second * row.mean_seconds;
         frame.operations.sort_by(|one, other| busy(other).total_cmp(&busy(one)));
         frame
@@ -171,6 +180,8 @@ impl Frame {
             unread_bytes: now.unread_bytes,
             ..MountRow::default()
         };
+
+        // Every report of a process lists all kinds of operation, so the two maps can be paired by position.
         for ((op, now), before) in
             now.operations.iter().zip(before.operations.values()).filter(|((_, now), before)| now.count > before.count)
         {

@@ -212,6 +212,7 @@ impl Losses<'_> {
         let hosts = BTreeSet::from_iter(self.facts.regions.values().map(|region| region.bucket_host));
         let pairs = self.facts.groups.keys().flat_map(|id| hosts.iter().map(|host| (*id, *host)));
         let at_risk = pairs.filter(|(id, host)| self.depends_on_bucket(*id, *host));
+        // A group without a sample is reported as unknown. `vital` has the hosts of the buckets with the only copies.
         let (seen, unseen): (Vec<_>, Vec<_>) = at_risk.partition(|(id, _)| self.samples.contains_key(id));
         let (groups, vital): (BTreeSet<GroupId>, BTreeSet<u16>) = seen.into_iter().unzip();
         let silent = self.name(&BTreeSet::from_iter(unseen.iter().map(|(id, _)| *id)));

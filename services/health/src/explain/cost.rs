@@ -1,8 +1,8 @@
 //! The cost of reads and updates, in round trips between regions.
 //!
-//! A single-group update goes to the primary and from there to the nearest quorum. A multi-group update goes to one of
-//! the primaries; timestamps cross once, in both directions at the same time, and each group logs three entries on its
-//! quorum. Groups work in parallel, so the slowest counts.
+//! An update of one group takes a round trip to the primary, and one from there to the nearest quorum. An update of
+//! several groups goes to one of their primaries. The primaries then exchange timestamps, which takes one round trip,
+//! and each group commits three log entries on its quorum. Groups work in parallel, so the slowest counts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,6 +31,7 @@ pub struct Cost {
 pub struct Distances<'a> {
     /// The current members of all groups.
     pub members: Members<'a>,
+    /// The delay between each pair of regions, and which links are cut.
     matrix: Option<Matrix>,
 }
 
@@ -40,11 +41,13 @@ impl<'a> Distances<'a> {
         Distances { members, matrix }
     }
 
-    /// The round trips that nodes have measured. An emulated network gives those of regions without nodes.
+    /// Uses the shortest round trip that nodes have measured between each pair of regions. For the other pairs, the
+    /// delays of the emulated network count, if there is one.
     pub fn measured(cluster: &Cluster, members: Members<'a>, nodes: &[NodeReport<'_>]) -> Self {
         let regions = cluster.region_names();
         let emulated = cluster.wan.as_deref().and_then(|file| net::wan::read_file(file).ok());
         let mut matrix = emulated.or_else(|| Matrix::flat(&regions).ok());
+
         let mut shortest = BTreeMap::new();
         for (one, other) in nodes.iter().flat_map(|one| nodes.iter().map(move |other| (one, other))) {
             if let Some(us) = one.answer.as_ref().ok().and_then(|status| status.peers.get(other.name)?.rtt_us) {
@@ -52,6 +55,7 @@ impl<'a> Distances<'a> {
                 *known = us.min(*known);
             }
         }
+
         if let Some(matrix) = &mut matrix {
             // An absurd time, or a region that the file lacks, is left as it is.
             let _ = matrix.include(&regions);
@@ -74,14 +78,16 @@ impl<'a> Distances<'a> {
         Some(cost)
     }
 
-    /// Fetching parts of a content at once, each from the nearest of its regions.
+    /// Fetching the parts of a file's contents in parallel, each from the nearest region that has it. `None` if a part
+    /// cannot be reached.
     pub fn fetch(&self, parts: &[Vec<&str>], from: &str) -> Option<Cost> {
         parts.iter().try_fold(Cost { round_trips: 0, ms: 0.0 }, |most, regions| {
             Some(most.worse(regions.iter().filter_map(|region| self.round_trip(from, region)).min_by(shorter)?))
         })
     }
 
-    /// An update of these groups.
+    /// An update of these groups by a client in region `from`. Each preferred primary is assumed to lead its group.
+    /// `None` if a primary or a quorum cannot be reached.
     pub fn update(&self, groups: &[GroupId], from: &str) -> Option<Cost> {
         let primary = |group: &GroupId| self.members.voters(*group).first().map(|node| node.region.clone());
         // The client prefers a primary in its own region.
@@ -94,6 +100,8 @@ impl<'a> Distances<'a> {
         }
         let asked = asked?;
         let to_primary = self.round_trip(from, &asked)?;
+
+        // The slowest commit in any group, and the longest round trip from the asked primary to another.
         let mut quorum = Cost { round_trips: 0, ms: 0.0 };
         let mut across = Cost { round_trips: 0, ms: 0.0 };
         for group in groups {
@@ -101,6 +109,7 @@ impl<'a> Distances<'a> {
             quorum = quorum.worse(self.quorum(*group, &region)?);
             across = across.worse(self.round_trip(&asked, &region)?);
         }
+
         if groups.len() < 2 {
             return Some(to_primary.and(quorum));
         }
@@ -113,12 +122,14 @@ impl<'a> Distances<'a> {
         crate::promises::fate_without(&self.members, group, lost)
     }
 
-    /// From the primary to the last voter that makes a quorum with it.
+    /// The cost of committing one log entry: the round trip from the region `primary` to the farthest voter of the
+    /// nearest quorum.
     fn quorum(&self, group: GroupId, primary: &str) -> Option<Cost> {
         let voters = self.members.voters(group);
         let mut ways: Vec<Cost> =
             voters.iter().skip(1).filter_map(|voter| self.round_trip(primary, &voter.region)).collect();
         ways.sort_by(shorter);
+        // The primary has one vote itself, so it waits for the nearest `quorum - 1` of the other voters.
         match self.quorum_size(group) {
             0 | 1 => Some(Cost { round_trips: 0, ms: 0.0 }),
             quorum => ways.get(quorum - 2).copied(),
@@ -131,6 +142,8 @@ impl<'a> Distances<'a> {
         multicast::Membership::genesis(&voters).quorum_size()
     }
 
+    /// One round trip between two regions; `None` if the link is cut. One within a region adds
+    /// to `ms`, but not to `round_trips`.
     fn round_trip(&self, from: &str, to: &str) -> Option<Cost> {
         let ms = match &self.matrix {
             Some(matrix) => (matrix.one_way(from, to)? + matrix.one_way(to, from)?).as_secs_f64() * 1e3,
@@ -146,6 +159,7 @@ impl Cost {
         Cost { round_trips: self.round_trips + then.round_trips, ms: self.ms + then.ms }
     }
 
+    /// The cost of two steps in parallel.
     fn worse(self, other: Cost) -> Cost {
         Cost { round_trips: self.round_trips.max(other.round_trips), ms: self.ms.max(other.ms) }
     }

@@ -1,4 +1,9 @@
-//! The cost of a path from each region, and which actions still work without a region.
+//! `globalfs explain`: what the actions on a path cost from each region, and which of them still work if a region is
+//! down.
+//!
+//! An *action* is a lookup, read, write, create or unlink. Its cost is computed from the groups that it involves, the
+//! regions of their replicas, and the buckets that have the file's contents. Nothing is measured, and caches are
+//! ignored.
 
 mod cost;
 
@@ -30,6 +35,7 @@ pub struct Report<'a> {
     pub cluster: &'a Cluster,
     /// The path in the volume.
     pub path: &'a str,
+    /// What the client has found out about the path: its inode, its groups, and the regions of its contents.
     facts: Explanation,
     distances: Distances<'a>,
     /// An emulated network gives the distances, so costs have a duration.
@@ -42,9 +48,11 @@ pub struct Report<'a> {
 pub struct Action<'a> {
     /// The action, in words.
     pub what: &'static str,
+    /// The action's name in `--json`.
     key: &'static str,
     /// The groups that it involves.
     pub groups: &'a [GroupId],
+    /// The action only reads, so any replica can answer. Otherwise it needs a primary and a quorum in each group.
     reads: bool,
     /// For each part of the content that is needed, the regions that have it.
     buckets: Vec<Vec<&'a str>>,
@@ -58,10 +66,12 @@ impl<'a> Report<'a> {
         Report { cluster, path, facts, distances: Distances::new(members, matrix), emulated, promises: Vec::new() }
     }
 
-    /// Adds the judge's verdicts, and takes the copies that no longer count for pending ones.
+    /// Adds the verdicts on the promises that cover the path. Copies in a bucket that is new or has lost contents no
+    /// longer count as stored, but as pending.
     pub async fn judged(mut self, client: &Client) -> Self {
         let nodes = status::ask(client, self.cluster, Duration::from_secs(1)).await;
         let assessment = Assessment::make(client, self.cluster, &nodes).await;
+
         let Explanation { attr, parent, content, pending, .. } = &mut self.facts;
         let above = client.fs().trees().ancestors(parent).await.unwrap_or_default();
         let way = Vec::from_iter(
@@ -82,7 +92,7 @@ impl<'a> Report<'a> {
         self
     }
 
-    /// The actions whose costs differ.
+    /// The rows of the cost table. A lookup and a read share one row unless the file has contents in buckets.
     pub fn actions(&self) -> Vec<Action<'_>> {
         let facts = &self.facts;
         let read = |what, key, buckets| Action { what, key, groups: &facts.lookup_groups, reads: true, buckets };
@@ -100,17 +110,19 @@ impl<'a> Report<'a> {
         actions
     }
 
-    /// For each part of the file's content, the regions whose buckets have it and still count.
+    /// For each part of the file's content, the regions whose buckets have it. Regions that were removed or given up
+    /// are left out.
     fn buckets(&self) -> Vec<Vec<&'a str>> {
         let usable = |number: &u16| {
             let region =
                 self.cluster.regions.iter().find(|region| region.number == *number && region.lost.is_none())?;
-            // A bucket that regions share is in the first of them.
+            // A shared bucket is taken to be in the region with the lowest number among those that share it.
             Some(self.cluster.numbered_region(*self.cluster.sharing_bucket(region).first()?)?.name.as_str())
         };
         self.facts.content.iter().map(|regions| regions.iter().filter_map(usable).collect()).collect()
     }
 
+    /// The names of the regions that are still to get a copy of some of the content.
     fn pending(&self) -> Vec<String> {
         let present = self.facts.pending.iter().filter(|number| !self.cluster.is_removed(**number));
         present.map(|number| region_name(self.cluster, *number)).collect()
@@ -222,6 +234,7 @@ impl<'a> Report<'a> {
                 json!({ "action": action.key, "groups": names(action.groups), "costs": costs, "without": works })
             })
             .collect();
+
         let attr = self.facts.attr.as_ref();
         json!({
             "schema": 1, "path": self.path, "exists": attr.is_some(),

@@ -72,6 +72,7 @@ fn of_group(cluster: &Cluster, nodes: &[NodeReport<'_>], view: &GroupView<'_>) -
             .flat_map(|status| &status.groups);
         let mut sound = hosted
             .filter(|replica| replica.quarantine.is_none() && replica.halt.is_none() && replica.applied_index > 0);
+        // A member is up if its node reports a working replica of the same incarnation, and that does not lag too far.
         let is_current =
             best.lag_ms.get(&member.node).is_none_or(|lag| u128::from(*lag) <= cluster.timeouts.lag.as_millis());
         let is_up = sound.any(|replica| {
@@ -102,6 +103,7 @@ fn of_group(cluster: &Cluster, nodes: &[NodeReport<'_>], view: &GroupView<'_>) -
 /// What becomes of a group without the region `lost`, if all its other members run.
 pub fn fate_without(members: &Members<'_>, group: GroupId, lost: &str) -> Fate {
     let voters = members.voters(group);
+    // The lost members are marked as down, so the region numbers do not matter.
     let member = |node: &Node| Member {
         node: node.id,
         region: 0,

@@ -1,4 +1,7 @@
-//! A cluster's problems and warnings, each with a remedy.
+//! Gathers a cluster's *alarms*: its problems, which make `status` fail, and its warnings. Each has a remedy.
+//!
+//! A region that is down causes many symptoms elsewhere, such as groups without a primary and copies that fail. It
+//! raises one alarm (`Outage`), and the symptoms that it explains are left out.
 
 use std::collections::BTreeMap;
 
@@ -69,8 +72,8 @@ pub(crate) fn of_machines(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &
     list(cluster, nodes, groups, voters::alarms(cluster, groups))
 }
 
-/// The findings that are not about promises, as `status` prints them: it also names the groups whose one or two voters
-/// raise no alarm.
+/// The findings that are not about promises, as `status` prints them. Unlike `all`, it names every group that has only
+/// one or two voters.
 pub fn for_terminal(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<Alarm> {
     let of_voters = voters::summary(cluster, groups).into_iter().chain(voters::pairs(cluster, groups));
     let mut alarms = list(cluster, nodes, groups, of_voters.collect());
@@ -78,6 +81,7 @@ pub fn for_terminal(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[Group
     alarms
 }
 
+/// The findings that are not about promises. The caller supplies those about groups with too few voters.
 fn list(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>], of_voters: Vec<Alarm>) -> Vec<Alarm> {
     let alarm = |is_problem| move |(what, action): (String, &str)| Alarm { is_problem, what, action: action.into() };
     let outage = Outage::of(cluster, nodes, groups);
@@ -121,7 +125,7 @@ fn unusable_buckets(nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
     failures.into_iter().map(alarm).collect()
 }
 
-/// The nodes whose key files are old. It is a problem if no node has the key.
+/// The nodes whose key files lack a master key that is in use. It is a problem if no node that answers has the key.
 pub fn missing_keys(nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
     let statuses = || nodes.iter().flat_map(|node| &node.answer);
     let alarm = |status: &NodeStatus| {
@@ -135,6 +139,7 @@ pub fn missing_keys(nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
     statuses().filter_map(alarm).collect()
 }
 
+/// The problems that the outage does not explain, each as a description and a remedy.
 fn problems(
     cluster: &Cluster,
     nodes: &[NodeReport<'_>],
@@ -155,6 +160,7 @@ fn problems(
             found.push((what, "The replica repairs itself. Check the node's disk and memory."));
         }
     }
+
     for view in groups {
         let (name, up, voters) = (&view.group.name, view.voters_up, view.voters.len());
         if !view.has_primary && !outage.has_stopped(name) {
@@ -170,6 +176,7 @@ fn problems(
             found.push((format!("the replicas of group {name} differ"), "Run `globalfs fsck --online`."));
         }
     }
+
     found.extend(clocks::problems(nodes));
     let broken = links::describe(&links::broken(nodes), nodes);
     found.extend(broken.into_iter().map(|what| (what, "Open the nodes' UDP ports in both directions.")));
@@ -177,6 +184,7 @@ fn problems(
         found
             .push((format!("the bucket of {region} does not work: {problem}"), "Check the store and its credentials."));
     }
+
     for (group, missing) in copies::missing(cluster, groups).filter(|(_, one)| one.failed > 0 || one.failure.is_some())
     {
         let region = region_name(cluster, missing.region);
@@ -186,6 +194,7 @@ fn problems(
         let what = format!("copies of group {group} to {region} fail");
         found.push((what, "`globalfs data status` names the files and the reasons."));
     }
+
     for lag in lag::all(cluster, nodes, groups).iter().filter(|lag| lag.time > cluster.timeouts.lag) {
         if outage.has_region(lag.region) || outage.has_stopped(lag.group) {
             continue;
@@ -193,9 +202,11 @@ fn problems(
         let what = format!("{} is {} s behind group {}", lag.region, lag.time.as_secs(), lag.group);
         found.push((what, "Check the link between the regions, and the disks of the nodes there."));
     }
+
     let action =
         "The backup needs all groups and their buckets, and history grows meanwhile. See `globalfs backup status`.";
     found.extend(backup::delay(cluster, groups).filter(|_| !outage.has_stopped_any()).map(|what| (what, action)));
+
     for region in cluster.regions.iter().filter(|region| region.lost.is_some()) {
         let what = format!("{} was given up, so no blob is deleted", region.name);
         found.push((what, "Run `globalfs region return`, or remove the region."));
@@ -203,6 +214,7 @@ fn problems(
     found
 }
 
+/// The warnings, in the same form as `problems`.
 fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>], outage: &Outage<'_>) -> Vec<(String, &'static str)> {
     let mut found = clocks::warnings(nodes, groups);
     found.extend(
@@ -210,6 +222,7 @@ fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>], outage: &Outage<
             .filter(|_| !outage.has_stopped_any())
             .map(|what| (what, "Check the bucket, and the node's `content.keys`.")),
     );
+
     for status in nodes.iter().flat_map(|node| &node.answer) {
         let name = &status.name;
         if let Some(problem) = &status.access.audit_problem {
@@ -230,6 +243,7 @@ fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>], outage: &Outage<
             found.push((format!("{name} cannot delete blobs: {problem}"), "Collection needs every group and bucket."));
         }
     }
+
     for scrub in copies::scrubs(nodes).filter(|scrub| scrub.problem.is_some() || scrub.repairs > 0) {
         let what = format!("the last scrub of {} has failed, or found lost blobs", scrub.region);
         found.push((what, "Run `globalfs data scrub`."));

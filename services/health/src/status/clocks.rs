@@ -1,4 +1,7 @@
-//! Nodes whose clocks are wrong, and groups whose logs hold a wrong time.
+//! Finds nodes whose clocks are wrong, and groups whose logs hold a wrong time.
+//!
+//! A node reads its machine's wall clock only at startup, so the two can differ later. Each node reports its offset
+//! from that clock, and from the median of all nodes' clocks.
 
 use std::time::Duration;
 
@@ -11,7 +14,7 @@ use crate::metrics::{Sample, put};
 /// Each node may be ahead by the tolerated skew, so a group's time is wrong only well beyond that.
 const GROUP_AHEAD_MS_MAX: u64 = 3 * SKEW_MS_MAX;
 
-/// Nodes whose clocks the others contradict.
+/// A description and a remedy for each node whose clock is too far from the median of all nodes' clocks.
 pub fn problems(nodes: &[NodeReport<'_>]) -> Vec<(String, &'static str)> {
     let wrong = nodes.iter().flat_map(|node| &node.answer).filter_map(|node| {
         let what =
@@ -21,7 +24,8 @@ pub fn problems(nodes: &[NodeReport<'_>]) -> Vec<(String, &'static str)> {
     wrong.collect()
 }
 
-/// Machines whose clocks were set while their nodes ran, and groups that are ahead of all clocks.
+/// The same for each node whose clock is too far from its machine's, and for each group whose time is well ahead of the
+/// nodes' clocks.
 pub fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(String, &'static str)> {
     let set = nodes.iter().flat_map(|node| &node.answer).filter_map(|node| {
         let what =
@@ -43,7 +47,7 @@ pub fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(Stri
     set.chain(ahead).collect()
 }
 
-/// In words, if it is more than tolerated.
+/// An offset in words, such as "2m behind"; `None` if it is within the tolerance.
 fn skew(ahead_ms: i64) -> Option<String> {
     let (ms, side) = (ahead_ms.unsigned_abs(), if ahead_ms > 0 { "ahead of" } else { "behind" });
     (ms > SKEW_MS_MAX).then(|| format!("{} {side}", span(ms)))

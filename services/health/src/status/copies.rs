@@ -1,4 +1,4 @@
-//! The copies of blobs that regions lack, and the scrubs of their buckets.
+//! The copies of blobs that regions lack, and the *scrubs*, which compare a bucket with the metadata.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use partition_replica::status::{MissingCopies, ScrubStatus};
 
 use super::{GroupView, NodeReport};
 
-/// Each group's name with what one region lacks of it. Nothing is copied to a removed region.
+/// For each group and region, the group's name and the counts of its copies to that region. Removed regions are left
+/// out, because nothing is copied to them.
 pub fn missing<'a>(
     cluster: &'a Cluster,
     groups: &'a [GroupView<'_>],
@@ -19,7 +20,7 @@ pub fn missing<'a>(
     all.filter(|(_, missing)| !cluster.is_removed(missing.region))
 }
 
-/// For how long the oldest copy has been wanted.
+/// How long the oldest of the missing copies has been pending.
 pub fn age(missing: &MissingCopies) -> Duration {
     missing.since_ns.and_then(|since| replicator::age(TimeNs(since))).unwrap_or_default()
 }

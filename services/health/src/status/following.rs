@@ -16,7 +16,7 @@ pub(super) fn as_json(cluster: &Cluster, groups: &[GroupView<'_>]) -> Vec<Value>
     cluster.regions.iter().map(one).collect()
 }
 
-/// The groups of which a following region has no replica.
+/// The names of the groups of which the region has no replica. Empty unless it is to have a replica of every group.
 pub fn missing<'a>(cluster: &'a Cluster, region: &Region, groups: &[GroupView<'_>]) -> Vec<&'a str> {
     let is_here = |name: &String| cluster.nodes.iter().any(|node| node.name == *name && node.region == region.name);
     let has_replica = |group: &Group| {
@@ -31,7 +31,8 @@ pub fn missing<'a>(cluster: &'a Cluster, region: &Region, groups: &[GroupView<'_
         .collect()
 }
 
-/// The groups of which a region has no replica. A region without nodes cannot have any.
+/// The groups for which `has_replica` is false, except those that are being deleted. Empty for a region without nodes,
+/// which cannot have any replica.
 pub fn lacking<'a>(cluster: &'a Cluster, region: &Region, has_replica: impl Fn(&Group) -> bool) -> Vec<&'a Group> {
     let can_follow = cluster.nodes.iter().any(|node| node.region == region.name);
     cluster.groups.iter().filter(|group| can_follow && !group.is_closing && !has_replica(group)).collect()

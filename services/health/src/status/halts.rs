@@ -1,4 +1,7 @@
-//! Replicas that cannot execute an entry, and the way out for each.
+//! Reports *halted* replicas, which wait before a log entry that they cannot execute.
+//!
+//! The remedy depends on whether another replica has executed that entry. Skipping the entry is advised only if none of
+//! those that answer has.
 
 use partition_replica::status::{GroupStatus, HaltStatus, NodeStatus};
 use serde_json::{Value, json};

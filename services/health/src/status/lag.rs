@@ -18,7 +18,8 @@ pub struct Lag<'a> {
     pub time: Duration,
 }
 
-/// The primary knows what each member lacks. Without one, a replica can only tell how long it has heard nothing.
+/// The lag of each region behind each group. A primary reports the age of the first entry that each member lacks. In a
+/// group without a primary, the time since a replica last heard from one stands in for that.
 pub fn all<'a>(cluster: &'a Cluster, nodes: &[NodeReport<'_>], groups: &'a [GroupView<'_>]) -> Vec<Lag<'a>> {
     let mut lags = Vec::new();
     for (view, best) in groups.iter().filter_map(|view| Some((view, view.best?))) {
@@ -28,7 +29,8 @@ pub fn all<'a>(cluster: &'a Cluster, nodes: &[NodeReport<'_>], groups: &'a [Grou
                 nodes.iter().find(|report| report.name == node.name).and_then(|report| report.answer.as_ref().ok());
             let own = status.and_then(|status| status.groups.iter().find(|replica| replica.group == best.group));
             let ms = match own {
-                // A new primary does not know yet how far its members are.
+                // A replica that has applied all committed entries has no lag, even if a new primary does not know that
+                // yet.
                 Some(own) if view.has_primary && own.applied_index >= best.committed_index => Some(0),
                 _ if view.has_primary => best.lag_ms.get(&node.id.0).copied(),
                 own => own.map(|own| own.silence_ms),

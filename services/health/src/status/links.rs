@@ -1,4 +1,6 @@
-//! The links between nodes that are up: those that are broken, and the use of the others.
+//! The links between nodes that are up: which are broken, and the traffic and losses on the others.
+//!
+//! A *link* connects two nodes. A *line* sums up all links from the nodes of one region to those of another.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +15,9 @@ const UPTIME_MIN_MS: u64 = 5000;
 /// Two nodes that answer this tool but are not connected to each other.
 #[derive(Debug, PartialEq, Eq)]
 pub struct BrokenLink<'a> {
+    /// The names of the two nodes.
     nodes: (&'a str, &'a str),
+    /// Their regions, in the same order.
     regions: (&'a str, &'a str),
     /// The error that one of them reports.
     problem: Option<String>,
@@ -24,9 +28,9 @@ pub struct BrokenLink<'a> {
 pub struct Line {
     /// The shortest round trip, in microseconds.
     pub rtt_us: Option<u64>,
-    /// Their sum.
+    /// The sum of the links' rates.
     pub sent_bytes_per_second: u64,
-    /// The worst one's share of lost packets.
+    /// The highest share of lost packets on any of the links, from 0 to 1.
     pub loss: f64,
 }
 
@@ -52,7 +56,8 @@ pub fn broken<'a>(nodes: &'a [NodeReport<'a>]) -> Vec<BrokenLink<'a>> {
             let (Some(mine), Some(theirs)) = (settled(one), settled(other)) else { continue };
             let links = [mine.peers.get(other.name), theirs.peers.get(one.name)];
             let links: Vec<_> = links.into_iter().flatten().collect();
-            // There is one connection for both ways; one side may not have noticed yet.
+            // Both directions share one connection, so it counts as up if either node says so. The other may not have
+            // noticed it yet.
             if links.is_empty() || links.iter().any(|link| link.connected) {
                 continue;
             }
@@ -63,6 +68,7 @@ pub fn broken<'a>(nodes: &'a [NodeReport<'a>]) -> Vec<BrokenLink<'a>> {
     broken
 }
 
+/// The node's status, if it answers and has run long enough to have connected.
 fn settled<'a>(node: &'a NodeReport<'_>) -> Option<&'a NodeStatus> {
     node.answer.as_ref().ok().filter(|status| status.uptime_ms >= UPTIME_MIN_MS)
 }
@@ -73,6 +79,7 @@ pub fn describe(broken: &[BrokenLink<'_>], nodes: &[NodeReport<'_>]) -> Vec<Stri
     for link in broken {
         by_regions.entry(link.regions).or_default().push(link);
     }
+
     let count = |region: &str| nodes.iter().filter(|node| node.region == region && settled(node).is_some()).count();
     let mut sentences = Vec::new();
     for ((one, other), broken) in by_regions {

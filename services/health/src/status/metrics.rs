@@ -70,6 +70,7 @@ pub(super) fn of_node(status: &NodeStatus) -> String {
         put(&mut text, name, help, [Sample::new(&[], value as f64)]);
     }
     put_promises(&mut text, &status.observations.promises);
+
     let mut of_replicas = |name, help, value: fn(&GroupStatus) -> f64| {
         put(&mut text, name, help, status.groups.iter().map(|one| Sample::new(&[("group", &one.name)], value(one))));
     };
@@ -85,7 +86,8 @@ pub(super) fn of_node(status: &NodeStatus) -> String {
     text
 }
 
-/// The figures that one node can give as well as all together.
+/// The metrics that both `status` and a single node serve. A node passes only its own report and the groups that it
+/// leads.
 pub(super) fn details(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> String {
     let mut text = String::new();
     let lags = groups.iter().flat_map(|view| {
@@ -97,6 +99,7 @@ pub(super) fn details(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[Gro
     });
     put(&mut text, "group_lag_entries", "Log entries by which a member is behind its primary; absent if none", lags);
     waiting(&mut text, cluster, groups);
+
     let expiries = nodes.iter().filter_map(|node| {
         let expiry = node.answer.as_ref().ok()?.observations.certificate_expires_unix_s?;
         Some(Sample::new(&[("node", node.name)], expiry as f64))
@@ -107,11 +110,13 @@ pub(super) fn details(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[Gro
     connectivity(&mut text, nodes);
     halts::put_metrics(&mut text, nodes);
     clocks::put_metrics(&mut text, nodes, groups);
+
     let lags = lag::all(cluster, nodes, groups).into_iter().map(|lag| Sample {
         labels: labels(&[("group", lag.group), ("region", lag.region)]),
         value: lag.time.as_secs_f64(),
     });
     put(&mut text, "region_lag_seconds", "Age of the first entry of a group that a region lacks", lags);
+
     let mut of_copies = |name, help, value: fn(&MissingCopies) -> f64| {
         let samples = copies::missing(cluster, groups).map(|(group, missing)| {
             let labels = labels(&[("group", group), ("region", &region_name(cluster, missing.region))]);
@@ -132,6 +137,7 @@ pub(super) fn details(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[Gro
             missing.copied_bytes as f64
         });
     }
+
     let mut of_scrubs = |name, help, value: fn(&ScrubStatus) -> Option<u64>| {
         let sample = |scrub: &ScrubStatus| {
             Some(Sample { labels: labels(&[("region", &scrub.region)]), value: value(scrub)? as f64 })
@@ -147,6 +153,7 @@ pub(super) fn details(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[Gro
 
 /// Count and greatest age of the commands that wait for other groups, by group, awaited group and client.
 fn waiting(text: &mut String, cluster: &Cluster, groups: &[GroupView<'_>]) {
+    // By the text of the labels: the number of commands, and the age of the oldest in milliseconds.
     let mut waiting: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     let mut silent = Vec::new();
     for (view, best) in groups.iter().filter_map(|view| Some((view, view.best?))) {
@@ -167,6 +174,7 @@ fn waiting(text: &mut String, cluster: &Cluster, groups: &[GroupView<'_>]) {
             Sample { labels: labels(&[("group", name), ("silent", &other)]), value: seconds(silent.elapsed_ms) }
         }));
     }
+
     let count = waiting.iter().map(|(labels, (count, _))| Sample { labels: labels.clone(), value: *count as f64 });
     put(text, "commands_waiting", "Commands that wait for another group", count);
     let oldest = waiting.iter().map(|(labels, (_, ms))| Sample { labels: labels.clone(), value: seconds(*ms) });

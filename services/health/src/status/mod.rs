@@ -1,4 +1,8 @@
-//! Collects every node's status and derives the health of the groups.
+//! `globalfs status`: collects every node's status and derives the health of the groups.
+//!
+//! `ask` returns one `NodeReport` for each node. The replicas of a group may disagree, so `views` picks each group's
+//! *best* report: that of its primary, or else that of the replica that has applied the most. The submodules derive
+//! alarms and metrics from the reports and the views.
 
 pub mod alarms;
 pub mod backup;
@@ -67,7 +71,7 @@ impl StatusError {
     }
 }
 
-/// A group as its primary, or else its most advanced voter, sees it.
+/// A group as its primary, or else its most advanced replica, sees it.
 pub struct GroupView<'a> {
     /// The group.
     pub group: &'a Group,
@@ -75,11 +79,11 @@ pub struct GroupView<'a> {
     pub best: Option<&'a GroupStatus>,
     /// A primary answers.
     pub has_primary: bool,
-    /// Names of the voters, as the group itself has them if it can be asked.
+    /// Names of the voters: those that `best` reports, or else the founding ones.
     pub voters: Vec<String>,
     /// Names of members that do not vote.
     pub learners: Vec<String>,
-    /// The voters that answer, on the disks that the group knows.
+    /// The number of voters that answer with the replica that the group knows, and not with a new one on another disk.
     pub voters_up: usize,
     /// No two replicas have different states at the same index.
     pub digests_agree: bool,
@@ -97,7 +101,7 @@ pub fn node_metrics(cluster: &Cluster, status: &NodeStatus) -> String {
     metrics::of_node(status) + &metrics::details(cluster, &nodes, &led.collect::<Vec<_>>())
 }
 
-/// Asks all nodes at once.
+/// Asks all nodes at once. The reports are in the order of `cluster.nodes`.
 pub async fn ask<'a>(client: &Client, cluster: &'a Cluster, timeout: Duration) -> Vec<NodeReport<'a>> {
     let mut asked = Vec::new();
     for node in &cluster.nodes {
@@ -112,6 +116,7 @@ pub async fn ask<'a>(client: &Client, cluster: &'a Cluster, timeout: Duration) -
             serde_json::from_slice::<NodeStatus>(&document).map_err(unreadable)
         }));
     }
+
     let mut seen = Vec::new();
     for (node, asked) in cluster.nodes.iter().zip(asked) {
         let unasked =
@@ -148,17 +153,20 @@ fn view<'a>(cluster: &Cluster, group: &'a Group, nodes: &'a [NodeReport<'a>]) ->
         .flat_map(|status| status.groups.iter().map(|replica| (status.node, replica)))
         .filter(|(_, replica)| replica.group == group.id.0)
         .unzip();
+
+    // A deposed primary may not know it yet, so the highest ballot wins.
     let primary = replicas
         .iter()
         .filter(|replica| replica.role == ReplicaRole::Primary)
         .max_by_key(|replica| replica.ballot_round);
     let best = primary.or_else(|| replicas.iter().max_by_key(|replica| replica.applied_index)).copied();
+
     let members = best.map(|best| best.members.as_slice()).unwrap_or_default();
     let names = |is_voter: bool| {
         let found = members.iter().filter(|member| (member.role == MembershipRole::Voter) == is_voter);
         found.map(|member| node_name(cluster, member.node)).collect::<Vec<_>>()
     };
-    // A node with another disk than the group knows is up, but its replica is not.
+    // A member is up only if its node has the same incarnation of the replica. After the loss of a disk it has not.
     let is_up = |member: &&MemberStatus| {
         let mut seen = numbers.iter().zip(&replicas);
         seen.any(|(&node, replica)| node == member.node && replica.incarnation == member.incarnation)
@@ -183,7 +191,7 @@ fn digests_agree(replicas: &[&GroupStatus]) -> bool {
         .all(|(index, digest)| *seen.entry(*index).or_insert(digest) == digest)
 }
 
-/// The document of `status --json`, but for the lists of promises and commands.
+/// The document of `status --json`, without the lists of promises and commands.
 pub(crate) fn as_json(
     cluster: &Cluster,
     nodes: &[NodeReport<'_>],
@@ -194,6 +202,7 @@ pub(crate) fn as_json(
     let (unreachable, alarms) =
         (links::as_json(&links::broken(nodes)), alarms::all(cluster, nodes, groups, of_promises));
     let (regions, lags) = (following::as_json(cluster, groups), lag::as_json(&lag::all(cluster, nodes, groups)));
+
     let reports: Vec<_> = nodes
         .iter()
         .map(|node| {
@@ -207,6 +216,7 @@ pub(crate) fn as_json(
             })
         })
         .collect();
+
     let groups: Vec<_> = groups
         .iter()
         .map(|view| {

@@ -1,4 +1,5 @@
-//! Regions in which no node answers. Each is one alarm, which stands for all its consequences elsewhere.
+//! Finds the regions in which no node answers. Each raises one alarm, and `alarms.rs` leaves out the symptoms that
+//! follow from it.
 
 use cluster::config::Cluster;
 
@@ -7,19 +8,22 @@ use super::{GroupView, NodeReport};
 
 /// The regions that are down.
 pub struct Outage<'a> {
-    /// Each with the groups that have lost their quorum through it.
+    /// Each region's name, with the names of the groups that have a voter there and no quorum outside the regions that
+    /// are down.
     regions: Vec<(&'a str, Vec<&'a str>)>,
+    /// The backup's age in words, if it is overdue.
     backup_delay: Option<String>,
 }
 
 impl<'a> Outage<'a> {
-    /// Finds them.
+    /// Finds the regions that have nodes, none of which answers.
     pub fn of(cluster: &'a Cluster, nodes: &[NodeReport<'_>], groups: &'a [GroupView<'_>]) -> Outage<'a> {
         let is_down = |region: &&str| {
             let mut own = nodes.iter().filter(|node| node.region == *region).peekable();
             own.peek().is_some() && own.all(|node| node.answer.is_err())
         };
         let down: Vec<&str> = cluster.regions.iter().map(|region| region.name.as_str()).filter(is_down).collect();
+
         let voters_in = |view: &GroupView<'_>, regions: &[&str]| {
             nodes
                 .iter()
@@ -53,7 +57,8 @@ impl<'a> Outage<'a> {
         self.regions.iter().any(|(_, groups)| !groups.is_empty())
     }
 
-    /// A region that was given up has an alarm of its own.
+    /// One alarm for each region that is down. A region that a failover has given up has another alarm already, so it
+    /// is reported here only if it still stops a group.
     pub fn alarms(&self, cluster: &Cluster) -> Vec<Alarm> {
         let delay = self.backup_delay.as_ref().map(|delay| format!("; {delay}")).unwrap_or_default();
         let waiting = format!("Backups and the deletion of blobs wait until then{delay}. ");

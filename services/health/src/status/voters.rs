@@ -1,4 +1,13 @@
-//! Groups with a single voter: they stop with its node, and lose their newest updates with its disk.
+//! Reports groups with too few voters. A group with a single voter stops with its node, and loses its newest updates
+//! with its disk.
+//!
+//! A single voter may be what the operator wants, so the alarm depends on how it came about:
+//!
+//! - If a failover has left the group with one voter, that is a problem. It is only a warning while the cluster has
+//!   fewer than three nodes, and so cannot mend it.
+//! - If the group was founded with more voters, that is a warning.
+//! - If it was founded with one, there is no alarm. The exception is `global`, which all other groups need: it raises a
+//!   warning in a cluster of at least three nodes.
 
 use cluster::config::{Cluster, Group, Region};
 use multicast::ids::GroupId;
@@ -6,15 +15,15 @@ use multicast::ids::GroupId;
 use super::GroupView;
 use super::alarms::Alarm;
 
-/// The fewest voters that outlive one of them.
+/// The fewest voters that keep a quorum when one of them is lost.
 const REDUNDANT: usize = 3;
 
-/// A group that was founded with one voter raises no alarm, unless it is `global`, which all others need.
+/// The alarms about single voters: at most one problem and one warning.
 pub(super) fn alarms(cluster: &Cluster, groups: &[GroupView<'_>]) -> Vec<Alarm> {
     alarms_of(cluster, &single(groups))
 }
 
-/// One finding that names all such groups, even those that raise no alarm.
+/// One finding that names all groups with a single voter, even those that raise no alarm.
 pub fn summary(cluster: &Cluster, groups: &[GroupView<'_>]) -> Option<Alarm> {
     let single = single(groups);
     let is_problem = alarms_of(cluster, &single).iter().any(|alarm| alarm.is_problem);
@@ -52,9 +61,11 @@ fn alarms_of(cluster: &Cluster, single: &[&Group]) -> Vec<Alarm> {
         let mut losses = cluster.regions.iter().chain(&cluster.removed_regions).flat_map(|region| &region.lost);
         losses.any(|lost| lost.known_until_ns.contains_key(&group.name))
     };
+
     // Nobody has chosen a failover's single voter, so that is a problem wherever it can be fixed.
     let (problems, mut warnings): (Vec<&Group>, Vec<&Group>) =
         single.iter().partition(|group| was_forced(group) && has_nodes);
+    // `group.voters` has the founding voters.
     warnings.retain(|group| was_forced(group) || group.voters.len() > 1 || (group.id == GroupId::GLOBAL && has_nodes));
     let found = [(true, problems), (false, warnings)].into_iter().filter(|(_, groups)| !groups.is_empty());
     found
