@@ -30,12 +30,16 @@ use crate::pace::{process_cpu_us as cpu_us, thread_cpu_us};
 use crate::stats::median;
 use crate::world::{Input, Link, Member, Ticket, root};
 
-/// Commands of the cores' measurement, in batches as a busy node has them.
+/// The number of commands with which the cores are measured.
 const COMMANDS: u64 = 20_000;
+/// Commands per batch, as on a busy node.
 const BATCH: u64 = 32;
+/// The number of round trips between two threads.
 const WAKES: usize = 20_000;
 const FRAME_LEN: usize = 200;
+/// The number of round trips with a single frame in flight.
 const ROUND_TRIPS: usize = 5_000;
+/// The number of frames in flight when frames are measured in bulk.
 const PIPELINE: usize = 256;
 const FLUSHES: usize = 300;
 const FLUSH_LEN: usize = 4096;
@@ -46,7 +50,7 @@ const KIND: ChannelKind = ChannelKind::new(200, 1);
 pub struct Sample {
     cores: Cores,
     messages: Messages,
-    /// Waking a thread, with a processor that sleeps and with one that is busy.
+    /// Microseconds to wake a thread: on an idle CPU, and on a busy one.
     wake: (f64, f64),
     flushes: Flushes,
 }
@@ -69,11 +73,11 @@ struct Cores {
 /// Messages over the transport.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Messages {
-    /// CPU of a lone frame at one end.
+    /// CPU time at one end for a frame that travels alone.
     lone_us: f64,
-    /// CPU of a frame among many, at one end.
+    /// CPU time at one end for a frame among many.
     frame_us: f64,
-    /// Half of a lone round trip.
+    /// Half of the round-trip time of a frame that travels alone.
     one_way_us: f64,
 }
 
@@ -103,6 +107,7 @@ impl Sample {
         let of = |what: fn(&Sample) -> f64| median(samples.iter().map(what));
         let mut costs = Calibration::checked_in();
         let cpu = &mut costs.cpu_us;
+        // Scale all CPU times by this machine's speed relative to the built-in table's, then set the measured ones.
         let there = cpu.order + cpu.execute + cpu.read;
         let here = of(|one| one.cores.order) + of(|one| one.cores.execute) + of(|one| one.cores.read);
         cpu.each_mut(|cost| *cost *= here / there);
@@ -130,7 +135,7 @@ fn failed(error: impl std::fmt::Display) -> Error {
     Error::Invalid(error.to_string())
 }
 
-/// The cores and codecs, in this thread.
+/// Measures the cores and codecs on a group with a single replica, in this thread.
 fn cores() -> Result<Cores> {
     let group = GroupId::GLOBAL;
     let groups = BTreeMap::from([(group, vec![ReplicaId(1)])]);
@@ -140,6 +145,7 @@ fn cores() -> Result<Cores> {
         Config { founding_level: multicast::Level::NEWEST, ..Config::new(group, ReplicaId(1), groups) },
     )?;
     let mut found = Cores::default();
+    // Runs the replica until it has nothing left to do. Log writes count as durable at once.
     let settle = |member: &mut Member, now: Time, found: &mut Cores| -> Result<()> {
         loop {
             let begun = cpu_us();
@@ -156,6 +162,8 @@ fn cores() -> Result<Cores> {
             }
         }
     };
+
+    // Let the replica become primary and open a session. These costs are discarded.
     for _ in 0..50 {
         now = now.after_ms(100);
         member.begin_turn(now)?;
@@ -166,6 +174,8 @@ fn cores() -> Result<Cores> {
     member.take(now, Input::Request(Ticket { mount: Link(0), request: 0 }, open));
     settle(&mut member, now, &mut found)?;
     found = Cores::default();
+
+    // Updates.
     let mut codecs = 0.0;
     for sequence in 1..=COMMANDS {
         let op = FsOp::Create {
@@ -200,6 +210,8 @@ fn cores() -> Result<Cores> {
     let count = COMMANDS as f64;
     found.order /= count;
     found.execute /= count;
+
+    // Reads, of the names just created.
     let begun = cpu_us();
     for number in 1..=COMMANDS {
         let op = ReadOp::Lookup { parent: root().ino, name: format!("file-{number}").into() };
@@ -212,13 +224,14 @@ fn cores() -> Result<Cores> {
         codec::decode_to_client(&bytes).map_err(failed)?;
     }
     found.read = (cpu_us() - begun) / count;
+
     found.request = codecs / count;
     // A message carries an entry, is encoded once and decoded once, and the core takes as long as for a command.
     found.message = found.order + found.request / 2.0;
     Ok(found)
 }
 
-/// How long it takes until a sleeping thread runs, in microseconds: with idle processors, and with one that both share.
+/// How long it takes until a sleeping thread runs, in microseconds: with idle CPUs, and if both threads share one.
 fn wake() -> Result<(f64, f64)> {
     let on = |shared: bool| {
         let both = std::thread::spawn(move || {
@@ -234,7 +247,7 @@ fn wake() -> Result<(f64, f64)> {
     Ok((on(false)?, on(true)?))
 }
 
-/// Half a round trip between two threads.
+/// The median of half a round trip between two threads, in microseconds.
 fn ping_pong() -> Result<f64> {
     let (there, back) = (mpsc::sync_channel::<()>(1), mpsc::sync_channel::<()>(1));
     let other = std::thread::spawn(move || {
@@ -256,7 +269,7 @@ fn ping_pong() -> Result<f64> {
     Ok(median(each))
 }
 
-/// Frames over the transport on the loopback.
+/// Measures frames over QUIC, against an echo server on loopback.
 fn messages() -> Result<Messages> {
     let authority = ClusterCa::create("calibration").map_err(failed)?;
     let node = authority.issue(Role::Node, "node").map_err(failed)?;
@@ -274,6 +287,7 @@ fn messages() -> Result<Messages> {
             }
         }
     });
+
     let found = asking.block_on(async {
         let endpoint = Endpoint::bind(EndpointConfig::client(client)).map_err(failed)?;
         let connection = endpoint.connect(address, "node").await.map_err(failed)?;
@@ -287,8 +301,9 @@ fn messages() -> Result<Messages> {
             receiver.recv().await.map_err(failed)?;
             each.push(asked.elapsed().as_secs_f64() * 1e6);
         }
-        // There and back again: four ends are at work.
+        // In a round trip the frame is sent twice and received twice, all in this process.
         let lone_us = (cpu_us() - begun) / ROUND_TRIPS as f64 / 4.0;
+
         let (begun, batches) = (cpu_us(), 4 * ROUND_TRIPS / PIPELINE);
         for _ in 0..batches {
             for _ in 0..PIPELINE {
@@ -301,6 +316,7 @@ fn messages() -> Result<Messages> {
         let frame_us = (cpu_us() - begun) / (batches * PIPELINE) as f64 / 4.0;
         Ok(Messages { lone_us, frame_us, one_way_us: median(each) / 2.0 })
     });
+
     asking.shutdown_timeout(Duration::from_millis(200));
     serving.shutdown_timeout(Duration::from_millis(200));
     found
@@ -321,12 +337,13 @@ fn measure_flushes(path: &Path) -> io::Result<Flushes> {
     let flush = |number: usize| {
         let (begun, used) = (Instant::now(), thread_cpu_us());
         log.write_durably((number * FLUSH_LEN) as u64, &block)?;
-        // The thread's CPU is counted apart.
+        // The cost table charges the thread's CPU time separately.
         Ok(begun.elapsed().as_secs_f64() * 1e6 - (thread_cpu_us() - used))
     };
     let mut each = (0..FLUSHES).map(flush).collect::<io::Result<Vec<f64>>>()?;
     each.sort_by(f64::total_cmp);
-    // Estimate an exponential tail from the faster half, which excludes the stalls of a shared disk.
+    // Fit a minimum plus an exponential tail, whose quantile `p` is `least - tail * ln(1 - p)`. Using the 10th and 50th
+    // percentiles excludes the stalls of a shared disk.
     let (tenth, middle) = (each[FLUSHES / 10], each[FLUSHES / 2]);
     let tail_us = (middle - tenth) / (0.9 / 0.5_f64).ln();
     Ok(Flushes { least_us: (tenth + tail_us * 0.9_f64.ln()).max(0.0), tail_us })

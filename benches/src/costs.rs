@@ -11,18 +11,18 @@ use crate::spec::Op;
 /// The upper bound of [`Machine::ahead`].
 const AHEAD_MAX: f64 = 0.9;
 
-/// Applications per mount from which [`Weight::among`] applies in full.
+/// The number of applications per mount from which [`Weight::among`] applies in full.
 const AMONG: usize = 16;
 /// Weights lie between this and its inverse.
 const WEIGHT_MAX: f64 = 4.0;
 
-/// Costs of a machine. Everything in microseconds of one CPU unless the name says otherwise.
+/// The costs of a machine. All are in microseconds of one CPU, unless the name says otherwise.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Calibration {
     /// Where the figures come from.
     pub machine: Machine,
-    /// CPU.
+    /// CPU times.
     pub cpu_us: Cpu,
     /// The disk of the log.
     pub disk: Disk,
@@ -83,13 +83,13 @@ pub struct Cpu {
     pub wake: f64,
     /// Waking a thread on a busy CPU.
     pub switch: f64,
-    /// A batch of frames goes to one peer, or comes while the receiver sleeps: system calls, packet, cryptography.
+    /// Sending a batch of frames to one peer, or receiving one while asleep: system calls, packet, cryptography.
     pub packet: f64,
     /// Each further frame of a batch, at each end.
     pub frame: f64,
     /// Decoding a client's request or encoding a reply.
     pub request: f64,
-    /// A replica's turn: queues, timers, the log's thread.
+    /// The fixed part of a replica's turn (one pass of its thread over its inputs): queues, timers, the log's thread.
     pub turn: f64,
     /// The ordering core, for each message between replicas.
     pub message: f64,
@@ -101,7 +101,7 @@ pub struct Cpu {
     pub store_batch: f64,
     /// Each update in a write of the store, unless [`Cpu::store_updates`] lists its kind.
     pub store_update: f64,
-    /// An answer from the state.
+    /// Answering a read from the state.
     pub read: f64,
     /// The log's thread writes a batch.
     pub log_batch: f64,
@@ -114,11 +114,11 @@ pub struct Cpu {
     pub fuse_cold: f64,
     /// A FUSE request that needs a node, including the application's part.
     pub fuse_call: f64,
-    /// The mount's part of asking a node, beside the network's.
+    /// The mount's own work for a request to a node, without that of the network.
     pub mount_call: f64,
     /// An invalidation of the kernel's cache.
     pub lent: f64,
-    /// The emulation of distances holds a packet. Only where all is emulated on one machine.
+    /// The WAN emulation delays a packet. Applies only if all processes share one machine.
     pub hold: f64,
     /// The backup, for each entry of a group that the node leads.
     #[serde(default)]
@@ -155,7 +155,7 @@ impl Weight {
 }
 
 impl Cpu {
-    /// An update in a write of the state store.
+    /// The cost of this kind of update in a write of the state store.
     #[must_use]
     pub fn store_update_of(&self, op: Op) -> f64 {
         self.store_updates.get(&op).copied().unwrap_or(self.store_update)
@@ -241,7 +241,7 @@ impl Calibration {
     /// Reads and validates a table.
     ///
     /// # Errors
-    /// If it cannot be read or makes no sense.
+    /// If the file is unreadable or malformed, or a value is out of range.
     pub fn load(path: &Path) -> Result<Calibration> {
         let bad = |problem: String| Error::File { path: path.into(), problem };
         let text = std::fs::read_to_string(path).map_err(|error| bad(error.to_string()))?;
@@ -250,6 +250,7 @@ impl Calibration {
         Ok(costs)
     }
 
+    /// Checks that all values are in range.
     pub(crate) fn check(&self) -> std::result::Result<(), String> {
         let mut cpu = self.cpu_us.clone();
         let others = [

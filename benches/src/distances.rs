@@ -6,13 +6,14 @@ use net::wan::Matrix;
 
 use crate::error::{Error, Result};
 
-/// Round trip inside a region, if the description of the network does not say.
+/// The round-trip time inside a region, if a single time is given for all pairs of regions.
 const LOCAL_RTT_MS: f64 = 0.2;
 
 /// One-way delays by region.
 #[derive(Clone, Debug)]
 pub struct Distances {
     names: Vec<String>,
+    /// Indexed by the sending region, then the receiving one.
     one_way: Vec<Vec<LinkDelay>>,
 }
 
@@ -29,7 +30,7 @@ impl Distances {
     /// From a preset, a file, or a single round trip for all pairs such as `80ms`.
     ///
     /// # Errors
-    /// If there are too few regions in it, or it makes no sense.
+    /// If the description is unreadable or invalid, or has too few regions.
     pub fn load(rtt: &str, regions: usize) -> Result<Distances> {
         let invalid = |error: net::Error| Error::Invalid(error.to_string());
         if let Some(rtt_ms) = rtt.strip_suffix("ms").and_then(|number| number.trim().parse::<f64>().ok()) {
@@ -121,6 +122,7 @@ const NINE: [&str; 9] = [
 const NINE_ADDED: [usize; 9] = [1, 2, 4, 0, 5, 6, 3, 7, 8];
 const THREE: [&str; 3] = ["us-west", "us-east", "eu-west"];
 
+/// A preset's delays, and its regions in the order in which experiments add them.
 fn preset(name: &str) -> net::Result<(Matrix, Vec<String>)> {
     let own = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect::<Vec<_>>();
     let names = if name == "ec2-9" { own(&NINE) } else { own(&THREE) };

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 /// An experiment that cannot be run or read.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A setting makes no sense.
+    /// A setting is invalid, or a measurement cannot be set up.
     #[error("{0}")]
     Invalid(String),
     /// A file cannot be used.

@@ -27,7 +27,7 @@ pub fn all() -> Result<Vec<Experiment>> {
 /// The built-in experiment of this name, or else the one in the file of this name.
 ///
 /// # Errors
-/// If there is neither, or the file makes no sense.
+/// If there is neither, or the file is invalid.
 pub fn find(name: &str) -> Result<Experiment> {
     // Earlier releases knew the scaling figure only by its letter.
     let name = if name == "scaling" { "h" } else { name };

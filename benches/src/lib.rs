@@ -1,8 +1,9 @@
-//! The geo-scalability lab: the shipped cores in virtual time, with costs measured on a machine.
+//! Benchmarks. The main one is the *lab* (`globalfs bench geo`), which simulates clusters in virtual time: it runs the
+//! shipped cores, and charges their work from a table of [`costs`] that were measured on a machine.
 //!
-//! [`world::play`] runs one point of an experiment; the same point, costs and seed give the same figures, byte for
-//! byte. [`multicast`] measures the ordering protocol alone on real processes, and [`fs`] measures any file system
-//! through its system calls.
+//! An experiment consists of *points*, each the settings of one run. [`world::play`] simulates one point; the same
+//! point, costs and seed give the same figures, byte for byte. [`multicast`] measures the ordering protocol alone on
+//! real processes, and [`fs`] measures any file system through its system calls.
 
 pub mod calibrate;
 pub mod costs;

@@ -1,10 +1,11 @@
-//! A baseline that is a model, not code: local and global streams merged deterministically, as Multi-Ring Paxos does.
+//! A baseline for comparison: local and global streams merged deterministically, as Multi-Ring Paxos does. This is an
+//! analytical model, which runs none of the shipped code.
 //!
 //! Every region's replicas deliver from two streams, their own and a global one, one message of each in turn. Streams
-//! without traffic are filled with skips: every [`SKIP_MS`] the coordinator of the global stream proposes as many as
-//! are missing to the common rate. A local command is thus delivered when its own stream has decided it **and** the
-//! global stream's messages of the same turn are known in the region. Drawn are only the moments at which commands
-//! come; queues are not modelled.
+//! without traffic are filled with *skips*, empty messages: every [`SKIP_MS`] the coordinator of the global stream
+//! proposes as many as it needs to reach the common rate. A local command is thus delivered when its own stream has
+//! decided it **and** the global stream's messages of the same turn are known in the region. Arrival times are drawn at
+//! random; queues are not modelled.
 
 use crate::costs::Calibration;
 use crate::distances::Distances;
@@ -13,20 +14,24 @@ use crate::rng::Rnd;
 use crate::spec::{Op, Point, Scope};
 use crate::stats::{Outcome, Recorder};
 
-/// Interval of the global coordinator's skips. Published configurations use 5 to 100 ms; this is the kindest.
+/// The interval of the global coordinator's skips. Published configurations use 5 to 100 ms; this value favours the
+/// baseline most.
 pub const SKIP_MS: f64 = 5.0;
+/// The number of commands sampled per point.
 const DRAWS: usize = 20_000;
+/// Nanoseconds per millisecond.
 const MS: f64 = 1_000_000.0;
 
 /// Draws the latencies of a point.
 ///
 /// # Errors
-/// If the distances make no sense.
+/// If the point or its distances are invalid.
 pub fn play(point: &Point, costs: &Calibration, seed: u64) -> Result<Outcome> {
     point.check()?;
     let distances = Distances::load(&point.rtt, point.regions)?;
     let one_way = |a: usize, b: usize| distances.one_way_ns(a, b) as f64 / MS;
     let rtt = |a: usize, b: usize| one_way(a, b) + one_way(b, a);
+
     // The global stream has an acceptor in each of up to three regions; its coordinator is in the first.
     let acceptors = point.regions.min(3);
     let mut answers: Vec<f64> = (0..acceptors).map(|region| rtt(0, region)).collect();
@@ -34,14 +39,19 @@ pub fn play(point: &Point, costs: &Calibration, seed: u64) -> Result<Outcome> {
     let cpu = &costs.cpu_us;
     let flush_ms = (costs.disk.flush_us + costs.disk.flush_tail_us) / 1_000.0;
     let work_ms = (2.0 * cpu.packet + 2.0 * cpu.wake + cpu.order + cpu.execute + cpu.store_batch) / 1_000.0;
+    // The time for the coordinator to decide a global message: a round trip to a majority, a flush and CPU work.
     let quorum_ms = answers[acceptors / 2].max(rtt(0, 0)) + flush_ms + work_ms;
+    // The time from a global proposal until a region knows the decision.
     let decided_ms = |region: usize| quorum_ms + one_way(0, region);
+    // A local command on its own: a round trip to the replicas and one among them.
     let local_ms = |region: usize| rtt(region, region) * 2.0 + flush_ms + work_ms;
+
     let mut random = Rnd::new(seed, 7);
     let mut recorder = Recorder::new(point.regions, false);
     recorder.since = Some(0);
     for draw in 0..DRAWS {
         let region = draw % point.regions;
+        // A command arrives at a random time between two skips, and waits for the next.
         let wait_ms = random.unit() * SKIP_MS;
         let merged_ms = wait_ms + decided_ms(region);
         let op = point.ops.first().copied().unwrap_or(Op::Write);
@@ -52,8 +62,9 @@ pub fn play(point: &Point, costs: &Calibration, seed: u64) -> Result<Outcome> {
         };
         recorder.done(0, (region, region), op, scope, (latency_ms * MS) as u64);
     }
+
     let mut outcome = recorder.outcome(point, 1_000_000_000, 0);
-    // A closed loop: each application waits for its command.
+    // The rates follow from the latencies, because the loop is closed: each application waits for its command.
     let mean = |outcome: &Outcome| {
         let total: u64 = outcome.ops.iter().map(|op| op.latency.count).sum();
         outcome.ops.iter().map(|op| op.latency.mean_ms * op.latency.count as f64).sum::<f64>() / total.max(1) as f64

@@ -17,7 +17,7 @@ use crate::stats::median;
 
 /// The time between probes on one CPU; a probe takes about 0.5 % of it.
 const INTERVAL: Duration = Duration::from_millis(25);
-/// On machines with more processors, the others are taken to be like these.
+/// The most CPUs that are probed. Any others are assumed to behave alike.
 const WATCHED_MAX: usize = 8;
 /// The probe's mix of arithmetic and system calls, which slows down on a busy host as creating files does.
 const ADDITIONS: u64 = 20_000;
@@ -63,6 +63,7 @@ impl NoiseMonitor {
     pub fn end(mut self) -> HostNoise {
         let passed: Vec<f64> =
             cpu_times_us().iter().zip(&self.times_before).map(|(now, before)| now - before).collect();
+        // Field 7 is the steal time.
         let taken = passed.get(7).copied().unwrap_or(0.0) / passed.iter().sum::<f64>().max(1.0);
         self.over.store(true, Ordering::Relaxed);
         let threads = std::mem::take(&mut self.threads).into_iter();
@@ -80,6 +81,7 @@ impl Drop for NoiseMonitor {
     }
 }
 
+/// Probes one CPU until `over` is set, and returns the CPU time of each probe in microseconds.
 fn watch(processor: usize, over: &AtomicBool) -> Vec<f64> {
     let mut own = CpuSet::new();
     own.set(processor);
@@ -98,7 +100,7 @@ fn watch(processor: usize, over: &AtomicBool) -> Vec<f64> {
     }
 }
 
-/// Times of all processors since the start: user, nice, system, idle, iowait, irq, softirq, steal.
+/// The times of all processors since boot: user, nice, system, idle, iowait, irq, softirq, steal.
 fn cpu_times_us() -> Vec<f64> {
     let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     let fields = stat.lines().next().unwrap_or_default().split_whitespace().skip(1);
@@ -106,7 +108,8 @@ fn cpu_times_us() -> Vec<f64> {
     fields.take(8).map(|field| field.parse().unwrap_or(0.0) * each_us).collect()
 }
 
-/// Arithmetic that keeps a whole core busy, which suffers most from another guest in it, and system calls.
+/// Runs one probe and returns its CPU time in microseconds. It has system calls, and arithmetic that keeps a whole core
+/// busy and so suffers most from another guest on that core.
 fn piece() -> f64 {
     let begun = thread_cpu_us();
     let (mut a, mut b, mut c, mut d, mut e, mut f) = (1_u64, 2_u64, 3_u64, 4_u64, 5_u64, 6_u64);

@@ -1,4 +1,4 @@
-//! Experiments: a question, base settings, and the settings to sweep.
+//! Experiments: a question, base settings, and the settings to sweep. Each combination of settings is a *point*.
 
 pub use cluster::config::Follow;
 use serde::{Deserialize, Serialize};
@@ -24,11 +24,11 @@ pub(crate) fn following(follow: Follow) -> &'static str {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Op {
-    /// Open and read a small file that this mount has not read before: a look at the name, then at the content.
+    /// Open and read a small file that this mount has not read before: a lookup, then a read of the content.
     Read,
-    /// Read it again: the mount's memory answers.
+    /// Read a small file again: the mount answers from its cache.
     Reread,
-    /// Look at a name that this mount does not know.
+    /// Look up a name that this mount has not cached.
     Stat,
     /// Create a file, write its content, close it: one update.
     Create,
@@ -114,7 +114,7 @@ impl Scope {
 pub enum Ordering {
     /// Only commands that conflict wait for each other.
     ConflictAware,
-    /// One key for everything: classic atomic multicast, the same code.
+    /// Classic atomic multicast: the same code, but every command conflicts with every other.
     Classic,
     /// Deterministic merge of a local and a global stream, as Multi-Ring Paxos does: a model of its own
     /// ([`crate::merge`]).
@@ -200,8 +200,8 @@ pub struct Point {
     pub far_readers: usize,
     /// All nodes and mounts share one machine, as `globalfs up` has it.
     pub one_machine: bool,
-    /// The applications of a region work in one folder, which their kernel locks for each change of a name. Else they
-    /// do as if each had one of its own.
+    /// The applications of a region share one directory, which the kernel locks for each change of a name. Otherwise
+    /// they run as if each had its own.
     pub one_folder: bool,
 }
 
@@ -307,7 +307,7 @@ pub fn percent(share: f64) -> f64 {
 pub enum Figure {
     /// Bars of throughput.
     Bars,
-    /// Lines of throughput per region, one region being one.
+    /// Lines of throughput per region, relative to that of the smallest cluster.
     Normalised,
     /// A table of medians by distance, shaded.
     Heat,
@@ -392,10 +392,10 @@ impl Experiment {
         Ok(experiment)
     }
 
-    /// All combinations that make sense: one region has no others.
+    /// All combinations of the swept settings, except impossible ones such as remote operations with a single region.
     ///
     /// # Errors
-    /// If a point makes no sense.
+    /// If the number of seeds or a point's setting is out of range.
     pub fn points(&self) -> Result<Vec<Point>> {
         if !(1..=SEEDS_MAX).contains(&self.seeds) {
             return Err(Error::Invalid(format!("{} seeds: the number must be 1 to {SEEDS_MAX}", self.seeds)));
@@ -423,6 +423,7 @@ impl Experiment {
         points = each(points, &sweep.rtt, |point, rtt| point.rtt.clone_from(rtt));
         points = each(points, &sweep.clients, |point, &clients| point.clients = clients);
         points = each(points, &sweep.regions, |point, &regions| point.regions = regions);
+
         points.retain(Point::is_possible);
         if self.figure == Figure::Talk {
             points.retain(|point| point.locality >= 1.0 || point.regions == TALK_REGIONS);
@@ -437,7 +438,8 @@ impl Experiment {
 }
 
 impl Point {
-    /// Moves are between subtrees and nothing else is; one region has no other.
+    /// False if the settings contradict each other. The cross scope and a workload of only moves require each other,
+    /// and a single region can have neither moves nor a purely remote workload.
     fn is_possible(&self) -> bool {
         let cross = self.elsewhere == Scope::Cross && self.locality < 1.0;
         let moves = self.ops == [Op::Move];
@@ -447,6 +449,7 @@ impl Point {
     }
 }
 
+/// Replaces each point by one copy per value, changed by `set`. Without values the points stay as they are.
 fn each<T>(points: Vec<Point>, values: &[T], set: impl Fn(&mut Point, &T)) -> Vec<Point> {
     if values.is_empty() {
         return points;

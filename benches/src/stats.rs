@@ -7,15 +7,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::spec::{Op, Point, Scope};
 
-/// Latencies are kept to three digits, up to this one.
+/// The largest latency that a histogram records. Values have three significant digits.
 const LATENCY_NS_MAX: u64 = 600_000_000_000;
-/// Points of a distribution that a report draws.
+/// The quantiles that a report draws of a distribution.
 const QUANTILES: [f64; 19] =
     [0.0, 0.01, 0.05, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 0.95, 0.97, 0.98, 0.99, 0.995, 0.999, 1.0];
 /// One step of a timeline.
 pub const TIMELINE_STEP_MS: u64 = 500;
 
-/// The median; 0 of nothing.
+/// The median; 0 if there are no values.
 pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     let mut values: Vec<f64> = values.into_iter().collect();
     values.sort_by(f64::total_cmp);
@@ -131,7 +131,7 @@ pub struct Summary {
     pub p99_ms: f64,
     /// The longest.
     pub max_ms: f64,
-    /// Share of operations, and the latency that they do not exceed.
+    /// Pairs of a quantile (0 to 1) and its latency.
     pub quantiles_ms: Vec<(f64, f64)>,
 }
 
@@ -169,7 +169,7 @@ pub struct TimelineSample {
 /// Traffic between regions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct WanTraffic {
-    /// Frames per operation.
+    /// Batches of frames per operation.
     pub messages_per_op: f64,
     /// Bytes of frames per operation, without the transport's own.
     pub bytes_per_op: f64,
@@ -190,7 +190,7 @@ pub struct Lag {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ThreadKind {
-    /// Programs, and the mounts' threads towards the kernel.
+    /// The applications, and the mounts' FUSE threads.
     Kernel,
     /// The mounts' network threads.
     MountNetwork,
@@ -198,9 +198,9 @@ pub enum ThreadKind {
     NodeNetwork,
     /// The replicas' threads.
     Replica,
-    /// The nodes' log threads.
+    /// The nodes' log and backup threads.
     Log,
-    /// The emulation of distances.
+    /// The WAN emulation.
     Emulation,
 }
 
@@ -265,7 +265,7 @@ impl Outcome {
     }
 }
 
-/// Collects statistics during a run.
+/// Collects statistics during a run. Times are virtual nanoseconds.
 #[derive(Debug, Default)]
 pub struct Recorder {
     /// The start of the measurement; `None` during the warm-up.
@@ -274,14 +274,16 @@ pub struct Recorder {
     /// Latencies by route, if `with_routes` is set.
     routes: BTreeMap<(Op, Scope), RouteLatencies>,
     with_routes: bool,
+    /// The number of measured operations, by region.
     regions: Vec<u64>,
+    /// By step and region: the number of operations, and the latencies of the local ones.
     timeline: BTreeMap<(u64, usize), (u64, Latencies)>,
     with_timeline: bool,
-    /// Frames between regions.
+    /// The number of batches of frames sent between regions.
     pub wide_messages: u64,
     /// Their bytes.
     pub wide_bytes: u64,
-    /// When the primary executed an entry.
+    /// When the primary applied each batch that the far replica has not yet, by the batch's last log index.
     pub executed: BTreeMap<u64, u64>,
     /// Lag of the far replica.
     pub lag: Latencies,
@@ -290,7 +292,9 @@ pub struct Recorder {
     /// Reads in the far region without that clock.
     pub plain_reads: Latencies,
     far_reads: u64,
+    /// CPU time, by kind of thread.
     used_us: BTreeMap<ThreadKind, f64>,
+    /// The number of wake-ups, by kind of thread.
     woken: BTreeMap<ThreadKind, u64>,
     /// Time that applications spent preparing their operations.
     prepared_ns: u64,
@@ -311,7 +315,7 @@ impl Recorder {
         Recorder { with_routes, ..self }
     }
 
-    /// Records a completed operation.
+    /// Records a completed operation. `route` is the application's region and the target subtree.
     pub fn done(&mut self, now: u64, route: (usize, usize), op: Op, scope: Scope, latency_ns: u64) {
         let Some(since) = self.since else { return };
         let region = route.0;
@@ -330,16 +334,17 @@ impl Recorder {
         }
     }
 
-    /// An application has ended an operation, and begins its next cycle.
+    /// Records that an application has ended an operation. A *cycle* lasts from one such end to the next.
     pub fn end_cycle(&mut self, application: usize, now: u64) {
         let (before, during) = self.cycles.entry(application).or_default();
         *(if self.since.is_some() { during } else { before }) = Some(now);
     }
 
-    /// The mean time that an application took for its measured operations. `None` unless all have ended one during the
-    /// warm-up, and one since.
+    /// The mean over the applications of the time that their measured cycles took together. `None` unless each has
+    /// ended an operation during the warm-up, and one since.
     ///
-    /// Applications that are answered together stay together, so a fixed interval gains or loses a whole batch at its ends.
+    /// Rates are taken over this time. Applications that are answered together stay together, so a fixed interval would
+    /// gain or lose a whole batch at its ends.
     #[must_use]
     pub fn cycles_ns(&self, applications: usize) -> Option<u64> {
         let spans = self.cycles.values().map(|(before, during)| Some((*during)? - (*before)?));
@@ -361,14 +366,14 @@ impl Recorder {
         }
     }
 
-    /// A thread that slept has been woken.
+    /// Records a wake-up of a sleeping thread.
     pub fn woke(&mut self, part: ThreadKind) {
         if self.since.is_some() {
             *self.woken.entry(part).or_default() += 1;
         }
     }
 
-    /// A read in the far region is done.
+    /// Records a read in the far region. It is `causal` if it carried the clock of the newest update.
     pub fn far_read(&mut self, latency_ns: u64, causal: bool) {
         if self.since.is_some() {
             self.far_reads += 1;
@@ -377,7 +382,7 @@ impl Recorder {
         }
     }
 
-    /// A frame goes between regions.
+    /// Records a batch of frames that is sent between regions.
     pub fn crosses(&mut self, bytes: usize) {
         if self.since.is_some() {
             self.wide_messages += 1;
@@ -401,6 +406,7 @@ impl Recorder {
             latency: latencies.summary(),
             typical_ms: self.routes.get(&(op, scope)).map(RouteLatencies::typical_ms),
         });
+
         let step_s = TIMELINE_STEP_MS as f64 / 1_000.0;
         let mut timeline = Vec::new();
         if self.with_timeline {
@@ -419,6 +425,8 @@ impl Recorder {
                 }
             }
         }
+
+        // The wait of a causal read is its latency beyond the median of the plain reads.
         let lag = (point.far_readers > 0).then(|| {
             let usual_ns = (self.plain_reads.quantile_ms(0.5) * 1e6) as u64;
             let mut wait = Latencies::default();
@@ -430,6 +438,7 @@ impl Recorder {
             }
             Lag { applied: self.lag.summary(), causal_wait: wait.summary(), reads_per_second: rate(self.far_reads) }
         });
+
         Outcome {
             point: point.clone(),
             ops: ops.collect(),

@@ -1,4 +1,4 @@
-//! Plays the points of an experiment, several at a time. Each has a thread; results are in the points' order.
+//! Simulates the points of an experiment in parallel. Each run uses one thread; results are in the points' order.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -20,7 +20,7 @@ pub struct Settings<'a> {
     pub seed: u64,
     /// The number of consecutive seeds.
     pub seeds: usize,
-    /// Points at a time.
+    /// The number of runs in parallel.
     pub threads: usize,
 }
 

@@ -43,7 +43,7 @@ pub struct Row {
     pub threads: usize,
     /// Operations done.
     pub ops: u64,
-    /// Bytes moved, where that counts.
+    /// The bytes read or written; zero except for the sequential workloads.
     pub bytes: u64,
     /// From the first thread's start to the last one's end.
     pub elapsed: Duration,

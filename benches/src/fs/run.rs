@@ -1,4 +1,5 @@
-//! Runs workloads on threads, within time and count, and cleans up.
+//! Runs each workload on threads until its time or count is reached, and removes its files afterwards. A *site* is one
+//! directory under test.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -40,8 +41,10 @@ pub fn run(plan: &Plan, progress: &Progress) -> Result<Report> {
     let _watch = interrupt::watch(interrupted.clone())?;
     let runs = progress.count("runs");
     runs.set_total((plan.dirs.len() * plan.workloads.len() * plan.threads.len()) as u64);
+
     let mut report = Report { dirs: plan.dirs.clone(), ..Report::default() };
     let all: Vec<usize> = (0..plan.dirs.len()).collect();
+    // Each chunk of directories is measured at the same time: all of them, or one.
     for together in all.chunks(if plan.together { all.len().max(1) } else { 1 }) {
         let mut homes = Vec::new();
         for &at in together {
@@ -65,6 +68,7 @@ pub fn run(plan: &Plan, progress: &Progress) -> Result<Report> {
                 progress,
             })
             .collect();
+
         for &workload in &plan.workloads {
             for (turn, &threads) in plan.threads.iter().enumerate() {
                 let threads = if workload.single_threaded() { 1 } else { threads };
@@ -94,6 +98,7 @@ fn measure(sites: &[Site<'_>], workload: Workload, threads: usize) -> Vec<io::Re
     // Removed only when all sites are done: one site's cleanup must not load another's measurement.
     let mut folders = Vec::new();
     let prepared: Vec<_> = sites.iter().map(|site| site.prepare(workload, threads, &mut folders)).collect();
+    // The threads of all sites start measuring together.
     let ready = &Barrier::new(prepared.iter().flatten().map(Vec::len).sum());
     std::thread::scope(|scope| {
         let mut running = Vec::new();
@@ -145,6 +150,7 @@ impl Site<'_> {
         Ok(workers)
     }
 
+    /// Runs each worker on its own thread. They prepare their files, and start measuring when all have reached `ready`.
     fn on_threads(&self, workload: Workload, workers: Vec<Worker>, ready: &Barrier) -> io::Result<Vec<ThreadResult>> {
         let done = AtomicU64::new(0);
         let threads = workers.len();
@@ -154,7 +160,7 @@ impl Site<'_> {
                 scope.spawn(move || {
                     let until = Instant::now() + time;
                     let prepared = worker.prepare(|| Instant::now() < until && !interrupted.load(Ordering::Relaxed));
-                    // Also after a failure: the others wait here.
+                    // Wait even after a failure, or the other threads would block here forever.
                     ready.wait();
                     prepared?;
                     let watch = (number == 0).then(NoiseMonitor::start);
@@ -177,6 +183,8 @@ impl Site<'_> {
     }
 }
 
+/// Repeats a worker's operation until its time or count is reached. `done` counts the site's operations for the
+/// progress display.
 fn work(worker: &mut Worker, time: Duration, interrupted: &AtomicBool, done: &AtomicU64) -> io::Result<ThreadResult> {
     let latencies = Histogram::new_with_bounds(1, LATENCY_US_MAX, LATENCY_DIGITS).map_err(io::Error::other)?;
     let started = Instant::now();
@@ -191,12 +199,14 @@ fn work(worker: &mut Worker, time: Duration, interrupted: &AtomicBool, done: &At
         measured.bytes += bytes;
         done.fetch_add(1, Ordering::Relaxed);
     }
+    // The final sync of a large file counts toward the elapsed time, but not toward any latency.
     if worker.finish()? {
         measured.ended = Instant::now();
     }
     Ok(measured)
 }
 
+/// Combines the threads' measurements into one row.
 fn merge(dir: &Path, workload: Workload, threads: usize, measured: &[ThreadResult]) -> io::Result<Row> {
     let mut latencies =
         Histogram::<u64>::new_with_bounds(1, LATENCY_US_MAX, LATENCY_DIGITS).map_err(io::Error::other)?;

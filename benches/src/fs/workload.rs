@@ -10,7 +10,7 @@ const SMALL_LEN: usize = 1 << 10;
 const LIST_LEN: u64 = 1_000;
 /// Files that `read` and `stat` cycle through.
 const KNOWN_FILES: u64 = 256;
-/// One call of a sequential write or read.
+/// The bytes per call of a sequential write or read.
 const SEQUENTIAL_LEN: usize = 1 << 20;
 /// Directories of a tree, and files in each.
 const TREE_DIRS: u64 = 10;
@@ -102,7 +102,7 @@ impl Workload {
 pub struct Worker {
     workload: Workload,
     folder: PathBuf,
-    /// Where `rename-across` goes.
+    /// The second directory of `rename-across`.
     other: PathBuf,
     count: u64,
     /// Length of the large file.
@@ -110,7 +110,7 @@ pub struct Worker {
     /// The number of files prepared for `read` and `stat`.
     known_files: u64,
     buffer: Vec<u8>,
-    /// The large file while it is written or read, and how far.
+    /// The large file while it is written or read, and the bytes done so far.
     large: Option<(File, u64)>,
 }
 
@@ -118,7 +118,7 @@ impl Worker {
     /// A worker for two existing, empty directories. It performs at most `count` operations.
     pub fn new(workload: Workload, folder: PathBuf, other: PathBuf, count: u64, size: u64) -> Worker {
         let len = if workload.moves_bytes() { SEQUENTIAL_LEN } else { SMALL_LEN };
-        // Not all zeros: some file systems know how to make those cheap.
+        // Not all zeros, which some file systems store more cheaply.
         let buffer = (0..len).map(|at| (at * 31 % 251) as u8).collect();
         Worker { workload, folder, other, count, size, known_files: 1, buffer, large: None }
     }
@@ -212,6 +212,7 @@ impl Worker {
         fs::rename(from.join(format!("f{number}")), to.join(format!("f{}", number + 1)))
     }
 
+    /// Writes the next part of the large file and returns its length; `None` when the file is complete.
     fn write_on(&mut self) -> io::Result<Option<u64>> {
         let (file, done) = match &mut self.large {
             Some(large) => large,
@@ -226,6 +227,7 @@ impl Worker {
         Ok(Some(len))
     }
 
+    /// Reads the next part of the large file and returns its length; `None` at its end.
     fn read_on(&mut self) -> io::Result<Option<u64>> {
         let (file, done) = match &mut self.large {
             Some(large) => large,

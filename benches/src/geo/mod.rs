@@ -95,7 +95,7 @@ fn make_folder(out: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Writes a report; an empty one does not replace what may be there.
+/// Writes a report. An empty one is an error, so that it does not replace an earlier report.
 fn save(report: &Report, out: &Path) -> Result<()> {
     if report.parts.is_empty() && report.validation.is_empty() {
         let exit = if report.conditions.interrupted { ErrorKind::Interrupted } else { ErrorKind::Other };
@@ -119,7 +119,7 @@ fn empty(calibration: Calibration, seed: u64, simulated: bool) -> Report {
     Report { schema: SCHEMA, conditions, parts: Vec::new(), validation: Vec::new() }
 }
 
-/// The commit of the program's sources, if it runs beside them.
+/// The program's version, with the commit of its source directory if that exists on this machine.
 fn commit() -> String {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
     let git = |args: &[&str]| {
@@ -137,7 +137,7 @@ fn commit() -> String {
     }
 }
 
-/// Processor, CPUs, memory, system.
+/// Describes this machine: CPUs, processor model, memory and kernel.
 fn machine() -> String {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);

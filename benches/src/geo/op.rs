@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use crate::fs::workload::write_small;
 use crate::spec::Op;
 
-/// Threads that make files.
+/// The number of threads that create or remove files outside of the measurement.
 pub const MAKERS: usize = 16;
 
 /// True if another mount must create the files, so that this one has not cached them.
@@ -16,7 +16,8 @@ pub fn needs_another_author(op: Op) -> bool {
     matches!(op, Op::Read | Op::Stat)
 }
 
-/// An operation on the file `at`, or on `fresh`, which does not exist yet; `number` is how many came before.
+/// Performs one operation. `at` is an existing file, and `fresh` the unused path for a create, mkdir or rename.
+/// `number` counts the earlier operations.
 pub fn perform(op: Op, at: &Path, fresh: &Path, number: usize, bytes: &[u8]) -> io::Result<()> {
     match op {
         Op::Create => write_small(fresh, bytes)?,

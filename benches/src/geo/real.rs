@@ -1,4 +1,8 @@
-//! `bench geo --real`: runs the lab's workloads on the mounts of a cluster, then simulates them.
+//! `bench geo --real`: checks the lab's accuracy. It runs the lab's workloads on the mounts of a cluster, then
+//! simulates them, and reports both results side by side.
+//!
+//! A *case* is one workload: an operation, a scope and a number of applications per region. A *round* measures every
+//! case once, in all regions at the same time. Each application is a thread, a `Worker`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,7 +42,7 @@ const LOADED_CASES: [(Op, Scope); 6] = [
 ];
 /// Factor on the duration of loaded remote cases, in which the time before queues build up would weigh too much.
 const LOADED_AFAR: u32 = 6;
-/// A replica in another region may be a moment behind the one that has acknowledged.
+/// A pause that lets replicas in other regions catch up with the one that has acknowledged an update.
 const SETTLE: Duration = Duration::from_millis(500);
 /// The pause before a single-group case. A group reports its progress to others for ten seconds after a request from a
 /// mount that has used them; the simulation starts without that traffic.
@@ -66,7 +70,7 @@ pub struct RealPlan {
     pub calibration: Calibration,
     /// The report's directory.
     pub out: PathBuf,
-    /// How often everything is measured.
+    /// How often each case is measured.
     pub rounds: usize,
     /// The seed of the simulation.
     pub seed: u64,
@@ -118,6 +122,7 @@ pub struct RepeatPlan {
 /// Simulates the workloads of earlier runs again, and writes the report.
 pub fn resimulate(plan: RepeatPlan, progress: &Progress) -> Result<Report> {
     let mut found = plan.measured;
+    // A file with only cost samples has no regions.
     found.retain(|run| run.regions > 0);
     if found.is_empty() {
         return Err(Failure::new(
@@ -139,6 +144,7 @@ pub fn resimulate(plan: RepeatPlan, progress: &Progress) -> Result<Report> {
     Ok(report)
 }
 
+/// Simulates the workloads of these runs, and returns a report that compares the results.
 fn simulate(
     found: &[Measurements],
     calibration: &Calibration,
@@ -159,7 +165,7 @@ fn simulate(
     Ok(report)
 }
 
-/// Measures all workloads on the mounts.
+/// Measures all cases on the mounts and appends the results to `real`, which keeps them after an error.
 fn one_round(
     plan: &RealPlan,
     names: &[String],
@@ -173,14 +179,15 @@ fn one_round(
         progress.step(format!("round {} of {}: {what}", round + 1, plan.rounds));
     };
     let site = Site::prepare(plan, names, cases, round, progress)?;
-    // Preparing the directories has taken each mount to every group.
+    // While it created the directories, each mount has used every group.
     let mut last = Scope::Cross;
     for &work in cases {
         let Case { op, scope, clients, .. } = work;
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        // A mount that comes from another scope, or has made files for another region, has asked two groups in turn.
+        // A single-group case needs the long pause if the mounts have just used other groups: in a case of another
+        // scope, or to create files for another region.
         let is_alone = matches!(scope, Scope::Local | Scope::Global);
         let settles = last != scope || needs_another_author(op);
         last = scope;
@@ -222,7 +229,7 @@ fn cases(plan: &RealPlan) -> Vec<Case> {
         let is_possible = regions > 1 || matches!(scope, Scope::Local | Scope::Global);
         is_possible && (plan.ops.is_empty() || plan.ops.contains(&op))
     });
-    // Group the cases so that few need the long pause.
+    // Group the cases so that few need the long pause, `QUIET`.
     cases.sort_by_key(|&(op, scope, _)| (scope, needs_another_author(op)));
     cases.into_iter().enumerate().map(|(number, (op, scope, clients))| Case { number, op, scope, clients }).collect()
 }
@@ -251,6 +258,7 @@ struct Site<'a> {
     names: &'a [String],
     cases: &'a [Case],
     progress: &'a Progress,
+    /// The prefix of the directories' names, unique to this process and round.
     tag: String,
 }
 
@@ -273,11 +281,13 @@ impl Drop for Site<'_> {
                 self.progress.warn(format!("cannot remove {path}: {error}; remove it manually"));
             }
         };
+
         // Remove through the nearest mount, and in parallel, because the global group is far from all of them.
         let folder =
             |(work, region, group): (_, _, Option<usize>)| self.folder_of(work, group.unwrap_or(0), region, group);
         let parts =
             self.folders().filter(|&(work, ..)| is_once(work.op)).map(folder).flat_map(|whole| parts_of(&whole));
+        // The subdirectories of single-use files go first, so that several threads share a large directory's files.
         for folders in [parts.collect::<Vec<_>>(), self.folders().map(folder).collect()] {
             std::thread::scope(|scope| {
                 for part in 0..MAKERS {
@@ -294,6 +304,7 @@ impl Drop for Site<'_> {
 }
 
 impl<'a> Site<'a> {
+    /// Creates the directories of all cases, each through the mount of the region that works in it.
     fn prepare(
         plan: &'a RealPlan,
         names: &'a [String],
@@ -311,7 +322,8 @@ impl<'a> Site<'a> {
         Ok(site)
     }
 
-    /// Work, region and group of each directory.
+    /// Each directory as: its case, the region that works in it, and the subtree that holds it (`None`: the global
+    /// one).
     fn folders(&self) -> impl Iterator<Item = (Case, usize, Option<usize>)> {
         let regions = self.names.len();
         self.cases.iter().flat_map(move |&work| {
@@ -369,9 +381,9 @@ struct Worker {
     folders: Vec<PathBuf>,
     /// The prefix of this worker's file names.
     name: String,
-    /// The existing files, by directory.
+    /// The existing files: one per directory, or all in the order of use if the operation uses each only once.
     files: Vec<PathBuf>,
-    /// The other end of moves.
+    /// The directory in another region's subtree to and from which the file is moved.
     other: PathBuf,
     random: Rnd,
     /// Operations done, including the warm-up.
@@ -383,6 +395,7 @@ struct Worker {
 }
 
 impl Worker {
+    /// Creates application `number` out of `of`, with the files that it needs, and warms it up.
     fn prepare(site: &Site<'_>, work: Case, number: usize, of: usize) -> io::Result<Worker> {
         let Case { op, scope, .. } = work;
         let regions = site.names.len();
@@ -397,6 +410,8 @@ impl Worker {
         let (files, latencies) = (Vec::new(), RouteLatencies::default());
         let mut worker =
             Worker { region, op, size, folders, name, files, other, random, done: 0, latencies, took: Duration::ZERO };
+
+        // `author` is the region whose mount creates the files.
         let author = if needs_another_author(op) { (region + 1) % regions } else { region };
         let count = match scope {
             _ if !is_once(op) => groups.len(),
@@ -407,6 +422,8 @@ impl Worker {
             worker.begin()?;
             return Ok(worker);
         }
+
+        // The files' paths through a given mount. They alternate between the subtrees.
         let paths = |mount: usize| -> Vec<PathBuf> {
             let folder = |at: usize| {
                 let whole = site.folder_of(work, mount, region, groups[at % groups.len()]);
@@ -419,6 +436,7 @@ impl Worker {
             wholes.flat_map(|whole| parts_of(&whole)).try_for_each(fs::create_dir_all)?;
         }
         make_all(&paths(author), size)?;
+
         worker.files = paths(region);
         if op == Op::Reread {
             worker.files.iter().try_for_each(|path| fs::read(path).map(drop))?;
@@ -430,8 +448,8 @@ impl Worker {
         Ok(worker)
     }
 
-    /// The first operation in each place does not count: it opens sessions and streams, and the mount comes from
-    /// elsewhere.
+    /// Does one unmeasured operation in each directory, because the first one opens sessions and streams, and the mount
+    /// may have last used another group.
     fn begin(&mut self) -> io::Result<()> {
         let bytes = vec![b'x'; self.size];
         (0..self.folders.len()).try_for_each(|_| self.step(&bytes).map(drop))

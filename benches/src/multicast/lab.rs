@@ -1,4 +1,5 @@
-//! Starts the members, lets them begin together, gathers what they report.
+//! The parent process of a measurement: starts one process (a *member*) per replica, starts the load on all together,
+//! and merges their reports.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -17,17 +18,18 @@ use crate::error::{Error, Result};
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const END_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Measures one point. `program` and `arguments` start a process that plays [`super::run_member`]; `dir` is made, and
-/// removed at the end.
+/// Measures one point. `program` and `arguments` start a process that calls [`super::run_member`]. `dir` is created,
+/// and removed at the end.
 ///
 /// # Errors
-/// If the point makes no sense, or a member fails.
+/// If the point is invalid, or a member fails.
 pub fn run_point(point: &Point, program: &Path, arguments: &[&str], dir: &Path) -> Result<Figures> {
     check(point)?;
     let folder = Folder::make(dir)?;
     let count = u32::from(point.groups) * point.voters;
     let ports = free_ports(count as usize)?;
     prepare(count, &folder.0)?;
+
     let (said, output) = mpsc::channel();
     let mut members = Vec::new();
     for number in 1..=count {
@@ -35,6 +37,7 @@ pub fn run_point(point: &Point, program: &Path, arguments: &[&str], dir: &Path) 
         members.push(Member::start(&plan, program, arguments, said.clone())?);
     }
     drop(said);
+
     wait_ready(point, &output)?;
     for member in &mut members {
         member.send_line("go")?;
@@ -96,7 +99,7 @@ fn free_ports(count: usize) -> Result<Vec<u16>> {
         .map_err(failed)
 }
 
-/// Folders and certificates.
+/// Creates each member's directory and certificates.
 fn prepare(count: u32, dir: &Path) -> Result<()> {
     let failed = |error: net::Error| Error::Invalid(error.to_string());
     let ca = ClusterCa::create("bench").map_err(failed)?;
@@ -114,10 +117,12 @@ fn prepare(count: u32, dir: &Path) -> Result<()> {
 /// A line from a member's stdout, or the end of it.
 enum MemberOutput {
     Line(String),
+    /// The member with this number has closed its stdout.
     Ended(u32),
 }
 
-/// A member's process: it ends when its stdin does, at the latest when this is dropped.
+/// A member's process. It exits when its stdin is closed. Dropping this closes that, and kills the process if it still
+/// runs after three seconds.
 struct Member {
     child: Child,
     stdin: Option<ChildStdin>,
@@ -176,6 +181,7 @@ fn next_line(output: &mpsc::Receiver<MemberOutput>, deadline: Instant) -> Result
     }
 }
 
+/// Waits for as many `ready` lines as there are groups. A member sends one when it first accepts commands as primary.
 fn wait_ready(point: &Point, output: &mpsc::Receiver<MemberOutput>) -> Result<()> {
     let deadline = Instant::now() + START_TIMEOUT;
     for _ in 0..point.groups {
@@ -188,7 +194,7 @@ fn gather(count: usize, output: &mpsc::Receiver<MemberOutput>, deadline: Instant
     let mut reports = Vec::new();
     while reports.len() < count {
         let line = next_line(output, deadline)?;
-        // A group that has changed its primary says again that it is ready.
+        // If a group changes its primary, the new one reports `ready` too.
         if line != "ready" {
             reports.push(
                 serde_json::from_str(&line)
@@ -220,6 +226,7 @@ fn figures(point: &Point, reports: &[Report]) -> Figures {
     }
 }
 
+/// The quantiles of a histogram that maps microseconds to counts; `None` if it is empty.
 fn latency(counts: &BTreeMap<u64, u64>) -> Option<Latency> {
     let count: u64 = counts.values().sum();
     let quantile = |share: f64| {

@@ -1,4 +1,5 @@
-//! Clients of one group: closed loop or open loop.
+//! The load on one group. A closed loop keeps a fixed number of commands in flight; an open loop submits them at a
+//! fixed rate.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use crate::rng::Rnd;
 
 /// Open loop: the most commands in flight; a group keeps that many replies for a session.
 const UNDER_WAY_MAX: usize = 3_500;
+/// The longest time between two turns of the clients.
 const WAIT_MAX: Duration = Duration::from_millis(20);
 const LATENCY_US_MAX: u64 = 60_000_000;
 
@@ -28,7 +30,7 @@ enum Stage {
     Reported,
 }
 
-/// The clients beside one replica. They ask only if it is primary.
+/// The clients on one replica's thread. They submit commands only while it is primary.
 pub(super) struct Load {
     point: Point,
     group: u16,
@@ -39,11 +41,17 @@ pub(super) struct Load {
     notify: Box<dyn FnMut(Notice) + Send>,
     has_reported_ready: bool,
     stage: Stage,
+    /// The next command's sequence number.
     next: u64,
+    /// Open loop: the number of commands that have been due so far, including missed ones.
     asked: u64,
+    /// The commands in flight, by sequence number: when each was due, and whether it has several destinations.
     under_way: BTreeMap<u64, (Instant, bool)>,
+    /// The process's CPU time at the end of the warm-up.
     cpu_before_us: Option<f64>,
+    /// Latencies of single-group commands, in microseconds.
     local: Histogram<u64>,
+    /// The same for multi-group commands.
     multi: Histogram<u64>,
     report: Report,
 }
@@ -75,10 +83,12 @@ impl Load {
         }
     }
 
+    /// The session in which a group's clients submit their commands.
     pub(super) fn session(group: u16) -> SessionId {
         SessionId(u64::from(group) + 1)
     }
 
+    /// Records the results of these clients' commands. The flag of each says whether it executed.
     fn settle(&mut self, settled: &[(CommandId, bool)], now: Instant, is_measured: bool) {
         let session = Load::session(self.group);
         for &(id, is_ok) in settled.iter().filter(|(id, _)| id.session == session) {
@@ -105,6 +115,7 @@ impl Load {
             }
             return WAIT_MAX;
         };
+
         let due = (now.duration_since(since).as_secs_f64() * rate) as u64;
         while self.asked < due {
             if self.under_way.len() < UNDER_WAY_MAX {
@@ -118,6 +129,7 @@ impl Load {
         next.saturating_duration_since(Instant::now()).min(WAIT_MAX)
     }
 
+    /// Submits one command, whose latency counts from `due`.
     fn ask_one(&mut self, due: Instant, commands: &mut Vec<Arc<Command>>) {
         let sequence = self.next;
         self.next += 1;
@@ -125,8 +137,11 @@ impl Load {
         self.under_way.insert(sequence, (due, is_multi));
         let key = match self.point.keys {
             Some(keys) => Key(self.random.below(keys)),
+            // The group in the high bits makes the key unique among all groups.
             None => Key((u64::from(self.group) + 1) << 48 | sequence),
         };
+
+        // The destinations are the own group and `count - 1` consecutive others, starting at a random one.
         let count = if is_multi { self.point.destinations } else { 1 };
         let others = self.point.groups.saturating_sub(1).max(1);
         let first = self.random.below(u64::from(others)) as u16;
@@ -134,6 +149,7 @@ impl Load {
             (1..count).map(|at| (self.group + 1 + (first + at - 1) % others) % self.point.groups).collect();
         groups.push(self.group);
         groups.sort_unstable();
+
         let destination = |group| Destination { group: GroupId(group), footprint: vec![(key, Mode::Write)].into() };
         commands.push(Arc::new(Command {
             id: CommandId { session: Load::session(self.group), sequence },
@@ -144,6 +160,7 @@ impl Load {
         }));
     }
 
+    /// Ends the run and sends the report.
     fn end(&mut self) {
         self.stage = Stage::Reported;
         let mut report = std::mem::take(&mut self.report);
@@ -173,6 +190,7 @@ impl Clients for Load {
             self.has_reported_ready = true;
             (self.notify)(Notice::Ready);
         }
+
         let Stage::Running { since } = self.stage else { return Some(WAIT_MAX) };
         let elapsed_ms = now.duration_since(since).as_millis() as u64;
         let end_ms = self.point.warm_up_ms + self.point.measure_ms;

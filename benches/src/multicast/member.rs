@@ -21,13 +21,14 @@ use crate::error::{Error, Result};
 /// Runs one member. The first line of stdin is its plan, the second starts the load, and end of file stops it.
 ///
 /// # Errors
-/// If that line makes no sense, or the replica fails.
+/// If the plan cannot be read, or the replica fails.
 pub fn run_member() -> Result<()> {
     let mut line = String::new();
     let read = std::io::stdin().lock().read_line(&mut line);
     read.map_err(|error| Error::Invalid(format!("no plan on stdin: {error}")))?;
     let plan: Plan =
         serde_json::from_str(&line).map_err(|error| Error::Invalid(format!("cannot parse the plan: {error}")))?;
+
     let (say_go, go) = mpsc::channel();
     std::thread::spawn(move || {
         for _ in std::io::stdin().lock().lines().map_while(std::io::Result::ok) {
@@ -47,6 +48,7 @@ pub fn run_member() -> Result<()> {
             let _ = writeln!(stdout, "{line}").and_then(|()| stdout.flush());
         }
     });
+
     let node = node_config(&plan)?;
     let sessions = (0..plan.point.groups).map(Load::session).collect();
     let config = OrderingConfig { node, flush: plan.point.flush, contributions: plan.point.contributions, sessions };

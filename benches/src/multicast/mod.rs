@@ -1,5 +1,8 @@
 //! Benchmarks multicast alone: one process per replica over loopback, with the node's log, links and mailbox around the
 //! ordering core ([`partition_replica::ordering_only`]). Clients run on the thread of each group's primary.
+//!
+//! The parent process (`lab.rs`) controls each replica's process, a *member*, by lines on its stdin and stdout. It
+//! sends a `Plan`, waits for `ready` from the primaries, sends `go`, and receives a `Report` from every member.
 
 mod lab;
 mod load;
@@ -16,19 +19,19 @@ pub use member::run_member;
 pub struct Point {
     /// How many groups there are.
     pub groups: u16,
-    /// How many voters each has, a process for each.
+    /// The number of voters per group, each in its own process.
     pub voters: u32,
-    /// How many groups a command of several groups concerns.
+    /// The number of destinations of a multi-group command.
     pub destinations: u16,
     /// The share of such commands; the others concern the own group only.
     pub multi_share: f64,
-    /// Closed loop: commands under way per process; those of followers are asked for at their group's primary.
+    /// Closed loop: commands in flight per process. A group's primary submits those of its followers too.
     pub outstanding: usize,
-    /// Open loop: commands per second and group, in place of the above.
+    /// Open loop: commands per second and group. If set, `outstanding` has no effect on the load.
     pub rate: Option<f64>,
     /// Bytes of a command's payload.
     pub payload: usize,
-    /// Commands draw one of so many keys, and write it; none: each has its own.
+    /// Each command writes a random one of this many keys. With `None` each has its own key, so that none conflict.
     pub keys: Option<u64>,
     /// Whether destinations wait for each other's contributions, or need the order alone.
     pub contributions: bool,
@@ -53,13 +56,14 @@ pub struct Figures {
     pub local: Option<Latency>,
     /// Commands of several groups.
     pub multi: Option<Latency>,
-    /// Declined or rejected, in the measured time.
+    /// Commands that were declined or rejected during the measured time.
     pub failed: u64,
-    /// Open loop: not asked for, because too many were under way.
+    /// Open loop: commands that were not submitted, because too many were in flight.
     pub missed: u64,
 }
 
-/// From asking until the reply leaves the primary; open loop: from when it was due. In milliseconds.
+/// The time in milliseconds from a command's submission until its reply leaves the primary. In an open loop it counts
+/// from when the command was due.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Latency {
     /// The number of commands.
@@ -87,9 +91,11 @@ struct Plan {
 /// A member's results, sent as one line of JSON.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Report {
+    /// The process's CPU time during the measured time.
     cpu_us: f64,
-    /// A histogram: latency in microseconds, count.
+    /// The histogram of single-group commands, as pairs of a latency in microseconds and a count.
     local: Vec<(u64, u64)>,
+    /// The same for multi-group commands.
     multi: Vec<(u64, u64)>,
     failed: u64,
     missed: u64,

@@ -52,7 +52,7 @@ fn name(point: &Point) -> String {
     format!("{} destinations ({}), {load}, {} B", point.destinations, point.multi_share, point.payload)
 }
 
-/// The run in the middle, by throughput.
+/// The run with the median throughput.
 pub fn median(runs: &[Figures]) -> Option<&Figures> {
     let mut sorted: Vec<&Figures> = runs.iter().collect();
     sorted.sort_by(|a, b| a.per_s.total_cmp(&b.per_s));

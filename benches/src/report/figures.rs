@@ -1,4 +1,4 @@
-//! From outcomes to plots: which lines and bars an experiment's figure has.
+//! Turns an experiment's outcomes into plots, and judges whether they meet its expectations.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -42,6 +42,8 @@ pub fn draw(part: &Section) -> Vec<Plot> {
     }
 }
 
+/// The operation and scope by which a run is labelled: its first operation, in the local scope if all are local, and
+/// otherwise in that of the non-local ones.
 pub(super) fn main_op(outcome: &Outcome) -> (Op, Scope) {
     let point = &outcome.point;
     let op = point.ops.first().copied().unwrap_or(Op::Create);
@@ -55,7 +57,7 @@ pub(super) fn main_op(outcome: &Outcome) -> (Op, Scope) {
     (op, scope)
 }
 
-/// Where the operations are, and what else tells runs of one operation from each other.
+/// A run's label in a legend: its scope or locality, and the other settings that distinguish it among `outcomes`.
 fn place(outcome: &Outcome, outcomes: &[Outcome]) -> String {
     let (_, scope) = main_op(outcome);
     let beside = beside(outcome, outcomes);
@@ -65,7 +67,7 @@ fn place(outcome: &Outcome, outcomes: &[Outcome]) -> String {
     }
 }
 
-/// Distances and moves, where they differ between runs.
+/// A label's suffix: the distances, `follow` setting and share of moves, each only if it differs between the runs.
 fn beside(outcome: &Outcome, outcomes: &[Outcome]) -> String {
     let point = &outcome.point;
     let differs = |is_other: &dyn Fn(&Point) -> bool| outcomes.iter().any(|other| is_other(&other.point));
@@ -82,6 +84,7 @@ fn beside(outcome: &Outcome, outcomes: &[Outcome]) -> String {
     words
 }
 
+/// The values without duplicates, in the order of their first occurrence.
 pub(super) fn distinct<T: PartialEq>(values: impl Iterator<Item = T>) -> Vec<T> {
     let mut found = Vec::new();
     for value in values {
@@ -122,6 +125,7 @@ fn throughput(part: &Section) -> Vec<Plot> {
     found
 }
 
+/// The cumulative distributions of the latencies, one line per operation and scope.
 fn distribution(caption: &str, outcomes: &[Outcome]) -> Plot {
     let lines_of = |outcome: &Outcome| {
         let each = outcome.ops.iter().map(|op| Series {
@@ -137,6 +141,7 @@ fn distribution(caption: &str, outcomes: &[Outcome]) -> Plot {
     drawn(caption, lines(caption, &x, &y, &series, &[]))
 }
 
+/// One plot per operation: the throughput per region, relative to the run with the fewest regions.
 fn normalised(part: &Section) -> Vec<Plot> {
     let ops = distinct(part.outcomes.iter().map(|outcome| main_op(outcome).0));
     ops.into_iter().map(|op| normalised_op(part, op)).collect()
@@ -150,12 +155,13 @@ fn normalised_op(part: &Section, op: Op) -> Plot {
     let name =
         |outcome: &Outcome| format!("{} % local{}", percent(outcome.point.locality), beside(outcome, &part.outcomes));
     let names = distinct(of_op.iter().map(|outcome| name(outcome)));
+
     // All lines have the same base, also where some points are missing.
     let least = regions.first().copied().unwrap_or(1);
     let base = |line: &str| {
         let mut of_least = of_op.iter().filter(|outcome| outcome.point.regions == least);
         let own = of_least.clone().find(|outcome| name(outcome) == line);
-        // One region is all local, whatever was asked for.
+        // With one region all operations are local, so that run is the base for every locality.
         own.or_else(|| of_least.next().filter(|_| least == 1)).map(|outcome| outcome.per_region())
     };
     let line = |line: &String| {
@@ -167,6 +173,7 @@ fn normalised_op(part: &Section, op: Op) -> Plot {
         Some(Series { name: line.clone(), points })
     };
     let series: Vec<Series> = names.iter().filter_map(line).collect();
+
     let x = Axis::named("regions", regions.iter().map(ToString::to_string).collect());
     let word = if least == 1 { "one region".to_owned() } else { format!("{least} regions") };
     let y = Axis { at_least: Some(1.0), ..Axis::new(&format!("relative to {word}"), Scale::Linear) };
@@ -175,10 +182,12 @@ fn normalised_op(part: &Section, op: Op) -> Plot {
     drawn(caption.clone(), lines(&caption, &x, &y, &series, &[]))
 }
 
+/// The number in a setting such as `80ms`; zero for a preset or a file.
 fn round_trip_ms(rtt: &str) -> f64 {
     rtt.strip_suffix("ms").and_then(|number| number.parse().ok()).unwrap_or(0.0)
 }
 
+/// A shaded table of median latencies for each number of regions, and a plot of latency against distance.
 fn heat(part: &Section) -> Vec<Plot> {
     let mut found = Vec::new();
     let regions = distinct(part.outcomes.iter().map(|outcome| outcome.point.regions));
@@ -187,6 +196,7 @@ fn heat(part: &Section) -> Vec<Plot> {
         let word = if count == 1 { "region" } else { "regions" };
         found.push(drawn(format!("Median latency in ms, {count} {word}, one application each"), table(&of)));
     }
+
     let widest = part.outcomes.iter().map(|outcome| outcome.point.regions).max().unwrap_or(1);
     let creates = part
         .outcomes
@@ -207,6 +217,7 @@ fn heat(part: &Section) -> Vec<Plot> {
     found
 }
 
+/// An HTML table of median latencies, with a row per operation and scope and a column per distance.
 fn table(outcomes: &[&Outcome]) -> String {
     let distances = distinct(outcomes.iter().map(|outcome| outcome.point.rtt.clone()));
     let kinds = distinct(outcomes.iter().map(|outcome| main_op(outcome)));
@@ -244,6 +255,8 @@ fn digits(ms: f64) -> String {
     }
 }
 
+/// The latency of local updates against the share of multi-group commands, which they may have to queue behind. Each
+/// ordering is a line.
 fn convoy(part: &Section) -> Vec<Plot> {
     let orderings = distinct(part.outcomes.iter().map(|outcome| outcome.point.ordering));
     let shares = distinct(part.outcomes.iter().map(|outcome| outcome.point.multi_group));
@@ -269,6 +282,7 @@ fn convoy(part: &Section) -> Vec<Plot> {
     ]
 }
 
+/// Throughput and median latency over time, for each run with a fault.
 fn timelines(part: &Section) -> Vec<Plot> {
     let mut found = Vec::new();
     for outcome in &part.outcomes {
@@ -307,6 +321,7 @@ fn timelines(part: &Section) -> Vec<Plot> {
     found
 }
 
+/// The far replica's lag and its rate of reads, against the rate of updates.
 fn lag(part: &Section) -> Vec<Plot> {
     let with = |of: &dyn Fn(&crate::stats::Lag) -> f64| {
         let found = part.outcomes.iter().filter_map(|outcome| Some((outcome.per_second(), of(outcome.lag.as_ref()?))));
@@ -333,6 +348,7 @@ fn lag(part: &Section) -> Vec<Plot> {
     ]
 }
 
+/// The messages and bytes between regions per operation.
 fn cost(part: &Section) -> Vec<Plot> {
     let ops = distinct(part.outcomes.iter().map(|outcome| main_op(outcome).0));
     let places = distinct(part.outcomes.iter().map(|outcome| place(outcome, &part.outcomes)));
@@ -386,6 +402,7 @@ pub fn verdicts(experiment: &Experiment, outcomes: &[Outcome]) -> Vec<(bool, Str
                     .find(|outcome| outcome.point.ordering == ordering && outcome.point.multi_group == share)?;
                 point.ops.iter().find(|op| op.scope == Scope::Local).map(|op| op.latency.p95_ms)
             };
+            // `most` says whether the expectation is an upper bound on the ratio, or a lower one.
             for (ordering, most) in [(Ordering::ConflictAware, true), (Ordering::Classic, false)] {
                 let (Some(none), Some(tenth)) = (p95(ordering, 0.0), p95(ordering, 0.1)) else { continue };
                 let ratio = tenth / none.max(1e-9);
@@ -408,9 +425,11 @@ pub fn verdicts(experiment: &Experiment, outcomes: &[Outcome]) -> Vec<(bool, Str
     found
 }
 
+/// Whether the other regions' throughput and local latency stay within 5 % while the last region is cut off.
 fn cut_verdict(cut: &Outcome) -> (bool, String) {
     let last = cut.point.regions - 1;
     let (from, to) = (FAULT_AT_MS as f64 / 1_000.0, (FAULT_AT_MS + CUT_MS) as f64 / 1_000.0);
+    // The mean over the other regions' samples: during the cut if `inside`, or else before it.
     let mean = |inside: bool, of: &dyn Fn(&crate::stats::TimelineSample) -> Option<f64>| {
         let others = cut.timeline.iter().filter(|moment| moment.region != last);
         let those = others.filter(|moment| (moment.at_s > from) == inside && moment.at_s < to);

@@ -1,4 +1,4 @@
-//! Results as JSON, CSV and one HTML page, and the comparison of two.
+//! A run's results as JSON, CSV and one HTML page, and the comparison of two reports.
 
 mod figures;
 mod page;
@@ -51,14 +51,14 @@ pub struct Conditions {
 pub struct Section {
     /// The experiment's definition.
     pub experiment: Experiment,
-    /// Its answers, in the order of the points.
+    /// The results, in the order of the points.
     pub outcomes: Vec<Outcome>,
 }
 
 /// One workload's figures on real mounts and in the simulation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Validation {
-    /// Distances.
+    /// The distances between the regions, as in `Point::rtt`.
     pub rtt: String,
     /// The operation.
     pub op: Op,
@@ -201,6 +201,7 @@ impl Report {
 /// Identifies a line across reports: the experiment's name, then settings and operation.
 type Key = (String, Vec<String>);
 
+/// A point's settings, in the order of the CSV's columns.
 fn settings(point: &Point) -> Vec<String> {
     vec![
         point.regions.to_string(),
@@ -257,11 +258,11 @@ pub fn csv(report: &Report) -> String {
 pub struct Comparison {
     /// Which experiment, settings, operation.
     pub what: String,
-    /// Throughput of the first, of the second.
+    /// The throughput in the first report and in the second.
     pub per_second: (f64, f64),
-    /// Medians.
+    /// The median latency in each.
     pub p50_ms: (f64, f64),
-    /// Tails.
+    /// The 99th percentile of the latency in each.
     pub p99_ms: (f64, f64),
 }
 
@@ -269,6 +270,7 @@ pub struct Comparison {
 #[must_use]
 pub fn compare(a: &Report, b: &Report) -> Vec<Comparison> {
     let lines = |report: &Report| {
+        // The values are: description, throughput, median, 99th percentile.
         let mut found: BTreeMap<Key, (String, f64, f64, f64)> = BTreeMap::new();
         for part in &report.parts {
             for outcome in &part.outcomes {

@@ -1,4 +1,4 @@
-//! The page: no scripts, no files beside it, light and dark, from a phone's width on.
+//! The report as one self-contained HTML page without scripts. It has a light and a dark theme, and fits a phone.
 
 use std::fmt::Write as _;
 
@@ -97,6 +97,7 @@ fn section(out: &mut String, part: &Section) {
     out.push_str("</section>");
 }
 
+/// Writes the paragraph that states the experiment's settings.
 fn base(out: &mut String, part: &Section) {
     let Some(point) = part.outcomes.first().map(|outcome| &outcome.point) else { return };
     let clients = part.outcomes.iter().map(|outcome| outcome.point.clients);
@@ -116,6 +117,7 @@ fn base(out: &mut String, part: &Section) {
     );
 }
 
+/// Writes the collapsed table of all results.
 fn numbers(out: &mut String, part: &Section) {
     out.push_str(
         "<details><summary>All numbers</summary><div class=\"scroll\"><table><thead><tr><th>settings</th>\
@@ -145,6 +147,7 @@ fn numbers(out: &mut String, part: &Section) {
     out.push_str("</tbody></table></div></details>");
 }
 
+/// Writes the table that compares real and simulated results, if there are any.
 fn validation(out: &mut String, report: &Report) {
     if report.validation.is_empty() {
         return;

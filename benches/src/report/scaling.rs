@@ -63,6 +63,7 @@ pub fn replicas(follow: Follow) -> &'static str {
 struct Chart {
     x: Axis,
     y: Axis,
+    /// Each series' name, and its value for each number of regions.
     series: Vec<(String, Vec<Option<f64>>)>,
 }
 

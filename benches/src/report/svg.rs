@@ -6,13 +6,14 @@ use std::fmt::Write;
 /// Width of the drawing; it scales to the page.
 const WIDTH: f64 = 480.0;
 const HEIGHT: f64 = 300.0;
+// The margins around the plot area.
 const LEFT: f64 = 58.0;
 const RIGHT: f64 = 12.0;
 const TOP: f64 = 12.0;
 const BOTTOM: f64 = 46.0;
 /// The height of the heading, and of the legend, in a file of its own.
 const LINE_HEIGHT: f64 = 26.0;
-/// Series that can be told apart; more begin again.
+/// The number of distinct styles. Further series reuse them.
 pub const STYLES: usize = 8;
 const DASHES: [&str; STYLES] = ["", "7 3", "2 3", "9 3 2 3", "12 4", "1 2", "5 2 1 2 1 2", "4 4"];
 
@@ -77,10 +78,13 @@ pub struct Band {
     pub name: String,
 }
 
+/// Maps values to positions along an axis. On a logarithmic one, `low`, `high` and the ticks are powers of ten, given
+/// by their exponents.
 struct AxisMap {
     low: f64,
     high: f64,
     scale: Scale,
+    /// Each tick's position and label.
     ticks: Vec<(f64, String)>,
 }
 
@@ -111,6 +115,7 @@ impl AxisMap {
         }
     }
 
+    /// A value's position as a fraction of the axis's length.
     fn share(&self, value: f64) -> f64 {
         let value = match self.scale {
             Scale::Linear => value,
@@ -119,11 +124,13 @@ impl AxisMap {
         ((value - self.low) / (self.high - self.low)).clamp(0.0, 1.0)
     }
 
+    /// The same for a tick, which is on the axis's scale already.
     fn tick_share(&self, tick: f64) -> f64 {
         (tick - self.low) / (self.high - self.low)
     }
 }
 
+/// A round distance between ticks that covers zero to `most` in at most five steps.
 fn nice_step(most: f64) -> f64 {
     let rough = (most / 5.0).max(1e-9);
     let power = 10_f64.powf(rough.log10().floor());
@@ -161,6 +168,7 @@ fn open(title: &str) -> String {
     format!("<svg viewBox=\"0 0 {WIDTH} {HEIGHT}\" role=\"img\" aria-label=\"{title}\"><title>{title}</title>")
 }
 
+/// Draws the grid, the axes, and their ticks and labels.
 fn frame(out: &mut String, x: (&Axis, &AxisMap), y: (&Axis, &AxisMap)) {
     let (right, floor) = (WIDTH - RIGHT, HEIGHT - BOTTOM);
     for (tick, name) in &y.1.ticks {
@@ -168,7 +176,7 @@ fn frame(out: &mut String, x: (&Axis, &AxisMap), y: (&Axis, &AxisMap)) {
         put!(out, "<line class=\"grid\" x1=\"{LEFT}\" x2=\"{right}\" y1=\"{at:.1}\" y2=\"{at:.1}\"/>");
         put!(out, "<text class=\"tick\" x=\"{}\" y=\"{:.1}\" text-anchor=\"end\">{name}</text>", LEFT - 6.0, at + 4.0);
     }
-    // Names must not run into each other.
+    // At most ten ticks are drawn, so that their labels do not overlap.
     let every = x.1.ticks.len().div_ceil(10).max(1);
     for (tick, name) in x.1.ticks.iter().step_by(every) {
         let at = LEFT + x.1.tick_share(*tick) * (right - LEFT);
@@ -187,6 +195,7 @@ fn frame(out: &mut String, x: (&Axis, &AxisMap), y: (&Axis, &AxisMap)) {
     );
 }
 
+/// Draws a series' marker, with `tip` as its tooltip.
 fn marker(out: &mut String, style: usize, x: f64, y: f64, tip: &str) {
     let style = style % STYLES;
     let shape = match style {
@@ -225,7 +234,7 @@ pub fn lines(title: &str, x: &Axis, y: &Axis, series: &[Series], bands: &[Band])
         let path: Vec<String> = points.iter().map(|(a, b)| format!("{a:.1} {b:.1}")).collect();
         let dash = DASHES[style % STYLES];
         put!(out, "<path class=\"line s{}\" stroke-dasharray=\"{dash}\" d=\"M{}\"/>", style % STYLES, path.join("L"));
-        // Markers of different series stand at different places.
+        // A series gets at most eight markers, staggered against those of the other series.
         let every = points.len().div_ceil(8).max(1);
         let shift = if every > 1 { style * every / series.len().max(1) } else { 0 };
         for (at, &(a, b)) in points.iter().enumerate().skip(shift).step_by(every) {
@@ -239,7 +248,7 @@ pub fn lines(title: &str, x: &Axis, y: &Axis, series: &[Series], bands: &[Band])
     out
 }
 
-/// Bars in groups: one value for each group and series; nothing where there is none.
+/// A grouped bar chart. Each series is a name and a value per position of `x`; `None` draws no bar.
 #[must_use]
 pub fn bars(title: &str, x: &Axis, y: &Axis, series: &[(String, Vec<Option<f64>>)]) -> String {
     bars_without_legend(title, x, y, series) + &legend(series.iter().map(|(name, _)| name.as_str()), true)
@@ -307,7 +316,7 @@ fn bars_without_legend(title: &str, x: &Axis, y: &Axis, series: &[(String, Vec<O
     out
 }
 
-/// Two digits and a letter: what fits above a bar.
+/// A value in a form that is short enough to fit above a bar.
 fn rounded(value: f64) -> String {
     match value {
         value if value >= 9_950.0 => format!("{:.0}k", value / 1_000.0),
@@ -334,7 +343,7 @@ fn legend<'a>(names: impl Iterator<Item = &'a str>, bars: bool) -> String {
     out
 }
 
-/// The hatches of bars; once for each page.
+/// Defines the hatch patterns of the bars. A page must include this once.
 #[must_use]
 pub fn hatches() -> String {
     let strokes = ["", "M0 8L8 0", "M0 0L8 8", "M0 4H8", "M4 0V8", "M0 8L8 0M0 0L8 8", "M0 4H8M4 0V8", "M2 2h2v2h-2z"];

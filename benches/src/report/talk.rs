@@ -1,4 +1,5 @@
-//! The two figures of the GlobalFS talk, for each kind of following. The captions have the talk's own numbers.
+//! Redraws two figures of the talk that presented the research prototype of GlobalFS, for each `follow` setting. The
+//! captions quote the talk's own numbers.
 
 use super::figures::{Plot, distinct, drawn, main_op};
 use super::svg::{Axis, Scale, bars};
@@ -33,6 +34,7 @@ fn throughput(outcomes: &[Outcome], settings: &[Follow], scope: Scope) -> Plot {
     drawn(caption, bars("Maximum throughput", &x, &y, &Vec::from_iter(settings.iter().map(series))))
 }
 
+/// The throughput per region by the number of regions, relative to a single region.
 fn scalability(outcomes: &[Outcome], follow: Follow) -> Plot {
     let counts = distinct(outcomes.iter().map(|outcome| outcome.point.regions));
     let value = |regions, op| find(outcomes, follow, regions, (op, Scope::Local)).map(Outcome::per_region);

@@ -1,5 +1,9 @@
-//! Drives the mounts' [`Session`](client_core::session::Session)s and their [`Call`]s over the lab's links. All decisions
-//! are those of `client-core`.
+//! Drives the mounts' [`Session`](client_core::session::Session)s and their [`Call`]s over the lab's links. All
+//! decisions are those of `client-core`.
+//!
+//! A *call* is one read or update with all its attempts. It may first have to register the session in a group, which is
+//! a call of its own. A *stream* carries a group's invalidations and progress from one replica to a mount. `at` is an
+//! application's index in `World::clients`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +18,8 @@ use multicast::ids::{GroupId, ReplicaId};
 use super::{Endpoint, Event, MS, Payload, SWEEP_NS, TICK_NS, World};
 use crate::error::Error;
 
-/// The time after which a mount gives up on a silent node: 600 ms, checked every 200 ms.
+/// The time after which a mount gives up on a silent node. A real one waits 600 ms and checks every 200 ms; this is the
+/// mean.
 const SILENCE_NS: u64 = 700 * MS;
 /// The timeout of one attempt.
 const ATTEMPT_NS: u64 = 8_000 * MS;
@@ -22,8 +27,9 @@ const ATTEMPT_NS: u64 = 8_000 * MS;
 /// A request that has no answer yet.
 pub struct InFlight {
     connection: ConnectionId,
+    /// How the session will interpret the reply.
     expect: Expect,
-    /// The application that waits for it.
+    /// The application that waits for the reply; `None` for a subscription.
     client: Option<usize>,
     sent_at: u64,
 }
@@ -31,12 +37,13 @@ pub struct InFlight {
 /// An application's call.
 pub struct Calling {
     call: Call,
-    /// The registration that it waits for.
+    /// The registration of the session that must finish before `call` continues.
     registration: Option<Call>,
     backoff: Backoff,
 }
 
 impl Calling {
+    /// The call whose request is sent next: the registration, if there is one.
     fn current(&mut self) -> &mut Call {
         self.registration.as_mut().unwrap_or(&mut self.call)
     }
@@ -58,6 +65,7 @@ impl World<'_> {
             step = Call::register(session, group, String::new(), self.now / MS)
                 .and_then(|call| calling.registration.insert(call).poll(session, |node| self.seems_up(mount, node)));
         }
+
         let ((request, expect), group) = (calling.current().request(session), calling.current().group());
         self.clients[at].calling = Some(calling);
         match step {
@@ -80,6 +88,7 @@ impl World<'_> {
         node.up && !self.is_cut(self.mounts[mount].region, node.region)
     }
 
+    /// Whether the mount believes that the node is reachable. It notices a fault only after `SILENCE_NS`.
     fn seems_up(&self, mount: usize, node: ReplicaId) -> bool {
         self.now < self.down_since + SILENCE_NS || self.is_reachable(mount, node)
     }
@@ -88,6 +97,7 @@ impl World<'_> {
         ConnectionId { node, generation: self.mounts[mount].generations.get(&node).copied().unwrap_or(0) }
     }
 
+    /// Puts a request into the mount's outbox. With `Expect::Other` no reply is awaited.
     fn request(&mut self, mount: usize, node: ReplicaId, client: Option<usize>, body: Request, expect: Expect) {
         let (connection, sent_at) = (self.connection(mount, node), self.now);
         let (to, own, is_read) = (self.node_of[&node], &mut self.mounts[mount], matches!(body, Request::Read { .. }));
@@ -100,12 +110,14 @@ impl World<'_> {
         own.outbox.push((to, bytes.len(), Payload::Request(bytes, is_read)));
     }
 
+    /// Transmits the mount's queued requests.
     pub(super) fn send_outbox(&mut self, mount: usize) {
         for (to, bytes, load) in std::mem::take(&mut self.mounts[mount].outbox) {
             self.transmit(Endpoint::Mount(mount), Endpoint::Node(to), bytes, load);
         }
     }
 
+    /// Takes a group's stream from this node, and subscribes there if that is a change.
     fn follow(&mut self, mount: usize, group: GroupId, node: ReplicaId) {
         if self.mounts[mount].session.follow(group, self.connection(mount, node)) {
             self.subscribe(mount, group, node);
@@ -125,7 +137,7 @@ impl World<'_> {
         }
     }
 
-    /// A node's message arrives.
+    /// Handles a node's message at a mount.
     pub(super) fn hear(&mut self, mount: usize, node: ReplicaId, message: ToClient) {
         match message {
             ToClient::Reply { request, body } => self.replied(mount, request, body),
@@ -138,6 +150,8 @@ impl World<'_> {
         }
     }
 
+    /// Passes a reply to the session, and then to the call that waits for it. A reply to a request that was given up is
+    /// ignored.
     fn replied(&mut self, mount: usize, request: u64, reply: Reply) {
         let Some(InFlight { connection, expect, client, sent_at }) = self.mounts[mount].requests.remove(&request)
         else {
@@ -145,11 +159,13 @@ impl World<'_> {
         };
         let session = &self.mounts[mount].session;
         session.handle_reply(connection, expect, &reply);
+
         let Some((at, calling)) = client.and_then(|at| Some((at, self.clients[at].calling.as_mut()?))) else { return };
         let group = calling.current().group();
         match calling.current().handle_reply(session, connection.node, &reply, Duration::from_nanos(self.now - sent_at))
         {
             Ok(Some(retry)) => self.retry(at, &retry),
+            // The registration is done, so the call itself can be attempted.
             Ok(None) if calling.registration.take().is_some() => {
                 self.choose_stream(mount, group);
                 self.next_step(at);
@@ -162,6 +178,7 @@ impl World<'_> {
         }
     }
 
+    /// Schedules the next attempt of an application's call after its backoff.
     fn retry(&mut self, at: usize, retry: &Retry) {
         let (mount, attempt) = (self.clients[at].mount, self.clients[at].attempt);
         let Some(calling) = &mut self.clients[at].calling else { return };
@@ -173,7 +190,8 @@ impl World<'_> {
         self.after(pause.as_nanos() as u64, Event::Again(at, attempt));
     }
 
-    /// Tells a mount what the nodes would answer if it asked for the groups' members, at no cost.
+    /// Tells a mount the members and the progress of the groups that have a replica in its region. This stands in for
+    /// asking the nodes, and costs nothing.
     pub(super) fn learn_members(&self, mount: usize) {
         let (session, region) = (&self.mounts[mount].session, self.mounts[mount].region);
         let is_local = |node: ReplicaId| Some(self.nodes[self.node_of[&node]].region == region);
@@ -201,7 +219,8 @@ impl World<'_> {
         self.after(TICK_NS, Event::Tick(mount));
     }
 
-    /// Gives up the requests to nodes that do not answer, when a mount would.
+    /// Fails the requests that a real mount would have given up by now, drops their connections, and retries their
+    /// calls.
     pub(super) fn sweep(&mut self) {
         for mount in 0..self.mounts.len() {
             let is_lost = |(_, sent): &(&u64, &InFlight)| match self.is_reachable(mount, sent.connection.node) {

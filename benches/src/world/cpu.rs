@@ -1,4 +1,8 @@
-//! Machines: a number of CPUs, threads with queues of jobs, first come first served.
+//! The CPU scheduler of the simulated machines.
+//!
+//! Each thread has a queue of jobs, and the threads of a machine get its CPUs first come, first served. A job is never
+//! interrupted, but between two jobs a thread yields its CPU if its time slice is over. The caller decides how long a
+//! job takes.
 
 use std::collections::VecDeque;
 
@@ -20,17 +24,18 @@ pub enum Wake {
 }
 
 struct Machine {
-    /// CPUs that have nothing to do.
+    /// The number of idle CPUs.
     idle: usize,
-    /// Threads that wait for one.
+    /// The threads that wait for a CPU, in order.
     ready: VecDeque<ThreadId>,
 }
 
 struct Thread<J> {
     machine: usize,
-    /// Jobs, each with what waking the thread for it takes.
+    /// The queued jobs, each with the kind of wake-up that it needs.
     jobs: VecDeque<(J, Wake)>,
     is_running: bool,
+    /// The thread is in its machine's `ready` queue.
     is_ready: bool,
     /// The start of the current time slice.
     runs_since: Option<u64>,
@@ -68,6 +73,7 @@ impl<J> Machines<J> {
         let machine = &mut self.machines[found.machine];
         let wake = match found.is_running || !found.jobs.is_empty() {
             true => Wake::Awake,
+            // An idle CPU is left even after the threads that wait already have taken theirs.
             false if machine.idle > machine.ready.len() => Wake::Idle,
             false => Wake::Busy,
         };
@@ -88,7 +94,8 @@ impl<J> Machines<J> {
         self.machines[self.threads[thread].machine].idle > 0
     }
 
-    /// The next job that a CPU of the thread's machine can begin: thread, job, whether the thread was asleep.
+    /// Starts the next job on `thread`'s machine, if a CPU is idle. Returns the job with its own thread, which may be
+    /// another one, and its kind of wake-up.
     pub fn begin(&mut self, now: u64, thread: ThreadId) -> Option<(ThreadId, J, Wake)> {
         let machine = &mut self.machines[self.threads[thread].machine];
         if machine.idle == 0 {

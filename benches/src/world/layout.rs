@@ -20,6 +20,7 @@ pub type Members = BTreeMap<GroupId, Vec<ReplicaId>>;
 pub struct Layout {
     /// Each node with its region.
     pub nodes: Vec<(ReplicaId, usize)>,
+    /// The voters of each group; the first is the preferred primary.
     pub voters: Members,
     pub learners: Members,
 }
@@ -30,7 +31,9 @@ pub fn group_of(region: usize) -> GroupId {
 }
 
 impl Layout {
+    /// Derives the layout from the `cluster.toml` that `globalfs init` would write for this point.
     pub fn of(point: &Point) -> Result<Layout> {
+        // The addresses only fill the file; nothing connects to them.
         let address = |region, at| format!("127.0.0.1:{}", 4400 + region * point.voters + at);
         let region = |region| (format!("region{region}"), (0..point.voters).map(|at| address(region, at)).collect());
         let plan = Plan {
@@ -44,12 +47,15 @@ impl Layout {
         };
         let cluster = Cluster::parse(Path::new("/lab/cluster.toml"), &template::render(&plan));
         let cluster = cluster.map_err(|problem| Error::Invalid(format!("{problem:?}")))?;
+
         let voters = cluster.groups.iter().map(|group| (group.id, cluster.voters(group).map(|node| node.id).collect()));
         let nodes = cluster.nodes.iter().map(|node| (node.id, usize::from(cluster.region_number(&node.region))));
         let mut layout = Layout { nodes: nodes.collect(), voters: voters.collect(), learners: Members::new() };
+
         if point.follow == Follow::Auto {
             layout.plan_learners(point);
         }
+        // A region that follows gets a replica of every group. Far readers need one of the first region's group.
         for (number, region) in cluster.regions.iter().enumerate() {
             let has_far_readers = point.far_readers > 0 && number + 1 == point.regions;
             for group in
@@ -67,7 +73,7 @@ impl Layout {
         self.voters.keys().copied().filter(move |&group| has(&self.voters, group) || has(&self.learners, group))
     }
 
-    /// The learners with which the shipped planner comes to rest under this workload.
+    /// Adds the learners that the shipped planner ends up with under this workload.
     fn plan_learners(&mut self, point: &Point) {
         let server = |region: usize| Server {
             region: region as u16,
@@ -87,6 +93,8 @@ impl Layout {
             pinned: self.voters.keys().copied().collect(),
             ..View::default()
         };
+
+        // If applications work in other regions' subtrees, every region counts as a steady user of every group.
         if point.multi_group > 0.0 || (point.locality < 1.0 && point.elsewhere != Scope::Global) {
             let pairs = self.voters.keys().flat_map(|id| view.selective.iter().map(|region| (*id, *region)));
             view.demand = pairs.map(|pair| (pair, Demand::Steady)).collect();
@@ -99,10 +107,12 @@ impl Layout {
         }
     }
 
-    /// As `admin::follow` does: unless the region has a replica, its node with the least work gets a learner.
+    /// Gives a region a learner of a group, unless it has a replica. As in `admin::follow`, the node with the least
+    /// work gets it.
     fn follow(&mut self, region: usize, group: GroupId) {
         let nodes = || self.nodes.iter().filter(|(_, of)| *of == region).map(|(id, _)| *id);
         if nodes().all(|node| self.hosted(node).all(|hosted| hosted != group)) {
+            // Each replica of a regional group counts 1, or 2 if it is the preferred primary.
             let work = |node: ReplicaId| -> usize {
                 let regional = self.hosted(node).filter(|hosted| *hosted != GroupId::GLOBAL);
                 regional.map(|hosted| 1 + usize::from(self.voters[&hosted][0] == node)).sum()

@@ -1,4 +1,7 @@
 //! One replica: the shipped [`ReplicaCore`] on an in-memory store, with a model of the node's driver and mailbox.
+//!
+//! Nothing here takes virtual time. The caller (`nodes.rs`) decides when the replica runs, and charges for its work. A
+//! turn calls `take` for each input, then `begin_turn`, then `outputs` and `apply` alternately.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,12 +29,12 @@ use crate::costs::Cpu;
 use crate::error::{Error, Result};
 use crate::spec::Op;
 
-/// Bytes of a file that live in the metadata, as in a new volume.
+/// The limit for a file's inline bytes, as in a new volume.
 const INLINE_BYTES_MAX: u32 = 4096;
-/// Longer than any run: sessions of the lab live as long as their world, and its reads wait for as long as it takes.
+/// A timeout that is longer than any run, so that no session expires and no read times out.
 const FOREVER_MS: u64 = 24 * 3_600_000;
 
-/// A mount's connection.
+/// A mount's connection, named by the mount's index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Link(pub usize);
 
@@ -50,7 +53,7 @@ impl Connection for Link {
 pub struct Ticket {
     /// The mount.
     pub mount: Link,
-    /// Its request.
+    /// The number that the mount gave to the request.
     pub request: u64,
 }
 
@@ -65,7 +68,7 @@ impl replica::Ticket for Ticket {
 /// An item in a replica's mailbox.
 #[derive(Debug)]
 pub enum Input {
-    /// From another replica.
+    /// A message from the given replica.
     Message((GroupId, ReplicaId), Message),
     /// The log is durable up to this token.
     Persisted(u64),
@@ -90,20 +93,26 @@ impl Input {
     }
 }
 
-/// Inputs for a replica's next turn, batched by the rules of the node's mailbox.
+/// Inputs for a replica's next turn, batched by the rules of the real node's mailbox.
+///
+/// An input that enables no progress causes no turn. Updates wait up to `BATCH_DELAY` for others if recent batches were
+/// larger, so that they share a flush.
 #[derive(Default)]
 struct Mailbox {
+    /// All inputs except updates.
     inputs: Vec<Input>,
     updates: Vec<Input>,
     /// When the first of the updates came.
     since: Option<u64>,
-    /// The moving average of updates per batch, times four.
+    /// The recent batch size, in quarters of an update. It rises at once and decays slowly.
     expected: usize,
 }
 
 impl Mailbox {
+    /// When the updates should be taken; `None` if there are none.
     fn updates_due(&self) -> Option<u64> {
         let (since, count) = (self.since?, self.updates.len());
+        // The updates are few if they are less than three quarters of the recent batch size.
         let is_few = 16 * count < 3 * self.expected && count < WAITING_MAX;
         Some(if is_few { since + BATCH_DELAY.as_nanos() as u64 } else { since })
     }
@@ -130,6 +139,7 @@ impl Mailbox {
 pub struct AppliedBatch {
     /// The number of entries, including those that are not updates.
     pub entries: usize,
+    /// The commands that were executed.
     updates: Vec<Arc<Command>>,
 }
 
@@ -169,11 +179,11 @@ fn kind(update: &FsOp) -> Op {
 pub struct Outputs {
     /// The sender's index in `World::members`.
     pub from: usize,
-    /// For the disk: the newest token and how many bytes.
+    /// The log writes to flush: the newest one's token, and the bytes of all.
     pub persist: Option<(u64, usize)>,
-    /// For other replicas.
+    /// Messages for other replicas, each with its receiver.
     pub sends: Vec<((GroupId, ReplicaId), Message)>,
-    /// For mounts, in order.
+    /// Messages for mounts in order, each with its mount's index.
     pub to_clients: Vec<(usize, ToClient)>,
 }
 
@@ -195,9 +205,12 @@ pub struct Member {
     header: StateHeader,
     subscriptions: Subscriptions<Link>,
     parked: ParkedReads<Ticket>,
+    /// The mounts' reports of their open files.
     leases: Leases,
+    /// The log entries that have not been trimmed. They stay in memory; the disk is modelled only by its delays.
     log: VecDeque<Entry>,
     mailbox: Mailbox,
+    /// The outputs that the caller has not taken yet.
     out: Outputs,
 }
 
@@ -205,7 +218,7 @@ impl Member {
     /// A replica that starts for the first time.
     ///
     /// # Errors
-    /// If the configuration makes no sense.
+    /// If the configuration is invalid.
     pub fn new(now: Time, config: Config) -> Result<Member> {
         let broken = |problem: String| Error::Broken(problem);
         let group = config.group;
@@ -222,6 +235,7 @@ impl Member {
         genesis(&mut overlay, group, &start).map_err(|error| broken(error.to_string()))?;
         let rows = overlay.into_writes();
         store.apply(rows);
+
         let core = Core::new(now, config, Durable::default(), OrderState::new(group));
         let core = core.map_err(|error| broken(error.to_string()))?;
         let limits = Limits::default();
@@ -303,7 +317,8 @@ impl Member {
                 self.core.handle_update(now, Arc::new(command), ticket);
                 return true;
             }
-            // Sessions of the lab live as long as their world; streams and reads go past the thread.
+            // The lab closes no sessions and models no other requests. Reads, subscriptions and `Holding` do not come
+            // through the mailbox.
             Request::CloseSession { .. }
             | Request::KeepAlive { .. }
             | Request::Status
@@ -371,6 +386,7 @@ impl Member {
         std::mem::take(&mut self.out)
     }
 
+    /// Applies writes to the log, and returns the bytes to flush: those of the entries, plus a fixed overhead.
     fn log(&mut self, writes: Writes) -> usize {
         if let Some(from) = writes.truncate_from {
             while self.log.back().is_some_and(|entry| entry.index >= from) {
@@ -385,6 +401,7 @@ impl Member {
         bytes
     }
 
+    /// Reads entries from `from` on, up to `bytes_max` but at least one. Empty if the log does not have `from`.
     fn read_log(&self, from: LogIndex, bytes_max: usize) -> Vec<Entry> {
         let Some(first) = self.log.front().map(|entry| entry.index) else { return Vec::new() };
         let skip = usize::try_from(from.0.saturating_sub(first.0)).unwrap_or(usize::MAX);
@@ -402,6 +419,7 @@ impl Member {
         entries
     }
 
+    /// Turns the events that the lab's clusters should never have into errors.
     fn note(&self, note: LogEvent) -> Result<()> {
         use multicast::Event;
         let group = self.group;
@@ -436,10 +454,12 @@ impl Member {
         let mut executed = AppliedBatch::default();
         let step = self.core.execute(now, &self.store, &mut executed);
         let Some(mut step) = step.map_err(|error| Error::Broken(error.to_string()))? else { return Ok(executed) };
+
         let before = self.header.applied;
         self.store.apply(std::mem::take(&mut step.writes));
         self.core.publish(step, &mut self.header, &mut self.subscriptions);
         self.drain_client_messages();
+
         let ready =
             self.parked.take_ready(now, self.header.applied, &mut |told| self.out.to_clients.push(addressed(told)));
         for read in ready {
@@ -455,6 +475,7 @@ impl Member {
         }
     }
 
+    /// Answers or parks a read during a turn. Its messages join the turn's outputs.
     fn serve(&mut self, read: PendingRead<Ticket>) -> Result<()> {
         let mut out = std::mem::take(&mut self.out.to_clients);
         let served = self.answer(read, &mut out);
@@ -462,7 +483,8 @@ impl Member {
         served
     }
 
-    /// Answers a read at once if that is possible, as the node's network thread does; else it is parked until a turn.
+    /// Answers a read at once if possible, as the node's network thread does. Otherwise the read is parked, and a later
+    /// turn answers it.
     ///
     /// # Errors
     /// If the state is damaged.
@@ -481,6 +503,7 @@ impl Member {
         Ok(out.into_iter().map(|(_, message)| message).collect())
     }
 
+    /// Answers a read and subscribes its session to the keys, or parks it. Appends the messages for mounts to `out`.
     fn answer(&mut self, read: PendingRead<Ticket>, out: &mut Vec<(usize, ToClient)>) -> Result<()> {
         let keys = read.op.keys();
         let verdict = if self.header.holds_back(&read, &keys) {
@@ -494,6 +517,7 @@ impl Member {
             out.extend(self.parked.park(read, &self.header).map(addressed));
             return Ok(());
         };
+
         if let Some(keys) = noted {
             let tell = &mut |link: &Link, event: Event| out.push((link.0, ToClient::Event(event)));
             self.subscriptions.note(read.session, &read.ticket.mount, &keys, self.header.applied, tell);

@@ -1,8 +1,16 @@
-//! The lab's cluster on [`sim_engine`]: machines whose CPUs, disks and links take the times of the cost table.
+//! The lab's cluster: a discrete-event simulation on [`sim_engine`], in which CPUs, disks and links take the times of
+//! the cost table ([`crate::costs`]).
 //!
-//! Replicas and mounts run the shipped cores, and every message travels in its wire encoding. A node has a network
-//! thread, a log thread and a thread per replica, scheduled on its machine's CPUs and charged by [`crate::costs`]. It
-//! runs one flush at a time; writes that arrive meanwhile join the next.
+//! Replicas and mounts run the shipped cores, and every message travels in its wire encoding. All CPU work is a *job*,
+//! which queues for its thread and for a CPU of that thread's machine. `World::start` computes a job's cost, and
+//! `World::complete` applies its effect. Whatever takes time but no CPU, such as a link's delay, is only an event.
+//!
+//! A node has a network thread, a log thread, a backup thread and a thread per replica. It runs one flush at a time;
+//! writes that arrive meanwhile join the next. A *turn* is one pass of a replica's thread over its inputs.
+//!
+//! In the code a *member* is a replica, and a *client* is an application that uses a mount. Nodes, members, mounts and
+//! clients are named by their indexes in the lists of `World`. Times are virtual nanoseconds since the start, unless a
+//! name gives another unit.
 
 mod calls;
 mod cpu;
@@ -39,9 +47,11 @@ use crate::stats::{Outcome, Recorder, ThreadKind};
 const SETUP_MS_MAX: u64 = 600_000;
 /// Jobs that run with cold CPU caches after a sleep: the end of one operation and the start of the next.
 const COLD_JOBS: u32 = 2;
+/// The interval at which the replicas trim their logs.
 const HOUSEKEEP_NS: u64 = 300 * MS;
 /// Each mount reports its open files, and each group decides on removed ones, once in this time.
 const TICK_NS: u64 = 1_000 * MS;
+/// After a fault, the interval at which the mounts look for requests that have timed out.
 const SWEEP_NS: u64 = 50 * MS;
 /// The time of the fault, from the start of the measurement.
 pub const FAULT_AT_MS: u64 = 10_000;
@@ -51,22 +61,23 @@ pub const CUT_MS: u64 = 30_000;
 /// Either end of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Endpoint {
-    /// A node, by its place in the list.
+    /// A node, by its index in `World::nodes`.
     Node(usize),
-    /// A mount.
+    /// A mount, by its index in `World::mounts`.
     Mount(usize),
 }
 
 /// The contents of a batch of frames.
 pub(crate) enum Payload {
-    /// From replica to replica: sender, receiver, message.
+    /// Messages between replicas, each as: the sender, the receiving member, the encoded message.
     Peer(Vec<((GroupId, ReplicaId), usize, Bytes)>),
-    /// A request, and whether it only reads.
+    /// A mount's encoded request, and whether it is a read.
     Request(Bytes, bool),
-    /// Replies and events.
+    /// Encoded replies and events for a mount.
     ToClient(Vec<Bytes>),
 }
 
+/// A batch of frames that travels as one unit.
 pub(crate) struct Frame {
     from: Endpoint,
     to: Endpoint,
@@ -75,27 +86,28 @@ pub(crate) struct Frame {
 
 /// A unit of work that occupies a thread and a CPU.
 pub(crate) enum Job {
-    /// Takes a batch of frames in.
+    /// A network thread receives a batch of frames.
     Arrived(Box<Frame>),
-    /// Sends a replica's outputs.
+    /// This node's network thread sends a replica's outputs.
     Post(usize, Box<Outputs>),
-    /// A replica's turn begins.
+    /// This member's turn begins.
     Turn(usize),
     /// A further time slice of that turn.
     Slice(usize),
-    /// The backup takes so many entries from a primary's log.
+    /// The backup takes this many entries from a primary's log.
     Backup(usize),
-    /// A node's log is written; then it is flushed.
+    /// This node's log thread writes the pending entries; the flush follows.
     Log(usize),
-    /// The log thread reports a finished flush to the replicas.
+    /// This node's log thread reports a finished flush to the replicas.
     Logged(usize),
-    /// FUSE requests that the mount answers from its cache, including the application's and the kernel's part.
+    /// This client's FUSE requests that the mount answers from its cache, including the application's and the kernel's
+    /// part.
     Fuse(usize),
     /// FUSE requests that the application does not wait for: their number, and whether an invalidation follows.
     Late(u32, bool),
-    /// A mount asks a node.
+    /// A mount sends the request of this client's current step to a node.
     Call(usize),
-    /// The emulated network holds a batch of frames.
+    /// The WAN emulation delays a batch of frames. Occurs only if all processes share one machine.
     Hold,
 }
 
@@ -123,28 +135,43 @@ impl Job {
     }
 }
 
+/// What happens at a point in virtual time.
 pub(crate) enum Event {
     /// A job's result is available.
     Done(ThreadId, Job),
     /// A job releases its thread.
     Finished {
         thread: ThreadId,
+        /// The thread may keep its CPU for its next job; see `Job::is_alone`.
         stays: bool,
     },
+    /// A batch of frames reaches its receiver.
     Arrive(Box<Frame>),
+    /// A replica's thread hands outputs to the other threads of this node.
     Leave(usize, Box<Outputs>),
+    /// The disk has finished the flush of this node's log thread.
     Flushed(usize),
-    /// A replica's thread has flushed by itself.
+    /// The disk has finished the flush that this member's thread does itself.
     FlushedHere(usize),
+    /// This member's timer expires.
     Timer(usize),
+    /// This client begins its next operation.
     Begin(usize),
+    /// A client retries its call after a pause, unless its `attempt` has changed from this value.
     Again(usize, u64),
+    /// This mount does its periodic work.
     Tick(usize),
+    /// The replicas decide which removed files are still held open.
     Decide,
+    /// The mounts give up the requests that have timed out.
     Sweep,
+    /// The replicas trim their logs.
     Housekeep,
+    /// The point's fault is injected.
     Fault,
+    /// A cut ends.
     Heal,
+    /// The measurement begins; the second time, it ends.
     Measure,
 }
 
@@ -152,20 +179,24 @@ pub(crate) enum Event {
 pub(crate) struct Node {
     id: ReplicaId,
     region: usize,
+    /// False once a fault has stopped the node.
     up: bool,
     net: ThreadId,
     log: ThreadId,
     backup: ThreadId,
+    /// The node's replicas, as indexes into `World::members`.
     members: Vec<usize>,
-    /// Written and not under a flush: replica, token, bytes.
+    /// The log writes that wait for the next flush, each as: member, token, bytes.
     unflushed: Vec<(usize, u64, usize)>,
+    /// The writes in the log thread's current flush, each as: member, token.
     flushing: Vec<(usize, u64)>,
+    /// The log thread or a replica's thread is writing or flushing the log.
     is_logging: bool,
     /// The index into `World::disks`.
     disk: usize,
     /// When its last flush began.
     flushed: u64,
-    /// Replicas that have mail, and are woken when the network's thread has taken all in.
+    /// Members that have received mail. They are woken when the network thread has no more jobs.
     burst: BTreeSet<usize>,
 }
 
@@ -199,43 +230,57 @@ pub struct World<'a> {
     /// Flushes in progress, per disk.
     disks: Vec<usize>,
     node_of: BTreeMap<ReplicaId, usize>,
+
     members: Vec<Member>,
+    /// For each member: its node and its thread.
     member_at: Vec<(usize, ThreadId)>,
     member_of: BTreeMap<(GroupId, ReplicaId), usize>,
+    /// For each member: the state of its thread.
     threads: Vec<MemberThread>,
-    /// The voters.
+    /// The voters of each group.
     groups: BTreeMap<GroupId, Vec<ReplicaId>>,
     /// The learners that their groups do not have yet.
     left_to_add: BTreeMap<GroupId, Vec<ReplicaId>>,
     /// Each replica's applied index when the measurement began.
     applied_before: Vec<u64>,
-    /// Where an emulated network does its work, if the network is emulated.
+    /// The thread of the WAN emulation, if all processes share one machine.
     emulation: Option<ThreadId>,
+
     mounts: Vec<Mount>,
     clients: Vec<Client>,
     /// The number of applications, per mount.
     applications: Vec<usize>,
     /// The clients queued on each kernel lock of each mount; the first holds it.
     locks: BTreeMap<(usize, Lock), VecDeque<usize>>,
+    /// The applications' working directories.
     dirs: Dirs,
     script: setup::Script,
+
+    /// For each sender: until when its outgoing bandwidth is in use.
     sent_until: BTreeMap<Endpoint, u64>,
     /// Jobs that each FUSE thread has done since it last slept.
     runs: BTreeMap<ThreadId, u32>,
     links: FifoLinks<Endpoint>,
+
     /// The region that is cut off, and since when.
     cut: Option<(usize, u64)>,
+    /// For each region: whether it has died, so that its applications and mounts start nothing new.
     stopped: Vec<bool>,
+    /// When the fault was injected; zero before that.
     down_since: u64,
+
     recorder: Recorder,
+    /// The first error, which ends the run.
     failure: Option<Error>,
-    /// Log indexes acknowledged to the first region's writers, on their way to the far readers: arrival time, index.
+    /// The log indexes of acknowledged updates in the first region's group, on their way to the far readers, who learn
+    /// of them out of band. Each is: arrival time, index. These are unrelated to the tokens of log writes.
     tokens: VecDeque<(u64, u64)>,
+    /// The highest index that has been taken from `tokens`.
     token: u64,
     finished: bool,
 }
 
-/// Simulates a point. Polls `stop` and returns `Ok(None)` if it is true.
+/// Simulates a point. Polls `stop`, and returns `Ok(None)` if it is true.
 ///
 /// # Errors
 /// If the point is invalid or the cluster violates an invariant.
@@ -253,7 +298,8 @@ impl World<'_> {
                 return Err(failure);
             }
             if self.finished {
-                // A timeline needs the fixed interval.
+                // Rates are taken over whole cycles of the applications. A run with a fault has a timeline, which needs
+                // the fixed interval.
                 let cycles = self.recorder.cycles_ns(self.point.clients * self.point.regions);
                 let measured =
                     cycles.filter(|_| self.point.fault == Fault::None).unwrap_or(self.point.duration_ms * MS);
@@ -273,14 +319,17 @@ impl World<'_> {
         Err(Error::Broken("the simulation has stalled: no events remain".into()))
     }
 
+    /// The current time, as the cores count it.
     fn time(&self) -> Time {
         Time(EPOCH_NS + self.now)
     }
 
+    /// Schedules an event `delay` nanoseconds from now.
     pub(crate) fn after(&mut self, delay: u64, event: Event) {
         self.queue.push(self.now + delay, event);
     }
 
+    /// Ends the run with this error after the current event, unless there is an earlier one.
     fn fail(&mut self, why: Error) {
         self.failure.get_or_insert(why);
     }
@@ -334,12 +383,13 @@ impl World<'_> {
         }
     }
 
-    /// Gives a thread a job, and begins whatever its machine has a CPU for.
+    /// Queues a job for a thread, and starts as many jobs as its machine has idle CPUs for.
     pub(crate) fn submit(&mut self, thread: ThreadId, job: Job) {
         self.machines.submit(thread, job);
         self.dispatch(thread);
     }
 
+    /// Starts waiting jobs on the idle CPUs of `thread`'s machine. They may be those of other threads.
     fn dispatch(&mut self, thread: ThreadId) {
         while let Some((thread, job, wake)) = self.machines.begin(self.now, thread) {
             let is_idle = self.machines.has_idle(thread);
@@ -348,6 +398,8 @@ impl World<'_> {
             if wake != Wake::Awake && !matches!(job, Job::Logged(_)) {
                 self.recorder.woke(job.thread_kind());
             }
+
+            // The result is available before the thread is free: the share `ahead` of the cost comes after it.
             let stays = job.is_alone();
             let after = if stays { self.costs.machine.ahead } else { 0.0 };
             self.after(ns(cost_us * (1.0 - after)), Event::Done(thread, job));
@@ -355,7 +407,8 @@ impl World<'_> {
         }
     }
 
-    /// Returns a job's cost in microseconds. A turn takes effect now, any other job at [`Event::Done`].
+    /// Returns a job's cost in microseconds, and the job. A turn takes effect now, any other job at [`Event::Done`].
+    /// `is_idle` says whether the machine has another CPU that is idle.
     fn start(&mut self, job: Job, wake: Wake, is_idle: bool) -> (f64, Job) {
         let cpu = &self.costs.cpu_us;
         let waking = match wake {
@@ -363,6 +416,7 @@ impl World<'_> {
             Wake::Idle => cpu.wake,
             Wake::Busy => cpu.switch,
         };
+
         let cost = match &job {
             Job::Arrived(frame) => {
                 let packet = if wake == Wake::Awake { 0.0 } else { cpu.packet };
@@ -370,7 +424,7 @@ impl World<'_> {
                     + match &frame.load {
                         Payload::Peer(messages) => messages.len() as f64 * cpu.frame,
                         Payload::Request(_, false) => cpu.frame + cpu.request,
-                        // Answered in the same go.
+                        // A read also pays for its reply, which the same job sends.
                         Payload::Request(_, true) => 2.0 * (cpu.frame + cpu.request) + cpu.read,
                         Payload::ToClient(messages) => messages.len() as f64 * (cpu.frame + cpu.request),
                     }
@@ -393,6 +447,7 @@ impl World<'_> {
             }
             Job::Slice(member) => return (self.run_slice(*member), job),
             Job::Backup(entries) => *entries as f64 * cpu.backup,
+            // The cost of a batch is split evenly between this job and `Logged`.
             Job::Log(_) => cpu.log_batch / 2.0,
             // The wake-up after a flush is included in the flush time.
             Job::Logged(_) => return (cpu.log_batch / 2.0, job),
@@ -416,6 +471,7 @@ impl World<'_> {
         (waking + cost, job)
     }
 
+    /// Applies the effect of a job whose result is available.
     fn complete(&mut self, job: Job) {
         match job {
             Job::Arrived(frame) => self.take_in(*frame),
@@ -466,7 +522,7 @@ impl World<'_> {
         self.cut.is_some_and(|(region, _)| a != b && (a == region || b == region))
     }
 
-    /// Puts a batch of frames on the way.
+    /// Sends a batch of frames of this total size. It is lost if the link is cut.
     pub(crate) fn transmit(&mut self, from: Endpoint, to: Endpoint, bytes: usize, load: Payload) {
         let (a, b) = (self.region(from), self.region(to));
         if a != b {
@@ -475,9 +531,12 @@ impl World<'_> {
         if self.is_cut(a, b) {
             return;
         }
+
+        // A sender's batches share its bandwidth, one after the other. `wire` is this one's time in nanoseconds.
         let wire = (bytes as f64 * 8_000.0 / self.costs.network.mbit_per_s) as u64;
         let sent = self.sent_until.entry(from).or_default();
         *sent = (*sent).max(self.now) + wire;
+
         let mut at = *sent + ns(self.costs.network.path_us);
         at += match self.emulation {
             None => self.distances.one_way_ns(a, b),
@@ -493,10 +552,13 @@ impl World<'_> {
         if jitter > 0 {
             at += self.random.below(jitter);
         }
+
+        // Jitter does not reorder the batches of a link.
         let delay = self.links.arrival(from, to, at) - self.now;
         self.after(delay, Event::Arrive(Box::new(Frame { from, to, load })));
     }
 
+    /// Hands a batch of frames to its receiver's network thread. A dead node drops it.
     fn arrive(&mut self, frame: Box<Frame>) {
         let thread = match frame.to {
             Endpoint::Node(node) if !self.nodes[node].up => return,
@@ -506,12 +568,14 @@ impl World<'_> {
         self.submit(thread, Job::Arrived(frame));
     }
 
+    /// Injects the point's fault.
     fn fault(&mut self) {
         self.down_since = self.now;
         let last = self.point.regions - 1;
         match self.point.fault {
             Fault::None => {}
             Fault::PrimaryDies => {
+                // The first region's group.
                 let group = GroupId(1);
                 let primary = self.members.iter().find(|member| member.group == group && member.ordering().is_ready());
                 let id = primary.and_then(|member| member.ordering().primary());
@@ -532,7 +596,7 @@ impl World<'_> {
         }
     }
 
-    /// See [`Outcome::followed`]. Groups with few entries say nothing.
+    /// See [`Outcome::followed`]. Groups that have committed fewer than 1,000 entries meanwhile are ignored.
     fn followed(&self) -> Option<f64> {
         let progress = |at: usize| (self.members[at].applied().0 - self.applied_before[at]) as f64;
         let share = |(&(group, id), &at): (&(GroupId, ReplicaId), &usize)| {
@@ -544,6 +608,7 @@ impl World<'_> {
         self.member_of.iter().filter_map(share).min_by(f64::total_cmp)
     }
 
+    /// Starts the measurement and schedules its end and the fault. The second call ends the run.
     fn measure(&mut self) {
         if self.recorder.since.is_some() {
             self.finished = true;
@@ -559,6 +624,7 @@ impl World<'_> {
     }
 }
 
+/// Converts microseconds to nanoseconds.
 fn ns(us: f64) -> u64 {
     (us * US as f64).round() as u64
 }

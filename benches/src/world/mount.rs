@@ -1,4 +1,8 @@
 //! A model of the kernel and of `Fs`: the steps that each operation of an application takes.
+//!
+//! The lab runs neither FUSE nor the mount's file layer. Instead each operation is planned as a list of `OpStep`s: FUSE
+//! requests that only cost CPU time, kernel locks, and the reads and updates that go to the nodes. `traffic.rs`
+//! executes the steps. A `Client` is one application.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,8 +21,7 @@ use super::cpu::ThreadId;
 use crate::rng::Rnd;
 use crate::spec::{Op, Scope};
 
-/// More inode numbers are asked for when a mount has no more than these, as [`FsOp::ReserveNumbers`] gives twice as
-/// many.
+/// A mount reserves more inode numbers when it has at most this many left: half of what [`FsOp::ReserveNumbers`] gives.
 const NUMBERS_LOW: usize = 256;
 
 /// One mount.
@@ -33,12 +36,12 @@ pub(crate) struct Mount {
     pub in_kernel: usize,
     /// Requests that the network thread is about to send: node, bytes, payload.
     pub outbox: Vec<(usize, usize, Payload)>,
-    /// Requests under way.
+    /// The requests that await a reply, by their number.
     pub requests: BTreeMap<u64, InFlight>,
     pub next_request: u64,
     /// How often the connection to each node was lost.
     pub generations: BTreeMap<ReplicaId, u64>,
-    /// Inode numbers that it may give to new files, by group.
+    /// Reserved inode numbers for new files, by group.
     numbers: BTreeMap<GroupId, VecDeque<InodeId>>,
     /// Groups with a reservation of inode numbers in flight.
     asks_numbers: BTreeSet<GroupId>,
@@ -70,7 +73,8 @@ impl Mount {
         }
     }
 
-    /// True if the caller must reserve inode numbers: few are left and no reservation is in flight.
+    /// True if the caller must reserve inode numbers: few are left and no reservation is in flight. The reservation
+    /// then counts as in flight.
     pub fn begins_to_ask_numbers(&mut self, home: GroupId) -> bool {
         self.numbers.get(&home).map_or(0, VecDeque::len) <= NUMBERS_LOW && self.asks_numbers.insert(home)
     }
@@ -86,9 +90,9 @@ impl Mount {
 /// An exclusive lock that the kernel holds while it waits for the mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lock {
-    /// Renames between two directories, of a whole mount.
+    /// The lock that serialises all of a mount's renames between two directories.
     Renames,
-    /// A directory.
+    /// A directory's lock, held while a name in it changes.
     Directory(InodeId),
 }
 
@@ -99,7 +103,7 @@ pub enum OpStep {
     Kernel {
         /// The number of requests.
         requests: u32,
-        /// The previous step's result first returns to the application.
+        /// The step first returns the answer of the preceding read or update to the application.
         returns: bool,
     },
     /// Takes a kernel lock.
@@ -110,14 +114,15 @@ pub enum OpStep {
     Read(GroupId, ReadOp),
     /// An update.
     Update(FsOp),
-    /// A new file and its content: one update, or two as long as the mount has no number for it. See [`Mount::make`].
+    /// Creates a file with its content: one update, or two if the mount has no reserved inode number. See
+    /// [`Mount::make`].
     Make {
         /// Its directory.
         dir: NodeRef,
         /// Its name.
         name: Bytes,
     },
-    /// The content of the file that the step before has made.
+    /// Writes the content of the file that the previous step has created.
     Fill,
 }
 
@@ -154,11 +159,11 @@ pub struct File {
 pub enum FileEffect {
     /// Nothing to remember.
     Nothing,
-    /// A new file, to be used in that group's subtree.
+    /// A file was created for later operations in this group's subtree, with this directory and name.
     New(GroupId, NodeRef, Bytes),
-    /// A file has another name.
+    /// The application's last file in this group has this name now.
     Renamed(GroupId, Bytes),
-    /// A file is gone.
+    /// The application's last file in this group was removed.
     Gone(GroupId),
     /// The file of the move workload has this directory and name now.
     Moved(NodeRef, Bytes),
@@ -175,20 +180,20 @@ pub struct Operation {
     pub steps: VecDeque<OpStep>,
     /// The start time.
     pub since: u64,
-    /// Not an operation of the experiment: it makes a file that the next one needs.
+    /// The operation is not measured: it prepares a file, a directory or inode numbers for later ones.
     pub prepares: bool,
     /// Applied when the operation finishes.
     pub effect: FileEffect,
     /// The inode that the latest update returned.
     pub inode: Option<NodeRef>,
-    /// Requests of the kernel for whose answers the program does not wait.
+    /// The number of asynchronous FUSE requests, which the application does not wait for.
     pub late: u32,
     /// The application has slept on a lock and must be woken.
     pub was_locked_out: bool,
 }
 
 impl Operation {
-    /// Updates that are no operation of the experiment.
+    /// An unmeasured operation that consists only of these updates, without FUSE requests.
     #[must_use]
     pub fn auxiliary(op: Op, updates: impl IntoIterator<Item = FsOp>, now: u64) -> Operation {
         Operation {
@@ -205,19 +210,19 @@ impl Operation {
     }
 }
 
-/// One application: it does one thing at a time.
+/// One application. It runs one operation at a time.
 pub struct Client {
     /// Its mount.
     pub mount: usize,
-    /// The kernel's and the mount's thread that serves it.
+    /// The thread that is charged for its FUSE requests, including the kernel's and the application's part.
     pub fuse: ThreadId,
     /// The application's own random stream.
     pub random: Rnd,
     /// The operation in progress.
     pub operation: Option<Operation>,
-    /// The next measured operation, which may need preparation first.
+    /// The next measured operation, with its scope and target group. It may need preparation first.
     pub wants: Option<(Op, Scope, GroupId)>,
-    /// Counts attempts; answers to earlier ones come too late.
+    /// Grows with each step and each retry, so that an outdated `Event::Again` is ignored.
     pub attempt: u64,
     /// The call of the current step.
     pub calling: Option<Calling>,
@@ -225,16 +230,19 @@ pub struct Client {
     pub in_region: usize,
     /// The application only reads, from the learner in the far region.
     pub far_reader: bool,
-    /// The application shares its directories with others.
+    /// The application shares its directories with others, and so contends for their kernel locks.
     pub in_one_folder: bool,
     /// The application's files, by group; operations use the last.
     files: BTreeMap<GroupId, Vec<File>>,
+    /// The file that `Op::Move` moves back and forth between two subtrees.
     moving_file: Option<File>,
+    /// The application's index, which makes its file names unique.
     number: usize,
+    /// The number of file names generated so far.
     names: u64,
 }
 
-/// Where directories are: by the asking region and the group.
+/// The working directories, by the applications' region and the group whose subtree holds the directory.
 pub type Dirs = BTreeMap<(usize, GroupId), NodeRef>;
 
 impl Client {
@@ -259,6 +267,7 @@ impl Client {
         }
     }
 
+    /// A file name that has not been used before.
     fn name(&mut self) -> Bytes {
         self.names += 1;
         format!("c{}-{}", self.number, self.names).into()
@@ -276,6 +285,8 @@ impl Client {
             Operation { op, scope, steps, since: now, prepares, effect, inode, late, was_locked_out }
         };
         let make = |name: &Bytes, dir: NodeRef| vec![OpStep::Make { dir, name: name.clone() }];
+
+        // Moves take one file back and forth between `own` and `dir`. It is created first.
         if op == Op::Move {
             let Some(file) = self.moving_file.clone() else {
                 let name = self.name();
@@ -287,11 +298,13 @@ impl Client {
             let steps = vec![rename(&file, to_parent, to_name.clone())];
             return Some(operation(op, steps, FileEffect::Moved(to_parent, to_name), false));
         }
+
         let needs_file = !matches!(op, Op::Create | Op::Mkdir);
         let is_there = needs_file && !(op == Op::Unlink && warms_up);
         let file = self.files.get(&group).and_then(|files| files.last()).cloned();
         let name = self.name();
         let Some(file) = file.filter(|_| is_there) else {
+            // Either the operation itself creates something, or the file that it needs is created first.
             if op == Op::Mkdir {
                 let node = NewNode::Directory { placement: None };
                 let home = dir.home;
@@ -302,6 +315,7 @@ impl Client {
             let effect = if needs_file { FileEffect::New(group, dir, name) } else { FileEffect::Nothing };
             return Some(operation(Op::Create, steps, effect, needs_file));
         };
+
         let (steps, effect) = with_file(op, group, &file, name, size);
         Some(operation(op, steps, effect, false))
     }
@@ -333,7 +347,8 @@ impl Client {
     }
 }
 
-/// The kernel locks around an operation's first step, in locking order.
+/// The kernel locks around an operation's first step, in locking order. Directory locks are left out unless the
+/// applications share their directories.
 fn locks(step: Option<&OpStep>, in_one_folder: bool) -> Vec<Lock> {
     let mut locks = match step {
         Some(OpStep::Update(FsOp::Create { parent, .. } | FsOp::Unlink { parent, .. })) => {
@@ -355,32 +370,35 @@ fn locks(step: Option<&OpStep>, in_one_folder: bool) -> Vec<Lock> {
 /// takes it. Also returns the number of asynchronous requests.
 fn through_the_kernel(op: Op, group: GroupId, steps: Vec<OpStep>, locks: &[Lock]) -> (VecDeque<OpStep>, u32) {
     let names = if group == GroupId::GLOBAL { 2 } else { 3 };
-    // Requests before the first step and after each step, and those that nobody waits for.
+    // `before` counts the cached requests before the first step, `after` those after each step, and `late` the
+    // asynchronous ones. The lists below alternate at each `|` between requests that the mount answers from its cache
+    // and one that goes to a node. Those after `;` are asynchronous.
     let (before, after, late): (u32, &[u32], u32) = match op {
-        // The names, OPEN, READ, FLUSH; RELEASE.
+        // The lookups, OPEN, READ, FLUSH; RELEASE.
         Op::Reread => (names + 3, &[], 1),
-        // The directories' names | the own name | GETATTR, OPEN | READ | FLUSH; RELEASE.
+        // The directories' lookups | the file's lookup | GETATTR, OPEN | READ | FLUSH; RELEASE.
         Op::Read => (names - 1, &[2, 1], 1),
-        // The directories' names | the own name | GETATTR.
+        // The directories' lookups | the file's lookup | GETATTR.
         Op::Stat => (names - 1, &[1], 0),
-        // The names, GETATTR of the directory before and under its lock, CREATE, WRITE, past the page cache | FLUSH;
-        // RELEASE.
+        // The lookups, GETATTR of the directory before and under its lock, CREATE, WRITE (which bypasses the page
+        // cache) | FLUSH; RELEASE.
         Op::Create => (names + 4, &[0], 1),
-        // The names, OPEN, WRITE, past the page cache | FLUSH; RELEASE.
+        // The lookups, OPEN, WRITE (which bypasses the page cache) | FLUSH; RELEASE.
         Op::Write => (names + 2, &[0], 1),
-        // The names | SETATTR, MKDIR.
+        // The lookups | SETATTR or MKDIR.
         Op::Chmod | Op::Mkdir => (names, &[0], 0),
-        // The names | UNLINK; FORGET.
+        // The lookups | UNLINK; FORGET.
         Op::Unlink => (names, &[0], 1),
-        // Both paths' names | RENAME.
+        // The lookups of both paths | RENAME.
         Op::Rename | Op::Move => (2 * names, &[0], 0),
     };
-    // The names that it changes.
+    // How many of the lookups happen under the locks: those of the names that the operation changes.
     let locked = match op {
         _ if locks.is_empty() => 0,
         Op::Rename | Op::Move => 2,
         _ => 1,
     };
+
     let kernel = |requests, returns| OpStep::Kernel { requests, returns };
     let mut all = VecDeque::from([kernel(before - locked, false)]);
     for (at, step) in steps.into_iter().enumerate() {
@@ -411,6 +429,7 @@ fn rename(file: &File, to_parent: NodeRef, to_name: Bytes) -> OpStep {
     })
 }
 
+/// The steps and the effect of an operation on an existing file. `name` is the new name for a rename.
 fn with_file(op: Op, group: GroupId, file: &File, name: Bytes, size: usize) -> (Vec<OpStep>, FileEffect) {
     let lookup = OpStep::Read(file.dir.home, ReadOp::Lookup { parent: file.dir.ino, name: file.name.clone() });
     let nothing = FileEffect::Nothing;
@@ -437,7 +456,7 @@ fn with_file(op: Op, group: GroupId, file: &File, name: Bytes, size: usize) -> (
     }
 }
 
-/// The content of a small file.
+/// The update that writes `size` inline bytes at the start of a file.
 #[must_use]
 pub fn write(node: NodeRef, size: usize) -> OpStep {
     OpStep::Update(FsOp::Write {

@@ -1,4 +1,7 @@
 //! Builds the cluster: machines, nodes, groups, mounts, and the directories in which applications work.
+//!
+//! The setup itself runs in virtual time. The groups elect their primaries and add their learners, and client 0 creates
+//! the directories one by one. Then the applications start, and the measurement begins after the warm-up.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -28,16 +31,19 @@ const LEARN_NS: u64 = 100 * MS;
 /// Threads of a mount that serve the kernel.
 const FUSE_THREADS: usize = 2;
 
-/// Directories to make, one after the other, before applications begin.
+/// The directories to create, one after the other, before the applications begin.
 #[derive(Default)]
 pub struct Script {
+    /// The remaining directories, each as: the region whose applications work in it, the region whose subtree holds it
+    /// (unused for the global group), and its group. The first is `None` for the root of a region's subtree.
     left: VecDeque<(Option<usize>, usize, GroupId)>,
-    /// Each region's subtree.
+    /// The root of each region's subtree.
     subtrees: Vec<NodeRef>,
+    /// The entry of `left` that is being created.
     now: Option<(Option<usize>, usize, GroupId)>,
 }
 
-/// The disk of a replica that is added later.
+/// The incarnation of a learner, which joins its group after the founding.
 const ADDED: Incarnation = Incarnation(1);
 
 impl<'a> World<'a> {
@@ -84,6 +90,7 @@ impl<'a> World<'a> {
             token: 0,
             finished: false,
         };
+
         let shared = point.one_machine.then(|| world.machines.add_machine(costs.machine.cpus));
         world.emulation = shared.map(|machine| world.machines.add_thread(machine));
         world.add_nodes(&layout, shared, seed)?;
@@ -92,6 +99,7 @@ impl<'a> World<'a> {
         Ok(world)
     }
 
+    /// The machine for a new process: the shared one if there is one, or else a new one.
     fn machine(&mut self, shared: Option<usize>) -> usize {
         shared.unwrap_or_else(|| self.machines.add_machine(self.costs.machine.cpus))
     }
@@ -103,6 +111,7 @@ impl<'a> World<'a> {
             let number = self.nodes.len();
             let disk = if shared.is_some() { 0 } else { number };
             self.disks.resize(disk + 1, 0);
+
             let mut members = Vec::new();
             for group in layout.hosted(id) {
                 let (member, voters) = (self.members.len(), &layout.voters[&group]);
@@ -117,6 +126,7 @@ impl<'a> World<'a> {
                 apply_node_defaults(&mut config, voters.iter().all(|voter| layout.nodes.contains(&(*voter, region))));
                 // The preferred primary takes over quickly, so that results do not depend on the first election.
                 config.timing.return_ms = 500;
+
                 self.members.push(Member::new(multicast::Time(EPOCH_NS), config)?);
                 let thread = self.machines.add_thread(machine);
                 self.member_at.push((number, thread));
@@ -124,6 +134,7 @@ impl<'a> World<'a> {
                 self.threads.push(MemberThread::default());
                 members.push(member);
             }
+
             self.node_of.insert(id, number);
             self.nodes.push(Node {
                 id,
@@ -141,13 +152,15 @@ impl<'a> World<'a> {
                 burst: BTreeSet::new(),
             });
         }
+
         for member in self.nodes.iter().flat_map(|node| node.members.clone()).collect::<Vec<_>>() {
             self.schedule_wake(member);
         }
         Ok(())
     }
 
-    /// The first mount has no applications. With one region it makes the directories.
+    /// Adds the mounts and their applications. Mount 0 has only client 0, which does the setup. Each region's mounts
+    /// follow, and last comes one for the far readers, if there are any.
     fn add_mounts(&mut self, shared: Option<usize>, seed: u64) {
         let total = self.point.regions * self.point.mounts + usize::from(self.point.far_readers > 0);
         let mut in_region = vec![0; self.point.regions];
@@ -160,14 +173,17 @@ impl<'a> World<'a> {
                 _ if far => self.point.regions - 1,
                 _ => (number - 1) / self.point.mounts,
             };
+
             let member = |&id: &ReplicaId| route::Member { id, local: self.nodes[self.node_of[&id]].region == region };
             let groups = self.groups.iter().map(|(&group, voters)| (group, voters.iter().map(member).collect()));
             self.mounts.push(Mount::new(number, region, net, groups.collect()));
             let fuse: Vec<_> = (0..FUSE_THREADS).map(|_| self.machines.add_thread(machine)).collect();
+
             let count = match number {
                 0 => 1,
                 _ if far => self.point.far_readers,
                 _ => {
+                    // A region's applications are divided evenly; its first mounts take the remainder.
                     let at = (number - 1) % self.point.mounts;
                     (self.point.clients + self.point.mounts - 1 - at) / self.point.mounts
                 }
@@ -188,9 +204,11 @@ impl<'a> World<'a> {
         }
     }
 
+    /// Lists the directories to create, and schedules the start of the setup.
     fn begin_script(&mut self) {
         let Point { regions, locality, multi_group, far_readers, one_machine, .. } = *self.point;
-        // A real run makes all directories, whatever its workload.
+        // A purely local workload needs no directories in other regions' subtrees. A point on one machine gets them
+        // anyway, because a real run creates all directories, whatever its workload.
         let is_local = locality >= 1.0 && multi_group == 0.0 && far_readers == 0 && !one_machine;
         self.script.left.extend((0..regions).map(|region| (None, region, group_of(region))));
         for asks in 0..regions {
@@ -222,13 +240,14 @@ impl<'a> World<'a> {
         Ok(!self.left_to_add.is_empty())
     }
 
-    /// Creates the next directory, or starts the applications after the last.
+    /// Creates the next directory, or starts the applications after the last. All learners are added first.
     pub(super) fn next_dir(&mut self) {
         match self.add_learners() {
             Ok(false) => {}
             Ok(true) => return self.after(LEARN_NS, Event::Begin(0)),
             Err(error) => return self.fail(error),
         }
+
         let Some(next) = self.script.left.pop_front() else { return self.begin_all() };
         self.script.now = Some(next);
         let (asks, region, group) = next;
@@ -241,8 +260,7 @@ impl<'a> World<'a> {
         let node = NewNode::Directory { placement };
         let op = FsOp::Create { parent, name, node, mode: 0o755, uid: 0, gid: 0, home: group };
         // Each region's first mount creates the region's directories, as under `--real`. It thus has a session in their
-        // groups. A single region uses an extra mount, as the cluster did on which the
-        // cost table was measured.
+        // groups. A single region uses an extra mount, as did the cluster on which the cost table was measured.
         let mount = if self.point.regions > 1 { 1 + asks.unwrap_or(region) * self.point.mounts } else { 0 };
         // This mount must see the directories that the previous one created.
         let before = std::mem::replace(&mut self.clients[0].mount, mount);
@@ -263,6 +281,7 @@ impl<'a> World<'a> {
         self.next_dir();
     }
 
+    /// Schedules the periodic events, the applications' first operations and the start of the measurement.
     fn begin_all(&mut self) {
         // Trim logs only from now on: a new learner needs them from the start.
         self.after(HOUSEKEEP_NS, Event::Housekeep);

@@ -1,4 +1,10 @@
-//! The applications' side: choosing operations, and taking their steps.
+//! The applications' side: chooses their operations, and executes the steps that `mount.rs` plans for them.
+//!
+//! The load is a closed loop: an application begins an operation only when its last one has ended. Each step ends by
+//! removing itself from the operation and calling `next_step`.
+//!
+//! `at` is an application's index in `World::clients`. Application 0 only creates the directories during the setup. A
+//! *far reader* is an application in the last region that looks up a file in the first region's subtree.
 
 use client_core::call::Call;
 use client_core::pending::Update;
@@ -13,7 +19,7 @@ use super::{Event, Job, MS, World};
 use crate::error::Error;
 use crate::spec::{Op, Scope};
 
-/// Outcomes that applications of the lab never cause.
+/// The error for a refused operation. The lab's workloads should cause none.
 const UNEXPECTED: &str = "a benchmark operation was refused";
 
 impl World<'_> {
@@ -26,17 +32,21 @@ impl World<'_> {
         if self.stopped[region] {
             return;
         }
+
+        // `wants` is still set if the last operation only prepared this one.
         if self.clients[at].wants.is_none() {
             let wants = self.choose(at, region);
             self.clients[at].wants = Some(wants);
         }
         let Some((op, _, group)) = self.clients[at].wants else { return };
+
         // Real mounts reserve inode numbers in the background, hundreds at a time.
         if matches!(op, Op::Create | Op::Unlink) && self.mounts[self.clients[at].mount].begins_to_ask_numbers(group) {
             self.clients[at].operation =
                 Some(Operation::auxiliary(op, [FsOp::ReserveNumbers { home: group }], self.now));
             return self.next_step(at);
         }
+
         let (Some(&own), Some(&dir)) = (self.dirs.get(&(region, group_of(region))), self.dirs.get(&(region, group)))
         else {
             return self.fail(Error::Broken("the directory does not exist".into()));
@@ -50,6 +60,7 @@ impl World<'_> {
         self.next_step(at);
     }
 
+    /// Draws an application's next operation, with its scope and target group.
     fn choose(&mut self, at: usize, region: usize) -> (Op, Scope, GroupId) {
         let (point, client) = (self.point, &mut self.clients[at]);
         if client.far_reader {
@@ -75,11 +86,13 @@ impl World<'_> {
         }
     }
 
-    /// The cost in microseconds of an application's current [`OpStep::Kernel`].
+    /// The cost in microseconds of an application's current [`OpStep::Kernel`]. `waking` is the cost of waking its
+    /// thread, `is_idle` says that a CPU is idle, and `is_cold` that the thread has slept recently.
     pub(crate) fn fuse_cost(&self, at: usize, waking: f64, is_idle: bool, is_cold: bool) -> f64 {
         let cpu = &self.costs.cpu_us;
         let Some(operation) = self.clients[at].operation.as_ref() else { return 0.0 };
         let Some(OpStep::Kernel { requests, returns }) = operation.steps.front() else { return 0.0 };
+
         // The program and the mount take turns, each waking the other one.
         let turns = match (is_idle, is_cold) {
             (true, _) => cpu.fuse_idle,
@@ -87,6 +100,7 @@ impl World<'_> {
             (false, false) if self.mounts[self.clients[at].mount].in_kernel > 1 => 0.0,
             (false, _) => cpu.fuse_cold,
         };
+
         let returning = if *returns { waking + cpu.fuse_call } else { 0.0 };
         let let_in = if operation.was_locked_out { waking } else { 0.0 };
         self.weight(at) * (let_in + returning + f64::from(*requests) * (cpu.fuse + turns))
@@ -101,7 +115,7 @@ impl World<'_> {
             .map_or(1.0, |operation| self.costs.cpu_us.weight_of(operation.op, self.applications[client.mount]))
     }
 
-    /// The kernel's requests have been answered from memory.
+    /// Ends an [`OpStep::Kernel`], whose requests have had their CPU time.
     pub(crate) fn served(&mut self, at: usize) {
         self.mounts[self.clients[at].mount].in_kernel -= 1;
         if let Some(operation) = &mut self.clients[at].operation {
@@ -124,6 +138,7 @@ impl World<'_> {
         }
     }
 
+    /// Lets an application continue that has got the lock it asked for.
     fn let_in(&mut self, at: usize) {
         if let Some(operation) = &mut self.clients[at].operation {
             operation.steps.pop_front();
@@ -131,6 +146,7 @@ impl World<'_> {
         self.next_step(at);
     }
 
+    /// Releases a kernel lock, and passes it to the next application in its queue.
     fn unlock(&mut self, at: usize, lock: Lock) {
         let held = (self.clients[at].mount, lock);
         let waiting = self.locks.entry(held).or_default();
@@ -165,11 +181,13 @@ impl World<'_> {
         self.submit(thread, job);
     }
 
-    /// A mount asks a node for the next step.
+    /// Starts the call for an application's current read or update, or sends its next attempt.
     pub(crate) fn call(&mut self, at: usize) {
         if self.clients[at].calling.is_some() {
             return self.attempt(at);
         }
+
+        // `Make` and `Fill` become updates only now: they depend on the mount's inode numbers and on the created file.
         let (size, mount) = (self.point.size, self.clients[at].mount);
         let Some(operation) = &mut self.clients[at].operation else { return };
         if let Some(OpStep::Make { dir, name }) = operation.steps.front().cloned() {
@@ -182,6 +200,7 @@ impl World<'_> {
         if let (Some(OpStep::Fill), Some(node)) = (operation.steps.front(), operation.inode) {
             operation.steps[0] = write(node, size);
         }
+
         match operation.steps.front().cloned() {
             None | Some(OpStep::Kernel { .. } | OpStep::Lock(_) | OpStep::Unlock(_)) => {}
             Some(OpStep::Make { .. } | OpStep::Fill) => self.fail(Error::Broken("there is no file to fill".into())),
@@ -197,7 +216,8 @@ impl World<'_> {
         }
     }
 
-    /// Every second far reader has learned of the newest update from its writer, out of band.
+    /// The clock that a read must not be behind, beyond the mount's own. Only far readers with an even index have one:
+    /// they learn of each update from its writer, out of band, one one-way delay after its acknowledgement.
     fn far_clock(&mut self, at: usize) -> Option<VectorClock> {
         if !self.clients[at].far_reader || !at.is_multiple_of(2) {
             return None;
@@ -211,7 +231,7 @@ impl World<'_> {
         Some(clock)
     }
 
-    /// The call of an application's current step has its answer from `group`.
+    /// Ends an application's current step with the reply from `group`.
     pub(super) fn answered(&mut self, at: usize, group: GroupId, reply: Reply) {
         let (mount, is_far_reader) = (self.clients[at].mount, self.clients[at].far_reader);
         let arrives = self.now + self.one_way(0, self.point.regions - 1);
@@ -226,6 +246,7 @@ impl World<'_> {
                     self.tokens.push_back((arrives, position.index.0));
                 }
             }
+            // A far reader's lookup counts whatever its result.
             Reply::Read { result, .. } if result.is_ok() || is_far_reader => {}
             other => {
                 let why = format!("{UNEXPECTED}: {:?}: {other:?}", operation.op);
@@ -236,11 +257,13 @@ impl World<'_> {
         self.next_step(at);
     }
 
+    /// Records an application's finished operation, and schedules its next one.
     fn finish(&mut self, at: usize) {
         let Some(operation) = self.clients[at].operation.take() else { return };
         if at == 0 {
             return self.made_dir(operation.inode);
         }
+
         let client = &mut self.clients[at];
         // These operations invalidate the kernel's cache.
         let invalidates = matches!(operation.op, Op::Write | Op::Chmod | Op::Rename | Op::Unlink | Op::Move);
@@ -248,6 +271,7 @@ impl World<'_> {
             let fuse = client.fuse;
             self.submit(fuse, Job::Late(operation.late, invalidates));
         }
+
         let client = &mut self.clients[at];
         client.finish(&operation);
         let far = client.far_reader;
@@ -256,6 +280,7 @@ impl World<'_> {
             self.recorder.prepared(operation.since, self.now);
             return self.after(0, Event::Begin(at));
         }
+
         let group = client.wants.take().map_or(GroupId::GLOBAL, |(_, _, group)| group);
         let latency = self.now - operation.since;
         if far {
@@ -264,6 +289,7 @@ impl World<'_> {
             self.recorder.done(self.now, (region, group.0.into()), operation.op, operation.scope, latency);
             self.recorder.end_cycle(at, self.now);
         }
+
         let pause = match self.point.think_ms {
             think_ms if think_ms > 0.0 && !far => (self.clients[at].random.exponential(think_ms) * MS as f64) as u64,
             _ => 0,
