@@ -64,6 +64,16 @@ fn a_mistyped_bucket_is_corrected_with_its_contents_while_its_mount_runs() {
 }
 
 #[test]
+fn explain_names_the_region_in_which_a_borrowed_bucket_stands() {
+    let cluster = Cluster::up(Options::wan("none").separate().regions(&["us", "eu"]));
+    write(&cluster, "eu/file", BLOB);
+    cluster.globalfs_ok(&["region", "set", "us", "--bucket-of", "eu"]);
+
+    let explained = cluster.globalfs_ok(&["explain", "/eu/file"]);
+    assert!(explained.contains("The content is in the bucket of eu."), "{explained}");
+}
+
+#[test]
 fn removing_a_region_counts_the_copies_and_spares_a_bucket_that_is_shared() {
     let cluster = Cluster::up(Options::wan("none").separate());
     for (region, host) in [("sa", "us"), ("edge", "eu")] {

@@ -116,8 +116,8 @@ impl<'a> Report<'a> {
         let usable = |number: &u16| {
             let region =
                 self.cluster.regions.iter().find(|region| region.number == *number && region.lost.is_none())?;
-            // A shared bucket is taken to be in the region with the lowest number among those that share it.
-            Some(self.cluster.numbered_region(*self.cluster.sharing_bucket(region).first()?)?.name.as_str())
+            let host = self.cluster.host_of_bucket(region);
+            host.lost.is_none().then_some(host.name.as_str())
         };
         self.facts.content.iter().map(|regions| regions.iter().filter_map(usable).collect()).collect()
     }
