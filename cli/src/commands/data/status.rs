@@ -4,6 +4,7 @@ use admin::data::status::{self, FailedCopy, Plan, Report};
 use admin::operator::Operator;
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::text::plain;
 use fs_client::connect::ClientOptions;
 use indicatif::HumanBytes;
 use serde_json::json;
@@ -70,7 +71,7 @@ fn show(report: &Report) {
     say_all(&table.render());
 
     for FailedCopy { blob, region, files, reason, .. } in report.failures.iter().take(SHOWN_MAX) {
-        let of = files.first().map_or_else(String::new, |file| format!(" of {file}"));
+        let of = files.first().map_or_else(String::new, |file| format!(" of {}", plain(file)));
         say!("{region} lacks blob {blob}{of}: {reason}");
     }
     if report.failures.len() > SHOWN_MAX {

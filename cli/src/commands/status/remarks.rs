@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use admin::place::advise::Move;
 use cluster::config::{Cluster, Region};
-use cluster::text::counted;
+use cluster::text::{counted, plain};
 use cluster::units::{ByteSize, TimeSpan};
 use health::names::{node_name, region_name};
 use health::promises::Verdict;
@@ -140,7 +140,8 @@ pub fn missing_copies(
             counted(missing.blobs, "blob")
         );
         let Some((blob, reason)) = &missing.failure else { return format!("{lacks}\n") };
-        let of = files.get(blob).and_then(|files| files.first()).map_or_else(String::new, |file| format!(" of {file}"));
+        let file = files.get(blob).and_then(|files| files.first());
+        let of = file.map_or_else(String::new, |file| format!(" of {}", plain(file)));
         red(&format!("{lacks}; `globalfs data status` lists the failed copies, such as blob {blob}{of}: {reason}\n"))
     };
     let scrub = |ScrubStatus { region, repairs, unknown, problem, .. }: &ScrubStatus| match problem {

@@ -68,6 +68,23 @@ fn a_copy_that_fails_is_named_holds_up_no_other_and_is_made_later() {
 }
 
 #[test]
+fn name_of_a_file_whose_copy_fails_is_escaped_for_the_terminal() {
+    let cluster = Cluster::up(Options::wan("none").separate().regions(&["us", "eu"]));
+    write(&cluster, "us/clear\x1b[2J", BLOB);
+    let damaged = blobs(&cluster, "us").pop_first().unwrap();
+    fs::write(bucket(&cluster, "us").join(damaged), vec![0; BLOB]).unwrap();
+    cluster.globalfs_ok(&["data", "set", "/", "--regions", "eu"]);
+
+    for command in [&["data", "status", "--wait"][..], &["status"]] {
+        let text = eventually("the command to name the file", || {
+            let text = String::from_utf8(cluster.globalfs(command).stdout).unwrap();
+            text.contains("/us/clear").then_some(text)
+        });
+        assert!(text.contains("/us/clear\\u{1b}[2J"), "{text:?}");
+    }
+}
+
+#[test]
 fn a_region_that_is_cut_off_holds_up_nobody_and_one_without_nodes_is_served_by_others() {
     let cluster = Cluster::up(Options::wan("geo3-fast").separate());
     let folder = bucket(&cluster, "sa");
