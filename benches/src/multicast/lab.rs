@@ -57,7 +57,7 @@ fn check(point: &Point) -> Result<()> {
         return fail("a command must involve at least 1 group, and at most all groups");
     }
     if point.outstanding == 0 || point.outstanding * point.voters as usize > 3_000 {
-        return fail("the number of outstanding commands per process must be 1 to 1000");
+        return fail("the outstanding commands per process, times the voters of a group, must be 1 to 3000");
     }
     if point.rate.is_some_and(|rate| rate.is_nan() || rate < 1.0) || point.measure_ms == 0 {
         return fail("the rate must be at least 1 per second, and the duration must not be zero");
