@@ -1,4 +1,7 @@
-//! Finds out what an entry of the target lacks.
+//! Decides whether an entry of the target (the *copy*) is up to date with its entry of the source (the *original*).
+//!
+//! No file content is read: size and times decide whether the contents count as equal. If they do, other differences
+//! are corrected in place where that is safe, and otherwise by copying the file again.
 
 use std::io;
 
@@ -8,18 +11,20 @@ use crate::tree::{CAPABILITIES, Dir, Entry, Kind, Owner, SET_ID_BITS, Xattrs, va
 
 const READ_AND_RUN_BITS: u16 = 0o555;
 
+/// What must be written to bring a copy up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
     Nothing,
+    /// Only mode or xattrs differ, and they can be changed in place.
     Attributes,
-    /// A new file must take the name.
+    /// The entry must be copied, and replaces what has its name.
     Content,
 }
 
-/// An entry and its directory.
+/// A directory, and an entry in it.
 type Side<'a> = (&'a Dir, &'a Entry);
 
-/// In doubt it is [`Need::Content`], and the attempt to copy reports the trouble.
+/// Compares an original with its copy. Most errors give [`Need::Content`], so that the attempt to copy reports them.
 pub async fn need((from, original): Side<'_>, (into, copy): Side<'_>) -> Need {
     if copy.kind != original.kind
         || (copy.size != original.size && !copy.is_directory())
@@ -28,6 +33,8 @@ pub async fn need((from, original): Side<'_>, (into, copy): Side<'_>) -> Need {
     {
         return Need::Content;
     }
+
+    // An object in a bucket has no owner, mode or xattrs to compare.
     let (Some(present), Some(owner)) = (copy.owner, original.owner) else { return Need::Nothing };
     let wanted = into.owner_for(present, owner, original.kind);
     let nothing_if = |is_equal| if is_equal { Need::Nothing } else { Need::Content };
@@ -35,6 +42,7 @@ pub async fn need((from, original): Side<'_>, (into, copy): Side<'_>) -> Need {
         let texts = tokio::try_join!(into.read_link(copy), from.read_link(original));
         return nothing_if(present == wanted && texts.is_ok_and(|(old, new)| old == new));
     }
+
     match tokio::try_join!(into.xattrs(copy), from.xattrs(original)) {
         Ok((old, mut new)) => {
             new.retain(|(name, _)| into.can_set(name));
@@ -45,12 +53,15 @@ pub async fn need((from, original): Side<'_>, (into, copy): Side<'_>) -> Need {
                 need => need,
             }
         }
+        // If this user may not read the xattrs, owner and mode alone decide.
         Err(error) => nothing_if(present == wanted && error.kind() == io::ErrorKind::PermissionDenied),
     }
 }
 
-/// Anybody who can write to the target can forge a size and a time. Bytes that are known only by those must therefore
-/// get neither privileges nor further readers.
+/// Decides for a copy whose size and time match. The pairs hold its present attributes and those that it should have.
+///
+/// Anybody who can write to the target can forge a size and a time. Content that was recognized only by those must
+/// therefore gain neither privileges nor further readers: in such a case the file is copied again.
 fn of_attributes((present, old): (Owner, &Xattrs), (wanted, new): (Owner, &Xattrs)) -> Need {
     if (present, old) == (wanted, new) {
         return Need::Nothing;

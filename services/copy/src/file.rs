@@ -1,4 +1,7 @@
-//! Brings one file or link up to date.
+//! Brings one file or symbolic link of the target up to date.
+//!
+//! Hard links are preserved, except in a bucket. Of a source file with several names, one name is copied, or is found
+//! to be up to date. That is its *first name*, and the other names become hard links to it.
 
 use std::io;
 
@@ -9,20 +12,22 @@ use crate::compare::{self, Need};
 use crate::state::{Action, FirstName, State, split};
 use crate::tree::{Dir, Entry, Identity, Kind, Opened, PIECE_BYTES, Writer, descend};
 
+/// An entry of the source, and its place in the target. `job` also keeps subdirectories in this form.
 pub struct FileCopy {
+    /// The source directory that contains `entry`.
     pub from: Dir,
     pub entry: Entry,
-    /// `None` if a dry run would have to create it.
+    /// The target directory. `None` if a dry run would have to create it.
     pub into: Option<Dir>,
-    /// From the target's top.
+    /// The path of the copy, relative to the target's top directory.
     pub path: Bytes,
-    /// What has that path now; no directory.
+    /// What the target has at `path` now. When a tree is copied, this is a directory only if `entry` is one.
     pub old: Option<Entry>,
     need: Need,
 }
 
 impl FileCopy {
-    /// Compares the two, unless they are directories.
+    /// Compares `entry` with `old`, unless they are directories.
     pub async fn new(from: Dir, entry: Entry, into: Option<Dir>, path: Bytes, old: Option<Entry>) -> FileCopy {
         let need = match (&into, &old, entry.kind) {
             // Boxed, because most files of a first run have nothing to be compared with.
@@ -34,7 +39,7 @@ impl FileCopy {
         FileCopy { from, entry, into, path, old, need }
     }
 
-    /// Counts the file if there is nothing to do.
+    /// Returns true if the file needs no work, and then counts it in the report as ignored or unchanged.
     pub fn settle(&mut self, state: &State) -> bool {
         if state.leaves_out(self.entry.kind) {
             let what = if self.entry.kind == Kind::Special { "a device, pipe or socket" } else { "a symbolic link" };
@@ -42,9 +47,13 @@ impl FileCopy {
             state.report.lock().ignored += 1;
             return true;
         }
+
+        // Names that are separate files in the source must not stay hard links of one file in the target.
         if self.need == Need::Nothing && self.kept().is_some_and(|copy| !state.claim(copy, self.entry.shared)) {
             self.need = Need::Content;
         }
+
+        // A file with several names is done only if this name becomes its first name, or is already linked to that.
         let is_linked = |identity| {
             let first = state.first_name(identity);
             first.set(self.as_first()).is_ok() || first.get().is_some_and(|first| self.is_linked_to(first))
@@ -54,10 +63,12 @@ impl FileCopy {
         is_settled
     }
 
+    /// The identity of the source file, if it has several names and the target supports hard links.
     fn shared(&self, state: &State) -> Option<Identity> {
         self.entry.shared.filter(|_| state.is_posix)
     }
 
+    /// The identity of the target's file, if that is up to date and has several names.
     fn kept(&self) -> Option<Identity> {
         self.old.as_ref().filter(|_| self.need == Need::Nothing)?.shared
     }
@@ -66,6 +77,7 @@ impl FileCopy {
         FirstName { path: self.path.clone(), kept: self.kept() }
     }
 
+    /// True if this path and `first` already name the same up-to-date file of the target.
     fn is_linked_to(&self, first: &FirstName) -> bool {
         first.kept.is_some() && first.kept == self.old.as_ref().and_then(|old| old.shared)
     }
@@ -74,7 +86,7 @@ impl FileCopy {
         if self.entry.kind == Kind::File && self.need == Need::Content { self.entry.size } else { 0 }
     }
 
-    /// True if it has changed anything.
+    /// Does the work and counts it in the report. True if it has changed anything, or would have in a dry run.
     pub async fn run(&self, state: &State) -> io::Result<bool> {
         let met = match self.shared(state) {
             Some(identity) => self.write_or_link(state, identity).await?,
@@ -90,7 +102,7 @@ impl FileCopy {
         Ok(true)
     }
 
-    /// Returns the need that it has met, as does the next.
+    /// Writes what the copy lacks, except in a dry run. Returns the need that it has met.
     async fn write(&self, state: &State) -> io::Result<Need> {
         let Some(into) = self.into.as_ref().filter(|_| !state.options.dry_run) else { return Ok(self.need) };
         let (_, name) = split(&self.path);
@@ -110,6 +122,8 @@ impl FileCopy {
         Ok(self.need)
     }
 
+    /// Like `write`, for a source file with several names. The first name is written; the others wait for that, and are
+    /// then linked to it.
     async fn write_or_link(&self, state: &State, identity: Identity) -> io::Result<Need> {
         let first = state.first_name(identity);
         let first = first.get_or_try_init(|| async { self.write(state).await.map(|_| self.as_first()) }).await?;
@@ -119,6 +133,7 @@ impl FileCopy {
         if self.is_linked_to(first) {
             return Ok(Need::Nothing);
         }
+
         let (Some(top), Some(into), false) = (&state.top, &self.into, state.options.dry_run) else {
             return Ok(Need::Content);
         };
@@ -130,7 +145,7 @@ impl FileCopy {
         }
     }
 
-    /// Tries once more if the source changes meanwhile.
+    /// Copies the content into a new file. Tries once more if the source changes while it is read.
     async fn copy_content(&self, state: &State, into: &Dir, name: &Bytes) -> io::Result<()> {
         let mut entry = self.entry.clone();
         for _ in 0..2 {
@@ -147,6 +162,8 @@ impl FileCopy {
                 Err(error) if error.kind() == io::ErrorKind::StaleNetworkFileHandle => {}
                 copied => return copied,
             }
+
+            // The source has changed, so the next attempt needs its new attributes.
             entry = self
                 .from
                 .lookup(&entry.name)
@@ -158,7 +175,9 @@ impl FileCopy {
     }
 }
 
+/// Transfers the content of `source` to `writer`, and finishes the new file.
 async fn pour(state: &State, source: &Opened, writer: &mut dyn Writer) -> io::Result<()> {
+    // The offset up to which the progress counter has been advanced. Holes count as progress too.
     let mut done = 0;
     if !writer.share(source).await? {
         let ranges = source.data.clone().into_iter().flat_map(|range| {

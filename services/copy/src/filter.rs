@@ -9,6 +9,7 @@ use glob::MatchOptions;
 #[derive(Clone, Debug)]
 pub struct Pattern {
     glob: glob::Pattern,
+    /// True if the pattern applies to the whole path, false if only to its last name.
     is_path: bool,
     needs_directory: bool,
 }
@@ -42,6 +43,8 @@ pub struct Filter {
 }
 
 impl Filter {
+    /// True if the copy covers this path. Only `exclude` applies to a directory, since any directory may contain
+    /// included files. The caller must not descend into a directory that is not admitted.
     pub(crate) fn admits(&self, path: &[u8], is_directory: bool) -> bool {
         let path = String::from_utf8_lossy(path);
         let includes = |pattern: &Pattern| {

@@ -1,7 +1,8 @@
 //! Refuses a copy that would write into its source, delete it, or touch the cluster's buckets.
 //!
-//! A directory of the volume has many names: `globalfs:/PATH`, and one in each mount. The two ends are therefore also
-//! compared by the parts of volumes that they show.
+//! Comparing the paths of source and target (the two *ends*) is not enough, because a directory of the volume has many
+//! paths: `globalfs:/PATH`, and one in each mount. So each end is also translated into *views*, the directories of
+//! volumes that are visible at or below it, and those are compared.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -15,22 +16,23 @@ use fs_fuse::mounts::{self, MountEntry};
 use crate::location::{Location, names_of, way_in_volume};
 use crate::plan::{Plan, invalid};
 
-/// A directory of a volume that shows at or below one end of the copy.
+/// A directory of a volume that is visible at or below one end of the copy.
 struct View {
-    /// From the end's top.
+    /// The path from the end to the directory. Empty if it is the end itself.
     way: Vec<Bytes>,
-    /// The configuration file, which stands for the volume.
+    /// The canonical path of the cluster's configuration file, which identifies the volume.
     volume: PathBuf,
-    /// From the volume's root.
+    /// The path from the volume's root to the directory.
     names: Vec<Bytes>,
 }
 
-/// Returns the mount points below the target, as paths from its top.
+/// Refuses a harmful plan. Otherwise returns the mount points below the target, as paths relative to it.
 pub fn check(plan: &Plan, progress: &Progress) -> Result<Vec<Bytes>> {
     let Plan { source, target, options, .. } = plan;
     // A container may lack /proc.
     let table = mounts::table().unwrap_or_default();
     let (of_source, of_target) = (views(plan, source, &table), views(plan, target, &table));
+
     if source.contains(target) || reaches(plan, &of_source, &of_target) {
         return Err(invalid(format!(
             "{target} is inside {source}, or is the same: choose a target outside the source"
@@ -45,9 +47,12 @@ pub fn check(plan: &Plan, progress: &Progress) -> Result<Vec<Bytes>> {
         )));
     }
     check_buckets(plan, progress)?;
+
     Ok(mounts_below(target, &table).map(|(way, _)| way.join(&b'/').into()).collect())
 }
 
+/// Refuses an end that is inside a region's bucket. Also refuses one that contains such a bucket, if it is the source
+/// or if `--delete` applies to it.
 fn check_buckets(Plan { source, target, options, cluster, .. }: &Plan, progress: &Progress) -> Result {
     let Some(cluster) = cluster else { return Ok(()) };
     for region in &cluster.regions {
@@ -67,7 +72,7 @@ fn check_buckets(Plan { source, target, options, cluster, .. }: &Plan, progress:
     Ok(())
 }
 
-/// True if a walk of one end that obeys the filter comes to the top of the other.
+/// True if walking the end with the views `walked` leads to the other end, through directories that the filter admits.
 fn reaches(plan: &Plan, walked: &[View], other: &[View]) -> bool {
     let Some(top) = other.iter().find(|view| view.way.is_empty()) else { return false };
     walked.iter().filter(|view| view.volume == top.volume).any(|view| {
@@ -78,15 +83,17 @@ fn reaches(plan: &Plan, walked: &[View], other: &[View]) -> bool {
     })
 }
 
+/// The views of one end: its own if it is in a volume, and one for each mount of a volume below it.
 fn views(plan: &Plan, end: &Location, table: &[MountEntry]) -> Vec<View> {
     let Some(top) = end.local_path() else {
         let cluster = plan.cluster.as_ref().filter(|_| end.is_in_volume());
         let volume = cluster.and_then(|cluster| cluster.file.canonicalize().ok());
         return Vec::from_iter(volume.map(|volume| View { way: Vec::new(), volume, names: end.names.clone() }));
     };
+
     // A mount that cannot tell what it shows is dead, and the copy fails there.
     let view = |way, mount: &MountEntry, path: &Path| {
-        // No copy changes the past.
+        // A mounted snapshot is left out, because no copy can change it.
         let volume = mount.origin().filter(|_| !mount.is_snapshot())?.1.canonicalize().ok()?;
         Some(View { way, volume, names: names_of(mounts::volume_path(mount, path).ok()?.as_bytes()) })
     };
@@ -94,7 +101,7 @@ fn views(plan: &Plan, end: &Location, table: &[MountEntry]) -> Vec<View> {
     own.into_iter().chain(mounts_below(end, table).filter_map(|(way, mount)| view(way, mount, &mount.point))).collect()
 }
 
-/// Each with the names that lead to it.
+/// The mounts strictly below a local end, each with the path from the end to its mount point.
 fn mounts_below<'a>(end: &Location, table: &'a [MountEntry]) -> impl Iterator<Item = (Vec<Bytes>, &'a MountEntry)> {
     let top = end.local_path();
     table.iter().filter_map(move |mount| {

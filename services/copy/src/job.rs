@@ -1,4 +1,12 @@
-//! Compares directories, and starts the work on their entries.
+//! Walks the source tree, compares each directory with its copy, and starts the work on the entries that differ.
+//!
+//! A *job* handles one directory, and returns the jobs for its subdirectories. Many jobs run at once. A failure is
+//! recorded under its path, and the other paths go on.
+//!
+//! The *surplus* of a directory are the entries that only the target has. `--delete` removes them after all jobs have
+//! ended, and only if nothing has failed except paths that have vanished from the source. An *obstacle* is an entry of
+//! the target that has the name of a source entry, where only one of the two is a directory. With `--delete` it is
+//! removed at once.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -23,7 +31,7 @@ const COMPARISONS_AT_ONCE: usize = 64;
 const SMALL_LISTING: usize = 1024;
 const PATH_BYTES_MAX: usize = 4096;
 
-/// A directory by its parent. It is opened only when its turn has come.
+/// A directory, given as an entry of its open parent, so that it need not be open before its job runs.
 #[derive(Clone)]
 pub struct Place {
     pub parent: Dir,
@@ -42,19 +50,20 @@ impl Place {
 
 /// A directory of the source, and its copy.
 pub struct Job {
-    /// From the top.
+    /// Relative to the top directory of the copy, for which it is empty.
     pub path: Bytes,
     pub source: Place,
     /// `None` if a dry run would have to create it.
     pub target: Option<Place>,
+    /// The target directory was missing before this run, so it is not listed.
     pub is_new: bool,
 }
 
-/// The entries of a directory that the source lacks.
+/// The entries of a target directory that the source lacks.
 struct Surplus {
     path: Bytes,
     entries: Vec<Entry>,
-    /// The source's directory, whose time and mode the copy gets again.
+    /// The source's directory. Deleting changes the time of its copy, and perhaps the mode, so both are set again.
     original: Option<Entry>,
 }
 
@@ -62,6 +71,7 @@ struct Surplus {
 enum Step {
     Unchanged,
     Changed,
+    /// The entry is a new directory, which this job will fill.
     Created(Box<Job>),
 }
 
@@ -69,11 +79,13 @@ fn join(path: &[u8], name: &Bytes) -> Bytes {
     if path.is_empty() { name.clone() } else { [path, name].join(&b'/').into() }
 }
 
-/// By name. Of an object and a prefix with one name, the prefix comes first and so gets the name.
+/// Orders by name. In a bucket, an object and a prefix can have the same name. The prefix then comes first, so it is
+/// the one that `Job::choose` keeps if the target cannot hold both.
 fn order(one: &Entry, other: &Entry) -> Ordering {
     (&one.name, other.is_directory()).cmp(&(&other.name, one.is_directory()))
 }
 
+/// Runs `top` and all jobs below it, and then deletes the surplus.
 pub async fn copy_tree(state: &Arc<State>, top: Job) {
     let (mut waiting, mut running, mut surpluses) = (vec![top], JoinSet::new(), Vec::new());
     loop {
@@ -91,6 +103,7 @@ pub async fn copy_tree(state: &Arc<State>, top: Job) {
             surpluses.extend(surplus);
         }
     }
+
     check_doubtful_names(state).await;
     let has_failed = {
         let report = state.report.lock();
@@ -100,6 +113,7 @@ pub async fn copy_tree(state: &Arc<State>, top: Job) {
     if has_failed && !surpluses.is_empty() {
         return state.progress.warn("--delete was not applied, because some paths have failed");
     }
+
     let admitted = |surplus: &Surplus| {
         let admits =
             |entry: &&Entry| state.options.filter.admits(&join(&surplus.path, &entry.name), entry.is_directory());
@@ -113,7 +127,8 @@ pub async fn copy_tree(state: &Arc<State>, top: Job) {
     stream::iter(surpluses).for_each_concurrent(DIRECTORIES_AT_ONCE, remove).await;
 }
 
-/// Reports the names that a bucket has changed. Under their new names they would count as surplus.
+/// Reports the names with a backslash that the target bucket does not list as they were written. Some stores turn a
+/// backslash into a slash, and `--delete` would take the resulting objects for surplus.
 async fn check_doubtful_names(state: &State) {
     let Some(top) = &state.top else { return };
     let doubtful = std::mem::take(&mut *state.doubtful.lock());
@@ -132,6 +147,7 @@ async fn check_doubtful_names(state: &State) {
 }
 
 impl Job {
+    /// Records an error as a failure of this directory, and notices if the directory has vanished from the source.
     async fn check<T>(&self, state: &State, result: io::Result<T>) -> Option<T> {
         match self.source.entry.as_ref().filter(|_| !self.path.is_empty()) {
             Some(entry) => state.check_entry(&self.path, (&self.source.parent, entry), result).await,
@@ -139,14 +155,16 @@ impl Job {
         }
     }
 
-    /// True at the top of each part of the tree that loses its encryption.
+    /// True if this directory is encrypted in the source but not in the target, and is the topmost such directory. The
+    /// warning then appears once per subtree.
     fn ends_encryption(&self, from: &Dir, into: &Dir) -> bool {
         let ends = |from: &Dir, into: &Dir| from.is_encrypted() && !into.is_encrypted();
         let has_ended = self.target.as_ref().is_some_and(|target| ends(&self.source.parent, &target.parent));
         ends(from, into) && (self.path.is_empty() || !has_ended)
     }
 
-    /// Returns the subdirectories, which exist but have yet to be filled.
+    /// Brings the directory's entries up to date. Returns the jobs for its subdirectories, which exist but have yet to
+    /// be filled, and with `--delete` its surplus.
     async fn run(&self, state: &Arc<State>) -> io::Result<(Vec<Job>, Option<Surplus>)> {
         let turn = state.listings.acquire().await;
         state.check_running()?;
@@ -155,16 +173,21 @@ impl Job {
         if into.as_ref().is_some_and(|into| self.ends_encryption(&from, into)) {
             state.warn_of_plain_text(&self.path);
         }
+
         let list_target =
             async { if let (Some(into), false) = (&into, self.is_new) { into.list().await } else { Ok(Vec::new()) } };
         let (entries, old) = tokio::try_join!(from.list(), list_target)?;
+        // Only a large listing keeps its permit until the job ends.
         let _turn = (entries.len() + old.len() > SMALL_LISTING).then_some(turn);
-        // In a bucket, a name can be an object and a prefix at once.
+
+        // Pair each source entry with its copy and its obstacle, and take both out of `old`. What remains there is
+        // surplus. The key includes the kind, because in a bucket a name can be an object and a prefix at once.
         let mut old: BTreeMap<_, _> =
             old.into_iter().map(|entry| ((entry.name.clone(), entry.is_directory()), entry)).collect();
         let pair = |entry: Entry| {
             let path = join(&self.path, &entry.name);
-            // What is left out does not stand for an earlier file or directory of its name.
+            // A source entry that is left out, such as a device, pairs only with an entry of its own kind. Any other
+            // entry of that name is surplus.
             let mut take = |is_directory| {
                 let key = (entry.name.clone(), is_directory);
                 let is_paired = !state.leaves_out(entry.kind) || old.get(&key)?.kind == entry.kind;
@@ -186,15 +209,19 @@ impl Job {
             }
         }
         drop(items);
+
         state.expect_bytes(work.iter().map(|(item, _)| item.bytes_to_copy()).fold(0, u64::saturating_add));
-        // Only where `finish` sets the mode again.
+
+        // A read-only directory is made writable only if `finish` will set its mode again.
         let gets_mode = !self.path.is_empty() && self.source.entry.as_ref().is_some_and(|entry| entry.owner.is_some());
         let mut has_changed = false;
         if let Some(into) = into.as_ref().filter(|_| gets_mode && !work.is_empty() && !state.options.dry_run) {
             has_changed = into.make_writable().await;
         }
         has_changed |= self.work_on(state, work, &mut below).await?;
+
         let Some(into) = into else { return Ok((below, None)) };
+        // Temporary files that a killed run has left are removed even without `--delete`.
         let (leftovers, entries): (Vec<_>, _) =
             old.into_values().partition(|entry| entry.name.starts_with(TEMPORARY_PREFIX.as_bytes()));
         if !state.options.dry_run {
@@ -207,12 +234,14 @@ impl Job {
         Ok((below, Some(surplus).filter(|surplus| state.options.delete && !surplus.entries.is_empty())))
     }
 
+    /// The job for a subdirectory.
     fn below(FileCopy { from, entry, into, path, old, .. }: FileCopy, is_new: bool) -> Job {
         let target = into.zip(old).map(|(parent, old)| Place { parent, entry: Some(old) });
         Job { path, source: Place { parent: from, entry: Some(entry) }, target, is_new }
     }
 
-    /// Applies the filter, and reports the names that the target must not be given.
+    /// Returns the entries to copy, sorted. Applies the filter, skips temporary files, and reports as failures the
+    /// names that the target must not be given.
     fn choose(&self, state: &State, mut entries: Vec<Entry>) -> Vec<Entry> {
         entries.sort_by(order);
         let mut previous = Bytes::new();
@@ -237,7 +266,8 @@ impl Job {
         entries
     }
 
-    /// True if the directory may have changed.
+    /// Works on the entries concurrently, as far as memory allows. Each comes with its obstacle, if it has one. The
+    /// jobs for new subdirectories are added to `below`. True if the directory may have changed.
     async fn work_on(
         &self,
         state: &Arc<State>,
@@ -252,6 +282,7 @@ impl Job {
                 below.push(*job);
             }
         };
+
         for (item, obstacle) in work {
             let (Ok(turn), state) = (state.turn(item.bytes_to_copy()).await, state.clone()) else { break };
             tasks.spawn(async move {
@@ -263,13 +294,15 @@ impl Job {
                 note(ended);
             }
         }
+
         while let Some(ended) = tasks.join_next().await {
             note(ended);
         }
         state.check_running().map(|()| has_changed)
     }
 
-    /// Sets the attributes last, because new entries change the time. A top that existed keeps its own.
+    /// Sets the directory's attributes. This comes last, because new entries change its time. A top directory that
+    /// existed before keeps its own attributes.
     async fn finish(&self, state: &State, has_changed: bool) -> io::Result<()> {
         let (Some(original), Some(Place { parent, entry: Some(copy) })) = (&self.source.entry, &self.target) else {
             return Ok(());
@@ -285,6 +318,7 @@ impl Job {
     }
 }
 
+/// Removes the obstacle if `--delete` allows, and then copies the file or creates the directory.
 async fn bring(state: &State, mut item: FileCopy, obstacle: Option<Box<Entry>>) -> io::Result<Step> {
     if let (Some(obstacle), Some(into)) = (obstacle, &item.into) {
         let kind = if obstacle.is_directory() { "a directory" } else { "a file or link" };
@@ -295,6 +329,7 @@ async fn bring(state: &State, mut item: FileCopy, obstacle: Option<Box<Entry>>) 
     if !item.entry.is_directory() {
         return Ok(if item.run(state).await? { Step::Changed } else { Step::Unchanged });
     }
+
     if let Some(into) = item.into.as_ref().filter(|_| !state.options.dry_run) {
         item.old = Some(into.make_directory(&item.entry.name, item.entry.owner).await?);
     }
@@ -305,6 +340,7 @@ async fn bring(state: &State, mut item: FileCopy, obstacle: Option<Box<Entry>>) 
 }
 
 impl Surplus {
+    /// Deletes the entries, and then restores the directory's time and mode.
     async fn remove(self, state: &State) -> io::Result<()> {
         let Some(top) = &state.top else { return Ok(()) };
         state.check_running()?;
@@ -313,6 +349,7 @@ impl Surplus {
         let dir = descend(top, &self.path).await?;
         let has_other_mode = original.is_some() && dir.make_writable().await;
         remove_all(state, &dir, &self.path, self.entries).await;
+
         let Some(original) = original else { return Ok(()) };
         let parent = descend(top, &self.path[..self.path.len() - original.name.len()]).await?;
         let copy = parent.lookup(&original.name).await?.ok_or(io::ErrorKind::NotFound)?;
@@ -324,11 +361,11 @@ impl Surplus {
     }
 }
 
-/// True if none of the entries is left.
+/// Removes entries of `dir`, which is at `path`. True if none of them is left.
 async fn remove_all(state: &State, dir: &Dir, path: &Bytes, entries: Vec<Entry>) -> bool {
     let (directories, files): (Vec<_>, _) = entries.into_iter().partition(Entry::is_directory);
     let mut is_empty = true;
-    // Directories take turns, or the work under way would multiply with each level.
+    // Directories are removed one at a time, or the concurrency would multiply with each level.
     for (entries, at_once) in [(files, REMOVALS_AT_ONCE), (directories, 1)] {
         let mut removals = stream::iter(entries)
             .map(|entry| remove(state, dir, join(path, &entry.name), entry))
@@ -348,7 +385,7 @@ fn remove<'a>(state: &'a State, dir: &'a Dir, path: Bytes, entry: Entry) -> BoxF
             if path.len() > PATH_BYTES_MAX {
                 return Err(rustix::io::Errno::NAMETOOLONG.into());
             }
-            // Neither can be removed, so emptying it would only do harm.
+            // A mount point or a subvolume's root cannot be removed, so emptying it would only do harm.
             if state.mount_points.contains(&path) {
                 return Err(io::Error::other("this is a mount point, so its files stay: unmount it, or use --exclude"));
             }
@@ -356,6 +393,7 @@ fn remove<'a>(state: &'a State, dir: &'a Dir, path: Bytes, entry: Entry) -> BoxF
                 let problem = "this is a subvolume, so its files stay: use `globalfs subvolume delete`, or --exclude";
                 return Err(io::Error::other(problem));
             }
+
             if entry.kind == Kind::Directory {
                 let inner = dir.enter(&entry).await?;
                 let has_other_mode = !state.options.dry_run && inner.make_writable().await;
@@ -366,6 +404,7 @@ fn remove<'a>(state: &'a State, dir: &'a Dir, path: Bytes, entry: Entry) -> BoxF
                     return Ok(false);
                 }
             }
+
             if !state.options.dry_run {
                 dir.remove(&entry).await?;
             }

@@ -1,4 +1,4 @@
-//! The two ends of a copy.
+//! Parses and compares the two ends of a copy: its source and its target.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -13,10 +13,11 @@ use cluster::paths;
 #[derive(Clone, Debug)]
 pub struct Location {
     pub(crate) root: Root,
-    /// From the root on, without `.`, `..` and symbolic links.
+    /// The components of the path from `root`, without `.` and `..`. In a local path, symbolic links are resolved.
     pub(crate) names: Vec<Bytes>,
     /// It was written with a slash at its end.
     pub(crate) is_directory: bool,
+    /// The text as the user gave it, for messages.
     shown: String,
 }
 
@@ -70,7 +71,7 @@ impl Location {
         self.root == Root::Local
     }
 
-    /// True also if they are the same.
+    /// True if `other` is this location, or is below it.
     pub(crate) fn contains(&self, other: &Location) -> bool {
         match &self.root {
             root if *root != other.root => false,
@@ -79,19 +80,20 @@ impl Location {
         }
     }
 
-    /// The absolute path of a local one.
+    /// The absolute path, if the location is local.
     pub(crate) fn local_path(&self) -> Option<PathBuf> {
         self.is_local().then(|| Path::new("/").join(OsStr::from_bytes(&self.names.join(&b'/'))))
     }
 }
 
-/// The names of a path.
+/// The components of a path, without empty ones and `.`.
 pub(crate) fn names_of(path: &[u8]) -> Vec<Bytes> {
     let names = path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."));
     names.map(Bytes::copy_from_slice).collect()
 }
 
-/// The names that lead from a directory of the volume to a path. A directory does not contain its snapshots.
+/// The path `to` relative to the directory `from`, both in the volume. `None` if it is not at or below `from`, or is
+/// reached through `.snapshots`: a directory does not contain its snapshots.
 pub(crate) fn way_in_volume<'a>(from: &[Bytes], to: &'a [Bytes]) -> Option<&'a [Bytes]> {
     to.strip_prefix(from).filter(|rest| rest.iter().all(|name| name != ".snapshots"))
 }

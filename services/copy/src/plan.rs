@@ -13,15 +13,17 @@ pub struct Plan {
     pub source: Location,
     /// Created if it is missing.
     pub target: Location,
-    /// With its current topology. Needed if either is in the volume. Its buckets are protected in any case.
+    /// The cluster, with its current topology. Required if source or target is in the volume. Whenever it is given, the
+    /// copy is kept out of its buckets.
     pub cluster: Option<Cluster>,
-    /// This machine's region; needed as the cluster is, unless that has only one.
+    /// This machine's region, for connecting to the cluster. It defaults to the region that the machine has joined, or
+    /// to the cluster's only one.
     pub region: Option<String>,
     /// The name of the client certificate; by default the region's.
     pub identity: Option<String>,
     /// How to reach foreign buckets. Its URL is ignored.
     pub buckets: BucketConfig,
-    /// That endpoint is an S3 server, which must not get the data and tokens of other clouds.
+    /// The endpoint in `buckets` applies only to `s3://`, so that it does not get the data and tokens of other clouds.
     pub is_endpoint_only_for_s3: bool,
     /// An object of the right size is current if it is newer than its file, whatever its metadata say.
     pub trusts_upload_times: bool,

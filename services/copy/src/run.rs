@@ -1,4 +1,5 @@
-//! Checks a plan, opens its two ends, and watches over the copy.
+//! Runs a copy: checks the plan, opens source and target, starts the work, shows its progress, and stops it at a
+//! signal.
 
 use std::io;
 use std::sync::Arc;
@@ -36,6 +37,7 @@ pub fn run(plan: &Plan, progress: &Progress) -> Result<Report> {
     done
 }
 
+/// Returns a conversion of I/O errors that adds the location to the message.
 fn at(location: &Location) -> impl Fn(io::Error) -> Failure {
     move |error| {
         let Failure { kind, error } = error.into();
@@ -44,6 +46,7 @@ fn at(location: &Location) -> impl Fn(io::Error) -> Failure {
 }
 
 impl Plan {
+    /// Connects to the cluster, if the plan has one and either end is in the volume.
     async fn connect(&self) -> Result<Option<Client>> {
         let Some(cluster) = self.cluster.as_ref().filter(|_| self.source.is_in_volume() || self.target.is_in_volume())
         else {
@@ -56,6 +59,7 @@ impl Plan {
                 return Err(invalid(format!("name this machine's region with --region: {}", all.join(", "))));
             }
         };
+
         let options =
             ConnectOptions::of_program("copy", region.clone(), self.identity.clone()).memory(self.options.memory / 2);
         let client = Client::from_config(&cluster.file, options).await.map_err(client_failure)?;
@@ -69,7 +73,7 @@ impl Plan {
         Ok(Some(client))
     }
 
-    /// A directory at or above the location, and the names from there on.
+    /// Opens a directory at or above the location, and returns it with the rest of the path.
     async fn open<'a>(
         &self,
         location: &'a Location,
@@ -85,7 +89,7 @@ impl Plan {
                 let applies = !self.is_endpoint_only_for_s3 || url.starts_with("s3://");
                 let endpoint = self.buckets.endpoint.clone().filter(|_| applies);
                 let foreign = ForeignBucket::open(&BucketConfig { url: url.clone(), endpoint, ..self.buckets.clone() });
-                // A key may have no right to list the prefixes further up.
+                // Only the last name is looked up, because the credentials may not allow listing the prefixes above it.
                 let (above, last) = names.split_at(names.len().saturating_sub(1));
                 let check = (!self.trusts_upload_times).then(|| bucket::VersionCheck::new(progress));
                 Ok((bucket::directory(foreign.or_kind(ErrorKind::Config)?, above, check), last))
@@ -98,6 +102,7 @@ impl Plan {
         let (source, []) = follow(root, names).await.map_err(at(&self.source))? else {
             return Err(invalid(format!("{} does not exist: check the path", self.source)));
         };
+        // `Some` if the source is a single file, not a tree.
         let file = source.entry.clone().filter(|entry| !entry.is_directory());
         if self.source.is_directory && file.as_ref().is_some_and(|entry| entry.kind == Kind::Symlink) {
             return Err(invalid(format!(
@@ -105,6 +110,7 @@ impl Plan {
                 self.source
             )));
         }
+
         let (root, names) = self.open(&self.target, client, progress).await?;
         let (mut found, mut missing) = follow(root, names).await.map_err(at(&self.target))?;
         // As with cp(1), a file goes into a directory, and otherwise takes the target's name.
@@ -118,6 +124,7 @@ impl Plan {
         if let Some(top) = top.as_ref().filter(|_| file.is_none() && missing.is_empty()) {
             self.confirm_emptying(&source, top, progress).await?;
         }
+
         let is_posix = !matches!(self.target.root, Root::Bucket(_));
         let state = Arc::new(State::new(self.options.clone(), progress, top, is_posix, mount_points));
         let work = async {
@@ -137,7 +144,8 @@ impl Plan {
         watch(&state, work).await
     }
 
-    /// An empty source is more often a disk that is not mounted than a wish.
+    /// Asks for confirmation if `--delete` would empty the target. An empty source is more often a disk that is not
+    /// mounted than what the user intends.
     async fn confirm_emptying(&self, source: &Place, target: &Dir, progress: &Progress) -> Result {
         if !self.options.delete || self.options.dry_run {
             return Ok(());
@@ -150,7 +158,8 @@ impl Plan {
             .await
     }
 
-    /// Returns the last directory, unless a dry run would have to create it.
+    /// Creates the nested directories `missing` below `place`; only the last gets `owner`. Returns that last directory,
+    /// both as a place and opened, or `None` if a dry run would have to create it.
     async fn make_directories(
         &self,
         mut place: Place,
@@ -174,7 +183,7 @@ impl Plan {
     }
 }
 
-/// Follows names as far as they exist, and returns the others.
+/// Follows a path as far as it exists. Returns the last entry that was found, and the names that are missing.
 async fn follow(root: Dir, mut names: &[Bytes]) -> io::Result<(Place, &[Bytes])> {
     let mut place = Place { parent: root, entry: None };
     while let Some((name, rest)) = names.split_first() {
@@ -185,6 +194,7 @@ async fn follow(root: Dir, mut names: &[Bytes]) -> io::Result<(Place, &[Bytes])>
     Ok((place, names))
 }
 
+/// Copies a source that is a single file. `path` is its name in the target directory.
 async fn copy_file(state: &State, from: Dir, entry: Entry, path: Bytes) -> io::Result<()> {
     let old = if let Some(top) = &state.top { top.lookup(&path).await? } else { None };
     let mut file = FileCopy::new(from, entry, state.top.clone(), path, old).await;

@@ -1,4 +1,7 @@
-//! What the tasks of one copy share.
+//! The options and the report of a copy, and the state that its tasks share: limits on memory, the record of hard
+//! links, and the count of failures.
+//!
+//! Paths are relative to the *top*, the directory at which the copy starts.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, hash_map};
 use std::io;
@@ -19,7 +22,8 @@ const FAILURES_LISTED_MAX: usize = 1000;
 const FAILURES_IN_A_ROW_MAX: u64 = 1000;
 /// Directories whose listings are in memory at once, not counting small ones.
 const LISTINGS_MAX: usize = 32;
-/// The memory of a large file: its pieces that are being read, or the parts that are being sent.
+/// The most memory that a file is charged for its size. A larger file holds only the pieces that are being read, or the
+/// parts that are being sent.
 const FILE_KIB_MAX: u64 = 32 << 10;
 
 /// How to copy.
@@ -31,11 +35,11 @@ pub struct Options {
     pub delete: bool,
     /// Only reports what would be done.
     pub dry_run: bool,
-    /// Most files at once.
+    /// The most files that are copied at once.
     pub parallel: u16,
     /// In bytes. Half is for the files under way, and half for the cluster's client.
     pub memory: u64,
-    /// Hears of each change.
+    /// Called for each change of the target.
     pub on_action: Option<OnAction>,
 }
 
@@ -69,7 +73,7 @@ pub struct Report {
     pub updated: u64,
     /// Files that the target had already.
     pub unchanged: u64,
-    /// Files and directories.
+    /// Files and directories that were deleted.
     pub deleted: u64,
     /// Special files, and symbolic links that a bucket cannot hold.
     pub ignored: u64,
@@ -86,7 +90,7 @@ pub struct Report {
 /// A file or directory that was not copied or deleted.
 #[derive(Clone, Debug, Serialize)]
 pub struct FailedPath {
-    /// From the top.
+    /// Relative to the top directory of the copy.
     pub path: String,
     /// The cause.
     pub error: String,
@@ -95,29 +99,34 @@ pub struct FailedPath {
 pub(crate) struct State {
     pub options: Options,
     pub progress: Progress,
+    /// The progress, in bytes.
     pub counter: Counter,
     pub report: Mutex<Report>,
     /// The target's top, unless a dry run would have to create it.
     pub top: Option<Dir>,
-    /// The target has links, modes and directories.
+    /// The target has links, modes and directories: it is not a bucket.
     pub is_posix: bool,
-    /// Those below the target, from its top.
+    /// The mount points below the target. `--delete` does not empty them.
     pub mount_points: Vec<Bytes>,
+    /// One permit for each directory that is being listed, or whose large listing is in memory.
     pub listings: Semaphore,
     /// By directory, the names with a backslash that were written to a bucket. Some stores turn it into a slash.
     pub doubtful: Mutex<BTreeMap<Bytes, BTreeSet<Bytes>>>,
-    /// For the source's files with several names.
+    /// For each source file with several names, the name in the target to which the others are linked.
     linked: Mutex<HashMap<Identity, Arc<OnceCell<FirstName>>>>,
-    /// The target's files with several names that stay, each with the identity of its original.
+    /// The target's files with several names that are up to date. The value is the identity of the source file that
+    /// each is a copy of, or `None` if that has only one name.
     claimed: Mutex<HashMap<Identity, Option<Identity>>>,
-    /// In KiB.
+    /// The memory for the files under way, one permit per KiB. Closed when the copy stops.
     memory: Arc<Semaphore>,
+    /// The bytes that have been found to need copying so far: the total for `counter`.
     found_bytes: AtomicU64,
     failures_in_a_row: AtomicU64,
     is_stopped: AtomicBool,
 }
 
 impl Options {
+    /// Half of `memory`, in KiB. It is at least enough for one large file, and for 1 KiB per parallel file.
     fn files_kib(&self) -> u64 {
         (self.memory >> 11).clamp(FILE_KIB_MAX.max(self.parallel.into()), u32::MAX.into())
     }
@@ -150,7 +159,8 @@ impl State {
         }
     }
 
-    /// Waits until a file of this size may start. Each counts with at least its share, which bounds their number.
+    /// Waits until there is memory for a file of this size. Each file is charged at least an equal share for `parallel`
+    /// files, so the same semaphore also limits their number.
     pub async fn turn(&self, size: u64) -> io::Result<OwnedSemaphorePermit> {
         let kib =
             (size >> 10).min(FILE_KIB_MAX).max(self.options.files_kib() / u64::from(self.options.parallel.max(1)));
@@ -162,11 +172,13 @@ impl State {
         kind == Kind::Special || (kind == Kind::Symlink && !self.is_posix)
     }
 
+    /// The cell for the name to which the other names of this source file are linked. Empty until one is up to date.
     pub fn first_name(&self, original: Identity) -> Arc<OnceCell<FirstName>> {
         self.linked.lock().entry(original).or_default().clone()
     }
 
-    /// False if this file of the target already stands for another one of the source.
+    /// Records that the target's file `copy`, which has several names, is kept as the copy of the source's file
+    /// `original` (`None` if that has one name). False if it is already kept for another source file.
     pub fn claim(&self, copy: Identity, original: Option<Identity>) -> bool {
         match self.claimed.lock().entry(copy) {
             hash_map::Entry::Occupied(claim) => original.is_some() && *claim.get() == original,
@@ -177,6 +189,7 @@ impl State {
         }
     }
 
+    /// If the target is a bucket, adds the path's first component with a backslash to `doubtful`.
     pub fn note_written(&self, path: &Bytes) {
         let Some(at) = path.iter().position(|byte| *byte == b'\\').filter(|_| !self.is_posix) else { return };
         let end = path[at..].iter().position(|byte| *byte == b'/').map_or(path.len(), |len| at + len);
@@ -205,6 +218,7 @@ impl State {
         self.counter.set_total(self.found_bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes));
     }
 
+    /// Counts an action in the report, and passes it to the callback.
     pub fn did(&self, action: Action, path: &[u8]) {
         self.failures_in_a_row.store(0, Ordering::Relaxed);
         let mut report = self.report.lock();
@@ -233,14 +247,17 @@ impl State {
         self.check(path, result)
     }
 
-    /// Reports a failure, unless it comes from stopping.
+    /// Returns the value, or records the error as a failure of `path`. Errors after a stop are not recorded. Too many
+    /// failures in a row stop the copy.
     pub fn check<T>(&self, path: &[u8], result: io::Result<T>) -> Option<T> {
         let error = match result {
             Ok(value) => return Some(value),
             Err(_) if self.check_running().is_err() => return None,
             Err(error) => error,
         };
-        // These belong to single files, of which a tree may have any number.
+
+        // These errors concern a single file, and a tree may have any number of such files. They do not count towards
+        // the failures in a row.
         let is_own = matches!(
             error.kind(),
             io::ErrorKind::PermissionDenied | io::ErrorKind::NotFound | io::ErrorKind::InvalidFilename
@@ -263,11 +280,11 @@ impl State {
 /// The name in the target to which the other names of a source's file are linked.
 pub(crate) struct FirstName {
     pub path: Bytes,
-    /// Its file, if that was there before and had several names.
+    /// The identity of the target's file, if that was up to date already and had several names.
     pub kept: Option<Identity>,
 }
 
-/// A path's directory and its last name.
+/// Splits a path into its directory, which is empty or ends in a slash, and its last name.
 pub(crate) fn split(path: &Bytes) -> (Bytes, Bytes) {
     let start = path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
     (path.slice(..start), path.slice(start..))

@@ -1,4 +1,7 @@
-//! The MD5 of a body, and the further checksums that clients send with it.
+//! Computes and verifies the MD5 of a body, and the further checksums that S3 clients send in headers or trailers.
+//!
+//! An object from a multipart upload has one of two types of checksum. A *composite* one is the checksum of its parts'
+//! checksums. A *full-object* one is that of its content, which only a CRC allows to compute from those of the parts.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use crc_fast::CrcAlgorithm;
@@ -19,11 +22,11 @@ pub enum Algorithm {
     Sha256,
 }
 
-/// In base64. A checksum of the parts' checksums ends in a hyphen and their number.
+/// An algorithm, and its value in base64. A composite value ends in a hyphen and the number of parts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checksum(pub Algorithm, pub String);
 
-/// The field for an algorithm in any of the types of `s3s` that have one for each.
+/// A mutable reference to an algorithm's field, in any of the types of `s3s` that have one field per algorithm.
 macro_rules! field {
     ($holder:expr, $algorithm:expr) => {
         match $algorithm {
@@ -36,7 +39,7 @@ macro_rules! field {
     };
 }
 
-/// A value of such a type, with an optional [`Checksum`] put into it.
+/// Returns `$holder`, a value of such a type, with an optional [`Checksum`] put into its field.
 macro_rules! with_checksum {
     ($checksum:expr, $holder:expr) => {{
         let mut holder = $holder;
@@ -67,7 +70,7 @@ impl Algorithm {
         self.header()[HEADER_PREFIX.len()..].to_uppercase()
     }
 
-    /// From its name or its header.
+    /// Accepts an algorithm's name or its header, in any case.
     pub fn parse(text: &str) -> Result<Algorithm> {
         let is_meant = |one: &Self| text.eq_ignore_ascii_case(one.header()) || text.eq_ignore_ascii_case(&one.name());
         match Self::ALL.into_iter().find(is_meant) {
@@ -79,7 +82,7 @@ impl Algorithm {
         }
     }
 
-    /// With the length of its value.
+    /// The CRC's parameters, and the length of its value in bytes. `None` if the algorithm is no CRC.
     pub fn crc(self) -> Option<(CrcAlgorithm, usize)> {
         match self {
             Self::Crc32 => Some((CrcAlgorithm::Crc32IsoHdlc, 4)),
@@ -102,12 +105,13 @@ impl Checksum {
         }
     }
 
-    /// S3's name for how it was computed.
+    /// S3's name for the type of the checksum.
     pub fn kind(&self) -> &'static str {
         if self.1.contains('-') { "COMPOSITE" } else { "FULL_OBJECT" }
     }
 
-    /// The checksum of an object from the checksums and sizes of its parts. `None` if one lacks this algorithm.
+    /// The checksum of an object from the checksums and sizes of its parts. `None` if a part lacks this algorithm, or
+    /// if a full-object checksum is asked of an algorithm that is no CRC.
     pub fn join(algorithm: Algorithm, is_composite: bool, parts: &[(Option<&Checksum>, u64)]) -> Option<Checksum> {
         let decode = |&(part, size): &(Option<&Checksum>, u64)| {
             Some((BASE64_STANDARD.decode(&part.filter(|part| part.0 == algorithm)?.1).ok()?, size))
@@ -118,6 +122,7 @@ impl Checksum {
             digests.iter().for_each(|(digest, _)| hasher.update(digest));
             return Some(Checksum(algorithm, format!("{}-{}", hasher.finish().1, parts.len())));
         }
+
         let (crc, len) = algorithm.crc()?;
         let whole = digests.iter().filter(|(_, size)| *size > 0).fold(0, |before, (digest, size)| {
             let part = digest.iter().take(len).fold(0, |value, byte| value << 8 | u64::from(*byte));
@@ -152,12 +157,15 @@ impl Hasher {
     }
 }
 
-/// Compares a body with all that its request says about it.
+/// Compares a body with the MD5 and the checksum that its request states.
 pub struct Verifier {
     md5: Md5,
+    /// The decoded `Content-MD5`.
     sent_md5: Option<Vec<u8>>,
     hasher: Option<Hasher>,
+    /// The checksum from the request's headers.
     sent: Option<Checksum>,
+    /// The request has announced a checksum in a trailer.
     has_trailer: bool,
 }
 
@@ -181,7 +189,7 @@ impl Verifier {
         }
     }
 
-    /// Returns the ETag and the checksum.
+    /// Fails on any mismatch. Otherwise returns the ETag, which is the MD5 in hexadecimal, and the checksum.
     pub fn finish(self, trailers: &HeaderMap) -> Result<(String, Option<Checksum>)> {
         let (md5, checksum, trailing) =
             (self.md5.finalize(), self.hasher.map(Hasher::finish), Checksum::sent_in(trailers)?);
@@ -198,7 +206,7 @@ impl Verifier {
     }
 }
 
-/// The ETag that S3 gives to an object with parts of these ETags.
+/// The ETag that S3 gives to an object with parts of these ETags: the MD5 of their MD5s, a hyphen, and their number.
 pub fn etag_of_parts(etags: &[String]) -> String {
     let mut md5 = Md5::new();
     for etag in etags {

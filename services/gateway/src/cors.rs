@@ -1,4 +1,4 @@
-//! The rules by which a bucket lets web pages of other origins use it.
+//! Cross-origin resource sharing (CORS): the rules by which a bucket lets web pages of other origins use it.
 
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
@@ -18,13 +18,18 @@ const METHODS: [&str; 5] = ["GET", "HEAD", "PUT", "POST", "DELETE"];
 #[serde(default)]
 pub struct Rule {
     pub id: Option<String>,
+    /// The allowed origins. Each may contain one `*`.
     pub origins: Vec<String>,
     pub methods: Vec<String>,
+    /// The request headers that a preflight may announce. Each may contain one `*`.
     pub headers: Vec<String>,
+    /// The response headers that a page may read.
     pub exposed: Vec<String>,
+    /// How long a browser may cache the answer to a preflight.
     pub max_age_seconds: Option<i32>,
 }
 
+/// Validates the rules that a client wants to store.
 pub fn check(rules: &[Rule]) -> Result {
     if !(1..=RULES_MAX).contains(&rules.len()) || rules.iter().any(|r| r.origins.is_empty() || r.methods.is_empty()) {
         refuse!(MalformedXML, "CORS needs 1 to {RULES_MAX} rules, each with an AllowedOrigin and an AllowedMethod");
@@ -43,6 +48,7 @@ pub fn check(rules: &[Rule]) -> Result {
     Ok(())
 }
 
+/// True if `text` matches one of the patterns, in any case. A `*` stands for any text.
 fn is_among(patterns: &[String], text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     patterns.iter().map(|pattern| pattern.to_ascii_lowercase()).any(|pattern| match pattern.split_once('*') {
@@ -51,7 +57,8 @@ fn is_among(patterns: &[String], text: &str) -> bool {
     })
 }
 
-/// The headers of the response, by the first rule that allows a request or what its preflight announces.
+/// The CORS headers of the response, from the first rule that allows the request. For a preflight, that is the request
+/// which it announces. `None` if no rule does.
 pub fn grant(rules: &[Rule], method: &Method, sent: &HeaderMap) -> Option<HeaderMap> {
     let text = |name: HeaderName| sent.get(name).map(|value| value.to_str().unwrap_or("?"));
     let (origin, method) = (text(ORIGIN)?, text(ACCESS_CONTROL_REQUEST_METHOD).unwrap_or(method.as_str()));
@@ -61,6 +68,7 @@ pub fn grant(rules: &[Rule], method: &Method, sent: &HeaderMap) -> Option<Header
             && rule.methods.iter().any(|allowed| allowed == method)
             && wanted.split(',').map(str::trim).all(|name| name.is_empty() || is_among(&rule.headers, name))
     })?;
+
     let is_public = rule.origins.iter().any(|allowed| allowed == "*");
     let headers = [
         (ACCESS_CONTROL_ALLOW_ORIGIN, if is_public { "*" } else { origin }.to_owned()),
@@ -71,6 +79,7 @@ pub fn grant(rules: &[Rule], method: &Method, sent: &HeaderMap) -> Option<Header
         (ACCESS_CONTROL_MAX_AGE, rule.max_age_seconds.map(|seconds| seconds.to_string()).unwrap_or_default()),
         (VARY, "Origin, Access-Control-Request-Headers, Access-Control-Request-Method".to_owned()),
     ];
+    // An empty value above means that the header is left out.
     let given = headers.into_iter().filter(|(_, value)| !value.is_empty());
     Some(given.filter_map(|(name, value)| Some((name, HeaderValue::try_from(value).ok()?))).collect())
 }

@@ -1,4 +1,4 @@
-//! S3's errors for those of the file system.
+//! The error type of the operations, and the translation of the file system's errors into those of S3.
 
 use fs_client::Errno;
 use hyper::StatusCode;
@@ -8,12 +8,12 @@ pub type Result<T = ()> = std::result::Result<T, Error>;
 
 #[derive(Debug)]
 pub enum Error {
-    /// A caller may handle it; otherwise it is translated last.
+    /// An error of the file system. It stays an errno until the response is built, so that callers can handle it.
     File(Errno),
     S3(S3Error),
 }
 
-/// Returns an error with one of S3's codes and a message.
+/// Returns from the calling function with one of S3's error codes and a message.
 macro_rules! refuse {
     ($($arguments:tt)*) => {
         return Err(s3s::s3_error!($($arguments)*).into())
@@ -28,7 +28,7 @@ pub fn custom(status: StatusCode, code: &'static str, message: impl Into<String>
     error
 }
 
-/// A path cannot be a file and a directory at once.
+/// The error for a key that needs a directory where there is a file, or the reverse. `kind` says what is at `path`.
 pub fn obstacle(path: &str, kind: &str) -> Error {
     let message = format!("{path:?} is {kind}, which is in the way of this key: remove it, or choose another key");
     custom(StatusCode::CONFLICT, "PathConflict", message).into()

@@ -1,4 +1,4 @@
-//! The file of access keys.
+//! The TOML file with the credentials of S3 clients: reads it, and adds and removes keys.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -26,7 +26,7 @@ pub struct Key {
     pub uid: u32,
     /// Their group.
     pub gid: u32,
-    /// It may change nothing.
+    /// The key may change nothing.
     #[serde(default)]
     pub read_only: bool,
     /// The only buckets that it may use; all if absent.
@@ -64,6 +64,7 @@ impl Key {
         self.buckets.as_ref().is_none_or(|buckets| buckets.iter().any(|allowed| allowed == bucket))
     }
 
+    /// Why the key is invalid, if it is.
     fn problem(&self) -> Option<String> {
         let is_word = |text: &str| {
             (1..=128).contains(&text.len())
@@ -96,11 +97,13 @@ pub fn load(path: &Path) -> Result<Vec<Key>> {
         }
         Err(error) => return Err(invalid(error.to_string())),
     }
+
     // The library's own message would quote the line, which may hold a secret.
     let KeyFile { key: keys } = toml::from_str(&text).map_err(|error| {
         let before = text.bytes().take(error.span().map_or(0, |span| span.start));
         invalid(format!("line {}: {}", 1 + before.filter(|byte| *byte == b'\n').count(), error.message()))
     })?;
+
     let (mut names, mut access_keys) = (HashSet::new(), HashSet::new());
     if let Some(key) = keys.iter().find(|key| !names.insert(&key.name) || !access_keys.insert(&key.access_key)) {
         return Err(invalid(format!("key {:?} has the name or the access key of an earlier one", key.name)));
@@ -133,16 +136,19 @@ pub fn remove(path: &Path, name: &str) -> Result {
     })
 }
 
+/// Applies `change` to the keys under a lock, and replaces the file atomically and durably.
 fn edit(path: &Path, change: impl FnOnce(&mut Vec<Key>) -> Result) -> Result {
     let writing = || format!("writing the keys to {}", path.display());
     let real = path.canonicalize().or_else(|_| std::path::absolute(path)).or_kind_with(ErrorKind::Config, writing)?;
     let parent = real.parent().unwrap_or(&real);
-    // The directory is locked, because the file is replaced.
+    // The lock is on the directory, because a lock on the file would not outlast its replacement.
     let directory =
         File::open(parent).and_then(|dir| dir.lock().map(|()| dir)).or_kind_with(ErrorKind::Config, writing)?;
+
     let old = fs::metadata(&real).ok();
     let mut keys = if old.is_some() { load(path)? } else { Vec::new() };
     change(&mut keys)?;
+
     let text = toml::to_string(&KeyFile { key: keys })?;
     let replace = || -> io::Result<()> {
         let mut new = tempfile::NamedTempFile::new_in(parent)?;

@@ -1,4 +1,8 @@
-//! A prefix in a foreign bucket.
+//! A prefix in a foreign bucket (an object store that is not the cluster's), presented as a directory.
+//!
+//! An object's time is that of its upload and cannot be set, so it cannot be compared for equality with the source's.
+//! Each upload therefore records the modification time and the version of its source in the object's metadata. An
+//! object of the right size is up to date if it is newer than the source's last change and those metadata match.
 
 use std::io::{Error, ErrorKind, Result};
 use std::ops::Range;
@@ -17,22 +21,26 @@ use super::{
 };
 
 const READS_AT_ONCE: usize = 6;
+/// An object has no holes, so they are uploaded as zeros, in pieces of this size.
 const ZEROS_BYTES: u64 = 1 << 20;
-/// The item of an object's metadata in which rclone keeps the modification time too.
+/// The metadata key for the source's modification time. rclone uses the same.
 const TIME: &str = "mtime";
-/// The item that tells which version of its source an object has. Azure allows no hyphen here.
+/// The metadata key for the source's version. Azure allows no hyphen here.
 const VERSION: &str = "sourceversion";
-/// By a clock that is so far off, an object may be of the present second.
+/// The assumed bound on the difference between the store's clock and ours. An object that seems younger than this may
+/// have been written in the present second.
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(60);
 
 struct Prefix {
     bucket: ForeignBucket,
-    /// Empty, or with a slash at its end.
+    /// The prefix itself: empty, or with a slash at its end.
     text: String,
+    /// `None` with `--trust-upload-times`.
     check: Option<Arc<VersionCheck>>,
 }
 
-/// Has the metadata of each object read that seems current. Without it, size and time of upload decide.
+/// If present, the metadata of each object that seems up to date are read to confirm that. Without it, size and time of
+/// upload decide.
 pub struct VersionCheck {
     progress: Progress,
     warned: Once,
@@ -83,11 +91,13 @@ fn folder(name: impl Into<Bytes>) -> Entry {
     Entry { name: name.into(), ..Entry::default() }
 }
 
+/// The value for `TIME`: seconds since 1970, with nine decimals.
 fn time_of(original: &Entry) -> String {
     format!("{}.{:09}", original.modified / NS_PER_SECOND, (original.modified % NS_PER_SECOND).abs())
 }
 
-/// Unlike the modification time, no program can set it. It is the same in all snapshots that have the file unchanged.
+/// The value for `VERSION`: the source's change time, and its ETag if it has one. Unlike the modification time, no
+/// program can set this. It is the same in all snapshots that have the file unchanged.
 fn version_of(original: &Entry) -> String {
     let etag = original.etag.as_deref().unwrap_or_default().chars().filter(char::is_ascii_alphanumeric);
     original.changed.to_string() + &String::from_iter(etag)
@@ -119,7 +129,8 @@ impl Directory for Prefix {
     }
 
     async fn open(&self, entry: &Entry) -> Result<Opened> {
-        // The next run could not tell a later version of the same second and size from this one.
+        // Wait until the object's second is over. Otherwise the next run could not tell a later version of the same
+        // second and size from this one.
         if let Some(settles) = entry.settles {
             sleep_until(settles).await;
         }
@@ -147,7 +158,7 @@ impl Directory for Prefix {
         if let Some(known) = type_by_name(name) {
             headers.entry(TYPE.into()).or_insert(known.into());
         }
-        // An object's own time is only that of its upload.
+        // A source object keeps the modification time in its metadata, because its own time is only that of its upload.
         if original.etag.is_none() || !metadata.contains_key(TIME) {
             metadata.insert(TIME.into(), time_of(original));
         }
@@ -161,12 +172,13 @@ impl Directory for Prefix {
         if entry.is_directory() { self.bucket.delete_marker(&key).await } else { self.bucket.delete(&key).await }
     }
 
-    /// An object has the time of its upload.
+    /// An object has the time of its upload, which must be later than the source's last change.
     fn is_as_new(&self, copy: &Entry, original: &Entry) -> bool {
         copy.modified > original.changed
     }
 
-    /// A later upload may be of an older snapshot, or of another file that had the name. In doubt, the file is copied.
+    /// Compares the object's metadata with the source. A later upload alone proves little: it may be of an older
+    /// snapshot, or of another file that had the name. If the metadata cannot be read, the file is copied.
     async fn is_of_version(&self, copy: &Entry, original: &Entry) -> bool {
         let Some(check) = &self.check else { return true };
         let Ok(key) = self.key(&copy.name) else { return false };

@@ -1,4 +1,8 @@
 //! A directory of this machine.
+//!
+//! Names are resolved relative to an open directory, and no link is followed there. A new file or link is made under a
+//! temporary name and then renamed, so it appears whole. Owners, modes and xattrs are set as far as the user and the
+//! file system allow.
 
 use std::any::Any;
 use std::fs::File;
@@ -21,12 +25,13 @@ use super::{
     access_list, dense, portable_names, temporary_name, value_of,
 };
 
-/// A file up to this size is read when it is opened, which saves a change of threads.
+/// A file up to this size is read when it is opened, which saves a further switch to a blocking thread.
 const SMALL_BYTES: u64 = 256 << 10;
-/// The steps in which file systems keep times, in nanoseconds: Lustre has the first, and SMB the last.
+/// The resolutions in which file systems keep times, in nanoseconds, coarsest first. Lustre has the first, and SMB the
+/// last.
 const TIME_STEPS: [i128; 5] = [NS_PER_SECOND, 10_000_000, 1_000_000, 1_000, 100];
 
-/// Opened with `O_PATH`, which needs no permission to read it.
+/// A directory, opened with `O_PATH`, which needs no permission to read it.
 #[derive(Clone)]
 struct Local(Arc<OwnedFd>);
 
@@ -71,14 +76,16 @@ fn can_give_to(gid: u32) -> bool {
     geteuid().is_root() || GROUPS.iter().any(|own| own.as_raw() == gid)
 }
 
-/// The owner and the group, as far as this user can set them.
+/// The arguments for chown(2), as far as this user can set them. `None` if it cannot set the group.
 fn ids(owner: Option<Owner>) -> Option<(Option<Uid>, Option<Gid>)> {
     let Owner { uid, gid, .. } = owner.filter(|owner| can_give_to(owner.gid))?;
+    // To chown(2), the id -1 means "leave unchanged".
     let known = |id| Some(id).filter(|id| *id != u32::MAX);
     Some((known(uid).filter(|_| geteuid().is_root()).map(Uid::from_raw), known(gid).map(Gid::from_raw)))
 }
 
-/// False if the file system or the user's rights do not allow it, which cp(1) accepts too.
+/// Turns the result of a change into false if the file system or the user's rights do not allow it. As in cp(1), that
+/// is no failure.
 fn where_allowed(result: rustix::io::Result<()>) -> Result<bool> {
     match result {
         Err(Errno::PERM | Errno::OPNOTSUPP) => Ok(false),
@@ -86,33 +93,38 @@ fn where_allowed(result: rustix::io::Result<()>) -> Result<bool> {
     }
 }
 
+/// Gives an open file or directory the owner, mode and modification time of `original`, and exactly these portable
+/// xattrs.
 fn apply(file: &File, original: &Entry, xattrs: &Xattrs) -> Result<()> {
     if let Some(Owner { mut mode, .. }) = original.owner {
         let has_ids = ids(original.owner).map_or(Ok(false), |(uid, gid)| where_allowed(fs::fchown(file, uid, gid)))?;
-        // With another owner, these bits would lend the wrong user's rights.
+        // With another owner, the set-id bits would make the program run with the wrong user's rights.
         if !(original.is_directory() || (has_ids && geteuid().is_root())) {
             mode &= !SET_ID_BITS;
         }
-        // Even a new file has some, if its directory has a default ACL.
+
+        // Even a new file can have xattrs to remove, if its directory has a default ACL.
         let surplus: Vec<_> = xattr_names(file)?.into_iter().filter(|name| value_of(xattrs, name).is_none()).collect();
-        // A user needs the permission to write for `user.*`. The access ACL may end it, so the order is reversed.
+        // Changing `user.*` needs write permission.
         if !(geteuid().is_root() || (surplus.is_empty() && xattrs.is_empty())) {
             where_allowed(fs::fchmod(file, Mode::from_raw_mode(fs::fstat(file)?.st_mode) | Mode::WUSR))?;
         }
         for name in surplus {
             where_allowed(fs::fremovexattr(file, &name[..]))?;
         }
+        // In reverse order `user.*` comes before the access ACL, which may take the write permission away.
         for (name, value) in xattrs.iter().rev() {
             if !where_allowed(fs::fsetxattr(file, &name[..], value, XattrFlags::empty()))? && name == acl::ACCESS {
                 mode = access_list::mode_without(value, mode);
             }
         }
+
         where_allowed(fs::fchmod(file, Mode::from_raw_mode(mode.into())))?;
     }
     Ok(fs::futimens(file, &times(original))?)
 }
 
-/// Tries a small buffer first.
+/// Runs an xattr call with a small buffer, and again with one of the maximum size if that was too small.
 fn sized(get: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> rustix::io::Result<Bytes> {
     let attempt = |buffer: &mut [u8]| get(buffer).map(|len| Bytes::copy_from_slice(&buffer[..len]));
     match attempt(&mut [0; 256]) {
@@ -133,6 +145,7 @@ fn xattrs_of(file: &File) -> Result<Xattrs> {
     xattr_names(file)?.into_iter().map(read).collect()
 }
 
+/// The ranges of a file that are not holes. The whole file if its blocks cover its size, or if seeking fails.
 fn data_of(file: &File, stat: &Stat) -> Result<Vec<Range<u64>>> {
     let (size, mut data) = (stat.st_size as u64, Vec::<Range<u64>>::new());
     if stat.st_blocks as u64 * 512 >= size {
@@ -275,12 +288,14 @@ impl Directory for Local {
         self.with(&entry.name, move |dir, name| Ok(fs::unlinkat(&dir.0, &name[..], flags)?)).await
     }
 
-    /// No program can set a change time, so it shows the file system's step, and a dry run need not write to learn it.
+    /// Allows for a file system that rounds times. Its resolution is inferred from the copy's times: no program can set
+    /// a change time, so that shows the true resolution, and a dry run need not write a file to learn it.
     fn is_as_new(&self, copy: &Entry, original: &Entry) -> bool {
         let step = TIME_STEPS.into_iter().find(|step| copy.modified % step == 0 && copy.changed % step == 0);
         let is_rounded = step.is_some_and(|step| (copy.modified - original.modified).abs() < step);
 
-        // A rounded time also fits a later version from the same step.
+        // A rounded time also fits a later version of the source from the same interval. So it counts only if the copy
+        // was finished after the source's last change.
         copy.modified == original.modified || (is_rounded && copy.changed > original.changed)
     }
 
@@ -350,8 +365,10 @@ impl Directory for Local {
     }
 }
 
+/// An open file of the source.
 struct Source {
     file: File,
+    /// Its attributes when it was opened. A read fails as stale if size or modification time differ afterwards.
     entry: Entry,
 }
 
@@ -379,6 +396,7 @@ impl Reader for Arc<Source> {
     }
 }
 
+/// A small file, which was read whole when it was opened.
 #[async_trait]
 impl Reader for Bytes {
     async fn read(&self, range: Range<u64>) -> Result<Bytes> {
@@ -386,6 +404,7 @@ impl Reader for Bytes {
     }
 }
 
+/// A file that is written under a temporary name, and renamed to `name` when it is finished.
 struct NewFile {
     file: File,
     temporary: Temporary,
@@ -404,11 +423,13 @@ impl Writer for Arc<NewFile> {
     async fn finish(&mut self) -> Result<()> {
         let new = self.clone();
         let finish = move || {
+            // The file may end in a hole.
             if new.file.metadata()?.len() < new.original.size {
                 new.file.set_len(new.original.size)?;
             }
             apply(&new.file, &new.original, &new.xattrs)?;
-            // After a power failure, the next run would skip a file that has its size and time but not its content.
+            // Without this, a power failure could leave a file that has its size and time but not its content, and the
+            // next run would skip it.
             new.file.sync_all()?;
             new.temporary.rename(&new.name)
         };

@@ -1,5 +1,7 @@
-//! One interface to the three kinds of trees. It works on open directories and single names, so no path and no link
-//! can lead out of a tree.
+//! One interface to the three kinds of trees: local directories, foreign buckets, and the volume. It works on open
+//! directories and single names, so no path and no link can lead out of a tree.
+//!
+//! In its methods, `original` is an entry of the source, and `copy` is the corresponding entry of the target.
 
 mod access_list;
 pub mod bucket;
@@ -19,15 +21,17 @@ use tokio::time::Instant;
 
 /// Begins the name of a file that is about to be renamed. The next run removes those that a killed one has left.
 pub const TEMPORARY_PREFIX: &str = ".globalfs-copy-";
+/// The xattr that holds a file's capabilities.
 pub const CAPABILITIES: &[u8] = b"security.capability";
 pub const SET_ID_BITS: u16 = 0o6000;
 /// Files are read in pieces of this size.
 pub const PIECE_BYTES: u64 = 4 << 20;
+/// The header with an object's media type.
 const TYPE: &str = "content-type";
 const NS_PER_SECOND: i128 = 1_000_000_000;
 
 pub type Dir = Arc<dyn Directory>;
-/// Sorted by name.
+/// Names and values, sorted by name.
 pub type Xattrs = Vec<(Bytes, Bytes)>;
 /// The numbers of a device and an inode.
 pub type Identity = (u64, u64);
@@ -38,6 +42,7 @@ pub enum Kind {
     #[default]
     Directory,
     Symlink,
+    /// A device, pipe or socket.
     Special,
 }
 
@@ -49,24 +54,26 @@ pub struct Owner {
     pub mode: u16,
 }
 
+/// A name in a directory, with its attributes. The default is a directory without any.
 #[derive(Clone, Debug, Default)]
 pub struct Entry {
     pub name: Bytes,
     pub kind: Kind,
     pub size: u64,
-    /// In nanoseconds since 1970.
+    /// The modification time, in nanoseconds since 1970. For an object, the time of its upload.
     pub modified: i128,
-    /// The last change of anything, which no program can set.
+    /// The change time (ctime), in the same unit. Unlike `modified`, no program can set it.
     pub changed: i128,
     /// `None` in a bucket.
     pub owner: Option<Owner>,
-    /// For a file with several names.
+    /// `Some` only for a file with several names (hard links).
     pub shared: Option<Identity>,
-    /// In the volume.
+    /// `Some` only in the volume.
     attr: Option<Box<Attr>>,
-    /// In a bucket.
+    /// `Some` only for an object, and only if its store has reported one.
     etag: Option<Box<str>>,
-    /// For an object that is so new that another version may still get the same time: when that is over.
+    /// For an object so new that a later version could still get the same time in seconds: when that second is surely
+    /// over. The object is not read before then.
     settles: Option<Instant>,
 }
 
@@ -82,31 +89,31 @@ impl Entry {
 
 /// A file that is open for reading.
 pub struct Opened {
-    /// May be newer than the listing's.
+    /// The attributes at the time of opening, which may be newer than the listing's.
     pub entry: Entry,
     pub xattrs: Xattrs,
-    /// If it is an object, also of the gateway.
+    /// The content headers and user metadata of an object, or of a file that the S3 gateway has them for.
     pub description: Description,
-    /// All but its holes.
+    /// The byte ranges that hold data, in ascending order. The rest are holes.
     pub data: Vec<Range<u64>>,
     pub reader: Box<dyn Reader>,
 }
 
-/// The methods with a default are those that a bucket lacks.
+/// An open directory, or a prefix in a bucket. Most methods with a default are for features that a bucket lacks.
 #[async_trait]
 pub trait Directory: Any + Send + Sync {
     async fn list(&self) -> Result<Vec<Entry>>;
     async fn lookup(&self, name: &Bytes) -> Result<Option<Entry>>;
     async fn enter(&self, entry: &Entry) -> Result<Dir>;
     async fn open(&self, entry: &Entry) -> Result<Opened>;
-    /// The owner can write to it, whatever the mode.
+    /// Creates a directory, or returns the one that exists. Entries can be added to a new one, whatever the mode.
     async fn make_directory(&self, name: &Bytes, owner: Option<Owner>) -> Result<Entry>;
     /// Begins a file that will have the size and attributes of `source`.
     async fn create(&self, name: &Bytes, source: &Opened) -> Result<Box<dyn Writer>>;
     /// Removes a file or an empty directory.
     async fn remove(&self, entry: &Entry) -> Result<()>;
 
-    /// True if the times say that `copy`, which is here, was made from the present `original`.
+    /// True if the times say that `copy`, an entry of this directory, was made from the present `original`.
     fn is_as_new(&self, copy: &Entry, original: &Entry) -> bool {
         copy.modified == original.modified
     }
@@ -140,7 +147,8 @@ pub trait Directory: Any + Send + Sync {
         Ok(Xattrs::new())
     }
 
-    /// Also removes the portable xattrs that are not among these.
+    /// Gives `copy` the owner, mode and modification time of `original`, and these xattrs. Removes its other portable
+    /// xattrs.
     async fn set_attributes(&self, _copy: &Entry, _original: &Entry, _xattrs: Xattrs) -> Result<()> {
         Err(ErrorKind::Unsupported.into())
     }
@@ -149,12 +157,12 @@ pub trait Directory: Any + Send + Sync {
         Err(ErrorKind::Unsupported.into())
     }
 
-    /// Replaces a file of that name, as does the next.
+    /// Creates a symbolic link. It replaces a file of that name.
     async fn symlink(&self, _name: &Bytes, _target: Bytes, _original: &Entry) -> Result<()> {
         Err(ErrorKind::Unsupported.into())
     }
 
-    /// Gives a further name to a file in a directory of the same tree.
+    /// Makes `name` a hard link to `existing` in `dir`, a directory of the same tree. It replaces a file of that name.
     async fn link(&self, _name: &Bytes, _dir: &dyn Directory, _existing: &Bytes) -> Result<()> {
         Err(ErrorKind::Unsupported.into())
     }
@@ -170,7 +178,7 @@ pub trait Reader: Send + Sync {
     /// Fails with [`ErrorKind::StaleNetworkFileHandle`] if the file has changed since it was opened.
     async fn read(&self, range: Range<u64>) -> Result<Bytes>;
 
-    /// More than one if nothing else reads ahead.
+    /// How many reads the caller should run concurrently. More than one if nothing else reads ahead.
     fn reads_at_once(&self) -> usize {
         1
     }
@@ -183,15 +191,16 @@ pub trait Writer: Send {
     async fn write(&mut self, offset: u64, bytes: Bytes) -> Result<()>;
     async fn finish(&mut self) -> Result<()>;
 
-    /// Takes the whole content without reading it, if it can.
+    /// Takes the whole content by referring to the source's blobs. False if it cannot: the caller must then write it.
     async fn share(&mut self, _source: &Opened) -> Result<bool> {
         Ok(false)
     }
 
-    /// Removes what dropping it would leave.
+    /// Cleans up after a failure, where dropping the writer is not enough.
     async fn abort(&mut self) {}
 }
 
+/// Opens the directory at `path` below `top`, one name at a time.
 pub async fn descend(top: &Dir, path: &[u8]) -> Result<Dir> {
     let mut dir = top.clone();
     for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
@@ -204,7 +213,7 @@ pub fn value_of<'a>(xattrs: &'a Xattrs, name: &[u8]) -> Option<&'a Bytes> {
     xattrs.iter().find(|(found, _)| found == name).map(|(_, value)| value)
 }
 
-/// The gateway gives a file the same.
+/// The media type by the name's extension. The S3 gateway guesses the same for a file without a stored type.
 fn type_by_name(name: &[u8]) -> Option<&'static str> {
     mime_guess::from_path(&*String::from_utf8_lossy(name)).first_raw()
 }

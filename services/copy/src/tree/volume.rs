@@ -1,4 +1,8 @@
-//! A directory of GlobalFS.
+//! A directory of GlobalFS, accessed through the client library.
+//!
+//! The client may read from its cache or from a replica that lags, but a copy must include every write that was
+//! acknowledged before it began. So before it lists a directory or looks up a file, it *catches up* with the group that
+//! holds the inode: one linearizable read, after which all reads of that group are at least as new.
 
 use std::any::Any;
 use std::io::{Error, ErrorKind, Result};
@@ -32,6 +36,7 @@ struct Volume {
     began: Instant,
 }
 
+/// The volume's root directory.
 pub async fn root(client: &Client) -> fs_client::Result<Dir> {
     Ok(Arc::new(Volume { client: client.clone(), dir: client.stat("/").await?, began: Instant::now() }))
 }
@@ -82,7 +87,8 @@ impl Volume {
         self.client.fs().names()
     }
 
-    /// A mirror must stay readable without its source, so there the copy takes what has arrived.
+    /// Catches up with the inode's group. In a mirror it does nothing, and the copy takes what has arrived there,
+    /// because a mirror must stay readable without the regions that it follows.
     async fn catch_up(&self, inode: &Attr) -> Result<()> {
         if self.client.fs().is_mirror() {
             Ok(())
@@ -91,6 +97,7 @@ impl Volume {
         }
     }
 
+    /// Looks up a name without catching up.
     async fn find(&self, name: &Bytes) -> Result<Option<Entry>> {
         Ok(self
             .names()
@@ -99,7 +106,7 @@ impl Volume {
             .map(|found| entry(found.name, found.attr)))
     }
 
-    /// Reads a file's attributes again, from a group that has been caught up with.
+    /// Catches up with the group of an entry's inode, and looks the entry up again.
     async fn refresh(&self, stale: Entry) -> Result<Option<Entry>> {
         self.catch_up(attr_of(&stale)?).await?;
         self.find(&stale.name).await
@@ -109,10 +116,12 @@ impl Volume {
         Ok(self.names().rename((self.dir.node(), from), (self.dir.node(), to), RenameMode::Replace).await?)
     }
 
+    /// The ranges of a file that are not holes.
     async fn data_of(&self, file: &Attr) -> Result<Vec<Range<u64>>> {
         if file.allocated >= file.size {
             return Ok(dense(file.size));
         }
+        // The flag of `seek` is false for `SEEK_DATA`, and true for `SEEK_HOLE`.
         let (mut data, writes) = (Vec::<Range<u64>>::new(), self.client.fs().writes());
         loop {
             match writes.seek(file.node(), data.last().map_or(0, |last| last.end), false).await {
@@ -128,6 +137,7 @@ impl Volume {
 impl Directory for Volume {
     async fn list(&self) -> Result<Vec<Entry>> {
         self.catch_up(&self.dir).await?;
+        // `far` gets the files whose inodes are in other groups, which must be caught up with separately.
         let (mut entries, mut far) = (Vec::new(), Vec::new());
         for Named { name, attr, .. } in self.names().all_sorted(self.dir.node(), PageRequest::default()).await? {
             if attr.kind == FileKind::File && attr.home != self.dir.home { &mut far } else { &mut entries }
@@ -140,7 +150,8 @@ impl Directory for Volume {
     }
 
     async fn lookup(&self, name: &Bytes) -> Result<Option<Entry>> {
-        // The way to a directory must not need a quorum of regions.
+        // A directory that is found is taken without catching up. The groups at the start of a path may need a quorum
+        // of regions for that, and reaching a directory must not depend on one.
         if let Some(dir) = self.find(name).await?.filter(Entry::is_directory) {
             return Ok(Some(dir));
         }
@@ -159,6 +170,9 @@ impl Directory for Volume {
     async fn open(&self, entry: &Entry) -> Result<Opened> {
         let reader = Box::new(self.client.reader_of(attr_of(entry)?).await?);
         let (xattrs, attr) = (self.xattrs(entry).await?, reader.attr());
+
+        // The S3 gateway's record of the file has its headers and metadata. Its stamp names the inode by the number in
+        // its group, which differs from the client's below `.snapshots`. A write since then outdates the record.
         let stored = Attr { ino: self.client.stored_number(attr.ino), ..attr.clone() };
         let record = value_of(&xattrs, &OBJECT_XATTR).and_then(|value| unstamp(&stored, value));
         let record = record.filter(|(stamp, _)| *stamp != Stamp::Outdated);
@@ -179,18 +193,20 @@ impl Directory for Volume {
 
     async fn create(&self, name: &Bytes, source: &Opened) -> Result<Box<dyn Writer>> {
         let (original, mut xattrs) = (&source.entry, source.xattrs.clone());
-        // The file would keep what it inherits from a default ACL of the directory.
+        // If the directory may have a default ACL, set an ACL that equals the mode. Otherwise the copy of a file
+        // without an ACL would keep the one that it inherits.
         if let Some(owner) = original.owner.filter(|_| self.dir.xattrs > 0 && value_of(&xattrs, acl::ACCESS).is_none())
         {
             xattrs.push((Bytes::from_static(acl::ACCESS), access_list::of_mode(owner.mode)));
         }
         let file = self.client.fs().writes().unpublished(self.dir.node(), new_entry(NewNode::File, original.owner))?;
         let set = SetAttr { size: Some(original.size), ..attributes(original) };
-        // Most objects then need no xattr.
+
+        // A content type that the name implies is not stored, so most objects need no xattr.
         let is_implied = |given: &str| type_by_name(name).map_or(NO_TYPE.contains(&given), |known| known == given);
         let mut description = source.description.clone();
         description.headers.retain(|header, value| header != TYPE || !is_implied(value));
-        // A file of the volume brings its description among the xattrs.
+        // A file of the volume already has its description among its xattrs.
         let is_described = original.attr.is_none() && description != Description::default();
         let record = is_described.then(|| serde_json::to_vec(&description)).transpose()?;
         let attributes = FinalAttributes { set, xattrs, stamped: record.map(|json| (OBJECT_XATTR, json.into())) };
@@ -223,7 +239,9 @@ impl Directory for Volume {
         for (name, _) in present.into_iter().filter(|(name, _)| value_of(&xattrs, name).is_none()) {
             attrs.remove_xattr(node, name).await?;
         }
-        // The owner comes first, because its change drops capabilities. The time comes last, and tells that all is done.
+
+        // The owner comes first, because changing it drops capabilities. The time comes last, so that a matching time
+        // shows that all is done.
         attrs.set_attr(node, SetAttr { mtime: None, ..set }).await?;
         for (name, value) in xattrs {
             attrs.set_xattr(node, name, value, XattrCondition::Any).await?;
@@ -237,6 +255,7 @@ impl Directory for Volume {
 
     async fn symlink(&self, name: &Bytes, target: Bytes, original: &Entry) -> Result<()> {
         let new = new_entry(NewNode::Symlink { target }, original.owner);
+        // If the name is taken, the link is made under a temporary name, and renamed over it.
         for tried in [name, &temporary_name()] {
             if let CreateOutcome::New(link) = self.names().create(self.dir.node(), tried, &new).await? {
                 self.client.fs().attrs().set_attr(link.node(), attributes(original)).await?;
@@ -253,6 +272,8 @@ impl Directory for Volume {
             Err(Errno::EEXIST) => {}
             linked => return Ok(linked.map(drop)?),
         }
+
+        // The name is taken, so it is replaced by a rename.
         let temporary = temporary_name();
         self.names().link(file, self.dir.node(), &temporary).await?;
         self.rename(&temporary, name).await
@@ -272,6 +293,7 @@ impl Reader for fs_client::Reader {
     }
 }
 
+/// A file without a name, which gets `name` in `dir` and its attributes when it is finished.
 struct NewFile {
     file: Unpublished,
     dir: Attr,
@@ -292,6 +314,7 @@ impl Writer for NewFile {
     }
 
     async fn share(&mut self, source: &Opened) -> Result<bool> {
+        // Blobs can be shared only within one group and one subvolume, which the label identifies.
         let is_beside = |file: &&Attr| file.home == self.dir.home && file.label() == self.dir.label();
         let Some(file) = source.entry.attr.as_deref().filter(is_beside) else { return Ok(false) };
         let ranges: Vec<_> = source

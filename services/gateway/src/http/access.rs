@@ -1,4 +1,5 @@
-//! Who may send a request.
+//! Authentication and authorization: gives `s3s` the secrets with which it verifies signatures, and then checks that
+//! the key may send the request.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -15,15 +16,16 @@ use crate::keys::Key;
 #[derive(Clone, Default)]
 pub struct Keys(Arc<RwLock<HashMap<String, Arc<Key>>>>);
 
-/// A request's extension that gets what the log and the meters say about it.
+/// A request extension that collects what the log and the meters report about the request.
 #[derive(Default)]
 pub struct Trace {
     pub operation: OnceLock<String>,
-    /// Only that of a valid signature.
+    /// Set only once the signature has been verified.
     pub access_key: OnceLock<String>,
 }
 
-/// A request's extension with the access key whose signature it had, before that was removed.
+/// A request extension with the access key whose signature was verified. `lenient` adds it, because it removes the
+/// signature when it rewrites a request.
 #[derive(Clone)]
 pub struct Verified(pub String);
 
@@ -52,11 +54,13 @@ impl S3Auth for Keys {
 
 #[async_trait::async_trait]
 impl S3Access for Keys {
-    /// The key's buckets are checked where one is opened, because a copy has two.
+    /// Admits a request, and adds its key to the extensions. Whether the key may use a bucket is checked where the
+    /// bucket is opened, because a copy has two.
     async fn check(&self, request: &mut S3AccessContext<'_>) -> S3Result<()> {
         let operation = request.s3_op().name().to_owned();
         let trace: Arc<Trace> = request.extensions_mut().get().cloned().unwrap_or_default();
         trace.operation.get_or_init(|| operation.clone());
+
         let access_key = match request.extensions_mut().remove() {
             Some(Verified(access_key)) => access_key,
             None => {
@@ -66,6 +70,7 @@ impl S3Access for Keys {
             }
         };
         let key = self.get(trace.access_key.get_or_init(|| access_key))?;
+
         supported::check_features(&operation, request.uri(), request.headers())?;
         if key.read_only && !request.method().is_safe() {
             return Err(s3_error!(AccessDenied, "the key {:?} is read-only", key.name));

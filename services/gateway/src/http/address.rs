@@ -1,7 +1,9 @@
-//! Finds out whether a request names its bucket in the host or in the path.
+//! Finds out whether a request names its bucket in the host (virtual-hosted style) or in the path (path style).
 //!
-//! Nothing in a request says so: `shop.example.com/logs/x` may be `x` in `logs`, or `logs/x` in `shop`. The gateway's
-//! domains decide. Without them, the buckets that exist and the form of the host's name do.
+//! Nothing in a request says so: `shop.example.com/logs/x` may be `x` in `logs`, or `logs/x` in `shop`. If the gateway
+//! was given its domains (`--domain`), exactly the names below them are buckets. Otherwise it infers the style from the
+//! request's parameters, the buckets that exist, and the form of the host's name, and refuses a request that stays
+//! ambiguous. `docs/internals/design/gateway.md` has those rules as a table.
 
 use std::net::Ipv4Addr;
 
@@ -16,8 +18,9 @@ use crate::error::{Result, refuse};
 use crate::s3::{parameter, parameters};
 use crate::store::buckets::is_bucket_name;
 
-/// The parameters of `GET /` that only a listing of buckets has, and those that clients also send for objects.
+/// The parameters of `GET /` that are taken to belong to a listing of buckets.
 const OF_BUCKET_LISTINGS: [&str; 3] = ["bucket-region", "continuation-token", "max-buckets"];
+/// The parameters of `GET /` that clients send both for a listing of buckets and for one of objects.
 const OF_BOTH_LISTINGS: [&str; 3] = ["delimiter", "max-keys", "prefix"];
 /// The usual parameters of requests for a bucket that no request for an object has.
 const OF_BUCKETS: [&str; 11] = [
@@ -39,7 +42,8 @@ tokio::task_local! {
     pub static HOSTED: Option<String>;
 }
 
-/// Hands [`HOSTED`] to `s3s`, which shows its parser of hosts nothing else of the request.
+/// Hands [`HOSTED`] to `s3s`. Its hook for parsing hosts gets nothing else of the request, so the decision is made
+/// beforehand and passed in the task-local variable.
 pub struct Hosts;
 
 impl S3Host for Hosts {
@@ -55,12 +59,13 @@ pub trait Buckets {
     async fn has(&self, name: &str, is_fresh: bool) -> Result<bool>;
 }
 
-/// What a request is about.
+/// The bucket that a request addresses, and how.
 #[derive(Debug, PartialEq)]
 pub struct Address {
     /// Empty for the listing of buckets.
     pub bucket: String,
     pub is_in_host: bool,
+    /// The request also names an object.
     pub has_key: bool,
 }
 
@@ -80,7 +85,7 @@ impl Address {
     }
 }
 
-/// In lower case and without a port. `None` for an IP address.
+/// The request's host name, in lower case and without a port. `None` for an IP address.
 fn host_name(head: &Parts) -> Option<String> {
     let name = head.headers.get(HOST)?.to_str().ok()?.split(':').next()?.trim_end_matches('.');
     (name.parse::<Ipv4Addr>().is_err() && !name.starts_with('[')).then(|| name.to_ascii_lowercase())
@@ -95,7 +100,7 @@ fn begins_with_s3(domain: &str) -> bool {
     domain.split(['.', '-']).next() == Some("s3")
 }
 
-/// True for the domains below which names are customarily buckets.
+/// True for a *customary* domain, below which names are by convention buckets: `s3.…`, `s3-…` and `localhost`.
 fn is_for_buckets(domain: &str) -> bool {
     begins_with_s3(domain) || domain.rsplit('.').next() == Some("localhost")
 }
@@ -114,18 +119,24 @@ fn needs_path(head: &Parts, in_path: &Address) -> bool {
     }
 }
 
-/// The bucket in the host, for a gateway that does not know its domains.
+/// The bucket in the host, for a gateway that does not know its domains. `None` if the bucket is in the path. `in_path`
+/// is what the request means in that case.
 async fn infer(head: &Parts, host: &str, in_path: &Address, buckets: &impl Buckets) -> Result<Option<String>> {
     if needs_path(head, in_path) {
         return Ok(None);
     }
 
+    // The ways to read the host as a bucket and a domain. `likeliest` is used if the request needs a bucket in its
+    // host, but none of these exists.
     let readings: Vec<_> =
         splits(host).filter(|(bucket, domain)| is_bucket_name(bucket) && !is_of_services(domain)).collect();
     let Some(likeliest) = readings.iter().find(|(_, domain)| begins_with_s3(domain)).or(readings.first()).copied()
     else {
         return Ok(None);
     };
+
+    // What the request says apart from its host. `needs_bucket`: it makes sense only with a bucket in the host.
+    // `is_path_plausible`: it makes sense in path style.
     let has_parameter = |besides: &[&str]| {
         parameters(&head.uri).any(|(name, _)| {
             !is_of_signature(&name) && !OF_BUCKET_LISTINGS.contains(&&*name) && !besides.contains(&&*name)
@@ -142,6 +153,10 @@ async fn infer(head: &Parts, host: &str, in_path: &Address, buckets: &impl Bucke
             true => !has_parameter(&[]),
             false => may_create_bucket(head, in_path) || buckets.has(&in_path.bucket, false).await?,
         };
+
+    // Keep the readings whose bucket exists. Outside the customary domains, a reading is skipped if the path is
+    // plausible and the host looks like a machine's own name. The lookup is fresh only if something suggests a bucket
+    // in the host.
     let mut found = Vec::new();
     for (bucket, domain) in readings {
         // A machine is often named after a bucket: `backup.example.com/logs`, or `backup.eu.example.com/backup`.
@@ -162,8 +177,10 @@ async fn infer(head: &Parts, host: &str, in_path: &Address, buckets: &impl Bucke
         ),
     };
 
+    // The host begins with an existing bucket. That wins unless the path can mean a bucket too.
     let is_customary = is_for_buckets(domain);
-    // Under a customary name most paths begin with no bucket, and a quorum to confirm that would slow down each request.
+    // Under a customary domain the lookup is not fresh: most paths there begin with no bucket, and asking a quorum to
+    // confirm that would slow down each request.
     let is_bucket_in_path = !is_root && !needs_bucket && buckets.has(&in_path.bucket, !is_customary).await?;
     if !is_bucket_in_path && (is_customary || !is_path_plausible) {
         return Ok(Some(bucket.into()));
@@ -179,7 +196,8 @@ async fn infer(head: &Parts, host: &str, in_path: &Address, buckets: &impl Bucke
     Ok(None)
 }
 
-/// Clients send a new bucket's region as a short body without a type, or as XML.
+/// True if the request looks like `CreateBucket` in path style: a plain `PUT /NAME` that is empty, or has a body like a
+/// bucket's configuration. Clients send that as a short body without a content type, or as XML.
 fn may_create_bucket(head: &Parts, in_path: &Address) -> bool {
     const CONFIGURATION_BYTES: std::ops::Range<u64> = 64..512;
     let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok());

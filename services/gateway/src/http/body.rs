@@ -1,4 +1,5 @@
-//! The limits on the body of a request, which apply before `s3s` reads it.
+//! Wraps the body of a request, so that limits apply before `s3s` reads it: how long it may stall, how much of it may
+//! be buffered, and for XML its size and depth.
 
 use std::io;
 use std::pin::Pin;
@@ -24,20 +25,23 @@ use crate::s3::{Backlog, parameter};
 /// Enough for 10,000 parts with their checksums.
 pub const XML_BYTES_MAX: usize = 4 << 20;
 const XML_DEPTH_MAX: u32 = 16;
-/// So much of a refused body is still read, because most clients see no response until they have sent all.
+/// Up to this much of a refused body is still read, because most clients see no response until they have sent all.
 const DRAINED_BYTES_MAX: usize = 16 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Gets the reason for which a body was cut off, since `s3s` reports all of them alike.
+/// Holds the reason for which a body was cut off. `s3s` reports all errors of a body alike, so the server answers with
+/// this one instead.
 pub type Refusal = Arc<Mutex<Option<Error>>>;
 
 pub struct BoundedBody {
     /// `None` after the end.
     incoming: Option<Incoming>,
-    /// The client sends nothing until the body is polled.
+    /// The client has sent `Expect`, and sends nothing until the body is polled. There is then nothing to drain.
     awaits_continue: bool,
     stall_timeout: Duration,
+    /// The timer for `stall_timeout`. It starts when a poll finds no frame, and is dropped when one arrives.
     stall: Option<Pin<Box<Sleep>>>,
+    /// `None` if the body is an object's content.
     xml: Option<XmlBounds>,
     /// For the XML bodies, whose checksums `s3s` does not verify.
     verifier: Option<Verifier>,
@@ -75,12 +79,14 @@ impl BoundedBody {
         }
         check_xml_size(self.size_hint().lower())?;
         self.xml = Some(XmlBounds::default());
+        // The header marks an `aws-chunked` body. That is still encoded here, so its checksum would not match.
         if has(&["cors", "delete", "tagging"]) && !head.headers.contains_key("x-amz-decoded-content-length") {
             self.verifier = Some(Verifier::new(&head.headers, None)?);
         }
         Ok(())
     }
 
+    /// Polls the next frame, and applies the limits to it.
     fn poll_checked(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>>> {
         let Some(incoming) = &mut self.incoming else { return Poll::Ready(Ok(None)) };
         self.awaits_continue = false;
@@ -92,6 +98,7 @@ impl BoundedBody {
             ));
         };
         self.stall = None;
+
         let frame =
             frame.transpose().map_err(|_| s3_error!(IncompleteBody, "the connection has ended within the body"))?;
         if let Some(bytes) = frame.as_ref().and_then(Frame::data_ref) {
@@ -126,6 +133,7 @@ impl Body for BoundedBody {
 }
 
 impl Drop for BoundedBody {
+    /// Drains the unread rest of the body in the background.
     fn drop(&mut self) {
         if let Some(rest) = self.incoming.take().filter(|rest| !rest.is_end_stream() && !self.awaits_continue)
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
@@ -142,6 +150,7 @@ impl Drop for BoundedBody {
 struct XmlBounds {
     len: u64,
     depth: u32,
+    /// The previous byte, which may be from the previous frame.
     last: u8,
 }
 

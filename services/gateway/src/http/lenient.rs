@@ -1,7 +1,10 @@
-//! Serves requests that S3 accepts and `s3s` does not: headers in the query, and headers that it cannot parse.
+//! Serves requests that S3 accepts and `s3s` does not: those with headers in the query, and those with *odd* headers,
+//! whose values `s3s` cannot parse.
 //!
-//! A signature covers both, so they cannot be changed beforehand. `s3s` verifies it and then hands such a request to
-//! this route, which mends it and passes it to a second service.
+//! The signature covers both, so the request cannot be rewritten before it is verified. `s3s` verifies it, and then
+//! hands it to this custom route. The route moves the headers out of the query, removes the signature, sets the odd
+//! headers aside in a `Withheld`, and passes the result to a second `s3s` service. The operation gets the odd headers
+//! back after the parsing.
 
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use hyper::http::Extensions;
@@ -15,7 +18,7 @@ use super::access::{Verified, unsigned};
 use super::supported::{check_signed_headers, is_of_signature};
 use crate::s3::{CONTENT_HEADERS, Withheld, parameters};
 
-/// Has the second service.
+/// The route. It holds the second service, which has no such route.
 pub struct Lenient(pub S3Service);
 
 #[async_trait::async_trait]
@@ -45,6 +48,7 @@ impl S3Route for Lenient {
         *mended.method_mut() = method;
         *mended.extensions_mut() = extensions;
         mended.extensions_mut().insert(withheld);
+
         let answered = self.0.call(mended).await;
         let (head, body) =
             answered.map_err(|error| s3_error!(InternalError, "cannot encode the response: {error:?}"))?.into_parts();
@@ -57,13 +61,15 @@ impl S3Route for Lenient {
 /// True for a parameter that stands for a header, as in the URLs that the JavaScript SDK presigns.
 fn is_header(parameter: &str, value: &str) -> bool {
     match parameter.to_ascii_lowercase().as_str() {
-        // That SDK signs the checksum of an empty body unless it is given one, and S3 takes any body then.
+        // This value is the CRC32 of an empty body. That SDK signs it unless it is given a checksum, and S3 then
+        // accepts any body.
         "x-amz-checksum-crc32" => value != "AAAAAA==",
         name => name.starts_with("x-amz-") && !is_of_signature(name),
     }
 }
 
-/// True if `s3s` would refuse a header that the operations read by themselves, or that HTTP says to ignore.
+/// True if `s3s` would refuse the header's value, although the operations parse the header themselves, or HTTP says to
+/// ignore such a value.
 fn is_odd(name: &HeaderName, value: &HeaderValue) -> bool {
     let text = value.to_str().ok();
     match name.as_str() {
@@ -76,7 +82,7 @@ fn is_odd(name: &HeaderName, value: &HeaderValue) -> bool {
     }
 }
 
-/// The same for a parameter that sets a header of the response, such as a download's name.
+/// Like `is_odd`, for a `response-*` parameter, which sets a header of the response, such as a download's name.
 fn is_odd_override(parameter: &str, value: &str) -> bool {
     let Some(name) = parameter.strip_prefix("response-").filter(|name| CONTENT_HEADERS.contains(name)) else {
         return false;
@@ -84,7 +90,8 @@ fn is_odd_override(parameter: &str, value: &str) -> bool {
     matches!((name.parse(), HeaderValue::from_bytes(value.as_bytes())), (Ok(name), Ok(value)) if is_odd(&name, &value))
 }
 
-/// Returns the rest of the URI, without the signature and odd overrides.
+/// Moves the parameters that stand for headers into `headers`. Returns the rest of the URI, without the signature and
+/// without odd `response-*` parameters.
 fn move_to_headers(uri: &Uri, headers: &mut HeaderMap) -> S3Result<Uri> {
     let mut rest = url::form_urlencoded::Serializer::new(String::new());
     for (name, value) in parameters(uri) {

@@ -19,6 +19,7 @@ pub struct Meters {
 #[derive(Default)]
 struct Operation {
     latency: Meter,
+    /// The number of responses, by HTTP status.
     statuses: BTreeMap<u16, u64>,
 }
 

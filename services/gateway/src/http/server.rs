@@ -1,4 +1,8 @@
-//! Accepts connections, and passes their requests to `s3s`.
+//! The HTTP server: accepts connections up to a limit, and reloads the keys and the certificate while it runs.
+//!
+//! `pass_on` takes a request through the steps that precede `s3s`: finding its bucket, CORS, and the limits on its
+//! body. `s3s` then authenticates and parses it, and calls the operation. `answer` corrects the response where that
+//! differs from S3's, and logs it.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -41,7 +45,8 @@ use crate::{cors, keys};
 
 /// A connection's buffer, which also limits the headers of a request.
 const BUFFER_BYTES: usize = 128 << 10;
-/// So many connections beyond the limit get a 503, if they ask within the time. Further ones are closed at once.
+/// This many connections beyond the limit get a 503, if their request arrives within `REFUSAL_TIMEOUT`. Further ones
+/// are closed at once.
 const REFUSALS_MAX: u64 = 256;
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,19 +69,19 @@ pub struct Settings {
     pub exports: Exports,
     /// Reads may miss the latest writes through other gateways and mounts.
     pub is_causal: bool,
-    /// Most connections at once.
+    /// The most connections that are served at once.
     pub connections_max: u32,
     /// A client that neither sends nor receives for so long is disconnected.
     pub stall_timeout: Duration,
-    /// The options of the clients for keys that act as tenants.
+    /// The options of the file system clients for keys that act as tenants.
     pub tenant_clients: ConnectOptions,
-    /// Those clients share what the gateway's own leaves of it.
+    /// The memory for all file system clients. Those of the tenants share what the gateway's own leaves.
     pub memory: Memory,
 }
 
 /// A gateway that listens, and does not answer yet.
 pub struct Server {
-    /// With the port that the kernel has chosen for 0.
+    /// The bound address. If the settings ask for port 0, it has the port that the kernel has chosen.
     pub address: SocketAddr,
     listener: TcpListener,
     shared: Arc<Shared>,
@@ -88,6 +93,7 @@ struct Shared {
     stores: Arc<Stores>,
     keys: Keys,
     tls: RwLock<Option<Tls>>,
+    /// The sum of all requests' backlogs: body bytes that have been read and not yet passed on.
     backlogs: Arc<AtomicUsize>,
     meters: Arc<Meters>,
 }
@@ -131,6 +137,8 @@ impl Server {
                 () = shared.keep_reloading("certificate", Shared::reload_certificate) => {}
                 () = shared.stores.own.keep_removing_idle_uploads() => {}
             }
+
+            // Each connection holds a receiver, so the channel closes when the last one has ended.
             stopping.send_replace(());
             let _ = timeout(STOP_TIMEOUT, stopping.closed()).await;
             shared.stores.close().await;
@@ -142,10 +150,11 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    // The default backlog would drop some of a job's connections when all its workers start.
+    // The default listen backlog would drop connections when all workers of a job start at once.
     socket.listen(4096)
 }
 
+/// Builds the `s3s` service, with a second one behind it for the requests that `Lenient` rewrites.
 #[inline(never)]
 fn service(stores: &Arc<Stores>, keys: &Keys) -> S3Service {
     let mut config = S3Config::default();
@@ -170,7 +179,7 @@ impl Buckets for Lookup<'_> {
     }
 }
 
-/// What is found out about a request before its operation begins, and is needed also if that fails.
+/// What is found out about a request before its operation begins. The response and the log need it even on failure.
 #[derive(Default)]
 struct Findings {
     bucket: String,
@@ -178,6 +187,7 @@ struct Findings {
 }
 
 impl Shared {
+    /// Calls `reload` periodically. A failure is logged once, not again while it stays the same.
     async fn keep_reloading(&self, what: &str, reload: fn(&Shared) -> Result) {
         let mut reported = None;
         loop {
@@ -202,7 +212,7 @@ impl Shared {
 
     fn reload_certificate(&self) -> Result {
         let Some(new) = self.settings.tls.as_ref().map(TlsFiles::load).transpose()? else { return Ok(()) };
-        // An unchanged one is kept, because it has the sessions that clients resume.
+        // An unchanged certificate keeps its acceptor, because that has the TLS sessions that clients resume.
         if let Some(old) = self.tls.write().as_mut().filter(|old| old.chain != new.chain) {
             *old = new;
         }
@@ -230,7 +240,8 @@ impl Shared {
         }
     }
 
-    /// Serves one connection. `None` if it fails, which is the client's business.
+    /// Serves one connection. Without `has_room` it is beyond the limit, and its one request is refused. Returns `None`
+    /// if the connection fails, which is not reported.
     async fn converse(
         self: &Arc<Self>,
         stream: TcpStream,
@@ -246,8 +257,10 @@ impl Shared {
             Some(tls) => Box::new(timeout(patience, tls.acceptor.accept(stream)).await.ok()?.ok()?),
             None => Box::new(stream),
         };
+
         let service = hyper::service::service_fn(|request| {
-            // In a task of its own, so that a client that goes away interrupts no sequence of updates.
+            // The request runs in a task of its own, so that a disconnect does not cancel it between two updates.
+            // Through `CALLER` it can see whether `caller` has been dropped, and so whether the client has gone.
             let (caller, meters) = (Arc::new(()), self.meters.clone());
             let answer = tokio::spawn(CALLER.scope(Arc::downgrade(&caller), self.clone().answer(request, has_room)));
             let count = move |frame: hyper::body::Frame<Bytes>| {
@@ -260,6 +273,7 @@ impl Shared {
                 Ok::<_, S3Error>(answer.await.map_err(S3Error::internal_error)??.map(|body| body.map_frame(count)))
             }
         });
+
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(patience).max_buf_size(BUFFER_BYTES).keep_alive(has_room);
         let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(transport), service));
@@ -270,6 +284,7 @@ impl Shared {
         connection.await.ok()
     }
 
+    /// Answers one request, corrects the response, and records it in the log and the meters.
     async fn answer(self: Arc<Self>, mut request: Request<Incoming>, has_room: bool) -> S3Result<HttpResponse> {
         let (began, uri, trace) = (Instant::now(), request.uri().clone(), Arc::<Trace>::default());
         request.extensions_mut().insert(trace.clone());
@@ -277,6 +292,7 @@ impl Shared {
         let answered = self.pass_on(request, has_room, &trace, &mut findings).await;
         let mut response = answered.or_else(|error| S3Error::from(error).to_http_response())?;
         let operation = trace.operation.get().map_or("Unknown", String::as_str);
+
         response.headers_mut().extend(findings.cors_headers);
         let request_id = format!("{:016X}", rand::random::<u64>());
         response
@@ -286,17 +302,20 @@ impl Shared {
             // Without versions, no missing object is hidden behind a marker.
             response.headers_mut().insert("x-amz-delete-marker", HeaderValue::from_static("false"));
         }
+        // A read of a range sets only the header, and not the status.
         if response.status() == StatusCode::OK && response.headers().contains_key(CONTENT_RANGE) {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
         }
-        // The content of an object is always a stream.
+
+        // The content of an object is always a stream, so a body that is in memory is XML.
         if let Some(xml) = response.body().bytes().filter(|xml| !xml.is_empty()).map(escape_controls) {
             let xml = if operation == "GetObjectAttributes" { unquote_etag(xml) } else { xml };
             let xml = identify_error(xml, &request_id);
             response.headers_mut().insert(CONTENT_LENGTH, xml.len().into());
             *response.body_mut() = xml.into();
         }
-        // Without the query, which may be a presigned URL's signature.
+
+        // The query is not logged, because it may hold a presigned URL's signature.
         let (bucket, path, status) = (findings.bucket.as_str(), uri.path(), response.status().as_u16());
         let (access_key, took) = (trace.access_key.get().map(String::as_str), began.elapsed());
         match status {
@@ -316,6 +335,7 @@ impl Shared {
         Ok(response)
     }
 
+    /// Does the checks that precede `s3s`, and then calls it. Preflights are answered here.
     async fn pass_on(
         &self,
         request: Request<Incoming>,
@@ -332,6 +352,7 @@ impl Shared {
                 self.settings.connections_max
             );
         }
+
         let lookup = self.stores.own.lookup(head.method.is_safe());
         let address = Address::of(&head, &self.settings.domains, &lookup).await?;
         findings.bucket.clone_from(&address.bucket);
@@ -343,18 +364,20 @@ impl Shared {
             trace.operation.get_or_init(|| "Preflight".into());
             return preflight(&head.headers, findings);
         }
+
         supported::check_authentication(&head.method, &head.uri, &head.headers)?;
         body.expect_xml(&head, address.has_key)?;
         head.extensions.insert(backlog);
         let refusal = body.refusal.clone();
         let call = self.service.call(Request::from_parts(head, s3s::Body::http_body(body)));
         let answered = HOSTED.scope(address.is_in_host.then_some(address.bucket), call).await;
+        // If the body was cut off, the reason for that replaces the response of `s3s`.
         refusal.lock().take().map_or(Ok(()), Err)?;
         Ok(answered.map_err(|error| s3_error!(InternalError, "cannot encode the response: {error:?}"))?)
     }
 }
 
-/// Browsers ask without a signature.
+/// Answers a CORS preflight. Browsers send it without a signature, so it does not go through `s3s`.
 fn preflight(sent: &HeaderMap, Findings { bucket, cors_headers }: &Findings) -> crate::error::Result<HttpResponse> {
     if !sent.contains_key(ORIGIN) || !sent.contains_key(ACCESS_CONTROL_REQUEST_METHOD) {
         refuse!(InvalidRequest, "OPTIONS needs the headers Origin and Access-Control-Request-Method");
@@ -368,13 +391,14 @@ fn preflight(sent: &HeaderMap, Findings { bucket, cors_headers }: &Findings) -> 
     Ok(HttpResponse::new(s3s::Body::empty()))
 }
 
-/// Adds the id to the document of an error, most of which `s3s` encodes out of reach.
+/// Adds the request id to the XML of an error. This edits the text, because `s3s` encodes most errors itself.
 fn identify_error(xml: Bytes, request_id: &str) -> Bytes {
     let Some(start) = xml.strip_suffix(b"</Error>") else { return xml };
     [start, b"<RequestId>", request_id.as_bytes(), b"</RequestId></Error>"].concat().into()
 }
 
-/// Among an object's attributes S3 gives the ETag without quotes, which `s3s` always adds.
+/// Removes the quotes around the ETag. S3 has none in the response to `GetObjectAttributes`, but `s3s` always adds
+/// them.
 fn unquote_etag(xml: Bytes) -> Bytes {
     String::from_utf8_lossy(&xml).replace("<ETag>\"", "<ETag>").replace("\"</ETag>", "</ETag>").into()
 }

@@ -9,7 +9,8 @@ use crate::s3::{parameter, parameters};
 
 const PRESIGNED_SECONDS_MAX: u64 = 7 * 24 * 3600;
 
-/// The beginnings of the names of headers that ask for missing features, each with the values that ask for nothing.
+/// The prefixes of header names that ask for unsupported features. Each comes with the values that are accepted,
+/// because they ask for nothing beyond what the gateway does.
 const FEATURES: [(&str, &[&str]); 16] = [
     ("x-amz-acl", &["", "private", "bucket-owner-full-control"]),
     ("x-amz-bucket-object-lock-enabled", &["false"]),
@@ -50,7 +51,8 @@ pub fn is_of_signature(parameter: &str) -> bool {
     OF_SIGNATURES.iter().any(|known| parameter.eq_ignore_ascii_case(known))
 }
 
-/// The checks that must come before `s3s` looks at a request.
+/// Refuses form uploads, version 2 signatures, and presigned URLs with an invalid lifetime. This must run before `s3s`
+/// looks at the request.
 pub fn check_authentication(method: &Method, uri: &Uri, headers: &HeaderMap) -> Result {
     let has = |name, start: &str| {
         headers.get_all(name).iter().any(|value| value.as_bytes().to_ascii_lowercase().starts_with(start.as_bytes()))
@@ -71,7 +73,8 @@ pub fn check_authentication(method: &Method, uri: &Uri, headers: &HeaderMap) -> 
     Ok(())
 }
 
-/// Otherwise the holder of a presigned PUT could add `x-amz-copy-source`, and copy any object.
+/// Requires the signature to cover all `x-amz-*` headers but `x-amz-content-sha256`. Otherwise the holder of a
+/// presigned PUT could add `x-amz-copy-source`, and copy any object.
 pub fn check_signed_headers(uri: &Uri, headers: &HeaderMap) -> Result {
     let signed = match parameter(uri, "X-Amz-Signature") {
         Some(_) => parameter(uri, "X-Amz-SignedHeaders"),
@@ -87,6 +90,7 @@ pub fn check_signed_headers(uri: &Uri, headers: &HeaderMap) -> Result {
     }
 }
 
+/// Refuses the headers and parameters that ask for features which the gateway lacks.
 pub fn check_features(operation: &str, uri: &Uri, headers: &HeaderMap) -> Result {
     for (name, value) in headers {
         let is_given = |harmless: &&str| value.as_bytes().eq_ignore_ascii_case(harmless.as_bytes());
@@ -99,7 +103,9 @@ pub fn check_features(operation: &str, uri: &Uri, headers: &HeaderMap) -> Result
             Algorithm::parse(rest)?;
         }
     }
-    // These operations get all requests that match no other: `DELETE /bucket?new-feature` must not delete the bucket.
+
+    // `s3s` routes to these operations all requests that match no other, so they accept only their known parameters:
+    // `DELETE /bucket?new-feature` must not delete the bucket.
     let known: Option<&[&str]> = match operation {
         "PutObject" | "CopyObject" | "CreateBucket" | "DeleteBucket" => Some(&[]),
         "DeleteObject" => Some(&["versionId"]),

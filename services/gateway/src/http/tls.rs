@@ -1,4 +1,4 @@
-//! The certificate that S3 clients see, which is none of the cluster's.
+//! The TLS certificate that S3 clients see. It is separate from the cluster's own certificates.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,6 +20,7 @@ pub struct TlsFiles {
 
 #[derive(Clone)]
 pub(super) struct Tls {
+    /// Kept so that a reload can tell whether the certificate has changed.
     pub(super) chain: Arc<[CertificateDer<'static>]>,
     pub(super) acceptor: TlsAcceptor,
 }

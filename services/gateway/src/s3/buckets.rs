@@ -15,14 +15,15 @@ use crate::store::settings::{CORS, LOCATION, TAGS};
 const REGION: &str = "us-east-1";
 const TAGS_MAX: usize = 50;
 
-/// Clients sign with the name that they are told, and `s3s` refuses any other form.
+/// True for a well-formed name of an S3 region other than the default. Clients sign with the name that the gateway
+/// reports, and `s3s` refuses signatures with a name of any other form.
 fn is_other_region(name: &str) -> bool {
     (1..=63).contains(&name.len())
         && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
         && name != REGION
 }
 
-/// `None` for the default.
+/// The S3 region that the bucket was created with. `None` for the default.
 async fn location(view: &View, bucket: &str) -> Result<Option<String>> {
     Ok(Some(LOCATION.get(&view.bucket(bucket).await?).await?).filter(|name| is_other_region(name)))
 }

@@ -1,4 +1,5 @@
-//! What clients say about an object: content headers, user metadata, tags, and the one ACL that there is.
+//! An object's *description*, which is what clients say about it: content headers, user metadata and tags. Also the
+//! operations on its attributes, and on its ACL, which is always `private`.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,7 @@ const TAGS_MAX: usize = 10;
 const TAG_KEY_CHARS_MAX: usize = 128;
 const TAG_VALUE_CHARS_MAX: usize = 256;
 
-/// The description in a request that makes an object.
+/// Builds a record from the description in a request that makes an object. `tagging` is URL-encoded.
 pub fn describe(sent: &HeaderMap, metadata: Option<Metadata>, tagging: Option<String>) -> Result<Record> {
     let mut headers = BTreeMap::new();
     for name in CONTENT_HEADERS {
@@ -31,7 +32,7 @@ pub fn describe(sent: &HeaderMap, metadata: Option<Metadata>, tagging: Option<St
             continue;
         };
         if name == "content-encoding" {
-            // That one describes the request, and not the object.
+            // The coding `aws-chunked` describes the request, and not the object.
             value = value
                 .split(',')
                 .filter(|coding| coding.trim() != "aws-chunked")
@@ -42,6 +43,7 @@ pub fn describe(sent: &HeaderMap, metadata: Option<Metadata>, tagging: Option<St
         }
         headers.extend((!value.is_empty()).then(|| (name.to_owned(), value)));
     }
+
     let metadata: BTreeMap<_, _> = metadata.into_iter().flatten().collect();
     if headers.iter().chain(&metadata).map(|(name, value)| name.len() + value.len()).sum::<usize>() > METADATA_BYTES_MAX
     {
@@ -142,7 +144,7 @@ pub async fn get_object_attributes(
     answer(output)
 }
 
-/// `None` for an object whose parts are not recorded.
+/// Up to `limit` parts with numbers above `after`. `None` for an object whose parts are not recorded.
 fn page_of_parts(record: &Record, after: Option<i32>, limit: Option<i32>) -> Option<GetObjectAttributesParts> {
     let runs = &record.parts;
     let total = runs.iter().map(|(count, _)| i32::from(*count)).reduce(i32::saturating_add)?;
@@ -163,6 +165,7 @@ fn page_of_parts(record: &Record, after: Option<i32>, limit: Option<i32>) -> Opt
     })
 }
 
+/// The grants of the ACL `private`: full control for the request's key.
 pub fn private_grants(view: &View) -> Option<Vec<Grant>> {
     let Owner { id, display_name } = owner(view)?;
     let grantee =
@@ -170,7 +173,7 @@ pub fn private_grants(view: &View) -> Option<Vec<Grant>> {
     Some(vec![Grant { grantee: Some(grantee), permission: Some(Permission::from_static(Permission::FULL_CONTROL)) }])
 }
 
-/// ACLs in headers have been checked with all other headers.
+/// Refuses any ACL in a request's body but `private`. ACLs in headers have been checked with all other headers.
 pub fn check_private(view: &View, policy: Option<AccessControlPolicy>) -> Result {
     if policy.is_some_and(|policy| policy.grants != private_grants(view)) {
         refuse!(NotImplemented, "the only ACL is `private`: give other users a key of their own, or a presigned URL");

@@ -1,4 +1,8 @@
 //! The listings of objects, uploads and parts.
+//!
+//! With a delimiter, S3 lists all keys that agree up to the first delimiter after the prefix as one *common prefix*.
+//! Such keys are called a *group* here, which is unrelated to the cluster's groups. No state is kept between pages: a
+//! page starts after the last key or common prefix of the previous one.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -13,12 +17,14 @@ use crate::store::object::timestamp;
 
 const PAGE_MAX: i32 = 1000;
 const STORAGE_CLASS: &str = "STANDARD";
+/// The bytes that are percent-encoded with `encoding-type=url`.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// What all listings by key have in common.
 struct Query {
     prefix: String,
     delimiter: Option<String>,
+    /// The most keys and common prefixes in a page, together.
     limit: i32,
     encoding: Option<EncodingType>,
 }
@@ -52,6 +58,7 @@ impl Query {
         Ok(Query { prefix: prefix.unwrap_or_default(), delimiter, limit: limit(asked)?, encoding })
     }
 
+    /// Percent-encodes a key or prefix, if the client has asked for that.
     fn encode<'a>(&self, text: impl Into<Option<&'a String>>) -> Option<String> {
         text.into().map(|text| {
             if self.encoding.is_some() { utf8_percent_encode(text, ESCAPED).to_string() } else { text.clone() }
@@ -65,19 +72,24 @@ impl Query {
         Some(key[..self.prefix.len() + at + delimiter.len()].into())
     }
 
-    /// The least bytes after a key, and after all keys of its group. No UTF-8 has the byte 255.
+    /// The lower bound for what is listed after `key`: it excludes the key and, if it is in a group, all keys of that.
+    /// Appending the byte 255 does the latter, because UTF-8 never contains it.
     fn successor(&self, key: &str) -> Vec<u8> {
         self.group_of(key).map_or_else(|| [key.as_bytes(), &[0]].concat(), |group| [group.as_bytes(), &[255]].concat())
     }
 
+    /// Lists the page that follows the key or common prefix `after`.
     async fn page(&self, view: &View, bucket: &str, after: &str, owner: Option<Owner>) -> Result<Page> {
+        // With the delimiter `/`, the groups are the subdirectories, so the walk need not enter them.
         let (bucket, is_recursive) = (view.bucket(bucket).await?, self.delimiter.as_deref() != Some("/"));
+        // One key more than the limit shows whether another page follows.
         let mut walk = bucket.walk(&self.prefix, self.successor(after), is_recursive, self.limit as u32 + 1).await?;
         let (mut page, mut last) = (Page::default(), None);
         while let Some((key, object)) = walk.next().await? {
             let group = self.group_of(&key);
             if group.is_some() && group == last {
-                // The group may have millions of keys, and so may the next.
+                // Skip the rest of the group, which may have millions of keys. The new walk reads little ahead, because
+                // the next group may be as large.
                 walk = bucket.walk(&self.prefix, self.successor(&key), is_recursive, 2).await?;
                 continue;
             }
@@ -118,7 +130,7 @@ pub async fn list_objects(
         contents: Some(page.objects),
         common_prefixes: Some(page.prefixes),
         delimiter: query.encode(&query.delimiter),
-        // Clients do not decode this one.
+        // Not encoded, because clients do not decode the prefix in this version of the listing.
         prefix: Some(query.prefix),
         encoding_type: query.encoding,
         ..Default::default()
@@ -130,7 +142,7 @@ pub async fn list_objects_v2(
     S3Request { input, .. }: S3Request<ListObjectsV2Input>,
 ) -> Answer<ListObjectsV2Output> {
     let query = Query::new(input.prefix, input.delimiter, input.max_keys, input.encoding_type)?;
-    // The token is the last key, so any gateway can go on.
+    // The token is the last key or common prefix, so any gateway can continue the listing.
     let token = BASE64_URL_SAFE_NO_PAD.decode(input.continuation_token.as_deref().unwrap_or_default());
     let Some(last) = token.ok().and_then(|bytes| String::from_utf8(bytes).ok()) else {
         refuse!(InvalidArgument, "the continuation token is not from a listing of this gateway");
@@ -196,7 +208,8 @@ pub async fn list_multipart_uploads(
     let query = Query::new(input.prefix, input.delimiter, input.max_uploads, input.encoding_type)?;
     let (key_marker, id_marker) =
         (input.key_marker.unwrap_or_default(), input.upload_id_marker.filter(|id| !id.is_empty()));
-    // Keys with their uploads and times, and common prefixes with neither.
+
+    // In the order of the listing: `(key, Some((upload id, creation time)))`, or `(common prefix, None)`.
     let mut all = std::collections::BTreeSet::new();
     for upload in view.bucket(&input.bucket).await?.uploads().await? {
         let key = upload.pending.key;
@@ -208,6 +221,7 @@ pub async fn list_multipart_uploads(
             );
         }
     }
+
     let mut output = ListMultipartUploadsOutput {
         bucket: Some(input.bucket),
         prefix: query.encode(&query.prefix),

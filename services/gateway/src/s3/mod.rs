@@ -1,4 +1,4 @@
-//! The operations. `s3s` answers all others with 501.
+//! The S3 operations, as an implementation of the trait `s3s::S3`. `s3s` answers all others with 501.
 
 mod buckets;
 mod description;
@@ -32,7 +32,8 @@ tokio::task_local! {
     pub static CALLER: Weak<()>;
 }
 
-/// Lets other requests run, and fails if the client has gone. For long work that has changed nothing yet.
+/// Lets other requests run, and fails if the client has disconnected. Call it during long work that has changed nothing
+/// yet.
 async fn give_way() -> Result {
     tokio::task::yield_now().await;
     if CALLER.try_with(|caller| caller.strong_count() == 0).unwrap_or(false) {
@@ -41,10 +42,13 @@ async fn give_way() -> Result {
     Ok(())
 }
 
-/// A request's extension with the parts of it that have bypassed the parser of `s3s`.
+/// A request extension with the parts that `http::lenient` has kept from the parser of `s3s`. They are put back into
+/// the request before its operation runs.
 #[derive(Clone)]
 pub struct Withheld {
+    /// The URI as the client sent it.
     pub uri: Uri,
+    /// The headers that `s3s` would have refused.
     pub headers: HeaderMap,
     pub trailers: Option<TrailingHeaders>,
 }
@@ -52,6 +56,7 @@ pub struct Withheld {
 #[derive(Clone)]
 pub struct Api {
     stores: Arc<Stores>,
+    /// One permit for each large download under way.
     downloads: Arc<Semaphore>,
 }
 
@@ -67,6 +72,7 @@ impl Api {
         Api { stores, downloads: Arc::new(Semaphore::new(read::DOWNLOADS_MAX)) }
     }
 
+    /// The file system as the request's access key may use it. `is_read`: the request changes nothing.
     async fn view(&self, key: Option<&Arc<Key>>, is_read: bool) -> Result<View> {
         let Some(key) = key else { refuse!(AccessDenied) };
         Ok(self.stores.of(key).await?.view(key.clone(), is_read))
@@ -85,6 +91,8 @@ pub async fn without_http(
     Ok(Arc::new(Api::new(Arc::new(Stores::new(store, tenant_clients, memory)))))
 }
 
+/// Implements `S3` by calling `module::name(view, request)` for each operation. A name after the input type is a field
+/// of `Api`, which is passed as a further argument.
 macro_rules! operations {
     ($($module:ident::$name:ident($input:ty $(, $state:ident)?) -> $output:ty;)*) => {
         #[async_trait::async_trait]

@@ -1,4 +1,7 @@
-//! Multipart uploads.
+//! The operations of multipart uploads. `store::uploads` keeps each part as a hidden file.
+//!
+//! A completion builds the object from the parts, as a rule by sharing their blobs, and then removes them. The object's
+//! record keeps the id of its upload, so a completion that is repeated succeeds although the parts are gone.
 
 use std::collections::BTreeMap;
 
@@ -21,9 +24,9 @@ use crate::store::uploads::Upload;
 const PARTS_MAX: i32 = 10_000;
 /// For all parts but the last, as in S3.
 const PART_BYTES_MIN: u64 = 5 << 20;
-/// An object with more changes of size between its parts does not record them.
+/// The sizes of an object's parts are recorded as *runs* of parts with equal size, unless there are more than this.
 const RUNS_MAX: usize = 32;
-/// Nor does it record longer checksums of parts, because listings read the whole record.
+/// The checksums of the parts are recorded only up to this total length, because listings read the whole record.
 const PART_CHECKSUMS_BYTES_MAX: usize = 4 << 10;
 
 pub async fn create_multipart_upload(
@@ -49,6 +52,7 @@ pub async fn create_multipart_upload(
     })
 }
 
+/// True if the object's checksum is to be that of its parts' checksums, and false if that of its content.
 fn is_composite(algorithm: Option<Algorithm>, kind: Option<&ChecksumType>) -> Result<bool> {
     match kind.map(ChecksumType::as_str) {
         None => Ok(algorithm != Some(Algorithm::Crc64nvme)),
@@ -100,11 +104,13 @@ pub async fn upload_part_copy(view: View, request: S3Request<UploadPartCopyInput
             BODY_BYTES_MAX >> 30
         );
     }
-    // An MD5 would need the bytes, which are not read.
+
+    // An MD5 would need the bytes, which need not be read. So the ETag is a hash of the source's ETag and the range.
     let etag = format!("{:032x}", xxhash_rust::xxh3::xxh3_128(format!("{} {range:?}", source.object.etag).as_bytes()));
     let checksum = source.checksum(range.clone(), upload.pending.algorithm).await?;
     let record =
         Record { etag: Some(etag), checksum, origin: Some(source.object.origin(range.start)), ..Record::default() };
+
     let mut draft = bucket.draft_part(&upload)?;
     draft.share(&[SharedRange { file: source.object.attr.clone(), range, to: 0 }]).await?;
     let last_modified =
@@ -139,10 +145,13 @@ pub async fn complete_multipart_upload(
             found.filter(|record| record.upload.as_ref() == Some(&input.upload_id)).ok_or(error)?
         }
     };
-    // The object exists whatever happens now, and parts that stay are removed when they have been idle.
+
+    // The object exists now, so a failure to remove the parts is ignored. They are then removed later, as an idle
+    // upload.
     if let Ok(upload) = bucket.upload(&input.key, &input.upload_id).await {
         let _ = bucket.remove_upload(&upload).await;
     }
+
     let output = CompleteMultipartUploadOutput {
         location: Some(request.uri.path().into()),
         bucket: Some(bucket.name),
@@ -154,6 +163,7 @@ pub async fn complete_multipart_upload(
     answer(with_checksum!(record.checksum, output))
 }
 
+/// Checks the listed parts, and makes the object from them. Returns its record.
 async fn complete(
     bucket: &mut Bucket,
     key: &ObjectKey,
@@ -172,6 +182,7 @@ async fn complete(
     if input.mpu_object_size.is_some_and(|expected| expected != size as i64) {
         refuse!(InvalidRequest, "the parts have {size} bytes, which is not what x-amz-mp-object-size says");
     }
+
     let runs: Vec<_> =
         parts.chunk_by(|one, next| one.size() == next.size()).map(|run| (run.len() as u16, run[0].size())).collect();
     let (checksum, has_runs) = (checksum_of(&parts, &upload.pending, request)?, runs.len() <= RUNS_MAX);
@@ -187,7 +198,9 @@ async fn complete(
         part_checksums: if has_checksums { of_parts } else { Vec::new() },
         ..upload.record
     };
-    // This is how clients change the metadata of a large object.
+
+    // Clients change the metadata of a large object by copying it onto itself in parts. If each part is a copy of the
+    // same range of the present object, only the record is replaced, and the file and its ETag stay.
     if parts.iter().all(|part| part.record.origin.is_some())
         && let Some(object) = bucket.find(key).await?
         && (object.size(), object.is_directory()) == (size, false)
@@ -196,10 +209,12 @@ async fn complete(
         let record = Record { etag: Some(object.etag.clone()), ..record };
         return bucket.redescribe(key, &object, &record, &required).await.map(|()| record);
     }
+
     let draft = bucket.draft_of_parts(key, sources, &required).await?;
     bucket.put(key, draft, &record, &required).await.map(|_| record)
 }
 
+/// The stored parts that a completion lists, in its order. Checks their ETags, checksums and sizes.
 fn choose_parts(listed: Vec<CompletedPart>, mut stored: BTreeMap<i32, Object>) -> Result<Vec<Object>> {
     if listed.is_empty() {
         refuse!(MalformedXML, "the request must list at least one part");

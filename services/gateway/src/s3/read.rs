@@ -1,4 +1,8 @@
 //! GET and HEAD, and the source of a copy.
+//!
+//! A download holds its file open, so it continues if the object is replaced. A write into the file through a mount
+//! makes its reads fail with `ESTALE`. Before the response has begun, the request then starts over; later the
+//! connection ends, so that no client gets a mix of two versions.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,10 +28,10 @@ use crate::store::buckets::{Bucket, View};
 use crate::store::key::ObjectKey;
 use crate::store::object::Object;
 
-/// Downloads above [`LARGE_BYTES`] at once. Each holds a blob or two in memory.
+/// The most downloads above [`LARGE_BYTES`] at once. Each holds a blob or two in memory.
 pub const DOWNLOADS_MAX: usize = 512;
 const LARGE_BYTES: u64 = 1 << 20;
-/// So much is hashed before other requests get a turn.
+/// The bytes that are hashed before other requests get a turn.
 const HASHED_AT_ONCE: usize = 256 << 10;
 
 /// What the conditions of a read say about an object.
@@ -38,7 +42,8 @@ enum Verdict {
     Failed,
 }
 
-/// Evaluates the headers that begin with `prefix` in the order of RFC 9110.
+/// Evaluates the conditional headers in the order of RFC 9110. `prefix` precedes their names: it is empty for a read,
+/// and `x-amz-copy-source-` for the source of a copy.
 fn judge(headers: &HeaderMap, prefix: &str, object: &Object) -> Verdict {
     let header = |name| headers.get(format!("{prefix}{name}")).map(|value| value.to_str().unwrap_or_default());
     let is_own = |etag: &str| etag == "*" || etag.trim_start_matches("W/").trim_matches('"') == object.etag;
@@ -53,7 +58,7 @@ fn judge(headers: &HeaderMap, prefix: &str, object: &Object) -> Verdict {
     }
 }
 
-/// Checks the conditions of a GET or HEAD. Returns the bytes that it means, and the headers of the response.
+/// Checks the conditions of a GET or HEAD. Returns the byte range that it asks for, and the headers of the response.
 fn prepare<T>(
     request: &S3Request<T>,
     key: &str,
@@ -74,7 +79,9 @@ fn prepare<T>(
             return Err(error.into());
         }
     }
-    // A download that is resumed must not get the rest of another object.
+
+    // A download that is resumed must not get the rest of another object. `If-Range` must equal the ETag or the
+    // modification time, which are the only headers so far; otherwise the whole object is sent.
     let is_same = request.headers.get("if-range").is_none_or(|known| headers.values().any(|own| own == known));
     let (size, record) = (object.size(), &object.record);
     let chosen = match (range.filter(|_| is_same), part) {
@@ -89,6 +96,7 @@ fn prepare<T>(
     if let Some(Range { start, end }) = chosen.as_ref().filter(|range| !range.is_empty()) {
         put(&mut headers, "content-range", format_args!("bytes {start}-{}/{size}", end - 1));
     }
+
     let range = chosen.unwrap_or(0..size);
     put(&mut headers, "content-length", range.end - range.start);
     put(&mut headers, "accept-ranges", "bytes");
@@ -103,6 +111,8 @@ fn prepare<T>(
     if !record.tags.is_empty() {
         put(&mut headers, "x-amz-tagging-count", record.tags.len());
     }
+
+    // A checksum is sent only if it is that of the returned bytes: of one part, or of the whole object.
     if let Some(whole) = &record.checksum
         && request.headers.contains_key("x-amz-checksum-mode")
         && let Some(checksum) = part
@@ -115,14 +125,15 @@ fn prepare<T>(
     Ok((range, headers))
 }
 
-/// Leaves out a value that no header can have.
+/// Sets a header, unless the value has bytes that no header may have.
 fn put(headers: &mut HeaderMap, name: &'static str, value: impl ToString) {
     if let Ok(value) = HeaderValue::try_from(value.to_string().into_bytes()) {
         headers.insert(name, value);
     }
 }
 
-/// An object whose parts are not recorded counts as one part.
+/// The byte range of part `number`, counted from 1. Also sets the header with the number of parts. An object whose
+/// parts are not recorded counts as one part.
 fn range_of_part(object: &Object, number: i32, headers: &mut HeaderMap) -> Result<Range<u64>> {
     let (size, mut runs) = (object.size(), object.record.parts.clone());
     if runs.is_empty() {
@@ -130,6 +141,8 @@ fn range_of_part(object: &Object, number: i32, headers: &mut HeaderMap) -> Resul
     } else {
         put(headers, "x-amz-mp-parts-count", runs.iter().map(|(count, _)| u64::from(*count)).sum::<u64>());
     }
+
+    // `before` is the number of parts still to skip. For a number below 1 it exceeds any count of parts.
     let (mut start, mut before) = (0_u64, u64::try_from(i64::from(number) - 1).unwrap_or(u64::MAX));
     for (count, len) in runs {
         start = start.saturating_add(len.saturating_mul(before.min(count.into()))).min(size);
@@ -177,8 +190,10 @@ pub async fn get_object(
     Err(Errno::ESTALE.into())
 }
 
-/// Reads the first piece at once, so that most failures get a status. A later one ends the connection.
+/// Streams a range. The first piece is read before the response begins, so that most failures get an HTTP status. A
+/// later failure can only end the connection.
 async fn download(reader: Reader, Range { start, end }: Range<u64>, downloads: &Arc<Semaphore>) -> Result<s3s::Body> {
+    // A large download takes one permit, and a small one none.
     let Ok(turn) = downloads.clone().try_acquire_many_owned((end - start > LARGE_BYTES).into()) else {
         refuse!(SlowDown, "the gateway has {DOWNLOADS_MAX} large downloads: try again, or start further gateways");
     };
@@ -196,11 +211,12 @@ async fn download(reader: Reader, Range { start, end }: Range<u64>, downloads: &
 /// An object that stays readable, even if it is replaced.
 pub struct Source {
     pub object: Object,
-    /// `None` if it is empty.
+    /// `None` if the object is empty.
     reader: Option<Reader>,
 }
 
 impl Source {
+    /// Looks the object up and opens it. Starts over if its file is gone between the two steps.
     async fn open(bucket: &Bucket, key: &ObjectKey) -> Result<Source> {
         for _ in 0..ATTEMPTS_MAX {
             let object = bucket.object(key).await?;
@@ -228,7 +244,8 @@ impl Source {
         Ok(source)
     }
 
-    /// The known checksum of a range. It is read only if another algorithm is `wanted`.
+    /// The checksum of a range. The stored one is used if it is that of exactly these bytes, and no other algorithm is
+    /// `wanted`. Otherwise the bytes are read and hashed, or the result is `None` if no algorithm is wanted.
     pub async fn checksum(&self, mut range: Range<u64>, wanted: Option<Algorithm>) -> Result<Option<Checksum>> {
         let is_whole = range == (0..self.object.size());
         let known = self.object.record.checksum.clone().filter(|known| is_whole && !known.1.contains('-'));

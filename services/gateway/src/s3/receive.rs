@@ -1,4 +1,4 @@
-//! Takes the body of a request into a draft.
+//! Streams the body of a request into a *draft*, a file that has no name yet, and verifies its length and checksums.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,15 +13,19 @@ use crate::error::{Result, custom, refuse};
 use crate::store::object::Record;
 use crate::store::writing::Draft;
 
-/// Of one PUT or part, as in S3.
+/// The largest body of one PUT or part, as in S3.
 pub const BODY_BYTES_MAX: u64 = 5 << 30;
 /// Each request may have this backlog, whatever the others have.
 const OWN_BACKLOG_BYTES: usize = 2 << 20;
+/// Beyond this sum of all backlogs, a request that exceeds `OWN_BACKLOG_BYTES` is refused.
 const BACKLOGS_BYTES_MAX: usize = 256 << 20;
 
-/// The bytes that `s3s` has read and not passed on. It holds a whole chunk of an `aws-chunked` body, however long.
+/// Counts the bytes of a body that `s3s` has read and not yet passed on. They need a limit, because `s3s` buffers a
+/// whole chunk of an `aws-chunked` body, however long that is.
 pub struct Backlog {
+    /// The bytes of this request.
     own: AtomicUsize,
+    /// The bytes of all requests together.
     all: Arc<AtomicUsize>,
 }
 
@@ -42,7 +46,8 @@ impl Backlog {
         Ok(())
     }
 
-    /// The chunks' headers, which are small, count until the request ends.
+    /// Subtracts bytes that were passed on. The chunks' headers never are, so they count until the request ends; they
+    /// are small.
     fn remove(&self, len: usize) {
         for count in [&self.own, &*self.all] {
             count.fetch_sub(len, Ordering::Relaxed);
@@ -56,7 +61,8 @@ impl Drop for Backlog {
     }
 }
 
-/// Returns the ETag and the checksum, once all that the request says about the body is found true.
+/// Writes the body into `draft`, and verifies it. Returns a record with only the ETag and the checksum. `algorithm` is
+/// the checksum to compute if the request sends none.
 pub async fn receive<T: Sync>(
     request: &S3Request<T>,
     body: Option<StreamingBlob>,
@@ -74,6 +80,7 @@ pub async fn receive<T: Sync>(
         )),
     };
     check_size(length.unwrap_or(0))?;
+
     let mut verifier = Verifier::new(&request.headers, algorithm)?;
     let mut body = body.unwrap_or_else(|| s3s::Body::empty().into());
     while let Some(bytes) = body.next().await {
@@ -85,6 +92,7 @@ pub async fn receive<T: Sync>(
             backlog.remove(bytes.len());
         }
     }
+
     if let Some(length) = length.filter(|length| *length != draft.len) {
         refuse!(IncompleteBody, "the body has {} bytes instead of {length}, so nothing was stored", draft.len);
     }
@@ -93,7 +101,7 @@ pub async fn receive<T: Sync>(
     Ok(Record { etag: Some(etag), checksum, ..Record::default() })
 }
 
-/// By the text, because `s3s` does not export the types of these errors.
+/// Translates an error of the body's stream. It goes by the text, because `s3s` does not export the errors' types.
 fn classify(error: &str) -> S3Error {
     if error.contains("Sha256Mismatch") {
         let message = "the body does not match x-amz-content-sha256, so nothing was stored: send it again";

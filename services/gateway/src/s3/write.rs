@@ -20,7 +20,7 @@ use crate::store::writing::Preconditions;
 const DELETIONS_MAX: usize = 1000;
 const DELETIONS_AT_ONCE: usize = 256;
 
-/// From the headers, because `s3s` does not know them for a copy.
+/// Parses the conditions of a write. They are taken from the headers, because `s3s` does not parse them for a copy.
 pub fn preconditions(headers: &HeaderMap) -> Result<Preconditions> {
     let parse = |name: &str| {
         let parsed = headers.get(name).map(|value| ETagCondition::parse_http_header(value.as_bytes())).transpose();
@@ -36,6 +36,7 @@ pub fn algorithm(name: Option<&ChecksumAlgorithm>) -> Result<Option<Algorithm>> 
     name.map(|name| Algorithm::parse(name.as_str())).transpose()
 }
 
+/// Refuses content for a key that names a directory.
 pub fn check_content(key: &ObjectKey, len: u64) -> Result {
     if key.is_directory() && len > 0 {
         refuse!(
@@ -53,6 +54,7 @@ pub async fn put_object(view: View, mut request: S3Request<PutObjectInput>) -> A
     let description = describe(&request.headers, input.metadata.take(), input.tagging.take())?;
     let (body, algorithm, mut draft) =
         (input.body.take(), algorithm(input.checksum_algorithm.as_ref())?, bucket.draft(&key).await?);
+
     let Record { etag, checksum, .. } = receive(&request, body, algorithm, &mut draft).await?;
     check_content(&key, draft.len)?;
     let record = Record { etag, checksum, ..description };
@@ -63,7 +65,7 @@ pub async fn put_object(view: View, mut request: S3Request<PutObjectInput>) -> A
     ))
 }
 
-/// True for `REPLACE`.
+/// True if a copy's directive for metadata or tags is `REPLACE`, and false if they are to be taken from the source.
 fn replaces(directive: Option<&str>) -> Result<bool> {
     match directive {
         None | Some("COPY") => Ok(false),
@@ -80,6 +82,7 @@ pub async fn copy_object(view: View, request: S3Request<CopyObjectInput>) -> Ans
         (source.object.record.clone(), source.object.size(), algorithm(input.checksum_algorithm.as_ref())?);
     check_content(&key, size)?;
     let is_itself = matches!(&input.copy_source, CopySource::Bucket { bucket, key, .. } if **bucket == input.bucket && **key == input.key);
+
     let mut record = describe(&request.headers, input.metadata, input.tagging)?;
     if !replaces(input.metadata_directive.as_ref().map(MetadataDirective::as_str))? {
         if is_itself && algorithm.is_none() {
@@ -90,6 +93,7 @@ pub async fn copy_object(view: View, request: S3Request<CopyObjectInput>) -> Ans
     if !replaces(input.tagging_directive.as_ref().map(TaggingDirective::as_str))? {
         record.tags = old.tags;
     }
+
     let checksum = source.checksum(0..size, algorithm).await?;
     let record = Record { etag: Some(source.object.etag.clone()), checksum, parts: old.parts, ..record };
     let last_modified = Some(if is_itself {
@@ -104,6 +108,7 @@ pub async fn copy_object(view: View, request: S3Request<CopyObjectInput>) -> Ans
     answer(CopyObjectOutput { copy_object_result: Some(with_checksum!(record.checksum, result)), ..Default::default() })
 }
 
+/// Deletes one object. The ETag, size and time in `meant` are conditions, where they are given.
 async fn delete(bucket: buckets::Bucket, meant: &ObjectIdentifier) -> Result {
     check_version(meant.version_id.as_deref())?;
     let is_meant = |object: &crate::store::object::Object| {

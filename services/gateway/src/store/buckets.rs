@@ -1,4 +1,10 @@
 //! Finds buckets and objects, in a state that has all writes from before the request.
+//!
+//! The file system client may read from its cache or from a replica that lags. So a request *catches up* with the group
+//! of each inode that it reads: it waits for a linearizable read of that group that was sent after the request began.
+//! Concurrent requests share that read. With `--consistency causal`, requests that change nothing skip it.
+//!
+//! In this file `Key` is a client's access key, and `ObjectKey` is the key of an object.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +27,7 @@ use crate::keys::Key;
 /// The directories that are buckets, as absolute paths in the volume.
 #[derive(Clone, Debug)]
 pub struct Exports {
-    /// By their buckets' names.
+    /// The paths of single buckets, by their names.
     pub named: BTreeMap<String, String>,
     /// Each directory in this one is a bucket, and clients may create and delete them.
     pub parent: Option<String>,
@@ -40,9 +46,11 @@ pub fn is_bucket_name(name: &str) -> bool {
     s3s::path::check_bucket_name(name)
 }
 
+/// The buckets, as one file system client reaches them: the gateway's own, or a tenant's.
 pub struct Store {
     client: Client,
     exports: Exports,
+    /// Requests that change nothing do not catch up.
     is_causal: bool,
 }
 
@@ -51,13 +59,14 @@ pub struct Store {
 pub struct View {
     store: Arc<Store>,
     pub key: Arc<Key>,
-    /// Reads include what was acknowledged at this time.
+    /// Reads include what was acknowledged at this time. `None` if the request does not catch up.
     since: Option<Instant>,
 }
 
-/// What a request needs to know of buckets before its key is known.
+/// Looks up buckets before a request is authenticated, for its address and for CORS.
 pub struct Lookup<'a> {
     store: &'a Store,
+    /// As in `View`.
     since: Option<Instant>,
 }
 
@@ -66,6 +75,7 @@ pub struct Lookup<'a> {
 pub struct Bucket {
     pub view: View,
     pub name: String,
+    /// The bucket's directory.
     pub root: Attr,
 }
 
@@ -76,7 +86,7 @@ impl Store {
         if let Some(parent) = &exports.parent
             && client.stat(parent).await.is_err()
         {
-            // A failure shows below.
+            // If this fails, the check below reports the missing directory.
             let _ = client.mkdir(parent, 0o755, None).await;
         }
         for path in exports.named.values().chain(&exports.parent) {
@@ -99,7 +109,8 @@ impl Store {
         Store { client, exports: self.exports.clone(), is_causal: self.is_causal }
     }
 
-    /// `is_read`: the request changes nothing. Others always see the latest state.
+    /// The view for a request that begins now. `is_read`: the request changes nothing. All other requests catch up,
+    /// even with `is_causal`.
     pub fn view(self: &Arc<Self>, key: Arc<Key>, is_read: bool) -> View {
         View { store: self.clone(), key, since: self.lookup(is_read).since }
     }
@@ -110,7 +121,7 @@ impl Store {
 }
 
 impl Lookup<'_> {
-    /// Without `is_fresh`, it may miss a bucket that has just been made elsewhere.
+    /// The directory of a bucket. Without `is_fresh`, this may miss a bucket that has just been made elsewhere.
     pub async fn root(&self, name: &str, is_fresh: bool) -> Result<Option<Attr>> {
         let Some(path) = self.store.exports.path_of(name) else { return Ok(None) };
         match directory_at(&self.store.client, &path, self.since.filter(|_| is_fresh)).await {
@@ -120,7 +131,7 @@ impl Lookup<'_> {
         }
     }
 
-    /// None if there is no such bucket.
+    /// The bucket's CORS rules. Empty if there is no such bucket.
     pub async fn cors_rules(&self, name: &str) -> Result<Vec<Rule>> {
         if let (Some(root), Some(since)) = (self.root(name, true).await?, self.since) {
             self.store.client.fs().names().catch_up_with(root.node(), since).await?;
@@ -131,7 +142,8 @@ impl Lookup<'_> {
     }
 }
 
-/// Catches up only where a name seems to be missing, because the path's first groups may need a quorum of regions.
+/// Resolves an absolute path to a directory. It catches up only where a name seems to be missing, because catching up
+/// with the groups at the start of a path may need a quorum of regions.
 async fn directory_at(client: &Client, path: &str, since: Option<Instant>) -> std::result::Result<Option<Attr>, Errno> {
     let (names, mut dir) = (client.fs().names(), client.stat("/").await.map_err(|error| Errno::from(&error))?);
     for name in path.strip_prefix('/').ok_or(Errno::EINVAL)?.split('/').filter(|name| !name.is_empty()) {
@@ -162,25 +174,28 @@ impl View {
         NewEntry { node, mode, umask: 0o022, uid: self.key.uid, gid: self.key.gid }
     }
 
+    /// Makes later reads include all that the inode's group had acknowledged at `since`.
     pub async fn catch_up(&self, inode: &Attr) -> Result {
         let Some(since) = self.since else { return Ok(()) };
         Ok(self.names().catch_up_with(inode.node(), since).await?)
     }
 
+    /// Looks up a name after catching up, and reads the xattr `xattr` with it, unless that is empty.
     pub async fn lookup(&self, dir: &Attr, name: &Bytes, xattr: &Bytes) -> Result<Option<Named>> {
         self.catch_up(dir).await?;
         let found = self.names().named(dir.node(), name.clone(), xattr).await?;
+        // An inode in another group than its directory needs catching up with that group too.
         let Some(far) = found.as_ref().filter(|found| found.attr.home != dir.home) else { return Ok(found) };
         self.catch_up(&far.attr).await?;
         Ok(self.names().named(dir.node(), name.clone(), xattr).await?)
     }
 
-    /// Whatever has the name, visible or not.
+    /// Whatever has the name, with its record, even if S3 does not show it as an object.
     pub async fn inode(&self, dir: &Attr, name: &Bytes) -> Result<Option<Object>> {
         Ok(self.lookup(dir, name, &XATTR).await?.map(|named| Object::new(self.client(), named)))
     }
 
-    /// All entries of a directory that is known to be small. None if it is gone.
+    /// All entries of a directory that is known to be small. Empty if the directory is gone.
     pub async fn entries(&self, dir: &Attr) -> Result<Vec<(Bytes, Object)>> {
         self.catch_up(dir).await?;
         match self.names().all_sorted(dir.node(), PageRequest { xattr: XATTR, ..PageRequest::default() }).await {
@@ -189,6 +204,7 @@ impl View {
         }
     }
 
+    /// The directory of a bucket. Fails if the access key may not use the bucket.
     async fn root_of(&self, name: &str) -> Result<Option<Attr>> {
         if !self.key.may_use(name) {
             refuse!(AccessDenied, "the key {:?} may not use the bucket {name:?}", self.key.name);
@@ -197,12 +213,14 @@ impl View {
         Ok(directory_at(self.client(), &path, self.since).await?)
     }
 
-    /// For a write, which the group refuses if the bucket has just been deleted.
+    /// Opens a bucket without catching up with its group, so it may have just been deleted. That is enough for a write,
+    /// which the group then refuses.
     pub async fn cached_bucket(&self, name: &str) -> Result<Bucket> {
         let Some(root) = self.root_of(name).await? else { refuse!(NoSuchBucket, "the gateway has no bucket {name:?}") };
         Ok(Bucket { view: self.clone(), name: name.into(), root })
     }
 
+    /// Opens a bucket. It is looked up again after catching up, because it may have been deleted or replaced.
     pub async fn bucket(&self, name: &str) -> Result<Bucket> {
         if self.since.is_some() {
             self.catch_up(&self.cached_bucket(name).await?.root).await?;
@@ -217,7 +235,7 @@ impl View {
 
     /// The buckets that the key may use, in the order of their names.
     pub async fn buckets(&self) -> Result<Vec<Bucket>> {
-        // A tenant's key does not see the others.
+        // A tenant's key does not see the buckets that the tenant may not access.
         let granted = |found| if matches!(found, Err(Error::File(Errno::EACCES))) { Ok(None) } else { found };
         let mut roots = BTreeMap::new();
         if let Some(parent) = granted(self.parent_of_buckets().await)? {
@@ -234,6 +252,7 @@ impl View {
             .collect())
     }
 
+    /// The directory in which the bucket `name` is created or deleted. Fails if clients may not do that.
     async fn parent_to_change(&self, name: &str) -> Result<Attr> {
         match self.parent_of_buckets().await? {
             Some(parent) if !self.store.exports.named.contains_key(name) => Ok(parent),
@@ -254,7 +273,7 @@ impl View {
 }
 
 impl Bucket {
-    /// Catches up again, after the group has contradicted what this request had seen.
+    /// Advances the view to the present, after an update has failed because what this request had read was outdated.
     pub async fn refresh(&mut self) -> Result {
         self.view.since = Some(Instant::now());
         *self = self.view.bucket(&self.name).await?;
@@ -297,6 +316,8 @@ impl Bucket {
         }
     }
 
+    /// Deletes the bucket. If it has no objects, its implicit directories (which exist only for keys below them) and
+    /// its unfinished uploads are removed first.
     pub async fn delete_itself(&self) -> Result {
         let (parent, name) = (self.view.parent_to_change(&self.name).await?, Bytes::from(self.name.clone()));
         if self.walk("", Vec::new(), true, 1).await?.next().await?.is_none() {

@@ -1,4 +1,8 @@
-//! The directories that come and go with the keys below them.
+//! Creates and removes the directories that keys need.
+//!
+//! S3 has no directories, but the file for the key `a/b` needs the directory `a`. A PUT creates missing ones and marks
+//! them as *implicit* in their record, the xattr with an inode's S3 data. An implicit directory is no object, and is
+//! removed when its last entry is deleted through S3, unless an operator has set anything on it.
 
 use bytes::Bytes;
 use fs_client::fs::CreateOutcome;
@@ -11,6 +15,7 @@ use super::object::{Record, XATTR};
 use crate::error::{Result, obstacle};
 
 impl View {
+    /// Stores an inode's record. With `XattrCondition::Create`, an existing record stays, and that is no error.
     pub async fn set_record(&self, inode: &Attr, record: &Record, condition: XattrCondition) -> Result {
         match self.client().fs().attrs().set_xattr(inode.node(), XATTR, stamp(inode, &record.encode()), condition).await
         {
@@ -19,7 +24,8 @@ impl View {
         }
     }
 
-    /// Returns an existing directory as it is. A new one gets the record, unless another request is quicker.
+    /// Creates a directory, or returns the existing one as it is. A new one gets `record`, unless another request sets
+    /// one first.
     pub(super) async fn make_directory(&self, parent: &Attr, name: &Bytes, record: Option<&Record>) -> Result<Attr> {
         match self.names().create(parent.node(), name, &self.new_entry(NewNode::Directory { placement: None })).await? {
             CreateOutcome::New(dir) => {
@@ -38,7 +44,7 @@ impl View {
         }
     }
 
-    /// False if the directory has got an entry.
+    /// True if the directory is gone afterwards. False if it has an entry, or if the name is not a directory.
     pub(super) async fn remove_if_empty(&self, parent: &Attr, name: &Bytes) -> Result<bool> {
         match self.names().remove(parent.node(), name, true).await {
             Ok(()) | Err(Errno::ENOENT) => Ok(true),
@@ -47,7 +53,8 @@ impl View {
         }
     }
 
-    /// Removes the directories that mounts have emptied, or that a killed gateway has left.
+    /// Removes the implicit directories below `top` that contain nothing else. They remain when a mount empties them,
+    /// or when a gateway is killed.
     pub(super) async fn remove_needless_below(&self, top: &Attr) -> Result {
         let (mut waiting, mut found) = (vec![top.clone()], Vec::new());
         while let Some(dir) = waiting.pop() {
@@ -58,13 +65,15 @@ impl View {
                 }
             }
         }
+        // In reverse, so that children go before their parents.
         for (parent, name) in found.iter().rev() {
             self.remove_if_empty(parent, name).await?;
         }
         Ok(())
     }
 
-    /// Whether an operator has set anything on a directory. No deletion of an object may take that along.
+    /// Whether an operator has set anything on a directory, such as a placement or a data policy. Deleting an object
+    /// must not remove such a directory.
     pub(super) async fn has_settings(&self, dir: &Attr, parent: &Attr) -> Result<bool> {
         match self.client().fs().trees().settings(dir, parent).await {
             Err(Errno::ENOENT | Errno::ESTALE) => Ok(false),
@@ -74,7 +83,8 @@ impl View {
 }
 
 impl Bucket {
-    /// Returns the last directory. Fails with `ENOENT` or `ESTALE` if another request removes one meanwhile.
+    /// Creates the missing directories of a path as implicit ones, and returns the last. Fails with `ENOENT` or
+    /// `ESTALE` if another request removes one meanwhile.
     pub(super) async fn make_directories(&self, names: &[Bytes]) -> Result<Attr> {
         let mut chain = self.descend(names).await?;
         let (mut dir, record) = (chain.swap_remove(chain.len() - 1), Record { implicit: true, ..Record::default() });
@@ -87,6 +97,7 @@ impl Bucket {
     /// Removes the directories of a path that no key needs, from the deepest up.
     pub(super) async fn prune(&self, names: &[Bytes]) -> Result {
         let chain = self.descend(names).await?;
+        // A directory's size is its number of entries.
         if chain.last().is_some_and(|deepest| deepest.size > 0) {
             return Ok(());
         }

@@ -1,4 +1,5 @@
-//! The keys that are paths. No other reaches the file system.
+//! Parses the keys of objects into paths. A key that is no plain path, or that names a reserved file, is refused here,
+//! so it never reaches the file system.
 
 use bytes::Bytes;
 use metadata::wire::types::NAME_BYTES_MAX;
@@ -11,10 +12,11 @@ pub const KEY_BYTES_MAX: usize = 1024;
 #[derive(Clone, Debug)]
 pub struct ObjectKey {
     pub text: String,
-    /// At least one.
+    /// The components of the path; at least one.
     pub names: Vec<Bytes>,
 }
 
+/// True if a key may have this name between its slashes.
 pub fn is_component(name: &str) -> bool {
     !matches!(name, "" | "." | ".." | ".snapshots")
         && !name.starts_with(".globalfs-")
@@ -46,7 +48,7 @@ impl ObjectKey {
         &self.names[..self.names.len() - 1]
     }
 
-    /// The text after so many of the parents.
+    /// The rest of the key after its first `depth` components.
     pub fn below(&self, depth: usize) -> &str {
         self.text.splitn(depth + 1, '/').last().unwrap_or_default()
     }

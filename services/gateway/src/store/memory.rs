@@ -20,13 +20,13 @@ pub(super) fn tenants_of(keys: &[Key]) -> BTreeSet<&str> {
 }
 
 impl Memory {
-    /// Into equal shares, by the keys that the gateway starts with.
+    /// Gives the gateway's own client the same share as each tenant of `keys`, the keys that the gateway starts with.
     #[must_use]
     pub fn divide(total: u64, keys: &[Key]) -> Memory {
         Memory { total, own: (total / (tenants_of(keys).len() as u64 + 1)).max(SHARE_BYTES_MIN) }
     }
 
-    /// The share of each of so many tenants.
+    /// The bytes for each tenant's client, if there are this many tenants.
     pub(super) fn share(self, tenants: usize) -> u64 {
         (self.total.saturating_sub(self.own) / tenants.max(1) as u64).max(SHARE_BYTES_MIN)
     }

@@ -11,5 +11,5 @@ pub mod uploads;
 pub mod walk;
 pub mod writing;
 
-/// Attempts at a step that other clients keep undoing.
+/// The most attempts at a step that fails because other clients keep changing the same files or directories.
 pub const ATTEMPTS_MAX: u32 = 64;

@@ -1,4 +1,4 @@
-//! What clients say about a bucket. Each setting is JSON in an extended attribute of the bucket's directory.
+//! A bucket's settings: CORS rules, tags and location. Each is JSON in an extended attribute of the bucket's directory.
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -14,7 +14,7 @@ use crate::error::{Result, refuse};
 
 pub const CORS: Setting<Vec<Rule>> = Setting::new("user.s3.cors", "CORS rules");
 pub const TAGS: Setting<BTreeMap<String, String>> = Setting::new("user.s3.tags", "tags");
-/// The name of S3's region that the bucket was created with. It places nothing.
+/// The name of the S3 region that the bucket was created with. It does not affect where anything is stored.
 pub const LOCATION: Setting<String> = Setting::new("user.s3.location", "location");
 const BYTES_MAX: usize = 32 << 10;
 

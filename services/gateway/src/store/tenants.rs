@@ -1,4 +1,5 @@
-//! A client for each tenant that a key acts as, so that the nodes enforce its rights.
+//! Keeps a file system client for each tenant that an access key acts as. The key's requests go through that client, so
+//! the nodes enforce the tenant's rights. Keys without a tenant use the gateway's own client.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,9 +16,11 @@ use crate::keys::Key;
 /// After a failed attempt to connect, requests fail at once for so long.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
+/// The outcome of connecting as a tenant: its client and store, or the error and when it happened.
 type Attempt = std::result::Result<(Client, Arc<Store>), (Error, Instant)>;
 
 pub struct Stores {
+    /// The store of the gateway's own client.
     pub own: Arc<Store>,
     options: ConnectOptions,
     memory: Memory,
@@ -27,8 +30,10 @@ pub struct Stores {
 /// The tenants that the keys name.
 #[derive(Default)]
 struct Tenants {
-    /// The memory of each client.
+    /// The memory of each client, in bytes.
     share: u64,
+    /// By tenant, the latest attempt to connect; `None` before the first. The lock is held while connecting, so that
+    /// concurrent requests share one attempt.
     latest: BTreeMap<String, Arc<tokio::sync::Mutex<Option<Attempt>>>>,
 }
 
@@ -37,7 +42,7 @@ impl Stores {
         Stores { own, options, memory, tenants: Mutex::default() }
     }
 
-    /// Follows the file of keys. A client that is left out here ends with its last request.
+    /// Updates the set of tenants to those that `keys` name. A client that is dropped here ends with its last request.
     pub fn admit(&self, keys: &[Key]) {
         let (names, mut tenants) = (tenants_of(keys), self.tenants.lock());
         if names.iter().copied().eq(tenants.latest.keys()) {
@@ -45,7 +50,7 @@ impl Stores {
         }
         self.memory.warn_if_short(names.len());
         let (share, mut old) = (self.memory.share(names.len()), std::mem::take(&mut *tenants));
-        // A client's memory cannot shrink.
+        // A client's memory cannot shrink, so a smaller share needs new clients.
         if share < old.share {
             old.latest.clear();
         }
@@ -53,7 +58,7 @@ impl Stores {
         *tenants = Tenants { share, latest };
     }
 
-    /// Connects at a tenant's first request, and again after it has lost a right.
+    /// The store for a key's requests. Connects at a tenant's first request, and again after it has lost a right.
     pub async fn of(&self, key: &Key) -> Result<Arc<Store>> {
         let Some(tenant) = &key.tenant else { return Ok(self.own.clone()) };
         let (latest, share) = {
@@ -61,6 +66,7 @@ impl Stores {
             (tenants.latest.get(tenant).cloned(), tenants.share)
         };
         let Some(latest) = latest else { refuse!(AccessDenied, "the key {:?} has just been removed", key.name) };
+
         let mut latest = latest.lock().await;
         let attempt = match latest.take() {
             Some(Ok((client, store))) if !client.fs().is_locked_out() => Ok((client, store)),

@@ -1,9 +1,10 @@
-//! Unfinished multipart uploads. Each is a hidden directory with a file for every part. It lives in the subvolume of its
-//! object, whose encryption, tenants and quota then apply to the parts, and in the group of the object's directory,
+//! Unfinished multipart uploads. Each is a hidden directory with a file for every part. It lives in the subvolume of
+//! its object, whose encryption, tenants and quota then apply to the parts, and in the group of the object's directory,
 //! because only there can the object share the parts' blobs.
 //!
-//! The hidden directories are below a *top*, to which their keys are relative: the bucket's root, or the root of a
-//! subvolume inside the bucket. In the second case the bucket's root has a *pointer*, so that listings find the upload.
+//! An upload's directory is `TOP/.globalfs-uploads/ID`. The *top*, to which its stored key is relative, is the bucket's
+//! root, or the root of a subvolume inside the bucket. In the second case the bucket's root has a *pointer*, so that
+//! listings find the upload: an empty directory `.globalfs-uploads/ID.pointer`, whose record has the whole key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,27 +28,32 @@ use crate::keys::Key;
 pub(super) const DIRECTORY: Bytes = Bytes::from_static(b".globalfs-uploads");
 /// Follows the id in a pointer's name. Gateways that know no pointers then put no parts there.
 const POINTER_SUFFIX: &str = ".pointer";
-/// In one bucket. A listing reads them all.
+/// The most uploads and pointers below one top. A listing reads them all.
 const UPLOADS_MAX: u64 = 10_000;
+/// An upload that gets no new part for this long is removed.
 const IDLE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
-/// So many of a subvolume's oldest uploads are looked at when another begins.
+/// When an upload begins in a subvolume, this many of the oldest there are checked for being idle.
 const OLDEST_CHECKED: u32 = 16;
 const REQUESTS_AT_ONCE: usize = 256;
 
+/// An unfinished upload, or a pointer to one.
 pub struct Upload {
     pub id: String,
+    /// The directory with the parts.
     pub dir: Attr,
-    /// What the object will have.
+    /// The headers, metadata and tags that the object will have.
     pub record: Record,
-    /// Its key is empty if the gateway that began it was killed at once.
+    /// Its key is empty if the gateway that began the upload was killed before it stored the record.
     pub pending: Pending,
     is_pointer: bool,
     top: Attr,
+    /// The `.globalfs-uploads` in `top`, which contains `dir`.
     parent: Attr,
 }
 
 impl Upload {
+    /// `None` if this entry of `parent` is neither an upload nor a pointer.
     fn new(top: &Attr, parent: &Attr, name: &[u8], Object { attr, mut record, .. }: Object) -> Option<Upload> {
         let (name, pending) = (str::from_utf8(name).ok()?, record.pending.take().unwrap_or_default());
         let id = name.strip_suffix(POINTER_SUFFIX).unwrap_or(name);
@@ -93,13 +99,15 @@ impl View {
         Ok(found.map(|found| found.attr).filter(|attr| attr.kind == FileKind::Directory))
     }
 
-    /// Makes an upload's directory, in the group of `near`, or a pointer.
+    /// Makes an upload's directory, in the group of `near`, the deepest existing directory above the object. Without
+    /// `near` it makes a pointer.
     async fn make_upload(&self, top: &Attr, name: &Bytes, near: Option<&Attr>, record: &Record) -> Result {
         let parent = self.make_directory(top, &DIRECTORY, None).await?;
         if parent.size >= UPLOADS_MAX {
             refuse!(SlowDown, "the bucket has {UPLOADS_MAX} unfinished uploads: complete or abort some");
         }
-        // The object's directory may be more private than the top.
+
+        // The mode is 0700, because the object's directory may be more private than the top.
         let entry = |placement| NewEntry { mode: 0o700, ..self.new_entry(NewNode::Directory { placement }) };
         let placement = near.map(|near| near.home).filter(|home| *home != parent.placement);
         let mut created = self.names().create(parent.node(), name, &entry(placement)).await;
@@ -112,8 +120,10 @@ impl View {
             // By an earlier attempt of this request.
             CreateOutcome::Taken(node) => Attr::clone(&*self.client().fs().attrs().attr(node).await?),
         };
+
         if let Some(near) = near {
-            // An acknowledged part is as safe as its object will be. A tenant may set no policy.
+            // The parts get the data policy of the object's directory, so that an acknowledged part is as safe as its
+            // object will be. A tenant may set no policy, so a refusal is ignored.
             let writes = self.client().fs().writes();
             let policy = writes.inode_policy(near.node()).await?;
             if !writes.inode_policy(dir.node()).await?.covers(&policy) {
@@ -126,6 +136,7 @@ impl View {
         self.set_record(&dir, record, XattrCondition::Any).await
     }
 
+    /// The upload with this id below `top`, if it is for `key`, which is relative to `top`.
     async fn upload_at(&self, top: &Attr, key: &str, id: &str) -> Result<Option<Upload>> {
         let Some(parent) = self.uploads_directory(top).await? else { return Ok(None) };
         let found = self.inode(&parent, &Bytes::copy_from_slice(id.as_bytes())).await?;
@@ -133,7 +144,7 @@ impl View {
         Ok(upload.filter(|upload| upload.pending.key == key))
     }
 
-    /// With the pointers.
+    /// All uploads and pointers below `top`.
     async fn uploads_at(&self, top: &Attr) -> Result<Vec<Upload>> {
         let Some(parent) = self.uploads_directory(top).await? else { return Ok(Vec::new()) };
         let entries = self.entries(&parent).await?.into_iter();
@@ -147,7 +158,7 @@ impl View {
                 removed => removed,
             }
         };
-        // Parts may still arrive.
+        // Parts may still arrive, so this repeats until the directory can be removed.
         for _ in 0..ATTEMPTS_MAX {
             let removals = futures::stream::iter(self.entries(&upload.dir).await?).map(remove);
             removals.buffer_unordered(REQUESTS_AT_ONCE).try_collect::<()>().await?;
@@ -158,7 +169,8 @@ impl View {
         Err(Errno::ESTALE.into())
     }
 
-    /// Removes idle uploads of a subvolume, to which no pointer may lead: it can have been renamed.
+    /// Removes the idle ones among a subvolume's oldest uploads. The periodic removal finds such uploads only through
+    /// pointers, and there may be none that leads here, for example after the subvolume was renamed.
     async fn remove_forgotten_uploads(&self, top: &Attr) -> Result {
         let Some(parent) = self.uploads_directory(top).await? else { return Ok(()) };
         let oldest = PageRequest { limit: OLDEST_CHECKED, xattr: XATTR, ..PageRequest::default() };
@@ -166,7 +178,7 @@ impl View {
             let upload = Upload::new(top, &parent, &named.name.clone(), Object::new(self.client(), named));
             // A pointer's age says nothing about its upload.
             let Some(upload) = upload.filter(|upload| upload.is_idle() && !upload.is_pointer) else { continue };
-            // Its latest part may have come through another gateway, to another group.
+            // Check again after catching up with the upload's own group: another gateway may have added a part.
             if self.upload_at(top, &upload.pending.key, &upload.id).await?.is_some_and(|upload| upload.is_idle()) {
                 self.remove_with_parts(&upload).await?;
             }
@@ -175,7 +187,8 @@ impl View {
     }
 }
 
-/// A tenant may have rights in a subvolume, but none in the bucket's root above it. Its uploads then have no pointers.
+/// Turns `EACCES` into the default value. A tenant may have rights in a subvolume, but none in the bucket's root above
+/// it. Its uploads then have no pointers.
 fn unless_denied<T: Default>(result: Result<T>) -> Result<T> {
     if matches!(result, Err(Error::File(Errno::EACCES))) { Ok(T::default()) } else { result }
 }
@@ -187,7 +200,8 @@ impl Bucket {
         Ok(below_root.find(|(_, dir)| dir.is_subvolume_root()).map(|(depth, dir)| (dir, key.below(depth))))
     }
 
-    /// Returns the id. Ids sort by their time, as listings must.
+    /// Begins an upload, and returns its id. An id starts with the time, so that ids sort in the order that listings
+    /// need.
     pub async fn begin_upload(&mut self, key: &ObjectKey, description: &Record, pending: &Pending) -> Result<String> {
         let id = format!("{:016x}{:016x}", now().as_nanos() as u64, rand::random::<u64>());
         for _ in 0..ATTEMPTS_MAX {
@@ -207,7 +221,7 @@ impl Bucket {
     async fn try_begin(&self, id: &str, key: &ObjectKey, description: &Record, pending: &Pending) -> Result {
         let (mut top, mut pending) = (self.root.clone(), pending.clone());
         if let Some((subvolume, rest)) = self.subvolume_of(key).await? {
-            // The new upload does not depend on it, and the next one tries again.
+            // The new upload does not depend on this cleanup, and the next upload tries it again.
             if let Err(error) = self.view.remove_forgotten_uploads(&subvolume).await {
                 tracing::debug!(bucket = self.name, key = key.text, ?error, "cannot remove a subvolume's idle uploads");
             }
@@ -227,7 +241,8 @@ impl Bucket {
             upload.pending.key = key.into();
             return Ok(Some(upload));
         }
-        // Also for a subvolume that is younger than the upload, and for all uploads that earlier releases have begun.
+        // An upload into a subvolume can be at the bucket's root too: if the subvolume is younger than the upload, or
+        // if an earlier release has begun it.
         unless_denied(self.view.upload_at(&self.root, key, id).await)
     }
 
@@ -235,7 +250,7 @@ impl Bucket {
         self.find_upload(key, id).await?.ok_or_else(no_such_upload)
     }
 
-    /// The upload itself for a pointer, if it exists.
+    /// Resolves a pointer to its upload, or to `None` if that is gone. Returns an upload as it is.
     async fn follow(&self, entry: Upload) -> Result<Option<Upload>> {
         if entry.is_pointer { self.find_upload(&entry.pending.key, &entry.id).await } else { Ok(Some(entry)) }
     }
@@ -258,6 +273,7 @@ impl Bucket {
         }
     }
 
+    /// The upload's parts, by their numbers.
     pub async fn parts(&self, upload: &Upload) -> Result<BTreeMap<i32, Object>> {
         // What `Draft::take` has emptied is no part any more.
         let is_part = |part: &Object| !part.is_directory() && (part.size() > 0 || part.record.etag.is_some());
@@ -276,9 +292,10 @@ impl Bucket {
         self.view.remove_if_empty(&self.root, &DIRECTORY).await.map(drop)
     }
 
+    /// Removes the uploads for which `is_meant` holds, and such pointers that lead nowhere.
     pub(super) async fn remove_uploads(&self, is_meant: impl Fn(&Upload) -> bool) -> Result {
         for entry in self.view.uploads_at(&self.root).await? {
-            // A pointer is older than its upload's last part.
+            // A pointer is older than its upload's last part, so the upload itself is tested again.
             if is_meant(&entry) {
                 let id = entry.id.clone();
                 match self.follow(entry).await? {
@@ -293,6 +310,7 @@ impl Bucket {
 }
 
 impl Store {
+    /// Removes the idle uploads of all buckets once an hour. Never returns.
     pub async fn keep_removing_idle_uploads(self: &Arc<Self>) {
         loop {
             // An unreachable cluster is reported elsewhere, and the next round tries again.

@@ -1,7 +1,8 @@
-//! Goes through a tree in the order of its keys.
+//! Walks a directory tree in the order of its S3 keys, reading each directory in pages that are sorted by name.
 //!
-//! That is not the order of the names: the directory `a` has the key `a/`, which comes after `a-b` and `a.txt`. An
-//! entry therefore waits until the pages have passed its key.
+//! The two orders differ: the directory `a` has the key `a/`, which comes after `a-b` and `a.txt`. An entry that has
+//! been read is therefore held back until the pages have passed its key. For the same reason, a walk that starts at
+//! `a.txt` must look up the directory `a` separately, because no page from that name on contains it.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -16,22 +17,25 @@ use super::key::{KEY_BYTES_MAX, ObjectKey, is_component};
 use super::object::{Object, XATTR};
 use crate::error::Result;
 
-/// Small directories that are read together.
+/// The most sibling directories whose first pages are read concurrently.
 const DIRECTORIES_AT_ONCE: usize = 64;
 
 pub struct Walk<'a> {
     scope: Scope<'a>,
     is_recursive: bool,
-    /// The prefix's own directory, which comes first.
+    /// The key and object of the directory that the prefix names, if that is listed and has yet to be returned. It
+    /// comes first.
     top: Option<(String, Object)>,
+    /// One cursor for each directory on the path to the present position, the deepest last.
     stack: Vec<Cursor>,
-    /// The cursors of coming directories, by their keys.
+    /// The cursors of directories that were read ahead and have yet to be entered, by their keys.
     ahead: HashMap<String, Cursor>,
 }
 
+/// What all cursors of a walk have in common.
 struct Scope<'a> {
     view: &'a View,
-    /// No lesser key is of interest.
+    /// The inclusive lower bound of the keys. It need not be UTF-8.
     from: Vec<u8>,
     /// About how many keys the caller will take.
     wanted: u32,
@@ -40,14 +44,19 @@ struct Scope<'a> {
 /// A position in one directory.
 struct Cursor {
     dir: Attr,
+    /// The directory's key: empty for the bucket's root, and otherwise with a slash at its end.
     key: String,
+    /// The entries that have been read and not yet returned, by their keys.
     waiting: BTreeMap<String, Object>,
+    /// The request for the next page. `None` after the last.
     next: Option<PageRequest>,
 }
 
 impl Bucket {
-    /// The objects with this prefix, from a key on. Unless `is_recursive`, subdirectories take the place of their keys.
+    /// Walks the objects whose keys have `prefix` and are at least `from`. Without `is_recursive`, a subdirectory is
+    /// returned in place of the keys below it. `wanted` only sizes the reads, and is no limit.
     pub async fn walk(&self, prefix: &str, from: Vec<u8>, is_recursive: bool, wanted: u32) -> Result<Walk<'_>> {
+        // `path` is the prefix's directory, and `start` is what the names in that must begin with.
         let (path, start) = prefix.split_at(prefix.rfind('/').map_or(0, |slash| slash + 1));
         let scope = Scope { view: &self.view, from, wanted };
         let mut walk = Walk { scope, is_recursive, top: None, stack: Vec::new(), ahead: HashMap::new() };
@@ -67,6 +76,7 @@ impl Bucket {
 }
 
 impl Walk<'_> {
+    /// The next key and its object.
     pub async fn next(&mut self) -> Result<Option<(String, Object)>> {
         if let Some(top) = self.top.take() {
             return Ok(Some(top));
@@ -87,6 +97,8 @@ impl Walk<'_> {
         Ok(None)
     }
 
+    /// Pushes the cursor for a subdirectory. Unless that was read ahead, it is opened together with the following
+    /// siblings, as far as their entries fit into `wanted`, so that small directories do not each cost a round trip.
     async fn enter(&mut self, key: &str, dir: &Object) -> Result {
         if !self.ahead.contains_key(key) {
             let (mut opening, mut entries) = (vec![self.scope.open(key.into(), dir.attr.clone(), "")], dir.attr.size);
@@ -108,7 +120,8 @@ fn has_entries(object: &Object) -> bool {
     object.is_directory() && object.attr.size > 0
 }
 
-/// The names that are less than `from`, but as directories have greater keys, or contain it.
+/// The names with `prefix` that sort before `from`, but whose keys as directories do not: `a` for `a.txt`, or for `a/`.
+/// These are the beginnings of `from` that are followed by a byte up to `/`.
 fn earlier_names(from: &Bytes, prefix: &str) -> Vec<Bytes> {
     (0..from.len())
         .filter(|len| from[*len] <= b'/')
@@ -118,19 +131,23 @@ fn earlier_names(from: &Bytes, prefix: &str) -> Vec<Bytes> {
 }
 
 impl Scope<'_> {
-    /// Reads the first page of the names that begin with `prefix`.
+    /// Opens a cursor on the directory with this key, and reads the first page of the names that begin with `prefix`.
     async fn open(&self, key: String, dir: Attr, prefix: &str) -> Result<Cursor> {
         let mut cursor = Cursor { dir, key, waiting: BTreeMap::new(), next: None };
+        // The part of the lower bound that lies inside this directory. If the bound is before the directory, all its
+        // entries count; if it is after it, none does.
         let rest = match self.from.strip_prefix(cursor.key.as_bytes()) {
             Some(rest) => &rest[..rest.len().min(NAME_BYTES_MAX + 1)],
             None if *self.from < *cursor.key.as_bytes() => &[],
             None => return Ok(cursor),
         };
         let from = Bytes::copy_from_slice(rest.split_inclusive(|byte| *byte == b'/').next().unwrap_or_default());
+
         let earlier = earlier_names(&from, prefix);
         let xattr = XATTR;
         let found = try_join_all(earlier.iter().map(|name| self.view.lookup(&cursor.dir, name, &xattr))).await?;
         cursor.add(self.view, found.into_iter().flatten().filter(|named| named.attr.kind == FileKind::Directory));
+
         let prefix = Bytes::copy_from_slice(prefix.as_bytes());
         cursor.read(self.view, PageRequest { prefix, from, limit: self.wanted, xattr }).await?;
         Ok(cursor)
@@ -138,6 +155,7 @@ impl Scope<'_> {
 }
 
 impl Cursor {
+    /// Adds entries to `waiting`, except those whose paths are no valid keys.
     fn add(&mut self, view: &View, entries: impl IntoIterator<Item = Named>) {
         for named in entries {
             let Some(name) = str::from_utf8(&named.name).ok().filter(|name| is_component(name)) else { continue };
@@ -148,7 +166,10 @@ impl Cursor {
         }
     }
 
+    /// Reads a page into `waiting`. If it has inodes of groups that have not been caught up with, it is read again
+    /// after catching up with each. Pages grow eightfold.
     async fn read(&mut self, view: &View, request: PageRequest) -> Result {
+        // `lagging` is an inode of the next group to catch up with, and `current` has the groups that are done.
         let (mut lagging, mut current) = (Some(self.dir.clone()), Vec::new());
         while let Some(inode) = lagging.take() {
             view.catch_up(&inode).await?;
@@ -157,7 +178,7 @@ impl Cursor {
                 Err(Errno::ENOENT) => return Ok(()),
                 read => read?,
             };
-            // A directory with entries is listed whatever its own group has done since.
+            // A subdirectory with entries is listed whatever its own group has done since, so it needs no catching up.
             let matters =
                 |attr: &&Attr| !current.contains(&attr.home) && (attr.kind == FileKind::File || attr.size == 0);
             lagging = page.iter().map(|named| &named.attr).find(matters).cloned();
@@ -169,6 +190,7 @@ impl Cursor {
         Ok(())
     }
 
+    /// Takes the entry with the least key. It first reads further pages as long as they could have a lesser one.
     async fn pop(&mut self, view: &View) -> Result<Option<(String, Object)>> {
         loop {
             let first = self.waiting.keys().next().map(|key| &key.as_bytes()[self.key.len()..]);

@@ -1,4 +1,12 @@
-//! Stores and removes objects under conditions.
+//! Stores and removes objects, with S3's conditions on their ETags.
+//!
+//! New content goes into a *draft*, a file without a name. One update then *publishes* it under its key, so an object
+//! appears whole or not at all.
+//!
+//! The group that executes the update knows no ETags. So the gateway checks a condition against the object that it
+//! reads, and has the group check that the name still has that file with that content. If another client has changed
+//! the object or removed a directory above it, the step fails with `ESTALE` or `ENOENT`, and is repeated on a newer
+//! state.
 
 use std::cmp::Reverse;
 
@@ -32,14 +40,16 @@ impl Preconditions {
 
 /// The content of a new object or part.
 pub struct Draft<'a> {
-    /// For an object. Its directories are made last, so that a failed upload leaves none.
+    /// The bucket and key of an object; `None` for a part. An object's directories are made only when it is published,
+    /// so that a failed upload leaves none.
     place: Option<(Bucket, &'a ObjectKey)>,
     pub file: Unpublished,
+    /// The bytes that `write` has appended. Shared ranges do not count.
     pub len: u64,
 }
 
 impl Draft<'_> {
-    /// For a directory that stays.
+    /// A draft that inherits from `dir`, and fails if that is removed.
     pub(super) fn new(bucket: &Bucket, dir: &Attr) -> Result<Self> {
         let file = bucket.view.client().fs().writes().unpublished(dir.node(), bucket.view.new_entry(NewNode::File))?;
         Ok(Draft { place: None, file, len: 0 })
@@ -54,6 +64,7 @@ impl Draft<'_> {
         Ok(())
     }
 
+    /// Adds ranges of existing files. Their blobs are shared where possible, and otherwise their bytes are copied.
     pub async fn share(&mut self, sources: &[SharedRange]) -> Result {
         for attempt in 1.. {
             let Err(errno) = self.file.share(sources).await else { break };
@@ -62,20 +73,21 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Shares whole files and empties each in turn, so that a quota needs room for only one of them twice.
+    /// Shares whole files and empties each in turn, so that the quota is charged twice for only one of them at a time.
     async fn take(&mut self, view: &View, mut sources: Vec<SharedRange>) -> Result {
-        // If the largest does not fit, nothing is lost.
+        // The largest goes first: if it does not fit, no file has been emptied yet.
         sources.sort_by_key(|source| Reverse(source.file.allocated));
         for source in &sources {
             self.share(std::slice::from_ref(source)).await?;
-            // A removed file would count for some more seconds.
+            // The file is truncated, because a removed one would count against the quota for some more seconds.
             let empty = SetAttr { size: Some(0), ..SetAttr::default() };
             view.client().fs().attrs().set_attr(source.file.node(), empty).await?;
         }
         Ok(())
     }
 
-    /// Finds another directory to inherit from, if the first has gone with its last object.
+    /// Prepares another attempt after `ENOENT`, and returns any other error. The directory from which the draft
+    /// inherits may have been removed with its last object, so the nearest existing one takes its place.
     async fn recover(&mut self, errno: Errno, attempt: u32) -> Result {
         let place = self.place.as_mut().filter(|_| errno == Errno::ENOENT && attempt < ATTEMPTS_MAX);
         let (bucket, key) = place.ok_or(errno)?;
@@ -85,16 +97,19 @@ impl Draft<'_> {
     }
 }
 
+/// True if a step has failed because another client has changed the object or its directories.
 fn has_lost_race<T>(result: &Result<T>) -> bool {
     matches!(result, Err(Error::File(Errno::ENOENT | Errno::ESTALE)))
 }
 
 impl Bucket {
+    /// An empty draft for an object. It inherits from the deepest existing directory above the key.
     pub async fn draft<'a>(&self, key: &'a ObjectKey) -> Result<Draft<'a>> {
         Ok(Draft { place: Some((self.clone(), key)), ..Draft::new(self, &self.nearest(key).await?)? })
     }
 
-    /// Joins parts. They stay as they are, unless the quota has no room for the object beside them.
+    /// A draft with the content of the parts. They stay as they are, unless the quota has no room for the object beside
+    /// them: then they are emptied.
     pub async fn draft_of_parts<'a>(
         &self,
         key: &'a ObjectKey,
@@ -105,7 +120,9 @@ impl Bucket {
         if !self.is_too_tight_for(&parts).await? {
             return draft.share(&parts).await.map(|()| draft);
         }
-        // A completion that is going to be refused must leave the parts.
+
+        // A completion that is going to be refused must leave the parts. So before they are emptied, check the
+        // conditions, and that no file or directory is in the way of the key.
         self.evaluate(key, required).await?;
         let chain = self.descend(key.parents()).await?;
         let (deepest, is_parent) = (chain.len() - 1, chain.len() == key.names.len());
@@ -118,10 +135,12 @@ impl Bucket {
             }
             _ => {}
         }
+
         draft.take(&self.view, parts).await.map(|()| draft)
     }
 
-    /// True if several parts do not fit into their quota twice. A failed attempt would itself hold room for a while.
+    /// True if there are several parts, and their quota has no room for them a second time. This is checked beforehand,
+    /// because a failed attempt to share them would itself use up quota for a while.
     async fn is_too_tight_for(&self, parts: &[SharedRange]) -> Result<bool> {
         let [SharedRange { file: first, .. }, _, ..] = parts else { return Ok(false) };
         if !first.label().is_subvolume() {
@@ -144,7 +163,7 @@ impl Bucket {
         self.view.set_record(&object.attr, record, XattrCondition::Any).await
     }
 
-    /// Makes the object appear.
+    /// Publishes the draft under its key, if the conditions hold. Tries again after a race with another client.
     pub async fn put(
         &mut self,
         key: &ObjectKey,
@@ -156,7 +175,7 @@ impl Bucket {
         loop {
             let stored = self.try_put(key, &mut draft, record, required).await;
             if matches!(stored, Err(Error::File(Errno::EDQUOT | Errno::ENOSPC | Errno::EIO))) {
-                // The first error is the one to report.
+                // Remove the directories that were made for the object. The first error is the one to report.
                 let _ = self.prune(key.parents()).await;
             }
             if !has_lost_race(&stored) || attempts == ATTEMPTS_MAX {
@@ -180,16 +199,20 @@ impl Bucket {
             Preconditions { if_match: None, .. } if must_be_new && !key.is_directory() => Condition::Absent,
             _ => self.evaluate(key, required).await?,
         };
+
         let parent = self.make_directories(key.parents()).await?;
         if key.is_directory() {
             let dir = self.view.make_directory(&parent, key.name(), None).await?;
             return self.view.set_record(&dir, record, XattrCondition::Any).await.map(|()| dir);
         }
+
         match draft.file.publish((&parent, key.name()), condition, &record.attributes()).await {
             Err(Errno::EEXIST) if must_be_new => {
                 refuse!(PreconditionFailed, "the object {:?} exists already", key.text)
             }
+            // An object has appeared since the conditions were evaluated, so the caller must evaluate them again.
             Err(Errno::EEXIST) => Err(Errno::ESTALE.into()),
+            // A directory has the name. If no key needs it, it is removed, and the caller tries again.
             Err(Errno::EISDIR) => {
                 self.prune(&key.names).await?;
                 match self.view.inode(&parent, key.name()).await?.filter(Object::is_directory) {
@@ -201,7 +224,8 @@ impl Bucket {
         }
     }
 
-    /// Translates conditions on the ETag into one that the group can check.
+    /// Checks the conditions against the present object. Returns the condition with which the group can verify that the
+    /// object is still the same, or still absent.
     async fn evaluate(&self, key: &ObjectKey, required: &Preconditions) -> Result<Condition> {
         let found = if required.if_match.is_some() { Some(self.object(key).await?) } else { self.find(key).await? };
         let Some(object) = found else { return Ok(Condition::Absent) };
@@ -235,6 +259,7 @@ impl Bucket {
                 removed => Ok(removed?),
             };
         }
+        // A directory that must stay is marked as implicit, which means that S3 no longer shows it as an object.
         if self.view.has_settings(&object.attr, parent).await? || !self.view.remove_if_empty(parent, key.name()).await?
         {
             self.view
