@@ -83,6 +83,19 @@ def test_refused_deletion_of_a_bucket_leaves_its_uploads(cluster, s3, bucket, fi
     complete(s3, upload)
 
 
+def test_refused_deletion_of_a_bucket_leaves_its_empty_directories(s3, bucket, files):
+    s3.put_object(Bucket=bucket, Key="emptied/f")
+    (files() / "emptied/f").unlink()
+    (files() / "link").symlink_to("nowhere")
+    with refused(409, "BucketNotEmpty"):
+        s3.delete_bucket(Bucket=bucket)
+    assert sorted(os.listdir(files())) == ["emptied", "link"]
+
+    (files() / "link").unlink()
+    s3.delete_bucket(Bucket=bucket)
+    assert not files().exists()
+
+
 def test_root_of_a_subvolume_outlives_its_key_and_its_last_object(cluster, s3, bucket, files):
     cluster.command("subvolume", "create", files() / "team")
     for key in "team/", "team/f":

@@ -53,8 +53,9 @@ impl View {
         }
     }
 
-    /// Removes the implicit directories below `top` that contain nothing else. They remain when a mount empties them,
-    /// or when a gateway is killed.
+    /// Removes the implicit directories below `top`, which remain when a mount empties them, or when a gateway is
+    /// killed. Removes none if the tree has anything else than those and `top`'s uploads: `top` then stays, and so must
+    /// what an operator has set on its directories.
     pub(super) async fn remove_needless_below(&self, top: &Attr) -> Result {
         let (mut waiting, mut found) = (vec![top.clone()], Vec::new());
         while let Some(dir) = waiting.pop() {
@@ -62,6 +63,8 @@ impl View {
                 if entry.is_directory() && entry.record.implicit {
                     found.push((dir.clone(), name));
                     waiting.push(entry.attr);
+                } else if dir.ino != top.ino || name != super::uploads::DIRECTORY {
+                    return Ok(());
                 }
             }
         }
