@@ -123,6 +123,30 @@ fn a_mapping_whose_pages_are_lost_after_it_was_unmapped_fails_the_next_fsync() {
     refused(File::open(&path).unwrap().sync_all(), Errno::IO);
 }
 
+/// The stopped worker stands for a killed one that cannot end, because it waits in the kernel for its own reply.
+#[test]
+fn a_mount_that_never_answers_is_refused_as_a_place_and_a_forced_unmount_ends_its_calls() {
+    let cluster = one_region();
+    let point = cluster.second_mount("us", &[]);
+    let shown = point.to_str().unwrap();
+    let root = File::open(&point).unwrap();
+    let worker = settled_worker(&point, 0);
+    kill_process(Pid::from_raw(worker.pid as i32).unwrap(), Signal::STOP).unwrap();
+    eventually("the worker to stop", || {
+        fs::read_to_string(format!("/proc/{}/stat", worker.pid)).unwrap().contains(") T ").then_some(())
+    });
+    let call = std::thread::spawn(move || rustix::fs::fstatfs(&root).map(drop));
+
+    let second = cluster.globalfs(&["mount", "--region", "us", shown]);
+    assert_eq!(second.status.code(), Some(9), "{second:?}");
+    assert!(String::from_utf8_lossy(&second.stderr).contains("umount --force"), "{second:?}");
+
+    cluster.globalfs_ok(&["umount", "--force", shown]);
+    eventually("the waiting call to end", || call.is_finished().then_some(()));
+    assert!(call.join().unwrap().is_err());
+    kill_process(Pid::from_raw(worker.pid as i32).unwrap(), Signal::CONT).unwrap();
+}
+
 #[test]
 fn an_interrupted_sync_uses_up_no_report() {
     let cluster = one_region();

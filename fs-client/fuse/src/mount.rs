@@ -22,7 +22,7 @@ use tokio::sync::OnceCell;
 
 use crate::options::MountOptions;
 use crate::session::{FuseSession, Target, serve};
-use crate::{Inherited, Paused, Reloads, check_nosymfollow, mounts};
+use crate::{Control, Inherited, Paused, Reloads, check_nosymfollow, mounts};
 
 const DEVICE: &str = "/dev/fuse";
 /// The setuid program that mounts and unmounts for users other than root.
@@ -31,6 +31,8 @@ const HELPER: &str = "fusermount3";
 const FS_TYPE: &str = "fuse.globalfs";
 /// After an orderly unmount the kernel lets go at once; after a lazy one when the last user is gone.
 const LET_GO_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a new mount waits for a sign of life from a mount that is in its place.
+const OCCUPANT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A mounted tree. Dropping it unmounts without waiting for anything; [`Mount::unmount`] is the orderly way.
 #[derive(Debug)]
@@ -391,6 +393,11 @@ pub fn check_mountpoint(path: &Path) -> Result<()> {
     let failed = |error: std::io::Error| mountpoint_error(ErrorKind::Other, path, error);
     let at = locate(path).map_err(failed)?;
     if let Some(mounted) = mounted_at(&at).map_err(failed)? {
+        if mounted.is_ours() && is_unresponsive(&at) {
+            let problem =
+                "a GlobalFS mount there does not answer; if that lasts, remove it with `globalfs umount --force`";
+            return Err(fail(problem.into()));
+        }
         if !mounted.is_ours_and_dead(&at) {
             return Err(fail(format!("{} ({}) is mounted there already", mounted.source, mounted.fs_type)));
         }
@@ -407,6 +414,12 @@ pub fn check_mountpoint(path: &Path) -> Result<()> {
         return Err(fail("the directory is not empty".into()));
     }
     Ok(())
+}
+
+/// True if the mount's connection is open, but no process answers it. Any call on such a mount would wait for ever.
+fn is_unresponsive(point: &Path) -> bool {
+    let ask = |entry: mounts::MountEntry| entry.ask(Control::Process, OCCUPANT_TIMEOUT);
+    mounts::ours_at(point).is_ok_and(|entry| ask(entry) == Err(rustix::io::Errno::TIMEDOUT))
 }
 
 /// The absolute path without symlinks. Sends no request to a mount at that path, which may have no process.

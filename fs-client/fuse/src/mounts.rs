@@ -149,25 +149,25 @@ pub fn holding_resolved(path: &Path) -> anyhow::Result<Option<MountEntry>> {
     Ok(held.max_by_key(|entry| entry.point.as_os_str().len()).filter(|entry| entry.fs_type == FS_TYPE))
 }
 
-/// Unmounts every GlobalFS mount at this point, even dead and busy ones. Returns their number.
+/// Unmounts every GlobalFS mount at this point, even dead and busy ones, and makes the calls on them fail. Returns
+/// their number.
 pub fn detach_all(point: &Path) -> anyhow::Result<usize> {
-    detach_each(point, abort)
+    detach_each(point, abort_and_detach)
 }
 
 /// As [`detach_all`], for bind mounts: their connection is that of the whole mount, which must go on.
 pub fn detach_bound(point: &Path) -> anyhow::Result<usize> {
-    detach_each(point, |_| ())
+    detach_each(point, |entry| unmount(&entry.point, UnmountFlags::DETACH))
 }
 
-/// Lazily unmounts the GlobalFS mounts that are stacked at this point, and calls `first` before each unmount.
-fn detach_each(point: &Path, first: fn(&MountEntry)) -> anyhow::Result<usize> {
+/// Removes each of the GlobalFS mounts that are stacked at this point with `detach`.
+fn detach_each(point: &Path, detach: fn(&MountEntry) -> io::Result<()>) -> anyhow::Result<usize> {
     let mut detached = 0;
     while let Some(entry) = mounted_at(point)? {
         if entry.fs_type != FS_TYPE || detached == STACKED_MAX {
             break;
         }
-        first(&entry);
-        match unmount(&entry.point, UnmountFlags::DETACH) {
+        match detach(&entry) {
             Ok(()) => detached += 1,
             // Another process has unmounted it.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
@@ -197,10 +197,19 @@ pub fn wait_finished(point: &Path, timeout: Duration) -> bool {
     true
 }
 
-/// Ends the kernel's connection to the mount's process, so that calls stuck in it fail. Best effort: the control file
-/// system may not be mounted.
-pub fn abort(entry: &MountEntry) {
+/// Ends the kernel's connection to the mount's process, so that calls stuck in it fail, and unmounts lazily.
+///
+/// Killing the process does not always end the connection. A thread that invalidates a page waits in the kernel until a
+/// read of that page is answered, and meanwhile keeps `/dev/fuse` open and the disk cache locked.
+fn abort_and_detach(entry: &MountEntry) -> io::Result<()> {
+    let forced = UnmountFlags::FORCE | UnmountFlags::DETACH | UnmountFlags::NOFOLLOW;
+    if rustix::mount::unmount(&entry.point, forced).is_ok() {
+        return Ok(());
+    }
+
+    // Only root may force an unmount. Others need FUSE's control file system, which a container may lack.
     let _ = fs::write(format!("/sys/fs/fuse/connections/{}/abort", entry.minor), b"1");
+    unmount(&entry.point, UnmountFlags::DETACH)
 }
 
 /// Parses a line in the format of `proc_pid_mountinfo(5)`.
