@@ -66,8 +66,9 @@ fn a_mistyped_bucket_is_corrected_with_its_contents_while_its_mount_runs() {
 #[test]
 fn explain_names_the_region_in_which_a_borrowed_bucket_stands() {
     let cluster = Cluster::up(Options::wan("none").separate().regions(&["us", "eu"]));
-    write(&cluster, "eu/file", BLOB);
     cluster.globalfs_ok(&["region", "set", "us", "--bucket-of", "eu"]);
+    write(&cluster, "eu/file", BLOB);
+    await_copies(&cluster);
 
     let explained = cluster.globalfs_ok(&["explain", "/eu/file"]);
     assert!(explained.contains("The content is in the bucket of eu."), "{explained}");
