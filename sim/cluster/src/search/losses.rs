@@ -59,7 +59,7 @@ pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
         return Ok(());
     }
     checks::read_through_old_mounts(world)?;
-    work::write_promised_trees(world)?;
+    expect_writes(world)?;
 
     if random.chance(700) {
         if world.drops_lost_regions {
@@ -74,6 +74,20 @@ pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
         }
     }
     Ok(())
+}
+
+/// Every promised tree must take writes without a further command, unless the failover has said otherwise. Then
+/// `doctor`'s remedy must suffice. Only a cluster of `init` may need that: it has no planner that adds a learner again
+/// which was down during the failover.
+fn expect_writes(world: &mut World) -> Checked {
+    let written = work::write_promised_trees(world);
+    let may_need_remedy = world.fleet.authority.is_some() && world.model.lock().was_warned_of_failing_writes;
+    if written.is_ok() || !may_need_remedy {
+        return written;
+    }
+
+    checks::follow_doctor(world)?;
+    work::write_promised_trees(world)
 }
 
 /// Halts a region's servers and mounts, and takes its bucket down. Returns the halted servers.
@@ -98,9 +112,12 @@ fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize], dead: &[Hos
     let substitute = world.fleet.servers.last().map(|host| host.region).filter(|_| world.names_substitute);
     let option = substitute.map(|region| format!("--substitute {}", REGIONS[region])).unwrap_or_default();
     let mut refused = Vec::new();
+    world.model.lock().was_warned_of_failing_writes = false;
     for region in regions {
         let line = format!("region failover {} --yes --list ~/failover.json {option}", REGIONS[*region]);
         let done = operator::attempt(&world.operator(), random, &line)?;
+        let has_warned = [&done.stdout, &done.stderr].iter().any(|text| text.contains("can fail, because they need"));
+        world.model.lock().was_warned_of_failing_writes |= has_warned;
         if !FAILED_OVER.contains(&done.code) || done.stderr.contains("repeat the failover") {
             refused.push(line);
         }

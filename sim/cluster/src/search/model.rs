@@ -113,6 +113,8 @@ pub struct Model {
     pub has_broken_promise: bool,
     /// An operator has removed replicas of `global`, so a single region may have its last replica.
     pub has_shrunk_global: bool,
+    /// The latest failover has said that writes in a tree can fail, because a further region was down.
+    pub was_warned_of_failing_writes: bool,
 }
 
 impl Model {

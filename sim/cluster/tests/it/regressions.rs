@@ -183,3 +183,8 @@ fn interrupted_change_of_the_only_voters_address_says_how_to_go_on() {
 fn failover_that_was_planned_on_an_old_topology_leaves_out_no_group() {
     expect_pass("--seed 1798984842117043");
 }
+
+#[test]
+fn doctor_restores_the_writes_that_need_a_learner_which_was_down_during_the_failover() {
+    expect_pass("--seed 1799025355902872");
+}
