@@ -6,6 +6,7 @@
 //! each promised tree, and passes all that to the pure [judge](maintenance_core::promise).
 
 mod facts;
+mod remedies;
 mod trees;
 mod wording;
 
@@ -31,8 +32,9 @@ use crate::status::{self, NodeReport};
 
 pub use facts::{fate_without, probe_buckets};
 pub use maintenance_core::promise::Verdict;
+pub use remedies::{Remedy, command_line};
 pub use trees::{is_followed_by, successor_of};
-pub use wording::{Remedy, command_line, describe, some_of};
+pub use wording::{describe, some_of};
 
 /// After this long, the registry counts as unreadable.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -172,7 +174,7 @@ impl<'a> Assessment<'a> {
             promise: describe(self.cluster, promise) + &wording::suspensions(self.cluster, promise),
             verdict: Verdict::of(findings).name(),
             reasons: findings.iter().map(|finding| wording::reason(self.cluster, finding)).collect(),
-            remedy: wording::remedy(self.cluster, &self.facts, holder, findings),
+            remedy: remedies::remedy(self.cluster, &self.facts, holder, findings),
         }
     }
 
@@ -223,8 +225,8 @@ impl<'a> Assessment<'a> {
             all.push((merged.verdict == Verdict::Broken.name(), merged.to_string(), merged.remedy));
         }
 
-        all.extend(self.commands().into_iter().map(|command| wording::of_command(&command)));
-        all.extend(self.trees.replaced.iter().map(|intent| wording::of_replaced(self.cluster, intent)));
+        all.extend(self.commands().into_iter().map(|command| remedies::of_command(&command)));
+        all.extend(self.trees.replaced.iter().map(|intent| remedies::of_replaced(self.cluster, intent)));
         all
     }
 

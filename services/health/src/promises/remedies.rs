@@ -1,0 +1,250 @@
+//! The remedies for promises that are not kept.
+//!
+//! A *finding* is one reason why a promise is not kept, and a *remedy* is the advice and the commands that mend it. The
+//! commands must work when they are run as printed, so a remedy also deals with whatever would make them fail.
+
+use std::fmt;
+
+use cluster::config::{Cluster, Region};
+use cluster::text::{plain, shell_word};
+use maintenance_core::promise::{Facts, Finding, Promise};
+use metadata::wire::registry::Intent;
+use metadata::wire::types::TimeNs;
+use multicast::ids::GroupId;
+use multicast::safeguard::Safeguard;
+use serde::Serialize;
+
+use super::wording::describe;
+use super::{Holder, UnfinishedCommand};
+use crate::names::{region_name, region_names};
+
+/// What mends a finding.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Remedy {
+    /// What only a person can do or decide.
+    pub advice: String,
+    /// Lines for a shell, to be run as they are and in this order.
+    pub commands: Vec<String>,
+}
+
+impl Remedy {
+    pub(crate) fn advice(advice: impl Into<String>) -> Remedy {
+        Remedy { advice: advice.into(), commands: Vec::new() }
+    }
+
+    pub(crate) fn command(words: &[&str]) -> Remedy {
+        Remedy::default().then(words)
+    }
+
+    /// Appends a `globalfs` command with these arguments.
+    pub(crate) fn then(mut self, words: &[&str]) -> Remedy {
+        self.commands.push(command_line(words));
+        self
+    }
+}
+
+impl fmt::Display for Remedy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.advice.as_str(), self.commands.join(" && ").as_str()) {
+            (advice, "") => f.write_str(advice),
+            ("", commands) => write!(f, "Run `{commands}`."),
+            (advice, commands) => write!(f, "{advice} `{commands}`."),
+        }
+    }
+}
+
+/// The line that runs the program with these arguments.
+pub fn command_line(words: &[impl AsRef<str>]) -> String {
+    words.iter().fold("globalfs".into(), |line, word| format!("{line} {}", shell_word(word.as_ref())))
+}
+
+/// The remedy for the first of the findings, which is the worst, and for all that would make its commands fail.
+pub(super) fn remedy(cluster: &Cluster, facts: &Facts, holder: &Holder, findings: &[Finding]) -> Remedy {
+    let Some(finding) = findings.first() else { return Remedy::default() };
+    let region = |number: &u16| region_name(cluster, *number);
+    let is_own_group =
+        |intent: &Intent, id: &GroupId| intent.survival.as_ref().is_some_and(|survival| survival.group == *id);
+    match (finding, holder) {
+        // Only advice, because the operator must choose: one command needs the name of a substitute, and another gives
+        // up a part of the promise.
+        (Finding::RegionGone(lost), _) if cluster.suspensions().affect(&[*lost]) => {
+            let lost = region(lost);
+            let for_good = without_regions(cluster, facts, holder, findings, Remedy::default()).commands.join(" && ");
+            Remedy::advice(format!(
+                "`globalfs region return {lost}` restores the promise. Until then, `globalfs region failover {lost} --substitute \
+         REGION --yes` makes its copies elsewhere. If it is permanently lost, run `{for_good}`."
+            ))
+        }
+        (Finding::RegionGone(_), _) => {
+            let remedy = Remedy::advice("Bring it back with `globalfs region return`, or do without it:");
+            without_regions(cluster, facts, holder, findings, remedy)
+        }
+        (Finding::NoReplica(_, of), _) if !has_nodes(cluster, *of) => {
+            let remedy = Remedy::advice(format!("Give {} a server, or do without it:", region(of)));
+            without_regions(cluster, facts, holder, findings, remedy)
+        }
+        (Finding::BucketFails(_), _) => Remedy::advice("Check the store and its credentials."),
+        (Finding::BucketUnstamped(of), _) => match cluster.numbered_region(*of).filter(|of| of.bucket.is_folder()) {
+            Some(of) => Remedy::advice("Mount its disk. If its contents are lost, fill it anew:").then(&[
+                "region",
+                "set",
+                &of.name,
+                "--bucket",
+                &of.bucket.url,
+            ]),
+            None => {
+                Remedy::advice("Its region's nodes begin to refill it within a minute. Find out who has emptied it.")
+            }
+        },
+        (Finding::BucketsShared, _) => Remedy::advice("Give each region its own with `globalfs region set --bucket`."),
+        (Finding::VitalRegion(id, _), Holder::Tree(intent)) if is_own_group(intent, id) => {
+            renewal(cluster, intent, Remedy::default())
+        }
+        (Finding::VitalRegion(id, _), Holder::Tree(_)) if *id != GroupId::GLOBAL => {
+            Remedy::advice("Rename the tree into the root directory.")
+        }
+        (Finding::VitalRegion(..), _) => {
+            Remedy::advice("Give the group voters in three regions with `globalfs group add-voter`.")
+        }
+        (Finding::NoReplica(_, of), _) => Remedy::command(&["region", "follow", &region(of)]),
+        (Finding::Uncovered(_), Holder::Tree(intent)) if intent.survival.is_some() => renewal(
+            cluster,
+            intent,
+            Remedy::advice("End any locks on them, remove their names outside the tree, and run"),
+        ),
+        (Finding::Uncovered(_), Holder::Tree(intent)) => {
+            Remedy::advice("If you meant that, repeat their own `data set`. Otherwise run").then(&[
+                "data",
+                "set",
+                &intent.path,
+                "--tree",
+                "--add",
+                &region_names(cluster, &intent.policy.regions).join(","),
+            ])
+        }
+        (Finding::CopiesFail(_), _) => Remedy::advice("`globalfs data status` names the files and the reasons."),
+        (Finding::OlderWriters, _) => Remedy::advice("Upgrade them; `globalfs reload` does that for a running mount."),
+        (Finding::Uncovered(_) | Finding::TreeUnseen, Holder::Group(_)) => Remedy::command(&["upgrade", "finish"]),
+        (Finding::LogOwed(..), _) => {
+            Remedy::advice("It catches up by itself; `globalfs status` shows its lag and its link.")
+        }
+        (Finding::BucketUnseen(_), _) => Remedy::advice("If that lasts for minutes, check the nodes of its region."),
+        (Finding::VotersDown(_) | Finding::ReplicaDown(..) | Finding::GroupUnseen(_) | Finding::TreeUnseen, _) => {
+            Remedy::advice("Start the nodes that are down, and upgrade those of an earlier release.")
+        }
+        (Finding::Applying | Finding::BucketSuspect(_) | Finding::CopiesOwed(_), _) => {
+            Remedy::advice("The nodes finish that by themselves. To wait for them, run")
+                .then(&["data", "status", "--wait"])
+        }
+    }
+}
+
+fn has_nodes(cluster: &Cluster, region: u16) -> bool {
+    cluster.nodes.iter().any(|node| cluster.region_number(&node.region) == region)
+}
+
+/// Adds the command that takes all unusable regions out of a policy, because `data set` would refuse to leave one of
+/// them in. In a tree's policy, other regions take their places where possible.
+fn without_regions(cluster: &Cluster, facts: &Facts, holder: &Holder, findings: &[Finding], remedy: Remedy) -> Remedy {
+    let names = |regions: &[u16]| region_names(cluster, regions).join(",");
+    let gone = |finding: &Finding| if let Finding::RegionGone(region) = finding { Some(*region) } else { None };
+    let mut gone = Vec::from_iter(findings.iter().filter_map(gone));
+    if !Safeguard::WholeRemedies.is_on() {
+        gone.truncate(1);
+    }
+    let Holder::Tree(Intent { path, policy, top, groups, .. }) = holder else {
+        return remedy.then(&["data", "set", "/", "--remove", &names(&gone)]);
+    };
+
+    // A suspended region is no finding for as long as the others suffice.
+    let is_suspended = |region: u16| cluster.suspensions().affect(&[region]) && Safeguard::WholeRemedies.is_on();
+    let can_confirm = |region: u16| has_nodes(cluster, region) && !is_suspended(region);
+    let is_usable = |region: &u16| !gone.contains(region) && (policy.sync == 0 || can_confirm(*region));
+    let (kept, removed): (Vec<u16>, Vec<u16>) = policy.regions.iter().copied().partition(is_usable);
+    let added = Vec::from_iter(substitutes(cluster, &policy.regions).take(removed.len()));
+    let left = [kept, added.clone()].concat();
+
+    // `data set` would also refuse to make writers wait for a region without a replica, so that region follows first.
+    let lacks_replica = |region: &&u16| {
+        let mut groups = groups.iter().chain([&top.home]).filter_map(|id| facts.groups.get(id));
+        policy.sync > 0
+            && groups
+                .any(|group| !group.members.is_empty() && group.members.iter().all(|member| member.region != **region))
+    };
+    let follow = |remedy: Remedy, region: &u16| remedy.then(&["region", "follow", &region_name(cluster, *region)]);
+    let remedy = left.iter().filter(lacks_replica).fold(remedy, follow);
+
+    let command = |options: &[&str]| remedy.then(&[&["data", "set", path, "--tree"], options].concat());
+    match left.len() {
+        0 => command(&["--none"]),
+        count if count < policy.sync.into() => command(&["--regions", &names(&left), "--sync", &count.to_string()]),
+        _ if added.is_empty() => command(&["--remove", &names(&removed)]),
+        _ => command(&["--remove", &names(&removed), "--add", &names(&added)]),
+    }
+}
+
+/// The regions that can take the places of lost ones in a policy. Each has nodes, and shares its bucket neither with
+/// `regions` nor with an earlier substitute.
+fn substitutes(cluster: &Cluster, regions: &[u16]) -> impl Iterator<Item = u16> {
+    let mut taken = regions.to_vec();
+    let take = move |region: &Region| {
+        let is_fit = region.is_in_use()
+            && has_nodes(cluster, region.number)
+            && cluster.sharing_bucket(region).iter().all(|number| !taken.contains(number));
+        is_fit.then_some(region.number).inspect(|number| taken.push(*number))
+    };
+    cluster.regions.iter().filter_map(take)
+}
+
+/// Adds the command that asks for the intent's protection again.
+fn renewal(cluster: &Cluster, intent: &Intent, remedy: Remedy) -> Remedy {
+    let names = |regions: &[u16]| region_names(cluster, regions).join(",");
+    match &intent.survival {
+        Some(survival) => remedy.then(&[
+            "place",
+            "set",
+            &intent.path,
+            "--survive",
+            &names(&survival.regions),
+            "--group",
+            &cluster.group_name(survival.group),
+        ]),
+        None => remedy.then(&[
+            "data",
+            "set",
+            &intent.path,
+            "--tree",
+            "--regions",
+            &names(&intent.policy.regions),
+            "--sync",
+            &intent.policy.sync.to_string(),
+        ]),
+    }
+}
+
+/// The concern about an unfinished command: whether it is a problem, its description, and its remedy.
+pub(super) fn of_command(command: &UnfinishedCommand) -> (bool, String, Remedy) {
+    let UnfinishedCommand { id, line, .. } = command;
+    let (state, advice) = match &command.failure {
+        None if command.is_running => {
+            ("was at work a moment ago".to_owned(), "If it has been interrupted, repeat".to_owned())
+        }
+        failure => (
+            failure.as_ref().map_or("was interrupted".into(), |why| format!("has stopped: {}", plain(why))),
+            format!("Give it up with `globalfs doctor --forget {id}`, or repeat"),
+        ),
+    };
+    let what = format!("`{line}` is unfinished, and {state}");
+    (command.is_protecting && !command.is_running, what, Remedy { advice, commands: vec![line.clone()] })
+}
+
+/// The warning about a promised tree that something unprotected has replaced, in the same form as `of_command`.
+pub(super) fn of_replaced(cluster: &Cluster, intent: &Intent) -> (bool, String, Remedy) {
+    let promise = describe(cluster, &Promise::of_tree(intent, TimeNs(0)));
+    let what = format!(
+        "{} was removed with its promise ({promise}), and what has that name now lacks it",
+        plain(&intent.path)
+    );
+    let forget = command_line(&["doctor", "--forget", &intent.path]);
+    (false, what, renewal(cluster, intent, Remedy::advice(format!("Accept that with `{forget}`, or run"))))
+}
