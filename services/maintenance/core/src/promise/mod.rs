@@ -186,7 +186,8 @@ pub fn judge(asked: &Promise, facts: &Facts) -> Vec<Finding> {
     for id in promise.groups.union(&promise.groups_above) {
         match facts.groups.get(id) {
             Some(group) => {
-                findings.extend(of_replicas(promise, *id, group).into_iter().chain(of_copies(promise, *id, facts)))
+                findings.extend(of_replicas(promise, *id, group));
+                findings.extend(of_copies(promise, *id, facts));
             }
             None => _ = findings.insert(Finding::GroupUnseen(*id)),
         }
@@ -255,36 +256,39 @@ fn of_buckets(promise: &Promise, facts: &Facts) -> Vec<Finding> {
     regions.iter().filter_map(finding).chain((hosts.len() < needed).then_some(Finding::BucketsShared)).collect()
 }
 
-/// The finding, if any, on whether the metadata of one group are in the regions that the promise needs.
-fn of_replicas(promise: &Promise, id: GroupId, group: &GroupFacts) -> Option<Finding> {
+/// The findings on whether the metadata of one group are in the regions that the promise needs.
+fn of_replicas(promise: &Promise, id: GroupId, group: &GroupFacts) -> Vec<Finding> {
     if promise.policy.sync == 0 {
-        let trailing = promise.policy.regions.iter().find(|region| group.trailing.contains(region));
-        return trailing.map(|region| Finding::LogOwed(id, *region));
+        let trailing = promise.policy.regions.iter().filter(|region| group.trailing.contains(region));
+        return trailing.map(|region| Finding::LogOwed(id, *region)).collect();
     }
     if group.members.is_empty() {
-        return Some(Finding::GroupUnseen(id));
+        return vec![Finding::GroupUnseen(id)];
     }
 
     if !promise.survives.is_empty() {
         if let Some(region) = group.vital_region() {
-            return Some(Finding::VitalRegion(id, region));
+            return vec![Finding::VitalRegion(id, region)];
         }
         if group.members.iter().any(|lost| group.fate(|member| member.region == lost.region) != Fate::Continues) {
-            return Some(Finding::VotersDown(id));
+            return vec![Finding::VotersDown(id)];
         }
     }
 
     // A group above the tree only needs replicas in more than `sync` regions, whichever those are. The tree's own
     // groups need one in each region of the policy, because their updates wait for those regions.
     let live = BTreeSet::from_iter(group.members.iter().filter(|member| member.is_up).map(|member| member.region));
-    if !promise.groups.contains(&id) && live.len() > promise.policy.sync.into() {
-        return None;
-    }
-    let lacking = *promise.policy.regions.iter().find(|region| !live.contains(region))?;
-    Some(match group.members.iter().any(|member| member.region == lacking) {
-        true => Finding::ReplicaDown(id, lacking),
-        false => Finding::NoReplica(id, lacking),
-    })
+    let needed = match promise.groups.contains(&id) {
+        true => promise.policy.regions.len(),
+        false => (usize::from(promise.policy.sync) + 1).saturating_sub(live.len()),
+    };
+
+    let finding = |&region: &u16| match group.members.iter().any(|member| member.region == region) {
+        true => Finding::ReplicaDown(id, region),
+        false => Finding::NoReplica(id, region),
+    };
+    let lacking = promise.policy.regions.iter().filter(|region| !live.contains(region));
+    lacking.take(needed).map(finding).collect()
 }
 
 /// The findings on a group's pending copies, its *debts*. A group does not know which tree a blob belongs to, so its

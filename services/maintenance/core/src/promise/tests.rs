@@ -107,6 +107,32 @@ fn change_is_blamed_only_for_what_it_breaks() {
 }
 
 #[test]
+fn one_missing_replica_does_not_hide_another() {
+    let (mut promise, mut without_one) = sound();
+    promise.survives.clear();
+    *home(&mut without_one) = voting_in(&[0, 2]);
+    let mut without_two = without_one.clone();
+    *home(&mut without_two) = voting_in(&[0]);
+
+    assert_eq!(judge(&promise, &without_two), [Finding::NoReplica(HOME, 1), Finding::NoReplica(HOME, 2)]);
+    assert_eq!(breach(&promise, &without_one, &without_two), Some(Finding::NoReplica(HOME, 2)));
+}
+
+#[test]
+fn group_above_lacks_only_as_many_replicas_as_sync_needs() {
+    let findings = |sync| {
+        after(|promise, facts| {
+            promise.survives.clear();
+            promise.policy.sync = sync;
+            facts.groups.insert(GroupId::GLOBAL, voting_in(&[0]));
+        })
+    };
+    let missing = [Finding::NoReplica(GroupId::GLOBAL, 1), Finding::NoReplica(GroupId::GLOBAL, 2)];
+    assert_eq!(findings(1), missing[..1]);
+    assert_eq!(findings(2), missing);
+}
+
+#[test]
 fn fate_follows_the_voters_that_are_left() {
     let fates = [&[0, 1, 2][..], &[0, 1], &[0, 0, 1], &[0, 0, 0]]
         .map(|voters| voting_in(voters).fate(|member| member.region == 0));
