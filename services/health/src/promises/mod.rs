@@ -69,7 +69,7 @@ pub struct Report {
     pub verdict: &'static str,
     /// Why the promise is not kept, the worst first.
     pub reasons: Vec<String>,
-    /// What mends the first of the reasons.
+    /// What mends the first of the reasons, and all others that need an operator.
     pub remedy: Remedy,
 }
 

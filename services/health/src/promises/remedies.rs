@@ -1,20 +1,21 @@
 //! The remedies for promises that are not kept.
 //!
 //! A *finding* is one reason why a promise is not kept, and a *remedy* is the advice and the commands that mend it. The
-//! commands must work when they are run as printed, so a remedy also deals with whatever would make them fail.
+//! commands must work when they are run as printed, so a remedy also deals with whatever would make them fail. One
+//! remedy covers all findings of a promise that need an operator, so that `doctor` need not be asked again after each.
 
 use std::fmt;
 
 use cluster::config::{Cluster, Region};
 use cluster::text::{plain, shell_word};
-use maintenance_core::promise::{Facts, Finding, Promise};
+use maintenance_core::promise::{Facts, Finding, Promise, Verdict};
 use metadata::wire::registry::Intent;
 use metadata::wire::types::TimeNs;
 use multicast::ids::GroupId;
 use multicast::safeguard::Safeguard;
 use serde::Serialize;
 
-use super::wording::describe;
+use super::wording::{describe, reason};
 use super::{Holder, UnfinishedCommand};
 use crate::names::{region_name, region_names};
 
@@ -25,11 +26,14 @@ pub struct Remedy {
     pub advice: String,
     /// Lines for a shell, to be run as they are and in this order.
     pub commands: Vec<String>,
+    /// The further findings that `advice` and `commands` leave open, each as a text with its own remedy.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub also: Vec<String>,
 }
 
 impl Remedy {
     pub(crate) fn advice(advice: impl Into<String>) -> Remedy {
-        Remedy { advice: advice.into(), commands: Vec::new() }
+        Remedy { advice: advice.into(), ..Remedy::default() }
     }
 
     pub(crate) fn command(words: &[&str]) -> Remedy {
@@ -46,10 +50,11 @@ impl Remedy {
 impl fmt::Display for Remedy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.advice.as_str(), self.commands.join(" && ").as_str()) {
-            (advice, "") => f.write_str(advice),
-            ("", commands) => write!(f, "Run `{commands}`."),
-            (advice, commands) => write!(f, "{advice} `{commands}`."),
+            (advice, "") => f.write_str(advice)?,
+            ("", commands) => write!(f, "Run `{commands}`.")?,
+            (advice, commands) => write!(f, "{advice} `{commands}`.")?,
         }
+        self.also.iter().try_for_each(|further| write!(f, " Also, {further}"))
     }
 }
 
@@ -58,9 +63,57 @@ pub fn command_line(words: &[impl AsRef<str>]) -> String {
     words.iter().fold("globalfs".into(), |line, word| format!("{line} {}", shell_word(word.as_ref())))
 }
 
-/// The remedy for the first of the findings, which is the worst, and for all that would make its commands fail.
+/// The remedy for the first of the findings, which is the worst, and for all others that need an operator.
 pub(super) fn remedy(cluster: &Cluster, facts: &Facts, holder: &Holder, findings: &[Finding]) -> Remedy {
-    let Some(finding) = findings.first() else { return Remedy::default() };
+    let Some((worst, others)) = findings.split_first() else { return Remedy::default() };
+    let mut whole = remedy_for_one(cluster, facts, holder, worst, findings);
+    let mut included = vec![whole.clone()];
+
+    let needs_operator = |finding: &&Finding| finding.verdict() == Verdict::Broken;
+    for finding in others.iter().filter(needs_operator).filter(|finding| !is_consequence(cluster, finding, findings)) {
+        let part = remedy_for_one(cluster, facts, holder, finding, findings);
+        let is_run_already = part.advice.is_empty() && part.commands.iter().all(|line| whole.commands.contains(line));
+        if is_run_already || included.contains(&part) {
+            continue;
+        }
+
+        // Advice says when its commands apply, so only commands without advice can share a line.
+        if whole.advice.is_empty() && part.advice.is_empty() {
+            whole.commands.extend_from_slice(&part.commands);
+        } else {
+            whole.also.push(format!("{}. {part}", reason(cluster, finding)));
+        }
+        included.push(part);
+    }
+    whole
+}
+
+/// Whether a finding must wait for the decision on a region that is lost or has no nodes. Its own remedy would need that
+/// region, or would ask for the present policy again.
+fn is_consequence(cluster: &Cluster, finding: &Finding, findings: &[Finding]) -> bool {
+    let is_unusable = |other: &Finding| match other {
+        Finding::RegionGone(_) => true,
+        Finding::NoReplica(_, region) => !has_nodes(cluster, *region),
+        _ => false,
+    };
+
+    match finding {
+        Finding::VitalRegion(..) | Finding::VotersDown(_) | Finding::Uncovered(_) => findings.iter().any(is_unusable),
+        Finding::NoReplica(_, region) | Finding::ReplicaDown(_, region) | Finding::CopiesFail(region) => {
+            findings.contains(&Finding::RegionGone(*region))
+        }
+        _ => false,
+    }
+}
+
+/// The remedy for one finding, and for those of `findings` that would make its commands fail.
+fn remedy_for_one(
+    cluster: &Cluster,
+    facts: &Facts,
+    holder: &Holder,
+    finding: &Finding,
+    findings: &[Finding],
+) -> Remedy {
     let region = |number: &u16| region_name(cluster, *number);
     let is_own_group =
         |intent: &Intent, id: &GroupId| intent.survival.as_ref().is_some_and(|survival| survival.group == *id);
@@ -83,7 +136,9 @@ pub(super) fn remedy(cluster: &Cluster, facts: &Facts, holder: &Holder, findings
             let remedy = Remedy::advice(format!("Give {} a server, or do without it:", region(of)));
             without_regions(cluster, facts, holder, findings, remedy)
         }
-        (Finding::BucketFails(_), _) => Remedy::advice("Check the store and its credentials."),
+        (Finding::BucketFails(of), _) => {
+            Remedy::advice(format!("Check the store of {} and its credentials.", region(of)))
+        }
         (Finding::BucketUnstamped(of), _) => match cluster.numbered_region(*of).filter(|of| of.bucket.is_folder()) {
             Some(of) => Remedy::advice("Mount its disk. If its contents are lost, fill it anew:").then(&[
                 "region",
@@ -235,7 +290,11 @@ pub(super) fn of_command(command: &UnfinishedCommand) -> (bool, String, Remedy) 
         ),
     };
     let what = format!("`{line}` is unfinished, and {state}");
-    (command.is_protecting && !command.is_running, what, Remedy { advice, commands: vec![line.clone()] })
+    (
+        command.is_protecting && !command.is_running,
+        what,
+        Remedy { commands: vec![line.clone()], ..Remedy::advice(advice) },
+    )
 }
 
 /// The warning about a promised tree that something unprotected has replaced, in the same form as `of_command`.
@@ -247,4 +306,63 @@ pub(super) fn of_replaced(cluster: &Cluster, intent: &Intent) -> (bool, String, 
     );
     let forget = command_line(&["doctor", "--forget", &intent.path]);
     (false, what, renewal(cluster, intent, Remedy::advice(format!("Accept that with `{forget}`, or run"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use metadata::wire::copies::InodePolicy;
+    use metadata::wire::registry::IntentState;
+    use metadata::wire::types::{FileKind, InodeId, NodeRef};
+
+    use super::*;
+    use crate::testing::cluster;
+
+    const US: u16 = 0;
+    const EU: u16 = 1;
+    const AP: u16 = 2;
+    const HOME: GroupId = GroupId(1);
+
+    /// The remedy for a tree with copies in all three regions and `--sync 1`.
+    fn remedy_for(findings: &[Finding]) -> Remedy {
+        let intent = Intent {
+            top: NodeRef { ino: InodeId(7), kind: FileKind::Directory, home: HOME },
+            path: "/us/data".into(),
+            policy: InodePolicy { regions: vec![US, EU, AP], sync: 1 },
+            survival: None,
+            groups: [HOME].into(),
+            groups_above: BTreeSet::from([GroupId::GLOBAL]),
+            state: IntentState::Applied,
+        };
+        remedy(&cluster(1), &Facts::default(), &Holder::Tree(intent), findings)
+    }
+
+    #[test]
+    fn one_line_adds_all_missing_replicas() {
+        let findings =
+            [Finding::NoReplica(GroupId::GLOBAL, EU), Finding::NoReplica(HOME, EU), Finding::NoReplica(HOME, AP)];
+        assert_eq!(remedy_for(&findings).to_string(), "Run `globalfs region follow eu && globalfs region follow ap`.");
+    }
+
+    #[test]
+    fn findings_with_other_advice_get_their_own_sentences() {
+        let findings =
+            [Finding::BucketFails(US), Finding::BucketFails(EU), Finding::NoReplica(HOME, AP), Finding::CopiesOwed(EU)];
+        let remedy = remedy_for(&findings);
+        assert!(remedy.commands.is_empty());
+        assert_eq!(
+            remedy.to_string(),
+            "Check the store of us and its credentials. Also, the bucket of eu does not work. Check the store of eu and \
+             its credentials. Also, ap has no replica of group us. Run `globalfs region follow ap`."
+        );
+    }
+
+    #[test]
+    fn nothing_is_advised_that_needs_a_lost_region() {
+        let lost = [Finding::RegionGone(EU), Finding::RegionGone(AP)];
+        let consequences = [Finding::NoReplica(HOME, EU), Finding::Uncovered("/us/data/a".into())];
+        assert_eq!(remedy_for(&[&lost[..], &consequences].concat()), remedy_for(&lost[..]));
+        assert!(!remedy_for(&lost).to_string().contains("Also"));
+    }
 }
