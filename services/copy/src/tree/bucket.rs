@@ -93,7 +93,9 @@ fn folder(name: impl Into<Bytes>) -> Entry {
 
 /// The value for `TIME`: seconds since 1970, with nine decimals.
 fn time_of(original: &Entry) -> String {
-    format!("{}.{:09}", original.modified / NS_PER_SECOND, (original.modified % NS_PER_SECOND).abs())
+    let sign = if original.modified < 0 { "-" } else { "" };
+    let magnitude = original.modified.abs();
+    format!("{sign}{}.{:09}", magnitude / NS_PER_SECOND, magnitude % NS_PER_SECOND)
 }
 
 /// The value for `VERSION`: the source's change time, and its ETag if it has one. Unlike the modification time, no
@@ -244,5 +246,18 @@ impl Writer for NewObject {
     async fn abort(&mut self) {
         // The failure that has led here is the one to report.
         let _ = self.upload.abort().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_before_1970_keeps_its_sign() {
+        let written = |modified| time_of(&Entry { modified, ..Entry::default() });
+        assert_eq!(written(1_500_000_000), "1.500000000");
+        assert_eq!(written(-1_500_000_000), "-1.500000000");
+        assert_eq!(written(-500_000_000), "-0.500000000");
     }
 }
