@@ -4,6 +4,7 @@ pub use cluster::config::Follow;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
+use crate::world::FAULT_AT_MS;
 
 /// The regions of the talk's first figure.
 pub const TALK_REGIONS: usize = 3;
@@ -258,6 +259,9 @@ impl Point {
         }
         if self.duration_ms == 0 || self.duration_ms + self.warmup_ms > 3_600_000 {
             return fail("durations must be above zero and at most one hour".into());
+        }
+        if self.fault != Fault::None && self.duration_ms <= FAULT_AT_MS {
+            return fail(format!("a fault is injected after {FAULT_AT_MS} ms, so duration_ms must be above that"));
         }
         if !self.think_ms.is_finite() || self.think_ms < 0.0 {
             return fail("pauses must not be negative".into());

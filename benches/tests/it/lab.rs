@@ -137,6 +137,7 @@ fn senseless_points_are_refused() {
     refused(Point { locality: 1.5, ..Point::default() });
     refused(Point { size: 1 << 20, ..Point::default() });
     refused(Point { think_ms: f64::NAN, ..Point::default() });
+    refused(Point { fault: Fault::PrimaryDies, duration_ms: 10_000, ..Point::default() });
     assert!(Experiment::parse("name = \"x\"\nunknown = 1").is_err());
 }
 
