@@ -52,6 +52,9 @@ fn token_carries_unflushed_writes_to_a_far_mount() {
     }
     let (code, message) = failure(&cluster, &["clock", "wait", &us, "gfs1-00"]);
     assert!(code == 2 && message.contains("not a complete clock token"), "{message}");
+
+    let without_dot = format!("system.globalfs.clock{}", cluster.globalfs_ok(&["clock", "get", &eu]).trim());
+    assert_eq!(rustix::fs::getxattr(&us, &without_dot, &mut [0; 4096]), Err(rustix::io::Errno::INVAL));
 }
 
 #[test]

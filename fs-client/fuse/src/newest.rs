@@ -36,7 +36,13 @@ impl FuseFilesystem {
 
     /// `suffix` is what follows [`CLOCK_ATTRIBUTE`] in the attribute's name.
     pub(super) fn exchange_clock(&self, req: &Request, suffix: &str, size: u32, reply: ReplyXattr) {
-        let (fs, token) = (self.fs.clone(), suffix.strip_prefix('.').map(str::parse));
+        // A caller that has left out the dot means to wait, and must not take a new token for its success.
+        let token = suffix.strip_prefix('.').map(str::parse);
+        if token.is_none() && !suffix.is_empty() {
+            return reply.error(errno(Errno::EINVAL));
+        }
+
+        let fs = self.fs.clone();
         let work = async move {
             match token {
                 None => {
