@@ -34,7 +34,7 @@ pub enum Bug {
     LoseReplies,
     /// Execution takes the time from the replica's own clock.
     OwnTime,
-    /// A replica applies one committed command in a hundred twice.
+    /// A replica applies one committed command in forty twice.
     ExecuteTwice,
     /// One replica of each group executes some commands differently. The group must detect that, not the checkers.
     Diverge,
