@@ -66,7 +66,8 @@ function safety({ points }) {
   const point = ({ topic, severity, what, remedy }, at) => [
     topic === points[at - 1]?.topic ? null : html('dt', {}, topic),
     html('dd', {}, note(what, kinds[severity]), remedy.advice ? note(remedy.advice) : null,
-      remedy.commands.map(line => html('p', {}, html('code', {}, line)))),
+      remedy.commands.map(line => html('p', {}, html('code', {}, line))),
+      (remedy.also ?? []).map(further => note(`Also, ${further}`))),
   ];
   return html('dl', { class: 'safety' }, points.flatMap(point));
 }
