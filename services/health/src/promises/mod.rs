@@ -218,11 +218,13 @@ impl<'a> Assessment<'a> {
         let unkept = Vec::from_iter(reports.iter().filter(|report| !report.reasons.is_empty()));
         // Adjacent reports that differ only in their subject or in lesser reasons become one line.
         for alike in unkept.chunk_by(|one, other| {
-            (&one.promise, &one.reasons[0], &one.remedy) == (&other.promise, &other.reasons[0], &other.remedy)
+            (&one.promise, &one.reasons[0]) == (&other.promise, &other.reasons[0])
+                && one.remedy.begins_like(&other.remedy)
         }) {
             let merged =
                 Report { subject: some_of(alike.iter().map(|report| report.subject.clone())), ..alike[0].clone() };
-            all.push((merged.verdict == Verdict::Broken.name(), merged.to_string(), merged.remedy));
+            let remedy = Remedy::merged(&Vec::from_iter(alike.iter().map(|report| report.remedy.clone())));
+            all.push((merged.verdict == Verdict::Broken.name(), merged.to_string(), remedy));
         }
 
         all.extend(self.commands().into_iter().map(|command| remedies::of_command(&command)));

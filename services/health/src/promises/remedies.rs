@@ -4,11 +4,12 @@
 //! commands must work when they are run as printed, so a remedy also deals with whatever would make them fail. One
 //! remedy covers all findings of a promise that need an operator, so that `doctor` need not be asked again after each.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use cluster::config::{Cluster, Region};
 use cluster::text::{plain, shell_word};
-use maintenance_core::promise::{Facts, Finding, Promise, Verdict};
+use maintenance_core::promise::{Facts, Fate, Finding, Promise, Verdict};
 use metadata::wire::registry::Intent;
 use metadata::wire::types::TimeNs;
 use multicast::ids::GroupId;
@@ -18,6 +19,9 @@ use serde::Serialize;
 use super::wording::{describe, reason};
 use super::{Holder, UnfinishedCommand};
 use crate::names::{region_name, region_names};
+
+/// The remedy of several promises names this many further findings, and only counts the rest.
+const ALSO_MAX: usize = 3;
 
 /// What mends a finding.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -44,6 +48,24 @@ impl Remedy {
     pub(crate) fn then(mut self, words: &[&str]) -> Remedy {
         self.commands.push(command_line(words));
         self
+    }
+
+    /// Whether two remedies differ at most in their further findings.
+    pub(super) fn begins_like(&self, other: &Remedy) -> bool {
+        self.advice == other.advice && self.commands == other.commands
+    }
+
+    /// One remedy for several that [begin alike](Remedy::begins_like).
+    pub(super) fn merged(alike: &[Remedy]) -> Remedy {
+        let mut seen = BTreeSet::new();
+        let distinct = alike.iter().flat_map(|remedy| &remedy.also).filter(|further| seen.insert(*further));
+        let mut also = Vec::from_iter(distinct.cloned());
+
+        if also.len() > ALSO_MAX {
+            let omitted = also.split_off(ALSO_MAX).len();
+            also.push(format!("`globalfs doctor --json` lists {omitted} more under `promises`."));
+        }
+        Remedy { also, ..alike.first().cloned().unwrap_or_default() }
     }
 }
 
@@ -72,8 +94,7 @@ pub(super) fn remedy(cluster: &Cluster, facts: &Facts, holder: &Holder, findings
     let needs_operator = |finding: &&Finding| finding.verdict() == Verdict::Broken;
     for finding in others.iter().filter(needs_operator).filter(|finding| !is_consequence(cluster, finding, findings)) {
         let part = remedy_for_one(cluster, facts, holder, finding, findings);
-        let is_run_already = part.advice.is_empty() && part.commands.iter().all(|line| whole.commands.contains(line));
-        if is_run_already || included.contains(&part) {
+        if included.contains(&part) {
             continue;
         }
 
@@ -118,23 +139,9 @@ fn remedy_for_one(
     let is_own_group =
         |intent: &Intent, id: &GroupId| intent.survival.as_ref().is_some_and(|survival| survival.group == *id);
     match (finding, holder) {
-        // Only advice, because the operator must choose: one command needs the name of a substitute, and another gives
-        // up a part of the promise.
-        (Finding::RegionGone(lost), _) if cluster.suspensions().affect(&[*lost]) => {
-            let lost = region(lost);
-            let for_good = without_regions(cluster, facts, holder, findings, Remedy::default()).commands.join(" && ");
-            Remedy::advice(format!(
-                "`globalfs region return {lost}` restores the promise. Until then, `globalfs region failover {lost} --substitute \
-         REGION --yes` makes its copies elsewhere. If it is permanently lost, run `{for_good}`."
-            ))
-        }
-        (Finding::RegionGone(_), _) => {
-            let remedy = Remedy::advice("Bring it back with `globalfs region return`, or do without it:");
-            without_regions(cluster, facts, holder, findings, remedy)
-        }
+        (Finding::RegionGone(_), _) => remedy_for_unusable(cluster, facts, holder, findings),
         (Finding::NoReplica(_, of), _) if !has_nodes(cluster, *of) => {
-            let remedy = Remedy::advice(format!("Give {} a server, or do without it:", region(of)));
-            without_regions(cluster, facts, holder, findings, remedy)
+            remedy_for_unusable(cluster, facts, holder, findings)
         }
         (Finding::BucketFails(of), _) => {
             Remedy::advice(format!("Check the store of {} and its credentials.", region(of)))
@@ -147,9 +154,10 @@ fn remedy_for_one(
                 "--bucket",
                 &of.bucket.url,
             ]),
-            None => {
-                Remedy::advice("Its region's nodes begin to refill it within a minute. Find out who has emptied it.")
-            }
+            None => Remedy::advice(format!(
+                "The nodes of {} begin to refill it within a minute. Find out who has emptied it.",
+                region(of)
+            )),
         },
         (Finding::BucketsShared, _) => Remedy::advice("Give each region its own with `globalfs region set --bucket`."),
         (Finding::VitalRegion(id, _), Holder::Tree(intent)) if is_own_group(intent, id) => {
@@ -161,7 +169,11 @@ fn remedy_for_one(
         (Finding::VitalRegion(..), _) => {
             Remedy::advice("Give the group voters in three regions with `globalfs group add-voter`.")
         }
-        (Finding::NoReplica(_, of), _) => Remedy::command(&["region", "follow", &region(of)]),
+        (Finding::NoReplica(id, of), _) => {
+            let lacks_quorum = facts.groups.get(id).is_some_and(|group| group.fate(|_| false) != Fate::Continues);
+            let advice = if lacks_quorum { "Start the nodes that are down, and run" } else { "" };
+            Remedy::advice(advice).then(&["region", "follow", &region(of)])
+        }
         (Finding::Uncovered(_), Holder::Tree(intent)) if intent.survival.is_some() => renewal(
             cluster,
             intent,
@@ -192,6 +204,41 @@ fn remedy_for_one(
                 .then(&["data", "status", "--wait"])
         }
     }
+}
+
+/// The one remedy for all regions that are lost or have no nodes.
+fn remedy_for_unusable(cluster: &Cluster, facts: &Facts, holder: &Holder, findings: &[Finding]) -> Remedy {
+    let mut gone = Vec::new();
+    let mut without_nodes = BTreeSet::new();
+    for finding in findings {
+        match finding {
+            Finding::RegionGone(region) => gone.push(*region),
+            Finding::NoReplica(_, region) if !has_nodes(cluster, *region) => _ = without_nodes.insert(*region),
+            _ => {}
+        }
+    }
+
+    let suspended = gone.iter().filter(|region| cluster.suspensions().affect(&[**region]));
+    let suspended = Vec::from_iter(suspended.map(|region| region_name(cluster, *region)));
+    if let Some(first) = suspended.first() {
+        // Only advice, because the operator must choose: one command needs the name of a substitute, and another gives
+        // up a part of the promise.
+        let returns = Vec::from_iter(suspended.iter().map(|name| command_line(&["region", "return", name])));
+        let for_good = without_regions(cluster, facts, holder, findings, Remedy::default()).commands.join(" && ");
+        let subject = if suspended.len() > 1 { "they are" } else { "it is" };
+        return Remedy::advice(format!(
+            "`{}` restores the promise. Until then, `globalfs region failover {first} --substitute REGION --yes` makes \
+             its copies elsewhere. If {subject} permanently lost, run `{for_good}`.",
+            returns.join(" && ")
+        ));
+    }
+
+    let advice = match region_names(cluster, &Vec::from_iter(without_nodes)).as_slice() {
+        _ if !gone.is_empty() => "Bring it back with `globalfs region return`, or do without it:".to_owned(),
+        [only] => format!("Give {only} a server, or do without it:"),
+        several => format!("Give each of {} a server, or do without them:", several.join(", ")),
+    };
+    without_regions(cluster, facts, holder, findings, Remedy::advice(advice))
 }
 
 fn has_nodes(cluster: &Cluster, region: u16) -> bool {
@@ -310,11 +357,12 @@ pub(super) fn of_replaced(cluster: &Cluster, intent: &Intent) -> (bool, String, 
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
+    use cluster::config::topology::Lost;
+    use maintenance_core::promise::{GroupFacts, Member};
     use metadata::wire::copies::InodePolicy;
     use metadata::wire::registry::IntentState;
     use metadata::wire::types::{FileKind, InodeId, NodeRef};
+    use multicast::ids::ReplicaId;
 
     use super::*;
     use crate::testing::cluster;
@@ -324,8 +372,12 @@ mod tests {
     const AP: u16 = 2;
     const HOME: GroupId = GroupId(1);
 
-    /// The remedy for a tree with copies in all three regions and `--sync 1`.
     fn remedy_for(findings: &[Finding]) -> Remedy {
+        remedy_in(&cluster(1), &Facts::default(), findings)
+    }
+
+    /// The remedy for a tree with copies in all three regions and `--sync 1`.
+    fn remedy_in(cluster: &Cluster, facts: &Facts, findings: &[Finding]) -> Remedy {
         let intent = Intent {
             top: NodeRef { ino: InodeId(7), kind: FileKind::Directory, home: HOME },
             path: "/us/data".into(),
@@ -335,7 +387,7 @@ mod tests {
             groups_above: BTreeSet::from([GroupId::GLOBAL]),
             state: IntentState::Applied,
         };
-        remedy(&cluster(1), &Facts::default(), &Holder::Tree(intent), findings)
+        remedy(cluster, facts, &Holder::Tree(intent), findings)
     }
 
     #[test]
@@ -364,5 +416,39 @@ mod tests {
         let consequences = [Finding::NoReplica(HOME, EU), Finding::Uncovered("/us/data/a".into())];
         assert_eq!(remedy_for(&[&lost[..], &consequences].concat()), remedy_for(&lost[..]));
         assert!(!remedy_for(&lost).to_string().contains("Also"));
+    }
+
+    #[test]
+    fn suspended_regions_share_one_piece_of_advice() {
+        let mut cluster = cluster(1);
+        for region in &mut cluster.regions[1..] {
+            region.lost = Some(Lost { is_suspended: true, ..Lost::default() });
+        }
+
+        let remedy = remedy_in(&cluster, &Facts::default(), &[Finding::RegionGone(EU), Finding::RegionGone(AP)]);
+        assert!(remedy.advice.contains("`globalfs region return eu && globalfs region return ap`"), "{remedy}");
+        assert!(remedy.also.is_empty(), "{remedy}");
+    }
+
+    #[test]
+    fn group_without_a_quorum_gets_no_replica_before_its_nodes_are_started() {
+        let voter = Member { node: ReplicaId(1), region: US, is_voter: true, is_up: false };
+        let learner = Member { node: ReplicaId(2), region: EU, is_voter: false, is_up: true };
+        let group = GroupFacts { members: vec![voter, learner], ..GroupFacts::default() };
+        let facts = Facts { groups: [(HOME, group)].into(), ..Facts::default() };
+
+        let remedy = remedy_in(&cluster(1), &facts, &[Finding::NoReplica(HOME, AP)]);
+        assert_eq!(remedy.to_string(), "Start the nodes that are down, and run `globalfs region follow ap`.");
+    }
+
+    #[test]
+    fn merged_remedy_names_only_a_few_further_findings() {
+        let of_group = |id| remedy_for(&[Finding::BucketFails(EU), Finding::ReplicaDown(GroupId(id), EU)]);
+        let remedies = Vec::from_iter((1..=50).chain(1..=50).map(of_group));
+        assert!(remedies.iter().all(|remedy| remedy.begins_like(&remedies[0])));
+
+        let merged = Remedy::merged(&remedies);
+        assert_eq!(merged.also[..ALSO_MAX], remedies[..ALSO_MAX].iter().map(|one| &*one.also[0]).collect::<Vec<_>>());
+        assert_eq!(merged.also[ALSO_MAX..], ["`globalfs doctor --json` lists 47 more under `promises`."]);
     }
 }
