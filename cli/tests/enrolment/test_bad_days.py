@@ -293,6 +293,19 @@ def move(cluster, server):
     return new
 
 
+def test_running_mount_follows_the_sole_server_to_an_announced_address(cluster):
+    server = cluster.set_up("us", *on_folder(cluster, "us"))
+    new = cluster.site.address()
+    with cluster.visit("us") as mount:
+        server.run("node set", "us-1", "--address", new, "--listen", new)
+        eventually("the mount to learn the address", lambda: new in mount.log.read_text())
+
+        server.kill()
+        server.start("join", *IN_PLACE, "--address", new)
+        assert server.ready()["listen"] == new
+        mount.local("/after").write_text("x")
+
+
 def test_other_region_follows_the_only_voter_to_its_new_address(cluster):
     server = cluster.set_up("us", *on_folder(cluster, "us"))
     [other] = grow(cluster, 1, "--region", "eu", *on_folder(cluster, "eu"))

@@ -107,7 +107,9 @@ impl Link {
     /// moved.
     pub fn learn_address(&self, address: &str) {
         let (first, moved) = &mut *self.reported.lock();
-        if first.get_or_insert_with(|| address.into()) != address && address != self.node.address {
+        let has_moved = first.get_or_insert_with(|| address.into()) != address && address != self.node.address;
+        if has_moved && moved.as_deref() != Some(address) {
+            tracing::info!(peer = self.node.name, address, "learned a node's new address");
             *moved = Some(address.into());
         }
     }

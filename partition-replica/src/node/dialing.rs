@@ -41,7 +41,7 @@ impl Node {
         }
     }
 
-    /// Opens links to those of `nodes` that are new.
+    /// Opens links to those of `nodes` that are new or have a new address.
     pub fn learn_nodes(&self, nodes: Vec<NodeInfo>) {
         let Some(runtime) = &self.runtime.0 else { return };
         let shared = &self.shared;
@@ -49,11 +49,13 @@ impl Node {
         let listed: Vec<ReplicaId> = nodes.iter().map(|node| node.number).collect();
         for node in nodes {
             let number = node.number;
+            // `add` returns `None` if nothing has changed, and otherwise the node, if any, whose link is now outdated.
+            let Some(former) = shared.nodes.add(node.clone(), &listed) else { continue };
+            // This node's own new address is only recorded: its clients may have no other node to learn it from.
             if number == shared.config.number {
                 continue;
             }
-            // `add` returns `None` if nothing has changed, and otherwise the node, if any, whose link is now outdated.
-            let Some(former) = shared.nodes.add(node.clone(), &listed) else { continue };
+
             if let Some(former) = former {
                 shared.router.disconnect(former);
             }

@@ -188,3 +188,8 @@ fn failover_that_was_planned_on_an_old_topology_leaves_out_no_group() {
 fn doctor_restores_the_writes_that_need_a_learner_which_was_down_during_the_failover() {
     expect_pass("--seed 1799025355902872");
 }
+
+#[test]
+fn running_mounts_learn_the_new_address_of_the_only_node() {
+    expect_pass("--seed 1799037451638661");
+}
