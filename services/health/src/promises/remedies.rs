@@ -22,6 +22,8 @@ use crate::names::{region_name, region_names};
 
 /// The remedy of several promises names this many further findings, and only counts the rest.
 const ALSO_MAX: usize = 3;
+/// What lets a surviving tree's entries move into its group.
+const RELEASE_ENTRIES: &str = "End any locks on its entries, remove their names outside the tree, and run";
 
 /// What mends a finding.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -160,6 +162,12 @@ fn remedy_for_one(
             )),
         },
         (Finding::BucketsShared, _) => Remedy::advice("Give each region its own with `globalfs region set --bucket`."),
+        // `place set` also moves the entries that are in other groups, and fails if something holds them there.
+        (Finding::VitalRegion(id, _), Holder::Tree(intent))
+            if intent.groups.contains(id) && intent.groups.iter().any(|group| !is_own_group(intent, group)) =>
+        {
+            renewal(cluster, intent, Remedy::advice(RELEASE_ENTRIES))
+        }
         (Finding::VitalRegion(id, _), Holder::Tree(intent)) if is_own_group(intent, id) => {
             renewal(cluster, intent, Remedy::default())
         }
@@ -174,11 +182,9 @@ fn remedy_for_one(
             let advice = if lacks_quorum { "Start the nodes that are down, and run" } else { "" };
             Remedy::advice(advice).then(&["region", "follow", &region(of)])
         }
-        (Finding::Uncovered(_), Holder::Tree(intent)) if intent.survival.is_some() => renewal(
-            cluster,
-            intent,
-            Remedy::advice("End any locks on them, remove their names outside the tree, and run"),
-        ),
+        (Finding::Uncovered(_), Holder::Tree(intent)) if intent.survival.is_some() => {
+            renewal(cluster, intent, Remedy::advice(RELEASE_ENTRIES))
+        }
         (Finding::Uncovered(_), Holder::Tree(intent)) => {
             Remedy::advice("If you meant that, repeat their own `data set`. Otherwise run").then(&[
                 "data",
@@ -360,7 +366,7 @@ mod tests {
     use cluster::config::topology::Lost;
     use maintenance_core::promise::{GroupFacts, Member};
     use metadata::wire::copies::InodePolicy;
-    use metadata::wire::registry::IntentState;
+    use metadata::wire::registry::{IntentState, Survival};
     use metadata::wire::types::{FileKind, InodeId, NodeRef};
     use multicast::ids::ReplicaId;
 
@@ -376,9 +382,13 @@ mod tests {
         remedy_in(&cluster(1), &Facts::default(), findings)
     }
 
-    /// The remedy for a tree with copies in all three regions and `--sync 1`.
     fn remedy_in(cluster: &Cluster, facts: &Facts, findings: &[Finding]) -> Remedy {
-        let intent = Intent {
+        remedy(cluster, facts, &Holder::Tree(synced_tree()), findings)
+    }
+
+    /// A tree with copies in all three regions and `--sync 1`.
+    fn synced_tree() -> Intent {
+        Intent {
             top: NodeRef { ino: InodeId(7), kind: FileKind::Directory, home: HOME },
             path: "/us/data".into(),
             policy: InodePolicy { regions: vec![US, EU, AP], sync: 1 },
@@ -386,8 +396,7 @@ mod tests {
             groups: [HOME].into(),
             groups_above: BTreeSet::from([GroupId::GLOBAL]),
             state: IntentState::Applied,
-        };
-        remedy(cluster, facts, &Holder::Tree(intent), findings)
+        }
     }
 
     #[test]
@@ -439,6 +448,23 @@ mod tests {
 
         let remedy = remedy_in(&cluster(1), &facts, &[Finding::NoReplica(HOME, AP)]);
         assert_eq!(remedy.to_string(), "Start the nodes that are down, and run `globalfs region follow ap`.");
+    }
+
+    #[test]
+    fn surviving_tree_with_entries_in_another_group_names_what_holds_them() {
+        let other = GroupId(2);
+        let survival = Survival { regions: vec![US, EU, AP], group: HOME, is_inherited: false };
+        let intent = Intent { survival: Some(survival), groups: [HOME, other].into(), ..synced_tree() };
+        let holder = Holder::Tree(intent);
+
+        for vital in [HOME, other] {
+            let findings = [Finding::VitalRegion(vital, EU), Finding::Uncovered("/us/data/a".into())];
+            assert_eq!(
+                remedy(&cluster(1), &Facts::default(), &holder, &findings).to_string(),
+                "End any locks on its entries, remove their names outside the tree, and run `globalfs place set /us/data \
+                 --survive us,eu,ap --group us`."
+            );
+        }
     }
 
     #[test]

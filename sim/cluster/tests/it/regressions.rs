@@ -193,3 +193,8 @@ fn doctor_restores_the_writes_that_need_a_learner_which_was_down_during_the_fail
 fn running_mounts_learn_the_new_address_of_the_only_node() {
     expect_pass("--seed 1799037451638661");
 }
+
+#[test]
+fn remedy_for_a_surviving_tree_allows_for_a_link_from_outside() {
+    expect_pass("--seed 1799039033676454");
+}
