@@ -1,4 +1,4 @@
-//! A job is one simulated cluster: a seed of the search, or a part of the table of promises.
+//! A job is one simulated cluster: a seed of the search, a part of the table of promises, or a fixed scenario.
 //!
 //! The simulator takes over the process that it runs in. Each job therefore runs in a child process of this program,
 //! with an empty environment and directory. The child prints its report as JSON on standard output, and its timeline on
@@ -9,12 +9,14 @@ use std::fmt;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
 use cluster::text::shell_word;
 use multicast::safeguard::Safeguard;
 use rustix::process::{Resource, Rlimit, Signal, set_parent_process_death_signal, setrlimit};
 use serde::{Deserialize, Serialize};
 
 use crate::report::{self, Failure, Report};
+use crate::scenario::{self, Scenario};
 use crate::{search, table};
 
 /// A job's limit of processor time, which ends an endless loop. Unlike a timeout, it does not depend on the real
@@ -29,6 +31,8 @@ pub enum Job {
     Seed { seed: u64, steps: Option<Vec<usize>>, without: Option<Safeguard> },
     /// Plays a part of the table. With `is_sample`, each command is killed at only one of its steps.
     Table { part: table::Part, is_sample: bool },
+    /// Plays a fixed race.
+    Scenario(Scenario),
 }
 
 impl Job {
@@ -61,6 +65,7 @@ impl Job {
             report::record(filter, || match &self {
                 Job::Seed { seed, steps, .. } => search::play(*seed, steps.as_deref()),
                 Job::Table { part, is_sample } => table::play(part, *is_sample),
+                Job::Scenario(scenario) => scenario::play(*scenario),
             });
             0
         })
@@ -81,6 +86,9 @@ impl fmt::Display for Job {
             }
             Job::Table { part, is_sample } => {
                 write!(f, "--table {}{}", shell_word(&part.to_string()), if *is_sample { " --sample" } else { "" })
+            }
+            Job::Scenario(scenario) => {
+                write!(f, "--scenario {}", scenario.to_possible_value().ok_or(fmt::Error)?.get_name())
             }
         }
     }

@@ -2,10 +2,11 @@
 //!
 //! Servers and commands are real command lines of `globalfs`. They run in virtual time, and a seed decides every
 //! choice, so each failure can be replayed. A *promise* is the protection that was asked for a directory tree, such as
-//! copies in two regions. There are two kinds of scenario:
+//! copies in two regions. There are three kinds of run:
 //!
 //! - [`search`] draws a cluster and a sequence of commands and faults from a seed.
 //! - [`table`] plays every kind of promise against every command.
+//! - [`scenario`] plays a fixed race.
 //!
 //! See `docs/internals/simulated-clusters.md`.
 
@@ -17,6 +18,7 @@ mod host;
 mod job;
 mod mount;
 mod report;
+mod scenario;
 mod search;
 mod steps;
 mod table;
@@ -30,13 +32,14 @@ use clap::{ArgGroup, Parser};
 use multicast::safeguard::Safeguard;
 
 use crate::job::Job;
+use crate::scenario::Scenario;
 
 const EXIT_USAGE: u8 = 2;
 const EXIT_FAILED: u8 = 10;
 
 /// Runs whole clusters of the shipped program in virtual time.
 #[derive(Parser)]
-#[command(group(ArgGroup::new("mode").required(true).args(["seed", "seeds", "minutes", "table", "job"])))]
+#[command(group(ArgGroup::new("mode").required(true).args(["seed", "seeds", "minutes", "table", "scenario", "job"])))]
 #[command(after_help = "Examples:
   ./x sim cluster --minutes 10 --fresh       search on all processors
   ./x sim cluster --seed 7                   one cluster, with its timeline
@@ -56,7 +59,7 @@ struct Args {
     #[arg(long, requires = "seed")]
     shrink: bool,
     /// Switch a safeguard off, to see whether the search finds its fault; a wrong name lists all
-    #[arg(long, value_name = "SAFEGUARD", conflicts_with = "table", value_parser = safeguard_named)]
+    #[arg(long, value_name = "SAFEGUARD", conflicts_with_all = ["table", "scenario"], value_parser = safeguard_named)]
     without: Option<Safeguard>,
     /// Play this many seeds
     #[arg(long, value_name = "COUNT")]
@@ -76,6 +79,9 @@ struct Args {
     /// Kill each of the table's commands at only one of its steps
     #[arg(long, requires = "table")]
     sample: bool,
+    /// Play a fixed scenario, and print its timeline
+    #[arg(long, value_name = "NAME")]
+    scenario: Option<Scenario>,
     /// Add the commands' whole output and the processes' logs to a timeline, such as `info` or `warn,admin=debug`
     #[arg(long, value_name = "FILTER")]
     log: Option<String>,
@@ -116,6 +122,10 @@ fn run(args: &Args) -> Result<bool> {
             args.steps.clone()
         };
         return campaign::replay(&Job::Seed { seed, steps, without: args.without }, args.log.as_deref(), args.json);
+    }
+
+    if let Some(scenario) = args.scenario {
+        return campaign::replay(&Job::Scenario(scenario), args.log.as_deref(), args.json);
     }
 
     if let Some(name) = &args.table {

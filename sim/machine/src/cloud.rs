@@ -77,6 +77,12 @@ impl Bucket {
         at_once(objects.list(Some(&"blobs".into())).and_then(read).try_collect())
     }
 
+    /// The number of objects below `folder`.
+    pub fn count_objects(&self, folder: &str) -> usize {
+        let objects = self.0.lock().objects.clone();
+        at_once(objects.list(Some(&folder.into())).try_collect::<Vec<_>>()).len()
+    }
+
     /// Deletes the blobs, and leaves the bucket's stamp and the backup.
     pub fn delete_blobs(&self) {
         let objects = self.0.lock().objects.clone();

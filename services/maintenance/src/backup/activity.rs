@@ -38,6 +38,8 @@ const IDLE_BYTES_MAX: usize = 1 << 20;
 #[derive(Clone, Default)]
 pub(super) struct News {
     pub activity: Activity,
+    /// False until the global group's first answer, before which it is unknown whether other groups' writers rest.
+    pub is_known: bool,
     /// When the quiet span of the cluster, `activity.backed_up`, last grew.
     advanced: Option<Instant>,
 }
@@ -92,10 +94,12 @@ pub(super) async fn watch(
             if is_understood && let Ok(Some(activity)) = fetch(&client).await {
                 let known = news.borrow().clone();
                 let has_grown = activity.backed_up.until > known.activity.backed_up.until;
-                news.send_replace(News { activity, advanced: has_grown.then_some(began).or(known.advanced) });
+                let advanced = has_grown.then_some(began).or(known.advanced);
+                news.send_replace(News { activity, is_known: true, advanced });
             }
-        } else {
-            is_understood = matches!(fetch(&client).await, Ok(Some(_)));
+        } else if let Ok(activity) = fetch(&client).await {
+            is_understood = activity.is_some();
+            news.send_replace(News { activity: activity.unwrap_or_default(), is_known: true, advanced: None });
         }
 
         // No writer rests soon after a change, so the reports can then be rarer.

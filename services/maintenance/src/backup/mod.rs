@@ -88,12 +88,10 @@ pub async fn run(
             (Some(key), Ok(keys)) => {
                 let (cluster, groups) = (present.borrow().clone(), led.borrow().clone());
 
-                // Writers rest only to save the cost of requests, so without a cloud bucket no group is watched.
-                let has_cloud = cluster.regions.iter().any(|region| region.is_in_use() && !region.bucket.is_folder());
                 for group in groups {
                     let Watcher { news, is_current, task } = watchers.entry(group.id).or_default();
                     task.try_join_next();
-                    if has_cloud && task.is_empty() {
+                    if writers_can_rest(&cluster) && task.is_empty() {
                         task.spawn(activity::watch(
                             group.clone(),
                             client.clone(),
@@ -158,6 +156,11 @@ pub async fn progress(client: &Client) -> Result<Option<Backup>> {
         Ok(ReadAnswer::Backup(backup)) => Ok(backup.map(|backup| *backup)),
         _ => Err(Failure::new(ErrorKind::Other, "the global group cannot report on the backup: upgrade all nodes")),
     }
+}
+
+/// Writers rest only to save the cost of requests, so without a cloud bucket none does, and no group is watched.
+fn writers_can_rest(cluster: &Cluster) -> bool {
+    cluster.regions.iter().any(|region| region.is_in_use() && !region.bucket.is_folder())
 }
 
 /// The version of a bucket's record, while that says that the bucket has lost contents.

@@ -31,7 +31,7 @@ use partition_replica::backup::LogPosition;
 use partition_replica::{LedGroup, Records};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::activity::News;
 use super::archive::{Archive, Rest, Segment, blocking};
@@ -161,6 +161,8 @@ impl Writer {
 
     /// Runs until the replica ends.
     pub(super) async fn run(mut self, state: watch::Sender<State>) {
+        self.await_news().await;
+
         while let Some(position) = self.group.position().await {
             let began = Instant::now();
             let written = self.write(&position).await;
@@ -177,6 +179,15 @@ impl Writer {
             }
             state.send_replace(State { is_current, problem: found });
             sleep_until(began + pause).await;
+        }
+    }
+
+    /// Waits for the cluster's quiet span, which a new primary does not know yet. Beside a segment without that span,
+    /// a restore would take the groups that rest for stalled. If no news come, this group's reports do not reach the
+    /// global group either, and that ends the others' rest.
+    async fn await_news(&mut self) {
+        if super::writers_can_rest(&self.present.borrow()) {
+            let _ = timeout(SEGMENT_INTERVAL, self.news.wait_for(|news| news.is_known)).await;
         }
     }
 

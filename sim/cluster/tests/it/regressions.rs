@@ -198,3 +198,8 @@ fn running_mounts_learn_the_new_address_of_the_only_node() {
 fn remedy_for_a_surviving_tree_allows_for_a_link_from_outside() {
     expect_pass("--seed 1799039033676454");
 }
+
+#[test]
+fn group_that_rests_is_not_taken_for_stalled_beside_a_new_primary() {
+    expect_pass("--scenario new-primary-during-rest");
+}

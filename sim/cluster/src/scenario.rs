@@ -1,0 +1,67 @@
+//! Fixed scenarios for races that the search meets too rarely.
+//!
+//! A seed that has hit a short window of time misses it after the next change of any timing. A scenario waits for the
+//! event that opens the window, so it keeps testing the race.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+use sim_machine::cloud::Bucket;
+use sim_machine::kernel;
+
+use crate::fleet::Fleet;
+use crate::report::{Checked, note, require};
+
+/// The longest wait for a backup segment, which is more than a writer's longest rest.
+const SEGMENT_TIMEOUT: Duration = Duration::from_mins(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy, ValueEnum, Serialize, Deserialize)]
+pub enum Scenario {
+    /// All servers die just after a new primary has written to the backup of an idle cluster
+    NewPrimaryDuringRest,
+}
+
+pub fn play(scenario: Scenario) -> Checked {
+    match scenario {
+        Scenario::NewPrimaryDuringRest => new_primary_during_rest(),
+    }
+}
+
+/// The groups whose writers still rest have lost nothing, so the backup must not count as stalled.
+fn new_primary_during_rest() -> Checked {
+    let fleet = Fleet::init(2, "election = '1s'\nlag = '1m'\n")?;
+    let (us_bucket, eu_bucket) = (&fleet.buckets[0], &fleet.buckets[1]);
+    let eu_server = &fleet.servers[1];
+    fleet.operator().must("backup on --key-saved")?;
+
+    // Stop well into a rest, when the last segments are much older than a restore may lose.
+    sleep(Duration::from_mins(1));
+    await_segment(us_bucket)?;
+    sleep(Duration::from_secs(15));
+    let resting = us_bucket.count_objects("meta");
+    sleep(Duration::from_secs(15));
+
+    note(&eu_server.name, "restarts");
+    eu_server.machine.halt();
+    Fleet::boot(eu_server);
+    await_segment(eu_bucket)?;
+
+    note("", "all servers die");
+    fleet.servers.iter().for_each(|host| host.machine.halt());
+    require(us_bucket.count_objects("meta") == resting, "the scenario has missed the rest", "us")?;
+    fleet.operator().must("backup verify").map(drop)
+}
+
+/// Waits until the backup in `bucket` gets another object.
+fn await_segment(bucket: &Bucket) -> Checked {
+    let before = bucket.count_objects("meta");
+    let deadline = kernel::now() + SEGMENT_TIMEOUT;
+    while bucket.count_objects("meta") == before {
+        require(kernel::now() < deadline, "the backup does not advance", before)?;
+        sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
