@@ -100,7 +100,8 @@ fn region_that_is_down_costs_the_other_nothing_and_is_named() {
     switch_on(&cluster);
     await_backup(&cluster);
     cluster.process(&Part::Node("eu-1".into())).signal(Signal::STOP);
-    std::thread::sleep(Duration::from_secs(8));
+    let (code, said) = outcome(&cluster, &["backup", "verify"]);
+    assert!(code == 5 && said.contains("the cluster runs, but"), "a young backup that has stalled: {code} {said}");
     create(&cluster.path("us", "us/late"), &content(1)).unwrap();
     let segments = || [0, 1].map(|group| objects(&cluster.bucket("us"), group, ".log").len());
     let before = segments();
@@ -135,10 +136,8 @@ fn name_of_a_file_that_a_stalled_backup_lacks_is_a_named_loss_and_leads_to_no_ot
     fs::rename(cluster.path("eu", "eu/moved"), cluster.path("eu", "us/moved")).unwrap();
     fs::rename(cluster.path("eu", "us/old"), cluster.path("eu", "eu/old")).unwrap();
     fs::hard_link(cluster.path("eu", "eu/linked"), cluster.path("eu", "us/linked")).unwrap();
-    eventually("verify to notice the age", || {
-        let (code, said) = outcome(&cluster, &["backup", "verify"]);
-        (code == 5 && said.contains("the cluster runs, but")).then_some(())
-    });
+    let (code, said) = outcome(&cluster, &["backup", "verify"]);
+    assert!(code == 5 && said.contains("the cluster runs, but"), "the stall has only just begun: {code} {said}");
     cluster.lose_machines();
     exchange();
     both_name(&cluster, &[], "/us/linked");

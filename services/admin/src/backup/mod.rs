@@ -1,6 +1,7 @@
 //! Switches the backup on and off, reports on it, verifies it, and restores a cluster from it.
 
 mod blobs;
+mod freshness;
 mod predecessor;
 mod rebuild;
 mod replay;

@@ -23,7 +23,6 @@ use fs_client::connect::{self, ClientOptions};
 use health::status;
 use maintenance::backup::archive::{Archive, bucket_failure};
 use maintenance::backup::names::Lineage;
-use maintenance::backup::recovery_point::LOSS_MAX_S;
 use metadata::rows::backup;
 use metadata::rows::store::{BatchStore, Overlay};
 use metadata::wire::access::{Access, Secret};
@@ -31,11 +30,10 @@ use multicast::OrderState;
 use multicast::ids::GroupId;
 use multicast::levels::HISTORY_LEVEL;
 use net::{CertificateStatus, Role};
-use partition_replica::status::BackupAge;
 
 use super::rebuild::{self, Findings, Plan, Rebuilt, rebuild};
 use super::replay::scratch_failure;
-use super::{STATUS_TIMEOUT, predecessor};
+use super::{STATUS_TIMEOUT, freshness, predecessor};
 use crate::{config_file, identity, init};
 
 /// A finished restore.
@@ -58,10 +56,9 @@ pub async fn verify(file: &Cluster, plan: &Plan, progress: &Progress) -> Result<
 
 /// As [`verify`], with other files for asking the `running` nodes.
 pub async fn verify_beside(running: &Cluster, file: &Cluster, plan: &Plan, progress: &Progress) -> Result<Findings> {
-    // The buckets cannot show that all groups have stopped writing to them.
-    let (_, age) = ask_nodes(running).await;
+    let excessive_age = freshness::await_fresh(running, progress).await;
     let mut findings = rebuild(file, plan, progress).await?.findings;
-    findings.losses.extend(age.filter(|age| age.seconds > 2 * LOSS_MAX_S).map(|age| {
+    findings.losses.extend(excessive_age.map(|age| {
         let age = status::backup::describe(age);
         format!("the cluster runs, but {age}, so a restore may lose all since: see `globalfs backup status`")
     }));
@@ -78,7 +75,7 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
     }
 
     // Nodes that lack a quorum write no backup, but they still have their data.
-    let (running, _) = ask_nodes(file).await;
+    let running = running_nodes(file).await;
     if !running.is_empty() {
         return Err(still_running(&format!("these nodes answer: {}", running.join(", "))));
     }
@@ -186,13 +183,12 @@ fn overtaken(region: &str, sign: &str) -> Failure {
     Failure::new(ErrorKind::Conflict, problem)
 }
 
-/// The names of the nodes that answer, and the age of their backup. The certificates may be lost too.
-async fn ask_nodes(file: &Cluster) -> (Vec<String>, Option<BackupAge>) {
+/// The names of the nodes that answer. The certificates may be lost too.
+async fn running_nodes(file: &Cluster) -> Vec<String> {
     let Ok(options) = ClientOptions::tool(file, None, STATUS_TIMEOUT) else { return Default::default() };
     let asked = connect::with_client(file, &options, async |client| {
         let nodes = status::ask(client, file, STATUS_TIMEOUT).await;
-        let names = nodes.iter().filter(|node| node.answer.is_ok()).map(|node| node.name.to_owned()).collect();
-        Ok((names, status::backup::age(&status::views(file, &nodes))))
+        Ok(nodes.iter().filter(|node| node.answer.is_ok()).map(|node| node.name.to_owned()).collect())
     });
     asked.await.unwrap_or_default()
 }

@@ -16,14 +16,16 @@ use crate::fleet::{self, Fleet};
 use crate::host::Host;
 use crate::report::{Checked, note, require};
 
-/// `backup verify` passes while the backup is no older than this.
-const BACKUP_AGE_MAX: Duration = Duration::from_secs(21);
+/// What a restore may lose after `backup verify` has passed, according to the manual.
+const LOSS_MAX: Duration = Duration::from_secs(10);
+/// The time that the backup is given to catch up.
+const CATCH_UP: Duration = Duration::from_secs(25);
 
 pub fn restore(world: &mut World, random: &mut Rnd) -> Checked {
     // Usually let the backup catch up, so that the restore must bring back the files written so far.
     if random.chance(800) {
         world.await_calls();
-        sleep(BACKUP_AGE_MAX + Duration::from_secs(4));
+        sleep(CATCH_UP);
     }
     if random.chance(800) {
         let spare = new_spare(world)?;
@@ -85,7 +87,7 @@ fn replace_cluster(world: &mut World, random: &mut Rnd, spare: Host) -> Checked 
     sleep(Duration::from_millis(random.below(500)));
     note("", "all servers die");
     let old = world.halt_servers(|_| true);
-    world.model.lock().rely_on_backup(asked.saturating_sub(BACKUP_AGE_MAX));
+    world.model.lock().rely_on_backup(asked.saturating_sub(LOSS_MAX));
     world.model.lock().begin_loss("a restore");
 
     // In a cluster of `init`, each node keeps its name and moves to a new machine, so its address changes in the file.
