@@ -221,8 +221,7 @@ pub fn damage_bucket(world: &mut World, random: &mut Rnd) -> Checked {
             }
         };
         note("", format_args!("{kind} in {}", REGIONS[region]));
-        world.model.lock().begin_loss(kind);
-        world.model.lock().end_losses();
+        world.model.lock().damage_bucket(kind);
         if random.chance(150) {
             break;
         }

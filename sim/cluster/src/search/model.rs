@@ -85,6 +85,8 @@ pub struct Call {
     began: Duration,
     /// How many losses were over when the call began. Every other loss overlaps the call.
     losses: usize,
+    /// How many buckets had lost contents when the call began.
+    damaged_buckets: usize,
     /// The caller gives its file the tree's policy.
     pub obeys_policy: bool,
 }
@@ -99,6 +101,8 @@ pub struct Model {
     pub losses: Vec<&'static str>,
     /// How many of `losses` are over. The loss of a region lasts until its failover.
     losses_ended: usize,
+    /// How many of `losses` have hit only a bucket's contents.
+    damaged_buckets: usize,
     /// For each region that was lost or whose bucket was down, the time at which that outage ends. Until then, writers
     /// may do without the region.
     pub unavailable_until: BTreeMap<usize, Duration>,
@@ -146,7 +150,12 @@ impl Model {
     }
 
     pub fn begin_call(&self) -> Call {
-        Call { began: kernel::now(), losses: self.losses_ended, obeys_policy: true }
+        Call {
+            began: kernel::now(),
+            losses: self.losses_ended,
+            damaged_buckets: self.damaged_buckets,
+            obeys_policy: true,
+        }
     }
 
     /// Records the start of an overwrite. The new content may or may not arrive, and the file keeps at most the margin
@@ -180,8 +189,12 @@ impl Model {
             Some(_) => Reason::Promise,
         };
 
+        // A bucket that has lost contents stays available, but its copy may be one of the few that were made.
         let margin_max = promise.map_or(0, |promise| self.margin_max(promise, call.began));
-        match promise.map_or(0, |promise| promise.sync).checked_sub(new_losses).map(|margin| margin.min(margin_max)) {
+        let by_copies = margin_max.checked_sub(self.damaged_buckets - call.damaged_buckets);
+        let by_promise = promise.map_or(0, |promise| promise.sync).checked_sub(new_losses);
+
+        match by_copies.min(by_promise) {
             Some(margin) => self.files.insert(
                 path.into(),
                 File {
@@ -247,6 +260,13 @@ impl Model {
             file.margin -= 1;
             file.has_outlived_loss = true;
         }
+    }
+
+    /// Records that a bucket has lost contents. That loss is over at once.
+    pub fn damage_bucket(&mut self, kind: &'static str) {
+        self.begin_loss(kind);
+        self.end_losses();
+        self.damaged_buckets += 1;
     }
 
     /// Marks all losses so far as over, so that they do not count against calls that begin later.

@@ -203,3 +203,8 @@ fn remedy_for_a_surviving_tree_allows_for_a_link_from_outside() {
 fn group_that_rests_is_not_taken_for_stalled_beside_a_new_primary() {
     expect_pass("--scenario new-primary-during-rest");
 }
+
+#[test]
+fn file_that_was_written_while_a_bucket_was_down_survives_one_loss_fewer() {
+    expect_pass("--seed 1799051394645142");
+}
