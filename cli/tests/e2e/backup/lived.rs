@@ -326,3 +326,20 @@ fn removed_node_and_lost_region_leave_nothing_unaccounted() {
     let members = cluster.globalfs_ok(&["group", "list", "us"]);
     assert!(members.lines().any(|line| line.contains("us-2") && line.contains("voter")), "{members}");
 }
+
+#[test]
+fn backup_that_was_switched_off_but_not_deleted_does_not_pass() {
+    let cluster = Cluster::up(in_regions(&["us"]));
+    switch_on(&cluster);
+    let (backup, saved) = (cluster.bucket("us").join("meta"), cluster.folder().join("saved"));
+    // The writers' temporary files must not come and go during the copy.
+    cluster.process(&Part::Node("us-1".into())).signal(Signal::STOP);
+    copy_tree(&backup, &saved);
+    cluster.process(&Part::Node("us-1".into())).signal(Signal::CONT);
+    cluster.globalfs_ok(&["backup", "off", "--yes"]);
+    fs::remove_dir_all(&backup).unwrap();
+    fs::rename(&saved, &backup).unwrap();
+
+    let (code, said) = outcome(&cluster, &["backup", "verify"]);
+    assert!(code == 5 && said.contains("its backup is off"), "{code} {said}");
+}

@@ -9,6 +9,7 @@ use std::time::Duration;
 use cluster::config::Cluster;
 use cluster::progress::Progress;
 use fs_client::connect::{self, ClientOptions};
+use fs_client::{Client, GroupId};
 use health::status;
 use maintenance::backup::recovery_point::LOSS_MAX_S;
 use partition_replica::status::BackupAge;
@@ -19,31 +20,58 @@ use super::{POLL_INTERVAL, STATUS_TIMEOUT};
 /// The longest wait for a fresh backup. An older one is not waited for.
 const PATIENCE: Duration = Duration::from_secs(2 * LOSS_MAX_S);
 
-/// Waits until the backup is fresh. Returns its age if it stays behind, and `None` otherwise. Also returns `None` if no
-/// node reports on a backup, because the cluster or its certificates may be lost.
-pub(super) async fn await_fresh(running: &Cluster, progress: &Progress) -> Option<BackupAge> {
-    let began = Instant::now();
+/// What the global group says about the backup.
+#[derive(Clone, Copy)]
+enum Answer {
+    /// The buckets may still have a backup, for example after an interrupted `backup off`.
+    Off,
+    On(BackupAge),
+}
+
+/// Waits until the backup is fresh. Returns the loss that a restore risks if it stays behind, and `None` otherwise.
+/// Also returns `None` if no replica of the global group answers, because the cluster or its certificates may be lost.
+pub(super) async fn await_fresh(running: &Cluster, progress: &Progress) -> Option<String> {
     let options = ClientOptions::tool(running, None, STATUS_TIMEOUT).ok()?;
-    let waited = connect::with_client(running, &options, async |client| {
-        let ask = async || {
-            let nodes = status::ask(client, running, STATUS_TIMEOUT).await;
-            status::backup::age(&status::views(running, &nodes))
-        };
-        let Some(mut age) = ask().await else { return Ok(None) };
+    let waited = connect::with_client(running, &options, async |client| Ok(poll(client, running, progress).await));
+
+    let problem = match waited.await.ok()?? {
+        Answer::Off => "its backup is off".to_owned(),
+        Answer::On(age) => status::backup::describe(age),
+    };
+    Some(format!("the cluster runs, but {problem}, so a restore may lose all since: see `globalfs backup status`"))
+}
+
+/// Returns the last answer, unless the backup has become fresh or the first question got no answer.
+async fn poll(client: &Client, running: &Cluster, progress: &Progress) -> Option<Answer> {
+    let began = Instant::now();
+    let mut last = ask(client, running).await?;
+    let may_catch_up = |answer: Answer| matches!(answer, Answer::On(age) if age.seconds <= PATIENCE.as_secs());
+    if may_catch_up(last) {
         progress.step("waiting for the backup to reach the present");
+    }
 
-        while age.seconds <= PATIENCE.as_secs() && began.elapsed() < PATIENCE {
-            sleep(POLL_INTERVAL).await;
+    while may_catch_up(last) && began.elapsed() < PATIENCE {
+        sleep(POLL_INTERVAL).await;
 
-            // The answer is from after this instant, and its age is rounded down.
-            let asked_after_s = began.elapsed().as_secs();
-            let Some(reported) = ask().await else { continue };
-            if reported.is_restorable && reported.seconds < asked_after_s.min(LOSS_MAX_S) {
-                return Ok(None);
-            }
-            age = reported;
+        // The answer is from after this instant, and its age is rounded down.
+        let asked_after_s = began.elapsed().as_secs();
+        match ask(client, running).await {
+            Some(Answer::On(age)) if age.is_restorable && age.seconds < asked_after_s.min(LOSS_MAX_S) => return None,
+            Some(answer) => last = answer,
+            None => {}
         }
-        Ok(Some(age))
-    });
-    waited.await.ok()?
+    }
+    Some(last)
+}
+
+async fn ask(client: &Client, running: &Cluster) -> Option<Answer> {
+    let nodes = status::ask(client, running, STATUS_TIMEOUT).await;
+    let views = status::views(running, &nodes);
+    let global = views.iter().find(|view| view.group.id == GroupId::GLOBAL)?;
+
+    // A replica without a primary may be new, or may not have applied its log again after a restart.
+    match global.best?.backup {
+        Some(age) => Some(Answer::On(age)),
+        None => global.has_primary.then_some(Answer::Off),
+    }
 }

@@ -56,12 +56,9 @@ pub async fn verify(file: &Cluster, plan: &Plan, progress: &Progress) -> Result<
 
 /// As [`verify`], with other files for asking the `running` nodes.
 pub async fn verify_beside(running: &Cluster, file: &Cluster, plan: &Plan, progress: &Progress) -> Result<Findings> {
-    let excessive_age = freshness::await_fresh(running, progress).await;
+    let staleness = freshness::await_fresh(running, progress).await;
     let mut findings = rebuild(file, plan, progress).await?.findings;
-    findings.losses.extend(excessive_age.map(|age| {
-        let age = status::backup::describe(age);
-        format!("the cluster runs, but {age}, so a restore may lose all since: see `globalfs backup status`")
-    }));
+    findings.losses.extend(staleness);
     Ok(findings)
 }
 
