@@ -34,7 +34,7 @@ use crate::unfinished::Unfinished;
 
 const PAUSE: Duration = Duration::from_millis(200);
 /// A node that does not report its status within this time counts as down.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait out transient obstacles: an election, another membership change.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Every running node learns of a new group within this time.

@@ -22,11 +22,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub enum Scenario {
     /// All servers die just after a new primary has written to the backup of an idle cluster
     NewPrimaryDuringRest,
+    /// A server with its region's only replica of `global` is removed as lost
+    RemovalOfSoleReplica,
 }
 
 pub fn play(scenario: Scenario) -> Checked {
     match scenario {
         Scenario::NewPrimaryDuringRest => new_primary_during_rest(),
+        Scenario::RemovalOfSoleReplica => removal_of_sole_replica(),
     }
 }
 
@@ -53,6 +56,18 @@ fn new_primary_during_rest() -> Checked {
     fleet.servers.iter().for_each(|host| host.machine.halt());
     require(us_bucket.count_objects("meta") == resting, "the scenario has missed the rest", "us")?;
     fleet.operator().must("backup verify").map(drop)
+}
+
+/// The removal does not wait for a successor, so it must warn, but only of a replica that has no neighbour.
+fn removal_of_sole_replica() -> Checked {
+    const WARNING: &str = "has the only replica of group global";
+    let fleet = Fleet::set_up(&[3, 3], "", true)?;
+
+    let of_voter = fleet.operator().must("node remove us-3 --lost")?;
+    require(!of_voter.said().contains(WARNING), "a warning of a replica that has neighbours", of_voter.said())?;
+
+    let of_learner = fleet.operator().must("node remove eu-1 --lost")?;
+    require(of_learner.said().contains(WARNING), "no warning of a region's only replica", of_learner.said())
 }
 
 /// Waits until the backup in `bucket` gets another object.

@@ -9,12 +9,13 @@
 
 use std::time::Duration;
 
-use cluster::config::{Group, Node};
+use cluster::config::{Group, Node, Region};
 use cluster::error::Result;
+use health::status::{self, GroupView};
 use multicast::Membership;
 
 use crate::follow;
-use crate::operator::{Operator, TargetRole};
+use crate::operator::{Operator, STATUS_TIMEOUT, TargetRole};
 use crate::pending_removal::cancel_removal;
 
 const MEMBERS_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -74,6 +75,24 @@ pub(super) async fn prepare<'a>(
             newer = await_newer_members(operator, group, members.version) => members = newer?,
         }
     }
+}
+
+/// The names of the groups in which the node is the only member of its region, apart from members that do not answer.
+/// A removal that cannot wait for a successor leaves the region without these. Empty for a region that is not in use.
+pub(super) async fn sole_replicas(operator: &Operator<'_>, node: &Node) -> Vec<String> {
+    if !operator.cluster.region(&node.region).is_ok_and(Region::is_in_use) {
+        return Vec::new();
+    }
+
+    let reports = status::ask(operator.client, operator.cluster, STATUS_TIMEOUT).await;
+    let neighbours = reports.iter().filter(|report| report.region == node.region && report.name != node.name);
+    let answering = Vec::from_iter(neighbours.filter(|report| report.answer.is_ok()).map(|report| report.name));
+
+    let is_sole = |view: &GroupView<'_>| {
+        let members = Vec::from_iter(view.voters.iter().chain(&view.learners).map(String::as_str));
+        members.contains(&node.name.as_str()) && !members.iter().any(|member| answering.contains(member))
+    };
+    status::views(operator.cluster, &reports).into_iter().filter(is_sole).map(|view| view.group.name.clone()).collect()
 }
 
 /// Returns the member with the highest applied index among the other nodes of the region that answer.

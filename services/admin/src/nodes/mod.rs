@@ -227,7 +227,17 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
 
     // A stolen server must be locked out at once. The planner gives its replicas to others.
     if is_lost && operator.cluster.roster.is_some() {
-        let quorums = roster::check_dispensable(operator.client, operator.cluster, node, false).await?;
+        let checked = roster::check_dispensable(operator.client, operator.cluster, node, false);
+        let (quorums, sole_replicas) = tokio::join!(checked, departure::sole_replicas(operator, node));
+        let quorums = quorums?;
+
+        for group in sole_replicas {
+            operator.progress.warn(format!(
+                "{} has the only replica of group {group} in region {}, so a failover there can lose that group until \
+                 another server has caught up: see `globalfs group list`",
+                node.name, node.region
+            ));
+        }
         for group in &roster::of(operator.cluster)?.pinned {
             operator.progress.warn(format!(
                 "you choose the members of group {group}: if {} is one, use `globalfs group replace` or `group auto`",

@@ -262,6 +262,11 @@ impl Model {
         }
     }
 
+    /// Records that a region has lost its only replica of a group. Every file is still expected, with a lower margin.
+    pub fn lose_replica(&mut self) {
+        self.files.values_mut().for_each(|file| file.margin = file.margin.saturating_sub(1));
+    }
+
     /// Records that a bucket has lost contents. That loss is over at once.
     pub fn damage_bucket(&mut self, kind: &'static str) {
         self.begin_loss(kind);

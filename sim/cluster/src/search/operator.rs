@@ -187,6 +187,12 @@ fn heed_warnings(world: &World, done: &Done) {
     if done.said().contains("has no learner of group global") {
         world.model.lock().has_shrunk_global = true;
     }
+
+    // `node remove --lost` does not wait for another server of the region to catch up.
+    if done.said().contains("has the only replica of group") {
+        world.model.lock().lose_replica();
+    }
+    world.model.lock().has_shrunk_global |= done.said().contains("has the only replica of group global");
 }
 
 /// The values of the placeholders for one operator.

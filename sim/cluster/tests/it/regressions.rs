@@ -208,3 +208,9 @@ fn group_that_rests_is_not_taken_for_stalled_beside_a_new_primary() {
 fn file_that_was_written_while_a_bucket_was_down_survives_one_loss_fewer() {
     expect_pass("--seed 1799051394645142");
 }
+
+#[test]
+fn removal_of_a_lost_server_warns_of_its_regions_only_replica() {
+    expect_pass("--scenario removal-of-sole-replica");
+    expect_pass("--seed 1799051394645199");
+}
