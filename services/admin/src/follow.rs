@@ -151,6 +151,17 @@ pub async fn complete<'a>(operator: &Operator<'a>, waits: bool) -> Completion<'a
     complete_regions(operator, &following, waits).await
 }
 
+/// Adds the learners that one region with `follow = true` lacks, and waits for them. A failure is only a warning.
+pub(crate) async fn complete_region(operator: &Operator<'_>, region: &Region) {
+    let completion = complete_regions(operator, &[region], true).await;
+    for (group, node) in &completion.added {
+        operator.progress.step(format!("{} is a learner of group {}", node.name, group.name));
+    }
+    if let Some(problem) = completion.problem {
+        operator.progress.warn(problem);
+    }
+}
+
 /// Adds the learners that `regions` lack. A region or group that is down does not stop the others.
 async fn complete_regions<'a>(operator: &Operator<'a>, regions: &[&Region], waits: bool) -> Completion<'a> {
     let cluster = operator.cluster;

@@ -6,12 +6,15 @@
 use std::thread::sleep;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::ValueEnum;
+use fs_client::Durability;
 use serde::{Deserialize, Serialize};
 use sim_machine::cloud::Bucket;
 use sim_machine::kernel;
 
 use crate::fleet::Fleet;
+use crate::mount::Mount;
 use crate::report::{Checked, note, require};
 
 /// The longest wait for a backup segment, which is more than a writer's longest rest.
@@ -24,12 +27,15 @@ pub enum Scenario {
     NewPrimaryDuringRest,
     /// A server with its region's only replica of `global` is removed as lost
     RemovalOfSoleReplica,
+    /// A failover is repeated, because its substitute was down the first time
+    LateSubstitute,
 }
 
 pub fn play(scenario: Scenario) -> Checked {
     match scenario {
         Scenario::NewPrimaryDuringRest => new_primary_during_rest(),
         Scenario::RemovalOfSoleReplica => removal_of_sole_replica(),
+        Scenario::LateSubstitute => late_substitute(),
     }
 }
 
@@ -68,6 +74,33 @@ fn removal_of_sole_replica() -> Checked {
 
     let of_learner = fleet.operator().must("node remove eu-1 --lost")?;
     require(of_learner.said().contains(WARNING), "no warning of a region's only replica", of_learner.said())
+}
+
+/// The repetition says that the tree takes writes, so it must give the substitute the learners that it still lacks.
+fn late_substitute() -> Checked {
+    const FAILOVER: &str = "region failover ap --yes --list ~/failover.json --substitute sa";
+    let mut fleet = Fleet::set_up(&[1, 1, 1, 1], "", false)?;
+    let mount = Mount::start(&fleet.add_client(0)?, Durability::Call)?;
+    let (operator, ap_server, sa_server) = (fleet.operator(), &fleet.servers[2], &fleet.servers[3]);
+
+    // The operator's choice of voters pins the group, so the planner leaves it alone.
+    mount.make_directories("/ap/tree")?;
+    operator.must("data set /ap/tree --tree --regions ap,us,eu --sync 2")?;
+    operator.must("group promote ap us-1")?;
+    operator.must("group promote ap eu-1")?;
+
+    note("", "ap dies, and sa is down");
+    ap_server.machine.halt();
+    sa_server.machine.halt();
+    sleep(Duration::from_secs(5));
+    operator.run(FAILOVER)?.expect(&[0, 6])?;
+
+    Fleet::boot(sa_server);
+    sleep(Duration::from_secs(10));
+    operator.run(FAILOVER)?.expect(&[0, 6])?;
+
+    let created = mount.create("/ap/tree/file", Bytes::from_static(b"content"));
+    require(created.is_ok(), "a tree takes no writes after a failover", format!("{created:?}"))
 }
 
 /// Waits until the backup in `bucket` gets another object.

@@ -160,6 +160,12 @@ impl<'a> Suspension<'a> {
             // Only `global` must get its learner now. Any other group may be down with a second region, until that
             // region's failover.
             follow::prepare_promise(operator, &[substitute], &[GroupId::GLOBAL]).await?;
+
+            // An earlier run may have made it follow while its nodes were down. The planner adds no learner to a
+            // pinned group.
+            if substitute.follows() {
+                follow::complete_region(operator, substitute).await;
+            }
         }
         tell_groups(operator).await;
         Ok(())

@@ -117,6 +117,8 @@ pub struct Model {
     pub has_broken_promise: bool,
     /// An operator has removed replicas of `global`, so a single region may have its last replica.
     pub has_shrunk_global: bool,
+    /// An operator has chosen the members of a group, so the planner may leave that group alone.
+    pub has_pinned_group: bool,
     /// The latest failover has said that writes in a tree can fail, because a further region was down.
     pub was_warned_of_failing_writes: bool,
 }

@@ -183,6 +183,8 @@ fn heed_warnings(world: &World, done: &Done) {
         world.model.lock().withdraw("/");
     }
     world.model.lock().has_broken_promise |= done.said().contains("breaks the promise");
+    world.model.lock().has_pinned_group |= done.said().contains("leave the members of group");
+
     // A drain says this if the region's other servers cannot take its replica over.
     if done.said().contains("has no learner of group global") {
         world.model.lock().has_shrunk_global = true;

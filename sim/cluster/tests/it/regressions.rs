@@ -214,3 +214,8 @@ fn removal_of_a_lost_server_warns_of_its_regions_only_replica() {
     expect_pass("--scenario removal-of-sole-replica");
     expect_pass("--seed 1799051394645199");
 }
+
+#[test]
+fn repeated_failover_gives_its_substitute_the_missing_learners() {
+    expect_pass("--scenario late-substitute");
+}
