@@ -205,7 +205,8 @@ pub async fn run<'a>(
         topology::change(operator.client, file, mark_forced).await?;
 
         // The lost bucket may not answer for much longer, so no failure here may put off the rescue.
-        let suspended = plan.suspension.carry_out(&Operator { cluster: &marked, ..*operator }).await;
+        let marked_operator = Operator { cluster: &marked, ..*operator };
+        let suspended = plan.suspension.carry_out(&marked_operator).await;
         let tree = tree::reconcile(operator, client_options).await;
         // A forced replica has applied the rest of its log.
         let mut after = risk::assess(operator, client_options, region).await?;
@@ -213,7 +214,10 @@ pub async fn run<'a>(
         if rescued > 0 {
             after = risk::assess(operator, client_options, region).await?;
         }
-        suspended.map(|()| (tree, rescued, after))
+
+        suspended?;
+        plan.suspension.complete_substitute(&marked_operator).await;
+        Ok((tree, rescued, after))
     };
 
     let words = ["region", "failover", &region.name, "--yes"];

@@ -160,15 +160,17 @@ impl<'a> Suspension<'a> {
             // Only `global` must get its learner now. Any other group may be down with a second region, until that
             // region's failover.
             follow::prepare_promise(operator, &[substitute], &[GroupId::GLOBAL]).await?;
-
-            // An earlier run may have made it follow while its nodes were down. The planner adds no learner to a
-            // pinned group.
-            if substitute.follows() {
-                follow::complete_region(operator, substitute).await;
-            }
         }
         tell_groups(operator).await;
         Ok(())
+    }
+
+    /// Adds the learners that the substitute still lacks: an earlier run may have made it follow while its nodes were
+    /// down, and the planner adds no learner to a pinned group. This waits for each group that has no primary.
+    pub(super) async fn complete_substitute(&self, operator: &Operator<'_>) {
+        if let Some(substitute) = self.substitute.filter(|region| self.has_synced_trees() && region.follows()) {
+            follow::complete_region(operator, substitute).await;
+        }
     }
 }
 
