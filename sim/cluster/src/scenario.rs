@@ -11,7 +11,7 @@ use clap::ValueEnum;
 use fs_client::Durability;
 use serde::{Deserialize, Serialize};
 use sim_machine::cloud::Bucket;
-use sim_machine::kernel;
+use sim_machine::{kernel, network};
 
 use crate::fleet::Fleet;
 use crate::mount::Mount;
@@ -64,13 +64,18 @@ fn new_primary_during_rest() -> Checked {
     fleet.operator().must("backup verify").map(drop)
 }
 
-/// The removal does not wait for a successor, so it must warn, but only of a replica that has no neighbour.
+/// The removal does not wait for a successor, so it must warn, but only if no neighbour has the group's log.
 fn removal_of_sole_replica() -> Checked {
     const WARNING: &str = "has the only replica of group global";
     let fleet = Fleet::set_up(&[3, 3], "", true)?;
 
     let of_voter = fleet.operator().must("node remove us-3 --lost")?;
     require(!of_voter.said().contains(WARNING), "a warning of a replica that has neighbours", of_voter.said())?;
+
+    note("eu-2", "becomes a learner, but gets no log entry");
+    network::line(0, 1, |line| line.is_bulk_stalled = true);
+    fleet.operator().start("group add-learner global eu-2", "");
+    sleep(Duration::from_secs(3));
 
     let of_learner = fleet.operator().must("node remove eu-1 --lost")?;
     require(of_learner.said().contains(WARNING), "no warning of a region's only replica", of_learner.said())

@@ -77,8 +77,9 @@ pub(super) async fn prepare<'a>(
     }
 }
 
-/// The names of the groups in which the node is the only member of its region, apart from members that do not answer.
-/// A removal that cannot wait for a successor leaves the region without these. Empty for a region that is not in use.
+/// The names of the groups in which the node is the only member of its region, apart from members that do not answer or
+/// have applied nothing yet. A removal that cannot wait for a successor leaves the region without these. Empty for a
+/// region that is not in use.
 pub(super) async fn sole_replicas(operator: &Operator<'_>, node: &Node) -> Vec<String> {
     if !operator.cluster.region(&node.region).is_ok_and(Region::is_in_use) {
         return Vec::new();
@@ -86,11 +87,13 @@ pub(super) async fn sole_replicas(operator: &Operator<'_>, node: &Node) -> Vec<S
 
     let reports = status::ask(operator.client, operator.cluster, STATUS_TIMEOUT).await;
     let neighbours = reports.iter().filter(|report| report.region == node.region && report.name != node.name);
-    let answering = Vec::from_iter(neighbours.filter(|report| report.answer.is_ok()).map(|report| report.name));
+    let answering = Vec::from_iter(neighbours.filter_map(|report| report.answer.as_ref().ok()));
 
     let is_sole = |view: &GroupView<'_>| {
-        let members = Vec::from_iter(view.voters.iter().chain(&view.learners).map(String::as_str));
-        members.contains(&node.name.as_str()) && !members.iter().any(|member| answering.contains(member))
+        let is_member = |name: &String| view.voters.contains(name) || view.learners.contains(name);
+        let neighbours = answering.iter().filter(|neighbour| is_member(&neighbour.name));
+        let mut replicas = neighbours.flat_map(|neighbour| &neighbour.groups);
+        is_member(&node.name) && !replicas.any(|replica| replica.group == view.group.id.0 && replica.applied_index > 0)
     };
     status::views(operator.cluster, &reports).into_iter().filter(is_sole).map(|view| view.group.name.clone()).collect()
 }
