@@ -29,6 +29,8 @@ pub enum Scenario {
     RemovalOfSoleReplica,
     /// A failover is repeated, because its substitute was down the first time
     LateSubstitute,
+    /// The backup is verified while `global` is silent and another group takes writes
+    VerifyWithoutGlobal,
 }
 
 pub fn play(scenario: Scenario) -> Checked {
@@ -36,6 +38,7 @@ pub fn play(scenario: Scenario) -> Checked {
         Scenario::NewPrimaryDuringRest => new_primary_during_rest(),
         Scenario::RemovalOfSoleReplica => removal_of_sole_replica(),
         Scenario::LateSubstitute => late_substitute(),
+        Scenario::VerifyWithoutGlobal => verify_without_global(),
     }
 }
 
@@ -106,6 +109,23 @@ fn late_substitute() -> Checked {
 
     let created = mount.create("/ap/tree/file", Bytes::from_static(b"content"));
     require(created.is_ok(), "a tree takes no writes after a failover", format!("{created:?}"))
+}
+
+/// Only `global` could say that the backup is off. A restore would lose what the other groups commit meanwhile.
+fn verify_without_global() -> Checked {
+    let fleet = Fleet::init(2, "")?;
+    fleet.operator().must("backup on --key-saved")?;
+    fleet.operator().must("group remove-learner global eu-1")?;
+
+    note("", "the backup is switched off, but its objects stay");
+    let saved = Vec::from_iter(fleet.buckets.iter().map(Bucket::contents));
+    fleet.operator().must("backup off --yes")?;
+    fleet.buckets.iter().zip(&saved).for_each(|(bucket, contents)| bucket.reset_to(contents));
+
+    note("us-1", "dies with the only replica of global");
+    fleet.servers[0].machine.halt();
+    sleep(Duration::from_secs(30));
+    fleet.operator().run("backup verify")?.expect(&[5]).map(drop)
 }
 
 /// Waits until the backup in `bucket` gets another object.

@@ -26,10 +26,13 @@ enum Answer {
     /// The buckets may still have a backup, for example after an interrupted `backup off`.
     Off,
     On(BackupAge),
+    /// It has no primary to say so, while another group takes updates.
+    Unknown,
 }
 
 /// Waits until the backup is fresh. Returns the loss that a restore risks if it stays behind, and `None` otherwise.
-/// Also returns `None` if no replica of the global group answers, because the cluster or its certificates may be lost.
+/// Also returns `None` if no replica knows the backup's age and no group has a primary, because the cluster or its
+/// certificates may be lost.
 pub(super) async fn await_fresh(running: &Cluster, progress: &Progress) -> Option<String> {
     let options = ClientOptions::tool(running, None, STATUS_TIMEOUT).ok()?;
     let waited = connect::with_client(running, &options, async |client| Ok(poll(client, running, progress).await));
@@ -37,6 +40,7 @@ pub(super) async fn await_fresh(running: &Cluster, progress: &Progress) -> Optio
     let problem = match waited.await.ok()?? {
         Answer::Off => "its backup is off".to_owned(),
         Answer::On(age) => status::backup::describe(age),
+        Answer::Unknown => "group global has no primary, and the backup cannot advance without one".to_owned(),
     };
     Some(format!("the cluster runs, but {problem}, so a restore may lose all since: see `globalfs backup status`"))
 }
@@ -45,7 +49,11 @@ pub(super) async fn await_fresh(running: &Cluster, progress: &Progress) -> Optio
 async fn poll(client: &Client, running: &Cluster, progress: &Progress) -> Option<Answer> {
     let began = Instant::now();
     let mut last = ask(client, running).await?;
-    let may_catch_up = |answer: Answer| matches!(answer, Answer::On(age) if age.seconds <= PATIENCE.as_secs());
+    let may_catch_up = |answer: Answer| match answer {
+        Answer::Off => false,
+        Answer::On(age) => age.seconds <= PATIENCE.as_secs(),
+        Answer::Unknown => true,
+    };
     if may_catch_up(last) {
         progress.step("waiting for the backup to reach the present");
     }
@@ -70,8 +78,9 @@ async fn ask(client: &Client, running: &Cluster) -> Option<Answer> {
     let global = views.iter().find(|view| view.group.id == GroupId::GLOBAL)?;
 
     // A replica without a primary may be new, or may not have applied its log again after a restart.
-    match global.best?.backup {
+    match global.best.and_then(|best| best.backup) {
         Some(age) => Some(Answer::On(age)),
-        None => global.has_primary.then_some(Answer::Off),
+        None if global.has_primary => Some(Answer::Off),
+        None => views.iter().any(|view| view.has_primary).then_some(Answer::Unknown),
     }
 }

@@ -219,3 +219,8 @@ fn removal_of_a_lost_server_warns_of_its_regions_only_replica() {
 fn repeated_failover_gives_its_substitute_the_missing_learners() {
     expect_pass("--scenario late-substitute");
 }
+
+#[test]
+fn backup_does_not_pass_while_groups_run_without_global() {
+    expect_pass("--scenario verify-without-global");
+}
