@@ -38,6 +38,8 @@ pub(super) fn observe(cluster: &Cluster, nodes: &[NodeReport<'_>], registry: Opt
         let bucket = registry.map_or(BucketHealth::Unseen, |registry| of_bucket(region, nodes, registry));
         (region.number, RegionFacts { bucket_host: cluster.host_of_bucket(region).number, bucket })
     };
+    let is_silent = |region: &&Region| nodes.iter().all(|node| node.region != region.name || node.answer.is_err());
+
     Facts {
         now: TimeNs(nanoseconds(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())),
         lag_max_ns: nanoseconds(cluster.timeouts.lag),
@@ -48,6 +50,7 @@ pub(super) fn observe(cluster: &Cluster, nodes: &[NodeReport<'_>], registry: Opt
             .collect(),
         suspensions: cluster.suspensions(),
         has_older_writers: !status::older_clients(cluster, nodes).is_empty(),
+        silent_regions: cluster.regions.iter().filter(is_silent).map(|region| region.number).collect(),
     }
 }
 

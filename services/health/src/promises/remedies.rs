@@ -179,7 +179,8 @@ fn remedy_for_one(
         }
         (Finding::NoReplica(id, of), _) => {
             let lacks_quorum = facts.groups.get(id).is_some_and(|group| group.fate(|_| false) != Fate::Continues);
-            let advice = if lacks_quorum { "Start the nodes that are down, and run" } else { "" };
+            let needs_nodes = lacks_quorum || facts.silent_regions.contains(of);
+            let advice = if needs_nodes { "Start the nodes that are down, and run" } else { "" };
             Remedy::advice(advice).then(&["region", "follow", &region(of)])
         }
         (Finding::Uncovered(_), Holder::Tree(intent)) if intent.survival.is_some() => {
@@ -445,6 +446,14 @@ mod tests {
         let learner = Member { node: ReplicaId(2), region: EU, is_voter: false, is_up: true };
         let group = GroupFacts { members: vec![voter, learner], ..GroupFacts::default() };
         let facts = Facts { groups: [(HOME, group)].into(), ..Facts::default() };
+
+        let remedy = remedy_in(&cluster(1), &facts, &[Finding::NoReplica(HOME, AP)]);
+        assert_eq!(remedy.to_string(), "Start the nodes that are down, and run `globalfs region follow ap`.");
+    }
+
+    #[test]
+    fn silent_region_gets_no_replica_before_its_nodes_are_started() {
+        let facts = Facts { silent_regions: [AP].into(), ..Facts::default() };
 
         let remedy = remedy_in(&cluster(1), &facts, &[Finding::NoReplica(HOME, AP)]);
         assert_eq!(remedy.to_string(), "Start the nodes that are down, and run `globalfs region follow ap`.");

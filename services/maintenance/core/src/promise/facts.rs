@@ -22,6 +22,8 @@ pub struct Facts {
     pub groups: BTreeMap<GroupId, GroupFacts>,
     /// A connected client is too old to copy before it commits.
     pub has_older_writers: bool,
+    /// The regions in which no node answers.
+    pub silent_regions: BTreeSet<u16>,
     /// The regions that failovers have suspended, with their substitutes, according to the topology.
     pub suspensions: Suspensions,
 }
