@@ -109,9 +109,14 @@ impl Host {
 
     /// Runs a command, and repeats it a few times while its exit code is transient. The caller checks the last code.
     pub fn insist(&self, line: &str) -> Checked<Done> {
+        self.insist_until(line, |_| false)
+    }
+
+    /// As [`Host::insist`], but a result that `is_final` is not repeated, whatever its code.
+    pub fn insist_until(&self, line: &str, is_final: impl Fn(&Done) -> bool) -> Checked<Done> {
         for _ in 1..ATTEMPTS {
             match self.run(line)? {
-                done if TRANSIENT.contains(&done.code) => sleep(Duration::from_secs(3)),
+                done if TRANSIENT.contains(&done.code) && !is_final(&done) => sleep(Duration::from_secs(3)),
                 done => return Ok(done),
             }
         }

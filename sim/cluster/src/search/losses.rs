@@ -3,6 +3,7 @@
 //! They often run `doctor` just before the loss, so that the loss tests its verdict: the files of a promise that it has
 //! called kept must survive. A *failover* makes the cluster continue without a region, which may later *return*.
 
+use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use sim_machine::kernel;
 use super::world::World;
 use super::{checks, conditions, operator, work};
 use crate::fleet::{Fleet, REGIONS};
-use crate::host::{Host, eventually, items};
+use crate::host::{Done, Host, eventually, items};
 use crate::report::{Checked, note, require};
 
 /// The time in which a repeated failover, return or start of a mount must succeed.
@@ -124,12 +125,18 @@ fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize], dead: &[Hos
         }
     }
 
-    let dead = Vec::from_iter(dead.iter().map(|host| host.name.as_str())).join(",");
+    let mut given_up = BTreeSet::from_iter(dead.iter().filter(|_| regions.len() > 1).map(|host| host.name.clone()));
     for line in refused {
-        let line = if regions.len() > 1 && !dead.is_empty() { format!("{line} --give-up {dead}") } else { line };
         world.heal();
         eventually(PATIENCE, || {
-            let done = world.operator().run(&line)?;
+            let names = Vec::from_iter(given_up.iter().map(String::as_str)).join(",");
+            let option = if names.is_empty() { String::new() } else { format!("--give-up {names}") };
+            let done = world.operator().run(&format!("{line} {option}"))?;
+
+            // Replicas that lag may not know of a server's removal. The operator does, and cannot start it again.
+            let is_removed = |name: &&str| world.fleet.servers.iter().all(|host| host.name != *name);
+            given_up.extend(silent_nodes(&done.stderr).filter(is_removed).map(str::to_owned));
+
             // Two regions may have had the quorum together. The operator then accepts the losses of a recovery.
             if regions.len() > 1
                 && let Some(recovery) = advised_recovery(&done.stderr)
@@ -142,6 +149,12 @@ fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize], dead: &[Hos
     }
     world.model.lock().substitutes.extend(regions.iter().filter_map(|lost| Some((*lost, substitute?))));
     Ok(())
+}
+
+/// The nodes that a refused failover asks the operator to start or to give up.
+fn silent_nodes(message: &str) -> impl Iterator<Item = &str> {
+    let names = message.split_once("`--give-up ").and_then(|(_, advice)| advice.split('`').next());
+    names.into_iter().flat_map(|names| names.split(','))
 }
 
 /// The command that a failover advises if `global` has lost its quorum with another region.
@@ -160,17 +173,24 @@ fn bring_back(world: &mut World, region: usize, servers: Vec<Host>) -> Checked {
 
     let line = format!("region return {name} --discard --yes --json");
     let saving_line = format!("{line} --save ~/{}", world.fleet.fresh("saved-"));
-    let mut saving = world.operator().insist(&saving_line)?;
+    let has_returned = |done: &Done| done.json()["returned"] == true;
+    let mut saving = world.operator().insist_until(&saving_line, has_returned)?;
     // The failover may have discarded the removal of a server. The operator then repeats it, as the message says.
     while let Some(node) = silent_node(&saving.stderr).filter(|node| servers.iter().all(|host| host.name != *node)) {
         world.operator().insist(&format!("node remove {node} --lost"))?.expect(&[0])?;
         let removed = node.to_owned();
-        saving = world.operator().insist(&saving_line)?;
+        saving = world.operator().insist_until(&saving_line, has_returned)?;
         require(silent_node(&saving.stderr) != Some(&removed), "`region return` waits for a removed server", removed)?;
     }
 
+    // If that was the last server of another region, the return cannot add that region's learners, and says so.
+    let has_no_server = |other: &&usize| world.fleet.servers.iter().all(|host| host.region != **other);
+    let is_reported = |other: &usize| saving.stderr.contains(&format!("no node of region {} answers", REGIONS[*other]));
+    let is_incomplete = world.regions.iter().filter(has_no_server).any(is_reported);
+    let codes: &[u8] = if is_incomplete && has_returned(&saving) { &[0, 6] } else { &[0] };
+
     // A file cannot be saved if its blobs were lost with another bucket.
-    let done = saving.expect(&[0]).or_else(|_| eventually(PATIENCE, || world.operator().run(&line)?.expect(&[0])))?;
+    let done = saving.expect(codes).or_else(|_| eventually(PATIENCE, || world.operator().run(&line)?.expect(&[0])))?;
     let report = done.json();
     for path in items(&report["updates"]).filter_map(|update| update["path"].as_str()) {
         let is_intact =

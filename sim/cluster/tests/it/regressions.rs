@@ -224,3 +224,8 @@ fn repeated_failover_gives_its_substitute_the_missing_learners() {
 fn backup_does_not_pass_while_groups_run_without_global() {
     expect_pass("--scenario verify-without-global");
 }
+
+#[test]
+fn failover_gives_up_a_removed_server_that_a_lagging_replica_still_knows() {
+    expect_pass("--seed 1799054598302123");
+}
