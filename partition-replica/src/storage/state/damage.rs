@@ -27,8 +27,8 @@ fn rows(folder: &Path) -> Result<usize> {
     let mut found = 0;
     for number in 0..2000u32 {
         let value = state.row(&number.to_be_bytes())?;
+        found += usize::from(value.is_some());
         assert!(value.is_none_or(|value| value == vec![number as u8; 100]), "another value than was written");
-        found += 1;
     }
     Ok(found)
 }
@@ -41,14 +41,18 @@ fn flipped_bit_in_a_table_is_an_error_with_advice() {
     let mut tables = tables.filter(|path| path.extension().is_some_and(|end| end == "sst"));
     let table = tables.next().unwrap();
     let good = fs::read(&table).unwrap();
+    let mut errors = 0;
     for part in 1..10 {
         let mut bad = good.clone();
         bad[good.len() * part / 10] ^= 0x10;
         fs::write(&table, bad).unwrap();
-        let Err(error) = rows(folder.path()) else { continue };
+        let Err(error) = rows(folder.path()).map(|found| assert_eq!(found, 2000)) else { continue };
+        errors += 1;
         assert_eq!(error.class(), crate::error::ErrorClass::Corrupt, "{error}");
         assert!(error.to_string().contains("keep this node stopped"), "{error}");
     }
+    assert!(errors > 0);
+
     fs::write(&table, &good[..good.len() / 2]).unwrap();
     assert!(rows(folder.path()).is_err(), "half a table");
     fs::write(&table, good).unwrap();
