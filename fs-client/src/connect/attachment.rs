@@ -30,10 +30,11 @@ pub struct Attachment {
 }
 
 impl Attachment {
-    /// Checks the region's bucket; only a tenant waits for a node. Also returns warnings for the user.
+    /// Checks the region's bucket. Waits for no node, except that a tenant waits to be admitted. Also returns warnings
+    /// for the user.
     pub async fn connect(cluster: &Cluster, options: &ClientOptions) -> Result<(Attachment, Vec<String>)> {
         let (endpoint, wan) = super::endpoint(cluster, options)?;
-        // Helper clients with the same options must not share the session.
+        // Only this client inherits the previous process's session, not the helper clients with the same options.
         let config = ClientConfig { handover: options.handover, ..super::client_config(cluster, options) };
         let config = tenant::admitted(cluster, config, &endpoint, None).await?;
         let ring = Ring::new(endpoint.clone(), config.tenancy.clone().map_or(Asker::Mount, Asker::Tenant));
@@ -51,8 +52,9 @@ impl Attachment {
         Ok((attachment, warnings))
     }
 
-    /// Passes the topology's rules to the file system: suspensions, the groups of surviving trees, and the rules that
-    /// place new directories. A tenant may not name a group, so its directories inherit their placement instead.
+    /// Passes the topology's rules to the file system: the lost regions for which writers no longer wait, the groups of
+    /// trees with `--survive`, and the rules of `place auto`, which choose a group for each new directory at some
+    /// depth. A tenant may not name a group, so its directories inherit their placement instead.
     fn learn_rules(&self, cluster: &Cluster) {
         self.client.fs().writes().set_suspensions(cluster.suspensions());
         let surviving = cluster.groups.iter().filter(|group| !group.survives.is_empty());

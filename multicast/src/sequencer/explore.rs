@@ -57,6 +57,7 @@ impl Sequencer {
         }
     }
 
+    /// The commands that still wait, each with its largest known timestamp and the groups whose timestamps it lacks.
     /// See [`crate::Core::wait_queue`].
     pub(crate) fn wait_queue(&self) -> WaitQueue {
         let held = self.held.iter().map(|(&id, held)| Waiter { id, bound: held.timestamp, lacks: Vec::new() });
@@ -98,6 +99,8 @@ impl Sequencer {
                 remote.contribution.as_ref().map(|contribution| &contribution.value).hash(state);
             }
         }
+
+        // The timestamps that came before their commands.
         self.early.len().hash(state);
         for (id, early) in &self.early {
             (id, early.binding, &early.timestamps).hash(state);

@@ -1,4 +1,4 @@
-//! Any rows as the ordering's state: refused or taken, and what is taken says the same when it is written again.
+//! Loads arbitrary rows as the ordering's state. They may be refused, but neither loading nor reading may panic.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -40,7 +40,7 @@ impl FileCopy {
     }
 
     /// Returns true if the file needs no work, and then counts it in the report as ignored or unchanged.
-    pub fn settle(&mut self, state: &State) -> bool {
+    pub fn count_if_done(&mut self, state: &State) -> bool {
         if state.leaves_out(self.entry.kind) {
             let what = if self.entry.kind == Kind::Special { "a device, pipe or socket" } else { "a symbolic link" };
             state.progress.warn(format_args!("{:?} is {what}, and is left out", String::from_utf8_lossy(&self.path)));

@@ -176,25 +176,25 @@ impl Job {
 
         let list_target =
             async { if let (Some(into), false) = (&into, self.is_new) { into.list().await } else { Ok(Vec::new()) } };
-        let (entries, old) = tokio::try_join!(from.list(), list_target)?;
+        let (entries, existing) = tokio::try_join!(from.list(), list_target)?;
         // Only a large listing keeps its permit until the job ends.
-        let _turn = (entries.len() + old.len() > SMALL_LISTING).then_some(turn);
+        let _turn = (entries.len() + existing.len() > SMALL_LISTING).then_some(turn);
 
-        // Pair each source entry with its copy and its obstacle, and take both out of `old`. What remains there is
+        // Pair each source entry with its copy and its obstacle, and take both out of `unpaired`. The rest is
         // surplus. The key includes the kind, because in a bucket a name can be an object and a prefix at once.
-        let mut old: BTreeMap<_, _> =
-            old.into_iter().map(|entry| ((entry.name.clone(), entry.is_directory()), entry)).collect();
+        let mut unpaired: BTreeMap<_, _> =
+            existing.into_iter().map(|entry| ((entry.name.clone(), entry.is_directory()), entry)).collect();
         let pair = |entry: Entry| {
             let path = join(&self.path, &entry.name);
             // A source entry that is left out, such as a device, pairs only with an entry of its own kind. Any other
             // entry of that name is surplus.
             let mut take = |is_directory| {
                 let key = (entry.name.clone(), is_directory);
-                let is_paired = !state.leaves_out(entry.kind) || old.get(&key)?.kind == entry.kind;
-                is_paired.then(|| old.remove(&key)).flatten()
+                let is_paired = !state.leaves_out(entry.kind) || unpaired.get(&key)?.kind == entry.kind;
+                is_paired.then(|| unpaired.remove(&key)).flatten()
             };
-            let (old, obstacle) =
-                (take(entry.is_directory()), state.is_posix.then(|| take(!entry.is_directory())).flatten());
+            let old = take(entry.is_directory());
+            let obstacle = state.is_posix.then(|| take(!entry.is_directory())).flatten();
             let item = FileCopy::new(from.clone(), entry, into.clone(), path, old);
             async move { (item.await, obstacle) }
         };
@@ -204,7 +204,7 @@ impl Job {
             state.check_running()?;
             match item.entry.is_directory() {
                 true if item.old.is_some() => below.push(Job::below(item, false)),
-                false if item.settle(state) => {}
+                false if item.count_if_done(state) => {}
                 _ => work.push((item, obstacle.map(Box::new))),
             }
         }
@@ -213,7 +213,7 @@ impl Job {
         state.expect_bytes(work.iter().map(|(item, _)| item.bytes_to_copy()).fold(0, u64::saturating_add));
 
         // A read-only directory is made writable only if `finish` will set its mode again.
-        let gets_mode = !self.path.is_empty() && self.source.entry.as_ref().is_some_and(|entry| entry.owner.is_some());
+        let gets_mode = !self.path.is_empty() && self.source.entry.as_ref().is_some_and(Entry::has_posix_attributes);
         let mut has_changed = false;
         if let Some(into) = into.as_ref().filter(|_| gets_mode && !work.is_empty() && !state.options.dry_run) {
             has_changed = into.make_writable().await;
@@ -223,7 +223,7 @@ impl Job {
         let Some(into) = into else { return Ok((below, None)) };
         // Temporary files that a killed run has left are removed even without `--delete`.
         let (leftovers, entries): (Vec<_>, _) =
-            old.into_values().partition(|entry| entry.name.starts_with(TEMPORARY_PREFIX.as_bytes()));
+            unpaired.into_values().partition(|entry| entry.name.starts_with(TEMPORARY_PREFIX.as_bytes()));
         if !state.options.dry_run {
             for leftover in &leftovers {
                 has_changed |= into.remove(leftover).await.is_ok();
@@ -257,11 +257,13 @@ impl Job {
             } else if path.len() > PATH_BYTES_MAX || (state.is_posix && name.len() > NAME_BYTES_MAX) {
                 format!("a name may have {NAME_BYTES_MAX} bytes, and a path {PATH_BYTES_MAX}")
             } else if std::mem::replace(&mut previous, name.clone()) == name && state.is_posix {
+                // The entries are sorted, so those of one name are adjacent.
                 "this object has the name of a directory: rename it in its bucket".into()
             } else {
                 return true;
             };
-            state.check::<()>(&path, Err(io::Error::new(io::ErrorKind::InvalidFilename, problem))).is_some()
+            state.check::<()>(&path, Err(io::Error::new(io::ErrorKind::InvalidFilename, problem)));
+            false
         });
         entries
     }
@@ -307,7 +309,7 @@ impl Job {
         let (Some(original), Some(Place { parent, entry: Some(copy) })) = (&self.source.entry, &self.target) else {
             return Ok(());
         };
-        if !state.is_posix || original.owner.is_none() || (!self.is_new && self.path.is_empty()) {
+        if !state.is_posix || !original.has_posix_attributes() || (!self.is_new && self.path.is_empty()) {
             return Ok(());
         }
         let is_untouched = !self.is_new && !has_changed;
@@ -345,7 +347,7 @@ impl Surplus {
         let Some(top) = &state.top else { return Ok(()) };
         state.check_running()?;
         let has_time = state.is_posix && !state.options.dry_run && !self.path.is_empty();
-        let original = self.original.filter(|original| has_time && original.owner.is_some());
+        let original = self.original.filter(|original| has_time && original.has_posix_attributes());
         let dir = descend(top, &self.path).await?;
         let has_other_mode = original.is_some() && dir.make_writable().await;
         remove_all(state, &dir, &self.path, self.entries).await;

@@ -198,7 +198,7 @@ async fn follow(root: Dir, mut names: &[Bytes]) -> io::Result<(Place, &[Bytes])>
 async fn copy_file(state: &State, from: Dir, entry: Entry, path: Bytes) -> io::Result<()> {
     let old = if let Some(top) = &state.top { top.lookup(&path).await? } else { None };
     let mut file = FileCopy::new(from, entry, state.top.clone(), path, old).await;
-    if state.options.filter.admits(&file.entry.name, false) && !file.settle(state) {
+    if state.options.filter.admits(&file.entry.name, false) && !file.count_if_done(state) {
         if file.from.is_encrypted() && state.top.as_ref().is_some_and(|top| !top.is_encrypted()) {
             state.warn_of_plain_text(&file.path);
         }

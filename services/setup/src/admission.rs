@@ -257,7 +257,7 @@ fn add_server(
 
     // A region's first server leaves a chore, which gives the region a group of its own.
     if topology.nodes.iter().all(|node| node.region != region) {
-        topology.roster.get_or_insert_default().chores.push(Chore::Open(region.into()));
+        topology.roster.get_or_insert_default().chores.push(Chore::CreateRegionGroup(region.into()));
     }
 
     let replaced = predecessor(topology, token, application);

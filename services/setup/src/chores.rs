@@ -26,8 +26,8 @@ pub async fn begin(client: &Client, file: &Cluster) -> Result {
     let Some(own) = &file.enrolment else { return Ok(()) };
     let key = file.identity(Role::Node, &own.machine.name)?.facts()?.serial;
     let chores = match file.volume.restored {
-        Some(_) => vec![Chore::Recount],
-        None => vec![Chore::Open(own.region.clone()), Chore::Found],
+        Some(_) => vec![Chore::RepairQuotas],
+        None => vec![Chore::CreateRegionGroup(own.region.clone()), Chore::ApplyDefaults],
     };
     let first = Roster {
         machines: [(key.to_string(), own.machine.clone())].into(),
@@ -61,7 +61,7 @@ pub fn is_due(chore: &Chore, cluster: &Cluster, view: &View) -> bool {
     match chore {
         // A new group needs one server. After a restore the region's group exists elsewhere, and must not lose voters
         // by moving.
-        Chore::Open(region) => {
+        Chore::CreateRegionGroup(region) => {
             let planned = cluster.group(region).ok().filter(|group| !view.pinned.contains(&group.id));
             let group = planned.and_then(|group| view.groups.get(&group.id));
             ready_in(cluster, view, region).len() >= group.map_or(1, |group| group.members.voters().count())
@@ -75,7 +75,7 @@ pub fn is_due(chore: &Chore, cluster: &Cluster, view: &View) -> bool {
             // Wait for several servers, so that the group does not depend on the first one that is up.
             ready_in(cluster, view, region).len() >= cluster.nodes.iter().filter(may_vote).count().min(REDUNDANT_VOTERS)
         }
-        Chore::Found | Chore::Recount => true,
+        Chore::ApplyDefaults | Chore::RepairQuotas => true,
     }
 }
 
@@ -83,13 +83,13 @@ pub fn is_due(chore: &Chore, cluster: &Cluster, view: &View) -> bool {
 pub async fn run(operator: &Operator<'_>, chore: &Chore, view: &View) -> Result {
     let Operator { client, cluster, progress, .. } = *operator;
     match chore {
-        Chore::Found => {
+        Chore::ApplyDefaults => {
             let rule = place::auto::Plan { path: "/", regions: &[], depth: Some(1), creates: false, is_dry_run: false };
             place::auto::set(client, cluster, &rule, progress).await?;
             history::switch_on(client, cluster, None, progress).await?;
             backup::switch_on(client, cluster, true, progress).await?;
         }
-        Chore::Open(region) => open(operator, cluster.region(region)?, view).await?,
+        Chore::CreateRegionGroup(region) => create_region_group(operator, cluster.region(region)?, view).await?,
         Chore::Copy(add) => {
             let plan = data::set::Plan {
                 path: "/",
@@ -103,7 +103,7 @@ pub async fn run(operator: &Operator<'_>, chore: &Chore, view: &View) -> Result 
             data::set::run(client, cluster, &plan, progress).await?;
         }
         Chore::MoveBack { group, region } => move_back(operator, group, region, view).await?,
-        Chore::Recount => quota::repair(client, cluster, progress).await?,
+        Chore::RepairQuotas => quota::repair(client, cluster, progress).await?,
     }
     roster::note(client, cluster, |roster| roster.finish(chore)).await
 }
@@ -126,7 +126,7 @@ async fn move_back(operator: &Operator<'_>, group: &str, region: &str, view: &Vi
 
 /// Gives a region a group of the same name, and adds it to the root's placement rule. If the group has been founded in
 /// other regions, as after a restore, it is only moved here.
-async fn open(operator: &Operator<'_>, Region { name, .. }: &Region, view: &View) -> Result {
+async fn create_region_group(operator: &Operator<'_>, Region { name, .. }: &Region, view: &View) -> Result {
     let Operator { client, cluster, .. } = *operator;
     let file = &Cluster::load(&cluster.file)?;
     let founder = match cluster.group(name) {
@@ -138,7 +138,8 @@ async fn open(operator: &Operator<'_>, Region { name, .. }: &Region, view: &View
     };
     let group = founding::found(operator, file, name, &founder, false).await?.group(name)?.id;
 
-    // The group has the root's policy, so unlike `place auto` this need not walk the tree.
+    // Record the group in the root's intent, for the backup and the judge. The group has the root's policy, so unlike
+    // `place auto` this need not walk the tree.
     let root = client.fs().table().directory(InodeId::ROOT);
     client.fs().trees().note_groups(root, &[group].into()).await.map_err(client_failure)?;
     let extend = |next: &mut Topology, _| {

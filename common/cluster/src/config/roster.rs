@@ -155,13 +155,16 @@ impl Token {
 #[serde(rename_all = "snake_case")]
 pub enum Chore {
     /// Switch history and the backup on, and keep each new top-level directory in its creator's region.
-    Found,
+    #[serde(rename = "found")]
+    ApplyDefaults,
     /// Give this region a group of its own.
-    Open(String),
+    #[serde(rename = "open")]
+    CreateRegionGroup(String),
     /// Copy all contents to these regions.
     Copy(Vec<String>),
     /// Repair the quotas after a restore.
-    Recount,
+    #[serde(rename = "recount")]
+    RepairQuotas,
     /// Move a group back after a failover. It is stored in [`Roster::displaced`].
     #[serde(skip)]
     MoveBack {
@@ -175,11 +178,11 @@ pub enum Chore {
 impl fmt::Display for Chore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Chore::Found => write!(f, "switching history and the backup on"),
-            Chore::Open(region) => write!(f, "preparing region {region}"),
+            Chore::ApplyDefaults => write!(f, "switching history and the backup on"),
+            Chore::CreateRegionGroup(region) => write!(f, "preparing region {region}"),
             Chore::Copy(regions) => write!(f, "starting the copies between {}", regions.join(" and ")),
             Chore::MoveBack { group, region } => write!(f, "moving group {group} back to {region}"),
-            Chore::Recount => write!(f, "repairing the quotas"),
+            Chore::RepairQuotas => write!(f, "repairing the quotas"),
         }
     }
 }

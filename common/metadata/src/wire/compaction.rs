@@ -5,7 +5,7 @@
 //! only if it still has the bytes that the compactor has read, so writers neither wait for a compactor nor starve it.
 //!
 //! Writes note in a [`Candidate`](crate::rows::compaction::Candidate) row that their file may need this. Those rows are
-//! hints, except for the count of tails.
+//! only hints to the compactor, but writes rely on their count of tails to keep to [`TAIL_ROWS_MAX`].
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -14,7 +14,8 @@ use crate::wire::copies::StoredBlob;
 use crate::wire::types::{BlobId, NodeRef, TimeNs};
 use crate::wire::values::Source;
 
-/// Most inline bytes of a file with tails. No volume's inline limit is higher, so moves and released mounts cope.
+/// Most inline bytes of a file with tails. A volume's inline limit may be as high, so inode moves and the mounts of
+/// older releases already handle this much.
 pub const TAIL_BYTES_MAX: u32 = 64 << 10;
 /// Most inline rows of a file with tails.
 pub const TAIL_ROWS_MAX: u32 = 256;
@@ -40,7 +41,7 @@ pub struct Wear {
 /// keeps it for as long as the tail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedFile {
-    /// Its writer's region. A put would have stored it there, besides the regions of its policies.
+    /// Its writer's region. The blob must go to that region's bucket, and to those of the file's policies.
     pub origin: u16,
     /// The time of its commit, from which its copies are owed.
     pub since: TimeNs,
@@ -53,7 +54,8 @@ pub struct Rewrite {
     pub node: NodeRef,
     /// The bytes of `ranges`, back to back.
     pub blob: StoredBlob,
-    /// The regions that have the blob, ascending. Nothing moves unless they include its origin and the file's policies.
+    /// The regions that have the blob, ascending. Nothing moves unless they include the blob's origin and the regions
+    /// of the file's policies.
     pub places: Vec<u16>,
     /// Ascending and not overlapping. None at all only discards the blob.
     pub ranges: Vec<MovedRange>,

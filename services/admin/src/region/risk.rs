@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use cluster::config::topology::KnownLog;
 use cluster::config::{Group, Node, Region};
 use cluster::error::{ErrorKind, OrKind, Result};
 use cluster::text::{counted, escaped};
@@ -126,11 +127,12 @@ pub struct Horizon<'a> {
 impl<'a> Horizon<'a> {
     fn of(one: &Standing<'a>, region: &Region) -> Option<Horizon<'a>> {
         let (group, survivor) = (one.group.name.as_str(), &one.outside.first()?.1);
-        let forced = region.lost.as_ref().and_then(|lost| Some((lost, *lost.known_until_ns.get(group)?)));
-        let (time_ns, silence_seconds, later_entries) = match forced {
+        let failed_over = region.lost.as_ref().and_then(|lost| Some((lost, *lost.known_until_ns.get(group)?)));
+        let (time_ns, silence_seconds, later_entries) = match failed_over {
             Some((lost, time_ns)) => {
-                let both = one.inside.first().zip(lost.known_logs.get(group));
-                (time_ns, None, both.map(|((_, old), known)| old.last_index.saturating_sub(known.end.2)))
+                let known_index = lost.known_logs.get(group).map(|KnownLog { end: (_, _, index), .. }| *index);
+                let old_index = one.inside.first().map(|(_, old)| old.last_index);
+                (time_ns, None, old_index.zip(known_index).map(|(old, known)| old.saturating_sub(known)))
             }
             None if one.has_quorum => return None,
             None => (survivor.time_ns, Some(survivor.silence_ms / 1000), one.behind()),
@@ -170,7 +172,8 @@ pub(super) async fn standings<'a>(operator: &Operator<'a>, region: &Region) -> V
         replicas.sort_by_key(|(_, replica)| std::cmp::Reverse((log_end(replica), replica.applied_index)));
         let (mut outside, mut inside): (Vec<_>, Vec<_>) = replicas.into_iter().partition(|(node, _)| survives(node));
         inside.retain(|(node, _)| node.region == region.name);
-        // A replica that was only begun, or is removed from its group, has no state to continue from.
+        // A replica that was only begun, or is removed from its group, has no state to continue from. One that did
+        // not report its status in time names no members, but may well have the state.
         outside.retain(|(node, replica)| {
             replica.role == ReplicaRole::Late || replica.members.iter().any(|member| member.node == node.id.0)
         });
@@ -213,9 +216,13 @@ async fn assess_with<'a>(
     departs: bool,
 ) -> Result<Risk<'a>> {
     let (cluster, standings) = (operator.cluster, standings(operator, region).await);
+
+    // The regions whose copies do not count, because their buckets are lost or left.
     let mut gone = cluster.buckets_gone_with(region);
     gone.extend(departs.then_some(region.number));
-    // The bucket stays with its host, so only the blobs that are recorded for this region are concerned.
+
+    // A guest uses the bucket of another region, its host. That bucket stays when the guest leaves, so only the blobs
+    // that are recorded for the guest are concerned.
     let is_guest = departs && cluster.host_of_bucket(region).number != region.number;
     let is_concerned = |other: u16| if is_guest { other == region.number } else { gone.contains(&other) };
 
@@ -225,6 +232,7 @@ async fn assess_with<'a>(
     let (mut names, counter) = (CrossCheck::<Spill>::default(), operator.progress.count("rows"));
     let mut blobs: BTreeMap<BlobId, (StoredBlob, Holders)> = BTreeMap::new();
     let (mut inodes, mut policies) = (BTreeSet::new(), BTreeSet::new());
+    // The files that depend on copies which are recorded elsewhere. Those copies are looked for after the survey.
     let mut reliances = Reliances::default();
     for Standing { group, outside, inside, .. } in &standings {
         // A loss is judged by what the others know. A departure must not miss the files that a learner lacks.
@@ -243,7 +251,7 @@ async fn assess_with<'a>(
                 let reliance = Reliance { blob, file: ino, span: past.take(), regions };
                 // A blob that was lost before does not concern this region.
                 match places.wanted().any(is_concerned) {
-                    true if reliance.regions.is_empty() => hold(&mut blobs, reliance),
+                    true if reliance.regions.is_empty() => mark_at_risk(&mut blobs, reliance),
                     true => reliances.add(&reliance)?,
                     false => {}
                 }
@@ -267,7 +275,7 @@ async fn assess_with<'a>(
     // A blob whose recorded copies are missing from the other buckets is at risk too.
     let (store, mut problems) = (connect::store_unchecked(cluster, client_options, None)?, Vec::new());
     let Doubts { missing, unconfirmed, errors } = reliances.confirm(&store, &counter).await?;
-    missing.into_iter().for_each(|reliance| hold(&mut blobs, reliance));
+    missing.into_iter().for_each(|reliance| mark_at_risk(&mut blobs, reliance));
     let unlisted = errors.iter().filter(|_| unconfirmed > 0);
     problems.extend(unlisted.map(|(other, error)| {
         format!("the copies in the bucket of {} cannot be confirmed: {error}", region_name(cluster, *other))
@@ -308,7 +316,7 @@ async fn assess_with<'a>(
 }
 
 /// Records that a blob is at risk, and which present file or past version needs it.
-fn hold(blobs: &mut BTreeMap<BlobId, (StoredBlob, Holders)>, Reliance { blob, file, span, .. }: Reliance) {
+fn mark_at_risk(blobs: &mut BTreeMap<BlobId, (StoredBlob, Holders)>, Reliance { blob, file, span, .. }: Reliance) {
     let (_, holders) = blobs.entry(blob.id).or_insert_with(|| (blob, Holders::default()));
     holders.files.extend(span.is_none().then_some(file));
     holders.spans.extend(span);
@@ -337,7 +345,8 @@ pub(super) fn newest_primary<'s, N>(
     primaries.max_by_key(|(_, replica)| replica.ballot_round)
 }
 
-/// Removes the blobs that a bucket has after all: copies that were not reported yet, seeds, and rescued ones.
+/// Removes the blobs that a bucket has after all: copies that were not reported yet, were put there by hand, or
+/// were rescued.
 async fn strike_found<T>(
     store: &BlobStore,
     region: &Region,
@@ -378,7 +387,9 @@ impl Risk<'_> {
     pub fn may_be_ahead(&self, region: &Region) -> bool {
         self.horizons(region).0.iter().any(|horizon| match (horizon.silence_seconds, horizon.later_entries) {
             (Some(silence), Some(later)) => later > 0 && silence >= SILENCE_MIN_S,
+            // The region does not answer, so before a failover it may have anything.
             (silence, None) => silence.is_some(),
+            // The failover has happened, and `region return` deals with the later entries.
             (None, Some(_)) => false,
         })
     }

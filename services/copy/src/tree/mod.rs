@@ -78,6 +78,11 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Whether the entry is in a file system. In a bucket it has no owner or mode.
+    pub fn has_posix_attributes(&self) -> bool {
+        self.owner.is_some()
+    }
+
     pub fn is_directory(&self) -> bool {
         self.kind == Kind::Directory
     }

@@ -4,6 +4,9 @@
 //! zeros, or bytes that are stored *inline* in the metadata. A *tail* is an inline piece that may exceed the volume's
 //! inline limit until it is moved into a blob. A write whose inline bytes do not fit is refused as `Stale` with the
 //! file's attributes, and its client then sends them as a blob.
+//!
+//! A *log-first* write is the whole content of a small new file. It is stored as a tail, so that its writer waits for
+//! no upload. Its *origin* is the writer's region, whose bucket gets the blob soon afterwards.
 
 use multicast::levels::ACCESS_LEVEL;
 
@@ -92,19 +95,19 @@ impl Namespace<'_> {
         let reach = changes.iter().map(|change| change.range()).map(|(offset, len)| base.saturating_add(offset + len));
         self.check_cut(&row, reach.max().unwrap_or(0).max(size))?;
         let (account, before) = (self.account_of(row.attr.label())?, Amount::of(&row.attr));
-        let row = self.make_room(row, base, changes);
-        if matches!(row, Err(EarlyExit::Unfinished)) {
-            // The old bytes must not go if the new ones may be refused.
+        let cleared = self.clear_replaced_pieces(row, base, changes);
+        if matches!(cleared, Err(EarlyExit::Unfinished)) {
+            // The old bytes must not go if a quota may refuse the new ones.
             self.check_room(account, growth_by(changes))?;
         }
-        let mut edit = FileEdit::new(self, row?);
+        let mut edit = FileEdit::new(self, cleared?);
         for change in changes {
             apply_change(&mut edit, base, change)?;
         }
         let mut row = edit.finish()?;
         // Tails may have taken the file beyond the volume's limit, so that limit applies only to `Change::Inline`.
-        let is_merged = changes.iter().any(|change| matches!(change, Change::Inline { .. }));
-        if (is_merged && row.inline_bytes > self.volume.inline_bytes_max)
+        let has_plain_inline = changes.iter().any(|change| matches!(change, Change::Inline { .. }));
+        if (has_plain_inline && row.inline_bytes > self.volume.inline_bytes_max)
             || (changes.iter().any(Change::is_tail) && !self.has_room_for_tails(&row)?)
         {
             // Truncated bytes count until their deferred delete is done.
@@ -132,7 +135,7 @@ impl Namespace<'_> {
     /// Clears nothing if the write has inline bytes: whether they fit is known only at the end, and a refused write
     /// must change nothing. Inline changes replace at most one piece per byte; the other changes of such a write must
     /// replace few.
-    fn make_room(&mut self, mut row: InodeRow, base: u64, changes: &[Change]) -> OpResult<InodeRow> {
+    fn clear_replaced_pieces(&mut self, mut row: InodeRow, base: u64, changes: &[Change]) -> OpResult<InodeRow> {
         let limit = self.step_rows.saturating_mul(WRITE_STEPS);
         if row.extents < limit as u64 {
             return Ok(row);
@@ -145,6 +148,7 @@ impl Namespace<'_> {
             match change {
                 Change::Inline { .. } | Change::Tail { .. } | Change::LogFirst { .. } => continue,
                 Change::Blob { .. } | Change::Hole { .. } | Change::Zero { .. } if !has_inline => {}
+                // An allocation, or a change in a write with inline bytes: only check that it spans few pieces.
                 _ => {
                     let pieces = pieces_from(self.store, row.attr.ino, start, limit)?;
                     if pieces.len() == limit && pieces.last().is_some_and(|piece| piece.end < end) {
