@@ -104,7 +104,7 @@ pub(crate) struct NodeContext {
     /// See [`Node::set_superseded`].
     pub superseded: RwLock<Option<String>>,
     /// See [`Node::set_fenced_groups`].
-    pub fenced_groups: RwLock<BTreeMap<GroupId, LogIndex>>,
+    fenced_groups: RwLock<BTreeMap<GroupId, LogIndex>>,
     pub generations: Arc<Generations>,
     /// Copies of states, from and to this node.
     pub copies: Arc<Copies>,
@@ -525,6 +525,15 @@ impl std::fmt::Debug for Node {
 }
 
 impl NodeContext {
+    /// Whether a failover has taken the group from this region, and the replica here is still in a generation from
+    /// before that. It must then acknowledge nothing, even if it believes that it is the primary.
+    pub fn is_fenced(&self, group: GroupId) -> bool {
+        self.fenced_groups
+            .read()
+            .get(&group)
+            .is_some_and(|before_fork| self.generations.of(group).first <= *before_fork)
+    }
+
     /// Waits up to `timeout`; true if the node is stopping.
     pub(crate) fn wait_for_stop(&self, timeout: Duration) -> bool {
         self.stop_signal.wait(timeout)

@@ -33,7 +33,11 @@ impl NodeContext {
         let is_late = |replica: &&Arc<ReplicaHandle>| groups.iter().all(|group| group.group != replica.id.0);
         let late: Vec<GroupStatus> = replicas.iter().filter(is_late).map(|replica| self.late(replica.id)).collect();
         groups.extend(late);
-        let observations = self.observations.lock().clone();
+
+        let mut observations = self.observations.lock().clone();
+        let fenced = replicas.iter().filter(|replica| self.is_fenced(replica.id));
+        observations.fenced_groups = fenced.map(|replica| replica.id.0).collect();
+
         NodeStatus {
             newest_level: Level::NEWEST.0,
             disk: Some(self.folder.incarnation().to_string()),

@@ -235,14 +235,7 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
             if let Some(why) = shared.superseded.read().as_deref() {
                 return ticket.reply(unavailable(group, why));
             }
-            // A failover has taken the group from this region. A replica that is still in a generation from before that
-            // failover must acknowledge nothing, even if it believes that it is the primary.
-            if shared
-                .fenced_groups
-                .read()
-                .get(&group)
-                .is_some_and(|before_fork| shared.generations.of(group).first <= *before_fork)
-            {
+            if shared.is_fenced(group) {
                 return ticket.reply(Reply::NotPrimary { group, primary: None });
             }
 

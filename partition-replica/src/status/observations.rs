@@ -24,6 +24,9 @@ pub struct Observations {
     pub layout: Option<LayoutReport>,
     /// Why the node refuses updates, if a restore or a failover has continued without it.
     pub superseded: Option<String>,
+    /// The groups whose replicas here refuse updates, because they are from before a failover.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub fenced_groups: Vec<u16>,
 }
 
 /// The last round of the planner, the task that chooses the members of groups.

@@ -272,9 +272,18 @@ async fn replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<(Vec<S
     for Standing { group, inside, .. } in &mut standings {
         let members = operator.members(group).await?;
         inside.retain(|(node, _)| members.member(node.id).is_none());
-        if let Some((node, _)) =
-            inside.iter().find(|(_, replica)| matches!(replica.role, ReplicaRole::Primary | ReplicaRole::Late))
-        {
+
+        // No peer deposes an old primary that has removed all its members elsewhere, so its node's fence must suffice.
+        let is_fenced = |node: &Node| {
+            statuses
+                .iter()
+                .any(|(id, status)| *id == node.id && status.observations.fenced_groups.contains(&group.id.0))
+        };
+        let may_accept_updates = |(node, replica): &&(&Node, GroupStatus)| match &replica.role {
+            ReplicaRole::Primary => !is_fenced(node),
+            role => *role == ReplicaRole::Late,
+        };
+        if let Some((node, _)) = inside.iter().find(may_accept_updates) {
             let problem = format!(
                 "{} may still accept updates of group {}: reconnect it to the other nodes, and try again",
                 node.name, group.name

@@ -229,3 +229,8 @@ fn backup_does_not_pass_while_groups_run_without_global() {
 fn failover_gives_up_a_removed_server_that_a_lagging_replica_still_knows() {
     expect_pass("--seed 1799054598302123");
 }
+
+#[test]
+fn region_returns_although_its_old_primary_has_no_peer_to_depose_it() {
+    expect_pass("--seed 1799054943112853");
+}
