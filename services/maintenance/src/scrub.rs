@@ -1,4 +1,4 @@
-//! Compares a region's bucket with the metadata, one shard at a time, and has what it lacks copied again.
+//! Compares a region's bucket with the metadata, shard by shard, and has what it lacks copied again.
 //!
 //! The rows are read first and the bucket is listed later, while files change. So a difference is only a suspicion: the
 //! groups are asked again and the object is read before anything is reported. A listing that fails ends the scrub at
@@ -34,8 +34,12 @@ use crate::survey;
 
 /// The shards of a bucket.
 pub const SHARDS: u16 = 256;
-/// Objects that are read at once.
+/// Shards that are compared at once, because each waits for several round trips.
+const SHARDS_AT_ONCE: usize = 8;
+/// Objects of one shard that are read at once.
 const READS_AT_ONCE: usize = 8;
+/// Groups that are asked at once. Each shard with suspects asks them all, and most are far away.
+const GROUPS_AT_ONCE: usize = 32;
 /// Findings that are kept by name.
 const NAMED_MAX: usize = 1000;
 
@@ -102,6 +106,23 @@ pub struct Finding {
 type Listing = BTreeMap<BlobId, (u64, SystemTime)>;
 
 impl Findings {
+    /// Adds the findings of the shard `next_shard`, which is then done.
+    fn add_shard(&mut self, shard: Findings) {
+        self.next_shard += 1;
+        self.blobs += shard.blobs;
+        self.bytes += shard.bytes;
+        self.lost += shard.lost;
+        self.damaged += shard.damaged;
+        self.archived += shard.archived;
+        self.unknown += shard.unknown;
+        self.unwanted += shard.unwanted;
+        self.trimmed += shard.trimmed;
+        self.foreign += shard.foreign;
+
+        let room = NAMED_MAX.saturating_sub(self.named.len());
+        self.named.extend(shard.named.into_iter().take(room));
+    }
+
     fn name(&mut self, blob: BlobId, kind: &str) {
         if self.named.len() < NAMED_MAX {
             self.named.push(Finding { blob: blob.to_string(), kind: kind.into(), files: Vec::new() });
@@ -123,13 +144,23 @@ impl Scrub<'_> {
         let spill = self.expected().await?;
         self.counter.set_subject(format!("bucket of {}", self.region.name));
         self.counter.set_total(SHARDS.into());
-        for shard in findings.next_shard..SHARDS {
-            self.counter.set_done(shard.into());
+        self.counter.set_done(findings.next_shard.into());
 
-            // The shard is counted in a copy, so that a failure leaves no partial counts.
-            let (mut next, shard) = (findings.clone(), shard as u8);
-            self.compare(shard, BTreeSet::from_iter(spill.records(shard.into())?), &mut next).await?;
-            *findings = Findings { next_shard: u16::from(shard) + 1, ..next };
+        // Each shard is counted apart, so that a failure leaves no partial counts.
+        let compare = |shard: u16| {
+            let expected = spill.records(shard.into()).map(BTreeSet::from_iter);
+            async move {
+                let mut found = Findings::default();
+                self.compare(shard as u8, expected?, &mut found).await.map(|()| found)
+            }
+        };
+        // A failure cancels the later shards, but a trim must reach its last step. Reading contents is limited by
+        // bandwidth and memory, not by round trips.
+        let at_once = if self.trims || self.reads_content { 1 } else { SHARDS_AT_ONCE };
+        let mut compared = futures::stream::iter(findings.next_shard..SHARDS).map(compare).buffered(at_once);
+        while let Some(found) = compared.try_next().await? {
+            findings.add_shard(found);
+            self.counter.set_done(findings.next_shard.into());
             save(findings);
         }
         Ok(())
@@ -230,11 +261,13 @@ impl Scrub<'_> {
         }
         let known = self.places(&bad.iter().map(|blob| blob.id).collect::<Vec<_>>()).await?;
         let counts = |places: &Places| self.expects(places);
-        for group in &self.cluster.groups {
+        let report = |group: GroupId| {
             let is_expected =
-                |blob: &&StoredBlob| known.get(&blob.id).and_then(|all| all.get(&group.id)).is_some_and(counts);
-            self.report_missing(group.id, bad.iter().filter(is_expected).copied().collect()).await?;
-        }
+                |blob: &&StoredBlob| known.get(&blob.id).and_then(|all| all.get(&group)).is_some_and(counts);
+            self.report_missing(group, bad.iter().filter(is_expected).copied().collect())
+        };
+        self.in_all_groups(report).await?;
+
         for (&blob, _) in known.iter().filter(|(_, all)| all.values().any(counts)) {
             let (count, kind) = if listed.contains_key(&blob) {
                 (&mut findings.damaged, "damaged")
@@ -332,13 +365,24 @@ impl Scrub<'_> {
     /// For each blob that a file refers to, what its groups say now.
     async fn places(&self, blobs: &[BlobId]) -> Result<BTreeMap<BlobId, BTreeMap<GroupId, Places>>> {
         let mut known: BTreeMap<BlobId, BTreeMap<GroupId, Places>> = BTreeMap::new();
-        for group in self.cluster.groups.iter().filter(|_| !blobs.is_empty()) {
-            for (blob, places) in blobs.iter().zip(self.client.places(group.id, blobs).await.map_err(client_failure)?) {
+        if blobs.is_empty() {
+            return Ok(known);
+        }
+
+        let ask = |group| async move { Ok((group, self.client.places(group, blobs).await.map_err(client_failure)?)) };
+        for (group, answers) in self.in_all_groups(ask).await? {
+            for (blob, places) in blobs.iter().zip(answers) {
                 if let Some(places) = places {
-                    known.entry(*blob).or_default().insert(group.id, places);
+                    known.entry(*blob).or_default().insert(group, places);
                 }
             }
         }
         Ok(known)
+    }
+
+    /// Runs `work` for all groups concurrently.
+    async fn in_all_groups<T, F: Future<Output = Result<T>>>(&self, work: impl Fn(GroupId) -> F) -> Result<Vec<T>> {
+        let groups = Vec::from_iter(self.cluster.groups.iter().map(|group| group.id));
+        futures::stream::iter(groups).map(work).buffered(GROUPS_AT_ONCE).try_collect().await
     }
 }

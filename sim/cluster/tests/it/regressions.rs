@@ -234,3 +234,8 @@ fn failover_gives_up_a_removed_server_that_a_lagging_replica_still_knows() {
 fn region_returns_although_its_old_primary_has_no_peer_to_depose_it() {
     expect_pass("--seed 1799054943112853");
 }
+
+#[test]
+fn scrub_of_an_emptied_bucket_ends_in_time_among_many_far_groups() {
+    expect_pass("--seed 1799057522549845");
+}
