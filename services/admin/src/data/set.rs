@@ -207,8 +207,16 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     if sync > 0 {
         concerned.extend(groups_of_units(client, cluster, path).await);
     }
-    let waited: Vec<&Region> = own.regions.iter().filter_map(|number| cluster.numbered_region(*number)).collect();
-    let buckets = check_sync(client, cluster, &waited, &concerned, sync).await?;
+    let named: Vec<&Region> = own.regions.iter().filter_map(|number| cluster.numbered_region(*number)).collect();
+    let buckets = count_buckets(cluster, &named, sync)?;
+
+    // No writer waits for a suspended region, so an edit may leave one in the policy.
+    let is_waited_for =
+        |region: &&Region| change.targets().contains(&region.number) || !cluster.suspensions().affect(&[region.number]);
+    let waited = Vec::from_iter(named.into_iter().filter(is_waited_for));
+    if sync > 0 {
+        require_replicas(cluster, &Members::ask(client, cluster).await, &waited, &concerned)?;
+    }
     for region in cluster.regions.iter().filter(|region| change.targets().contains(&region.number)) {
         if !region.is_in_use() {
             return Err(Failure::new(ErrorKind::Conflict, format!("region {} is lost or being removed", region.name)));
@@ -407,14 +415,8 @@ async fn other_trees(client: &Client, path: &str, group: &Group) -> Option<Vec<S
     Some(others.map(|one| one.path).collect())
 }
 
-/// Fails if `regions` lack the buckets or the replicas that `sync` needs. Returns the number of their distinct buckets.
-async fn check_sync(
-    client: &Client,
-    cluster: &Cluster,
-    regions: &[&Region],
-    groups: &[GroupId],
-    sync: u8,
-) -> Result<usize> {
+/// Returns the number of distinct buckets of `regions`. Fails if `sync` needs more.
+fn count_buckets(cluster: &Cluster, regions: &[&Region], sync: u8) -> Result<usize> {
     let buckets = regions.iter().map(|region| cluster.sharing_bucket(region)).collect::<BTreeSet<_>>().len();
     if usize::from(sync) > buckets {
         return Err(Failure::new(
@@ -422,10 +424,7 @@ async fn check_sync(
             format!("--sync {sync} needs that many buckets, but these regions have only {buckets}"),
         ));
     }
-    if sync == 0 {
-        return Ok(buckets);
-    }
-    require_replicas(cluster, &Members::ask(client, cluster).await, regions, groups).map(|()| buckets)
+    Ok(buckets)
 }
 
 /// Fails unless each region of a policy with `sync` has a replica of each group, or gets one by [`follow::prepare_promise`].

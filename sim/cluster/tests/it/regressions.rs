@@ -239,3 +239,8 @@ fn region_returns_although_its_old_primary_has_no_peer_to_depose_it() {
 fn scrub_of_an_emptied_bucket_ends_in_time_among_many_far_groups() {
     expect_pass("--seed 1799057522549845");
 }
+
+#[test]
+fn remedy_works_although_an_interrupted_change_has_left_a_suspended_region_on_the_top() {
+    expect_pass("--seed 1799060040601073");
+}
