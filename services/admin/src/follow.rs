@@ -6,6 +6,7 @@
 //! region is *selective*. A *promise* is a protection that was asked for. Where it makes writers wait for a region,
 //! that region must follow every group.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cluster::config::topology::Topology;
@@ -141,6 +142,8 @@ async fn follow_everything(operator: &Operator<'_>, file: &Cluster, names: &[&St
 pub struct Completion<'a> {
     /// The new learners.
     pub added: Vec<(&'a Group, &'a Node)>,
+    /// The groups whose new learner could not be added, or was not seen to catch up.
+    pub unfinished: BTreeSet<GroupId>,
     /// The first obstacle, with what to do about it.
     pub problem: Option<String>,
 }
@@ -152,7 +155,8 @@ pub async fn complete<'a>(operator: &Operator<'a>, waits: bool) -> Completion<'a
 }
 
 /// Adds the learners that one region with `follow = true` lacks, and waits for them. A failure is only a warning.
-pub(crate) async fn complete_region(operator: &Operator<'_>, region: &Region) {
+/// Returns the groups for which it has failed.
+pub(crate) async fn complete_region(operator: &Operator<'_>, region: &Region) -> BTreeSet<GroupId> {
     let completion = complete_regions(operator, &[region], true).await;
     for (group, node) in &completion.added {
         operator.progress.step(format!("{} is a learner of group {}", node.name, group.name));
@@ -160,6 +164,7 @@ pub(crate) async fn complete_region(operator: &Operator<'_>, region: &Region) {
     if let Some(problem) = completion.problem {
         operator.progress.warn(problem);
     }
+    completion.unfinished
 }
 
 /// Adds the learners that `regions` lack. A region or group that is down does not stop the others.
@@ -187,13 +192,17 @@ async fn complete_regions<'a>(operator: &Operator<'a>, regions: &[&Region], wait
             };
             match added {
                 Ok(node) => completion.added.extend(node.map(|node| (group, node))),
-                Err(failure) => _ = completion.problem.get_or_insert_with(|| lack(region, group, &failure)),
+                Err(failure) => {
+                    completion.unfinished.insert(group.id);
+                    completion.problem.get_or_insert_with(|| lack(region, group, &failure));
+                }
             }
         }
     }
     // Only now, so that all learners catch up at the same time.
-    for (group, node) in completion.added.iter().filter(|_| waits) {
+    for (position, (group, node)) in completion.added.iter().enumerate().filter(|_| waits) {
         if let Err(failure) = operator.await_member(group, node, TargetRole::Learner).await {
+            completion.unfinished.extend(completion.added[position..].iter().map(|(group, _)| group.id));
             completion.problem.get_or_insert(failure.message());
             break;
         }

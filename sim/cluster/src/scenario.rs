@@ -45,7 +45,8 @@ pub fn play(scenario: Scenario) -> Checked {
 /// The groups whose writers still rest have lost nothing, so the backup must not count as stalled.
 fn new_primary_during_rest() -> Checked {
     let fleet = Fleet::init(2, "election = '1s'\nlag = '1m'\n")?;
-    let (us_bucket, eu_bucket) = (&fleet.buckets[0], &fleet.buckets[1]);
+    let us_bucket = &fleet.buckets[0];
+    let eu_bucket = &fleet.buckets[1];
     let eu_server = &fleet.servers[1];
     fleet.operator().must("backup on --key-saved")?;
 
@@ -84,12 +85,14 @@ fn removal_of_sole_replica() -> Checked {
     require(of_learner.said().contains(WARNING), "no warning of a region's only replica", of_learner.said())
 }
 
-/// The repetition says that the tree takes writes, so it must give the substitute the learners that it still lacks.
+/// A repetition may report that the tree takes writes only if it has given the substitute the learners that it lacked.
 fn late_substitute() -> Checked {
     const FAILOVER: &str = "region failover ap --yes --list ~/failover.json --substitute sa";
     let mut fleet = Fleet::set_up(&[1, 1, 1, 1], "", false)?;
     let mount = Mount::start(&fleet.add_client(0)?, Durability::Call)?;
-    let (operator, ap_server, sa_server) = (fleet.operator(), &fleet.servers[2], &fleet.servers[3]);
+    let operator = fleet.operator();
+    let ap_server = &fleet.servers[2];
+    let sa_server = &fleet.servers[3];
 
     // The operator's choice of voters pins the group, so the planner leaves it alone.
     mount.make_directories("/ap/tree")?;
@@ -102,6 +105,17 @@ fn late_substitute() -> Checked {
     sa_server.machine.halt();
     sleep(Duration::from_secs(5));
     operator.run(FAILOVER)?.expect(&[0, 6])?;
+
+    note("", "sa answers for the plan, and is down again before it gets its learners");
+    Fleet::boot(sa_server);
+    sleep(Duration::from_secs(10));
+    let running = operator.start(&format!("{FAILOVER} --json"), "");
+    sleep(Duration::from_secs(15));
+    sa_server.machine.halt();
+    let done = running.finish()?.expect(&[0, 6])?;
+    require(done.stderr.contains("/ap/tree takes writes"), "the scenario has missed the plan", done.said())?;
+    let is_admitted = done.json()["promises"][0]["takes_writes"] == false;
+    require(is_admitted, "a failover promises writes without its substitute", done.said())?;
 
     Fleet::boot(sa_server);
     sleep(Duration::from_secs(10));

@@ -331,7 +331,8 @@ fn removed_node_and_lost_region_leave_nothing_unaccounted() {
 fn backup_that_was_switched_off_but_not_deleted_does_not_pass() {
     let cluster = Cluster::up(in_regions(&["us"]));
     switch_on(&cluster);
-    let (backup, saved) = (cluster.bucket("us").join("meta"), cluster.folder().join("saved"));
+    let backup = cluster.bucket("us").join("meta");
+    let saved = cluster.folder().join("saved");
     // The writers' temporary files must not come and go during the copy.
     cluster.process(&Part::Node("us-1".into())).signal(Signal::STOP);
     copy_tree(&backup, &saved);

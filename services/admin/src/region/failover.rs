@@ -216,12 +216,12 @@ pub async fn run<'a>(
         }
 
         suspended?;
-        plan.suspension.complete_substitute(&marked_operator).await;
-        Ok((tree, rescued, after))
+        let promises = plan.suspension.complete_substitute(&marked_operator).await;
+        Ok((tree, rescued, after, promises))
     };
 
     let words = ["region", "failover", &region.name, "--yes"];
-    let (tree, rescued, after) = operator
+    let (tree, rescued, after, promises) = operator
         .unfinished(CommandKind::Membership, &format!("region {}", region.number), &words)
         .await
         .run(finishing)
@@ -229,7 +229,7 @@ pub async fn run<'a>(
 
     let report = json!({
         "schema": 1, "done": true, "forced": plan.forced_names(), "rescued_blobs": rescued, "unfenced": unfenced,
-        "risk": after.as_json(region), "tree": tree, "promises": plan.suspension.promises,
+        "risk": after.as_json(region), "tree": tree, "promises": promises,
     });
     keep(&report)?;
     if plan.suspension.has_synced_trees() {

@@ -36,7 +36,7 @@ pub struct Suspension<'a> {
 }
 
 /// A promise after the failover.
-#[derive(Serialize)]
+#[derive(Clone, Serialize)]
 pub struct PlannedPromise {
     /// A path, or `group NAME`.
     subject: String,
@@ -46,6 +46,9 @@ pub struct PlannedPromise {
     synced_copies: Option<usize>,
     /// False if writes can fail, because they need a group or a region that is down.
     takes_writes: bool,
+    /// The groups in which writers must wait for the substitute's replica, because the other regions are too few.
+    #[serde(skip)]
+    groups_needing_substitute: BTreeSet<GroupId>,
 }
 
 impl fmt::Display for PlannedPromise {
@@ -98,13 +101,19 @@ impl<'a> Suspension<'a> {
             let buckets = BTreeSet::from_iter(regions.iter().map(|region| cluster.sharing_bucket(region))).len();
             let sync = usize::from(policy.sync);
             let answering = regions.iter().filter(|region| !is_silent(region)).count();
+            let needed = regions.len().min(sync + 1);
             // Without suspensions, writers still count the lost region, so `sync + 1` other buckets must be left.
-            let can_sync = (is_possible || buckets > sync) && answering >= regions.len().min(sync + 1);
+            let can_sync = (is_possible || buckets > sync) && answering >= needed;
+
+            let has_substitute = substitute.is_some_and(|one| regions.iter().any(|region| region.number == one.number));
+            let needs_substitute = sync > 0 && has_substitute && answering == needed;
+            let groups = judged.promise.groups.iter().copied();
             PlannedPromise {
                 subject: assessment.report(judged).subject,
                 regions: regions.iter().map(|region| region.name.clone()).collect(),
                 synced_copies: (sync > 0).then(|| buckets.clamp(1, sync + 1)),
                 takes_writes: judged.promise.groups.iter().all(has_replica_left) && (sync == 0 || can_sync),
+                groups_needing_substitute: groups.filter(|_| needs_substitute).collect(),
             }
         };
 
@@ -167,10 +176,22 @@ impl<'a> Suspension<'a> {
 
     /// Adds the learners that the substitute still lacks: an earlier run may have made it follow while its nodes were
     /// down, and the planner adds no learner to a pinned group. This waits for each group that has no primary.
-    pub(super) async fn complete_substitute(&self, operator: &Operator<'_>) {
-        if let Some(substitute) = self.substitute.filter(|region| self.has_synced_trees() && region.follows()) {
-            follow::complete_region(operator, substitute).await;
+    ///
+    /// Returns the promises as they have turned out, and warns of each that is worse than planned.
+    pub(super) async fn complete_substitute(&self, operator: &Operator<'_>) -> Vec<PlannedPromise> {
+        let mut promises = self.promises.clone();
+        let Some(substitute) = self.substitute.filter(|region| self.has_synced_trees() && region.follows()) else {
+            return promises;
+        };
+
+        let unfinished = follow::complete_region(operator, substitute).await;
+        for promise in &mut promises {
+            if promise.takes_writes && !promise.groups_needing_substitute.is_disjoint(&unfinished) {
+                promise.takes_writes = false;
+                operator.progress.warn(promise.to_string());
+            }
         }
+        promises
     }
 }
 
