@@ -47,7 +47,8 @@ impl Replicator {
     /// stay exempt from pacing.
     pub(crate) fn report_waiting_reader(&mut self) {
         let is_learner = !self.membership().is_voter(self.me, self.incarnation);
-        let Some(primary) = self.primary(self.now).filter(|_| is_learner) else { return };
+        // A primary that has logged its own demotion is no voter, but leads until it has handed over.
+        let Some(primary) = self.primary(self.now).filter(|primary| is_learner && *primary != self.me) else { return };
 
         let renewal_ms = self.timing.eager_ms / 2;
         let is_recent = |(reported_to, at): (_, Time)| reported_to == primary && self.now.ms_since(at) < renewal_ms;

@@ -193,6 +193,21 @@ fn near_learner_is_paced_after_a_burst_unless_its_readers_wait() {
 }
 
 #[test]
+fn primary_that_has_logged_its_demotion_reports_no_reader_to_itself() {
+    let mut sim = cluster(&[3], 0, |options| options.founding_level = PACING_LEVEL);
+    let primary = sim.primary(A).unwrap();
+    sim.filter = Some(Box::new(|from, to, message| {
+        assert_ne!(from, to, "{message:?}");
+        false
+    }));
+
+    sim.change_members(primary, MemberChange::Demote { replica: primary.1 }).unwrap();
+    assert_eq!(sim.primary(A), Some(primary));
+    sim.force(primary, |core, now| core.handle_waiting_reader(now));
+    sim.run_for_ms(200);
+}
+
+#[test]
 fn c19_learner_gets_committed_entries_and_never_votes() {
     let mut sim = cluster(&[3], 1, |_| {});
     let (learner, primary) = (replica(&sim, 3), sim.primary(A).unwrap());
