@@ -334,6 +334,7 @@ impl Application {
     /// Submits one attempt. After a retryable refusal, `hints` has the facts for the next.
     async fn update(&self, hints: &mut RetryHints, op: FsOp) -> Attempt {
         let growth = op.growth();
+        let may_create_file = matches!(op, FsOp::CreateWritten { .. } | FsOp::Publish(_));
         let Some(outcome) = self.submit(op).await else { return Attempt::Over(None) };
         if let (Err(OpError::Errno(metadata::wire::outcome::Errno::QuotaExceeded)), Some(growth)) = (&outcome, growth)
             && self.fetch_room(growth).await
@@ -351,7 +352,7 @@ impl Application {
                 Attempt::Over(Some(done))
             }
             Err(OpError::Stale(facts)) => {
-                hints.learn(facts, &mut self.memory.borrow_mut());
+                hints.learn(facts, may_create_file, &mut self.memory.borrow_mut());
                 Attempt::Again
             }
             Err(OpError::Moved { ino, home }) => {
@@ -650,7 +651,7 @@ struct RetryHints {
 }
 
 impl RetryHints {
-    fn learn(&mut self, facts: Vec<Fact>, memory: &mut KnownInodes) {
+    fn learn(&mut self, facts: Vec<Fact>, may_create_file: bool, memory: &mut KnownInodes) {
         for fact in facts {
             match fact {
                 Fact::Name { parent, name, dirent } => {
@@ -662,7 +663,10 @@ impl RetryHints {
                 Fact::Parent { dir, parent } => drop(self.parents.insert(dir, parent)),
                 Fact::Placement { dir, placement } => drop(memory.placements.insert(dir, placement)),
                 Fact::Attr(attr) => {
-                    memory.note(&attr);
+                    // A refused creation returns the attributes that the file would have had. Its number stays free.
+                    if !may_create_file {
+                        memory.note(&attr);
+                    }
                     self.attr_refused = true;
                 }
                 Fact::BlobGone(_) => {}

@@ -39,6 +39,12 @@ fn label_that_a_failover_has_lost_gets_no_second_subvolume() {
     assert_eq!(run(seed, None, false).verdict, Verdict::Clean);
 }
 
+/// A refused publication returns the attributes of the file that it would have made, and a directory gets its number.
+#[test]
+fn client_does_not_remember_a_file_that_was_never_created() {
+    assert_eq!(run(3_404_393_802_836_084, None, false).verdict, Verdict::Clean);
+}
+
 /// A cluster that was founded by the first release is upgraded while it works and things go wrong: one group after the
 /// other may do more.
 #[test]
