@@ -37,7 +37,7 @@ use client_core::cache::{Cache, DownstreamCache};
 use client_core::progress::{Epoch, Usable};
 use fs_client::fs::table::InoHasher;
 use metadata::wire::footprint::{key_dirent, key_home, key_inode};
-use metadata::wire::types::{Attr, Dirent, FileKind, InodeId};
+use metadata::wire::types::{Attr, Dirent, FileKind, InodeId, TimeNs};
 use multicast::command::Key;
 use multicast::ids::GroupId;
 use parking_lot::{Condvar, Mutex, RwLock};
@@ -143,12 +143,19 @@ struct Lease {
     until: u32,
     /// The reply that has introduced the inode with a lease, if any.
     delivery: Option<Delivery>,
+    /// The change time in the leased attributes.
+    ctime: TimeNs,
 }
 
 impl Lease {
-    /// Stands for the attributes of directories, whether they are leased or not.
+    /// Stands for an inode's attributes in an invalidation, whether they are leased or not.
+    fn placeholder(number: u64, is_file: bool) -> Lease {
+        Lease { number, is_file, until: 0, delivery: None, ctime: TimeNs(0) }
+    }
+
+    /// The placeholders of these directories.
     fn of_directories(numbers: impl IntoIterator<Item = u64>) -> Vec<Lease> {
-        numbers.into_iter().map(|number| Lease { number, is_file: false, until: 0, delivery: None }).collect()
+        numbers.into_iter().map(|number| Lease::placeholder(number, false)).collect()
     }
 }
 
@@ -287,7 +294,7 @@ impl KernelCaches {
         }
 
         let until = self.seconds_after(2 * ttl).saturating_add(1);
-        let lease = Lease { number, is_file: attr.kind == FileKind::File, until, delivery };
+        let lease = Lease { number, is_file: attr.kind == FileKind::File, until, delivery, ctime: attr.ctime };
         let is_recorded = self.leases_of(attr.home).change(|table| {
             self.enqueue_leases(&table.make_room(|| self.seconds_after(Duration::ZERO)));
             table.lease_attr(usable, key_inode(attr.ino).0, lease)

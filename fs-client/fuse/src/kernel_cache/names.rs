@@ -87,19 +87,30 @@ impl KernelCaches {
             }
             // Some kernels do not expire names that do not exist.
             let kind = dirent?.kind;
-            let dir = self.cache.attr_hint(place.dir.home, place.dir.ino)?;
-
-            let age = |time| SystemTime::now().duration_since(time).unwrap_or_default();
-            let mut unchanged_for = age(system_time(dir.modified_ns()));
 
             // Own updates revoke all listed names, and programs often remove the files that they have just made.
-            if kind == FileKind::Directory && !noted.is_listed {
-                let by_others = age(self.own_changes.changed_by_others(&dir));
-                unchanged_for = unchanged_for.max(by_others.min(OWN_CHANGES_CREDIT));
-            }
+            let discounts_own_changes = kind == FileKind::Directory && !noted.is_listed;
+            let unchanged_for = self.unchanged_for(place.dir, discounts_own_changes)?;
             self.lease_briefly(place, usable, noted, Term::New { unchanged_for }, thread)
         });
         granted.unwrap_or_default()
+    }
+
+    /// The time since a directory's last change; `None` if that is not known.
+    fn unchanged_for(&self, dir: NodeRef, discounts_own_changes: bool) -> Option<Duration> {
+        let age = |time| SystemTime::now().duration_since(time).unwrap_or_default();
+        let Some(attr) = self.cache.attr_hint(dir.home, dir.ino) else {
+            // The cache evicts attributes that are leased, because the kernel has no reason to ask for them.
+            let leased = self.leases_of(dir.home).table.lock().attrs.get(&key_inode(dir.ino).0).copied()?;
+            return Some(age(system_time(leased.ctime.0.into())));
+        };
+
+        let unchanged_for = age(system_time(attr.modified_ns()));
+        if !discounts_own_changes {
+            return Some(unchanged_for);
+        }
+        let by_others = age(self.own_changes.changed_by_others(&attr));
+        Some(unchanged_for.max(by_others.min(OWN_CHANGES_CREDIT)))
     }
 
     /// Before the reply to a successful unlink or rmdir.

@@ -187,7 +187,7 @@ fn file_on_its_way_out_holds_up_neither_answers_for_long_nor_what_others_are_tol
         while rustix::io::write(&told, &[0; 40]).is_ok() {}
         fcntl_setfl(&told, OFlags::empty()).unwrap();
         for number in [5, 6] {
-            caches.begin_invalidation(vec![Lease { number, is_file: true, until: 0, delivery: None }], false);
+            caches.begin_invalidation(vec![Lease::placeholder(number, true)], false);
         }
         assert!(!caches.is_settled());
         caches.settle().await;
@@ -201,7 +201,7 @@ fn file_on_its_way_out_holds_up_neither_answers_for_long_nor_what_others_are_tol
                 let number = u64::from_ne_bytes(message[16..24].try_into().unwrap());
                 numbers.extend((number > 0).then_some(number));
             } else if numbers.len() == 2 {
-                caches.begin_invalidation(vec![Lease { number: 7, is_file: true, until: 0, delivery: None }], false);
+                caches.begin_invalidation(vec![Lease::placeholder(7, true)], false);
                 caches.settle().await;
             }
         }
@@ -218,7 +218,7 @@ fn file_on_its_way_out_holds_up_neither_answers_for_long_nor_what_others_are_tol
 
 #[test]
 fn full_table_revokes_the_leases_that_end_first() {
-    let lease = |until| Lease { number: u64::from(until), is_file: true, until, delivery: None };
+    let lease = |until| Lease { until, ..Lease::placeholder(u64::from(until), true) };
     let attrs = (0..ATTRS_MAX as u32).map(|until| (u64::from(until), lease(until))).collect();
     let mut table = LeaseTable { attrs, ..LeaseTable::default() };
 
@@ -226,6 +226,34 @@ fn full_table_revokes_the_leases_that_end_first() {
     revoked.sort_unstable();
     assert_eq!(revoked, Vec::from_iter(100..ATTRS_EVICTED), "those that have ended need no invalidation");
     assert!(table.make_room(|| 100).is_empty());
+}
+
+/// The kernel does not ask for leased attributes again, so nothing brings them back into a cache that has evicted them.
+#[test]
+fn names_are_leased_in_a_directory_whose_attributes_only_the_kernel_has() {
+    run(async {
+        let kernel = Kernel::keeping(KernelCache::On);
+        let (_expiries, device) = std::io::pipe().unwrap();
+        let device = Device::of(&device, InodeId::ROOT).unwrap();
+        kernel.caches.start_names(NameLeases::new(device, tokio::runtime::Handle::current()));
+
+        let create =
+            FsOp::Create { parent: ROOT, name: "f".into(), node: NewNode::File, mode: 0o644, uid: 0, gid: 0, home: G };
+        kernel.cluster.client().update(create).await.unwrap().unwrap();
+        kernel.lend_root().await;
+        let found = kernel.volume.read(G, ReadOp::Lookup { parent: ROOT.ino, name: "f".into() }).await.unwrap();
+        let Ok(ReadAnswer::Lookup(Some((node, _)))) = found else { panic!("{found:?}") };
+
+        let cache = kernel.volume.cache();
+        cache.fill(G, None, cache.seen(G), cache.effects(G)).unwrap().forget_inode(ROOT.ino);
+        assert!(cache.attr_hint(G, ROOT.ino).is_none());
+
+        let thread = std::process::id();
+        let place = crate::name_leases::Place { number: 1, dir: ROOT, name: b"f" };
+        let _lookup = kernel.caches.begin_request(1, Some(thread));
+        tokio::time::sleep(Duration::from_millis(250)).await;
+        assert!(!kernel.caches.name_ttl(place, Some(node), thread).is_zero());
+    });
 }
 
 /// The thread never applies its reply: it is this one, and the lookup stays unanswered.
