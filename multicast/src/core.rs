@@ -32,6 +32,7 @@
 //!     [`Core::halt_before`].
 
 mod inputs;
+mod members;
 mod status;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -40,11 +41,11 @@ use std::sync::Arc;
 use crate::command::Command;
 use crate::config::{Config, Regions, StakeOf};
 use crate::error::Error;
-use crate::ids::{Ballot, CommandId, GroupId, Incarnation, Level, LogIndex, ReplicaId};
+use crate::ids::{Ballot, CommandId, GroupId, Level, LogIndex, ReplicaId};
 use crate::levels::PACING_LEVEL;
 use crate::log::Replicator;
 use crate::machine::Machine;
-use crate::membership::{ChangeRefused, ForceRefused, MemberChange, Membership};
+use crate::membership::{ChangeRefused, Membership};
 use crate::message::{Message, UNASKED};
 use crate::order::OrderState;
 use crate::output::{Applied, Change, Decline, Event, Output};
@@ -158,94 +159,6 @@ impl Core {
         }
     }
 
-    /// Handles another group's membership. The sender must be in the known or in the reported membership. For an
-    /// unknown group any sender is accepted, because the members may be new as well.
-    fn hear_members(&mut self, from: (GroupId, ReplicaId), members: Membership) {
-        let known = self.directory.get(&from.0);
-        let is_entitled = members.member(from.1).is_some() || known.is_none_or(|known| known.member(from.1).is_some());
-        if is_entitled {
-            self.learn_members(self.now, from.0, members);
-        }
-    }
-
-    /// Records another group's membership, obtained from another replica of this node or from disk. Older versions are
-    /// ignored. The group itself may be new: groups are founded while others work.
-    pub fn learn_members(&mut self, now: Time, group: GroupId, members: Membership) {
-        self.see_time(now);
-        let is_news = match self.directory.get(&group) {
-            Some(known) => known.version < members.version,
-            None => group != self.config.group && self.directory.len() < GROUPS_MAX,
-        };
-        if !is_news || !members.is_valid() {
-            return;
-        }
-        let version = members.version;
-        self.directory.insert(group, members.clone());
-        self.with_sequencer(|sequencer, cx| sequencer.peer_moved(cx, group, &members));
-        self.outputs.push_back(Output::Event(Event::PeerMembers { group, version }));
-    }
-
-    /// Takes this group's membership as an operator obtained it from the primary. If it excludes this replica, the
-    /// replica goes quiet, as if another member had sent it.
-    pub fn hear_removal(&mut self, now: Time, members: &Membership) {
-        self.see_time(now);
-        if members.is_valid() {
-            self.log.handle_members(members);
-        }
-        self.follow_role();
-    }
-
-    /// True if this replica is a member, as far as it knows.
-    #[must_use]
-    pub fn is_member(&self) -> bool {
-        !self.log.is_expelled() && self.log.membership().has(self.config.replica, self.config.incarnation)
-    }
-
-    /// The last known memberships of the other groups.
-    #[must_use]
-    pub fn directory(&self) -> &BTreeMap<GroupId, Membership> {
-        &self.directory
-    }
-
-    /// Sends this group's membership if it is newer than `version`. Version zero is always answered: it also stands for
-    /// no known membership.
-    fn answer_members(&mut self, to: (GroupId, ReplicaId), version: u64) {
-        if version == 0 || self.log.known_members().version > version {
-            self.send_members(to);
-        }
-    }
-
-    fn send_members(&mut self, to: (GroupId, ReplicaId)) {
-        let message = Message::Members(Membership::clone(self.log.known_members()));
-        self.outputs.push_back(Output::Send { to, message });
-    }
-
-    /// Sends the membership to all other groups, even if it is still the founding membership: they may never have heard
-    /// of this group.
-    fn broadcast_members(&mut self) {
-        let others = self.directory.iter().flat_map(|(&group, members)| {
-            let replicas = members.members.iter().map(|member| member.replica);
-            replicas.map(move |replica| (group, replica)).collect::<Vec<_>>()
-        });
-        let others: Vec<(GroupId, ReplicaId)> = others.collect();
-        for to in others {
-            self.send_members(to);
-        }
-    }
-
-    /// Adds, promotes, removes or replaces a member. Only a primary can; one change at a time. Returns the entry's
-    /// index: the change is complete when that entry is applied ([`Change::Members`]), and may still be undone by
-    /// another primary until then.
-    ///
-    /// # Errors
-    /// If nothing was logged.
-    pub fn change_membership(&mut self, now: Time, change: MemberChange) -> Result<LogIndex, ChangeRefused> {
-        self.see_time(now);
-        let changed = self.log.change_membership(self.now, change);
-        self.follow_role();
-        changed
-    }
-
     /// Raises the group's feature level, and returns the index from which it holds. The caller must ensure that every
     /// member's program knows `level`, because a program that does not can read the log no further. Logs nothing if the
     /// group is at that level or above.
@@ -264,33 +177,6 @@ impl Core {
             return Ok(self.order.applied());
         }
         self.log.append(Record::Level { level }).ok_or(ChangeRefused::NotPrimary { hint: None })
-    }
-
-    /// Makes this replica the only voter of its group, without consensus: for a group whose quorum is lost for good.
-    /// Members in `keep` may follow it, and voters among them become voters again once they have caught up.
-    ///
-    /// **Unsafe.** Acknowledged entries that did not reach this replica are lost, even if other groups have learned of
-    /// them: a command of several groups may be executed in one group and never in another. The replica with the most
-    /// advanced log loses least. Old voters that are not in `keep` must never run again. If they do, any replica that
-    /// knows the new membership stops them, but until they reach such a replica they may form a quorum among
-    /// themselves.
-    ///
-    /// # Errors
-    /// If `replica` and `incarnation`, which the operator names, are not this one's, if a primary is heard of, or if
-    /// this replica was never a member. Nothing was logged then.
-    pub fn force_membership(
-        &mut self,
-        now: Time,
-        (replica, incarnation): (ReplicaId, Incarnation),
-        keep: &[ReplicaId],
-    ) -> Result<LogIndex, ForceRefused> {
-        self.see_time(now);
-        if (replica, incarnation) != (self.config.replica, self.config.incarnation) {
-            return Err(ForceRefused::OtherReplica);
-        }
-        let forced = self.log.force_membership(self.now, keep);
-        self.follow_role();
-        forced
     }
 
     /// Asks the most advanced voter to take over at once, and declines new commands meanwhile. Returns that voter;
