@@ -11,11 +11,13 @@
 //! while work is left. A *beat* is the record that begins a new *moment*, the unit of time in history. A method that
 //! ends in `_beside` also takes what the log knows of the commands that are prepared meanwhile.
 
+mod machine;
+
 use bytes::Bytes;
 use multicast::command::{Command, Key};
 use multicast::ids::{GroupId, LogIndex, SessionId};
-use multicast::levels::{ACCESS_LEVEL, HOLDERS_LEVEL, JOURNAL_LEVEL, LOST_NUMBERS_LEVEL};
-use multicast::{Context, Contributions, Level, LockedKeys, Machine, Moment};
+use multicast::levels::{ACCESS_LEVEL, HOLDERS_LEVEL, JOURNAL_LEVEL};
+use multicast::{Contributions, Level, LockedKeys, Moment};
 use serde::de::DeserializeOwned;
 
 use crate::error::Error;
@@ -602,108 +604,6 @@ pub fn needs_ticks(store: &dyn Store, is_locked: impl Fn(InodeId) -> bool) -> Re
     let is_counting = references::census(store)?.is_some_and(|census| census != Census::Done);
     let is_passing = is_scanning || recorder.position.is_some() || is_indexing || is_counting;
     Ok(is_passing || crate::execute::ops::can_drain(store, is_locked)?)
-}
-
-impl Namespace<'_> {
-    /// Takes the level, index, moments and time of the log entry that is being applied.
-    fn enter(&mut self, context: &Context) {
-        self.level = context.level;
-        self.index = context.index;
-        (self.moment, self.group_moment) = (context.moment, context.group_moment);
-        self.now = self.correction.map_or(logged_time(context), |beat| beat.time_at(context.index));
-        self.command.is_time_corrected = self.correction.is_some();
-    }
-}
-
-fn logged_time(context: &Context) -> TimeNs {
-    TimeNs(i64::try_from(context.time_ns).unwrap_or(i64::MAX))
-}
-
-impl Machine for Namespace<'_> {
-    fn contribute(&mut self, context: &Context, command: &Command) -> Bytes {
-        self.enter(context);
-        self.contribute_beside(context.is_contended, command)
-    }
-
-    /// With this contribution the group must take over nothing that a repair could not bring back. Only a rename
-    /// qualifies, and only if it moves just the name: the loss of this group's part then leaves the inode to be found.
-    fn contribute_alone(&mut self, context: &Context, command: &Command) -> Bytes {
-        if !matches!(admit(command), Ok(FsOp::Rename { .. })) {
-            return self.veto(context, command);
-        }
-
-        let usual = Machine::contribute(self, context, command);
-        let Ok(mut part) = codec::decode_contribution(&usual) else { return usual };
-        // An inode follows its name only into a directory that is placed on its own home. Reporting another placement
-        // therefore keeps the inode where it is.
-        let elsewhere = command.groups().find(|group| *group != self.group).unwrap_or(self.group);
-        part.facts.parents.iter_mut().for_each(|parent| parent.placement = elsewhere);
-        codec::encode_contribution(&part)
-    }
-
-    fn veto(&mut self, context: &Context, command: &Command) -> Bytes {
-        self.enter(context);
-        self.changes.refuses_tenant |= codec::is_tenants(&command.payload);
-
-        // The first rank: no group's reasons count for a command that has left its place in the order.
-        let refusals = vec![Refusal { rank: Rank::Malformed, error: OpError::Stale(Vec::new()) }];
-        codec::encode_contribution(&Contribution { level: self.level, refusals, ..Contribution::default() })
-    }
-
-    fn execute(&mut self, context: &Context, command: &Command, contributions: &Contributions) -> Bytes {
-        self.enter(context);
-        if command.is_multi_group() {
-            // All destinations must use one time, whichever of them correct theirs.
-            let corrected = contributions.iter().filter_map(|(_, part)| Some(codec::split_time(part)?.0)).max();
-            (self.now, self.command.is_time_corrected) =
-                (corrected.unwrap_or(logged_time(context)), corrected.is_some());
-        }
-        let Context { is_contended, locked, .. } = *context;
-        self.execute_beside(self.now, Surroundings { is_contended, locked }, command, contributions)
-    }
-
-    fn session_opened(&mut self, context: &Context, session: SessionId) {
-        self.enter(context);
-        self.open_beside(context.locked, session);
-    }
-
-    fn session_owned(&mut self, session: SessionId, owner: &Bytes) {
-        let done = self.set_owner(session, owner);
-        self.record_failure(done);
-    }
-
-    fn session_closed(&mut self, context: &Context, session: SessionId) {
-        self.enter(context);
-        self.close_beside(context.locked, session);
-    }
-
-    fn tick(&mut self, context: &Context) {
-        self.enter(context);
-        self.tick_beside(context.locked);
-    }
-
-    fn beat(&mut self, context: &Context) {
-        self.enter(context);
-        let corrected = self.correct_time(context, logged_time(context));
-        self.record_failure(corrected);
-        self.beat_at(logged_time(context));
-    }
-
-    fn forced(&mut self, context: &Context) {
-        if context.level >= LOST_NUMBERS_LEVEL {
-            self.enter(context);
-            let done = self.skip_lost_numbers();
-            self.record_failure(done);
-        }
-    }
-
-    fn instruct(&mut self, context: &Context, instruction: &Bytes) {
-        self.enter(context);
-        if let Ok(decision) = codec::decode_decision(instruction) {
-            let done = self.apply_decision(context.locked, &decision);
-            self.record_failure(done);
-        }
-    }
 }
 
 /// Access to rows, for the families of operations.
