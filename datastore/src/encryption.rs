@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 
+use blob::FRAME_BYTES;
 use bytes::Bytes;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce};
 use ring::hkdf::{HKDF_SHA256, Prk};
@@ -15,10 +16,9 @@ use crate::{BlobId, BlobRef, Error, KeyId, Result};
 
 const VERSION_BYTES: usize = 16;
 const TAG_BYTES: usize = 16;
-const CONTENT_BYTES: u32 = 16 << 10;
+const CONTENT_BYTES: u32 = FRAME_BYTES.0;
 const STORED_BYTES: u32 = CONTENT_BYTES + (VERSION_BYTES + NONCE_LEN + TAG_BYTES) as u32;
-/// The content of a full frame, and what each frame adds.
-pub const FRAME_BYTES: (u32, u32) = (CONTENT_BYTES, STORED_BYTES - CONTENT_BYTES);
+const _: () = assert!(STORED_BYTES == CONTENT_BYTES + FRAME_BYTES.1);
 
 /// One version of a subvolume's key.
 pub struct ContentKey {
@@ -118,9 +118,9 @@ mod tests {
     use proptest::test_runner::RngSeed;
 
     use super::*;
-    use crate::{Keyring, Region};
+    use crate::Keyring;
 
-    const ID: BlobId = BlobId { origin: Region(1), writer: 2, sequence: 3 };
+    const ID: BlobId = BlobId { origin: 1, writer: 2, sequence: 3 };
 
     fn key(label: u32, generation: u64) -> ContentKey {
         let keys = Keyring::parse(&format!("1 {}", "5a".repeat(32))).unwrap();
@@ -145,7 +145,7 @@ mod tests {
     fn frames_open_only_in_their_place() {
         let (own, all) = (key(7, 0), 0..2 * CONTENT_BYTES);
         let stored = own.encrypt(ID, &vec![1; all.len()]);
-        read(&own, BlobId { origin: Region(5), ..ID }, &stored, all.clone()).unwrap();
+        read(&own, BlobId { origin: 5, ..ID }, &stored, all.clone()).unwrap();
         for (key, id) in [
             (&key(8, 0), ID),
             (&key(7, 1), ID),

@@ -17,10 +17,10 @@ mod encryption;
 mod error;
 #[cfg(any(test, feature = "testing"))]
 pub mod faulty;
-mod id;
 mod keyring;
 pub mod progress;
 mod read;
+mod region;
 mod relay;
 mod store;
 #[cfg(test)]
@@ -28,6 +28,9 @@ mod testing;
 pub mod workers;
 mod write;
 
+use blob::FRAME_BYTES;
+
+pub use blob::{BlobId, BlobKind, BlobRef};
 pub use block::{BlockTable, Part};
 pub use bucket::config::{BucketConfig, Credentials};
 pub use bucket::connect::install_tls_provider;
@@ -40,17 +43,17 @@ pub use bucket::stamp::Owner;
 pub use bucket::{Bucket, ListedObject};
 pub use cache::shared::{SharedCache, SharedData, Warm};
 pub use cache::{Cache, CacheConfig, CacheStatus};
-pub use encryption::{ContentKey, FRAME_BYTES, Frames};
+pub use encryption::{ContentKey, Frames};
 pub use error::{BucketAttempt, Error, ErrorClass, Result};
-pub use id::{BlobId, BlobRef, InvalidBlobName, Region};
 pub use keyring::{KeyId, Keyring, OpenError};
 pub use read::nearest::Locality;
+pub use region::Region;
 pub use relay::{Relay, RelayError};
 pub use store::{BlobStore, BucketStatus, StoreLimits, Traffic};
 pub use write::divert::Fallback;
 pub use write::uploader::{Uploader, UploaderConfig, UploaderStatus};
 
 /// The content of a full blob.
-const FULL_BLOB_BYTES: u32 = 4 << 20;
+const FULL_BLOB_BYTES: u32 = blob::CONTENT_BYTES_MAX;
 /// Longest blob that is stored or fetched unless [`StoreLimits`] says otherwise: 4 MiB, encrypted.
 pub const BLOB_LEN_BYTES_MAX: u32 = FULL_BLOB_BYTES / FRAME_BYTES.0 * (FRAME_BYTES.0 + FRAME_BYTES.1);

@@ -348,7 +348,7 @@ impl BlobStore {
         }
 
         if self.shared.is_fetching(blob) {
-            self.shared.with_ahead(blob.id.origin, |ahead| ahead.waited());
+            self.shared.with_ahead(Region(blob.id.origin), |ahead| ahead.waited());
         }
         let whole = self.shared.fetch(blob, Purpose::Later).wait().await?;
         // The read that reaches the blob's end releases its memory.

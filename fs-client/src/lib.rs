@@ -22,8 +22,6 @@
 #[doc(hidden)]
 pub mod activity;
 #[doc(hidden)]
-pub mod blob_ids;
-#[doc(hidden)]
 pub mod bookmark;
 #[doc(hidden)]
 pub mod config;

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
-use datastore::{BlobId, Region};
+use datastore::BlobId;
 use test_tier::HANG;
 
 use crate::common::cluster::{Cluster, Options, Part, REGIONS, eventually};
@@ -117,7 +117,7 @@ fn a_blob_that_has_moved_stays_for_the_grace_period_of_its_last_group() {
 
 /// As a client leaves it that dies between upload and update.
 fn stray(cluster: &Cluster, region: &str, sequence: u64, age: Duration) -> PathBuf {
-    put_blob(cluster, region, BlobId::new(Region(0), 0xdead, sequence), age)
+    put_blob(cluster, region, BlobId::new(0, 0xdead, sequence), age)
 }
 
 fn put_blob(cluster: &Cluster, region: &str, id: BlobId, age: Duration) -> PathBuf {
@@ -148,7 +148,7 @@ fn sweep_deletes_old_strays_in_every_bucket_by_default_and_neither_young_ones_no
     }
     let young = stray(&cluster, "us", 9, Duration::ZERO);
     // A blob from an unknown region may not be deleted, and must not keep the sweep from the later shards.
-    let in_first_shard = (0..).map(|at| BlobId::new(Region(99), 0xdead, at)).find(|id| id.shard() == 0).unwrap();
+    let in_first_shard = (0..).map(|at| BlobId::new(99, 0xdead, at)).find(|id| id.shard() == 0).unwrap();
     let foreign = put_blob(&cluster, "bare", in_first_shard, Duration::from_secs(7200));
     let old = [("us", 5), ("bare", 6), ("dark", 7)]
         .map(|(region, at)| stray(&cluster, region, at, Duration::from_secs(7200)));

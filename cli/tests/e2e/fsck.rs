@@ -156,7 +156,7 @@ fn planted_damage_is_found_and_told_by_path() {
     fs::write(short, "short").unwrap();
     // Nobody ever referred to these; one is so new that somebody may be about to.
     let orphan = |sequence, age: u64| {
-        let id = datastore::BlobId::new(datastore::Region(0), 77, sequence);
+        let id = datastore::BlobId::new(0, 77, sequence);
         let path = cluster.data().join("buckets/us").join(id.object_path());
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, "orphan").unwrap();

@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The product's crates: name, directory, and the crates that it may use.
-const CRATES: [(&str, &str, &[&str]); 20] = [
+const CRATES: [(&str, &str, &[&str]); 21] = [
     ("multicast", "multicast", &[]),
-    ("datastore", "datastore", &[]),
+    ("blob", "common/blob", &[]),
+    ("datastore", "datastore", &["blob"]),
     ("net", "common/net", &[]),
-    ("metadata", "common/metadata", &["multicast"]),
+    ("metadata", "common/metadata", &["multicast", "blob"]),
     ("cluster", "common/cluster", &["multicast", "metadata", "net", "datastore"]),
     ("replica", "partition-replica/core", &["multicast", "metadata"]),
     ("partition-replica", "partition-replica", &["multicast", "metadata", "net", "replica"]),
@@ -34,7 +35,7 @@ const CRATES: [(&str, &str, &[&str]); 20] = [
 ];
 /// The services and the command line may also use these.
 const BASE: [&str; 7] = ["multicast", "metadata", "net", "datastore", "cluster", "partition-replica", "fs-client"];
-const PURE: [&str; 5] = ["multicast", "metadata", "replica", "client-core", "maintenance-core"];
+const PURE: [&str; 6] = ["multicast", "blob", "metadata", "replica", "client-core", "maintenance-core"];
 const DOES_IO: [&str; 6] = ["tokio", "quinn", "rocksdb", "fuser", "object_store", "rand"];
 /// The top modules of `metadata`. Each may use only those before it.
 const METADATA_LAYERS: [&str; 6] = ["error", "wire", "rows", "read", "execute", "check"];

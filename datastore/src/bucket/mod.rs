@@ -403,7 +403,7 @@ impl Bucket {
             let mut origins = Vec::new();
             for listed in found {
                 match listed {
-                    Ok(ListedObject::Blob { id, .. }) => origins.push(id.origin),
+                    Ok(ListedObject::Blob { id, .. }) => origins.push(Region(id.origin)),
                     Ok(ListedObject::Foreign { .. }) => {}
                     Err(Failure { reason, .. }) => {
                         warnings.push(format!(

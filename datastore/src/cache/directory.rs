@@ -193,10 +193,7 @@ fn parse_file_name(name: &str) -> Option<Part> {
     };
     let (rest, len_bytes) = rest.rsplit_once('-')?;
     let (id, crc32c) = rest.rsplit_once('-')?;
-    let blob = BlobRef {
-        id: id.parse().ok()?,
-        len_bytes: u32::from_str_radix(len_bytes, 16).ok()?,
-        crc32c: u32::from_str_radix(crc32c, 16).ok()?,
-    };
+    let blob =
+        BlobRef::new(id.parse().ok()?, u32::from_str_radix(len_bytes, 16).ok()?, u32::from_str_radix(crc32c, 16).ok()?);
     Some(Part { blob, block }).filter(|part| file_name(part) == name)
 }

@@ -184,13 +184,13 @@ mod tests {
     use rand::seq::SliceRandom;
 
     use super::*;
-    use crate::{BlobId, Region};
+    use crate::BlobId;
 
     const CAPACITY: u64 = 800;
 
     fn misses(policy: &mut Policy, blobs: impl IntoIterator<Item = u64>, now: Duration) -> usize {
         let is_miss = |number: &u64| {
-            let id = (BlobId::new(Region(0), 1, *number), None);
+            let id = (BlobId::new(0, 1, *number), None);
             let is_miss = policy.queue_of(&id).is_none();
             if is_miss {
                 let queue = policy.classify(&id);

@@ -144,14 +144,14 @@ impl StoreInner {
             Some(data) => data,
             None => self.fetches.record(self.fetch_from_buckets(blob, deadline + progress.time())).await?,
         };
-        self.with_ahead(blob.id.origin, |ahead| ahead.arrived(blob.len_bytes, started.elapsed()));
+        self.with_ahead(Region(blob.id.origin), |ahead| ahead.arrived(blob.len_bytes, started.elapsed()));
         self.usage.lock().fetched(blob, &(0..blob.len_bytes));
         Ok((data, (!is_kept_by_peer).then_some(budget)))
     }
 
     async fn fetch_from_buckets(&self, blob: &BlobRef, deadline: Instant) -> Result<Bytes> {
         let (data, region) = match self.fetch_verified(blob, None, deadline).await {
-            Err(_) if self.await_new_region(blob.id.origin, deadline).await => {
+            Err(_) if self.await_new_region(Region(blob.id.origin), deadline).await => {
                 self.fetch_verified(blob, None, deadline).await?
             }
             fetched => fetched?,
@@ -182,7 +182,7 @@ impl StoreInner {
         deadline: Instant,
     ) -> Result<(Bytes, Region)> {
         let path = Path::from(blob.id.object_path());
-        let mut sources: Vec<Source> = self.ranked(blob.id.origin).into_iter().map(Source::new).collect();
+        let mut sources: Vec<Source> = self.ranked(Region(blob.id.origin)).into_iter().map(Source::new).collect();
         sources.retain(|source| Some(source.backend.region) != except);
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
         let progress = Progress::default();
@@ -210,7 +210,7 @@ impl StoreInner {
                         return Ok((data, backend.region));
                     }
                     Err(failure) => {
-                        backend.sightings.note(blob.id.origin, None);
+                        backend.sightings.note(Region(blob.id.origin), None);
                         source.failed(blob, failure);
                     }
                 }

@@ -98,7 +98,7 @@ impl StoreInner {
 
     /// Bytes of a blob have come from this region's bucket, as the next ones of its origin probably will.
     pub(crate) fn note_source(&self, id: BlobId, region: Region) {
-        self.with_ahead(id.origin, |ahead| ahead.set_far(self.is_far(region)));
+        self.with_ahead(Region(id.origin), |ahead| ahead.set_far(self.is_far(region)));
         if region != self.local {
             self.probe(id);
         }
@@ -111,11 +111,11 @@ impl StoreInner {
         if far.len() < 2 {
             return;
         }
-        for backend in far.into_iter().filter(|backend| backend.sightings.begin_probe(id.origin)) {
+        for backend in far.into_iter().filter(|backend| backend.sightings.begin_probe(Region(id.origin))) {
             tokio::spawn(async move {
                 let (began, path) = (Instant::now(), Path::from(id.object_path()));
                 let found = backend.request(began + PROBE_INTERVAL, 0, backend.bucket.exists(&path)).await;
-                backend.sightings.note(id.origin, matches!(found, Some(Ok(true))).then(|| began.elapsed()));
+                backend.sightings.note(Region(id.origin), matches!(found, Some(Ok(true))).then(|| began.elapsed()));
             });
         }
     }

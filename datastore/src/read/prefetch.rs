@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::ahead::ReadAhead;
 use crate::cache::Purpose;
-use crate::{BlobRef, BlobStore, Cache, FULL_BLOB_BYTES};
+use crate::{BlobRef, BlobStore, Cache, FULL_BLOB_BYTES, Region};
 
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -16,7 +16,8 @@ impl BlobStore {
     /// where that helps.
     #[must_use]
     pub fn window_bytes(&self, blob: &BlobRef, blobs_min: usize) -> u64 {
-        let blobs = (blobs_min > 0).then(|| self.shared.with_ahead(blob.id.origin, |ahead| ahead.blobs(blobs_min)));
+        let blobs =
+            (blobs_min > 0).then(|| self.shared.with_ahead(Region(blob.id.origin), |ahead| ahead.blobs(blobs_min)));
         blobs.flatten().unwrap_or(blobs_min) as u64 * u64::from(FULL_BLOB_BYTES)
     }
 
@@ -77,7 +78,7 @@ impl BlobStore {
     /// Whether a blob would probably come from within the region, and the disk cache has room for it.
     #[must_use]
     pub fn is_free(&self, blob: &BlobRef) -> bool {
-        self.shared.with_ahead(blob.id.origin, ReadAhead::is_far) == Some(false)
+        self.shared.with_ahead(Region(blob.id.origin), ReadAhead::is_far) == Some(false)
             && self.cache().is_some_and(Cache::has_room)
     }
 

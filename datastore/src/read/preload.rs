@@ -113,7 +113,7 @@ mod tests {
             let store =
                 BlobStore::new(Region(0), buckets, Some(cache), Arc::new(Direct), StoreLimits::default()).unwrap();
             let data = Bytes::from_iter((0..LEN).map(|at| (at % 251) as u8));
-            let blob = store.describe(BlobId::new(Region(0), 1, 1), &data).unwrap();
+            let blob = store.describe(BlobId::new(0, 1, 1), &data).unwrap();
             store.put(blob.id, data.clone()).await.unwrap();
 
             let path = only_blob_in(folder.path());

@@ -25,7 +25,7 @@ use crate::cache::Purpose;
 use crate::cache::lru::Lru;
 use crate::progress::timeout_at;
 use crate::store::StoreInner;
-use crate::{BlobRef, BlobStore, BlockTable, FULL_BLOB_BYTES, Part, Result, SharedData, workers};
+use crate::{BlobRef, BlobStore, BlockTable, FULL_BLOB_BYTES, Part, Region, Result, SharedData, workers};
 
 /// A blob is fetched whole at the next miss after this many: a request takes about as long as half a blob's bytes.
 const MISSES_MAX: u8 = 3;
@@ -282,7 +282,7 @@ impl StoreInner {
     ) -> BoxFuture<'a, Option<(BlockTable, Bytes)>> {
         Box::pin(async move {
             let path = Path::from(blob.id.object_path());
-            for backend in self.ranked(blob.id.origin) {
+            for backend in self.ranked(Region(blob.id.origin)) {
                 // A near bucket's whole blob is better than a far one's block.
                 if !backend.bucket.serves_blocks() {
                     return None;
@@ -309,7 +309,7 @@ impl StoreInner {
                         return None;
                     }
                     Err(failure) if failure.kind == FailureKind::Missing => {
-                        backend.sightings.note(blob.id.origin, None)
+                        backend.sightings.note(Region(blob.id.origin), None)
                     }
                     Err(_) => return None,
                 }

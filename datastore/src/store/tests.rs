@@ -80,7 +80,7 @@ async fn put_then_get_round_trip_and_ranges() {
         assert!(matches!(error, Error::OutOfRange { .. }), "{error}");
         assert_eq!(store.try_get(&blob, Range { start, end }), None);
     }
-    let empty = BlobRef::of(BlobId::new(US, 1, 1), b"").unwrap();
+    let empty = BlobRef::of(BlobId::new(US.0, 1, 1), b"").unwrap();
     store.put(empty.id, Bytes::new()).await.unwrap();
     assert_eq!(store.get(&empty, 0..0).await.unwrap(), "");
 }
@@ -725,7 +725,7 @@ async fn folder_put_throughput() {
         let uploader = crate::Uploader::new(store, crate::UploaderConfig::default());
         let data = blob(0, 0, 4 << 20).1;
         let started = std::time::Instant::now();
-        let ids: Vec<BlobId> = (0..64).map(|sequence| BlobId::new(US, 1, sequence)).collect();
+        let ids: Vec<BlobId> = (0..64).map(|sequence| BlobId::new(US.0, 1, sequence)).collect();
         for id in &ids {
             uploader.submit(*id, data.clone()).await.unwrap();
         }

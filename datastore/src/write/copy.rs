@@ -195,7 +195,7 @@ mod tests {
     impl World {
         /// Only the origin has the blob.
         async fn new() -> World {
-            let blob = BlobRef::of(BlobId::new(ORIGIN, 1, 1), DATA).unwrap();
+            let blob = BlobRef::of(BlobId::new(ORIGIN.0, 1, 1), DATA).unwrap();
             let world = World { buckets: ["origin", "target", "third"].map(memory_bucket), blob };
             world.plant(ORIGIN, DATA).await;
             world
@@ -289,12 +289,12 @@ mod tests {
             world.faults(ORIGIN).always(Operation::Put, Some(fault));
             let uploader = Uploader::new(world.store(ORIGIN), UploaderConfig::default());
             for (sequence, regions) in [(2, vec![ORIGIN, THIRD]), (3, vec![ORIGIN])] {
-                let (id, is_diverted) = (BlobId::new(ORIGIN, 1, sequence), regions.len() > 1);
+                let (id, is_diverted) = (BlobId::new(ORIGIN.0, 1, sequence), regions.len() > 1);
                 let fallback: Fallback = Arc::new(move || Box::pin(std::future::ready(regions.clone())));
                 let blob = uploader.submit_with(id, Bytes::from_static(DATA), Some(fallback)).await.unwrap();
                 assert_eq!(uploader.flush(&[id]).await.is_ok(), is_diverted, "{fault:?}");
                 let stored = BlobRef { id: uploader.stored_as(id), ..blob };
-                assert_eq!(stored.id.origin == THIRD, is_diverted);
+                assert_eq!(stored.id.origin == THIRD.0, is_diverted);
                 assert_eq!(world.store(THIRD).verify(&stored, THIRD).await.unwrap(), is_diverted);
             }
         }
@@ -308,12 +308,16 @@ mod tests {
         world.faults(ORIGIN).always(Operation::Put, Some(Fault::Deny));
         let uploader = Uploader::new(world.store(ORIGIN), UploaderConfig::default());
         let fallback: Fallback = Arc::new(|| Box::pin(std::future::ready(vec![THIRD])));
-        let id = BlobId::new(ORIGIN, 1, 2);
+        let id = BlobId::new(ORIGIN.0, 1, 2);
         let blob = uploader.submit_with(id, Bytes::from_static(DATA), Some(fallback)).await.unwrap();
         uploader.flush(&[id]).await.unwrap();
         let stored = async || {
-            let has = async |origin| {
-                world.store(origin).verify(&BlobRef { id: BlobId { origin, ..id }, ..blob }, origin).await.unwrap()
+            let has = async |origin: Region| {
+                world
+                    .store(origin)
+                    .verify(&BlobRef { id: BlobId { origin: origin.0, ..id }, ..blob }, origin)
+                    .await
+                    .unwrap()
             };
             [has(ORIGIN).await, has(THIRD).await]
         };

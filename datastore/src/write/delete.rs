@@ -73,7 +73,7 @@ impl StoreInner {
             let reason =
                 "the directory has never been a bucket: mount its disk, and use the same directory on every machine";
             let failure = Failure::new(FailureKind::Foreign, reason);
-            let own = ids.iter().filter(|id| id.origin == backend.region);
+            let own = ids.iter().filter(|id| id.origin == backend.region.0);
             return own.map(|id| (*id, bucket_error(backend, "delete", failure.clone()))).collect();
         }
         let paths: Vec<Path> = ids.iter().map(|id| Path::from(id.object_path())).collect();

@@ -71,7 +71,7 @@ impl Discards {
     pub(crate) fn add(self: &Arc<Self>, id: BlobId, delay: Duration) {
         let mut queue = self.queue.lock();
         if queue.due.len() < QUEUED_MAX {
-            queue.due.insert((id, id.origin), Instant::now() + delay);
+            queue.due.insert((id, Region(id.origin)), Instant::now() + delay);
         }
         if !std::mem::replace(&mut queue.has_task, true) {
             drop(queue);

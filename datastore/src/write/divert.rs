@@ -91,7 +91,7 @@ impl BlobStore {
         Handling { fallback, is_cached }: Handling,
         targets: &Targets,
     ) -> Result<Region> {
-        let local = pin!(targets.record(blob.id.origin, self.put_described(blob, data.clone(), is_cached)));
+        let local = pin!(targets.record(Region(blob.id.origin), self.put_described(blob, data.clone(), is_cached)));
         let Some(fallback) = fallback.filter(|_| self.shared.relay().is_none()) else { return local.await };
         let away = pin!(async {
             while !self.is_local_away() {
@@ -124,7 +124,7 @@ impl BlobStore {
             (backend.breaker.failures(), backend.sightings.latency(backend.region).unwrap_or(Duration::MAX))
         });
         for backend in backends {
-            let renamed = BlobRef { id: BlobId { origin: backend.region, ..blob.id }, ..*blob };
+            let renamed = BlobRef { id: BlobId { origin: backend.region.0, ..blob.id }, ..*blob };
             let put = async {
                 shared.confirm(&backend).await?;
                 targets.record(backend.region, shared.put(&backend, &renamed, data.clone(), false)).await

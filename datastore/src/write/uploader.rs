@@ -75,7 +75,7 @@ impl UploaderInner {
     fn discard_attempts(&self, id: BlobId, targets: &Targets, keeper: Option<Region>) {
         for origin in targets.take().into_iter().filter(|origin| Some(*origin) != keeper) {
             // A request that was given up may still arrive.
-            self.discards.add(BlobId { origin, ..id }, self.store.shared.limits.stall_timeout);
+            self.discards.add(BlobId { origin: origin.0, ..id }, self.store.shared.limits.stall_timeout);
         }
     }
 }
@@ -270,7 +270,7 @@ impl Uploader {
     /// The name of an uploaded blob in its bucket.
     #[must_use]
     pub fn stored_as(&self, id: BlobId) -> BlobId {
-        self.shared.diverted.lock().origins.get(&id).map_or(id, |&origin| BlobId { origin, ..id })
+        self.shared.diverted.lock().origins.get(&id).map_or(id, |&origin| BlobId { origin: origin.0, ..id })
     }
 
     /// Nothing will be committed under these submitted names, so [`Uploader::stored_as`] may forget them.
@@ -349,7 +349,7 @@ impl Drop for CompletionGuard<'_> {
             // Nothing is deleted yet: a retry uses the same names.
             (Some(upload), Err(error)) => return drop(upload.state.send_replace(State::Failed(error))),
             (Some(upload), Ok(region)) => {
-                if region != self.id.origin {
+                if region != Region(self.id.origin) {
                     self.shared.diverted.lock().origins.insert(self.id, region);
                 }
                 upload.state.send_replace(State::Done);

@@ -17,8 +17,7 @@ use metadata::rows::compaction::Listed;
 use metadata::wire::compaction::{
     Found, Layout, LoggedFile, MovedRange, RANGES_MAX, Rewrite, SHORT_BYTES, StoredPiece, TAIL_ROWS_MAX, Wear,
 };
-use metadata::wire::copies::StoredBlob;
-use metadata::wire::types::{BLOB_BYTES_MAX, BlobId, NodeRef, TimeNs};
+use metadata::wire::types::{BLOB_BYTES_MAX, BlobId, BlobRef, NodeRef, TimeNs};
 use metadata::wire::values::Source;
 
 /// Most pieces that are planned together. A blob whose pieces lie further apart is judged by the known ones.
@@ -95,7 +94,7 @@ impl Batch {
 
     /// The update to send once `blob` is in all of [`Batch::places`].
     #[must_use]
-    pub fn rewrite(&self, node: NodeRef, blob: StoredBlob) -> Rewrite {
+    pub fn rewrite(&self, node: NodeRef, blob: BlobRef) -> Rewrite {
         // A piece with storage is no longer than a blob.
         let range = |piece: &StoredPiece| {
             Some(MovedRange { offset: piece.offset, len: piece.len as u32, from: Found::of(&piece.source)? })
@@ -156,8 +155,8 @@ fn zone(piece: &StoredPiece) -> u64 {
     piece.offset / ZONE_BYTES
 }
 
-fn blob_of(piece: &StoredPiece) -> Option<StoredBlob> {
-    if let Source::Blob(range) = piece.source { Some(range.into()) } else { None }
+fn blob_of(piece: &StoredPiece) -> Option<BlobRef> {
+    if let Source::Blob(range) = piece.source { Some(range.blob) } else { None }
 }
 
 /// Chooses the short pieces of each zone where joining them is worth their bytes.
@@ -200,8 +199,7 @@ fn choose_remnants(pieces: &[&StoredPiece], chosen: &mut [bool]) {
         if let Some((blob, used)) = blob_of(piece).and_then(|blob| Some((blob, uses.get(&blob.id)?))) {
             // Pieces of other files, or of other parts of this one, are taken to be as long as these.
             let elsewhere = piece.references.saturating_sub(used.pieces).saturating_mul(used.bytes / used.pieces);
-            *is_chosen |=
-                used.staying_bytes.saturating_add(elsewhere) < u64::from(blob.id.content_len(blob.len)) * 2 / 3;
+            *is_chosen |= used.staying_bytes.saturating_add(elsewhere) < u64::from(blob.content_len()) * 2 / 3;
         }
     }
 }
@@ -250,7 +248,7 @@ mod tests {
     /// A piece that is the only one of its blob.
     fn piece(offset: u64, len: u64, blob_len: u64, origin: u16) -> StoredPiece {
         let blob = BlobId { origin, writer: 1, sequence: offset };
-        let source = Source::Blob(BlobRange { blob, blob_len: blob_len as u32, crc32c: 0, start: 0 });
+        let source = Source::Blob(BlobRange::from(BlobRef::new(blob, blob_len as u32, 0)));
         StoredPiece { offset, len, source, references: 1 }
     }
 

@@ -90,7 +90,7 @@ impl FileMap {
         let sane = |piece: &Piece| {
             let fits = match &piece.source {
                 Source::Blob(range) => {
-                    u64::from(range.start).saturating_add(piece.len) <= u64::from(range.content_len())
+                    u64::from(range.start).saturating_add(piece.len) <= u64::from(range.blob.content_len())
                 }
                 Source::Inline(_) | Source::Zeros => true,
             };
@@ -157,7 +157,7 @@ fn from_extents(extents: &[Extent]) -> Vec<Piece> {
 
 #[cfg(test)]
 mod tests {
-    use metadata::wire::types::{BlobId, Extent, FileKind, InodeId, NodeRef};
+    use metadata::wire::types::{BlobId, BlobRef, Extent, FileKind, InodeId, NodeRef};
     use multicast::ids::GroupId;
 
     use super::*;
@@ -168,7 +168,7 @@ mod tests {
         let map = |extents| FileMap::new(attr.clone(), Content::Extents { extents, more: false }, 0, 1);
         assert!(map(vec![Extent { offset: u64::MAX - 1, len: 5, source: None }; 2]).is_none());
         let blob = BlobId { origin: 0, writer: 1, sequence: 1 };
-        let source = Some(BlobRange { blob, blob_len: 9, crc32c: 0, start: 1 });
+        let source = Some(BlobRange { blob: BlobRef::new(blob, 9, 0), start: 1 });
         assert!(map(vec![Extent { offset: 0, len: u64::MAX, source }]).is_none());
         assert!(map(vec![Extent { offset: 0, len: 8, source }]).is_some());
     }

@@ -8,8 +8,6 @@ use metadata::wire::types::{BlobId, TimeNs};
 use net::{ChannelKind, codec};
 use serde::{Deserialize, Serialize};
 
-use crate::blob_ids::blob_id;
-
 pub const CACHE_CHANNEL: ChannelKind = ChannelKind::new(6, 1);
 pub const VERSION: u8 = 1;
 pub const DIALECT_OF_BLOCKS: u16 = 5;
@@ -60,7 +58,7 @@ impl Request {
             | Request::Warm(blob, _)
             | Request::GetBlocks { blob, .. }
             | Request::Put(blob)
-            | Request::Copy { blob, .. } => Some(blob_id(blob.id)),
+            | Request::Copy { blob, .. } => Some(blob.id),
             Request::Status | Request::AccessVersion => None,
         }
     }
@@ -77,15 +75,15 @@ impl TenantRequest {
             access.admit(tenant, &self.introduction, TimeNs(i64::MAX)).map_err(|denial| refuse(denial.to_string()))?;
         let is_allowed = match self.request {
             Request::Copy { blob, is_sent: false, .. } => {
-                admitted.welcome.grant.check_write(blob_id(blob.id).label()).is_ok() && writable.is_some()
+                admitted.welcome.grant.check_write(blob.id.label()).is_ok() && writable.is_some()
             }
             Request::Put(blob) | Request::Copy { blob, is_sent: true, .. } => {
-                admitted.welcome.may_put(blob_id(blob.id))
-                    && writable == Some(blob.id.origin)
+                admitted.welcome.may_put(blob.id)
+                    && writable == Some(Region(blob.id.origin))
                     && blob.len_bytes <= BLOB_LEN_BYTES_MAX
             }
             Request::Get(blob) | Request::Warm(blob, _) | Request::GetBlocks { blob, .. } => {
-                admitted.may_get(blob_id(blob.id), self.voucher)
+                admitted.may_get(blob.id, self.voucher)
             }
             Request::AccessVersion => true,
             Request::Status => false,

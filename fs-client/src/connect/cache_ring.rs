@@ -328,7 +328,6 @@ impl Member {
 
 #[cfg(test)]
 mod tests {
-    use datastore::Region;
 
     use super::*;
 
@@ -345,7 +344,7 @@ mod tests {
             (0..count).max_by(|&one, &other| score(&nodes[one], blob).total_cmp(&score(&nodes[other], blob)))
         };
         let mut shares = [0; 3];
-        for blob in (0..4000).map(|sequence| BlobId::new(Region(0), 7, sequence)) {
+        for blob in (0..4000).map(|sequence| BlobId::new(0, 7, sequence)) {
             assert!([first(2, blob), Some(2)].contains(&first(3, blob)));
             first(3, blob).into_iter().for_each(|node| shares[node] += 1);
         }

@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use datastore::{BlobRef, BlobStore, Uploader, UploaderConfig, workers};
-use metadata::wire::copies::StoredBlob;
-use metadata::wire::types::{BlobId, BlobRange};
+use datastore::{BlobStore, Uploader, UploaderConfig, workers};
+use metadata::wire::types::BlobId;
 use multicast::ids::SessionId;
 
 use super::encryption::Encoding;
-use crate::blob_ids;
 use crate::config::ClientConfig;
 use crate::handover::{Counter, Series};
 
@@ -41,9 +39,9 @@ impl Blobs {
         writer: SessionId,
         Encoding { label, key }: &Encoding,
         content: Bytes,
-    ) -> (datastore::BlobId, Bytes) {
+    ) -> (BlobId, Bytes) {
         let sequence = BlobId::sequence_of(*label, self.sequence.issue());
-        let id = datastore::BlobId::new(self.store.local(), writer.0, sequence);
+        let id = BlobId::new(self.store.local().0, writer.0, sequence);
         let Some(key) = key.clone() else { return (id, content) };
         (id, workers::run(content.len(), async move { key.encrypt(id, &content) }).await)
     }
@@ -52,14 +50,6 @@ impl Blobs {
 /// Deletes blobs of this session that no update names.
 pub(super) fn abandon(uploader: &Uploader, unused: &[BlobId]) {
     if !unused.is_empty() {
-        uploader.abandon(&unused.iter().copied().map(blob_ids::object_id).collect::<Vec<_>>());
+        uploader.abandon(unused);
     }
-}
-
-pub(super) fn blob_ref(range: &BlobRange) -> BlobRef {
-    blob_ids::blob_ref(StoredBlob::from(*range))
-}
-
-pub(super) fn blob_range(blob: &BlobRef) -> BlobRange {
-    BlobRange { blob: blob_ids::blob_id(blob.id), blob_len: blob.len_bytes, crc32c: blob.crc32c, start: 0 }
 }

@@ -16,10 +16,7 @@ use metadata::wire::types::NodeRef;
 use quick_cache::sync::Cache;
 
 use super::Fs;
-use crate::blob_ids::blob_id;
 use crate::error::Result;
-
-const _: () = assert!(matches!(datastore::FRAME_BYTES, metadata::wire::types::FRAME_BYTES));
 
 /// A key for new blobs is confirmed in the background at this age, and is not used at twice this age.
 const CONFIRM_AFTER: Duration = Duration::from_secs(15);
@@ -57,14 +54,14 @@ pub(super) struct Span {
 
 impl Span {
     pub(super) fn new(blob: BlobRef, content: Range<u32>) -> Span {
-        let is_encrypted = blob_id(blob.id).label().is_encrypted() && !content.is_empty();
+        let is_encrypted = blob.is_encrypted() && !content.is_empty();
         let frames = is_encrypted.then(|| Frames::of(blob, content.clone()));
         Span { blob, stored: frames.as_ref().map_or(content, Frames::stored), frames }
     }
 
     fn key_name(&self, frames: &Frames, stored: &[u8]) -> Result<(Label, KeyVersion)> {
         let (KeyId(master), generation) = frames.version(stored)?;
-        Ok((blob_id(self.blob.id).label(), KeyVersion { master, generation }))
+        Ok((self.blob.id.label(), KeyVersion { master, generation }))
     }
 }
 
@@ -112,7 +109,7 @@ impl Fs {
 
     /// Requests and caches a key: the version in `of`, for reading that blob, or else the current one, for writing.
     async fn fetch_key(&self, label: Label, of: Option<(KeyVersion, &BlobRef)>) -> Result<Arc<ContentKey>> {
-        let voucher = of.and_then(|(_, blob)| self.tenancy.as_ref()?.voucher(blob_id(blob.id)));
+        let voucher = of.and_then(|(_, blob)| self.tenancy.as_ref()?.voucher(blob.id));
         let (version, secret) = self.volume.key(label, of.map(|(version, _)| version), voucher).await?;
         let key = Arc::new(ContentKey::new(KeyId(version.master), version.generation, &secret.0));
         self.keys.for_reading.insert((label, version), key.clone());

@@ -1213,7 +1213,7 @@ fn repeated_write_of_a_collected_blob_is_uploaded_again_or_told_to_be_lost_once(
         let last = blob(blobs.sequence.issue() - 1);
         let collected = FsOp::Collected { home: GroupId::GLOBAL, blobs: vec![last] };
         fs.volume.update(collected).await.unwrap().unwrap();
-        assert!(blobs.store.delete(&[crate::blob_ids::object_id(last)]).await.is_empty());
+        assert!(blobs.store.delete(&[last]).await.is_empty());
         assert_eq!(fs.writes().flush(&file).await, Err(Errno::EIO));
         fs.writes().flush(&file).await.unwrap();
         assert_eq!(fs.reads().read(node, 0, 10).await.unwrap().len(), 0);

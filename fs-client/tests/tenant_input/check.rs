@@ -33,8 +33,7 @@ pub fn any_bytes(data: &[u8]) {
         );
     }
     let Some((start, stored)) = data.split_first_chunk() else { return };
-    let blob =
-        BlobRef { id: BlobId { origin: Region(1), writer: 1, sequence: 1 }, len_bytes: stored.len() as u32, crc32c: 0 };
+    let blob = BlobRef::new(BlobId { origin: 1, writer: 1, sequence: 1 }, stored.len() as u32, 0);
     let start = u32::from_le_bytes(*start).min(u32::MAX - 1);
     let frames = Frames::of(blob, start..start + 1);
     let stored = &stored[frames.stored().start as usize..frames.stored().end as usize];

@@ -7,7 +7,7 @@ use datastore::{BlobId, BlobRef, Region};
 use fs_client::connect::cache_protocol::{Request, TenantRequest, VERSION};
 use metadata::wire::access::{Introduction, Secret, Voucher};
 use metadata::wire::subvolume::Label;
-use metadata::wire::types::{self, TimeNs};
+use metadata::wire::types::TimeNs;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
@@ -15,11 +15,8 @@ use proptest::test_runner::RngSeed;
 fn requests() -> [(TenantRequest, bool); 15] {
     let introduction = Introduction { secret: Secret::default(), nonce: 0 };
     let own = check::access().admit("acme", &introduction, TimeNs(0)).unwrap().welcome.session.0;
-    let blob = |origin, writer, label| BlobRef {
-        id: BlobId { origin: Region(origin), writer, sequence: types::BlobId::sequence_of(Label(label), 1) },
-        len_bytes: 9,
-        crc32c: 0,
-    };
+    let blob =
+        |origin, writer, label| BlobRef::new(BlobId::new(origin, writer, BlobId::sequence_of(Label(label), 1)), 9, 0);
     let copy = |blob, is_sent| Request::Copy { blob, target: Region(2), is_sent };
     let cases = [
         (copy(blob(1, own, 1), true), true),

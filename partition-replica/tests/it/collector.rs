@@ -3,7 +3,7 @@ use std::time::{Duration, Instant};
 
 use metadata::wire::op::{Change, FsOp, NewNode, WriteAt};
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{BlobId, BlobRange, NodeRef};
+use metadata::wire::types::{BlobId, BlobRange, BlobRef, NodeRef};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 use partition_replica::{BlobDeleter, CollectorTimes, Deleted};
@@ -29,7 +29,7 @@ impl BlobDeleter for Bucket {
 }
 
 fn write_blob(cluster: &Cluster, client: &mut Client, node: NodeRef, blob: BlobId) {
-    let source = BlobRange { blob, blob_len: 10_000, crc32c: 1, start: 0 };
+    let source = BlobRange::from(BlobRef::new(blob, 10_000, 1));
     let changes = vec![Change::Blob { offset: 0, len: 10_000, source, fresh: true }];
     let op = FsOp::Write { node, at: WriteAt::Offsets, changes, size_min: 0, mtime: None, kill_privileges: false };
     assert!(client.update(cluster, &op).is_ok());

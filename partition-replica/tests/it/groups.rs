@@ -2,7 +2,7 @@ use metadata::wire::op::{Change, FsOp, NewNode, WriteAt};
 use metadata::wire::outcome::{Done, Errno, OpError};
 use metadata::wire::protocol::{Reply, Request};
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{BlobId, BlobRange, InodeId};
+use metadata::wire::types::{BlobId, BlobRange, BlobRef, InodeId};
 use multicast::ids::{GroupId, ReplicaId};
 
 use crate::client::{Client, ROOT};
@@ -149,7 +149,7 @@ fn what_is_removed_in_steps_goes_though_nobody_asks_for_anything() {
         for part in 0..3 {
             let blob = |at: u64| {
                 let blob = BlobId { origin: 1, writer: 1, sequence: at };
-                let source = BlobRange { blob, blob_len: 10, crc32c: 1, start: 0 };
+                let source = BlobRange::from(BlobRef::new(blob, 10, 1));
                 Change::Blob { offset: at * 20, len: 10, source, fresh: true }
             };
             let changes = (part * EXTENTS..(part + 1) * EXTENTS).map(blob).collect();

@@ -11,7 +11,7 @@ use metadata::wire::outcome::{Done, Errno, OpError, Outcome};
 use metadata::wire::protocol::{Holding, Reply, Request, ToClient};
 use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::wire::subvolume::{Amount, Label, Quota, ShareChange, Terms, Totals};
-use metadata::wire::types::{BlobId, BlobRange, InodeId, NodeRef, TimeNs};
+use metadata::wire::types::{BlobId, BlobRange, BlobRef, InodeId, NodeRef, TimeNs};
 use multicast::Moment;
 use multicast::ids::{GroupId, LogIndex, ReplicaId};
 use net::{EndpointConfig, Role};
@@ -146,7 +146,7 @@ fn write(node: NodeRef, change: Change) -> FsOp {
 
 fn blob(writer: u64, label: Label, fresh: bool) -> Change {
     let blob = BlobId { origin: 1, writer, sequence: BlobId::sequence_of(label, (1 << 40) - 1) };
-    Change::Blob { offset: 0, len: 9000, source: BlobRange { blob, blob_len: 9000, crc32c: 0, start: 0 }, fresh }
+    Change::Blob { offset: 0, len: 9000, source: BlobRange::from(BlobRef::new(blob, 9000, 0)), fresh }
 }
 
 fn quota(home: GroupId, label: Label, version: u64, inodes: Option<u64>) -> FsOp {

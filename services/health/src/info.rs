@@ -5,10 +5,9 @@ use std::collections::BTreeSet;
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::members::Members;
-use fs_client::{Client, blob_ids, connect};
-use metadata::wire::copies::StoredBlob;
+use fs_client::{Client, connect};
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{Attr, BlobId, Content, FileKind};
+use metadata::wire::types::{Attr, BlobId, BlobRef, Content, FileKind};
 use serde::Serialize;
 
 use crate::names::region_name;
@@ -29,7 +28,7 @@ pub struct Piece {
     /// The regions that wait for a copy.
     pub pending_in: Vec<String>,
     #[serde(skip)]
-    blob: Option<StoredBlob>,
+    blob: Option<BlobRef>,
 }
 
 /// An inode, its replicas and its contents.
@@ -67,8 +66,8 @@ pub async fn of<'a>(client: &Client, cluster: &'a Cluster, path: &str) -> Result
     let (group, kind) = (cluster.group_name(attr.home), format!("{:?}", attr.kind).to_lowercase());
 
     let used_bytes = pieces.iter().filter(|piece| piece.blob.is_some()).map(|piece| piece.bytes).sum();
-    let blobs: BTreeSet<StoredBlob> = pieces.iter().filter_map(|piece| piece.blob).collect();
-    let stored_bytes = blobs.iter().map(|blob| u64::from(blob.len)).sum();
+    let blobs: BTreeSet<BlobRef> = pieces.iter().filter_map(|piece| piece.blob).collect();
+    let stored_bytes = blobs.iter().map(|blob| u64::from(blob.len_bytes)).sum();
     Ok(Info { attr, kind, group, voters, learners, policy, pieces, used_bytes, stored_bytes })
 }
 
@@ -99,11 +98,9 @@ async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<P
             ..Piece::default()
         }));
         all.extend(extents.iter().map(|extent| {
-            let blob = extent.source.map(StoredBlob::from);
-            let (kind, object) = (
-                if blob.is_some() { "blob" } else { "zeros" },
-                blob.map(|blob| blob_ids::object_id(blob.id).object_path()),
-            );
+            let blob = extent.source.map(|range| range.blob);
+            let (kind, object) =
+                (if blob.is_some() { "blob" } else { "zeros" }, blob.map(|blob| blob.id.object_path()));
             Piece { offset: extent.offset, bytes: extent.len, kind, object, blob, ..Piece::default() }
         }));
 

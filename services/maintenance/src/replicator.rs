@@ -16,8 +16,8 @@ use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::units::ByteSize;
 use datastore::{BlobStore, Region};
+use fs_client::Client;
 use fs_client::connect::{self, ClientOptions};
-use fs_client::{Client, blob_ids};
 use futures::StreamExt;
 use metadata::wire::copies::{Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, REASON_BYTES_MAX};
 use metadata::wire::op::FsOp;
@@ -197,7 +197,7 @@ impl Replicator {
             let until = Instant::now() + Duration::from_millis(u64::from(lasts_ms) / 4);
             let copies = futures::stream::iter(tasks).map(|task| async move {
                 if !task.may_exist {
-                    worker.entry.await_blob(store, blob_ids::object_id(task.blob.id), until).await;
+                    worker.entry.await_blob(store, task.blob.id, until).await;
                 }
                 self.copy(store, direction, task).await
             });
@@ -213,9 +213,9 @@ impl Replicator {
             let mut budgets = self.budgets.lock();
             budgets.entry(direction).or_insert_with(|| Arc::new(Semaphore::new(BYTES_AT_ONCE))).clone()
         };
-        let _room = budget.acquire_many(task.blob.len.min(BLOB_BYTES_MAX)).await;
-        sleep(self.pace.reserve(task.blob.len.into())).await;
-        let copied = store.copy(&blob_ids::blob_ref(task.blob), Region(direction.target), task.may_exist).await;
+        let _room = budget.acquire_many(task.blob.len_bytes.min(BLOB_BYTES_MAX)).await;
+        sleep(self.pace.reserve(task.blob.len_bytes.into())).await;
+        let copied = store.copy(&task.blob, Region(direction.target), task.may_exist).await;
         CopyReport {
             blob: task.blob.id,
             number: task.number,

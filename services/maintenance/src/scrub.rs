@@ -15,16 +15,15 @@ use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::progress::Counter;
 use datastore::{BlobStore, ListedObject};
 use fs_client::Client;
-use fs_client::blob_ids::{self, blob_ref};
 use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions, client_failure};
 use futures::{StreamExt, TryStreamExt};
 use metadata::check::ScanFact;
 use metadata::check::survey::Survey;
-use metadata::wire::copies::{Places, StoredBlob, TASKS_MAX};
+use metadata::wire::copies::{Places, TASKS_MAX};
 use metadata::wire::op::FsOp;
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::BlobId;
+use metadata::wire::types::{BlobId, BlobRef};
 use multicast::ids::GroupId;
 use multicast::levels::COPIES_LEVEL;
 use serde::{Deserialize, Serialize};
@@ -193,7 +192,7 @@ impl Scrub<'_> {
             for node in nodes {
                 let see = |fact| match fact {
                     ScanFact::Held { blob, places, .. } if self.expects(&places) => {
-                        spill.push(blob_ids::object_id(blob.id).shard().into(), &blob)
+                        spill.push(blob.id.shard().into(), &blob)
                     }
                     _ => Ok(()),
                 };
@@ -217,21 +216,19 @@ impl Scrub<'_> {
     }
 
     /// Lists one shard. Expected blobs that are suspect go to `repair`, and unexpected objects to `classify`.
-    async fn compare(&self, shard: u8, expected: BTreeSet<StoredBlob>, findings: &mut Findings) -> Result {
+    async fn compare(&self, shard: u8, expected: BTreeSet<BlobRef>, findings: &mut Findings) -> Result {
         let mut listed = Listing::new();
         let mut objects = self.store.list(self.bucket(), Some(shard));
         while let Some(object) = objects.try_next().await.or_kind(ErrorKind::Unavailable)? {
             match object {
-                ListedObject::Blob { id, len_bytes, modified } => {
-                    _ = listed.insert(blob_ids::blob_id(id), (len_bytes, modified))
-                }
+                ListedObject::Blob { id, len_bytes, modified } => _ = listed.insert(id, (len_bytes, modified)),
                 ListedObject::Foreign { .. } => findings.foreign += 1,
             }
         }
         findings.blobs += listed.len() as u64;
         findings.bytes += listed.values().map(|(len, _)| len).sum::<u64>();
-        let is_listed = |blob: &StoredBlob| listed.get(&blob.id).is_some_and(|(len, _)| *len == u64::from(blob.len));
-        let suspects: Vec<StoredBlob> =
+        let is_listed = |blob: &BlobRef| listed.get(&blob.id).is_some_and(|(len, _)| *len == u64::from(blob.len_bytes));
+        let suspects: Vec<BlobRef> =
             expected.iter().copied().filter(|blob| self.reads_content || !is_listed(blob)).collect();
         for batch in suspects.chunks(TASKS_MAX) {
             self.repair(batch, &listed, findings).await?;
@@ -246,8 +243,8 @@ impl Scrub<'_> {
     }
 
     /// Reads the suspects, and reports the bad ones to the groups that still expect them, which request new copies.
-    async fn repair(&self, suspects: &[StoredBlob], listed: &Listing, findings: &mut Findings) -> Result {
-        let verify = |blob: StoredBlob| async move { (blob, self.store.verify(&blob_ref(blob), self.bucket()).await) };
+    async fn repair(&self, suspects: &[BlobRef], listed: &Listing, findings: &mut Findings) -> Result {
+        let verify = |blob: BlobRef| async move { (blob, self.store.verify(&blob, self.bucket()).await) };
         let mut verified = futures::stream::iter(suspects.iter().copied()).map(verify).buffered(READS_AT_ONCE);
         let mut bad = Vec::new();
         while let Some((blob, is_sound)) = verified.next().await {
@@ -262,8 +259,7 @@ impl Scrub<'_> {
         let known = self.places(&bad.iter().map(|blob| blob.id).collect::<Vec<_>>()).await?;
         let counts = |places: &Places| self.expects(places);
         let report = |group: GroupId| {
-            let is_expected =
-                |blob: &&StoredBlob| known.get(&blob.id).and_then(|all| all.get(&group)).is_some_and(counts);
+            let is_expected = |blob: &&BlobRef| known.get(&blob.id).and_then(|all| all.get(&group)).is_some_and(counts);
             self.report_missing(group, bad.iter().filter(is_expected).copied().collect())
         };
         self.in_all_groups(report).await?;
@@ -280,7 +276,7 @@ impl Scrub<'_> {
         Ok(())
     }
 
-    async fn report_missing(&self, home: GroupId, blobs: Vec<StoredBlob>) -> Result {
+    async fn report_missing(&self, home: GroupId, blobs: Vec<BlobRef>) -> Result {
         if blobs.is_empty() {
             return Ok(());
         }
@@ -329,11 +325,7 @@ impl Scrub<'_> {
     /// Deletes a copy, provided that a region which is meant to have the blob has the same bytes.
     async fn trim(&self, id: BlobId, len: u64, known: &BTreeMap<GroupId, Places>) -> Result<bool> {
         let Ok(len) = u32::try_from(len) else { return Ok(false) };
-        let Some(here) = self
-            .store
-            .describe_stored(blob_ids::object_id(id), len, self.bucket())
-            .await
-            .or_kind(ErrorKind::Unavailable)?
+        let Some(here) = self.store.describe_stored(id, len, self.bucket()).await.or_kind(ErrorKind::Unavailable)?
         else {
             return Ok(false);
         };
@@ -356,7 +348,7 @@ impl Scrub<'_> {
         // A new policy may just have counted the deleted object as its copy. The copy is then requested again.
         for (group, places) in self.places(&[id]).await?.into_values().flatten() {
             if places.wanted().any(|region| region == self.region.number) {
-                self.report_missing(group, vec![StoredBlob { id, len, crc32c: here.crc32c }]).await?;
+                self.report_missing(group, vec![BlobRef::new(id, len, here.crc32c)]).await?;
             }
         }
         Ok(true)

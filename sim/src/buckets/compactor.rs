@@ -3,11 +3,10 @@
 use client_core::compaction::{Batch, Regions, Scope, is_due, plan};
 use metadata::rows::compaction;
 use metadata::wire::compaction::{Found, Layout, Rewrite};
-use metadata::wire::copies::StoredBlob;
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{BlobId, FileKind, InodeId, NodeRef, TimeNs};
+use metadata::wire::types::{BlobId, BlobRef, FileKind, InodeId, NodeRef, TimeNs};
 use metadata::wire::values::Source;
 use multicast::ids::GroupId;
 
@@ -44,7 +43,7 @@ impl World {
         let id = BlobId { origin: batch.origin, writer: 1, sequence: self.blobs_written };
         let bytes = batch.pieces.iter().flat_map(|piece| self.bytes_of(&piece.source, piece.len)).collect();
         self.rewritten.insert(id, bytes);
-        let mut rewrite = batch.rewrite(node, StoredBlob { id, len: batch.bytes() as u32, crc32c: 1 });
+        let mut rewrite = batch.rewrite(node, BlobRef::new(id, batch.bytes() as u32, 1));
         let reached: Vec<u16> = batch.places.iter().copied().filter(|region| self.is_there(*region)).collect();
         self.objects.extend(reached.iter().map(|region| (*region, id)));
         if !self.has(BucketBug::RewriteBeforeCopies) {
@@ -114,8 +113,8 @@ impl World {
             Source::Zero => Vec::new(),
             Source::Inline(bytes) => bytes.iter().map(|byte| (None, u32::from(*byte))).collect(),
             Source::Blob(range) => {
-                let rewritten = self.rewritten.get(&range.blob);
-                let byte = |at: u32| rewritten.map_or((Some(range.blob), at), |bytes| bytes[at as usize]);
+                let rewritten = self.rewritten.get(&range.blob.id);
+                let byte = |at: u32| rewritten.map_or((Some(range.blob.id), at), |bytes| bytes[at as usize]);
                 (range.start..range.start + len as u32).map(byte).collect()
             }
         }

@@ -8,11 +8,11 @@ use metadata::check::survey::{Survey, survey};
 use metadata::read::answer::read;
 use metadata::rows::genesis::{Genesis, genesis};
 use metadata::wire::codec::{decode_outcome, encode_op};
-use metadata::wire::copies::{CopyStatus, Places, StoredBlob};
+use metadata::wire::copies::{CopyStatus, Places};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::Outcome;
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{BlobId, InodeId, TimeNs};
+use metadata::wire::types::{BlobId, BlobRef, InodeId, TimeNs};
 use metadata::wire::values::Source;
 use metadata::{MemStore, Namespace, Overlay};
 use multicast::command::Command;
@@ -39,7 +39,7 @@ pub fn text(error: impl ToString) -> String {
 }
 
 /// Each present or past piece of a file that is in a blob.
-pub fn held(store: &MemStore) -> Checked<Vec<(InodeId, StoredBlob, Places)>> {
+pub fn held(store: &MemStore) -> Checked<Vec<(InodeId, BlobRef, Places)>> {
     let mut all = Vec::new();
     let mut see = |fact| {
         if let ScanFact::Held { ino, blob, places } = fact {
@@ -56,7 +56,7 @@ pub fn live<'s>(stores: impl IntoIterator<Item = &'s MemStore>) -> Checked<BTree
     let mut all = BTreeSet::new();
     let mut see = |fact| {
         if let ScanFact::Piece { ino, source: Source::Blob(range), .. } = fact {
-            all.insert((ino, range.blob));
+            all.insert((ino, range.blob.id));
         }
         Ok(())
     };

@@ -20,8 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::ValueEnum;
 use metadata::MemStore;
 use metadata::wire::compaction::Rewrite;
-use metadata::wire::copies::{CopyTask, Direction, StoredBlob};
-use metadata::wire::types::{BlobId, NodeRef};
+use metadata::wire::copies::{CopyTask, Direction};
+use metadata::wire::types::{BlobId, BlobRef, NodeRef};
 use multicast::ids::GroupId;
 use sim_engine::{EventQueue, MS};
 
@@ -156,7 +156,7 @@ enum Event {
     Report(Work, bool),
     Rewrite(Rewrite),
     Scrub(u16),
-    Missing(GroupId, u16, Vec<StoredBlob>),
+    Missing(GroupId, u16, Vec<BlobRef>),
     Failover(Step),
     /// The region that was given up takes a turn.
     GivenUp,

@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use client_core::compaction::{Regions, Scope, plan};
 use client_core::copies::{Attempt, Buckets, Need, Tally, Writer, blob_need, log_need, may_give_up};
-use metadata::wire::copies::{InodePolicy, StoredBlob};
+use metadata::wire::copies::InodePolicy;
 use metadata::wire::op::{Change, FsOp, NewNode, WriteAt};
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{BlobId, BlobRange, NodeRef};
+use metadata::wire::types::{BlobId, BlobRange, BlobRef, NodeRef};
 use sim_engine::{EventQueue, MS};
 
 use super::groups::{Groups, live};
@@ -252,7 +252,7 @@ impl World {
 
     /// Commits a write that refers to the blob.
     fn name(&mut self, blob: BlobId) -> Checked {
-        let source = BlobRange { blob, blob_len: BLOB_BYTES, crc32c: 1, start: 0 };
+        let source = BlobRange::from(BlobRef::new(blob, BLOB_BYTES, 1));
         let (offset, len) = (self.rnd.below(200), self.rnd.range(1, BLOB_BYTES.into()));
         self.write(Change::Blob { offset, len, source, fresh: true })
     }
@@ -280,8 +280,7 @@ impl World {
                 return Err(format!("a writer folds its tails into {:?}, and not into its own region", batch.places));
             }
             if batch.places.iter().all(|region| !self.dead.contains(region)) {
-                let blob =
-                    StoredBlob { id: self.new_blob(batch.origin, &batch.places), len: batch.bytes() as u32, crc32c: 1 };
+                let blob = BlobRef::new(self.new_blob(batch.origin, &batch.places), batch.bytes() as u32, 1);
                 self.commit(&FsOp::Rewrite(batch.rewrite(self.file, blob)))?;
             }
         }

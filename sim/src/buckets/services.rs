@@ -1,11 +1,11 @@
 //! Simulated replicators, scrubs and a mirror's replicas. A replicator *claims* pending copies from a group for a
 //! limited time, makes them, and reports the results. A scrub reports the objects that a bucket has lost.
 
-use metadata::wire::copies::{Claim, CopyReport, StoredBlob};
+use metadata::wire::copies::{Claim, CopyReport};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::BlobId;
+use metadata::wire::types::{BlobId, BlobRef};
 use multicast::ids::GroupId;
 
 use super::groups::held;
@@ -101,7 +101,7 @@ impl World {
         for group in GROUPS {
             let expected =
                 held(self.groups.store(group))?.into_iter().filter(|(_, _, places)| places.stored.contains(&region));
-            let mut lost: Vec<StoredBlob> = expected.map(|(_, blob, _)| blob).collect();
+            let mut lost: Vec<BlobRef> = expected.map(|(_, blob, _)| blob).collect();
             lost.retain(|blob| !self.objects.contains(&(region, blob.id)));
             lost.retain(|blob| !self.has(BucketBug::SkipOriginals) || blob.id.origin != region);
             if !lost.is_empty() {
@@ -111,7 +111,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn report_missing(&mut self, home: GroupId, region: u16, blobs: Vec<StoredBlob>) -> Checked {
+    pub(super) fn report_missing(&mut self, home: GroupId, region: u16, blobs: Vec<BlobRef>) -> Checked {
         self.coverage.repairs += blobs.len() as u64;
         // A file that moves takes no note of its lost originals along; the next scrub finds them again.
         for blob in blobs.iter().filter(|blob| blob.id.origin != region) {

@@ -3,7 +3,7 @@
 use metadata::wire::copies::InodePolicy;
 use metadata::wire::op::{Change, FsOp, NewNode, SetAttr, WriteAt};
 use metadata::wire::outcome::Done;
-use metadata::wire::types::{BlobId, BlobRange, FileKind, InodeId, NodeRef};
+use metadata::wire::types::{BlobId, BlobRange, BlobRef, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 
 use super::groups::held;
@@ -37,7 +37,7 @@ impl World {
             mtime: None,
             kill_privileges: false,
         };
-        let whole = |blob| BlobRange { blob, blob_len: BLOB_BYTES, crc32c: 1, start: 0 };
+        let whole = |blob| BlobRange::from(BlobRef::new(blob, BLOB_BYTES, 1));
         let op = match self.rnd.below(20) {
             0..7 => {
                 self.blobs_written += 1;
@@ -51,8 +51,8 @@ impl World {
             9..12 => {
                 let known = held(self.groups.store(node.home))?;
                 let Some((_, blob, _)) = known.get(self.rnd.index(known.len().max(1))) else { return Ok(()) };
-                let source = BlobRange { blob_len: blob.len, ..whole(blob.id) };
-                write(Change::Blob { offset, len: len.min(blob.len.into()), source, fresh: false })
+                let source = BlobRange::from(BlobRef::new(blob.id, blob.len_bytes, 1));
+                write(Change::Blob { offset, len: len.min(blob.len_bytes.into()), source, fresh: false })
             }
             12 => write(Change::Hole { offset, len }),
             13 => FsOp::SetAttr { node, set: SetAttr { size: Some(offset), ..SetAttr::default() } },

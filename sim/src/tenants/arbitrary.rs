@@ -7,7 +7,7 @@
 use metadata::wire::codec;
 use metadata::wire::op::FsOp;
 use metadata::wire::read::ReadOp;
-use metadata::wire::types::{BlobId, BlobRange};
+use metadata::wire::types::{BlobId, BlobRange, BlobRef};
 use multicast::Moment;
 use multicast::ids::SessionId;
 use serde::de::value::U32Deserializer;
@@ -64,7 +64,7 @@ impl Arbitrary<'_> {
             "Label" => json!(label),
             "SessionId" => json!(session),
             "BlobId" => json!(blob),
-            "BlobRange" => json!(BlobRange { blob, blob_len: 100, crc32c: 0, start: 0 }),
+            "BlobRange" => json!(BlobRange::from(BlobRef::new(blob, 100, 0))),
             "Moment" => json!(self.rnd.range(0, self.moment.0) >> self.rnd.below(4)),
             _ => return None,
         })

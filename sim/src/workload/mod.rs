@@ -20,7 +20,7 @@ use bytes::Bytes;
 use metadata::wire::op::{Ancestor, Change, FsOp, NewNode, RenameMode, SetAttr, SetTime, WriteAt, XattrCondition};
 use metadata::wire::outcome::{Done, Fact, OpError, Outcome};
 use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::wire::types::{Attr, BlobId, BlobRange, Dirent, FileKind, InodeId, NodeRef, TimeNs};
+use metadata::wire::types::{Attr, BlobId, BlobRange, BlobRef, Dirent, FileKind, InodeId, NodeRef, TimeNs};
 use multicast::Level;
 use multicast::ids::GroupId;
 
@@ -631,7 +631,7 @@ impl Application {
 
 /// A range of a blob that was just uploaded.
 fn blob_change(blob: BlobId, offset: u64, len: u64) -> Change {
-    Change::Blob { offset, len, source: BlobRange { blob, blob_len: BLOB_BYTES, crc32c: 0, start: 0 }, fresh: true }
+    Change::Blob { offset, len, source: BlobRange::from(BlobRef::new(blob, BLOB_BYTES, 0)), fresh: true }
 }
 
 enum Attempt {

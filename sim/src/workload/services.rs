@@ -4,14 +4,14 @@ use bytes::Bytes;
 use client_core::compaction::{Regions, Scope, plan};
 use metadata::wire::access::AccessChange;
 use metadata::wire::compaction::{Rewrite, Wear};
-use metadata::wire::copies::{Claim, CopyReport, CopyTask, Direction, InodePolicy, StoredBlob};
+use metadata::wire::copies::{Claim, CopyReport, CopyTask, Direction, InodePolicy};
 use metadata::wire::moves::{NamedInode, names_of};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::registry::{Record, RegistryChange, Subject};
 use metadata::wire::repair::{Entry, Repair};
-use metadata::wire::types::{Attr, BlobId, Content, FileKind, NodeRef};
+use metadata::wire::types::{Attr, BlobId, BlobRef, Content, FileKind, NodeRef};
 use metadata::wire::values::Moves;
 use multicast::ids::GroupId;
 
@@ -234,7 +234,7 @@ impl Application {
         };
         let regions = Regions { local: REGIONS[0], writer: None, is_in_use: &|_| true, sync: 0 };
         for batch in plan(&layout, Scope::All, regions) {
-            let blob = StoredBlob { id: self.context.upload().await, len: batch.bytes() as u32, crc32c: 0 };
+            let blob = BlobRef::new(self.context.upload().await, batch.bytes() as u32, 0);
             let places = if self.chance(900) { REGIONS.into() } else { Vec::new() };
             let rewrite = Rewrite { places, ..batch.rewrite(self.at_home(node), blob) };
             let op = match rewrite.ranges.len() {
@@ -253,7 +253,7 @@ impl Application {
         let read = self.read(node, ReadOp::Content { ino: node.ino, offset: 0, len: 1 << 20 }).await;
         let Ok(ReadAnswer::Content { attr, content }) = read else { return };
         let (Content::Extents { extents, .. } | Content::Mixed { extents, .. }) = content else { return };
-        let blobs = extents.iter().filter_map(|extent| extent.source).map(Into::into).collect();
+        let blobs = extents.iter().filter_map(|extent| extent.source).map(|range| range.blob).collect();
         let region = self.context.draw(|rnd| *rnd.pick(&REGIONS));
         self.submit(FsOp::Missing { home: attr.home, region, blobs }).await;
     }

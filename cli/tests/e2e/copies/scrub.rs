@@ -33,7 +33,7 @@ fn lost_and_damaged_blobs_are_named_and_restored_and_unknown_ones_only_named() {
     fs::remove_file(bucket(&cluster, "us").join(&original.1)).unwrap();
     put(&cluster, "eu", &short.1, b"short", Duration::ZERO);
     put(&cluster, "eu", &flipped.1, &vec![0; BLOB], Duration::ZERO);
-    let stray = |sequence| datastore::BlobId::new(datastore::Region(0), 0xdead, sequence).object_path();
+    let stray = |sequence| datastore::BlobId::new(0, 0xdead, sequence).object_path();
     put(&cluster, "eu", Path::new(&stray(1)), b"old", Duration::from_secs(400 * 86_400));
     put(&cluster, "eu", Path::new(&stray(2)), b"an upload whose update is under way", Duration::ZERO);
 

@@ -91,7 +91,7 @@ pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(
         let Some((direction, slot)) = keys::direction_of(key).zip(keys::slot_of(key)) else { return Ok(None) };
         let (counts, bytes) = counted.entry(direction).or_default();
         counts[slot.queue as usize] += 1;
-        *bytes += u64::from(task.blob.len);
+        *bytes += u64::from(task.blob.len_bytes);
         // Scans of a queue begin at its recorded head, so they would miss an earlier copy.
         let is_reached = backlogs.get(&direction).is_some_and(|backlog| backlog.queue(slot.queue).due <= slot.due);
         let blob = task.blob.id;

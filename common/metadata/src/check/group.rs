@@ -225,7 +225,7 @@ fn check_window(
     }
     for (ino, (_, extent)) in window.extents.iter().flat_map(|(ino, all)| all.iter().map(move |one| (ino, one))) {
         if let Source::Blob(range) = &extent.source {
-            see(ScanFact::Reference { ino: *ino, blob: range.blob, len: range.blob_len })?;
+            see(ScanFact::Reference { ino: *ino, blob: range.blob.id, len: range.blob.len_bytes })?;
         }
     }
     for ((dir, name), entry) in window.dirents {
@@ -315,9 +315,14 @@ impl GroupRows {
                 if let Some((range, len)) = version.blob()? {
                     self.past.2 += len;
                     if self.census.as_ref().is_some_and(|census| census.counts(key)) {
-                        self.past_balance = self.past_balance.wrapping_add(xxh3_64(&keys::past_references(range.blob)));
+                        self.past_balance =
+                            self.past_balance.wrapping_add(xxh3_64(&keys::past_references(range.blob.id)));
                     }
-                    return Ok(Some(ScanFact::Reference { ino: version.ino(), blob: range.blob, len: range.blob_len }));
+                    return Ok(Some(ScanFact::Reference {
+                        ino: version.ino(),
+                        blob: range.blob.id,
+                        len: range.blob.len_bytes,
+                    }));
                 }
             }
             _ => return Err(corrupt()),
@@ -531,7 +536,7 @@ impl<'c> Window<'c> {
             match &extent.source {
                 Source::Zero => {}
                 Source::Blob(range) => {
-                    if u64::from(range.start) + extent.len > u64::from(range.content_len()) {
+                    if u64::from(range.start) + extent.len > u64::from(range.blob.content_len()) {
                         note(format!("inode {ino} refers to bytes beyond the end of a blob"));
                     }
                 }

@@ -27,9 +27,9 @@ pub use partitions::{Keyed, MemHeap, Partitions, SeeBytes, SpillStore};
 
 use crate::error::Error;
 use crate::rows::store::Store;
-use crate::wire::copies::{Places, StoredBlob};
+use crate::wire::copies::Places;
 use crate::wire::subvolume::Label;
-use crate::wire::types::{Attr, BlobId, Dirent, FileKind, InodeId};
+use crate::wire::types::{Attr, BlobId, BlobRef, Dirent, FileKind, InodeId};
 use crate::wire::values::Source;
 
 /// Rows of one kind that are read together.
@@ -134,7 +134,7 @@ pub enum ScanFact {
         /// The file.
         ino: InodeId,
         /// The blob.
-        blob: StoredBlob,
+        blob: BlobRef,
         /// Its regions.
         places: Places,
     },

@@ -10,7 +10,7 @@ use crate::rows::history::past::{self, Version};
 use crate::rows::pieces::pieces_from;
 use crate::rows::store::Store;
 use crate::rows::{self, copies, keys};
-use crate::wire::copies::{InodePolicy, POLICY_XATTR, StoredBlob};
+use crate::wire::copies::{InodePolicy, POLICY_XATTR};
 use crate::wire::types::{Attr, FileKind, InodeId, TimeNs};
 use crate::wire::values::{DirentRow, InodeRow, Source};
 
@@ -78,8 +78,8 @@ fn pieces(store: &dyn Store, attr: &Attr, blobs: bool, all: bool, see: See<'_>) 
         // Pieces beyond the end await their deferred delete.
         for piece in page.into_iter().filter(|piece| piece.start < attr.size) {
             if let (Source::Blob(range), true) = (&piece.source, blobs) {
-                let places = copies::places(store, range.blob)?;
-                see(ScanFact::Held { ino, blob: StoredBlob::from(*range), places })?;
+                let places = copies::places(store, range.blob.id)?;
+                see(ScanFact::Held { ino, blob: range.blob, places })?;
             }
             if all {
                 let len = piece.end.min(attr.size) - piece.start;
@@ -103,8 +103,8 @@ fn past_pieces(store: &dyn Store, see: See<'_>) -> Result<(), Error> {
                 see(ScanFact::Past { since: version.row.since, until: version.until })?;
                 see(ScanFact::Held {
                     ino: version.ino(),
-                    blob: range.into(),
-                    places: copies::places(store, range.blob)?,
+                    blob: range.blob,
+                    places: copies::places(store, range.blob.id)?,
                 })?;
             }
         }

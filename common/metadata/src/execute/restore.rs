@@ -7,8 +7,7 @@ pub use super::ops::rewind;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::rows::store::{BatchStore, Overlay};
-use crate::wire::copies::StoredBlob;
-use crate::wire::types::TimeNs;
+use crate::wire::types::{BlobRef, TimeNs};
 
 /// Applies the next committed records of a group's log, as a replica does.
 pub fn replay(store: &mut dyn BatchStore, order: &mut OrderState, records: &[Record]) -> Result<(), Error> {
@@ -31,7 +30,7 @@ pub fn request_copies(
     group: GroupId,
     now: TimeNs,
     region: u16,
-    blobs: &[StoredBlob],
+    blobs: &[BlobRef],
 ) -> Result<(), Error> {
     change(store, group, |namespace| {
         namespace.now = now;

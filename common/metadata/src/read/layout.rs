@@ -20,11 +20,11 @@ pub(crate) fn layout(store: &dyn Store, row: &InodeRow, offset: u64) -> Result<L
     for Piece { start, end, source } in page {
         let mut references = 0;
         if let Source::Blob(range) = &source {
-            references = match known.get(&range.blob) {
+            references = match known.get(&range.blob.id) {
                 Some(references) => *references,
-                None => history::references::live(store, range.blob)?,
+                None => history::references::live(store, range.blob.id)?,
             };
-            known.insert(range.blob, references);
+            known.insert(range.blob.id, references);
         }
         pieces.push(StoredPiece { offset: start, len: end - start, source, references });
     }

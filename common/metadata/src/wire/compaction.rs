@@ -10,8 +10,7 @@
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::wire::copies::StoredBlob;
-use crate::wire::types::{BlobId, NodeRef, TimeNs};
+use crate::wire::types::{BlobId, BlobRef, NodeRef, TimeNs};
 use crate::wire::values::Source;
 
 /// Most inline bytes of a file with tails. A volume's inline limit may be as high, so inode moves and the mounts of
@@ -53,7 +52,7 @@ pub struct Rewrite {
     /// The file.
     pub node: NodeRef,
     /// The bytes of `ranges`, back to back.
-    pub blob: StoredBlob,
+    pub blob: BlobRef,
     /// The regions that have the blob, ascending. Nothing moves unless they include the blob's origin and the regions
     /// of the file's policies.
     pub places: Vec<u16>,
@@ -92,7 +91,7 @@ impl Found {
     pub fn of(source: &Source) -> Option<Found> {
         match source {
             Source::Zero => None,
-            Source::Blob(range) => Some(Found::Blob { id: range.blob, start: range.start }),
+            Source::Blob(range) => Some(Found::Blob { id: range.blob.id, start: range.start }),
             Source::Inline(bytes) => Some(Found::Inline(xxh3_64(bytes))),
         }
     }

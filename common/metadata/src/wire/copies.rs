@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::Error;
 use crate::wire::row_codec;
 use crate::wire::suspension::{GroupSuspensions, Suspensions};
-use crate::wire::types::{BlobId, BlobRange, InodeId, NodeRef, TimeNs};
+use crate::wire::types::{BlobId, BlobRef, InodeId, NodeRef, TimeNs};
 
 /// Most regions of a policy.
 pub const REGIONS_MAX: usize = 64;
@@ -73,23 +73,6 @@ impl InodePolicy {
     }
 }
 
-/// A blob with all that is needed to verify it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct StoredBlob {
-    /// Its name.
-    pub id: BlobId,
-    /// Its length in bytes.
-    pub len: u32,
-    /// Its checksum.
-    pub crc32c: u32,
-}
-
-impl From<BlobRange> for StoredBlob {
-    fn from(range: BlobRange) -> StoredBlob {
-        StoredBlob { id: range.blob, len: range.blob_len, crc32c: range.crc32c }
-    }
-}
-
 /// The regions of a blob, as one group knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Places {
@@ -139,7 +122,7 @@ pub struct CopyTask {
     /// Never used twice in a direction, so that a late report cannot settle a later request for the same blob.
     pub number: u64,
     /// The blob.
-    pub blob: StoredBlob,
+    pub blob: BlobRef,
     /// The target may have the blob already, from another group, its writer or an operator: look there first.
     pub may_exist: bool,
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::wire::access::AccessChange;
 use crate::wire::birth::BirthShard;
 use crate::wire::compaction::{Rewrite, Wear};
-use crate::wire::copies::{Claim, CopyReport, Direction, InodePolicy, PolicyChange, StoredBlob};
+use crate::wire::copies::{Claim, CopyReport, Direction, InodePolicy, PolicyChange};
 use crate::wire::history::{CatalogChange, Retention};
 use crate::wire::journal::Batch;
 use crate::wire::moves::NamedInode;
@@ -20,7 +20,7 @@ use crate::wire::publish::Publish;
 use crate::wire::registry::{Record, RegistryChange};
 use crate::wire::repair::Repair;
 use crate::wire::subvolume::{Label, LedgerChange, ShareChange};
-use crate::wire::types::{BlobRange, Extent, InodeId, NodeRef, TimeNs};
+use crate::wire::types::{BlobRange, BlobRef, Extent, InodeId, NodeRef, TimeNs};
 
 /// The kind of a new inode, with its kind-specific data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -547,7 +547,7 @@ pub enum FsOp {
         /// The region's number.
         region: u16,
         /// The lost or damaged blobs.
-        blobs: Vec<StoredBlob>,
+        blobs: Vec<BlobRef>,
     },
     /// Replaces the storage of ranges of a file, and leaves its content and attributes.
     Rewrite(Rewrite),

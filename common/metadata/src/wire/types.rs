@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+pub use blob::{BlobId, BlobKind, BlobRef, CONTENT_BYTES_MAX as BLOB_BYTES_MAX};
 use bytes::Bytes;
 use multicast::ids::GroupId;
 use serde::{Deserialize, Serialize};
@@ -16,15 +17,7 @@ pub const SYMLINK_BYTES_MAX: usize = 4095;
 pub const LINKS_MAX: u32 = 65_000;
 /// Largest file, in bytes.
 pub const FILE_BYTES_MAX: u64 = i64::MAX as u64;
-/// Largest content of a blob, in bytes.
-pub const BLOB_BYTES_MAX: u32 = 4 << 20;
 
-/// An encrypted blob consists of frames. These are the bytes of content in a full frame, and the bytes of overhead that
-/// each frame adds.
-pub const FRAME_BYTES: (u32, u32) = (16 << 10, 44);
-
-/// The low bits of `BlobId::sequence` that hold the writer's counter.
-const BLOB_COUNTER_BITS: u32 = 40;
 /// The low bits of an inode number that hold the group's counter.
 const COUNTER_BITS: u32 = 48;
 
@@ -301,71 +294,19 @@ impl Attr {
     }
 }
 
-/// A blob's name: immutable once written, never reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct BlobId {
-    /// The region whose bucket got it first, by its number in the cluster.
-    pub origin: u16,
-    /// The session that wrote it.
-    pub writer: u64,
-    /// In the high bits the label of the file for which the blob was written, in the low bits the session's counter.
-    pub sequence: u64,
-}
-
-impl BlobId {
-    /// See [`BlobId::sequence`].
-    #[must_use]
-    pub fn sequence_of(label: Label, counter: u64) -> u64 {
-        u64::from(label.0) << BLOB_COUNTER_BITS | counter
-    }
-
-    /// The label, which determines the blob's encryption key and the tenants who may fetch it. Older releases write
-    /// [`Label::NONE`] everywhere.
-    #[must_use]
-    pub fn label(self) -> Label {
-        Label((self.sequence >> BLOB_COUNTER_BITS) as u32)
-    }
-
-    /// Orders the blobs of one writer.
-    #[must_use]
-    pub fn counter(self) -> u64 {
-        self.sequence & ((1 << BLOB_COUNTER_BITS) - 1)
-    }
-
-    /// The length of the blob's content, without the overhead of encryption, if its object has `stored_len` bytes.
-    #[must_use]
-    pub fn content_len(self, stored_len: u32) -> u32 {
-        let (content, overhead) = FRAME_BYTES;
-        let (full, rest) = (stored_len / (content + overhead), stored_len % (content + overhead));
-        if self.label().is_encrypted() { full * content + rest.saturating_sub(overhead) } else { stored_len }
-    }
-}
-
-impl fmt::Display for BlobId {
-    /// Formats the blob's object name in the bucket.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:04x}-{:016x}-{:016x}", self.origin, self.writer, self.sequence)
-    }
-}
-
 /// Where an extent's bytes are: a range of one blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobRange {
     /// The blob.
-    pub blob: BlobId,
-    /// The length of the blob's object, in bytes.
-    pub blob_len: u32,
-    /// CRC32C of the whole blob.
-    pub crc32c: u32,
+    pub blob: BlobRef,
     /// Where in the blob's content the extent's bytes begin.
     pub start: u32,
 }
 
-impl BlobRange {
-    /// See [`BlobId::content_len`].
-    #[must_use]
-    pub fn content_len(&self) -> u32 {
-        self.blob.content_len(self.blob_len)
+impl From<BlobRef> for BlobRange {
+    /// The range from the blob's first byte on.
+    fn from(blob: BlobRef) -> BlobRange {
+        BlobRange { blob, start: 0 }
     }
 }
 
@@ -410,6 +351,6 @@ impl Content {
             Content::Inline(_) => &[][..],
             Content::Extents { extents, .. } | Content::Mixed { extents, .. } => extents,
         };
-        extents.iter().filter_map(|extent| Some(extent.source?.blob))
+        extents.iter().filter_map(|extent| Some(extent.source?.blob.id))
     }
 }

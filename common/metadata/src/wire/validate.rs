@@ -138,8 +138,7 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             if has_content && usize::from(policy.sync) <= policy.regions.len() { Ok(()) } else { Err(Errno::Invalid) }
         }
         FsOp::Missing { blobs, .. } => {
-            let fits =
-                blobs.len() <= TASKS_MAX && blobs.iter().all(|blob| blob.id.content_len(blob.len) <= BLOB_BYTES_MAX);
+            let fits = blobs.len() <= TASKS_MAX && blobs.iter().all(|blob| blob.content_len() <= BLOB_BYTES_MAX);
             if fits { Ok(()) } else { Err(Errno::Malformed) }
         }
         FsOp::Replicate { reports, claim, .. } => {
@@ -306,8 +305,8 @@ fn rewrite(Rewrite { blob, places, ranges, .. }: &Rewrite) -> Result<(), Errno> 
     let is_valid = ranges.len() <= RANGES_MAX
         && ranges.iter().all(|range| range.len > 0 && end(range) <= FILE_BYTES_MAX)
         && ranges.is_sorted_by(|one, next| end(one) <= next.offset)
-        && (ranges.is_empty() || bytes == u64::from(blob.id.content_len(blob.len)))
-        && blob.id.content_len(blob.len) <= BLOB_BYTES_MAX
+        && (ranges.is_empty() || bytes == u64::from(blob.content_len()))
+        && blob.content_len() <= BLOB_BYTES_MAX
         // The regions of the group's policy and of the file's, and the blob's origin.
         && places.len() <= 2 * REGIONS_MAX + 1
         && places.is_sorted_by(|one, next| one < next);
@@ -335,8 +334,12 @@ fn change(change: &Change) -> Result<(), Errno> {
         Change::Inline { .. } | Change::Tail { .. } | Change::LogFirst { .. } => Ok(()),
         Change::Blob { source, .. } => {
             let end = u64::from(source.start).checked_add(len);
-            let inside = end.is_some_and(|end| end <= u64::from(source.content_len()));
-            if len == 0 || !inside || source.content_len() > BLOB_BYTES_MAX { Err(Errno::Malformed) } else { Ok(()) }
+            let inside = end.is_some_and(|end| end <= u64::from(source.blob.content_len()));
+            if len == 0 || !inside || source.blob.content_len() > BLOB_BYTES_MAX {
+                Err(Errno::Malformed)
+            } else {
+                Ok(())
+            }
         }
         Change::Hole { .. } | Change::Zero { .. } | Change::Allocate { .. } => {
             if len == 0 {

@@ -5,7 +5,7 @@ use metadata::read::answer::garbage_after;
 use metadata::wire::op::{Change, FsOp, RenameMode};
 use metadata::wire::outcome::{Fact, OpError, Outcome};
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{BlobId, BlobRange, NodeRef, TimeNs};
+use metadata::wire::types::{BlobId, BlobRange, BlobRef, NodeRef, TimeNs};
 use metadata::wire::values::Moves;
 use multicast::ids::{GroupId, SessionId};
 
@@ -24,7 +24,7 @@ fn blob(sequence: u64) -> BlobId {
 }
 
 fn put(sequence: u64, fresh: bool) -> Vec<Change> {
-    let source = BlobRange { blob: blob(sequence), blob_len: 1000, crc32c: 1, start: 0 };
+    let source = BlobRange::from(BlobRef::new(blob(sequence), 1000, 1));
     vec![Change::Blob { offset: 0, len: 100, source, fresh }]
 }
 

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use metadata::rows::compaction::{self, Candidate};
 use metadata::wire::compaction::{Found, Layout, LoggedFile, MovedRange, Rewrite, TAIL_BYTES_MAX, TAIL_ROWS_MAX, Wear};
-use metadata::wire::copies::{InodePolicy, Places, StoredBlob};
+use metadata::wire::copies::{InodePolicy, Places};
 use metadata::wire::journal::{Batch, LeaseRequest};
 use metadata::wire::op::{Change, FsOp, SetAttr};
 use metadata::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{BlobId, BlobRange, Content, InodeId, NodeRef, TimeNs};
+use metadata::wire::types::{BlobId, BlobRange, BlobRef, Content, InodeId, NodeRef, TimeNs};
 use multicast::ids::{GroupId, Level, SessionId};
 
 use crate::history;
@@ -28,7 +28,7 @@ fn id(sequence: u64) -> BlobId {
 }
 
 fn blob(offset: u64, len: u32, sequence: u64) -> Change {
-    let source = BlobRange { blob: id(sequence), blob_len: len, crc32c: 1, start: 0 };
+    let source = BlobRange::from(BlobRef::new(id(sequence), len, 1));
     Change::Blob { offset, len: len.into(), source, fresh: true }
 }
 
@@ -70,7 +70,7 @@ fn rewrite_all(cluster: &Cluster, node: NodeRef, sequence: u64) -> Rewrite {
             from: Found::of(&piece.source).unwrap(),
         })
         .collect();
-    let blob = StoredBlob { id: id(sequence), len: ranges.iter().map(|range| range.len).sum(), crc32c: 2 };
+    let blob = BlobRef::new(id(sequence), ranges.iter().map(|range| range.len).sum(), 2);
     Rewrite { node, blob, places: vec![0], ranges }
 }
 
@@ -159,7 +159,7 @@ fn files_only_tail_becomes_a_blob_in_all_moments_and_in_their_restores() {
     let content = ReadOp::Content { ino: files[0].ino, offset: 0, len: 50_000 };
     let blobs = |cluster: &Cluster, op: &ReadOp| match cluster.read(ROOT.home, op) {
         Ok(ReadAnswer::Content { content: Content::Extents { extents, .. }, .. }) => {
-            Vec::from_iter(extents.iter().map(|extent| extent.source.unwrap().blob))
+            Vec::from_iter(extents.iter().map(|extent| extent.source.unwrap().blob.id))
         }
         Ok(ReadAnswer::Content { content: Content::Inline(bytes), .. }) if bytes.is_empty() => Vec::new(),
         other => panic!("{other:?}"),
@@ -320,7 +320,7 @@ fn rewrite_leaves_newer_bytes_and_all_attributes() {
     cluster.write(S, file, vec![blob(0, 100, 1), tail(100, 10), tail(110, 10)]).unwrap();
     let rewrite = rewrite_all(&cluster, file, 9);
     // The same blob at another offset, and other bytes in the same row.
-    let shifted = BlobRange { blob: id(1), blob_len: 100, crc32c: 1, start: 1 };
+    let shifted = BlobRange { blob: BlobRef::new(id(1), 100, 1), start: 1 };
     let changes = vec![
         Change::Blob { offset: 20, len: 30, source: shifted, fresh: false },
         Change::Tail { offset: 100, bytes: vec![0; 10].into() },
@@ -381,7 +381,7 @@ fn rewrite_with_inconsistent_ranges_is_malformed() {
         |rewrite| rewrite.ranges.reverse(),
         |rewrite| rewrite.ranges[1].offset -= 1,
         |rewrite| rewrite.ranges[1].offset = u64::MAX,
-        |rewrite| rewrite.blob.len -= 1,
+        |rewrite| rewrite.blob.len_bytes -= 1,
     ];
     for spoil in spoilers {
         let mut rewrite = rewrite_all(&cluster, file, 9);

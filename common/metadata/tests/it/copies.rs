@@ -4,14 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use metadata::execute::namespace::needs_ticks;
 use metadata::wire::copies::{
-    Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, InodePolicy, Places, PolicyChange, Queue, StoredBlob,
-    Uncovered,
+    Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, InodePolicy, Places, PolicyChange, Queue, Uncovered,
 };
 use metadata::wire::op::{Change, FsOp, RenameMode, SetAttr};
 use metadata::wire::outcome::{Done, Errno, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::suspension::{GroupSuspensions, Suspensions};
-use metadata::wire::types::{BlobId, BlobRange, Content, NodeRef};
+use metadata::wire::types::{BlobId, BlobRange, BlobRef, Content, NodeRef};
 use multicast::ids::{GroupId, SessionId};
 use proptest::prelude::*;
 
@@ -91,7 +90,7 @@ impl World {
     fn lose(&mut self, region: u16, id: BlobId) {
         self.buckets.remove(&(region, id));
         for home in [HERE, THERE] {
-            let blobs = vec![StoredBlob { id, len: BLOB_BYTES, crc32c: 1 }];
+            let blobs = vec![BlobRef::new(id, BLOB_BYTES, 1)];
             self.cluster.submit(S, &FsOp::Missing { home, region, blobs }).unwrap();
         }
     }
@@ -100,7 +99,7 @@ impl World {
         self.blobs += 1;
         let blob = BlobId { origin, writer: 5, sequence: self.blobs };
         self.buckets.insert((origin, blob));
-        let source = BlobRange { blob, blob_len: BLOB_BYTES, crc32c: 1, start: 0 };
+        let source = BlobRange::from(BlobRef::new(blob, BLOB_BYTES, 1));
         self.change(file, Change::Blob { offset, len, source, fresh: true });
         blob
     }
@@ -178,7 +177,7 @@ impl World {
         self.cluster.check();
         for (file, node) in self.files.iter().enumerate() {
             let group = self.status(node.home).policy.filter(|policy| policy.unscanned.is_none()).unwrap_or_default();
-            for BlobRange { blob, .. } in self.ranges(file) {
+            for BlobRange { blob: BlobRef { id: blob, .. }, .. } in self.ranges(file) {
                 let places = self.places(node.home, blob);
                 for region in places.stored.iter().filter(|region| **region != blob.origin) {
                     assert!(self.buckets.contains(&(*region, blob)), "{region} lacks {blob}");
@@ -263,7 +262,7 @@ proptest! {
                 Step::SetFile(file, regions) => world.set_file(file, &Vec::from_iter(regions)),
                 Step::Lose(file, region) => {
                     if let Some(range) = world.ranges(file).pop() {
-                        world.lose(region, range.blob);
+                        world.lose(region, range.blob.id);
                     }
                 }
                 Step::Write(file, origin, range) => _ = world.write(file, origin, range),
@@ -431,7 +430,7 @@ fn a_copy_costs_some_dozen_bytes_of_state_and_log() {
     world.cluster.now = 1 << 60;
     let ids = (0..BLOBS as u64).map(|at| BlobId { origin: 0, writer: u64::MAX, sequence: 100_000 + at });
     for (at, blob) in ids.enumerate() {
-        let source = BlobRange { blob, blob_len: 4 << 20, crc32c: u32::MAX, start: 0 };
+        let source = BlobRange::from(BlobRef::new(blob, 4 << 20, u32::MAX));
         world.change(0, Change::Blob { offset: (at as u64) << 22, len: 4 << 20, source, fresh: true });
     }
     let state =

@@ -8,6 +8,7 @@ use metadata::wire::op::{
 };
 use metadata::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
 use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::BlobRef;
 use metadata::wire::types::{
     BlobId, BlobRange, Content, Extent, FILE_BYTES_MAX, FileKind, InodeId, LINKS_MAX, NodeRef, TimeNs,
 };
@@ -35,7 +36,7 @@ fn blob(sequence: u64) -> BlobId {
 }
 
 fn range(sequence: u64, start: u32) -> BlobRange {
-    BlobRange { blob: blob(sequence), blob_len: 1000, crc32c: 1, start }
+    BlobRange { blob: BlobRef::new(blob(sequence), 1000, 1), start }
 }
 
 fn put_blob(offset: u64, len: u64, sequence: u64) -> Change {
@@ -1141,7 +1142,7 @@ mod contents {
     fn absurd_changes_are_refused() {
         let mut cluster = cluster(1);
         let file = cluster.mkfile(S, ROOT, "f");
-        let wide = BlobRange { blob_len: 5 << 20, ..range(1, 0) };
+        let wide = BlobRange::from(BlobRef::new(blob(1), 5 << 20, 1));
         let absurd = [
             (Change::Blob { offset: 0, len: 0, source: range(1, 0), fresh: true }, Errno::Malformed),
             (Change::Blob { offset: 0, len: 1001, source: range(1, 0), fresh: true }, Errno::Malformed),

@@ -13,7 +13,7 @@ use metadata::wire::history::{Bookmark, CatalogChange, HistoryStatus, Snapshot, 
 use metadata::wire::op::{Change, FsOp, NewNode, SetAttr};
 use metadata::wire::outcome::{Done, Errno, OpError, Outcome};
 use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::wire::types::{BlobId, BlobRange, InodeId, NodeRef, TimeNs};
+use metadata::wire::types::{BlobId, BlobRange, BlobRef, InodeId, NodeRef, TimeNs};
 use multicast::ids::{GroupId, SessionId};
 use multicast::levels::HISTORY_LEVEL;
 use multicast::{Contributions, Level, Moment, Time};
@@ -412,7 +412,7 @@ fn substitute_gets_the_blobs_that_only_a_snapshot_has() {
 fn with_past_blob_kept_in(regions: &[u16]) -> (Cluster, BlobId) {
     let mut cluster = with_history(1, 0);
     let (file, blob) = (cluster.mkfile(S, ROOT, "f"), BlobId { origin: 0, writer: 1, sequence: 1 });
-    let source = BlobRange { blob, blob_len: 200, crc32c: 0, start: 0 };
+    let source = BlobRange::from(BlobRef::new(blob, 200, 0));
     let policy = metadata::wire::copies::InodePolicy { regions: regions.into(), sync: 0 };
     cluster.submit(S, &FsOp::SetInodeData { node: file, policy, from: 0 }).unwrap();
     cluster.write(S, file, vec![Change::Blob { offset: 0, len: 200, source, fresh: true }]).unwrap();
@@ -524,7 +524,7 @@ fn schedule_keeps_the_newest_of_each_period() {
 fn backup_holds_the_window_and_deleted_snapshots_until_all_groups_have_passed_them() {
     let mut cluster = with_history(2, 2);
     let (file, blob) = (cluster.mkfile(S, ROOT, "f"), BlobId { origin: 0, writer: 1, sequence: 1 });
-    let source = BlobRange { blob, blob_len: 200, crc32c: 0, start: 0 };
+    let source = BlobRange::from(BlobRef::new(blob, 200, 0));
     cluster.write(S, file, vec![Change::Blob { offset: 0, len: 200, source, fresh: true }]).unwrap();
     snapshot(&mut cluster, "v1", None).unwrap();
     cluster.submit(S, &FsOp::Unlink { parent: ROOT, name: name("f"), target: file, keep_open: false }).unwrap();

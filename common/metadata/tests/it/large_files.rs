@@ -5,7 +5,7 @@ use metadata::wire::moves::NamedInode;
 use metadata::wire::op::{Change, FsOp, SetAttr};
 use metadata::wire::outcome::{Done, Outcome};
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{BlobId, BlobRange, Content, NodeRef};
+use metadata::wire::types::{BlobId, BlobRange, BlobRef, Content, NodeRef};
 use multicast::Level;
 use multicast::ids::{GroupId, SessionId};
 use proptest::prelude::*;
@@ -20,7 +20,7 @@ fn blob(sequence: u64) -> BlobId {
 }
 
 fn piece(sequence: u64, offset: u64, len: u64) -> Change {
-    let source = BlobRange { blob: blob(sequence), blob_len: 1000, crc32c: 1, start: 0 };
+    let source = BlobRange::from(BlobRef::new(blob(sequence), 1000, 1));
     Change::Blob { offset, len, source, fresh: true }
 }
 

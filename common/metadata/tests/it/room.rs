@@ -6,7 +6,7 @@ use metadata::wire::history::CatalogChange;
 use metadata::wire::op::{Change, FsOp, SetAttr, XattrCondition};
 use metadata::wire::outcome::{Errno, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{BlobId, BlobRange, InodeId, NodeRef};
+use metadata::wire::types::{BlobId, BlobRange, BlobRef, InodeId, NodeRef};
 use multicast::Level;
 use multicast::ids::SessionId;
 use multicast::levels::HISTORY_LEVEL;
@@ -46,7 +46,7 @@ fn unlink(cluster: &mut Cluster, entry: &str, target: NodeRef, keep_open: bool) 
 }
 
 fn file_in_blob(cluster: &mut Cluster, entry: &str, fresh: bool) -> NodeRef {
-    let (file, source) = (cluster.mkfile(S, ROOT, entry), BlobRange { blob: BLOB, blob_len: 900, crc32c: 0, start: 0 });
+    let (file, source) = (cluster.mkfile(S, ROOT, entry), BlobRange::from(BlobRef::new(BLOB, 900, 0)));
     cluster.write(S, file, vec![Change::Blob { offset: 0, len: 900, source, fresh }]).unwrap();
     file
 }

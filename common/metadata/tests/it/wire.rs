@@ -17,7 +17,7 @@ use metadata::wire::codec::{
 use metadata::wire::compaction::{Found, Layout, MovedRange, Rewrite, StoredPiece, Wear};
 use metadata::wire::copies::{
     Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, InodePolicy, PendingCopy, Places, Policy, Queue,
-    QueueHead, StoredBlob,
+    QueueHead,
 };
 use metadata::wire::history::{
     Bookmark, CatalogChange, HistoryStatus, Period, Retention, Snapshot, Touched, TouchedPage,
@@ -37,7 +37,7 @@ use metadata::wire::read::{ListEntry, ReadAnswer, ReadOp};
 use metadata::wire::subvolume::{
     Account, Amount, Label, Ledger, LedgerChange, Quota, ShareChange, SubvolumeStatus, Terms, Totals,
 };
-use metadata::wire::types::{Attr, BlobId, BlobRange, Content, Extent, FileKind, InodeId, NodeRef, TimeNs};
+use metadata::wire::types::{Attr, BlobId, BlobRange, BlobRef, Content, Extent, FileKind, InodeId, NodeRef, TimeNs};
 use metadata::wire::values::Source;
 use metadata::wire::writers::{Site, Writers};
 use multicast::Moment;
@@ -79,7 +79,7 @@ fn attr() -> Attr {
 }
 
 fn source() -> BlobRange {
-    BlobRange { blob: BlobId { origin: 1, writer: 2, sequence: 3 }, blob_len: 100, crc32c: 0xdead_beef, start: 7 }
+    BlobRange { blob: BlobRef::new(BlobId { origin: 1, writer: 2, sequence: 3 }, 100, 0xdead_beef), start: 7 }
 }
 
 fn ops() -> Vec<FsOp> {
@@ -147,7 +147,7 @@ fn ops() -> Vec<FsOp> {
         FsOp::ReleaseOrphans { home: GroupId(1), inodes: vec![InodeId(4)] },
         FsOp::SetPlacement { dir: ROOT, placement: GroupId(3) },
         FsOp::MoveInode { parent: ROOT, name: name("m"), node: node(3), to: GroupId(2) },
-        FsOp::Collected { home: GroupId(1), blobs: vec![source().blob] },
+        FsOp::Collected { home: GroupId(1), blobs: vec![source().blob.id] },
         FsOp::StageMove { dir: node(3), to: GroupId(2), transfer: 300, after: 400 },
         FsOp::CancelMove { home: GroupId(1), dir: InodeId(3) },
         FsOp::ReserveNumbers { home: GroupId(1) },
@@ -193,18 +193,18 @@ fn ops() -> Vec<FsOp> {
         FsOp::Replicate {
             home: GroupId(1),
             direction: DIRECTION,
-            reports: vec![CopyReport { blob: source().blob, number: 300, failure: Some("full".into()) }],
+            reports: vec![CopyReport { blob: source().blob.id, number: 300, failure: Some("full".into()) }],
             claim: Some(Claim { bytes_max: 400, lasts_ms: 500, is_in_target: true }),
         },
         FsOp::SetInodeData { node: node(3), policy: InodePolicy { regions: vec![1, 300], sync: 1 }, from: 400 },
-        FsOp::Missing { home: GroupId(1), region: 2, blobs: vec![source().into()] },
+        FsOp::Missing { home: GroupId(1), region: 2, blobs: vec![source().blob] },
         support::write_op(node(3), vec![Change::Tail { offset: 300, bytes: name("xyz") }]),
         FsOp::Rewrite(Rewrite {
             node: node(3),
-            blob: source().into(),
+            blob: source().blob,
             places: vec![1, 300],
             ranges: vec![
-                MovedRange { offset: 400, len: 5, from: Found::Blob { id: source().blob, start: 6 } },
+                MovedRange { offset: 400, len: 5, from: Found::Blob { id: source().blob.id, start: 6 } },
                 MovedRange { offset: 500, len: 3, from: Found::of(&Source::Inline(name("xyz"))).unwrap() },
             ],
         }),
@@ -285,7 +285,7 @@ fn retention() -> Retention {
 const DIRECTION: Direction = Direction { target: 2, origin: 1 };
 
 fn task() -> CopyTask {
-    CopyTask { number: 300, blob: StoredBlob { id: source().blob, len: 400, crc32c: 500 }, may_exist: true }
+    CopyTask { number: 300, blob: BlobRef::new(source().blob.id, 400, 500), may_exist: true }
 }
 
 fn outcomes() -> Vec<Outcome> {
@@ -294,7 +294,7 @@ fn outcomes() -> Vec<Outcome> {
         Fact::Name { parent: InodeId(1), name: name("n"), dirent: Some(node(3)) },
         Fact::Parent { dir: InodeId(2), parent: InodeId(1) },
         Fact::Placement { dir: InodeId(2), placement: GroupId(1) },
-        Fact::BlobGone(source().blob),
+        Fact::BlobGone(source().blob.id),
         Fact::Attr(boxed()),
     ];
     vec![
@@ -340,11 +340,11 @@ fn reads() -> Vec<ReadOp> {
         ReadOp::TestLock { ino, owner: 1, flock: false, range, kind: LockKind::Read, session: S },
         ReadOp::Usage,
         ReadOp::Garbage { limit: 5 },
-        ReadOp::BlobsInUse { blobs: vec![source().blob] },
+        ReadOp::BlobsInUse { blobs: vec![source().blob.id] },
         ReadOp::Topology { known: 300 },
         ReadOp::Copies,
         ReadOp::PendingCopies { direction: DIRECTION, queue: Queue::Failed },
-        ReadOp::Places { blobs: vec![source().blob] },
+        ReadOp::Places { blobs: vec![source().blob.id] },
         ReadOp::Layout { ino, offset: 300 },
         ReadOp::GetAttr { ino }.at(Moment(300)),
         ReadOp::History,
@@ -382,10 +382,10 @@ fn answers() -> Vec<ReadAnswer> {
         ReadAnswer::Ancestors(vec![(ROOT, InodeId(1))]),
         ReadAnswer::Lock(Some((S, 1, LockKind::Write, LockRange { start: 0, end: 1 }))),
         ReadAnswer::Usage { inodes: 1, bytes: 2 },
-        ReadAnswer::Garbage(vec![source().blob]),
+        ReadAnswer::Garbage(vec![source().blob.id]),
         ReadAnswer::BlobsInUse {
-            used: vec![source().blob],
-            garbage: vec![source().blob],
+            used: vec![source().blob.id],
+            garbage: vec![source().blob.id],
             moves: metadata::wire::values::Moves { departed: 1, arrived: 2 },
         },
         ReadAnswer::Topology(Some(metadata::wire::values::Topology { version: 300, document: name("{}") })),
@@ -624,7 +624,8 @@ fn access_formats() -> Vec<Bytes> {
         masters: vec![1],
         generations: [(label, 2)].into(),
     };
-    let (introduction, voucher) = (Introduction { secret, nonce: 8 }, Voucher { blob: source().blob, proof: secret });
+    let (introduction, voucher) =
+        (Introduction { secret, nonce: 8 }, Voucher { blob: source().blob.id, proof: secret });
     let admission = access.admit("t", &introduction, TimeNs(0)).unwrap();
     let mut all = vec![admission.owner().encode(), encode_to_client(&ToClient::Vouchers(vec![voucher]))];
     let changes = [
@@ -652,7 +653,7 @@ fn access_formats() -> Vec<Bytes> {
 
 fn purge_formats() -> Vec<Bytes> {
     let (group, from) = (GroupId(1), GarbagePosition { is_doubtful: true, after: 300 });
-    let found = Leftovers { inodes: vec![InodeId(9)], blobs: vec![source().blob], next: Some(from) };
+    let found = Leftovers { inodes: vec![InodeId(9)], blobs: vec![source().blob.id], next: Some(from) };
     let requests = [Operation::Leftovers { group, from }, Operation::Purge { through: vec![(group, LogIndex(300))] }]
         .map(|operation| encode_to_node(&ToNode { request: 1, body: Request::Operate(operation) }));
     let replies = [Operated::Leftovers(Box::new(found)), Operated::Purged]

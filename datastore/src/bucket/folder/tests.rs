@@ -11,7 +11,7 @@ use futures::StreamExt;
 
 use super::*;
 use crate::bucket::failure::FailureKind;
-use crate::{BlobId, Bucket, BucketConfig, Error, ErrorClass, ListedObject, Region};
+use crate::{BlobId, Bucket, BucketConfig, Error, ErrorClass, ListedObject};
 
 /// Tells the child of the crash test where to put its blobs.
 const CHILD_FOLDER: &str = "GLOBALFS_TEST_CHILD_FOLDER";
@@ -25,7 +25,7 @@ fn path(sequence: u64) -> Path {
 }
 
 fn id(sequence: u64) -> BlobId {
-    BlobId::new(Region(0), 1, sequence)
+    BlobId::new(0, 1, sequence)
 }
 
 fn leftovers(folder: &FilePath) -> usize {
@@ -199,7 +199,7 @@ async fn crash_child() {
         .for_each_concurrent(8, |sequence| {
             let bucket = bucket.clone();
             async move {
-                let id = BlobId::new(Region(0), writer, sequence);
+                let id = BlobId::new(0, writer, sequence);
                 bucket.put_new(&Path::from(id.object_path()), child_data(id)).await.unwrap();
                 println!("put {id}");
             }

@@ -19,7 +19,6 @@ use tokio::sync::Semaphore;
 use super::Names;
 use super::dirs::PAGE_ENTRIES;
 use crate::config::Limits;
-use crate::fs::blobs::blob_ref;
 use crate::fs::reads::content::STRETCH_BYTES;
 
 /// Prefetches in flight. A node takes 1,024 requests of a client at once, and the programs' own must find room.
@@ -182,10 +181,10 @@ impl Names<'_> {
         };
         for piece in map.pieces_behind(0) {
             let Source::Blob(range) = &piece.source else { continue };
-            let Some(left) = room.checked_sub(u64::from(range.blob_len)) else { continue };
+            let Some(left) = room.checked_sub(u64::from(range.blob.len_bytes)) else { continue };
             room = left;
 
-            let blob = blob_ref(range);
+            let blob = range.blob;
             let is_free = blobs.store.is_free(&blob);
             self.state.prefetcher.are_blobs_free.store(is_free, Ordering::Relaxed);
             if is_free {

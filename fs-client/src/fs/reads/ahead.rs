@@ -18,7 +18,6 @@ use parking_lot::Mutex;
 
 use super::Reads;
 use super::content::Access;
-use crate::fs::blobs::blob_ref;
 use crate::fs::encryption::Span;
 use crate::fs::file::OpenFile;
 use crate::fs::names::PAGE_ENTRIES;
@@ -68,7 +67,7 @@ impl Reads<'_> {
         for piece in behind.take_while(|piece| !step.ahead.is_empty() && piece.offset < step.ahead.end) {
             let end = if step.is_sequential { piece.end() } else { piece.end().min(step.ahead.end) };
             if let Source::Blob(range) = &piece.source
-                && let blob = blob_ref(range)
+                && let blob = range.blob
                 && blobs.uploader.pending(blob.id).is_none()
             {
                 let wanted = range.start..range.start + (end - piece.offset) as u32;
@@ -196,7 +195,7 @@ impl Reads<'_> {
 
 fn blob_of(piece: &Piece) -> Option<BlobRef> {
     match &piece.source {
-        Source::Blob(range) => Some(blob_ref(range)),
+        Source::Blob(range) => Some(range.blob),
         Source::Inline(_) | Source::Zeros => None,
     }
 }

@@ -15,7 +15,6 @@ use client_core::walk::Demand;
 use datastore::BlobRef;
 use futures::future::{BoxFuture, Either};
 use futures::{StreamExt, TryStreamExt};
-use metadata::wire::copies::StoredBlob;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{Attr, BLOB_BYTES_MAX, BlobId, BlobRange, FILE_BYTES_MAX, NodeRef};
 use parking_lot::Mutex;
@@ -24,13 +23,12 @@ use super::Reads;
 use crate::errno::Errno;
 use crate::error::Error;
 use crate::fs::attrs::inode::FLUSH_PATIENCE;
-use crate::fs::blobs::blob_ref;
 use crate::fs::encryption::Span;
 use crate::fs::file::OpenFile;
 use crate::fs::writes::buffer::Overlay;
 use crate::fs::writes::state::ReadOverlay;
 use crate::fs::{FsResult, log_errno};
-use crate::{blob_ids, waiting};
+use crate::waiting;
 
 /// A request for a file's map covers at least this many bytes, so that a sequential reader seldom asks.
 pub(in crate::fs) const STRETCH_BYTES: u64 = 1 << 30;
@@ -194,13 +192,13 @@ impl<'a> Reads<'a> {
     }
 
     /// The blobs of a file.
-    pub async fn blobs_of(self, node: NodeRef) -> FsResult<BTreeSet<StoredBlob>> {
+    pub async fn blobs_of(self, node: NodeRef) -> FsResult<BTreeSet<BlobRef>> {
         let (mut at, mut blobs) = (0, BTreeSet::new());
         loop {
             let map = self.map(node, at, FILE_BYTES_MAX, false).await?;
             let known = map.known_to().min(map.attr.size);
             blobs.extend(map.pieces(at, known).filter_map(|piece| match piece.source {
-                Source::Blob(range) => Some(StoredBlob::from(range)),
+                Source::Blob(range) => Some(range.blob),
                 Source::Inline(_) | Source::Zeros => None,
             }));
             if known <= at || known >= map.attr.size {
@@ -291,16 +289,16 @@ impl<'a> Reads<'a> {
 
     /// Fetches bytes of a blob as it is stored, so before any decryption.
     async fn fetch_stored(self, range: &BlobRange, wanted: Range<u32>, access: Access) -> Result<Bytes, Error> {
-        if let Some(bytes) = self.blob_pending(range.blob, &wanted) {
+        if let Some(bytes) = self.blob_pending(range.blob.id, &wanted) {
             return Ok(bytes);
         }
         let blobs = self.fs.blobs.as_ref().ok_or(Error::Posix(Errno::EIO))?;
-        if let Some(error) = self.state.missed.lately(range.blob) {
+        if let Some(error) = self.state.missed.lately(range.blob.id) {
             return Err(error);
         }
         // A blob that was diverted to another region's bucket has another name there. Uncommitted data still have the
         // name under which it was submitted.
-        let blob = BlobRef { id: blobs.uploader.stored_as(blob_ids::object_id(range.blob)), ..blob_ref(range) };
+        let blob = BlobRef { id: blobs.uploader.stored_as(range.blob.id), ..range.blob };
         let since = waiting::since();
         let getting = match access {
             Access::Sequential => Either::Left(blobs.store.get(&blob, wanted)),
@@ -315,12 +313,12 @@ impl<'a> Reads<'a> {
             }
             Ok(Err(error)) => error.into(),
             Err(_) => {
-                tracing::warn!(blob = ?range.blob, "a read timed out fetching a blob; check its bucket and the link");
+                tracing::warn!(blob = ?range.blob.id, "a read timed out fetching a blob; check its bucket and the link");
                 Error::Posix(Errno::ETIMEDOUT)
             }
         };
         if since.elapsed() >= self.fs.deadline / 2 {
-            self.state.missed.note(range.blob, &error);
+            self.state.missed.note(range.blob.id, &error);
         }
         Err(error)
     }
@@ -332,13 +330,13 @@ impl<'a> Reads<'a> {
         let stored = blobs
             .store
             .try_get(&span.blob, span.stored.clone())
-            .or_else(|| self.blob_pending(range.blob, &span.stored));
+            .or_else(|| self.blob_pending(range.blob.id, &span.stored));
         self.fs.try_decode(&span, stored?)
     }
 
     fn blob_at_hand_into(self, range: &BlobRange, buffer: &mut [u8]) -> Option<()> {
         let blobs = self.fs.blobs.as_ref()?;
-        if !range.blob.label().is_encrypted() && blobs.store.try_get_into(&blob_ref(range), range.start, buffer) {
+        if !range.blob.is_encrypted() && blobs.store.try_get_into(&range.blob, range.start, buffer) {
             return Some(());
         }
         buffer.copy_from_slice(&self.blob_at_hand(range, buffer.len() as u64)?);
@@ -351,7 +349,7 @@ impl<'a> Reads<'a> {
         if blob.writer != self.fs.volume.session().0 {
             return None;
         }
-        let bytes = self.fs.blobs.as_ref()?.uploader.pending(blob_ids::object_id(blob))?;
+        let bytes = self.fs.blobs.as_ref()?.uploader.pending(blob)?;
         (wanted.end as usize <= bytes.len()).then(|| bytes.slice(wanted.start as usize..wanted.end as usize))
     }
 }
@@ -376,7 +374,7 @@ impl FailedFetches {
 
 fn span_of(range: &BlobRange, len: u64) -> Span {
     // Pieces lie within their blobs.
-    Span::new(blob_ref(range), range.start..range.start + len as u32)
+    Span::new(range.blob, range.start..range.start + len as u32)
 }
 
 /// The piece that answers all of `from..to` alone, if one does.

@@ -11,7 +11,6 @@ use super::Reads;
 use crate::Warmed;
 use crate::errno::Errno;
 use crate::fs::FsResult;
-use crate::fs::blobs::blob_ref;
 
 /// One call ends after this many blobs, so that its caller can show progress.
 const STEP_BLOBS: usize = 32;
@@ -31,7 +30,7 @@ impl Reads<'_> {
                 break;
             }
             if let Source::Blob(range) = &piece.source {
-                *blobs.entry(blob_ref(range)).or_default() += piece.len;
+                *blobs.entry(range.blob).or_default() += piece.len;
             }
         }
         let mut warmed = Warmed { next: (offset < next && next < map.attr.size).then_some(next), ..Warmed::default() };

@@ -9,13 +9,13 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use datastore::Uploader;
+use metadata::wire::types::BlobRange;
 use metadata::wire::types::{BLOB_BYTES_MAX, FILE_BYTES_MAX};
 
 use super::Writes;
 use super::buffer::WriteBuffer;
 use crate::errno::Errno;
 use crate::fencing::{self, Fence};
-use crate::fs::blobs::blob_range;
 use crate::fs::file::{FileState, OpenFile};
 use crate::fs::{FsResult, Write, log_errno};
 
@@ -187,9 +187,9 @@ impl Writes<'_> {
 
             // Writers went on meanwhile, and may have overwritten the whole chunk. Its blob is then deleted.
             let unused = self.with_state(file, |state| {
-                let blob = submitted.as_ref().map(blob_range);
+                let blob = submitted.as_ref().map(|blob| BlobRange::from(*blob));
                 if let Ok(blob) = &blob {
-                    state.note_upload(blob.blob);
+                    state.note_upload(blob.blob.id);
                 }
                 let is_wanted = match (blob, state.buffered_writes_mut()) {
                     (Ok(blob), Some(writes)) => writes.become_blob(chunk, blob),

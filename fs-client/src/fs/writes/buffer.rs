@@ -284,7 +284,7 @@ impl WriteBuffer {
             .segments
             .values()
             .filter_map(|segment| match &segment.data {
-                Data::Blob(range) => Some(range.blob),
+                Data::Blob(range) => Some(range.blob.id),
                 Data::Memory(_) | Data::Frozen { .. } => None,
             })
             .collect();
@@ -373,7 +373,7 @@ impl WriteBuffer {
             let Some(mut segment) = self.segments.remove(&offset) else { continue };
             match &segment.data {
                 Data::Memory(bytes) => self.memory_bytes -= bytes.len(),
-                Data::Blob(range) => self.cut.push(range.blob),
+                Data::Blob(range) => self.cut.push(range.blob.id),
                 Data::Frozen { .. } => {}
             }
             let end = segment.end();

@@ -15,17 +15,15 @@ use datastore::{BlobStore, Region};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use metadata::wire::compaction::{Layout, Rewrite};
-use metadata::wire::copies::StoredBlob;
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Done, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::NodeRef;
+use metadata::wire::types::{BlobRef, NodeRef};
 use metadata::wire::values::Source;
 use multicast::levels::{COMPACTION_LEVEL, LOG_FIRST_LEVEL};
 
 use super::Writes;
 use super::folding::Origin;
-use crate::blob_ids;
 use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::fs::encryption::Span;
@@ -184,12 +182,11 @@ impl<'a> Writes<'a> {
         let blobs = self.fs.blobs.as_ref().ok_or(Errno::EIO)?;
         let encoding = self.fs.encoding(node).await?;
         let (id, data) = blobs.encode(self.fs.session(), &encoding, gather(self.fs, &blobs.store, batch).await?).await;
-        let id = datastore::BlobId { origin: Region(batch.origin), ..id };
+        let id = datastore::BlobId { origin: batch.origin, ..id };
         let blob = blobs.store.describe(id, &data)?;
         let places: Vec<Region> = batch.places.iter().copied().map(Region).collect();
         let uploaded = blobs.store.put_everywhere(&blob, data, &places).await;
-        let mut rewrite =
-            batch.rewrite(node, StoredBlob { id: blob_ids::blob_id(id), len: blob.len_bytes, crc32c: blob.crc32c });
+        let mut rewrite = batch.rewrite(node, BlobRef::new(id, blob.len_bytes, blob.crc32c));
         if uploaded.is_err() {
             // A rewrite without ranges makes the blob garbage, so the collector deletes it from the buckets that have
             // it.
@@ -203,13 +200,13 @@ impl<'a> Writes<'a> {
 async fn gather(fs: &Fs, store: &BlobStore, batch: &Batch) -> Result<Bytes> {
     let mut data = vec![0; batch.bytes() as usize];
     // For each blob: where its pieces are in it, and where they go.
-    let mut wanted: BTreeMap<StoredBlob, Vec<(Range<u32>, usize)>> = BTreeMap::new();
+    let mut wanted: BTreeMap<BlobRef, Vec<(Range<u32>, usize)>> = BTreeMap::new();
     let mut at = 0;
     for piece in &batch.pieces {
         match &piece.source {
             Source::Blob(range) => {
                 let in_blob = range.start..range.start.saturating_add(piece.len as u32);
-                wanted.entry((*range).into()).or_default().push((in_blob, at));
+                wanted.entry(range.blob).or_default().push((in_blob, at));
             }
             Source::Inline(bytes) if bytes.len() as u64 == piece.len => {
                 data[at..][..bytes.len()].copy_from_slice(bytes)
@@ -219,10 +216,10 @@ async fn gather(fs: &Fs, store: &BlobStore, batch: &Batch) -> Result<Bytes> {
         at += piece.len as usize;
     }
 
-    let read = |(blob, pieces): (StoredBlob, Vec<(Range<u32>, usize)>)| async move {
+    let read = |(blob, pieces): (BlobRef, Vec<(Range<u32>, usize)>)| async move {
         let start = pieces.iter().map(|(range, _)| range.start).min().unwrap_or(0);
         let end = pieces.iter().map(|(range, _)| range.end).max().unwrap_or(0);
-        let span = Span::new(blob_ids::blob_ref(blob), start..end);
+        let span = Span::new(blob, start..end);
         let stored = store.get_scattered(&span.blob, span.stored.clone()).await?;
         Ok::<_, Error>((fs.decode(&span, stored).await?, start, pieces))
     };

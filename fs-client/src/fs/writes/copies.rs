@@ -18,19 +18,18 @@ use client_core::copies::Need;
 use datastore::{BlobStore, Fallback, Region};
 use futures::future::{try_join, try_join_all};
 use futures::{StreamExt, TryStreamExt, stream};
-use metadata::wire::copies::{CopyReport, Direction, InodePolicy, POLICY_XATTR, Places, StoredBlob, TASKS_MAX};
+use metadata::wire::copies::{CopyReport, Direction, InodePolicy, POLICY_XATTR, Places, TASKS_MAX};
 use metadata::wire::op::{Change, FsOp};
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::suspension::Suspensions;
-use metadata::wire::types::{Attr, BlobId, FileKind, InodeId, NodeRef};
+use metadata::wire::types::{Attr, BlobId, BlobRef, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 use multicast::levels::{COPIES_LEVEL, SUSPENSION_LEVEL};
 use multicast::safeguard::Safeguard;
 
 use super::Writes;
 use super::early_copies::{EarlyCopies, Holders, need, with_buckets};
-use crate::blob_ids;
 use crate::enough::enough;
 use crate::errno::Errno;
 use crate::error::{Error, Result};
@@ -205,7 +204,7 @@ impl Writes<'_> {
 
     /// Returns when enough regions of the inode's policy have these blobs, and all metadata that this mount has seen.
     /// Fails if a failover has discarded one of this mount's updates of the inode.
-    pub(super) async fn await_copies(self, node: NodeRef, blobs: &BTreeMap<StoredBlob, Holders>) -> FsResult<()> {
+    pub(super) async fn await_copies(self, node: NodeRef, blobs: &BTreeMap<BlobRef, Holders>) -> FsResult<()> {
         let wait = self.fs.volume.update_positions().map(|positions| (positions, positions.start_wait()));
         self.await_buckets_and_logs(node, blobs).await?;
 
@@ -229,7 +228,7 @@ impl Writes<'_> {
 
     /// Makes the missing copies of `blobs`, and meanwhile waits until the logs that this mount has seen are in enough
     /// regions. Starts again if the file has moved to another group.
-    async fn await_buckets_and_logs(self, mut node: NodeRef, blobs: &BTreeMap<StoredBlob, Holders>) -> FsResult<()> {
+    async fn await_buckets_and_logs(self, mut node: NodeRef, blobs: &BTreeMap<BlobRef, Holders>) -> FsResult<()> {
         let Some(store) = self.fs.blobs.as_ref().map(|blobs| &blobs.store) else { return Ok(()) };
         for _ in 0..MOVES_MAX {
             let attr = match self.fs.attrs().attr(node).await {
@@ -268,8 +267,8 @@ impl Writes<'_> {
         self,
         store: &BlobStore,
         policy: &InodePolicy,
-        blobs: &BTreeMap<StoredBlob, Holders>,
-    ) -> BTreeMap<Need<u16>, Vec<StoredBlob>> {
+        blobs: &BTreeMap<BlobRef, Holders>,
+    ) -> BTreeMap<Need<u16>, Vec<BlobRef>> {
         let mut late: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (blob, holders) in blobs {
             let is_own = blob.id.writer == self.fs.session().0 || !Safeguard::ForeignBlobs.is_on();
@@ -308,8 +307,8 @@ impl Writes<'_> {
 
     /// Reports the copies that this mount has made to their group, which spares the replicators a look at them. Runs in
     /// the background.
-    fn report_early_copies(self, home: GroupId, blobs: &BTreeMap<StoredBlob, Holders>) {
-        let mut made: BTreeMap<u16, Vec<StoredBlob>> = BTreeMap::new();
+    fn report_early_copies(self, home: GroupId, blobs: &BTreeMap<BlobRef, Holders>) {
+        let mut made: BTreeMap<u16, Vec<BlobRef>> = BTreeMap::new();
         for (blob, holders) in blobs.iter().filter(|_| self.fs.tenancy.is_none()) {
             for (region, _) in holders.iter().filter(|(_, put)| put.is_some_and(|put| put.elapsed() < REPORTED_AGE_MAX))
             {
@@ -331,7 +330,7 @@ impl Writes<'_> {
 
     /// Makes and reports the copies of committed blobs that a region lacks. Never returns `Ok(false)`, by which
     /// `enough` would exempt the region.
-    async fn copy_late(self, store: &BlobStore, home: GroupId, blobs: &[StoredBlob], target: Region) -> Result<bool> {
+    async fn copy_late(self, store: &BlobStore, home: GroupId, blobs: &[BlobRef], target: Region) -> Result<bool> {
         let unknown = || Error::Config(format!("{target} of a file's policy is not usable: see `globalfs data list`"));
         store.region_name(target).ok_or_else(unknown)?;
         if self.fs.tenancy.is_some() {
@@ -348,7 +347,7 @@ impl Writes<'_> {
                     .map(|(blob, _)| *blob),
             );
             let tasks = pending_tasks(part, places, target);
-            let copy = |blob: StoredBlob| async move { store.copy(&blob_ids::blob_ref(blob), target, false).await };
+            let copy = |blob: BlobRef| async move { store.copy(&blob, target, false).await };
             stream::iter(missing).map(copy).buffer_unordered(COPIES_AT_ONCE).try_collect::<()>().await?;
             crate::waiting::note_progress();
             self.report(home, tasks, target).await?;
@@ -357,7 +356,7 @@ impl Writes<'_> {
     }
 
     /// Tells the group that these pending copies, each given with the number of its task, are in the region `target`.
-    async fn report(self, home: GroupId, done: Vec<(StoredBlob, u64)>, target: Region) -> Result<()> {
+    async fn report(self, home: GroupId, done: Vec<(BlobRef, u64)>, target: Region) -> Result<()> {
         let mut by_origin: BTreeMap<u16, Vec<CopyReport>> = BTreeMap::new();
         for (blob, number) in done {
             by_origin.entry(blob.id.origin).or_default().push(CopyReport { blob: blob.id, number, failure: None });
@@ -372,7 +371,7 @@ impl Writes<'_> {
 
     /// Polls until replicators have copied the blobs to `target`; for a tenant, which cannot report copies itself. The
     /// deadline restarts with each finished copy.
-    async fn await_replicators(self, home: GroupId, blobs: &[StoredBlob], target: Region) -> Result<()> {
+    async fn await_replicators(self, home: GroupId, blobs: &[BlobRef], target: Region) -> Result<()> {
         for part in blobs.chunks(TASKS_MAX) {
             let (mut left, mut since) = (part.len(), Instant::now());
             loop {
@@ -401,8 +400,8 @@ impl Writes<'_> {
 }
 
 /// Those of the blobs whose copy in a region is pending, each with the number of its task.
-fn pending_tasks(blobs: &[StoredBlob], places: Vec<Option<Places>>, target: Region) -> Vec<(StoredBlob, u64)> {
-    let task = |(blob, places): (&StoredBlob, Option<Places>)| {
+fn pending_tasks(blobs: &[BlobRef], places: Vec<Option<Places>>, target: Region) -> Vec<(BlobRef, u64)> {
+    let task = |(blob, places): (&BlobRef, Option<Places>)| {
         Some((*blob, places?.pending.into_iter().find(|(region, _)| *region == target.0)?.1))
     };
     blobs.iter().zip(places).filter_map(task).collect()
@@ -417,7 +416,7 @@ pub struct Unsynced {
     /// How many of those updates are known to have reached enough regions.
     synced: u64,
     /// The committed blobs that no wait has covered yet, each with the regions that are known to have it.
-    blobs: BTreeMap<StoredBlob, Holders>,
+    blobs: BTreeMap<BlobRef, Holders>,
     pub(super) early: EarlyCopies,
     /// For handles below this number, all blobs that the file had at their opening are in `blobs`, or are synced.
     listed_below: u64,
@@ -458,7 +457,7 @@ impl Unsynced {
         self.committed += 1;
         self.record();
         self.blobs.extend(op.changes().iter().filter_map(|change| match change {
-            Change::Blob { source, .. } => Some(((*source).into(), self.early.holders(&(*source).into()))),
+            Change::Blob { source, .. } => Some((source.blob, self.early.holders(&source.blob))),
             _ => None,
         }));
     }
@@ -467,12 +466,12 @@ impl Unsynced {
         self.synced < self.committed
     }
 
-    fn outstanding(&self) -> (u64, BTreeMap<StoredBlob, Holders>) {
+    fn outstanding(&self) -> (u64, BTreeMap<BlobRef, Holders>) {
         (self.committed, self.blobs.clone())
     }
 
     /// Records that a wait has succeeded for what `outstanding` returned before it. Later updates stay unsynced.
-    fn settle(&mut self, updates: u64, blobs: &BTreeMap<StoredBlob, Holders>) {
+    fn settle(&mut self, updates: u64, blobs: &BTreeMap<BlobRef, Holders>) {
         self.synced = self.synced.max(updates);
         self.record();
         for blob in blobs.keys() {

@@ -18,7 +18,6 @@ use metadata::wire::outcome::Outcome;
 use super::Writes;
 use super::buffer::Data;
 use super::state::Delivery;
-use crate::blob_ids;
 use crate::error::Result;
 use crate::fs::Fs;
 use crate::fs::blobs::{Blobs, ROOM_POLL_INTERVAL};
@@ -59,7 +58,7 @@ impl Writes<'_> {
         };
 
         // The blobs that are still being uploaded, because the file closes early.
-        let mut ids: Vec<_> = delivery.blobs().into_iter().map(blob_ids::object_id).collect();
+        let mut ids = delivery.blobs();
         ids.retain(|id| blobs.uploader.pending(*id).is_some());
 
         // The flag makes the journal hold the entry back until `finish_upload` reports. `None` means that no journal

@@ -17,7 +17,7 @@ use client_core::copies::{Buckets, Need, blob_need};
 use datastore::{BlobRef, BlobStore, ErrorClass, Region};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
-use metadata::wire::copies::{InodePolicy, StoredBlob, TASKS_MAX};
+use metadata::wire::copies::{InodePolicy, TASKS_MAX};
 use metadata::wire::op::Change;
 use metadata::wire::types::{BlobId, NodeRef};
 use parking_lot::Mutex;
@@ -25,12 +25,10 @@ use tokio::task::JoinHandle;
 
 use super::Writes;
 use super::copies::COPIES_AT_ONCE;
-use crate::blob_ids;
 use crate::enough::enough;
 use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::fs::FsResult;
-use crate::fs::blobs::blob_range;
 use crate::fs::file::OpenFile;
 
 /// The regions that have a blob besides its origin, each with the time of the put if this mount has made it.
@@ -40,13 +38,13 @@ pub(super) type Holders = BTreeMap<u16, Option<Instant>>;
 #[derive(Debug, Default)]
 pub(super) struct EarlyCopies {
     /// The tasks that began to copy blobs when those were submitted. Each returns the regions that it has reached.
-    head_starts: BTreeMap<StoredBlob, JoinHandle<(Holders, Result<()>)>>,
+    head_starts: BTreeMap<BlobRef, JoinHandle<(Holders, Result<()>)>>,
     /// The regions that are known to have each blob.
-    holders: BTreeMap<StoredBlob, Holders>,
+    holders: BTreeMap<BlobRef, Holders>,
 }
 
 impl EarlyCopies {
-    pub(super) fn holders(&self, blob: &StoredBlob) -> Holders {
+    pub(super) fn holders(&self, blob: &BlobRef) -> Holders {
         self.holders.get(blob).cloned().unwrap_or_default()
     }
 
@@ -60,9 +58,9 @@ impl EarlyCopies {
 
 /// The blobs of these changes, each with true if it was written for them, and false if it is shared with an existing
 /// extent.
-fn named_blobs(changes: &[Change]) -> BTreeMap<StoredBlob, bool> {
+fn named_blobs(changes: &[Change]) -> BTreeMap<BlobRef, bool> {
     let named = |change: &Change| match change {
-        Change::Blob { source, fresh, .. } => Some(((*source).into(), *fresh)),
+        Change::Blob { source, fresh, .. } => Some((source.blob, *fresh)),
         _ => None,
     };
     changes.iter().filter_map(named).collect()
@@ -109,11 +107,11 @@ impl<'a> Writes<'a> {
 
     /// Gives the copies of a blob that was just submitted their head start, if there is memory for it.
     pub(super) fn start_copies(self, file: &OpenFile, blob: &BlobRef, data: Bytes) {
-        let (node, blob) = (self.policy_holder(file), StoredBlob::from(blob_range(blob)));
+        let (node, blob) = (self.policy_holder(file), *blob);
         if self.may_wait_for_copies(node.ino) == Some(false) {
             return;
         }
-        let Ok(room) = self.state.head_starts.clone().try_acquire_many_owned(blob.len) else { return };
+        let Ok(room) = self.state.head_starts.clone().try_acquire_many_owned(blob.len_bytes) else { return };
         let fs = self.fs.clone();
         let task = tokio::spawn(async move {
             let (_room, writes, mut holders) = (room, fs.writes(), Holders::new());
@@ -135,7 +133,7 @@ impl<'a> Writes<'a> {
             let Some(policy) = &policy else { return Ok(()) };
 
             // A shared blob may have copies already, which its group knows.
-            let shared: Vec<StoredBlob> = named.iter().filter(|(_, is_new)| !**is_new).map(|(blob, _)| *blob).collect();
+            let shared: Vec<BlobRef> = named.iter().filter(|(_, is_new)| !**is_new).map(|(blob, _)| *blob).collect();
             for part in shared.chunks(TASKS_MAX) {
                 let places = self.places(node.home, part.iter().map(|blob| blob.id).collect()).await?;
                 for (blob, places) in part.iter().zip(places) {
@@ -144,14 +142,14 @@ impl<'a> Writes<'a> {
                 }
             }
 
-            let copy = |blob: (StoredBlob, bool)| self.finish_copies(file, policy, blob);
+            let copy = |blob: (BlobRef, bool)| self.finish_copies(file, policy, blob);
             stream::iter(named).map(copy).buffer_unordered(COPIES_AT_ONCE).try_collect().await
         })
     }
 
     /// Awaits a blob's head start, if it has one, and then makes the copies that are still missing. The flag in `blob`
     /// is true for a new blob.
-    async fn finish_copies(self, file: &OpenFile, policy: &InodePolicy, blob: (StoredBlob, bool)) -> Result<()> {
+    async fn finish_copies(self, file: &OpenFile, policy: &InodePolicy, blob: (BlobRef, bool)) -> Result<()> {
         let (head_start, mut holders) = {
             let early = &mut file.unsynced.lock().early;
             (early.head_starts.remove(&blob.0), early.holders(&blob.0))
@@ -177,7 +175,7 @@ impl<'a> Writes<'a> {
     pub(super) fn spread<'b>(
         self,
         policy: &'b InodePolicy,
-        (blob, is_new): (StoredBlob, bool),
+        (blob, is_new): (BlobRef, bool),
         data: Option<Bytes>,
         holders: &'b mut Holders,
     ) -> BoxFuture<'b, Result<()>>
@@ -186,7 +184,7 @@ impl<'a> Writes<'a> {
     {
         Box::pin(async move {
             let blobs = self.fs.blobs.as_ref().ok_or(Errno::EIO)?;
-            let (need, object) = (need(&blobs.store, policy, blob.id, holders, is_new), &blob_ids::blob_ref(blob));
+            let (need, object) = (need(&blobs.store, policy, blob.id, holders, is_new), &blob);
             let (data, holders) = (&data.or_else(|| blobs.uploader.pending(object.id)), &Mutex::new(holders));
             let put = |target: u16| async move {
                 blobs.store.put_copy(object, data.clone(), Region(target)).await?;

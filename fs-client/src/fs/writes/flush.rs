@@ -33,14 +33,14 @@ use super::buffer::{Data, LOOSE, Segment, WriteBuffer};
 use super::state::{Delivery, Failure};
 use crate::errno::Errno;
 use crate::error::Error;
-use crate::fs::blobs::{Blobs, ROOM_POLL_INTERVAL, abandon, blob_range};
+use crate::fs::blobs::{Blobs, ROOM_POLL_INTERVAL, abandon};
 use crate::fs::encryption::Encoding;
 use crate::fs::file::{ErrorRecipient, FileState, OpenFile};
 use crate::fs::names::facts::Facts;
 use crate::fs::{FsResult, Thread, known_asker, log_errno};
+use crate::origin;
 use crate::session::volume::Update;
 use crate::waiting::note_progress;
-use crate::{blob_ids, origin};
 
 /// A segment of at least this length gets a blob of its own; shorter ones are packed together.
 const OWN_BLOB_BYTES_MIN: usize = 1 << 20;
@@ -398,13 +398,13 @@ impl<'a> Writes<'a> {
         let encoding = self.encoding(file).await?;
         let uploaded = async {
             self.pack(blobs, &encoding, file, &mut delivery.segments, Some(self.fallback(file))).await?;
-            let ids: Vec<_> = delivery.blobs().into_iter().map(blob_ids::object_id).collect();
+            let ids = delivery.blobs();
             blobs.uploader.retry(&ids);
             blobs.uploader.flush(&ids).await?;
             // A blob that was diverted to another region's bucket has that region as its origin.
             for segment in &mut delivery.segments {
                 if let Data::Blob(range) = &mut segment.data {
-                    range.blob.origin = blobs.uploader.stored_as(blob_ids::object_id(range.blob)).origin.0;
+                    range.blob.id.origin = blobs.uploader.stored_as(range.blob.id).origin;
                 }
             }
             blobs.uploader.release(&ids);
@@ -455,7 +455,7 @@ impl<'a> Writes<'a> {
         for at in 0..delivery.segments.len() {
             let segment = &delivery.segments[at];
             let Data::Blob(range) = segment.data else { continue };
-            if range.blob.writer != gone.writer || range.blob.sequence > gone.sequence {
+            if range.blob.id.writer != gone.writer || range.blob.id.sequence > gone.sequence {
                 continue;
             }
             let bytes = match self.fs.reads().blob_bytes(&range, segment.len).await {
@@ -564,7 +564,7 @@ impl<'a> Writes<'a> {
             async move {
                 let (id, bytes) = blobs.encode(self.fs.session(), encoding, content).await;
                 blobs.uploader.submit_with(id, bytes.clone(), fallback).await.inspect(|blob| {
-                    self.with_state(file, |state| state.note_upload(blob_range(blob).blob));
+                    self.with_state(file, |state| state.note_upload(blob.id));
                     self.start_copies(file, blob, bytes);
                 })
             }
@@ -577,7 +577,7 @@ impl<'a> Writes<'a> {
             let bytes = bytes.clone();
             if bytes.len() >= OWN_BLOB_BYTES_MIN {
                 let blob = submit(bytes).await?;
-                segments[at].data = Data::Blob(blob_range(&blob));
+                segments[at].data = Data::Blob(BlobRange::from(blob));
                 continue;
             }
             if pack.len() + bytes.len() > BLOB_BYTES_MAX as usize {
@@ -666,7 +666,7 @@ async fn submit_pack<F: Future<Output = datastore::Result<BlobRef>>>(
     let mut start = 0;
     for at in packed.drain(..) {
         let segment = &mut segments[at];
-        segment.data = Data::Blob(BlobRange { start, ..blob_range(&blob) });
+        segment.data = Data::Blob(BlobRange { blob, start });
         // Packs are never longer than a blob.
         start += segment.len as u32;
     }

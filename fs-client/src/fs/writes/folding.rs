@@ -58,7 +58,7 @@ struct Round<'a> {
 /// A file's state after its upload, before the `RewriteMany` update that it shares with other files.
 enum Step {
     /// The put of the file's only tail has ended, with or without success.
-    Uploaded(Upload),
+    Uploaded(Box<Upload>),
     /// The file needs no part in the shared update: it is busy, has nothing to move, or was rewritten on its own.
     Finished,
     /// The file was not tried, because a file with the same policies has failed.
@@ -90,7 +90,8 @@ impl<'a> Writes<'a> {
             let mut by_group: BTreeMap<GroupId, Vec<Rewrite>> = BTreeMap::new();
             while let Some((ino, step)) = steps.next().await {
                 match step {
-                    Ok(Step::Uploaded(Upload { rewrite, stored })) => {
+                    Ok(Step::Uploaded(upload)) => {
+                        let Upload { rewrite, stored } = *upload;
                         // The rewrite is sent even if a put has failed. It then only discards the blob.
                         by_group.entry(rewrite.node.home).or_default().push(rewrite);
                         stored.unwrap_or_else(|error| folded.note_failure([ino], error));
@@ -126,7 +127,8 @@ impl<'a> Writes<'a> {
         }
 
         let step = self.upload_tails(node, &layout, round).await;
-        if matches!(step, Err(Error::Data(_)) | Ok(Step::Uploaded(Upload { stored: Err(_), .. }))) {
+        let has_failed_put = matches!(&step, Ok(Step::Uploaded(upload)) if upload.stored.is_err());
+        if has_failed_put || matches!(step, Err(Error::Data(_))) {
             round.failing.lock().insert(layout.regions);
         }
         step
@@ -141,7 +143,7 @@ impl<'a> Writes<'a> {
         }
 
         match self.plan(node, layout, &round.how, Some(round.origin)).await?.first() {
-            Some(batch) => self.upload_batch(node, batch).await.map(Step::Uploaded),
+            Some(batch) => self.upload_batch(node, batch).await.map(Box::new).map(Step::Uploaded),
             None => Ok(Step::Finished),
         }
     }

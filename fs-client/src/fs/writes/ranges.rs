@@ -151,7 +151,7 @@ impl Writes<'_> {
             }
             let offset = to + (piece.offset - from);
             changes.push(match piece.source {
-                Source::Blob(source) if may_share(source.blob.label()) => {
+                Source::Blob(source) if may_share(source.blob.id.label()) => {
                     Change::Blob { offset, len: piece.len, source, fresh: false }
                 }
                 Source::Zeros => Change::Zero { offset, len: piece.len },

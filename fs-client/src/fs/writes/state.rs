@@ -738,7 +738,7 @@ impl Delivery {
 
 fn blobs_of(segments: &[Segment]) -> impl Iterator<Item = BlobId> {
     segments.iter().filter_map(|segment| match &segment.data {
-        Data::Blob(range) => Some(range.blob),
+        Data::Blob(range) => Some(range.blob.id),
         Data::Memory(_) | Data::Frozen { .. } => None,
     })
 }

@@ -18,7 +18,6 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::early_copies::Holders;
 use super::{Write, Writes};
 use crate::errno::Errno;
-use crate::fs::blobs::blob_range;
 use crate::fs::file::OpenFile;
 use crate::fs::names::publish::{Condition, Publication};
 use crate::fs::{Fs, FsResult, NewEntry, log_errno};
@@ -261,11 +260,11 @@ impl Unpublished {
         let outcome = self.fs.names().publish(self.near, name, condition, Some(Published::New(content))).await?;
         match &outcome {
             Publication::Done(attr) if attr.waits_for_copies() => {
-                let blobs = blob.map(|range| (range.into(), holders)).into_iter().collect();
+                let blobs = blob.map(|range| (range.blob, holders)).into_iter().collect();
                 Box::pin(self.fs.writes().await_copies(attr.node(), &blobs)).await?;
             }
             Publication::Done(_) => {}
-            _ => self.fs.writes().abandon(Vec::from_iter(blob.map(|range| range.blob))),
+            _ => self.fs.writes().abandon(Vec::from_iter(blob.map(|range| range.blob.id))),
         }
         Ok(outcome)
     }
@@ -284,21 +283,21 @@ impl Unpublished {
         let uploaded = async {
             let mut copied = Ok(());
             if let Some(policy) = &policy {
-                copied = writes.spread(policy, (blob_range(&blob).into(), true), Some(bytes.clone()), holders).await;
+                copied = writes.spread(policy, (blob, true), Some(bytes.clone()), holders).await;
             }
             writes.note_bucket(uploader.flush(&[id]).await)?;
             blob.id = uploader.stored_as(id);
             // A blob that was diverted to another region's bucket has another name, so its copies are made again.
             if let Some(policy) = policy.as_ref().filter(|_| blob != submitted) {
                 holders.clear();
-                copied = writes.spread(policy, (blob_range(&blob).into(), true), Some(bytes), holders).await;
+                copied = writes.spread(policy, (blob, true), Some(bytes), holders).await;
             }
             copied.map_err(|error| log_errno(&error))
         };
         uploaded.await.inspect_err(|_| uploader.abandon(&[id]))?;
         crate::waiting::note_progress();
         uploader.release(&[id]);
-        Ok(blob_range(&blob))
+        Ok(BlobRange::from(blob))
     }
 
     /// Flushes the nameless file, sets its attributes, and then names it.

@@ -7,15 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use datastore::{BlobStore, Bucket, Direct, ListedObject, Region, StoreLimits};
-use fs_client::blob_ids;
 use futures::TryStreamExt;
 use maintenance::spill::Spill;
 use metadata::Error;
 use metadata::check::survey::{Survey, survey};
 use metadata::check::{Keyed, Partitions, ScanFact, blob_number};
 use metadata::execute::restore::request_copies;
-use metadata::wire::copies::{StoredBlob, TASKS_MAX};
-use metadata::wire::types::{BlobId, TimeNs};
+use metadata::wire::copies::TASKS_MAX;
+use metadata::wire::types::{BlobId, BlobRef, TimeNs};
 use multicast::ids::GroupId;
 use partition_replica::backup::ScratchState;
 use serde::{Deserialize, Serialize};
@@ -25,7 +24,7 @@ enum Fact {
     /// A region's bucket has an object.
     Listed { region: u16, blob: BlobId, len: u64 },
     /// A group counts on these regions to have a blob.
-    Expected { group: GroupId, blob: StoredBlob, regions: Vec<u16> },
+    Expected { group: GroupId, blob: BlobRef, regions: Vec<u16> },
 }
 
 impl Keyed for Fact {
@@ -51,7 +50,7 @@ struct Joined {
     /// The length of an object that is as long as expected.
     sound: Option<u64>,
     /// Each region that lacks an object of the expected length, with the group that expects the blob there.
-    missing: Vec<(u16, GroupId, StoredBlob)>,
+    missing: Vec<(u16, GroupId, BlobRef)>,
 }
 
 impl Joined {
@@ -60,7 +59,7 @@ impl Joined {
         match fact {
             Fact::Listed { region, len, .. } => self.objects.push((region, len)),
             Fact::Expected { group, blob, regions } => {
-                let len = u64::from(blob.len);
+                let len = u64::from(blob.len_bytes);
                 self.sound = self.objects.iter().any(|object| object.1 == len).then_some(len).or(self.sound);
                 for region in regions {
                     if !self.objects.contains(&(region, len)) && !self.missing.contains(&(region, group, blob)) {
@@ -88,8 +87,7 @@ impl Inventory {
             };
         loop {
             match objects.try_next().await {
-                Ok(Some(ListedObject::Blob { id, len_bytes: len, .. })) => {
-                    let blob = blob_ids::blob_id(id);
+                Ok(Some(ListedObject::Blob { id: blob, len_bytes: len, .. })) => {
                     regions.iter().try_for_each(|&region| self.0.put(&Fact::Listed { region, blob, len }))?;
                 }
                 Ok(Some(ListedObject::Foreign { .. })) => {}
@@ -115,7 +113,7 @@ impl Inventory {
                 _ => Ok(()),
             })?;
         }
-        let (mut repairs, mut queued) = (BTreeMap::new(), BTreeMap::<(u16, GroupId), Vec<StoredBlob>>::new());
+        let (mut repairs, mut queued) = (BTreeMap::new(), BTreeMap::<(u16, GroupId), Vec<BlobRef>>::new());
         let request =
             |(region, group), blobs: &[_]| request_copies(&mut states[&group].clone(), group, now, region, blobs);
         self.0.join(&Joined::add, &mut |blob, Joined { objects, sound, missing }| {

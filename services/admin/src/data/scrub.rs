@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use cluster::config::Region;
 use cluster::error::{ErrorKind, Failure, Result};
-use fs_client::blob_ids;
 use fs_client::connect::{self, ClientOptions};
 use maintenance::collect;
 use maintenance::scrub::{Finding, Findings, SHARDS, Scrub};
@@ -84,7 +83,7 @@ pub async fn run<'a>(
 async fn name_files(operator: &Operator<'_>, client_options: &ClientOptions, all: &mut [Scrubbed<'_>]) {
     let named = all.iter_mut().flat_map(|one| &mut one.findings.named).filter(|finding| finding.kind != "unknown");
     let named: Vec<(BlobId, &mut Finding)> =
-        named.filter_map(|finding| Some((blob_ids::blob_id(finding.blob.parse().ok()?), finding))).collect();
+        named.filter_map(|finding| Some((finding.blob.parse().ok()?, finding))).collect();
     let blobs: BTreeSet<BlobId> = named.iter().map(|(blob, _)| *blob).collect();
     let files = usage::files_of(operator, client_options, &blobs).await;
     for (blob, finding) in named {

@@ -3,7 +3,6 @@
 use cluster::config::{self, Cluster};
 use cluster::error::Result;
 use datastore::{BlobStore, ListedObject, Region};
-use fs_client::blob_ids;
 use fs_client::connect::{self, ClientOptions};
 use futures::StreamExt;
 use metadata::check::ScanFact;
@@ -46,15 +45,14 @@ async fn list_one(
         let ListedObject::Blob { id, len_bytes, modified } = listed.map_err(|error| error.to_string())? else {
             continue;
         };
-        if id.origin == Region(number) {
+        if id.origin == number {
             stored.blobs += 1;
             stored.bytes += len_bytes;
-        } else if !cluster.is_removed(id.origin.0) {
+        } else if !cluster.is_removed(id.origin) {
             continue;
         }
-        let blob = blob_ids::blob_id(id);
         let is_new = !modified.elapsed().is_ok_and(|age| age >= cluster.timeouts.stray);
-        scan.add_blob(ScanFact::Stored { blob, len: len_bytes, is_new }).map_err(|error| error.to_string())?;
+        scan.add_blob(ScanFact::Stored { blob: id, len: len_bytes, is_new }).map_err(|error| error.to_string())?;
     }
     scan.finish_bucket(number, stored);
     Ok(())

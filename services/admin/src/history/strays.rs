@@ -10,7 +10,6 @@ use std::time::{Duration, SystemTime};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::text::plain;
 use datastore::{ListedObject, Region};
-use fs_client::blob_ids;
 use fs_client::connect::{self, ClientOptions, client_failure};
 use futures::TryStreamExt;
 use maintenance::collect::Deleter;
@@ -101,7 +100,7 @@ async fn find(operator: &Operator<'_>, options: &ClientOptions, began: SystemTim
     let store = connect::store_unchecked(cluster, options, None)?;
     let counter = progress.count("blobs");
     let old = async |object| match object {
-        ListedObject::Blob { id, modified, .. } if modified <= began => Ok(Some((blob_ids::blob_id(id), modified))),
+        ListedObject::Blob { id, modified, .. } if modified <= began => Ok(Some((id, modified))),
         _ => Ok(None),
     };
 

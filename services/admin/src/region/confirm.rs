@@ -10,11 +10,9 @@ use std::ops::Range;
 use cluster::error::Result;
 use cluster::progress::Counter;
 use datastore::{BlobStore, ListedObject};
-use fs_client::blob_ids;
 use futures::{StreamExt, TryStreamExt, stream};
 use maintenance::spill::Spill;
-use metadata::wire::copies::StoredBlob;
-use metadata::wire::types::{BlobId, InodeId};
+use metadata::wire::types::{BlobId, BlobRef, InodeId};
 use multicast::Moment;
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +21,7 @@ const SHARDS_AT_ONCE: usize = 4;
 /// A file's use of a blob of which the metadata record copies in other regions.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Reliance {
-    pub blob: StoredBlob,
+    pub blob: BlobRef,
     pub file: InodeId,
     /// The moments at which this version of the file existed, if it is a past version in history.
     pub span: Option<Range<Moment>>,
@@ -48,7 +46,7 @@ pub(super) struct Reliances(Spill);
 
 impl Reliances {
     pub fn add(&mut self, reliance: &Reliance) -> std::result::Result<(), metadata::Error> {
-        self.0.push(blob_ids::object_id(reliance.blob.id).shard().into(), reliance)
+        self.0.push(reliance.blob.id.shard().into(), reliance)
     }
 
     /// Lists the buckets, and returns the reliances for which no copy of the right length was found.
@@ -64,7 +62,7 @@ impl Reliances {
                     continue;
                 }
                 match list(store, region, shard).await {
-                    Ok(listed) => pending.retain(|one| !listed.contains(&(one.blob.id, one.blob.len.into()))),
+                    Ok(listed) => pending.retain(|one| !listed.contains(&(one.blob.id, one.blob.len_bytes.into()))),
                     Err(error) => _ = doubts.borrow_mut().errors.insert(region, error.to_string()),
                 }
             }
@@ -90,7 +88,7 @@ impl Reliances {
 /// The blobs of a shard, with their lengths.
 async fn list(store: &BlobStore, region: u16, shard: u8) -> datastore::Result<BTreeSet<(BlobId, u64)>> {
     let blob = async |object| match object {
-        ListedObject::Blob { id, len_bytes, .. } => Ok(Some((blob_ids::blob_id(id), len_bytes))),
+        ListedObject::Blob { id, len_bytes, .. } => Ok(Some((id, len_bytes))),
         ListedObject::Foreign { .. } => Ok(None),
     };
     store.list(datastore::Region(region), Some(shard)).try_filter_map(blob).try_collect().await

@@ -3,10 +3,8 @@
 use cluster::config::Region;
 use cluster::progress::Progress;
 use datastore::BlobStore;
-use fs_client::blob_ids::blob_ref;
 use futures::StreamExt;
-use metadata::wire::copies::StoredBlob;
-use metadata::wire::types::BlobId;
+use metadata::wire::types::{BlobId, BlobRef};
 
 const COPIES_AT_ONCE: usize = 16;
 
@@ -16,14 +14,14 @@ const FAILURES_MAX: usize = 64;
 /// Copies blobs into a region's bucket. Returns the blobs that are in that bucket now, and the first failure.
 pub async fn rescue(
     store: &BlobStore,
-    blobs: &[StoredBlob],
+    blobs: &[BlobRef],
     rescue_region: &Region,
     progress: &Progress,
 ) -> (Vec<BlobId>, Option<datastore::Error>) {
     let counter = progress.count("blobs");
     counter.set_total(blobs.len() as u64);
-    let copy = |blob: &StoredBlob| {
-        let (id, blob) = (blob.id, blob_ref(*blob));
+    let copy = |blob: &BlobRef| {
+        let (id, blob) = (blob.id, *blob);
         async move { store.copy(&blob, datastore::Region(rescue_region.number), true).await.map(|()| id) }
     };
     let mut copies = futures::stream::iter(blobs).map(copy).buffer_unordered(COPIES_AT_ONCE);

@@ -14,7 +14,6 @@ use cluster::config::{Group, Node, Region};
 use cluster::error::{ErrorKind, OrKind, Result};
 use cluster::text::{counted, escaped};
 use datastore::{BlobStore, ListedObject};
-use fs_client::blob_ids::{self, blob_ref};
 use fs_client::connect::{self, ClientOptions};
 use futures::TryStreamExt;
 use health::names::region_name;
@@ -23,9 +22,8 @@ use maintenance::spill::Spill;
 use maintenance::{replicator, survey};
 use metadata::check::survey::Survey;
 use metadata::check::{CrossCheck, ScanFact};
-use metadata::wire::copies::StoredBlob;
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{BlobId, InodeId, TimeNs};
+use metadata::wire::types::{BlobId, BlobRef, InodeId, TimeNs};
 use multicast::Moment;
 use multicast::ids::GroupId;
 use partition_replica::status::{GroupStatus, ReplicaRole};
@@ -65,7 +63,7 @@ pub struct Risk<'a> {
     /// For a departure, the topmost paths whose own policy names the region, in the same form.
     pub policies: Vec<String>,
     /// The blobs that would be lost.
-    pub blobs: Vec<StoredBlob>,
+    pub blobs: Vec<BlobRef>,
     /// The part of `blobs` that only past versions of files need.
     pub past: PastRisk,
     /// Why the list may be too long or too short.
@@ -230,7 +228,7 @@ async fn assess_with<'a>(
     let doomed: Vec<GroupId> = standings.iter().filter(|one| one.outside.is_empty()).map(|one| one.group.id).collect();
     let (endpoint, _) = connect::endpoint(cluster, client_options)?;
     let (mut names, counter) = (CrossCheck::<Spill>::default(), operator.progress.count("rows"));
-    let mut blobs: BTreeMap<BlobId, (StoredBlob, Holders)> = BTreeMap::new();
+    let mut blobs: BTreeMap<BlobId, (BlobRef, Holders)> = BTreeMap::new();
     let (mut inodes, mut policies) = (BTreeSet::new(), BTreeSet::new());
     // The files that depend on copies which are recorded elsewhere. Those copies are looked for after the survey.
     let mut reliances = Reliances::default();
@@ -316,7 +314,7 @@ async fn assess_with<'a>(
 }
 
 /// Records that a blob is at risk, and which present file or past version needs it.
-fn mark_at_risk(blobs: &mut BTreeMap<BlobId, (StoredBlob, Holders)>, Reliance { blob, file, span, .. }: Reliance) {
+fn mark_at_risk(blobs: &mut BTreeMap<BlobId, (BlobRef, Holders)>, Reliance { blob, file, span, .. }: Reliance) {
     let (_, holders) = blobs.entry(blob.id).or_insert_with(|| (blob, Holders::default()));
     holders.files.extend(span.is_none().then_some(file));
     holders.spans.extend(span);
@@ -350,7 +348,7 @@ pub(super) fn newest_primary<'s, N>(
 async fn strike_found<T>(
     store: &BlobStore,
     region: &Region,
-    blobs: &mut BTreeMap<BlobId, (StoredBlob, T)>,
+    blobs: &mut BTreeMap<BlobId, (BlobRef, T)>,
 ) -> datastore::Result<()> {
     let region = datastore::Region(region.number);
     let mut objects = store.list(region, None);
@@ -358,10 +356,10 @@ async fn strike_found<T>(
         && let Some(object) = objects.try_next().await?
     {
         if let ListedObject::Blob { id, .. } = object
-            && let Some((blob, _)) = blobs.get(&blob_ids::blob_id(id))
-            && store.verify(&blob_ref(*blob), region).await?
+            && let Some((blob, _)) = blobs.get(&id)
+            && store.verify(blob, region).await?
         {
-            blobs.remove(&blob_ids::blob_id(id));
+            blobs.remove(&id);
         }
     }
     Ok(())
@@ -422,7 +420,7 @@ impl Risk<'_> {
 
     /// The size of the blobs.
     pub fn bytes(&self) -> u64 {
-        self.blobs.iter().map(|blob| u64::from(blob.len)).sum()
+        self.blobs.iter().map(|blob| u64::from(blob.len_bytes)).sum()
     }
 }
 

@@ -14,7 +14,6 @@ use bytes::Bytes;
 use cluster::config::subvolume_key;
 use cluster::error::{ErrorKind, OrKind, Result};
 use datastore::{BlobStore, ContentKey, Frames};
-use fs_client::blob_ids::blob_ref;
 use metadata::wire::types::{Attr, BlobRange};
 use metadata::wire::values::Source;
 use tempfile::NamedTempFile;
@@ -104,15 +103,16 @@ impl<'a> SaveDirectory<'a> {
     }
 
     async fn read(&self, range: &BlobRange, len: u32) -> anyhow::Result<Bytes> {
-        let (blob, wanted, label) =
-            (blob_ref((*range).into()), range.start..range.start.saturating_add(len), range.blob.label());
-        if !label.is_encrypted() {
+        let blob = range.blob;
+        let wanted = range.start..range.start.saturating_add(len);
+        if !blob.is_encrypted() {
             return Ok(self.store.get(&blob, wanted).await?);
         }
         let frames = Frames::of(blob, wanted);
         let stored = self.store.get(&blob, frames.stored()).await?;
         let (master, generation) = frames.version(&stored)?;
-        let secret = subvolume_key(&self.key_file, label, master, generation).map_err(|failure| failure.error)?;
+        let secret =
+            subvolume_key(&self.key_file, blob.id.label(), master, generation).map_err(|failure| failure.error)?;
         Ok(ContentKey::new(master, generation, &secret).decrypt(&frames, &stored)?)
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use cluster::config::{Cluster, Region};
 use cluster::error::Result;
 use datastore::Bucket;
-use fs_client::{Client, blob_ids};
+use fs_client::Client;
 use futures::future::{join_all, try_join_all};
 use metadata::wire::copies::BlobSample;
 use metadata::wire::read::{ReadAnswer, ReadOp};
@@ -50,7 +50,7 @@ pub(super) async fn lacks_any(
     let expected =
         Vec::from_iter(blobs.filter(|(_, places)| places.stored.contains(&region.number)).map(|(blob, _)| blob));
 
-    let exists = async |blob: BlobId| bucket.has_object(&blob_ids::object_id(blob).object_path()).await;
+    let exists = async |blob: BlobId| bucket.has_object(&blob.object_path()).await;
     Ok(try_join_all(choose(expected, count).into_iter().map(exists)).await?.contains(&false))
 }
 

@@ -23,7 +23,7 @@ use cluster::config::{self, Cluster, Node};
 use cluster::error::{ErrorKind, Failure, Result};
 use datastore::{BlobStore, Region};
 use fs_client::connect::{self, ClientOptions};
-use fs_client::{Client, SessionResume, blob_ids};
+use fs_client::{Client, SessionResume};
 use futures::future::BoxFuture;
 use maintenance_core::ownership::CloneDetector;
 use maintenance_core::{Decision, Verdict};
@@ -176,8 +176,7 @@ impl Deleter {
                         Ok(Proven::Everywhere) => delete(&store, &free, epoch, &cluster.removed_regions).await,
                         // A bucket could not be examined. The others are cleared now, but no blob counts as gone.
                         Ok(Proven::Only(store, failure)) => {
-                            let names: Vec<_> = free.iter().copied().map(blob_ids::object_id).collect();
-                            store.delete_fenced(&names, None, epoch).await;
+                            store.delete_fenced(&free, None, epoch).await;
                             postponed(&failure)
                         }
                         Err(failure) => postponed(&failure),
@@ -217,8 +216,7 @@ async fn delete(store: &BlobStore, free: &[BlobId], epoch: u64, removed: &[confi
     let is_known =
         |blob: &&BlobId| store.knows(Region(blob.origin)) || removed.iter().any(|region| region.number == blob.origin);
     let (known, unknown): (Vec<BlobId>, Vec<BlobId>) = free.iter().partition(is_known);
-    let names: Vec<_> = known.iter().map(|blob| blob_ids::object_id(*blob)).collect();
-    let failed = store.delete_fenced(&names, None, epoch).await;
+    let failed = store.delete_fenced(&known, None, epoch).await;
     let left: BTreeSet<_> = failed.iter().map(|(id, _)| *id).collect();
     // A refusal is permanent; only transient errors are retried.
     let again = failed.iter().any(|(_, error)| error.class() == datastore::ErrorClass::Retry);
@@ -226,7 +224,7 @@ async fn delete(store: &BlobStore, free: &[BlobId], epoch: u64, removed: &[confi
     if let Some(blob) = unknown.first() {
         problem = Some(format!("the bucket of region number {} is not usable from this machine", blob.origin));
     }
-    let gone = known.into_iter().filter(|blob| !left.contains(&blob_ids::object_id(*blob))).collect();
+    let gone = known.into_iter().filter(|blob| !left.contains(blob)).collect();
     Deleted { gone, problem, again }
 }
 

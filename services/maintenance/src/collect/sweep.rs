@@ -15,7 +15,6 @@ use std::time::{Duration, Instant, SystemTime};
 use cluster::config::{self, Cluster, Node};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::{BlobStore, ListedObject, Region};
-use fs_client::blob_ids::blob_id;
 use fs_client::connect;
 use futures::StreamExt;
 use futures::future::join_all;
@@ -161,7 +160,7 @@ impl Sweep {
                     totals
                         .entry(id.shard())
                         .and_modify(|(blobs, bytes)| (*blobs, *bytes) = (*blobs + 1, *bytes + len_bytes));
-                    old.extend(self.is_old(modified).then(|| blob_id(id)));
+                    old.extend(self.is_old(modified).then_some(id));
                 }
                 ListedObject::Foreign { path } => tracing::debug!(path, "the sweep skips an object that is not a blob"),
             }

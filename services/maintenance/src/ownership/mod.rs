@@ -13,8 +13,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::{BlobStore, Bucket, BucketConfig, Direct, ListedObject, StoreLimits};
+use fs_client::Client;
 use fs_client::connect::client_failure;
-use fs_client::{Client, blob_ids};
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt};
 use maintenance_core::ownership::{Doubt, Founding, Report, Title};
@@ -161,7 +161,7 @@ impl Claim {
 
         let before = UNIX_EPOCH + Duration::from_millis(before_ms);
         let older = |object| match object {
-            ListedObject::Blob { id, modified, .. } if modified < before => Some(blob_ids::blob_id(id)),
+            ListedObject::Blob { id, modified, .. } if modified < before => Some(id),
             _ => None,
         };
         let mut unknown: Vec<_> = sample.into_iter().filter_map(older).collect();

@@ -211,7 +211,7 @@ impl Namespace<'_> {
         let policy = self.inode_policy(&attr)?;
         for (_, extent) in &bundle.extents {
             if let Source::Blob(range) = extent.source {
-                self.want_copies(range.into(), &policy, Reference::Arrived)?;
+                self.want_copies(range.blob, &policy, Reference::Arrived)?;
             }
         }
         if attr.kind == FileKind::Directory {
@@ -259,7 +259,7 @@ pub(super) fn blob_counts(extents: &[(u64, ExtentRow)]) -> BTreeMap<BlobId, u64>
     let mut counts = BTreeMap::new();
     for (_, extent) in extents {
         match &extent.source {
-            Source::Blob(range) => *counts.entry(range.blob).or_default() += 1,
+            Source::Blob(range) => *counts.entry(range.blob.id).or_default() += 1,
             Source::Zero | Source::Inline(_) => {}
         }
     }

@@ -17,7 +17,7 @@ use crate::rows::history::past::{self, Version};
 use crate::rows::history::references::{self, Census};
 use crate::rows::store::{Row, key_after};
 use crate::rows::{self, history, keys};
-use crate::wire::copies::StoredBlob;
+use crate::wire::types::BlobRef;
 use crate::wire::types::{BlobId, InodeId};
 use crate::wire::values::{ExtentRow, Source};
 
@@ -69,7 +69,7 @@ impl Namespace<'_> {
                 let page = self.store.scan(&past::prefix(&[keys::EXTENT]), &from, step)?;
                 for (key, value) in &page {
                     if let Some((range, _)) = Version::decode(key, value)?.blob()? {
-                        self.count_past_reference(range.blob, 1)?;
+                        self.count_past_reference(range.blob.id, 1)?;
                     }
                 }
                 next_of(&page).map_or(Census::Reviewing(Vec::new()), Census::Counting)
@@ -87,10 +87,10 @@ impl Namespace<'_> {
     /// because its past references made it look shared.
     fn review(&mut self, extents: &[Row]) -> Result<(), Error> {
         // For each file and blob: the number of these extents, and their bytes.
-        let mut uses: BTreeMap<(InodeId, StoredBlob), (u64, u64)> = BTreeMap::new();
+        let mut uses: BTreeMap<(InodeId, BlobRef), (u64, u64)> = BTreeMap::new();
         for (key, value) in extents {
             if let ExtentRow { len, source: Source::Blob(range) } = rows::decode(key, value)? {
-                let (pieces, bytes) = uses.entry((keys::inode_of(key)?, range.into())).or_default();
+                let (pieces, bytes) = uses.entry((keys::inode_of(key)?, range.blob)).or_default();
                 (*pieces, *bytes) = (*pieces + 1, bytes.saturating_add(len));
             }
         }
@@ -103,7 +103,7 @@ impl Namespace<'_> {
             }
             // As a compactor does, this takes the other pieces to be as long as these.
             let used = bytes.saturating_mul(live) / pieces;
-            self.note_waste(ino, u64::from(blob.id.content_len(blob.len)).saturating_sub(used))?;
+            self.note_waste(ino, u64::from(blob.content_len()).saturating_sub(used))?;
         }
         Ok(())
     }

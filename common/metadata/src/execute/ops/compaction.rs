@@ -174,7 +174,7 @@ impl Namespace<'_> {
         let wanted = row.as_ref().map(|row| regions(self.store, row.attr.ino)).transpose()?.unwrap_or_default();
         // Nothing moves unless the blob is encrypted as the file is, cannot have been collected, and is in all regions
         // that must have it, and unless the file is free of leases and deferred deletes.
-        if row.as_ref().is_some_and(|row| row.attr.label().is_encrypted() == blob.id.label().is_encrypted())
+        if row.as_ref().is_some_and(|row| row.attr.label().is_encrypted() == blob.is_encrypted())
             && !self.is_retired(blob.id)?
             // Without a policy, the only copy would be in a bucket that was given up.
             && !rows::copies::suspensions(self.store)?.regions.affect(&[blob.id.origin])
@@ -182,7 +182,7 @@ impl Namespace<'_> {
             && self.respects_origin(rewrite, known_origin)?
             && wanted.iter().chain([&blob.id.origin]).all(|region| places.contains(region))
         {
-            let whole = BlobRange { blob: blob.id, blob_len: blob.len, crc32c: blob.crc32c, start: 0 };
+            let whole = BlobRange::from(*blob);
             moved = self.unchanged_parts(node.ino, ranges, whole)?;
         }
         let Some(row) = row.filter(|_| !moved.is_empty()) else {
@@ -243,7 +243,7 @@ fn has_bytes_of(piece: &Piece, range: &MovedRange) -> bool {
     match (&piece.source, range.from) {
         (Source::Blob(now), Found::Blob { id, start }) => {
             // The same offset in the file must map to the same offset in the blob.
-            now.blob == id && u64::from(now.start) + range.offset == u64::from(start) + piece.start
+            now.blob.id == id && u64::from(now.start) + range.offset == u64::from(start) + piece.start
         }
         (Source::Inline(bytes), Found::Inline(_)) => {
             piece.start == range.offset

@@ -216,7 +216,7 @@ impl<'n, 's> FileEdit<'n, 's> {
         for (blob, change) in &self.references {
             let is_referenced = self.namespace.add_references(*blob, *change, false)? > 0;
             if let Some(range) = self.added.get(blob).filter(|_| is_referenced) {
-                self.namespace.want_copies((*range).into(), &policy, Reference::Written)?;
+                self.namespace.want_copies(range.blob, &policy, Reference::Written)?;
             }
             // Lost bytes are wasted only in a blob that stays.
             if let Some(lost) = self.lost_bytes.get(blob).filter(|_| is_referenced) {
@@ -241,10 +241,10 @@ impl<'n, 's> FileEdit<'n, 's> {
         match &piece.source {
             Source::Zero => {}
             Source::Blob(range) => {
-                *self.references.entry(range.blob).or_default() += 1;
-                self.added.insert(range.blob, *range);
+                *self.references.entry(range.blob.id).or_default() += 1;
+                self.added.insert(range.blob.id, *range);
                 // A piece is no longer than its blob, so the cast is exact.
-                self.lost_bytes.entry(range.blob).and_modify(|lost| *lost -= len as i64);
+                self.lost_bytes.entry(range.blob.id).and_modify(|lost| *lost -= len as i64);
             }
             Source::Inline(bytes) => {
                 self.row.inline_bytes = self.row.inline_bytes.saturating_add(bytes.len() as u32);
@@ -263,8 +263,8 @@ impl<'n, 's> FileEdit<'n, 's> {
         match &piece.source {
             Source::Zero => {}
             Source::Blob(range) => {
-                *self.references.entry(range.blob).or_default() -= 1;
-                *self.lost_bytes.entry(range.blob).or_default() += (piece.end - piece.start) as i64;
+                *self.references.entry(range.blob.id).or_default() -= 1;
+                *self.lost_bytes.entry(range.blob.id).or_default() += (piece.end - piece.start) as i64;
             }
             Source::Inline(bytes) => {
                 self.row.inline_bytes = self.row.inline_bytes.saturating_sub(bytes.len() as u32);

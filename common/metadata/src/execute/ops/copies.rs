@@ -24,12 +24,12 @@ use crate::rows::pieces::pieces_from;
 use crate::rows::{self, BlobRow};
 use crate::wire::copies::{
     BACKFILL, Backlog, Claim, CopyReport, CopyTask, Direction, InodePolicy, POLICY_XATTR, PendingCopy, Policy, Queue,
-    StoredBlob, TASKS_MAX,
+    TASKS_MAX,
 };
 use crate::wire::op::XattrCondition;
 use crate::wire::outcome::Done;
 use crate::wire::suspension::{GroupSuspensions, Suspensions};
-use crate::wire::types::{Attr, BlobId, InodeId, NodeRef, TimeNs};
+use crate::wire::types::{Attr, BlobId, BlobRef, InodeId, NodeRef, TimeNs};
 use crate::wire::values::{ExtentRow, Source};
 
 /// A writer that waits for copies makes them itself. Replicators leave them to the writer for this long.
@@ -101,7 +101,7 @@ impl Namespace<'_> {
                 let ino = keys::number_at(&key, 1).map(InodeId).filter(|_| has_substitutes);
                 let file = ino.map(|ino| self.inode(ino)).transpose()?.flatten();
                 let own = file.map(|file| self.inode_policy(&file.attr)).transpose()?.unwrap_or_default();
-                self.want_copies(range.into(), &own, Reference::Scanned)?;
+                self.want_copies(range.blob, &own, Reference::Scanned)?;
             }
         }
         self.put(keys::policy(), rows::encode(&Policy { regions, unscanned }))
@@ -122,10 +122,10 @@ impl Namespace<'_> {
 
         let step = self.step_rows.div_ceil(ROWS_PER_EXTENT);
         let page = if row.extents == 0 { Vec::new() } else { pieces_from(self.store, node.ino, from, step)? };
-        let mut counts: BTreeMap<StoredBlob, u64> = BTreeMap::new();
+        let mut counts: BTreeMap<BlobRef, u64> = BTreeMap::new();
         for piece in &page {
             if let Source::Blob(range) = piece.source {
-                *counts.entry(range.into()).or_default() += 1;
+                *counts.entry(range.blob).or_default() += 1;
             }
         }
         for (blob, count) in counts {
@@ -139,7 +139,7 @@ impl Namespace<'_> {
     }
 
     /// Gives up the pinned copies of a blob that the only file which uses it does not ask for.
-    pub(super) fn unpin_unwanted(&mut self, blob: StoredBlob, file: &Attr) -> Result<(), Error> {
+    pub(super) fn unpin_unwanted(&mut self, blob: BlobRef, file: &Attr) -> Result<(), Error> {
         let own = self.inode_policy(file)?;
         if self.copies_of(blob.id)?.regions.iter().all(|copy| !copy.is_pinned || own.regions.contains(&copy.region)) {
             return Ok(());
@@ -164,7 +164,7 @@ impl Namespace<'_> {
 
     /// Requests the missing copies of a blob to which an extent of a file with the policy `own` refers. Also pins those
     /// that `own` names, and forgets those that no policy wants.
-    pub(super) fn want_copies(&mut self, blob: StoredBlob, own: &InodePolicy, how: Reference) -> Result<(), Error> {
+    pub(super) fn want_copies(&mut self, blob: BlobRef, own: &InodePolicy, how: Reference) -> Result<(), Error> {
         let group = copies::policy(self.store)?;
         if group.is_none() && own.regions.is_empty() && how != Reference::Scanned {
             return Ok(());
@@ -211,7 +211,7 @@ impl Namespace<'_> {
     }
 
     /// Requests the copies again that the region `target` has lost.
-    pub(crate) fn note_missing(&mut self, target: u16, blobs: &[StoredBlob]) -> Result<Done, Error> {
+    pub(crate) fn note_missing(&mut self, target: u16, blobs: &[BlobRef]) -> Result<Done, Error> {
         for &blob in blobs {
             let is_referenced = self.read(&keys::blob(blob.id))?.is_some_and(|row: BlobRow| row.references > 0);
             let known = self.copies_of(blob.id)?.get(target).copied();
@@ -229,7 +229,7 @@ impl Namespace<'_> {
 
     /// Queues a new pending copy. `queue` also has the milliseconds until it is due. `may_exist`: the replicator should
     /// look in the target's bucket first.
-    fn request(&mut self, blob: StoredBlob, target: u16, queue: (Queue, u64), may_exist: bool) -> Result<(), Error> {
+    fn request(&mut self, blob: BlobRef, target: u16, queue: (Queue, u64), may_exist: bool) -> Result<(), Error> {
         let direction = Direction { target, origin: blob.id.origin };
         let task = CopyTask { number: copies::backlog(self.store, direction)?.last_number + 1, blob, may_exist };
         let (queue, pause_ms) = queue;
@@ -244,7 +244,7 @@ impl Namespace<'_> {
 
     /// Requests the copy of a blob that has moved here. It counts as no younger than what its old group owed, or each
     /// move would give it the grace period of a new blob.
-    fn take_over_debt(&mut self, blob: StoredBlob, target: u16) -> Result<(), Error> {
+    fn take_over_debt(&mut self, blob: BlobRef, target: u16) -> Result<(), Error> {
         let direction = Direction { target, origin: blob.id.origin };
         let task = CopyTask { number: copies::backlog(self.store, direction)?.last_number + 1, blob, may_exist: true };
         let since = self.command.protection.pending_since.map_or(self.now, |since| since.min(self.now));
@@ -311,7 +311,7 @@ impl Namespace<'_> {
         self.set_slot(report.blob, direction.target, None)?;
         self.change_backlog(direction, |backlog| {
             backlog.copied += 1;
-            backlog.copied_bytes = backlog.copied_bytes.saturating_add(copy.task.blob.len.into());
+            backlog.copied_bytes = backlog.copied_bytes.saturating_add(copy.task.blob.len_bytes.into());
         })
     }
 
@@ -327,7 +327,7 @@ impl Namespace<'_> {
             let bytes_max = claim.bytes_max.min((claim.bytes_max / part).saturating_add(bytes));
             for (slot, copy) in copies::queued(self.store, direction, queue, head, limit)? {
                 // A blob that exceeds the whole claim is taken alone, or it would never be copied.
-                let fits = bytes + u64::from(copy.task.blob.len) <= bytes_max || (part == 1 && tasks.is_empty());
+                let fits = bytes + u64::from(copy.task.blob.len_bytes) <= bytes_max || (part == 1 && tasks.is_empty());
                 // No pause is longer than the maximum, so a copy that is due much later was queued under a wrong clock.
                 let queued_after = TimeNs(slot.due.0.saturating_sub_unsigned(PAUSE_MAX_MS * 1_000_000));
                 if (slot.due > self.now && !self.is_wrong_time(queued_after)) || !fits {
@@ -335,7 +335,7 @@ impl Namespace<'_> {
                 }
                 self.dequeue(direction, slot)?;
                 self.enqueue(direction, Queue::Claimed, claim.lasts_ms.into(), &copy)?;
-                bytes += u64::from(copy.task.blob.len);
+                bytes += u64::from(copy.task.blob.len_bytes);
                 tasks.push(copy.task);
             }
         }
@@ -367,7 +367,7 @@ impl Namespace<'_> {
             let head = &mut backlog.queues[queue as usize];
             head.due = if head.count == 0 { due } else { head.due.min(due) };
             head.count += 1;
-            backlog.bytes += u64::from(copy.task.blob.len);
+            backlog.bytes += u64::from(copy.task.blob.len_bytes);
             backlog.last_number = backlog.last_number.max(slot.number);
         })
     }
@@ -380,7 +380,7 @@ impl Namespace<'_> {
         self.change_backlog(direction, |backlog| {
             let head = &mut backlog.queues[slot.queue as usize];
             head.count = head.count.saturating_sub(1);
-            backlog.bytes = backlog.bytes.saturating_sub(copy.task.blob.len.into());
+            backlog.bytes = backlog.bytes.saturating_sub(copy.task.blob.len_bytes.into());
         })?;
         Ok(copy)
     }

@@ -160,7 +160,7 @@ impl Namespace<'_> {
         for (end, extent) in &bundle.extents {
             self.put(keys::extent(ino, *end), rows::encode(extent))?;
             if let Source::Blob(range) = extent.source {
-                self.want_copies(range.into(), &policy, Reference::Arrived)?;
+                self.want_copies(range.blob, &policy, Reference::Arrived)?;
             }
         }
         Ok(())
@@ -233,7 +233,7 @@ impl Namespace<'_> {
     fn drop_extent(&mut self, ino: InodeId, end: u64, extent: &ExtentRow) -> Result<(), Error> {
         self.remove(&keys::extent(ino, end))?;
         match extent.source {
-            Source::Blob(range) => self.add_references(range.blob, -1, false).map(drop),
+            Source::Blob(range) => self.add_references(range.blob.id, -1, false).map(drop),
             Source::Zero | Source::Inline(_) => Ok(()),
         }
     }

@@ -57,11 +57,11 @@ impl Namespace<'_> {
         let mut recorder = self.recorder()?;
         if let Some((range, len)) = version.blob()? {
             // Add this reference before the file's is removed: at a count of zero the blob's copies would be forgotten.
-            self.add_past_reference(&key, range.blob, 1)?;
+            self.add_past_reference(&key, range.blob.id, 1)?;
             recorder.content_bytes = recorder.content_bytes.saturating_add(len);
             // A new data policy is being applied, and the scans of live and of past extents may both miss this extent.
             if copies::policy(self.store)?.is_some_and(|policy| policy.unscanned.is_some()) {
-                self.want_copies(range.into(), &InodePolicy::default(), Reference::Scanned)?;
+                self.want_copies(range.blob, &InodePolicy::default(), Reference::Scanned)?;
             }
         }
         recorder.rows += 1;
@@ -194,7 +194,7 @@ impl Namespace<'_> {
                     recorder.note_due(version.until.previous());
                 }
                 if let Some((range, _)) = version.blob()?.filter(|_| recorder.applies_policy) {
-                    self.want_copies(range.into(), &InodePolicy::default(), Reference::Scanned)?;
+                    self.want_copies(range.blob, &InodePolicy::default(), Reference::Scanned)?;
                 }
             }
             previous = Some(version);
@@ -221,7 +221,7 @@ impl Namespace<'_> {
         recorder.row_bytes = recorder.row_bytes.saturating_sub((key.len() + value.len()) as u64);
         if let Some((range, len)) = version.blob()? {
             recorder.content_bytes = recorder.content_bytes.saturating_sub(len);
-            self.add_past_reference(key, range.blob, -1)?;
+            self.add_past_reference(key, range.blob.id, -1)?;
         }
         Ok(())
     }

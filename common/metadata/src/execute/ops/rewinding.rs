@@ -168,7 +168,7 @@ impl Namespace<'_> {
                 self.remove_with_reference(&version.key, &live)?;
             }
             if let Some(then) = version.value_at(moment) {
-                version.blob()?.map(|(range, _)| self.add_references(range.blob, 1, false)).transpose()?;
+                version.blob()?.map(|(range, _)| self.add_references(range.blob.id, 1, false)).transpose()?;
                 self.put(version.key.clone(), past::stamped(&version.key, then, version.row.since))?;
             }
         }
@@ -182,7 +182,7 @@ impl Namespace<'_> {
         self.remove(key)?;
         let row = PastRow { since: Moment::ZERO, value: Some(value.to_vec().into()) };
         let blob = Version { key: key.to_vec(), until: Moment::MAX, row }.blob()?;
-        blob.map_or(Ok(()), |(range, _)| self.add_references(range.blob, -1, false).map(drop))
+        blob.map_or(Ok(()), |(range, _)| self.add_references(range.blob.id, -1, false).map(drop))
     }
 
     /// Removes a row without an inode, or what a truncation has left beyond its file's end.

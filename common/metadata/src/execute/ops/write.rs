@@ -178,16 +178,16 @@ impl Namespace<'_> {
                 Ok(if bytes.is_empty() { 0 } else { end })
             }
             Change::Blob { source, fresh, .. }
-                if self.level >= ACCESS_LEVEL && source.blob.label().is_encrypted() != label.is_encrypted() =>
+                if self.level >= ACCESS_LEVEL && source.blob.is_encrypted() != label.is_encrypted() =>
             {
                 match fresh {
                     // The client's release cannot encrypt.
                     true => Err(EarlyExit::errno(Rank::Kind, Errno::AccessDenied)),
-                    false => Err(EarlyExit::stale(Fact::BlobGone(source.blob))),
+                    false => Err(EarlyExit::stale(Fact::BlobGone(source.blob.id))),
                 }
             }
             Change::Blob { source, fresh, .. } => {
-                self.check_reference(source.blob, *fresh)?;
+                self.check_reference(source.blob.id, *fresh)?;
                 Ok(end)
             }
             Change::Hole { .. } | Change::Zero { .. } | Change::Allocate { .. } => Ok(0),

@@ -257,8 +257,8 @@ impl Welcome {
         for change in op.changes() {
             let Change::Blob { source, fresh, .. } = change else { continue };
             let why = "the update names a blob of a subvolume that the tenant may not change";
-            self.grant.check_write(source.blob.label()).map_err(|errno| Refusal { errno, why })?;
-            require(!fresh || self.may_put(source.blob), "the update names a new blob of another session")?;
+            self.grant.check_write(source.blob.id.label()).map_err(|errno| Refusal { errno, why })?;
+            require(!fresh || self.may_put(source.blob.id), "the update names a new blob of another session")?;
         }
         let owners = self.grant.owners;
         let checked = match op {

@@ -14,12 +14,12 @@ mod amount;
 mod rebalance;
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use multicast::ids::GroupId;
 use serde::{Deserialize, Serialize};
 
 pub use amount::{Amount, Quota};
+pub use blob::Label;
 pub use rebalance::Rebalance;
 
 use crate::wire::op::{Change, FsOp, RenameMode};
@@ -32,47 +32,6 @@ pub const ACCOUNTS_MAX: usize = 256;
 pub const JOURNAL_ROOM: Amount = Amount::new(64 << 20, 4096);
 /// Most bytes that one entry of a journal adds to a subvolume.
 pub const ENTRY_GROWTH_MAX: i128 = 16 << 20;
-
-/// The number of a subvolume, which is never used again, and whether its blobs are encrypted.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Label(pub u32);
-
-impl Label {
-    /// The label of all inodes outside subvolumes, unless the whole cluster is encrypted.
-    pub const NONE: Label = Label(0);
-    /// The largest number.
-    pub const MAX: Label = Label((1 << 23) - 1);
-
-    const ENCRYPTED: u32 = 1 << 23;
-
-    /// False outside subvolumes.
-    #[must_use]
-    pub fn is_subvolume(self) -> bool {
-        self.0 & Label::MAX.0 != 0
-    }
-
-    /// True if blobs with this label are encrypted.
-    #[must_use]
-    pub fn is_encrypted(self) -> bool {
-        self.0 & Label::ENCRYPTED != 0
-    }
-
-    /// The same number, with encryption or without.
-    #[must_use]
-    pub fn with_encryption(self, is_encrypted: bool) -> Label {
-        Label(self.0 & Label::MAX.0 | if is_encrypted { Label::ENCRYPTED } else { 0 })
-    }
-
-    pub(crate) fn is_valid(self) -> bool {
-        self.is_subvolume() && self <= Label::MAX.with_encryption(true)
-    }
-}
-
-impl fmt::Display for Label {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
 
 /// The running sums of all quota that has passed between a ledger and one account. Both only grow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

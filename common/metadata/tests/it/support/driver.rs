@@ -10,7 +10,7 @@ use metadata::wire::op::{
 };
 use metadata::wire::outcome::{Done, Errno, Fact, OpError, Outcome};
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{BlobId, BlobRange, FileKind, InodeId, NodeRef, TimeNs};
+use metadata::wire::types::{BlobId, BlobRange, BlobRef, FileKind, InodeId, NodeRef, TimeNs};
 use multicast::ids::{GroupId, SessionId};
 
 use super::model::{ACCESS, DEFAULT, Edit, Expected, Id, LOCK_POSITIONS, Model, ROOT, list};
@@ -453,7 +453,7 @@ fn change(edit: &Edit) -> Change {
         Edit::Blob(offset, len, blob, start, fresh) => {
             let (offset, len) = wide(offset, len);
             let blob = BlobId { origin: 0, writer: 1, sequence: *blob };
-            let source = BlobRange { blob, blob_len: BLOB_LEN, crc32c: 0, start: *start };
+            let source = BlobRange { blob: BlobRef::new(blob, BLOB_LEN, 0), start: *start };
             Change::Blob { offset, len, source, fresh: *fresh }
         }
         Edit::Hole(offset, len) => {

@@ -115,7 +115,7 @@ pub fn read_bytes(cluster: &Cluster, node: NodeRef) -> Vec<u8> {
     for extent in extents {
         if let Some(source) = extent.source {
             let run: Vec<u8> =
-                (0..extent.len as u32).map(|at| blob_byte(source.blob.sequence, source.start + at)).collect();
+                (0..extent.len as u32).map(|at| blob_byte(source.blob.id.sequence, source.start + at)).collect();
             put(extent.offset, &run);
         }
     }

@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
+use metadata::wire::types::BlobRef;
 use std::collections::HashMap;
 
 use proptest::prelude::*;
@@ -53,7 +54,7 @@ impl Pair {
         if named {
             let blob = BlobId { origin: 0, writer: 1, sequence: self.next_blob };
             self.next_blob += 1;
-            let range = BlobRange { blob, blob_len: bytes.len() as u32, crc32c: 0, start: 0 };
+            let range = BlobRange::from(BlobRef::new(blob, bytes.len() as u32, 0));
             self.blobs.insert(blob, bytes);
             let _ = self.buffer.become_blob(chunk, range);
         } else if chunk % 2 == 0 {
@@ -88,7 +89,7 @@ impl Pair {
                 Overlay::Bytes(offset, bytes) => (offset, bytes),
                 Overlay::Blob(offset, len, range) => {
                     let start = range.start as usize;
-                    (offset, self.blobs[&range.blob].slice(start..start + len as usize))
+                    (offset, self.blobs[&range.blob.id].slice(start..start + len as usize))
                 }
             };
             assert!(offset >= last, "parts are in order");

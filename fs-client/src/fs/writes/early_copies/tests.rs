@@ -67,7 +67,7 @@ impl Setup {
         let blobs = self.observer.reads().blobs_of(node).await.unwrap();
         for blob in &blobs {
             let store = &self.observer.blobs.as_ref().unwrap().store;
-            assert!(store.verify(&blob_ids::blob_ref(*blob), Region(region)).await.unwrap(), "{blob:?}");
+            assert!(store.verify(blob, Region(region)).await.unwrap(), "{blob:?}");
         }
         blobs.len()
     }
@@ -107,7 +107,7 @@ fn far_put_does_not_wait_for_the_near_one() {
         let (holders, copied) = head_start.await.unwrap();
         assert!(copied.is_ok() && holders.len() == 1, "{copied:?} {holders:?}");
         let store = &setup.fs.blobs.as_ref().unwrap().store;
-        assert!(!store.verify(&blob_ids::blob_ref(blob), Region(0)).await.unwrap());
+        assert!(!store.verify(&blob, Region(0)).await.unwrap());
     });
 }
 

@@ -2,6 +2,7 @@
 
 use metadata::wire::op::FsOp;
 use metadata::wire::types::BlobRange;
+use metadata::wire::types::BlobRef;
 use multicast::ids::GroupId;
 
 use super::*;
@@ -28,7 +29,7 @@ fn flushing(append: bool) -> (State, Delivery) {
 
 fn uploaded(state: &mut State, mut delivery: Delivery) -> Delivery {
     state.note_upload(BLOB);
-    delivery.segments[0].data = Data::Blob(BlobRange { blob: BLOB, blob_len: 3, crc32c: 0, start: 0 });
+    delivery.segments[0].data = Data::Blob(BlobRange::from(BlobRef::new(BLOB, 3, 0)));
     Delivery { sent: 1, ..delivery }
 }
 

@@ -1,0 +1,113 @@
+//! The descriptor of a blob: all that is needed to find it, to verify it, and to get its content out of it.
+//!
+//! A blob's *object* is what buckets and caches hold; its *content* is what files show. Length and checksum describe
+//! the object, so whatever only stores or moves blobs treats all kinds alike. The rest matches on [`BlobKind`], without
+//! a wildcard, so that the compiler finds each such place when a kind is added.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::BlobId;
+
+/// Largest content of a blob, in bytes.
+pub const CONTENT_BYTES_MAX: u32 = 4 << 20;
+
+/// An encrypted blob consists of frames. These are the bytes of content in a full frame, and the bytes of overhead that
+/// each frame adds.
+pub const FRAME_BYTES: (u32, u32) = (16 << 10, 44);
+
+/// A blob as the metadata refer to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(from = "Encoded", into = "Encoded")]
+pub struct BlobRef {
+    /// Its name.
+    pub id: BlobId,
+    /// The length of its object.
+    pub len_bytes: u32,
+    /// The CRC32C of its object.
+    pub crc32c: u32,
+    /// How its object holds its content.
+    pub kind: BlobKind,
+}
+
+/// How a blob's object holds its content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum BlobKind {
+    /// The object is the content.
+    Plain,
+    /// The object consists of [frames](FRAME_BYTES), encrypted with a key of the subvolume that the id's label names.
+    Encrypted,
+}
+
+impl BlobRef {
+    /// A blob that a client has written. It is encrypted if its subvolume is.
+    #[must_use]
+    pub fn new(id: BlobId, len_bytes: u32, crc32c: u32) -> BlobRef {
+        let kind = if id.label().is_encrypted() { BlobKind::Encrypted } else { BlobKind::Plain };
+        BlobRef { id, len_bytes, crc32c, kind }
+    }
+
+    /// As [`BlobRef::new`], for this object. `None` if it has 4 GiB or more.
+    #[must_use]
+    pub fn of(id: BlobId, object: &[u8]) -> Option<BlobRef> {
+        Some(BlobRef::new(id, u32::try_from(object.len()).ok()?, crc32c::crc32c(object)))
+    }
+
+    /// Whether these bytes are the blob's object.
+    #[must_use]
+    pub fn matches(&self, object: &[u8]) -> bool {
+        object.len() as u64 == u64::from(self.len_bytes) && crc32c::crc32c(object) == self.crc32c
+    }
+
+    /// True if its content can only be read with a key.
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        match self.kind {
+            BlobKind::Plain => false,
+            BlobKind::Encrypted => true,
+        }
+    }
+
+    /// The length of its content, in bytes.
+    #[must_use]
+    pub fn content_len(&self) -> u32 {
+        match self.kind {
+            BlobKind::Plain => self.len_bytes,
+            BlobKind::Encrypted => {
+                let (content, overhead) = FRAME_BYTES;
+                let full_frames = self.len_bytes / (content + overhead);
+                let last_frame = self.len_bytes % (content + overhead);
+                full_frames * content + last_frame.saturating_sub(overhead)
+            }
+        }
+    }
+}
+
+impl fmt::Display for BlobRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({} bytes, crc32c {:08x})", self.id, self.len_bytes, self.crc32c)
+    }
+}
+
+/// The form in rows and messages, which is older than [`BlobKind`].
+#[derive(Serialize, Deserialize)]
+struct Encoded {
+    id: BlobId,
+    len_bytes: u32,
+    crc32c: u32,
+}
+
+impl From<Encoded> for BlobRef {
+    fn from(Encoded { id, len_bytes, crc32c }: Encoded) -> BlobRef {
+        BlobRef::new(id, len_bytes, crc32c)
+    }
+}
+
+impl From<BlobRef> for Encoded {
+    fn from(BlobRef { id, len_bytes, crc32c, kind }: BlobRef) -> Encoded {
+        match kind {
+            BlobKind::Plain | BlobKind::Encrypted => Encoded { id, len_bytes, crc32c },
+        }
+    }
+}

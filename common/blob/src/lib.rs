@@ -1,0 +1,12 @@
+//! What the metadata and the buckets both know of a blob, an immutable part of files' contents.
+//!
+//! The metadata store a [`BlobRef`] for each extent, and `datastore` fetches and verifies the blob by it. Neither crate
+//! knows the other, so the descriptor is defined here, once.
+
+mod descriptor;
+mod id;
+mod label;
+
+pub use descriptor::{BlobKind, BlobRef, CONTENT_BYTES_MAX, FRAME_BYTES};
+pub use id::{BlobId, InvalidBlobName};
+pub use label::Label;
