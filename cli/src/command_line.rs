@@ -105,6 +105,10 @@ pub enum Command {
     Gateway(commands::gateway::GatewayArgs),
     /// Copy a tree between a local directory, a foreign bucket and the volume, without a mount
     Copy(commands::copy::CopyArgs),
+    /// Give the objects of an existing bucket their names in the volume, without copying them
+    Import(commands::import::ImportArgs),
+    /// List, adopt and remove the buckets from which files were imported
+    Source(commands::source::SourceArgs),
     /// Load files into the cache before they are read
     Warmup(commands::warmup::WarmupArgs),
     /// Rewrite files that are fragmented or waste space in the buckets
@@ -206,6 +210,8 @@ pub fn run(cli: Cli) -> Result<Exit> {
         Command::Cache(args) => commands::cache::run(globals, &args),
         Command::Gateway(args) => commands::gateway::run(globals, args),
         Command::Copy(args) => commands::copy::run(globals, args),
+        Command::Import(args) => commands::import::run(globals, args),
+        Command::Source(args) => commands::source::run(globals, &args),
         Command::Warmup(args) => commands::warmup::run(&args),
         Command::Compact(args) => commands::compact::run(globals, &args),
         Command::Purge(args) => commands::purge::run(globals, &args),

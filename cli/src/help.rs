@@ -6,7 +6,7 @@ use clap::Command;
 const GROUPS: [(&str, &[&str]); 8] = [
     ("Start", &["up", "setup", "token", "join", "mount", "umount", "status", "doctor"]),
     ("Placement and space", &["place", "data", "explain", "subvolume", "quota"]),
-    ("Files", &["copy", "clone", "watch", "sync", "clock", "warmup", "compact"]),
+    ("Files", &["import", "source", "copy", "clone", "watch", "sync", "clock", "warmup", "compact"]),
     ("Undo and backup", &["history", "snapshot", "trash", "restore", "backup", "purge"]),
     ("Access", &["gateway", "csi", "tenant", "identity", "key"]),
     ("Cluster", &["init", "node", "group", "region", "cache", "replicate", "upgrade", "reload"]),

@@ -92,7 +92,10 @@ impl From<BlockTable> for Vec<u32> {
 /// The unit of caching: a whole blob, or one of its blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Part {
-    pub(crate) blob: BlobRef,
+    // The blob's descriptor without its kind, which a cache does not need and would have to keep in memory.
+    blob_id: BlobId,
+    blob_len_bytes: u32,
+    blob_crc32c: u32,
     /// The block's index, or `None` for the whole blob.
     pub(crate) block: Option<u8>,
 }
@@ -103,12 +106,23 @@ pub(crate) type PartId = (BlobId, Option<u8>);
 impl Part {
     /// The blocks that overlap a range within a blob that [has blocks](has_blocks).
     pub(crate) fn blocks(blob: &BlobRef, range: &Range<u32>) -> impl Iterator<Item = Part> + use<> {
-        let blob = *blob;
-        (range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES)).map(move |at| Part { blob, block: Some(at as u8) })
+        let whole = Part::from(blob);
+        (range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES))
+            .map(move |at| Part { block: Some(at as u8), ..whole })
+    }
+
+    /// The blob, as far as a cache knows it.
+    pub(crate) fn blob(&self) -> BlobRef {
+        BlobRef::new(self.blob_id, self.blob_len_bytes, self.blob_crc32c)
+    }
+
+    /// Another part of the same blob.
+    pub(crate) fn with_block(self, block: Option<u8>) -> Part {
+        Part { block, ..self }
     }
 
     pub(crate) fn id(&self) -> PartId {
-        (self.blob.id, self.block)
+        (self.blob_id, self.block)
     }
 
     /// The part's offset in its blob.
@@ -117,7 +131,7 @@ impl Part {
     }
 
     pub(crate) fn len_bytes(&self) -> u32 {
-        self.block.map_or(self.blob.len_bytes, |_| BLOCK_BYTES.min(self.blob.len_bytes - self.start()))
+        self.block.map_or(self.blob_len_bytes, |_| BLOCK_BYTES.min(self.blob_len_bytes - self.start()))
     }
 
     /// The overlap with a range of the blob, as a range of this part.
@@ -128,7 +142,7 @@ impl Part {
 
 impl From<&BlobRef> for Part {
     fn from(blob: &BlobRef) -> Part {
-        Part { blob: *blob, block: None }
+        Part { blob_id: blob.id, blob_len_bytes: blob.len_bytes, blob_crc32c: blob.crc32c, block: None }
     }
 }
 

@@ -232,9 +232,9 @@ impl Error {
 /// A bucket that did not return a blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BucketAttempt {
-    /// The bucket's region.
-    pub region: Region,
-    /// The bucket.
+    /// The bucket's region; `None` for the source of an imported object.
+    pub region: Option<Region>,
+    /// The bucket, or the imported object.
     pub url: String,
     /// Number of attempts.
     pub attempts: u32,
@@ -251,7 +251,8 @@ impl fmt::Display for TriedList<'_> {
         }
         for (position, tried) in self.0.iter().enumerate() {
             let comma = if position == 0 { "" } else { "; " };
-            write!(f, "{comma}{} ({}): {}", tried.url, tried.region, tried.reason)?;
+            let owner = tried.region.map_or("imported".to_owned(), |region| region.to_string());
+            write!(f, "{comma}{} ({owner}): {}", tried.url, tried.reason)?;
             if tried.attempts > 1 {
                 write!(f, " ({} attempts)", tried.attempts)?;
             }

@@ -39,6 +39,7 @@ pub use bucket::foreign::{ForeignBucket, ForeignObject, ForeignPiece, ForeignUpl
 pub use bucket::keys::BucketKeys;
 pub use bucket::link::{Direct, Link, Unreachable};
 pub use bucket::simulated::{OpenBucket, simulate_clouds};
+pub use bucket::source_listing::{ListedSourceObject, SourceListing};
 pub use bucket::stamp::Owner;
 pub use bucket::{Bucket, ListedObject};
 pub use cache::shared::{SharedCache, SharedData, Warm};

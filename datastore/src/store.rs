@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use object_store::path::Path;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -28,6 +28,7 @@ use crate::read::fetch::Flights;
 use crate::read::nearest::Locality;
 use crate::read::preload::Preloads;
 use crate::read::scattered::{BlockFlight, History};
+use crate::read::sources::Sources;
 use crate::read::usage::Usage;
 use crate::relay::Relayed;
 use crate::write::discard::Offers;
@@ -134,6 +135,8 @@ pub struct BlobStore {
 pub(crate) struct StoreInner {
     pub(crate) local: Region,
     pub(crate) backends: Backends,
+    /// The buckets of others from which files were imported.
+    pub(crate) sources: RwLock<Sources>,
     /// Regions whose buckets this process is known to be unable to use.
     unusable: Mutex<BTreeSet<Region>>,
     /// Why the local bucket was left out at the start, if it was.
@@ -208,6 +211,7 @@ impl BlobStore {
                 offers: Offers::default(),
                 local,
                 backends,
+                sources: RwLock::default(),
                 unusable: Mutex::new(outage.iter().map(|_| local).collect()),
                 outage,
                 memory: Mutex::new(MemoryCache::new(limits.memory_bytes_max, cache.is_some())),
@@ -283,15 +287,7 @@ impl BlobStore {
     /// The health of all buckets, sorted by region.
     #[must_use]
     pub fn status(&self) -> Vec<BucketStatus> {
-        let status = |backend: Arc<Backend>| BucketStatus {
-            region: backend.region,
-            url: backend.bucket.url().to_owned(),
-            failures: backend.breaker.failures(),
-            paused: backend.breaker.is_open(),
-            last_failure: backend.last_failure.lock().clone(),
-            traffic: *backend.traffic.lock(),
-        };
-        self.shared.backends.all().into_iter().map(status).collect()
+        self.shared.backends.all().iter().map(|backend| backend.status()).collect()
     }
 
     /// Puts a blob into the local region's bucket; it is durable when this returns its checksum. Putting the same blob

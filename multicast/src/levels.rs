@@ -120,3 +120,5 @@ pub const SAME_CONTENT_LEVEL: Level = Level(8);
 pub const LOG_FIRST_LEVEL: Level = Level(8);
 /// Appends to learners are paced, and all nodes know [`Message::ReaderWaits`](crate::Message::ReaderWaits).
 pub const PACING_LEVEL: Level = Level(8);
+/// Extents may refer to slices of imported objects, and groups record which of those their origins lack.
+pub const IMPORT_LEVEL: Level = Level(8);

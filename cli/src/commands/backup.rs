@@ -233,6 +233,10 @@ pub(super) fn table(findings: &Findings, verb: &str) -> String {
             "the bucket of {region} lacks {count} blobs, which a restored cluster copies from others\n"
         ));
     }
+    for (source, bytes) in &findings.needed_sources {
+        let size = cluster::units::ByteSize(*bytes);
+        text += &yellow(&format!("{size} of imported files still need source {source}: see `globalfs source list`\n"));
+    }
     text.extend(findings.damage.iter().map(|damage| yellow(&format!("{damage}\n"))));
     text.extend(findings.losses.iter().map(|loss| red(&format!("{loss}\n"))));
     if let Some(name) = &findings.common_snapshot {

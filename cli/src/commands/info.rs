@@ -78,7 +78,8 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
 
 fn table(pieces: Vec<Piece>) -> Table {
     let mut table = Table::new(["offset", "bytes", "object", "in the buckets of", "pending for"]).right(&[0, 1]);
-    for Piece { offset, bytes, kind, object, stored_in, pending_in, .. } in pieces {
+    for Piece { offset, bytes, kind, object, mut stored_in, pending_in, imported_from, .. } in pieces {
+        stored_in.extend(imported_from.filter(|_| stored_in.is_empty()).map(|key| format!("(source {})", plain(&key))));
         let object = object.unwrap_or_else(|| format!("({kind})"));
         table.row(vec![offset.to_string(), bytes.to_string(), object, stored_in.join(", "), pending_in.join(", ")]);
     }

@@ -13,6 +13,7 @@ NOT_PLAYED = {
     ],
     "./x promises plays it": ["doctor", "node set"],
     "./x enrolment plays it": ["token list", "token revoke"],
+    "./x clients and the simulated clusters play it": ["import", "source"],
     "it measures, on files of its own": ["bench"],
     "its processes share one directory": ["up"],
     "it changes only an emulated network": ["wan"],

@@ -5,10 +5,9 @@
 //! a wildcard, so that the compiler finds each such place when a kind is added.
 
 use std::fmt;
+use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
-use crate::BlobId;
+use crate::{BlobId, Slice, TRAILER_BYTES};
 
 /// Largest content of a blob, in bytes.
 pub const CONTENT_BYTES_MAX: u32 = 4 << 20;
@@ -18,8 +17,7 @@ pub const CONTENT_BYTES_MAX: u32 = 4 << 20;
 pub const FRAME_BYTES: (u32, u32) = (16 << 10, 44);
 
 /// A blob as the metadata refer to it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(from = "Encoded", into = "Encoded")]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlobRef {
     /// Its name.
     pub id: BlobId,
@@ -32,12 +30,15 @@ pub struct BlobRef {
 }
 
 /// How a blob's object holds its content.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum BlobKind {
     /// The object is the content.
     Plain,
     /// The object consists of [frames](FRAME_BYTES), encrypted with a key of the subvolume that the id's label names.
     Encrypted,
+    /// The object is the content and a [trailer](crate::trailer). It can be rebuilt from an imported object, and no
+    /// bucket needs to have it.
+    Slice(Arc<Slice>),
 }
 
 impl BlobRef {
@@ -54,6 +55,48 @@ impl BlobRef {
         Some(BlobRef::new(id, u32::try_from(object.len()).ok()?, crc32c::crc32c(object)))
     }
 
+    /// The slice that begins at `slice.offset`: as much of the rest of its object as one blob holds.
+    #[must_use]
+    pub fn of_slice(id: BlobId, slice: Slice) -> BlobRef {
+        let rest = slice.object.size.saturating_sub(slice.offset);
+        let content_len = rest.min(CONTENT_BYTES_MAX.into()) as u32;
+
+        // Any checksum would do. This one differs between blobs, so an object under the wrong name fails its check.
+        let crc32c = crc32c::crc32c(id.to_string().as_bytes());
+        BlobRef { id, len_bytes: content_len + TRAILER_BYTES, crc32c, kind: BlobKind::Slice(Arc::new(slice)) }
+    }
+
+    /// Where its content was imported from, if it is a slice.
+    #[must_use]
+    pub fn slice(&self) -> Option<&Slice> {
+        match &self.kind {
+            BlobKind::Plain | BlobKind::Encrypted => None,
+            BlobKind::Slice(slice) => Some(slice),
+        }
+    }
+
+    /// The descriptor for a reader that cannot or may not use sources. Such a reader finds a slice only in the
+    /// cluster's buckets, and its extents never reach into the trailer.
+    #[must_use]
+    pub fn without_source(&self) -> BlobRef {
+        BlobRef::new(self.id, self.len_bytes, self.crc32c)
+    }
+
+    /// True unless it is too long, or contradicts itself.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        match &self.kind {
+            BlobKind::Plain | BlobKind::Encrypted => self.content_len() <= CONTENT_BYTES_MAX,
+            BlobKind::Slice(slice) => {
+                let end = slice.offset.checked_add(self.content_len().into());
+                (1..=CONTENT_BYTES_MAX).contains(&self.content_len())
+                    && end.is_some_and(|end| end <= slice.object.size)
+                    && slice.object.is_valid()
+                    && !self.id.label().is_encrypted()
+            }
+        }
+    }
+
     /// Whether these bytes are the blob's object.
     #[must_use]
     pub fn matches(&self, object: &[u8]) -> bool {
@@ -64,7 +107,7 @@ impl BlobRef {
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
         match self.kind {
-            BlobKind::Plain => false,
+            BlobKind::Plain | BlobKind::Slice(_) => false,
             BlobKind::Encrypted => true,
         }
     }
@@ -74,6 +117,7 @@ impl BlobRef {
     pub fn content_len(&self) -> u32 {
         match self.kind {
             BlobKind::Plain => self.len_bytes,
+            BlobKind::Slice(_) => self.len_bytes.saturating_sub(TRAILER_BYTES),
             BlobKind::Encrypted => {
                 let (content, overhead) = FRAME_BYTES;
                 let full_frames = self.len_bytes / (content + overhead);
@@ -87,27 +131,5 @@ impl BlobRef {
 impl fmt::Display for BlobRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ({} bytes, crc32c {:08x})", self.id, self.len_bytes, self.crc32c)
-    }
-}
-
-/// The form in rows and messages, which is older than [`BlobKind`].
-#[derive(Serialize, Deserialize)]
-struct Encoded {
-    id: BlobId,
-    len_bytes: u32,
-    crc32c: u32,
-}
-
-impl From<Encoded> for BlobRef {
-    fn from(Encoded { id, len_bytes, crc32c }: Encoded) -> BlobRef {
-        BlobRef::new(id, len_bytes, crc32c)
-    }
-}
-
-impl From<BlobRef> for Encoded {
-    fn from(BlobRef { id, len_bytes, crc32c, kind }: BlobRef) -> Encoded {
-        match kind {
-            BlobKind::Plain | BlobKind::Encrypted => Encoded { id, len_bytes, crc32c },
-        }
     }
 }

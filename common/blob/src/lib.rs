@@ -4,9 +4,12 @@
 //! knows the other, so the descriptor is defined here, once.
 
 mod descriptor;
+mod encoding;
 mod id;
 mod label;
+mod slice;
 
 pub use descriptor::{BlobKind, BlobRef, CONTENT_BYTES_MAX, FRAME_BYTES};
 pub use id::{BlobId, InvalidBlobName};
 pub use label::Label;
+pub use slice::{Slice, SourceObject, TRAILER_BYTES, trailer};

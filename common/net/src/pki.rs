@@ -28,7 +28,7 @@ use crate::{
 const DOMAIN: &str = "globalfs";
 const CLUSTER_URI: &str = "globalfs:cluster/";
 /// A DNS label holds 63 characters.
-const NAME_LEN_MAX: usize = 63;
+pub const NAME_LEN_MAX: usize = 63;
 const CA_YEARS: i32 = 30;
 /// The life of a member's certificate.
 pub const CERTIFICATE_YEARS: i32 = 20;

@@ -20,7 +20,7 @@ use crate::progress::{Progress, timeout_at};
 use crate::read::ahead::ReadAhead;
 use crate::read::nearest::Sightings;
 use crate::store::{StoreInner, StoreLimits, Traffic};
-use crate::{BlobStore, Bucket, Link, Region};
+use crate::{BlobStore, Bucket, BucketStatus, Link, Region};
 
 /// A failure is blamed on a lack of bandwidth only if the request took longer than this, and some transfer with the
 /// bucket has made progress within this time.
@@ -231,6 +231,17 @@ impl Backend {
             }
         }
         result
+    }
+
+    pub(crate) fn status(&self) -> BucketStatus {
+        BucketStatus {
+            region: self.region,
+            url: self.bucket.url().to_owned(),
+            failures: self.breaker.failures(),
+            paused: self.breaker.is_open(),
+            last_failure: self.last_failure.lock().clone(),
+            traffic: *self.traffic.lock(),
+        }
     }
 
     pub(crate) fn last_reason(&self) -> String {

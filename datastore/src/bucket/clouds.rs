@@ -36,6 +36,17 @@ const WITHOUT_PATH_STYLE: [&str; 2] = ["aliyuncs.com", "myqcloud.com"];
 /// Subdomains of `WITHOUT_PATH_STYLE` that do need the bucket's name in the path.
 const ONLY_PATH_STYLE: [&str; 1] = ["privatelink.aliyuncs.com"];
 
+/// What a bucket is used for. Any but the cluster's own may have odd keys and headers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Contents {
+    /// The cluster's blobs. The blob store repeats failed requests.
+    Blobs,
+    /// Imported objects, of which the blob store reads slices in the same way.
+    Slices,
+    /// Objects that are listed or copied. The client library repeats failed requests.
+    Foreign,
+}
+
 /// What the configuration tells about a server.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServerTraits {
@@ -55,9 +66,7 @@ pub(crate) struct CloudBucket {
     pub(crate) shown: String,
     /// The bucket's or container's own name.
     pub(crate) name: String,
-    /// The bucket is not one of the cluster's, so the client library times out and repeats requests. For the cluster's
-    /// buckets, this crate does that itself.
-    pub(crate) is_foreign: bool,
+    pub(crate) contents: Contents,
     pub(crate) region_hint: RegionHint,
 }
 
@@ -134,7 +143,7 @@ impl CloudBucket {
     }
 
     fn retry(&self) -> RetryConfig {
-        if self.is_foreign {
+        if self.contents == Contents::Foreign {
             RetryConfig { retry_timeout: 2 * REQUEST_TIMEOUT, ..RetryConfig::default() }
         } else {
             no_retries()
@@ -146,7 +155,11 @@ impl CloudBucket {
             .with_allow_http(self.config.allow_http)
             .with_connect_timeout(CONNECT_TIMEOUT)
             .with_pool_max_idle_per_host(IDLE_CONNECTIONS_MAX);
-        if self.is_foreign { options.with_timeout(REQUEST_TIMEOUT) } else { options.with_timeout_disabled() }
+        if self.contents == Contents::Foreign {
+            options.with_timeout(REQUEST_TIMEOUT)
+        } else {
+            options.with_timeout_disabled()
+        }
     }
 }
 
@@ -204,7 +217,7 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
     let region = region.map(str::to_owned).or(configured).unwrap_or_else(|| "us-east-1".to_owned());
     let (credentials, region_hint) = (LateCredentials::new(), cloud.region_hint.clone());
     let protocol = Protocol::S3 { credentials: credentials.clone(), region: region.clone(), region_hint };
-    let connector = Connector::new(protocol, cloud.is_foreign);
+    let connector = Connector::new(protocol, cloud.contents != Contents::Blobs);
     builder = builder
         .with_bucket_name(&cloud.name)
         .with_region(&region)
@@ -258,7 +271,7 @@ pub(crate) fn gs(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
         .with_retry(cloud.retry())
         .with_client_options(cloud.client_options())
         .with_skip_signature(config.anonymous)
-        .with_http_connector(Connector::new(Protocol::Google, cloud.is_foreign));
+        .with_http_connector(Connector::new(Protocol::Google, cloud.contents != Contents::Blobs));
     cloud.built(builder.build()).map(Clients::only)
 }
 
@@ -300,7 +313,10 @@ pub(crate) fn az(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
         .with_retry(cloud.retry())
         .with_client_options(cloud.client_options())
         .with_skip_signature(config.anonymous)
-        .with_http_connector(Connector::new(Protocol::Azure { credentials: credentials.clone() }, cloud.is_foreign));
+        .with_http_connector(Connector::new(
+            Protocol::Azure { credentials: credentials.clone() },
+            cloud.contents != Contents::Blobs,
+        ));
     let store = cloud.built(builder.build())?;
     credentials.set(store.credentials());
     Ok(Clients::only(store))

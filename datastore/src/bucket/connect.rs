@@ -9,7 +9,7 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use url::Url;
 
-use super::clouds::{self, CloudBucket, ServerTraits};
+use super::clouds::{self, CloudBucket, Contents, ServerTraits};
 use super::folder::FolderStore;
 use super::following::{Clients, ReloadingStore};
 use super::simulated;
@@ -36,14 +36,21 @@ pub(crate) fn connect(config: &BucketConfig) -> Result<Bucket> {
         let path = url.to_file_path().map_err(|()| invalid(&shown, "a file:// URL needs an absolute path"))?;
         return folder(config, path, &shown);
     }
-    let (store, traits) = cloud(config, &url, shown.clone(), false)?;
+    let (store, traits) = cloud(config, &url, shown.clone(), Contents::Blobs)?;
     Ok(Bucket::from_store(&shown, store, traits).with_new_allowed(config.create))
 }
 
 /// The store behind a [`crate::ForeignBucket`].
 pub(super) fn foreign(config: &BucketConfig) -> Result<Arc<dyn ObjectStore>> {
     let (url, shown) = parse(config)?;
-    Ok(cloud(config, &url, shown, true)?.0)
+    Ok(cloud(config, &url, shown, Contents::Foreign)?.0)
+}
+
+/// The bucket from which a blob store reads slices.
+pub(super) fn source(config: &BucketConfig) -> Result<Bucket> {
+    let (url, shown) = parse(config)?;
+    let (store, traits) = cloud(config, &url, shown.clone(), Contents::Slices)?;
+    Ok(Bucket::from_store(&shown, store, traits))
 }
 
 /// The bucket's URL, and its form for messages, which has no secrets.
@@ -61,12 +68,12 @@ pub(super) fn parse(config: &BucketConfig) -> Result<(Url, String)> {
     Ok((url, shown))
 }
 
-/// The store for an `s3://`, `gs://` or `az://` URL. `is_foreign` is true for a bucket that is not the cluster's.
+/// The store for an `s3://`, `gs://` or `az://` URL.
 fn cloud(
     config: &BucketConfig,
     url: &Url,
     shown: String,
-    is_foreign: bool,
+    contents: Contents,
 ) -> Result<(Arc<dyn ObjectStore>, ServerTraits)> {
     let Some(host) = url.host_str().filter(|host| !host.is_empty()) else {
         return Err(invalid(&shown, "the bucket's name is missing"));
@@ -94,7 +101,7 @@ fn cloud(
         config: config.clone(),
         shown: shown.clone(),
         name: host.to_owned(),
-        is_foreign,
+        contents,
         region_hint: region_hint.clone(),
     };
     let traits = cloud.traits();

@@ -29,9 +29,9 @@ const PARTS_AT_ONCE: usize = 4;
 /// Cheap to clone. Requests are retried.
 #[derive(Clone, Debug)]
 pub struct ForeignBucket {
-    store: Arc<dyn ObjectStore>,
+    pub(super) store: Arc<dyn ObjectStore>,
     requests: Arc<Semaphore>,
-    is_azure: bool,
+    pub(super) is_azure: bool,
     metadata_bytes_max: usize,
 }
 
@@ -111,7 +111,7 @@ impl ForeignBucket {
 
     /// Whether the blob marks a folder: Azure's tools use an empty blob without a slash at its end. A blob that cannot
     /// be read counts as a file, and fails as one.
-    async fn is_azure_marker(&self, key: &str) -> bool {
+    pub(super) async fn is_azure_marker(&self, key: &str) -> bool {
         self.describe(key)
             .await
             .is_ok_and(|found| found.metadata.get("hdi_isfolder").is_some_and(|value| value == "true"))
@@ -261,7 +261,7 @@ impl ForeignUpload {
 }
 
 /// An ETag in a form for comparing. Azure quotes an ETag in headers but not in listings, and proxies mark it as weak.
-fn bare(etag: &str) -> &str {
+pub(super) fn bare(etag: &str) -> &str {
     etag.trim_start_matches("W/").trim_matches('"')
 }
 
@@ -269,7 +269,7 @@ fn name_of(path: &Path) -> String {
     odd_keys::revealed(path.filename().unwrap_or_default())
 }
 
-fn path(key: &str) -> io::Result<Path> {
+pub(super) fn path(key: &str) -> io::Result<Path> {
     // The library would drop the slash, and so address another object.
     if key.starts_with('/') {
         return Err(to_io(object_store::path::Error::EmptySegment { path: key.into() }.into()));
@@ -277,7 +277,7 @@ fn path(key: &str) -> io::Result<Path> {
     Path::parse(key).map_err(|source| to_io(source.into()))
 }
 
-fn to_io(error: object_store::Error) -> io::Error {
+pub(super) fn to_io(error: object_store::Error) -> io::Error {
     use object_store::Error;
     let kind = match &error {
         Error::NotFound { .. } => io::ErrorKind::NotFound,

@@ -33,6 +33,8 @@ mod odd_keys;
 mod s3_tests;
 mod send_queues;
 pub(crate) mod simulated;
+pub(crate) mod source;
+pub(crate) mod source_listing;
 pub(crate) mod stamp;
 mod transport;
 
@@ -465,10 +467,11 @@ impl Bucket {
     }
 
     async fn read_up_to(&self, name: &str, bytes_max: u64) -> Result<Option<Bytes>, Failure> {
-        let found = match self.answer(&Path::from(name), None).await.map_err(Failure::from) {
-            Err(failure) if failure.kind == FailureKind::Missing => return Ok(None),
-            found => found?,
-        };
+        let found =
+            match self.answer(&Path::from(name), object_store::GetOptions::default()).await.map_err(Failure::from) {
+                Err(failure) if failure.kind == FailureKind::Missing => return Ok(None),
+                found => found?,
+            };
 
         // An oversized object is returned as empty, and so reported as damaged.
         let len_bytes = found.meta.size;

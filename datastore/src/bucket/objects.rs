@@ -168,8 +168,8 @@ impl Bucket {
     }
 
     /// Starts a get and waits for the response to begin.
-    pub(super) async fn answer(&self, path: &Path, range: Option<GetRange>) -> object_store::Result<GetResult> {
-        let get = || self.store.get_opts(path, GetOptions { range: range.clone(), ..GetOptions::default() });
+    pub(super) async fn answer(&self, path: &Path, options: GetOptions) -> object_store::Result<GetResult> {
+        let get = || self.store.get_opts(path, options.clone());
         match self.folder {
             Some(_) => get().await,
             None => self.capabilities.hedges.of_gets().run(Some(HEDGE_DELAY_MAX), get).await,
@@ -179,7 +179,7 @@ impl Bucket {
     /// The whole object, which must be `len_bytes` long. Never holds more than that; fails when nothing arrives for
     /// `stall_timeout`.
     pub(crate) async fn read(&self, path: &Path, len_bytes: u64, stall_timeout: Duration) -> Result<Bytes, Failure> {
-        let found = self.unless_stalled(stall_timeout, self.answer(path, None)).await??;
+        let found = self.unless_stalled(stall_timeout, self.answer(path, GetOptions::default())).await??;
         if found.meta.size != len_bytes {
             return Err(Failure::corrupt(format!("the object has {} bytes instead of {len_bytes}", found.meta.size)));
         }
@@ -199,7 +199,8 @@ impl Bucket {
         range: &Range<u32>,
         stall_timeout: Duration,
     ) -> Result<Option<(BlockTable, Bytes)>, Failure> {
-        let answer = self.answer(path, Some(GetRange::Bounded(range.start.into()..range.end.into())));
+        let bounds = GetRange::Bounded(range.start.into()..range.end.into());
+        let answer = self.answer(path, GetOptions { range: Some(bounds), ..GetOptions::default() });
         let found = match self.unless_stalled(stall_timeout, answer).await? {
             Err(error) if is_range_ignored(&error) => {
                 if !self.capabilities.ignores_ranges.swap(true, Ordering::Relaxed) {
@@ -222,7 +223,11 @@ impl Bucket {
 
     /// Awaits the next part of a response. On a saturated link, TCP lets some connections starve for a while, so a
     /// timeout is tolerated while other transfers with the bucket move.
-    async fn unless_stalled<T>(&self, stall_timeout: Duration, part: impl Future<Output = T>) -> Result<T, Failure> {
+    pub(super) async fn unless_stalled<T>(
+        &self,
+        stall_timeout: Duration,
+        part: impl Future<Output = T>,
+    ) -> Result<T, Failure> {
         let began = Instant::now();
         let mut part = std::pin::pin!(part);
         for _ in 0..STALLS_MAX {

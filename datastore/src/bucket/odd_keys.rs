@@ -21,35 +21,49 @@ pub(super) fn is_listing(request: &HttpRequest) -> bool {
     request.method() == Method::GET && parameters.any(|parameter| ["list-type=2", "comp=list"].contains(&parameter))
 }
 
+/// True for a listing of the keys at any depth. It has no prefixes that would tell a folder's marker from an empty file.
+pub(super) fn is_recursive(request: &HttpRequest) -> bool {
+    request.uri().query().unwrap_or_default().split('&').all(|parameter| !parameter.starts_with("delimiter="))
+}
+
 /// Disguises the odd keys of a listing.
-pub(super) async fn disguise(listing: HttpResponse) -> Result<HttpResponse, HttpError> {
+pub(super) async fn disguise(listing: HttpResponse, is_recursive: bool) -> Result<HttpResponse, HttpError> {
     let (mut head, body) = listing.into_parts();
     let body = body.bytes().await?;
     let Ok(text) = str::from_utf8(&body) else { return Ok(HttpResponse::from_parts(head, body.into())) };
     head.headers.remove(CONTENT_LENGTH);
-    let text = ELEMENTS.iter().fold(text.to_owned(), |text, element| disguise_in(&text, element));
+    let text = ELEMENTS.iter().fold(text.to_owned(), |text, element| disguise_in(&text, element, is_recursive));
     Ok(HttpResponse::from_parts(head, text.into()))
 }
 
-fn disguise_in(mut rest: &str, element: &str) -> String {
+fn disguise_in(mut rest: &str, element: &str, marks_folders: bool) -> String {
     let (start, end, mut done) = (format!("<{element}>"), format!("</{element}>"), String::with_capacity(rest.len()));
     while let Some((before, inside)) = rest.split_once(&start)
         && let Some((key, after)) = inside.split_once(&end)
     {
-        done.extend([before, &start, disguised(key).as_deref().unwrap_or(key), &end]);
+        done.extend([before, &start, &disguised(key, marks_folders), &end]);
         rest = after;
     }
     done + rest
 }
 
-/// Only the last component can be odd, because no odd prefix is ever listed. The key is escaped as in XML.
-fn disguised(key: &str) -> Option<String> {
-    let (stem, slash) = key.strip_suffix('/').map_or((key, ""), |stem| (stem, "/"));
-    let (above, last) = stem.split_at(stem.rfind('/').map_or(0, |at| at + 1));
-    let name = quick_xml::escape::unescape(last).ok()?;
-    let is_odd =
-        ["", ".", ".."].contains(&&*name) || name.starts_with(MARK) || name.contains(|c: char| c.is_ascii_control());
-    (is_odd && !key.is_empty()).then(|| format!("{above}{MARK}{}{slash}", BASE64_URL_SAFE_NO_PAD.encode(&*name)))
+/// The key with its odd components disguised. It is escaped as in XML. With `marks_folders`, a slash at its end is
+/// followed by a disguised empty name, because the library drops that slash.
+fn disguised(key: &str, marks_folders: bool) -> String {
+    let disguise = |component: &str| {
+        let name = quick_xml::escape::unescape(component).ok()?;
+        let is_odd = ["", ".", ".."].contains(&&*name)
+            || name.starts_with(MARK)
+            || name.contains(|c: char| c.is_ascii_control());
+        is_odd.then(|| format!("{MARK}{}", BASE64_URL_SAFE_NO_PAD.encode(&*name)))
+    };
+    if key.is_empty() {
+        return String::new();
+    }
+
+    let (stem, slash) = key.strip_suffix('/').filter(|_| !marks_folders).map_or((key, ""), |stem| (stem, "/"));
+    let components = Vec::from_iter(stem.split('/').map(|component| disguise(component).unwrap_or(component.into())));
+    components.join("/") + slash
 }
 
 /// The true form of a listed component.
@@ -84,14 +98,22 @@ mod tests {
     fn odd_keys_become_paths_that_reveal_their_names() {
         let keys = [("d//", ""), ("/", ""), ("d/../", ".."), ("d/Icon&#13;", "Icon\r"), ("a\t&amp;b", "a\t&b")];
         for (key, name) in keys.into_iter().chain([("\u{10fffd}YQ", "\u{10fffd}YQ")]) {
-            let path = Path::parse(disguised(key).unwrap()).unwrap();
+            let path = Path::parse(disguised(key, false)).unwrap();
             assert_eq!(revealed(path.filename().unwrap()), name);
+        }
+    }
+
+    #[test]
+    fn recursive_listing_keeps_odd_folders_and_the_slashes_of_markers() {
+        for key in ["a//b", "/a", "a/../b/", "a/", "a"] {
+            let path = Path::parse(disguised(key, true)).unwrap();
+            assert_eq!(Vec::from_iter(path.as_ref().split('/').map(revealed)).join("/"), key);
         }
     }
 
     #[test]
     fn ordinary_keys_and_markers_stay() {
         let listing = "<Prefix></Prefix><Key>d/</Key><Key>d/a &amp; b</Key><Key>d/...</Key><KeyCount>3</KeyCount>";
-        assert_eq!(ELEMENTS.map(|element| disguise_in(listing, element)), [listing; 3]);
+        assert_eq!(ELEMENTS.map(|element| disguise_in(listing, element, false)), [listing; 3]);
     }
 }

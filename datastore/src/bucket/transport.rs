@@ -142,6 +142,7 @@ impl Transport {
             *request.body_mut() = vec![b'?'; request.body().content_length()].into();
         }
         let is_listing = self.is_foreign && odd_keys::is_listing(&request);
+        let is_recursive = odd_keys::is_recursive(&request);
         let is_download = [Method::GET, Method::HEAD].contains(request.method()) && request.uri().query().is_none();
         if self.is_foreign && matches!(self.protocol, Protocol::Google) && is_download {
             // Otherwise Google unpacks an object whose encoding is gzip, and ignores ranges.
@@ -153,7 +154,7 @@ impl Transport {
             if self.is_foreign {
                 description::disguise(response.headers_mut());
             }
-            return if is_listing { odd_keys::disguise(response).await } else { Ok(response) };
+            return if is_listing { odd_keys::disguise(response, is_recursive).await } else { Ok(response) };
         }
         let region = response.headers().get(REGION_HEADER).and_then(|region| region.to_str().ok());
         if let (Protocol::S3 { region_hint, .. }, Some(region)) = (&self.protocol, region) {

@@ -79,7 +79,7 @@ impl Directory {
             for entry in fs::read_dir(self.shard(shard)).into_iter().flatten().map_while(Result::ok) {
                 // Files with other names do not belong to the cache.
                 let Some(part) = entry.file_name().to_str().and_then(parse_file_name) else { continue };
-                let blob = part.blob;
+                let blob = part.blob();
                 match entry.metadata() {
                     _ if part.block.is_some() => _ = fs::remove_file(entry.path()),
                     Ok(metadata) if blob.id.shard() == shard && fits(&metadata, &part) => {
@@ -116,7 +116,7 @@ impl Directory {
         let direct = if is_direct { write_direct(&mut file, data) } else { Ok(0) };
         let written = direct.and_then(|done| file.write_all(&data[done..])).and_then(|()| {
             fs::rename(&temporary, &path).or_else(|_| {
-                repair_directory(&self.shard(part.blob.id.shard()))?;
+                repair_directory(&self.shard(part.blob().id.shard()))?;
                 move_aside_unless(&path, fs::Metadata::is_file)?;
                 fs::rename(&temporary, &path)
             })
@@ -135,7 +135,7 @@ impl Directory {
 
     pub(super) fn path(&self, part: impl Into<Part>) -> PathBuf {
         let part = part.into();
-        self.shard(part.blob.id.shard()).join(file_name(&part))
+        self.shard(part.blob().id.shard()).join(file_name(&part))
     }
 
     fn shard(&self, shard: u8) -> PathBuf {
@@ -181,8 +181,9 @@ fn move_aside_unless(path: &Path, is_expected: fn(&fs::Metadata) -> bool) -> io:
     Ok(())
 }
 
-fn file_name(Part { blob, block }: &Part) -> String {
-    let suffix = block.map(|block| format!(".{block}")).unwrap_or_default();
+fn file_name(part: &Part) -> String {
+    let blob = part.blob();
+    let suffix = part.block.map(|block| format!(".{block}")).unwrap_or_default();
     format!("{}-{:08x}-{:08x}{suffix}", blob.id, blob.crc32c, blob.len_bytes)
 }
 
@@ -195,5 +196,5 @@ fn parse_file_name(name: &str) -> Option<Part> {
     let (id, crc32c) = rest.rsplit_once('-')?;
     let blob =
         BlobRef::new(id.parse().ok()?, u32::from_str_radix(len_bytes, 16).ok()?, u32::from_str_radix(crc32c, 16).ok()?);
-    Some(Part { blob, block }).filter(|part| file_name(part) == name)
+    Some(Part::from(&blob).with_block(block)).filter(|part| file_name(part) == name)
 }

@@ -15,7 +15,7 @@ pub(crate) struct Lru<K, V> {
     next_tick: u64,
 }
 
-impl<K: Hash + Eq + Copy, V> Lru<K, V> {
+impl<K: Hash + Eq + Clone, V> Lru<K, V> {
     pub(crate) fn new() -> Lru<K, V> {
         Lru { entries: HashMap::new(), order: BTreeMap::new(), next_tick: 0 }
     }
@@ -34,7 +34,7 @@ impl<K: Hash + Eq + Copy, V> Lru<K, V> {
         let (tick, value) = self.entries.get_mut(key)?;
         if *tick + RECENT < self.next_tick {
             self.order.remove(tick);
-            self.order.insert(self.next_tick, *key);
+            self.order.insert(self.next_tick, key.clone());
             *tick = self.next_tick;
             self.next_tick += 1;
         }
@@ -43,7 +43,7 @@ impl<K: Hash + Eq + Copy, V> Lru<K, V> {
 
     /// Adds or replaces an entry as the newest.
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
-        let replaced = self.entries.insert(key, (self.next_tick, value));
+        let replaced = self.entries.insert(key.clone(), (self.next_tick, value));
         if let Some((tick, _)) = &replaced {
             self.order.remove(tick);
         }

@@ -44,7 +44,8 @@ impl MemoryCache {
         let (used, data) = self.blobs.get(part)?;
         *used = Instant::now();
         let found = slice(data);
-        if range.end == part.len_bytes() {
+        // Nobody reads a slice's trailer.
+        if range.end + blob::TRAILER_BYTES >= part.len_bytes() {
             self.mark_read(part);
         }
         Some(found)

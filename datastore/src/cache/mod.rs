@@ -293,7 +293,7 @@ impl Cache {
             index.forget(&part.id(), victims);
             // The whole blob replaces its cached blocks.
             if part.block.is_none() && has_blocks(data.len()) {
-                index.forget_blocks(part.blob.id, victims);
+                index.forget_blocks(part.blob().id, victims);
             }
             if len > index.capacity {
                 return None;
@@ -474,7 +474,7 @@ impl Cache {
     fn verify_whole(&self, file: &File, part: &Part) -> io::Result<Checksums> {
         let mut whole = vec![0; part.len_bytes() as usize];
         file.read_exact_at(&mut whole, 0)?;
-        if !part.blob.matches(&whole) {
+        if !part.blob().matches(&whole) {
             return Err(io::Error::new(ErrorKind::InvalidData, "the cached blob has a wrong checksum"));
         }
         Ok(self.checksums_of(&whole))
@@ -491,7 +491,7 @@ impl Cache {
             // Deleting a cache's files is no fault, and would cause a warning for each of them.
             if reason.kind() != ErrorKind::NotFound {
                 tracing::warn!(
-                    blob = %part.blob,
+                    blob = %part.blob(),
                     %reason,
                     "dropped an unreadable blob from the disk cache; if this recurs, check the cache's disk"
                 );

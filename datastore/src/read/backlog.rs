@@ -45,7 +45,7 @@ impl BlobStore {
         if backlog.blobs.len() >= BLOBS_MAX {
             return;
         }
-        backlog.blobs.push_back(*blob);
+        backlog.blobs.push_back(blob.clone());
         backlog.last_queued_at = Some(Instant::now());
         if backlog.loaders >= loaders_max {
             return;

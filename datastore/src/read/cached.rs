@@ -73,7 +73,7 @@ impl StoreInner {
         let in_memory = self.memory.lock().get(&part, range.clone());
         let Some(cache) = self.disk() else { return in_memory };
         let offset = range.start;
-        let from_disk = || if self.is_preloading(&part.blob) { None } else { cache.try_read(part, range) };
+        let from_disk = || if self.is_preloading(&part.blob()) { None } else { cache.try_read(part, range) };
         in_memory.inspect(|_| cache.note_hit(&part, offset)).or_else(from_disk)
     }
 

@@ -1,7 +1,8 @@
 //! Fetches of whole blobs. All concurrent readers of a blob share one fetch, its *flight* (singleflight).
 //!
 //! A fetch first takes the blob's length from the *fetch budget*, a semaphore that bounds the memory of all fetches. It
-//! then asks the relay if this process has one, and otherwise the shared cache and then the buckets. The readers get
+//! then asks the relay if this process has one, and otherwise the shared cache and then its *holders*: the buckets
+//! and, for a slice, its source. The readers get
 //! the verified bytes before the blob is written to the disk cache.
 
 use std::collections::HashMap;
@@ -16,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep_until};
 
+use super::sources::{Holder, KnownSource};
 use crate::backoff::Backoff;
 use crate::bucket::backend::Backend;
 use crate::bucket::breaker::Admission;
@@ -23,11 +25,11 @@ use crate::bucket::failure::{Failure, FailureKind};
 use crate::cache::Purpose;
 use crate::progress::{Progress, timeout_at};
 use crate::store::{CORRUPT_ATTEMPTS_MAX, StoreInner};
-use crate::{BlobRef, BucketAttempt, Error, ErrorClass, Region, Result, SharedData, workers};
+use crate::{BlobRef, BucketAttempt, BucketStatus, Error, ErrorClass, Region, Result, SharedData, workers};
 
-/// How long a read waits for this process to learn of a new region.
-const NEW_REGION_TIMEOUT: Duration = Duration::from_secs(15);
-const NEW_REGION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a read waits for this process to learn of a new region or source.
+pub(super) const NEW_REGION_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const NEW_REGION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A fetch under way, or one whose blob is still being written to the disk cache.
 #[derive(Clone)]
@@ -88,12 +90,12 @@ impl StoreInner {
             let landed = receiver.map(move |landed| landed.unwrap_or(Err(Error::ShuttingDown { id })));
             let flight =
                 Flight { landed: landed.boxed().shared(), stored: stored.shared(), progress: Progress::default() };
-            flights.insert(*blob, flight.clone());
+            flights.insert(blob.clone(), flight.clone());
             flight
         };
         // Not under the lock: a runtime that is shutting down drops the task at once, and the guard then takes the
         // lock.
-        let guard = FlightGuard { shared: Arc::clone(self), blob: *blob, _storing: storing };
+        let guard = FlightGuard { shared: Arc::clone(self), blob: blob.clone(), _storing: storing };
         let shared = Arc::clone(self);
         let progress = flight.progress.clone();
         workers::spawn(blob.len_bytes as usize, async move {
@@ -150,13 +152,15 @@ impl StoreInner {
     }
 
     async fn fetch_from_buckets(&self, blob: &BlobRef, deadline: Instant) -> Result<Bytes> {
+        let is_newly_reachable = async || match blob.slice() {
+            Some(slice) if self.await_new_source(slice, deadline).await => true,
+            _ => self.await_new_region(Region(blob.id.origin), deadline).await,
+        };
         let (data, region) = match self.fetch_verified(blob, None, deadline).await {
-            Err(_) if self.await_new_region(Region(blob.id.origin), deadline).await => {
-                self.fetch_verified(blob, None, deadline).await?
-            }
+            Err(_) if is_newly_reachable().await => self.fetch_verified(blob, None, deadline).await?,
             fetched => fetched?,
         };
-        self.note_source(blob.id, region);
+        self.note_sender(blob.id, region);
         Ok(data)
     }
 
@@ -173,45 +177,32 @@ impl StoreInner {
         self.backends.has(origin)
     }
 
-    /// Tries the buckets in order, and repeats until the deadline while one of them may still succeed. Also returns the
-    /// region that had the blob.
+    /// Tries the blob's holders in order, and repeats until the deadline while one of them may still succeed. Also
+    /// returns the region whose bucket had the blob, or `None` for its source.
     pub(crate) async fn fetch_verified(
         &self,
         blob: &BlobRef,
         except: Option<Region>,
         deadline: Instant,
-    ) -> Result<(Bytes, Region)> {
-        let path = Path::from(blob.id.object_path());
-        let mut sources: Vec<Source> = self.ranked(Region(blob.id.origin)).into_iter().map(Source::new).collect();
-        sources.retain(|source| Some(source.backend.region) != except);
+    ) -> Result<(Bytes, Option<Region>)> {
+        let mut candidates: Vec<Candidate> = self.holders(blob).into_iter().map(Candidate::new).collect();
+        candidates.retain(|candidate| except.is_none() || candidate.region() != except);
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
         let progress = Progress::default();
         loop {
             let mut asked = false;
             let mut wait_until: Option<Instant> = None;
-            for source in sources.iter_mut().filter(|source| source.is_worth_trying()) {
-                let backend = source.backend.clone();
-                let permit = match backend.breaker.admit() {
-                    Admission::Go(permit) => permit,
-                    Admission::Wait(until) => {
-                        source.paused();
+            for candidate in candidates.iter_mut().filter(|candidate| candidate.is_worth_trying()) {
+                let asking = self.ask_holder(&candidate.holder, blob, deadline + progress.time());
+                match progress.record(asking).await {
+                    Ok(Ok(data)) => return Ok((data, candidate.region())),
+                    Ok(Err(failure)) => {
+                        asked = true;
+                        candidate.failed(blob, failure);
+                    }
+                    Err(until) => {
+                        candidate.paused();
                         wait_until = Some(wait_until.map_or(until, |earlier| earlier.min(until)));
-                        continue;
-                    }
-                };
-                asked = true;
-                source.attempts += 1;
-                let attempt = self.fetch_once(&backend, &path, blob);
-                let len = blob.len_bytes as usize;
-                let request = backend.request_admitted(permit, deadline + progress.time(), len, attempt);
-                match progress.record(request).await {
-                    Ok(data) => {
-                        backend.traffic.lock().read_bytes += len as u64;
-                        return Ok((data, backend.region));
-                    }
-                    Err(failure) => {
-                        backend.sightings.note(Region(blob.id.origin), None);
-                        source.failed(blob, failure);
                     }
                 }
             }
@@ -222,11 +213,55 @@ impl StoreInner {
                 Some(until) if !asked => until,
                 _ => now + backoff.next_pause(),
             };
-            if next >= deadline + progress.time() || !sources.iter().any(Source::is_worth_trying) {
-                return Err(get_error(blob, &sources));
+            if next >= deadline + progress.time() || !candidates.iter().any(Candidate::is_worth_trying) {
+                return Err(get_error(blob, &candidates, self.unusable_source(blob)));
             }
             sleep_until(next).await;
         }
+    }
+
+    /// One request for a whole blob. The outer error is the time until which the holder's breaker admits none.
+    async fn ask_holder(
+        &self,
+        holder: &Holder,
+        blob: &BlobRef,
+        deadline: Instant,
+    ) -> Result<Result<Bytes, Failure>, Instant> {
+        let admission = match holder {
+            Holder::Bucket(backend) => backend.breaker.admit(),
+            Holder::Source(source) => source.admit(),
+        };
+        let permit = match admission {
+            Admission::Go(permit) => permit,
+            Admission::Wait(until) => return Err(until),
+        };
+
+        Ok(match (holder, blob.slice()) {
+            (Holder::Source(source), Some(slice)) => {
+                Box::pin(source.read_slice(permit, (blob, slice), deadline, self.limits.stall_timeout)).await
+            }
+            (Holder::Source(_), None) => Err(Failure::new(FailureKind::Missing, "the blob is no slice")),
+            (Holder::Bucket(backend), _) => {
+                let path = Path::from(blob.id.object_path());
+                let attempt = self.fetch_once(backend, &path, blob);
+                let fetched = backend.request_admitted(permit, deadline, blob.len_bytes as usize, attempt).await;
+
+                self.note_answer(blob, backend, fetched.is_ok());
+                backend.traffic.lock().read_bytes += fetched.as_ref().map_or(0, |data| data.len() as u64);
+                fetched.map_err(|failure| failure.after(backend.bucket.has_read()))
+            }
+        })
+    }
+
+    /// Why this process has not asked a slice's source, if it should have.
+    fn unusable_source(&self, blob: &BlobRef) -> Option<BucketAttempt> {
+        let name = &blob.slice()?.object.source;
+        let reason = match self.source(name) {
+            Some(KnownSource::Usable(_) | KnownSource::Removed) => return None,
+            Some(KnownSource::Unusable(error)) => error.to_string(),
+            None => "the cluster's topology does not list it: repeat `globalfs import`".to_owned(),
+        };
+        Some(BucketAttempt { region: None, url: format!("source {name}"), attempts: 0, reason })
     }
 
     async fn fetch_once(&self, backend: &Backend, path: &Path, blob: &BlobRef) -> Result<Bytes, Failure> {
@@ -261,17 +296,31 @@ impl Drop for FlightGuard {
     }
 }
 
-/// One bucket's attempts during a fetch.
-struct Source {
-    backend: Arc<Backend>,
+/// One holder's attempts during a fetch.
+struct Candidate {
+    holder: Holder,
     attempts: u32,
     corrupt: u32,
     last: Option<Failure>,
 }
 
-impl Source {
-    fn new(backend: Arc<Backend>) -> Source {
-        Source { backend, attempts: 0, corrupt: 0, last: None }
+impl Candidate {
+    fn new(holder: Holder) -> Candidate {
+        Candidate { holder, attempts: 0, corrupt: 0, last: None }
+    }
+
+    fn region(&self) -> Option<Region> {
+        match &self.holder {
+            Holder::Bucket(backend) => Some(backend.region),
+            Holder::Source(_) => None,
+        }
+    }
+
+    fn status(&self) -> BucketStatus {
+        match &self.holder {
+            Holder::Bucket(backend) => backend.status(),
+            Holder::Source(source) => source.status(),
+        }
     }
 
     /// Whether asking (again) may help.
@@ -292,6 +341,7 @@ impl Source {
     }
 
     fn failed(&mut self, blob: &BlobRef, failure: Failure) {
+        self.attempts += 1;
         // Keep the earlier failure: it says more than an attempt cut short by the deadline.
         if failure.cut_short && self.last.is_some() {
             return;
@@ -300,37 +350,46 @@ impl Source {
             self.corrupt += 1;
             tracing::warn!(
                 blob = %blob.id,
-                bucket = self.backend.bucket.url(),
+                bucket = self.status().url,
                 reason = failure.reason,
                 "the bucket returned a corrupt blob; if this recurs, restore the object from a backup"
             );
         }
-        self.last = Some(failure.after(self.backend.bucket.has_read()));
+        self.last = Some(failure);
     }
 
-    /// Records that the bucket was skipped because its breaker is open.
+    /// Records that the holder was skipped because its breaker is open.
     fn paused(&mut self) {
         if self.last.is_none() {
-            let reason = format!("skipped after repeated failures: {}", self.backend.last_reason());
-            self.last = Some(Failure::new(FailureKind::Transient, reason));
+            let cause = self.status().last_failure.unwrap_or_else(|| "no answer before the deadline".to_owned());
+            self.last = Some(Failure::new(FailureKind::Transient, format!("skipped after repeated failures: {cause}")));
         }
     }
-}
 
-fn get_error(blob: &BlobRef, sources: &[Source]) -> Error {
-    let tried = sources.iter().map(|source| BucketAttempt {
-        region: source.backend.region,
-        url: source.backend.bucket.url().to_owned(),
-        attempts: source.attempts,
-        reason: match &source.last {
+    fn report(&self, blob: &BlobRef) -> BucketAttempt {
+        let mut url = self.status().url;
+        if let (Holder::Source(_), Some(slice)) = (&self.holder, blob.slice()) {
+            url = format!("{url}/{}", slice.object.key);
+        }
+        let reason = match &self.last {
             Some(failure) if failure.kind == FailureKind::Missing => "object not found".to_owned(),
             Some(failure) => failure.reason.clone(),
             None => "not tried before the deadline".to_owned(),
-        },
-    });
-    let any = |kind| sources.iter().any(|source| source.last.as_ref().is_some_and(|failure| failure.kind == kind));
+        };
+        BucketAttempt { region: self.region(), url, attempts: self.attempts, reason }
+    }
+}
+
+fn get_error(blob: &BlobRef, candidates: &[Candidate], unusable_source: Option<BucketAttempt>) -> Error {
+    let mut tried = Vec::from_iter(unusable_source);
+    tried.extend(candidates.iter().map(|candidate| candidate.report(blob)));
+    // A slice's source comes first: its answer explains the most, and long messages are cut.
+    tried.sort_by_key(|attempt| attempt.region.is_some());
+
+    let any =
+        |kind| candidates.iter().any(|candidate| candidate.last.as_ref().is_some_and(|failure| failure.kind == kind));
     // As long as one bucket may hold it, the blob is only out of reach.
-    let class = if sources.iter().any(|source| source.last.is_none())
+    let class = if candidates.iter().any(|candidate| candidate.last.is_none())
         || any(FailureKind::Transient)
         || any(FailureKind::Unreachable)
         || any(FailureKind::Revoked)
@@ -343,5 +402,5 @@ fn get_error(blob: &BlobRef, sources: &[Source]) -> Error {
     } else {
         ErrorClass::Missing
     };
-    Error::Get { id: blob.id, tried: tried.collect(), class }
+    Error::Get { id: blob.id, tried: tried.into(), class }
 }

@@ -8,6 +8,7 @@ pub(crate) mod nearest;
 mod prefetch;
 pub(crate) mod preload;
 pub(crate) mod scattered;
+pub(crate) mod sources;
 #[cfg(test)]
 mod tests;
 pub(crate) mod usage;

@@ -96,10 +96,12 @@ impl StoreInner {
         region != self.local || self.locality.lock().is_bucket_borrowed
     }
 
-    /// Bytes of a blob have come from this region's bucket, as the next ones of its origin probably will.
-    pub(crate) fn note_source(&self, id: BlobId, region: Region) {
-        self.with_ahead(Region(id.origin), |ahead| ahead.set_far(self.is_far(region)));
-        if region != self.local {
+    /// Bytes of a blob have come from this region's bucket, as the next ones of its origin probably will. `None` stands
+    /// for a source, which is taken to be near the region into which it was imported.
+    pub(crate) fn note_sender(&self, id: BlobId, region: Option<Region>) {
+        let origin = Region(id.origin);
+        self.with_ahead(origin, |ahead| ahead.set_far(self.is_far(region.unwrap_or(origin))));
+        if region.is_some_and(|region| region != self.local) {
             self.probe(id);
         }
     }

@@ -16,13 +16,13 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::store::StoreInner;
-use crate::{BlobRef, BlobStore};
+use crate::{BlobRef, BlobStore, Part};
 
 /// A shorter blob is not preloaded, because it takes few reads anyway.
 const LEN_BYTES_MIN: u32 = 1 << 20;
 
 /// The blobs that are being read from the disk cache. Each receiver wakes when its read has ended, however it ends.
-pub(crate) type Preloads = Mutex<HashMap<BlobRef, Shared<oneshot::Receiver<()>>>>;
+pub(crate) type Preloads = Mutex<HashMap<Part, Shared<oneshot::Receiver<()>>>>;
 
 impl BlobStore {
     /// Starts moving a blob from the disk cache into memory, if it is only there. Returns false if that has to wait
@@ -36,12 +36,12 @@ impl BlobStore {
         }
 
         let (ending, ended) = oneshot::channel();
-        shared.preloads.lock().insert(*blob, ended.shared());
-        let preload = Preload { shared: shared.clone(), blob: *blob, _ending: ending };
+        shared.preloads.lock().insert(blob.into(), ended.shared());
+        let preload = Preload { shared: shared.clone(), blob: blob.without_source(), _ending: ending };
         tokio::spawn(async move {
             // The task owns the whole guard, so the blob counts as preloading until the task ends.
             let preload = preload;
-            if let Some(data) = cache.read_direct_in_time(preload.blob).await {
+            if let Some(data) = cache.read_direct_in_time(preload.blob.clone()).await {
                 preload.shared.keep_in_memory((&preload.blob).into(), data, true);
             }
         });
@@ -52,18 +52,18 @@ impl BlobStore {
 impl StoreInner {
     /// While this is true, a reader must not ask the disk for the blob, which would read it twice.
     pub(crate) fn is_preloading(&self, blob: &BlobRef) -> bool {
-        self.preloads.lock().contains_key(blob)
+        self.preloads.lock().contains_key(&blob.into())
     }
 
     pub(crate) async fn await_preload(&self, blob: &BlobRef) {
-        let ended = self.preloads.lock().get(blob).cloned();
+        let ended = self.preloads.lock().get(&blob.into()).cloned();
         if let Some(ended) = ended {
             let _ = ended.await;
         }
     }
 
     pub(crate) fn preloading_bytes(&self) -> usize {
-        self.preloads.lock().keys().map(|blob| blob.len_bytes as usize).sum()
+        self.preloads.lock().keys().map(|part| part.len_bytes() as usize).sum()
     }
 }
 
@@ -77,7 +77,7 @@ struct Preload {
 
 impl Drop for Preload {
     fn drop(&mut self) {
-        self.shared.preloads.lock().remove(&self.blob);
+        self.shared.preloads.lock().remove(&Part::from(&self.blob));
     }
 }
 

@@ -18,14 +18,16 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::cached::join;
+use super::sources::Holder;
 use crate::block::{BLOCK_BYTES, has_blocks, widen};
 use crate::bucket::breaker::Admission;
 use crate::bucket::failure::{Failure, FailureKind};
+use crate::bucket::source::Source;
 use crate::cache::Purpose;
 use crate::cache::lru::Lru;
 use crate::progress::timeout_at;
 use crate::store::StoreInner;
-use crate::{BlobRef, BlobStore, BlockTable, FULL_BLOB_BYTES, Part, Region, Result, SharedData, workers};
+use crate::{BlobRef, BlobStore, BlockTable, FULL_BLOB_BYTES, Part, Result, SharedData, workers};
 
 /// A blob is fetched whole at the next miss after this many: a request takes about as long as half a blob's bytes.
 const MISSES_MAX: u8 = 3;
@@ -49,7 +51,7 @@ pub(crate) struct BlockFlight {
 
 impl BlockFlight {
     fn has(&self, block: Part) -> bool {
-        self.blob == block.blob && self.range.contains(&block.start())
+        self.blob.id == block.id().0 && self.range.contains(&block.start())
     }
 }
 
@@ -90,7 +92,7 @@ impl History {
         let mut blobs = self.blobs.lock();
         let mut history = blobs.remove(blob).unwrap_or_default();
         let result = change(&mut history);
-        blobs.insert(*blob, history);
+        blobs.insert(blob.clone(), history);
         if blobs.len() > self.blobs_max {
             blobs.pop_oldest();
         }
@@ -193,7 +195,7 @@ impl StoreInner {
         let mut started = Vec::new();
         for range in self.missing_blocks(&flights, blob, range) {
             let (sender, receiver) = oneshot::channel();
-            let flight = BlockFlight { blob: *blob, range, landed: receiver.shared() };
+            let flight = BlockFlight { blob: blob.clone(), range, landed: receiver.shared() };
             flights.push(flight.clone());
             started.push((BlockFlightGuard(self.clone(), flight), sender));
         }
@@ -248,9 +250,9 @@ impl StoreInner {
         // A cache node does not keep what another cache node has sent: a second copy would waste the shared cache.
         let is_kept_by_peer = shared.is_some() && self.is_cache_node();
         let (table, data, whole) = match shared {
-            Some(SharedData::Blocks(table, data)) => (table, data, None),
+            Some(SharedData::Blocks(table, data)) => (Some(table), data, None),
             Some(SharedData::Whole(whole)) => {
-                (BlockTable::of(&whole), whole.slice(blocks.start as usize..blocks.end as usize), Some(whole))
+                (Some(BlockTable::of(&whole)), whole.slice(blocks.start as usize..blocks.end as usize), Some(whole))
             }
             None => {
                 let (table, data) =
@@ -259,7 +261,7 @@ impl StoreInner {
             }
         };
 
-        self.history.with(blob, |history| history.table = Some(table));
+        self.history.with(blob, |history| history.table = table);
         self.usage.lock().fetched(blob, &whole.as_ref().map_or(blocks.clone(), |_| 0..blob.len_bytes));
         let _ = readers.send(data.clone());
 
@@ -274,15 +276,22 @@ impl StoreInner {
         Some(())
     }
 
+    /// Also returns the blob's table, unless the blocks are from a source.
     fn fetch_blocks_from_buckets<'a>(
         &'a self,
         blob: &'a BlobRef,
         blocks: &'a Range<u32>,
         deadline: Instant,
-    ) -> BoxFuture<'a, Option<(BlockTable, Bytes)>> {
+    ) -> BoxFuture<'a, Option<(Option<BlockTable>, Bytes)>> {
         Box::pin(async move {
             let path = Path::from(blob.id.object_path());
-            for backend in self.ranked(Region(blob.id.origin)) {
+            for holder in self.holders(blob) {
+                let backend = match holder {
+                    Holder::Bucket(backend) => backend,
+                    Holder::Source(source) => {
+                        return Some((None, self.fetch_blocks_from_source(&source, blob, blocks, deadline).await?));
+                    }
+                };
                 // A near bucket's whole blob is better than a far one's block.
                 if !backend.bucket.serves_blocks() {
                     return None;
@@ -298,24 +307,39 @@ impl StoreInner {
                     }
                 };
                 match backend.request_admitted(permit, deadline, blocks.len(), attempt).await {
-                    Ok(Some(found)) => {
+                    Ok(Some((table, data))) => {
                         backend.bucket.note_read();
                         backend.traffic.lock().read_bytes += blocks.len() as u64;
-                        self.note_source(blob.id, backend.region);
-                        return Some(found);
+                        self.note_answer(blob, &backend, true);
+                        self.note_sender(blob.id, Some(backend.region));
+                        return Some((Some(table), data));
                     }
                     Ok(None) => {
                         self.history.with(blob, |history| history.lacks_table = true);
                         return None;
                     }
-                    Err(failure) if failure.kind == FailureKind::Missing => {
-                        backend.sightings.note(Region(blob.id.origin), None)
-                    }
+                    Err(failure) if failure.kind == FailureKind::Missing => self.note_answer(blob, &backend, false),
                     Err(_) => return None,
                 }
             }
             None
         })
+    }
+
+    /// The trailer depends on the whole content, so a slice's last block is never fetched alone. A cache node fetches
+    /// whole slices too, because its readers need their tables.
+    async fn fetch_blocks_from_source(
+        &self,
+        source: &Source,
+        blob: &BlobRef,
+        blocks: &Range<u32>,
+        deadline: Instant,
+    ) -> Option<Bytes> {
+        let slice = blob.slice().filter(|_| blocks.end <= blob.content_len() && !self.is_cache_node())?;
+        let Admission::Go(permit) = source.admit() else { return None };
+        let data = source.read(permit, (slice, blocks.clone()), deadline, self.limits.stall_timeout).await.ok()?;
+        self.note_sender(blob.id, None);
+        Some(data)
     }
 }
 

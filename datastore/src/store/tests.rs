@@ -161,7 +161,7 @@ async fn get_of_a_blob_that_is_nowhere_says_so_at_once() {
     assert!(started.elapsed() < Duration::from_secs(1));
     let (tried, class) = get_error(&error);
     assert_eq!(class, ErrorClass::Missing);
-    assert_eq!(tried.iter().map(|tried| tried.region).collect::<Vec<_>>(), [US, EU, AP]);
+    assert_eq!(tried.iter().map(|tried| tried.region).collect::<Vec<_>>(), [US, EU, AP].map(Some));
     let text = error.to_string();
     assert!(text.contains(&blob.id.to_string()) && text.contains("memory://eu"), "{text}");
     assert!(text.contains("object not found"), "{text}");
@@ -302,15 +302,19 @@ async fn readers_share_one_fetch_that_survives_a_cancellation() {
     let store = world.store(US);
     world.faults[0].always(Operation::Get, Some(Fault::Delay(Duration::from_secs(1))));
     let before = world.gets()[0];
+    let value = blob.clone();
     let first = tokio::spawn({
         let store = store.clone();
-        async move { store.get(&blob, 0..1).await }
+        async move { store.get(&value, 0..1).await }
     });
     tokio::time::sleep(Duration::from_millis(100)).await;
     let readers: Vec<_> = (0..50_u32)
         .map(|n| {
             let store = store.clone();
-            tokio::spawn(async move { store.get(&blob, n * 100..n * 100 + 100).await })
+            tokio::spawn({
+                let value = blob.clone();
+                async move { store.get(&value, n * 100..n * 100 + 100).await }
+            })
         })
         .collect();
     first.abort();

@@ -19,7 +19,7 @@ impl BlobStore {
     /// `may_exist` it looks there before it fetches. Fills no cache and bypasses the fetch budget: the caller bounds
     /// the memory.
     pub fn copy<'a>(&'a self, blob: &'a BlobRef, target: Region, may_exist: bool) -> BoxFuture<'a, Result<()>> {
-        let (store, blob) = (self.clone(), *blob);
+        let (store, blob) = (self.clone(), blob.clone());
         Box::pin(workers::run(blob.len_bytes as usize, async move {
             let (shared, blob) = (&store.shared, &blob);
             store.check_range(blob, &(0..blob.len_bytes))?;
@@ -28,7 +28,7 @@ impl BlobStore {
             if may_exist && shared.has(backend, blob).await? {
                 return Ok(());
             }
-            let data = match shared.source(blob, target).await {
+            let data = match shared.bytes_to_copy(blob, target).await {
                 Ok(data) => data,
                 // An earlier attempt may have made the copy before the source was lost.
                 Err(_) if !may_exist && shared.has(backend, blob).await.unwrap_or(false) => return Ok(()),
@@ -48,7 +48,7 @@ impl BlobStore {
     /// Puts a blob into the bucket of `target` before an update names it, and so replaces no object. Without `data`, it
     /// takes the bytes from the cache or another bucket.
     pub fn put_copy<'a>(&'a self, blob: &'a BlobRef, data: Option<Bytes>, target: Region) -> BoxFuture<'a, Result<()>> {
-        let (store, blob) = (self.clone(), *blob);
+        let (store, blob) = (self.clone(), blob.clone());
         Box::pin(workers::run(blob.len_bytes as usize, async move {
             let (shared, blob) = (&store.shared, &blob);
             store.check_range(blob, &(0..blob.len_bytes))?;
@@ -61,7 +61,7 @@ impl BlobStore {
             shared.confirm(backend).await?;
             let data = match data {
                 Some(data) => data,
-                None => shared.source(blob, target).await?,
+                None => shared.bytes_to_copy(blob, target).await?,
             };
             shared.put(backend, blob, data, false).await
         }))
@@ -94,7 +94,7 @@ impl BlobStore {
     pub async fn verify(&self, blob: &BlobRef, region: Region) -> Result<bool> {
         self.check_range(blob, &(0..blob.len_bytes))?;
         let backend = self.shared.backends.get(region).ok_or(Error::NoBucket { region })?;
-        let (shared, blob) = (self.shared.clone(), *blob);
+        let (shared, blob) = (self.shared.clone(), blob.clone());
         workers::run(blob.len_bytes as usize, async move { shared.has(&backend, &blob).await }).await
     }
 
@@ -133,7 +133,7 @@ impl StoreInner {
     }
 
     /// The verified bytes for a copy in `target`.
-    async fn source(&self, blob: &BlobRef, target: Region) -> Result<Bytes> {
+    async fn bytes_to_copy(&self, blob: &BlobRef, target: Region) -> Result<Bytes> {
         match self.read_cached(blob, 0..blob.len_bytes).await {
             Some(data) => Ok(data),
             None => Ok(self.fetch_verified(blob, Some(target), Instant::now() + self.limits.deadline).await?.0),
@@ -141,7 +141,7 @@ impl StoreInner {
     }
 
     async fn has(&self, backend: &Backend, blob: &BlobRef) -> Result<bool> {
-        Ok(self.read_stored(backend, blob.id, blob.len_bytes).await? == Some(*blob))
+        Ok(self.read_stored(backend, blob.id, blob.len_bytes).await? == Some(blob.without_source()))
     }
 
     async fn read_stored(&self, backend: &Backend, id: BlobId, len_bytes: u32) -> Result<Option<BlobRef>> {
@@ -315,7 +315,7 @@ mod tests {
             let has = async |origin: Region| {
                 world
                     .store(origin)
-                    .verify(&BlobRef { id: BlobId { origin: origin.0, ..id }, ..blob }, origin)
+                    .verify(&BlobRef { id: BlobId { origin: origin.0, ..id }, ..blob.clone() }, origin)
                     .await
                     .unwrap()
             };

@@ -124,7 +124,7 @@ impl BlobStore {
             (backend.breaker.failures(), backend.sightings.latency(backend.region).unwrap_or(Duration::MAX))
         });
         for backend in backends {
-            let renamed = BlobRef { id: BlobId { origin: backend.region.0, ..blob.id }, ..*blob };
+            let renamed = BlobRef { id: BlobId { origin: backend.region.0, ..blob.id }, ..blob.clone() };
             let put = async {
                 shared.confirm(&backend).await?;
                 targets.record(backend.region, shared.put(&backend, &renamed, data.clone(), false)).await

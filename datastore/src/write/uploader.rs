@@ -171,11 +171,11 @@ impl Uploader {
             };
             let (state, _) = watch::channel(State::Pending);
             let targets = Arc::<Targets>::default();
-            let upload = Upload { blob, data, handling, targets: targets.clone(), state, _room: room };
+            let upload = Upload { blob: blob.clone(), data, handling, targets: targets.clone(), state, _room: room };
             if shared.uploads.lock().insert(id, upload).is_some() {
                 tracing::error!(blob = %id, "a blob id was submitted twice; report this as a bug");
             }
-            self.start(blob, targets);
+            self.start(blob.clone(), targets);
             Ok(blob)
         })
     }
@@ -236,7 +236,7 @@ impl Uploader {
                 let uploads = self.shared.uploads.lock();
                 uploads.get(id).filter(|upload| matches!(*upload.state.borrow(), State::Failed(_))).map(|upload| {
                     upload.state.send_replace(State::Pending);
-                    (upload.blob, upload.targets.clone())
+                    (upload.blob.clone(), upload.targets.clone())
                 })
             };
             if let Some((blob, targets)) = again {

@@ -156,7 +156,7 @@ fn zone(piece: &StoredPiece) -> u64 {
 }
 
 fn blob_of(piece: &StoredPiece) -> Option<BlobRef> {
-    if let Source::Blob(range) = piece.source { Some(range.blob) } else { None }
+    if let Source::Blob(range) = &piece.source { Some(range.blob.clone()) } else { None }
 }
 
 /// Chooses the short pieces of each zone where joining them is worth their bytes.
@@ -196,7 +196,7 @@ fn choose_remnants(pieces: &[&StoredPiece], chosen: &mut [bool]) {
     }
 
     for (piece, is_chosen) in pieces.iter().zip(chosen) {
-        if let Some((blob, used)) = blob_of(piece).and_then(|blob| Some((blob, uses.get(&blob.id)?))) {
+        if let Some((blob, used)) = blob_of(piece).and_then(|blob| Some((blob.clone(), uses.get(&blob.id)?))) {
             // Pieces of other files, or of other parts of this one, are taken to be as long as these.
             let elsewhere = piece.references.saturating_sub(used.pieces).saturating_mul(used.bytes / used.pieces);
             *is_chosen |= used.staying_bytes.saturating_add(elsewhere) < u64::from(blob.content_len()) * 2 / 3;

@@ -40,7 +40,7 @@ impl Piece {
         let skipped = from - self.offset;
         let source = match &self.source {
             // A piece of a blob is never longer than a blob.
-            Source::Blob(range) => Source::Blob(BlobRange { start: range.start + skipped as u32, ..*range }),
+            Source::Blob(range) => Source::Blob(BlobRange { start: range.start + skipped as u32, ..range.clone() }),
             Source::Inline(bytes) => Source::Inline(bytes.slice(skipped as usize..(to - self.offset) as usize)),
             Source::Zeros => Source::Zeros,
         };
@@ -150,7 +150,7 @@ fn from_extents(extents: &[Extent]) -> Vec<Piece> {
         .map(|extent| Piece {
             offset: extent.offset,
             len: extent.len,
-            source: extent.source.map_or(Source::Zeros, Source::Blob),
+            source: extent.source.clone().map_or(Source::Zeros, Source::Blob),
         })
         .collect()
 }
@@ -169,7 +169,7 @@ mod tests {
         assert!(map(vec![Extent { offset: u64::MAX - 1, len: 5, source: None }; 2]).is_none());
         let blob = BlobId { origin: 0, writer: 1, sequence: 1 };
         let source = Some(BlobRange { blob: BlobRef::new(blob, 9, 0), start: 1 });
-        assert!(map(vec![Extent { offset: 0, len: u64::MAX, source }]).is_none());
+        assert!(map(vec![Extent { offset: 0, len: u64::MAX, source: source.clone() }]).is_none());
         assert!(map(vec![Extent { offset: 0, len: 8, source }]).is_some());
     }
 }

@@ -9,6 +9,7 @@ use metadata::wire::operate::{Directory, Operation};
 use metadata::wire::outcome::Outcome;
 use metadata::wire::protocol::Reply;
 use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::wire::sources::SourceUse;
 use metadata::wire::subvolume::{Amount, Label, Room};
 use metadata::wire::types::{BlobId, InodeId, NodeRef};
 use metadata::wire::validate::BATCH_MAX;
@@ -16,7 +17,10 @@ use metadata::wire::values::Topology;
 use metadata::wire::writers::Writers;
 use multicast::Moment;
 use multicast::ids::{GroupId, Level, ReplicaId};
-use multicast::levels::{ACCESS_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, HISTORY_LEVEL, LOG_FIRST_LEVEL, TOPOLOGY_LEVEL};
+use multicast::levels::{
+    ACCESS_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, HISTORY_LEVEL, IMPORT_LEVEL, LOG_FIRST_LEVEL, TOPOLOGY_LEVEL,
+};
+use std::collections::BTreeMap;
 
 use super::Client;
 use crate::errno::Errno;
@@ -104,6 +108,18 @@ impl Client {
         }
         match self.query(group, ReadOp::Copies).await? {
             Ok(ReadAnswer::Copies(status)) => Ok(Some(status)),
+            _ => Err(Errno::EIO.into()),
+        }
+    }
+
+    /// What a group knows of the sources of imports, by name; nothing below the level of imports.
+    #[doc(hidden)]
+    pub async fn sources(&self, group: GroupId) -> Result<BTreeMap<String, SourceUse>> {
+        if !self.has_reached(group, IMPORT_LEVEL).await? {
+            return Ok(BTreeMap::new());
+        }
+        match self.query(group, ReadOp::Sources).await? {
+            Ok(ReadAnswer::Sources(sources)) => Ok(sources.into_iter().collect()),
             _ => Err(Errno::EIO.into()),
         }
     }

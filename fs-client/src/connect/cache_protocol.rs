@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use datastore::{BLOB_LEN_BYTES_MAX, BlobRef, BlockTable, Region, RelayError, Warm};
 use metadata::wire::access::{Access, Introduction, Voucher};
-use metadata::wire::types::{BlobId, TimeNs};
+use metadata::wire::types::TimeNs;
 use net::{ChannelKind, codec};
 use serde::{Deserialize, Serialize};
 
@@ -13,10 +13,12 @@ pub const VERSION: u8 = 1;
 pub const DIALECT_OF_BLOCKS: u16 = 5;
 pub const DIALECT_OF_COPIES: u16 = 6;
 pub const DIALECT_OF_PROGRESS: u16 = 7;
-pub const REQUEST_BYTES_MAX: usize = 256;
+pub const DIALECT_OF_SLICES: u16 = 8;
+/// The longest request is for a slice, with its object's key.
+pub const REQUEST_BYTES_MAX: usize = 1024;
 pub const REPLY_BYTES_MAX: usize = BLOB_LEN_BYTES_MAX as usize + 256;
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
     Get(BlobRef),
     Warm(BlobRef, Warm),
@@ -41,7 +43,7 @@ pub enum Request {
 }
 
 /// What a tenant sends instead of a bare [`Request`].
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct TenantRequest {
     pub introduction: Introduction,
     /// The version of the newest access document that the client has heard of.
@@ -52,15 +54,29 @@ pub struct TenantRequest {
 }
 
 impl Request {
-    pub fn blob(&self) -> Option<BlobId> {
+    pub fn blob(&self) -> Option<&BlobRef> {
         match self {
             Request::Get(blob)
             | Request::Warm(blob, _)
             | Request::GetBlocks { blob, .. }
             | Request::Put(blob)
-            | Request::Copy { blob, .. } => Some(blob.id),
+            | Request::Copy { blob, .. } => Some(blob),
             Request::Status | Request::AccessVersion => None,
         }
+    }
+
+    /// The request for a node that knows no sources. It can still find a slice in the cluster's buckets.
+    #[must_use]
+    pub fn without_source(mut self) -> Request {
+        match &mut self {
+            Request::Get(blob)
+            | Request::Warm(blob, _)
+            | Request::GetBlocks { blob, .. }
+            | Request::Put(blob)
+            | Request::Copy { blob, .. } => *blob = blob.without_source(),
+            Request::Status | Request::AccessVersion => {}
+        }
+        self
     }
 }
 
@@ -73,7 +89,9 @@ impl TenantRequest {
         // At the latest possible time every token has expired, so only machines that have joined are admitted.
         let admitted =
             access.admit(tenant, &self.introduction, TimeNs(i64::MAX)).map_err(|denial| refuse(denial.to_string()))?;
-        let is_allowed = match self.request {
+        let is_allowed = match &self.request {
+            // The node would read whatever object a slice names, with the cluster's credentials.
+            request if request.blob().is_some_and(|blob| blob.slice().is_some()) => false,
             Request::Copy { blob, is_sent: false, .. } => {
                 admitted.welcome.grant.check_write(blob.id.label()).is_ok() && writable.is_some()
             }

@@ -21,7 +21,8 @@ use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::cache_protocol::{
-    CACHE_CHANNEL, DIALECT_OF_BLOCKS, DIALECT_OF_COPIES, REPLY_BYTES_MAX, Reply, Request, TenantRequest, VERSION,
+    CACHE_CHANNEL, DIALECT_OF_BLOCKS, DIALECT_OF_COPIES, DIALECT_OF_SLICES, REPLY_BYTES_MAX, Reply, Request,
+    TenantRequest, VERSION,
 };
 use crate::tenancy::Tenancy;
 
@@ -104,7 +105,7 @@ impl Ring {
     async fn relay(&self, blob: &BlobRef, request: Request, body: Option<Bytes>) -> Result<Reply, RelayError> {
         let mut problem = RelayError::Failed(NO_CACHE_NODE.into());
         for member in self.ranked(blob.id) {
-            problem = match member.send(request, body.clone()).await {
+            problem = match member.send(request.clone(), body.clone()).await {
                 Ok(Reply::Refused(RelayError::Unavailable(why))) | Err(why) => {
                     RelayError::Unavailable(format!("{}: {why}", member.entry.name))
                 }
@@ -150,7 +151,7 @@ async fn receive(receiver: &mut FrameReceiver) -> net::Result<Reply> {
 async fn ask_first(members: &[Arc<Member>], request: Request) -> Result<Reply, String> {
     let mut problem = String::new();
     for member in members {
-        match member.ask(request).await {
+        match member.ask(request.clone()).await {
             Ok(reply) => return Ok(reply),
             Err(why) => problem = format!("no cache node answers; {}: {why}", member.entry.name),
         }
@@ -165,8 +166,10 @@ impl SharedCache for Ring {
         if let Asker::Node(own) = &self.asker {
             members.truncate(members.iter().position(|member| member.entry.name == *own)?);
         }
-        let blob = *blob;
-        let request = blocks.map_or(Request::Get(blob), |Range { start, end }| Request::GetBlocks { blob, start, end });
+        let request = match blocks {
+            Some(Range { start, end }) => Request::GetBlocks { blob: blob.clone(), start, end },
+            None => Request::Get(blob.clone()),
+        };
         match ask_first(&members, request).await {
             Ok(Reply::Blob(data)) => Some(SharedData::Whole(data)),
             Ok(Reply::Blocks(table, data)) => Some(SharedData::Blocks(table, data)),
@@ -175,7 +178,7 @@ impl SharedCache for Ring {
     }
 
     async fn warm(&self, blob: &BlobRef, action: Warm) -> Option<Result<bool, String>> {
-        let (members, request) = (self.ranked(blob.id), Request::Warm(*blob, action));
+        let (members, request) = (self.ranked(blob.id), Request::Warm(blob.clone(), action));
         let outcome = |reply| match reply? {
             Reply::Warmed(is_cached) => Ok(is_cached),
             Reply::Failed(why) | Reply::Refused(RelayError::Failed(why) | RelayError::Unavailable(why)) => Err(why),
@@ -188,7 +191,7 @@ impl SharedCache for Ring {
             return Some(outcome(ask_first(&members, request).await));
         }
         // An eviction goes to all nodes: any of them may have cached the blob while a higher-ranked one was down.
-        let replies = futures::future::join_all(members.chunks(1).map(|one| ask_first(one, request))).await;
+        let replies = futures::future::join_all(members.chunks(1).map(|one| ask_first(one, request.clone()))).await;
         Some(replies.into_iter().try_fold(false, |any, reply| Ok(outcome(reply)? || any)))
     }
 
@@ -200,14 +203,14 @@ impl SharedCache for Ring {
 #[async_trait]
 impl Relay for Ring {
     async fn fetch(&self, blob: &BlobRef) -> Result<Bytes, RelayError> {
-        match self.relay(blob, Request::Get(*blob), None).await? {
+        match self.relay(blob, Request::Get(blob.clone()), None).await? {
             Reply::Blob(data) => Ok(data),
             _ => Err(RelayError::Failed(UNEXPECTED.into())),
         }
     }
 
     async fn put(&self, blob: &BlobRef, data: Bytes) -> Result<(), RelayError> {
-        match self.relay(blob, Request::Put(*blob), Some(data)).await? {
+        match self.relay(blob, Request::Put(blob.clone()), Some(data)).await? {
             Reply::Stored => Ok(()),
             _ => Err(RelayError::Failed(UNEXPECTED.into())),
         }
@@ -218,7 +221,7 @@ impl Relay for Ring {
         let (turns, progress) = self.copies.lock().entry(target).or_insert_with(unused).clone();
         let _turn = progress.follow(turns.acquire()).await;
 
-        let request = Request::Copy { blob: *blob, target, is_sent: data.is_some() };
+        let request = Request::Copy { blob: blob.clone(), target, is_sent: data.is_some() };
         match progress.record(self.relay(blob, request, data)).await? {
             Reply::Stored => Ok(()),
             _ => Err(RelayError::Failed(UNEXPECTED.into())),
@@ -267,6 +270,7 @@ impl Member {
     async fn exchange(&self, request: Request, body: Option<Bytes>) -> Result<Reply, String> {
         let exchange = async {
             let connection = self.connect().await?;
+            let request = if connection.dialect() < DIALECT_OF_SLICES { request.without_source() } else { request };
             let request = match request {
                 Request::GetBlocks { blob, .. } if connection.dialect() < DIALECT_OF_BLOCKS => Request::Get(blob),
                 Request::Copy { .. } if connection.dialect() < DIALECT_OF_COPIES => {
@@ -307,7 +311,7 @@ impl Member {
 
     fn encode(&self, request: Request) -> net::Result<Bytes> {
         let Some(tenancy) = &self.tenancy else { return codec::encode(VERSION, &request) };
-        let voucher = request.blob().and_then(|blob| tenancy.voucher(blob));
+        let voucher = request.blob().and_then(|blob| tenancy.voucher(blob.id));
         codec::encode(
             VERSION,
             &TenantRequest { introduction: tenancy.introduction, version: tenancy.version(), voucher, request },

@@ -25,6 +25,7 @@ use datastore::{
     BlobStore, Bucket, BucketConfig, Cache, CacheConfig, Direct, Link, Locality, Region, StoreLimits, Unreachable,
 };
 use futures::future::BoxFuture;
+use metadata::wire::sources::SourceState;
 use net::wan::{Wan, WanSide};
 use net::{Endpoint, EndpointConfig, Role};
 
@@ -366,6 +367,7 @@ fn store_with(
         store.note_unusable(region);
     }
     learn_locality(cluster, &store);
+    learn_sources(cluster, &store);
     Ok((store, warnings))
 }
 
@@ -422,8 +424,16 @@ pub fn diagnose_silence(client: &Client, failure: Failure) -> Failure {
     Failure::new(ErrorKind::Unavailable, problem)
 }
 
-/// Switches the store to the buckets that `region set` has given to regions.
+/// Gives the store the buckets from which files were imported.
+fn learn_sources(cluster: &Cluster, store: &BlobStore) {
+    for (name, source) in &cluster.sources {
+        store.set_source(name, Some(&source.bucket).filter(|_| source.state != SourceState::Removed));
+    }
+}
+
+/// Switches the store to the buckets that `region set` has given to regions, and to the present sources.
 pub fn learn_replaced_buckets(cluster: &Cluster, store: &BlobStore) {
+    learn_sources(cluster, store);
     learn_locality(cluster, store);
     for region in &cluster.regions {
         store.replace(Region(region.number), region.history.replaced.len(), || configure(cluster, region).ok()?.ok());

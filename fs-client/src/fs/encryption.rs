@@ -55,7 +55,7 @@ pub(super) struct Span {
 impl Span {
     pub(super) fn new(blob: BlobRef, content: Range<u32>) -> Span {
         let is_encrypted = blob.is_encrypted() && !content.is_empty();
-        let frames = is_encrypted.then(|| Frames::of(blob, content.clone()));
+        let frames = is_encrypted.then(|| Frames::of(blob.clone(), content.clone()));
         Span { blob, stored: frames.as_ref().map_or(content, Frames::stored), frames }
     }
 

@@ -61,8 +61,8 @@ pub use names::{Condition, CreateOutcome, Directory, Named, Names, NewEntry};
 pub use reads::Reads;
 pub use trees::{Located, Setting, Trees, Visit, Walk};
 pub use writes::{
-    Cause, Compacted, Compaction, Folded, Origin, SharedRange, Thread, UNMOUNT_WINDOW, Uncommitted, Unpublished, Write,
-    WriteOutcome, Writes, asked_by, known_asker,
+    Cause, Compacted, Compaction, Folded, ImportedFile, Origin, SharedRange, Thread, UNMOUNT_WINDOW, Uncommitted,
+    Unpublished, Write, WriteOutcome, Writes, asked_by, known_asker,
 };
 
 /// Result of an operation, for an application.

@@ -21,10 +21,10 @@ pub fn any_bytes(data: &[u8]) {
         && is_allowed(&sent)
     {
         assert_eq!(sent.introduction.secret, Secret::default());
-        let label = sent.request.blob().map(|blob| blob.label().0);
+        let label = sent.request.blob().map(|blob| blob.id.label().0);
         assert!(
             matches!(
-                (sent.request, label),
+                (&sent.request, label),
                 (Request::AccessVersion, _)
                     | (_, Some(1))
                     | (Request::Get(_) | Request::GetBlocks { .. } | Request::Warm(..), Some(2))

@@ -36,7 +36,7 @@ fn requests() -> [(TenantRequest, bool); 15] {
         (Request::Status, false),
     ];
     cases.map(|(request, is_allowed)| {
-        let forged = request.blob().map(|blob| Voucher { blob, proof: Secret::default() });
+        let forged = request.blob().map(|blob| Voucher { blob: blob.id, proof: Secret::default() });
         (TenantRequest { introduction, version: 0, voucher: forged, request }, is_allowed)
     })
 }

@@ -96,6 +96,14 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
         rows: replica.state.rows_estimate(),
     }))?;
 
+    // An older client would fail in the middle of the facts, or take unadopted slices for lost blobs.
+    let has_imports = metadata::rows::sources::all(&read_view).is_ok_and(|sources| !sources.is_empty());
+    if has_imports && responder.connection.dialect() < multicast::levels::IMPORT_LEVEL.0 {
+        return Err(Failed::new(
+            "the cluster has imported files, which this version of globalfs cannot check: upgrade it",
+        ));
+    }
+
     let mut batch = Batch::default();
     // The error of a failed send. The scan's callback cannot return that type, so it is kept here.
     let mut over = None;

@@ -16,6 +16,7 @@ use metadata::wire::codec;
 use metadata::wire::operate::OPERATOR;
 use metadata::wire::protocol::{Reply, Request, ToClient};
 use multicast::Level;
+use multicast::levels::IMPORT_LEVEL;
 use multicast::levels::{ACCESS_LEVEL, GENERATION_LEVEL, SAME_CONTENT_LEVEL};
 use net::latency::{Meter, Reading};
 use net::{Connection, FrameSender, PeerName, Role, TrySendError};
@@ -133,7 +134,8 @@ impl Client {
     pub fn viewer(&self) -> Viewer<'_> {
         match &self.admission {
             Some(admission) => Viewer::Tenant(&admission.welcome.grant),
-            None if self.knows(ACCESS_LEVEL) => Viewer::Trusted,
+            None if self.knows(IMPORT_LEVEL) => Viewer::Trusted,
+            None if self.knows(ACCESS_LEVEL) => Viewer::WithoutSources,
             None => Viewer::Outdated,
         }
     }

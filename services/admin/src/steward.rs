@@ -33,6 +33,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::promises::{Enforcer, relocated};
+use crate::source;
 
 /// The pause between two rounds of repairs.
 const ROUND_PAUSE: Duration = Duration::from_secs(3);
@@ -122,6 +123,7 @@ impl Steward {
                 sleep(ROUND_PAUSE).await;
                 if let Some(registry) = self.leading().filter(|registry| !registry.commands().any(is_running)) {
                     self.mend_groups(observed.take()).await;
+                    self.update_sources().await;
                     self.round(&registry, &mut audits_due).await;
                 }
             }
@@ -141,6 +143,15 @@ impl Steward {
                 enforcer.client.fs().trees().cover_recorded(group).await.map_err(client_failure)
             })
             .await;
+        }
+    }
+
+    /// Gives each group the states of the sources of imports, which a new group lacks.
+    async fn update_sources(&self) {
+        let cluster = &self.present.borrow().clone();
+        let outdated = source::outdated(&self.client, cluster).await;
+        if !outdated.is_empty() {
+            self.attempt(cluster, async |enforcer, _| source::update(enforcer.client, cluster, &outdated).await).await;
         }
     }
 

@@ -27,6 +27,9 @@ pub struct Piece {
     pub stored_in: Vec<String>,
     /// The regions that wait for a copy.
     pub pending_in: Vec<String>,
+    /// For a slice of an imported object: the name of its source, a slash, and its key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub imported_from: Option<String>,
     #[serde(skip)]
     blob: Option<BlobRef>,
 }
@@ -66,7 +69,7 @@ pub async fn of<'a>(client: &Client, cluster: &'a Cluster, path: &str) -> Result
     let (group, kind) = (cluster.group_name(attr.home), format!("{:?}", attr.kind).to_lowercase());
 
     let used_bytes = pieces.iter().filter(|piece| piece.blob.is_some()).map(|piece| piece.bytes).sum();
-    let blobs: BTreeSet<BlobRef> = pieces.iter().filter_map(|piece| piece.blob).collect();
+    let blobs: BTreeSet<&BlobRef> = pieces.iter().filter_map(|piece| piece.blob.as_ref()).collect();
     let stored_bytes = blobs.iter().map(|blob| u64::from(blob.len_bytes)).sum();
     Ok(Info { attr, kind, group, voters, learners, policy, pieces, used_bytes, stored_bytes })
 }
@@ -98,10 +101,12 @@ async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<P
             ..Piece::default()
         }));
         all.extend(extents.iter().map(|extent| {
-            let blob = extent.source.map(|range| range.blob);
-            let (kind, object) =
-                (if blob.is_some() { "blob" } else { "zeros" }, blob.map(|blob| blob.id.object_path()));
-            Piece { offset: extent.offset, bytes: extent.len, kind, object, blob, ..Piece::default() }
+            let blob = extent.source.as_ref().map(|range| range.blob.clone());
+            let kind = if blob.is_some() { "blob" } else { "zeros" };
+            let object = blob.as_ref().map(|blob| blob.id.object_path());
+            let slice = blob.as_ref().and_then(BlobRef::slice);
+            let imported_from = slice.map(|slice| format!("{}/{}", slice.object.source, slice.object.key));
+            Piece { offset: extent.offset, bytes: extent.len, kind, object, imported_from, blob, ..Piece::default() }
         }));
 
         // The next page begins after the last piece. The loop ends unless that advances within the file.
@@ -110,7 +115,7 @@ async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<P
     }
     all.sort_by_key(|piece| piece.offset);
 
-    let blobs: Vec<BlobId> = all.iter().filter_map(|piece| Some(piece.blob?.id)).collect();
+    let blobs: Vec<BlobId> = all.iter().filter_map(|piece| Some(piece.blob.as_ref()?.id)).collect();
     let places = client.places(attr.home, &blobs).await.map_err(connect::client_failure)?;
     for (piece, places) in all.iter_mut().filter(|piece| piece.blob.is_some()).zip(places) {
         let places = places.unwrap_or_default();

@@ -6,6 +6,7 @@ pub mod info;
 pub mod metrics;
 pub mod names;
 pub mod promises;
+pub mod sources;
 pub mod status;
 #[cfg(test)]
 mod testing;

@@ -191,7 +191,9 @@ impl Scrub<'_> {
             let mut done = Err(Failure::new(ErrorKind::Unavailable, format!("group {} has no replica", group.name)));
             for node in nodes {
                 let see = |fact| match fact {
-                    ScanFact::Held { blob, places, .. } if self.expects(&places) => {
+                    ScanFact::Held { blob, places, .. }
+                        if self.expects(&places) && !places.is_only_in_source(&blob) =>
+                    {
                         spill.push(blob.id.shard().into(), &blob)
                     }
                     _ => Ok(()),
@@ -229,7 +231,7 @@ impl Scrub<'_> {
         findings.bytes += listed.values().map(|(len, _)| len).sum::<u64>();
         let is_listed = |blob: &BlobRef| listed.get(&blob.id).is_some_and(|(len, _)| *len == u64::from(blob.len_bytes));
         let suspects: Vec<BlobRef> =
-            expected.iter().copied().filter(|blob| self.reads_content || !is_listed(blob)).collect();
+            expected.iter().filter(|&blob| self.reads_content || !is_listed(blob)).cloned().collect();
         for batch in suspects.chunks(TASKS_MAX) {
             self.repair(batch, &listed, findings).await?;
         }
@@ -244,8 +246,8 @@ impl Scrub<'_> {
 
     /// Reads the suspects, and reports the bad ones to the groups that still expect them, which request new copies.
     async fn repair(&self, suspects: &[BlobRef], listed: &Listing, findings: &mut Findings) -> Result {
-        let verify = |blob: BlobRef| async move { (blob, self.store.verify(&blob, self.bucket()).await) };
-        let mut verified = futures::stream::iter(suspects.iter().copied()).map(verify).buffered(READS_AT_ONCE);
+        let verify = |blob: BlobRef| async move { (blob.clone(), self.store.verify(&blob, self.bucket()).await) };
+        let mut verified = futures::stream::iter(suspects.iter().cloned()).map(verify).buffered(READS_AT_ONCE);
         let mut bad = Vec::new();
         while let Some((blob, is_sound)) = verified.next().await {
             match is_sound {
@@ -260,7 +262,7 @@ impl Scrub<'_> {
         let counts = |places: &Places| self.expects(places);
         let report = |group: GroupId| {
             let is_expected = |blob: &&BlobRef| known.get(&blob.id).and_then(|all| all.get(&group)).is_some_and(counts);
-            self.report_missing(group, bad.iter().filter(is_expected).copied().collect())
+            self.report_missing(group, bad.iter().filter(is_expected).cloned().collect())
         };
         self.in_all_groups(report).await?;
 

@@ -21,6 +21,7 @@ mod demand;
 mod expiry;
 mod files;
 pub mod found;
+pub mod import;
 pub mod join;
 pub mod new_address;
 mod reception;

@@ -15,7 +15,7 @@ const IN_NEITHER: Reasons = &[
         "status, top, profile, debug, explain, info, watch, trash, man, completion, version, place list, \
           place advise, data list, data status, group list, region list, region risk, subvolume list, \
           backup status, backup verify, upgrade status, history status, snapshot list, snapshot diff, \
-          token list, tenant list, cache list, identity list",
+          token list, tenant list, cache list, identity list, source list",
     ),
     ("it needs the kernel or other programs", "up, csi, mount, umount, reload, sync, clock, warmup, bench, wan"),
     ("it changes only local files", "gateway key, identity authority"),
@@ -27,16 +27,17 @@ const IN_NEITHER: Reasons = &[
 const NOT_DRAWN: Reasons = &[(
     "a step of its own runs it",
     "init, setup, join, token server, token client, node add, doctor, region failover, region return, \
-          backup restore, node set, token revoke",
+          backup restore, node set, token revoke, import, source adopt, source remove",
 )];
 
 /// The further commands that the table may lack.
 const WITHOUT_CELLS: Reasons = &[
     ("it changes no tree, replica or bucket", "cache, identity, tenant, join, key, history, snapshot, node set, token"),
-    ("it only adds", "node add, region add, region follow, group add-learner, place apply, data scrub"),
+    ("it only adds", "node add, region add, region follow, group add-learner, place apply, data scrub, source adopt"),
     ("every cluster of the table runs it", "init, group create, subvolume create, backup on"),
     ("it ends the protection that it names, and no other", "quota set, backup off"),
-    ("it refuses while anything needs its subject", "node remove, region remove, group delete"),
+    ("it refuses while anything needs its subject", "node remove, region remove, group delete, source remove"),
+    ("its files count as kept only once they are copied: see test_import.py", "import"),
     ("it follows a disaster", "backup restore, region failover, region return, group recover, fsck"),
     ("it is a part of `group add-voter`", "group promote"),
     ("its planner weakens no group: see sim/src/layout.rs", "setup, group auto"),

@@ -43,7 +43,7 @@ impl World {
             };
             for task in tasks {
                 if self.has(BucketBug::ReportBeforePut) {
-                    self.report((home, direction, task), true)?;
+                    self.report((home, direction, task.clone()), true)?;
                 }
                 self.soon_or_late(Event::Copy((home, direction, task)));
             }
@@ -62,7 +62,8 @@ impl World {
         self.now >= self.away_until[usize::from(region)]
     }
 
-    pub(super) fn copy(&mut self, work @ (_, direction, task): Work) -> Checked {
+    pub(super) fn copy(&mut self, work: Work) -> Checked {
+        let (_, direction, task) = &work;
         let (target, blob) = (direction.target, task.blob.id);
         let has_source = REGIONS.iter().any(|region| self.is_there(*region) && self.objects.contains(&(*region, blob)));
         let is_copied = has_source && self.is_there(target);

@@ -93,7 +93,9 @@ fn check_blobs(world: &World, stores: &BTreeMap<GroupId, MemStore>, model: &Mode
             Content::Inline(_) => Vec::new(),
             Content::Extents { extents, .. } | Content::Mixed { extents, .. } => extents,
         };
-        if let Some(source) = extents.iter().filter_map(|extent| extent.source).find(|source| !there(source.blob.id)) {
+        if let Some(source) =
+            extents.iter().filter_map(|extent| extent.source.clone()).find(|source| !there(source.blob.id))
+        {
             return Err(format!("inode {ino} refers to {:?}, which was deleted", source.blob.id));
         }
     }

@@ -253,7 +253,7 @@ impl Application {
         let read = self.read(node, ReadOp::Content { ino: node.ino, offset: 0, len: 1 << 20 }).await;
         let Ok(ReadAnswer::Content { attr, content }) = read else { return };
         let (Content::Extents { extents, .. } | Content::Mixed { extents, .. }) = content else { return };
-        let blobs = extents.iter().filter_map(|extent| extent.source).map(|range| range.blob).collect();
+        let blobs = extents.iter().filter_map(|extent| extent.source.clone()).map(|range| range.blob).collect();
         let region = self.context.draw(|rnd| *rnd.pick(&REGIONS));
         self.submit(FsOp::Missing { home: attr.home, region, blobs }).await;
     }

@@ -88,6 +88,7 @@ pub(super) fn checked(source: &Source<'_>) -> Checked<Cluster> {
         deleted_groups: Vec::new(),
         rules: Vec::new(),
         caches: Vec::new(),
+        sources: BTreeMap::new(),
         epoch: 0,
         topology_version: 0,
         is_topology_unknown: false,

@@ -57,6 +57,11 @@ pub fn bucket_keys(region: &str, generation: usize) -> String {
     format!("{BUCKET_KEYS}{region}.{generation}")
 }
 
+/// The path of the keys for the source of imports with this name. No region's path has three parts.
+pub fn source_keys(source: &str) -> String {
+    format!("{BUCKET_KEYS}source.{source}.0")
+}
+
 /// Whether `path` names a secret that a machine of this kind gets.
 pub fn is_for(kind: Kind, path: &str) -> bool {
     let is_of_bucket = path

@@ -103,6 +103,8 @@ pub struct Cluster {
     pub placements: Vec<Placement>,
     /// The rules of `place auto`; only the topology has them.
     pub rules: Vec<Rule>,
+    /// The buckets from which files were imported, by name; only the topology has them.
+    pub sources: BTreeMap<String, topology::SourceEntry>,
     /// The initial attributes of the root directory.
     pub volume: Volume,
     /// Directory of certificates and keys, absolute.

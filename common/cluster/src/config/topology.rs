@@ -13,6 +13,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use datastore::BucketConfig;
+use metadata::wire::sources::SourceState;
 use metadata::wire::types::{FileKind, InodeId, NodeRef};
 use metadata::wire::validate::TOPOLOGY_BYTES_MAX;
 use metadata::wire::values;
@@ -73,6 +74,18 @@ pub struct Topology {
     /// The nodes that `node remove` is checking, each with the version at which that began.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub pending_removals: BTreeMap<String, u64>,
+    /// The buckets from which files were imported, by name. A removed one stays, because slices still name it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sources: BTreeMap<String, SourceEntry>,
+}
+
+/// A bucket of others from which files were imported.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourceEntry {
+    /// The whole bucket. In the topology, a relative path of its keys starts at the directory of `cluster.toml`.
+    pub bucket: BucketConfig,
+    /// How far it is on its way out. The groups are told of each change.
+    pub state: SourceState,
 }
 
 /// A [`Rule`]. Tenants can read the topology, so it has no path.
@@ -501,7 +514,11 @@ impl Cluster {
         let chosen = (0..).zip(&topology.regions).filter(|(_, entry)| entry.bucket.url != BucketConfig::UNCHOSEN);
         let recorded_buckets =
             chosen.filter_map(|(number, entry)| Some((number, located(&base, entry.bucket.clone()).ok()?))).collect();
+        let source = |(name, entry): (&String, &SourceEntry)| {
+            Some((name.clone(), SourceEntry { bucket: located(&base, entry.bucket.clone()).ok()?, ..*entry }))
+        };
         Cluster {
+            sources: topology.sources.iter().filter_map(source).collect(),
             regions,
             removed_regions,
             nodes,

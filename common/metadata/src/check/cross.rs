@@ -40,6 +40,7 @@ enum BlobRecord {
     Row { group: GroupId, blob: BlobId, references: u64, garbage: Option<(u64, bool)> },
     Garbage { group: GroupId, blob: BlobId, number: (u64, bool) },
     Stored { blob: BlobId, len: u64, is_new: bool },
+    Unadopted { group: GroupId, blob: BlobId },
 }
 
 impl Keyed for InodeRecord {
@@ -64,6 +65,7 @@ impl Keyed for BlobRecord {
         let (Self::Reference { blob, .. }
         | Self::Row { blob, .. }
         | Self::Garbage { blob, .. }
+        | Self::Unadopted { blob, .. }
         | Self::Stored { blob, .. }) = self;
         *blob
     }
@@ -148,6 +150,7 @@ impl<H: SpillStore> CrossCheck<H> {
                 self.blobs.put(&BlobRecord::Row { group, blob, references, garbage })
             }
             ScanFact::Garbage { blob, number } => self.blobs.put(&BlobRecord::Garbage { group, blob, number }),
+            ScanFact::Unadopted(blob) => self.blobs.put(&BlobRecord::Unadopted { group, blob }),
             ScanFact::Stored { blob, len, is_new } => self.blobs.put(&BlobRecord::Stored { blob, len, is_new }),
         }
     }
@@ -325,12 +328,17 @@ struct Counts {
     row: Option<(u64, Option<(u64, bool)>)>,
     /// The blob's entries in the lists of garbage: each number, and whether it is in the doubtful list.
     filed: Vec<(u64, bool)>,
+    /// The blob is a slice that the group does not expect in its origin's bucket.
+    is_unadopted: bool,
 }
 
 impl BlobFacts {
     fn add(&mut self, record: BlobRecord, is_complete: impl Fn(GroupId) -> bool) {
         match record {
-            BlobRecord::Reference { group, .. } | BlobRecord::Row { group, .. } | BlobRecord::Garbage { group, .. }
+            BlobRecord::Reference { group, .. }
+            | BlobRecord::Row { group, .. }
+            | BlobRecord::Garbage { group, .. }
+            | BlobRecord::Unadopted { group, .. }
                 if !is_complete(group) => {}
             BlobRecord::Reference { group, ino, len, .. } => {
                 let counts = self.of(group);
@@ -339,6 +347,7 @@ impl BlobFacts {
             }
             BlobRecord::Row { group, references, garbage, .. } => self.of(group).row = Some((references, garbage)),
             BlobRecord::Garbage { group, number, .. } => self.of(group).filed.push(number),
+            BlobRecord::Unadopted { group, .. } => self.of(group).is_unadopted = true,
             BlobRecord::Stored { len, is_new, .. } => self.stored = Some((len, is_new)),
         }
     }
@@ -356,7 +365,7 @@ impl BlobFacts {
     fn check(&self, blob: BlobId, is_listed: bool, found: &mut dyn FnMut(Violation)) {
         for &(group, ref counts) in &self.groups {
             let mut note = |what| found(Violation { group, about: Subject::Blob(blob), what });
-            let Counts { counted, referrer, row, filed } = counts;
+            let Counts { counted, referrer, row, filed, is_unadopted } = counts;
             match row {
                 None if *counted > 0 => note(format!("blob {blob} has no reference count")),
                 None => {}
@@ -379,7 +388,7 @@ impl BlobFacts {
                 note(format!("blob {blob} is listed as garbage, but is still referenced"));
             }
 
-            let Some((ino, len)) = *referrer else { continue };
+            let Some((ino, len)) = referrer.filter(|_| !is_unadopted) else { continue };
             let mut lost = |what| found(Violation { group, about: Subject::Inode(ino), what });
             match self.stored {
                 None if is_listed => lost(format!("inode {ino} refers to blob {blob}, which is not in its bucket")),

@@ -261,6 +261,11 @@ impl GroupRows {
                 let number = (number(1)?, kind == keys::DOUBTFUL);
                 return Ok(Some(ScanFact::Garbage { blob: rows::decode(key, value)?, number }));
             }
+            _ if key.starts_with(&keys::UNADOPTED) => {
+                rows::decode::<rows::sources::Unadopted>(key, value)?;
+                return Ok(Some(ScanFact::Unadopted(keys::blob_of(&key[1..]).ok_or_else(corrupt)?)));
+            }
+            _ if key.starts_with(&keys::SOURCE) => _ = rows::decode::<crate::wire::sources::SourceUse>(key, value)?,
             keys::BIRTHS => {}
             keys::FILE_TRANSFER => _ = self.file_transfers.insert(InodeId(number(1)?), rows::decode(key, value)?),
             keys::ACCOUNT => _ = self.accounts.insert(keys::label_of(key)?, rows::decode(key, value)?),

@@ -179,6 +179,8 @@ pub enum ScanFact {
         /// The first moment after it.
         until: Moment,
     },
+    /// The blob is a slice that its origin's bucket does not need to have.
+    Unadopted(BlobId),
 }
 
 /// Scans one group's rows and passes each fact to `see`.

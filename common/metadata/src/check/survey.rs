@@ -79,7 +79,7 @@ fn pieces(store: &dyn Store, attr: &Attr, blobs: bool, all: bool, see: See<'_>) 
         for piece in page.into_iter().filter(|piece| piece.start < attr.size) {
             if let (Source::Blob(range), true) = (&piece.source, blobs) {
                 let places = copies::places(store, range.blob.id)?;
-                see(ScanFact::Held { ino, blob: range.blob, places })?;
+                see(ScanFact::Held { ino, blob: range.blob.clone(), places })?;
             }
             if all {
                 let len = piece.end.min(attr.size) - piece.start;
@@ -103,8 +103,8 @@ fn past_pieces(store: &dyn Store, see: See<'_>) -> Result<(), Error> {
                 see(ScanFact::Past { since: version.row.since, until: version.until })?;
                 see(ScanFact::Held {
                     ino: version.ino(),
-                    blob: range.blob,
                     places: copies::places(store, range.blob.id)?,
+                    blob: range.blob,
                 })?;
             }
         }

@@ -98,6 +98,7 @@ pub(crate) fn read_rows(store: &dyn Store, group: GroupId, op: &ReadOp) -> Resul
             Ok(ReadAnswer::Registry(rows::registry::page(store, *known, *after)?))
         }
         ReadOp::Uncovered => Ok(ReadAnswer::Uncovered(copies::uncovered(store, crate::wire::copies::TASKS_MAX)?)),
+        ReadOp::Sources => Ok(ReadAnswer::Sources(rows::sources::all(store)?)),
         ReadOp::Suspensions => Ok(ReadAnswer::Suspensions(copies::suspensions(store)?.regions)),
         ReadOp::BlobSample { origin, seed } => {
             Ok(ReadAnswer::BlobSample(super::blob_sample::draw(store, *origin, *seed)?))

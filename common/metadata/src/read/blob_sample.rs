@@ -63,7 +63,11 @@ pub(super) fn draw(store: &dyn Store, origin: u16, seed: u64) -> Result<BlobSamp
 
     for blob in drawn {
         if rows::read(store, &keys::blob(blob))?.is_some_and(|row: BlobRow| row.references > 0) {
-            sample.blobs.push((blob, copies::places(store, blob)?));
+            let places = copies::places(store, blob)?;
+            // A slice that only its source has says nothing about a bucket, and must not look lost.
+            if !places.stored.is_empty() || rows::sources::unadopted(store, blob)?.is_none() {
+                sample.blobs.push((blob, places));
+            }
         }
     }
     Ok(sample)

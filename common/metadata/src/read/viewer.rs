@@ -28,7 +28,9 @@ const FORBIDDEN: ReadResult = Err(OpError::Errno(Errno::Forbidden));
 pub enum Viewer<'a> {
     /// A client that may read everything.
     Trusted,
-    /// A trusted client whose release would take encrypted blobs for a file's bytes, so it is refused their content.
+    /// A trusted client whose release could not decode slices, so it gets them without their sources.
+    WithoutSources,
+    /// As `WithoutSources`, and its release would take encrypted blobs for a file's bytes, so it is refused their content.
     Outdated,
     /// A tenant with this grant.
     Tenant(&'a Grant),
@@ -37,16 +39,19 @@ pub enum Viewer<'a> {
 impl Viewer<'_> {
     /// `store` is the state that the read is about, past or present.
     pub(crate) fn read(self, store: &dyn Store, group: GroupId, op: &ReadOp) -> Result<ReadResult, Error> {
-        match self {
-            Viewer::Trusted => read_rows(store, group, op),
-            Viewer::Outdated => Ok(match read_rows(store, group, op)? {
+        let mut result = match self {
+            Viewer::Trusted => return read_rows(store, group, op),
+            Viewer::WithoutSources => read_rows(store, group, op)?,
+            Viewer::Outdated => match read_rows(store, group, op)? {
                 Ok(ReadAnswer::Content { attr, .. }) if attr.label().is_encrypted() => {
                     Err(OpError::Errno(Errno::AccessDenied))
                 }
                 result => result,
-            }),
-            Viewer::Tenant(grant) => TenantReader { store, group, grant }.read(op),
-        }
+            },
+            Viewer::Tenant(grant) => TenantReader { store, group, grant }.read(op)?,
+        };
+        result.iter_mut().for_each(ReadAnswer::hide_sources);
+        Ok(result)
     }
 
     /// Whether a tenant may hear of changes to the keys of a read with this result. After other errors no label has
@@ -110,6 +115,7 @@ impl TenantReader<'_> {
             | ReadOp::Garbage { .. }
             | ReadOp::BlobsInUse { .. }
             | ReadOp::Uncovered
+            | ReadOp::Sources
             | ReadOp::PendingCopies { .. }
             | ReadOp::Layout { .. }
             | ReadOp::Accounts { .. }

@@ -54,7 +54,8 @@ pub fn status(store: &dyn Store) -> Result<CopyStatus, Error> {
 pub(crate) fn places(store: &dyn Store, blob: BlobId) -> Result<Places, Error> {
     let known: BlobCopies = rows::read(store, &keys::copies(blob))?.unwrap_or_default();
     let mut places = Places::default();
-    places.stored.extend(known.get(blob.origin).is_none().then_some(blob.origin));
+    let is_in_origin = known.get(blob.origin).is_none() && rows::sources::unadopted(store, blob)?.is_none();
+    places.stored.extend(is_in_origin.then_some(blob.origin));
     for RegionCopy { region, slot, .. } in known.regions {
         match slot {
             Some(slot) => places.pending.push((region, slot.number)),

@@ -64,9 +64,12 @@
 //! | 39 | registered | kind of subject, its number | [`Entry`](crate::wire::registry::Entry) |
 //! | 3a | uncovered | ino, directory | [`Uncovered`] |
 //! | 3b | logged file | ino | [`LoggedFile`](crate::wire::compaction::LoggedFile) |
+//! | 3f 01 | unadopted slice | origin, writer, sequence | [`Unadopted`](crate::rows::sources::Unadopted) |
+//! | 3f 02 | source | name | [`SourceUse`](crate::wire::sources::SourceUse) |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
-//! is needed. Kinds from 40 on are free for other users of the store.
+//! is needed. Kinds from 40 on are free for other users of the store, so new kinds have two bytes, of which the first is
+//! 3f. The single bytes 3c to 3e are left for rows that updates look for often.
 
 use multicast::Moment;
 use multicast::ids::SessionId;
@@ -133,6 +136,19 @@ pub(crate) const FILE_TRANSFER: u8 = 0x37;
 pub(crate) const REGISTERED: u8 = 0x39;
 pub(crate) const UNCOVERED: u8 = 0x3a;
 pub(crate) const LOGGED: u8 = 0x3b;
+/// The first byte of all kinds that have two.
+pub(crate) const EXTENDED: u8 = 0x3f;
+pub(crate) const UNADOPTED: [u8; 2] = [EXTENDED, 0x01];
+pub(crate) const SOURCE: [u8; 2] = [EXTENDED, 0x02];
+
+pub(crate) fn unadopted(blob: BlobId) -> Vec<u8> {
+    let [first, second] = UNADOPTED;
+    [&[first][..], &of_blob(second, blob)].concat()
+}
+
+pub(crate) fn source(name: &str) -> Vec<u8> {
+    [&SOURCE[..], name.as_bytes()].concat()
+}
 
 pub(crate) fn suspensions() -> Vec<u8> {
     vec![0x20, 0x01]

@@ -12,6 +12,7 @@ pub(crate) mod locks;
 pub(crate) mod pieces;
 pub mod registry;
 pub mod sessions;
+pub mod sources;
 pub mod store;
 pub mod subvolume;
 

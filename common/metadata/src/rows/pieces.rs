@@ -23,7 +23,7 @@ impl Piece {
         let source = match &self.source {
             Source::Zero => Source::Zero,
             Source::Blob(range) => {
-                let mut range = *range;
+                let mut range = range.clone();
                 range.start = range.start.saturating_add(u32::try_from(skipped).unwrap_or(u32::MAX));
                 Source::Blob(range)
             }

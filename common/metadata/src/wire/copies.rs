@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::wire::row_codec;
+use crate::wire::sources::SourceChange;
 use crate::wire::suspension::{GroupSuspensions, Suspensions};
 use crate::wire::types::{BlobId, BlobRef, InodeId, NodeRef, TimeNs};
 
@@ -87,6 +88,12 @@ impl Places {
     pub fn wanted(&self) -> impl Iterator<Item = u16> {
         self.stored.iter().copied().chain(self.pending.iter().map(|(region, _)| *region))
     }
+
+    /// True if `blob`, whose places these are, is a slice that can only be read from its source.
+    #[must_use]
+    pub fn is_only_in_source(&self, blob: &BlobRef) -> bool {
+        self.stored.is_empty() && blob.slice().is_some()
+    }
 }
 
 /// The origin and target of a copy. Each direction has its own queues, so that an unreachable bucket holds up no other.
@@ -117,7 +124,7 @@ impl Queue {
 }
 
 /// The work of making one copy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyTask {
     /// Never used twice in a direction, so that a late report cannot settle a later request for the same blob.
     pub number: u64,
@@ -273,6 +280,8 @@ pub enum PolicyChange {
         /// The suspensions in that topology.
         regions: Suspensions,
     },
+    /// Records the state of a source, which says whether its slices are to be copied.
+    Source(SourceChange),
 }
 
 /// The pending copies of one direction.

@@ -355,6 +355,7 @@ impl ReadOp {
             | ReadOp::Places { .. }
             | ReadOp::Uncovered
             | ReadOp::Suspensions
+            | ReadOp::Sources
             | ReadOp::PendingCopies { .. } => Vec::new(),
         }
     }

@@ -261,6 +261,7 @@ impl ReadOp {
             | ReadOp::Places { .. }
             | ReadOp::Uncovered
             | ReadOp::Suspensions
+            | ReadOp::Sources
             | ReadOp::PendingCopies { .. } => None,
         }
     }

@@ -23,6 +23,7 @@ pub mod read;
 pub mod registry;
 pub mod repair;
 pub mod row_codec;
+pub mod sources;
 pub mod subvolume;
 pub mod suspension;
 pub mod types;

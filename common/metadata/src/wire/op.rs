@@ -4,8 +4,9 @@ use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use multicast::levels::{
     ACCESS_LEVEL, ATIME_LEVEL, COMMAND_KIND_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, ENFORCEMENT_LEVEL, HISTORY_LEVEL,
-    JOURNAL_LEVEL, LOG_FIRST_LEVEL, MOVES_LEVEL, NAMELESS_LEVEL, NEXT_ERA_LEVEL, PUBLISH_LEVEL, QUIET_LEVEL,
-    REGISTRY_LEVEL, REPAIR_LEVEL, SUBVOLUME_LEVEL, TOPOLOGY_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL, YIELD_LEVEL,
+    IMPORT_LEVEL, JOURNAL_LEVEL, LOG_FIRST_LEVEL, MOVES_LEVEL, NAMELESS_LEVEL, NEXT_ERA_LEVEL, PUBLISH_LEVEL,
+    QUIET_LEVEL, REGISTRY_LEVEL, REPAIR_LEVEL, SUBVOLUME_LEVEL, TOPOLOGY_LEVEL, WHITEOUT_LEVEL, WRITE_AND_SET_LEVEL,
+    YIELD_LEVEL,
 };
 use serde::{Deserialize, Serialize};
 
@@ -635,6 +636,8 @@ impl FsOp {
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
+            _ if self.has_slice() => IMPORT_LEVEL,
+            FsOp::Policy { change: PolicyChange::Source(_), .. } => IMPORT_LEVEL,
             _ if self.changes().iter().any(|change| matches!(change, Change::LogFirst { .. })) => LOG_FIRST_LEVEL,
             _ if self.has_tail() => COMPACTION_LEVEL,
             FsOp::Rewrite(_) | FsOp::Compacted { .. } => COMPACTION_LEVEL,
@@ -685,6 +688,15 @@ impl FsOp {
         }
     }
 
+    /// True if the update names a slice of an imported object.
+    #[must_use]
+    pub fn has_slice(&self) -> bool {
+        match self {
+            FsOp::Missing { blobs, .. } => blobs.iter().any(|blob| blob.slice().is_some()),
+            _ => self.changes().iter().any(|change| change.blob().is_some_and(|blob| blob.slice().is_some())),
+        }
+    }
+
     /// True for a write with a [`Change::Tail`] or a [`Change::LogFirst`].
     #[must_use]
     pub fn has_tail(&self) -> bool {
@@ -727,6 +739,20 @@ pub enum XattrCondition {
 }
 
 impl Change {
+    /// The blob that it refers to, if any.
+    #[must_use]
+    pub fn blob(&self) -> Option<&BlobRef> {
+        match self {
+            Change::Blob { source, .. } => Some(&source.blob),
+            Change::Inline { .. }
+            | Change::Tail { .. }
+            | Change::LogFirst { .. }
+            | Change::Hole { .. }
+            | Change::Zero { .. }
+            | Change::Allocate { .. } => None,
+        }
+    }
+
     pub(crate) fn is_tail(&self) -> bool {
         matches!(self, Change::Tail { .. } | Change::LogFirst { .. })
     }

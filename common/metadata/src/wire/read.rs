@@ -218,6 +218,8 @@ pub enum ReadOp {
         /// The file.
         ino: InodeId,
     },
+    /// What the group knows of the sources of imports. Needs level 8.
+    Sources,
 }
 
 /// Longest read inside a [`ReadOp::At`].
@@ -360,12 +362,35 @@ pub enum ReadAnswer {
     Suspensions(Suspensions),
     /// To `Logged`.
     Logged(Option<crate::wire::compaction::LoggedFile>),
+    /// To `Sources`, by name.
+    Sources(Vec<(String, crate::wire::sources::SourceUse)>),
 }
 
 /// The result of a read. Of [`OpError`] only `Errno` and `Moved` occur.
 pub type ReadResult = Result<ReadAnswer, OpError>;
 
 impl ReadAnswer {
+    /// Gives each slice the descriptor of a blob that only the cluster's buckets can have.
+    pub(crate) fn hide_sources(&mut self) {
+        let hide = |blob: &mut crate::wire::types::BlobRef| *blob = blob.without_source();
+        match self {
+            ReadAnswer::Content {
+                content: Content::Extents { extents, .. } | Content::Mixed { extents, .. }, ..
+            } => {
+                extents.iter_mut().flat_map(|extent| &mut extent.source).for_each(|range| hide(&mut range.blob));
+            }
+            ReadAnswer::Layout(layout) => {
+                for piece in &mut layout.pieces {
+                    if let crate::wire::values::Source::Blob(range) = &mut piece.source {
+                        hide(&mut range.blob);
+                    }
+                }
+            }
+            ReadAnswer::PendingCopies(copies) => copies.iter_mut().for_each(|copy| hide(&mut copy.task.blob)),
+            _ => {}
+        }
+    }
+
     /// The keys of the attributes that came attached to names. They need invalidation too, in addition to
     /// [`ReadOp::keys`].
     #[must_use]
@@ -403,6 +428,7 @@ impl ReadAnswer {
             | ReadAnswer::BlobSample(_)
             | ReadAnswer::Uncovered(_)
             | ReadAnswer::Suspensions(_)
+            | ReadAnswer::Sources(_)
             | ReadAnswer::Touched(_)
             | ReadAnswer::Names(_)
             | ReadAnswer::PendingCopies(_)
@@ -457,6 +483,7 @@ impl ReadAnswer {
             | ReadAnswer::BlobSample(_)
             | ReadAnswer::Uncovered(_)
             | ReadAnswer::Suspensions(_)
+            | ReadAnswer::Sources(_)
             | ReadAnswer::Touched(_)
             | ReadAnswer::Names(_)
             | ReadAnswer::PendingCopies(_)

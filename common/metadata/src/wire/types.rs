@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-pub use blob::{BlobId, BlobKind, BlobRef, CONTENT_BYTES_MAX as BLOB_BYTES_MAX};
+pub use blob::{BlobId, BlobKind, BlobRef, CONTENT_BYTES_MAX as BLOB_BYTES_MAX, Slice, SourceObject};
 use bytes::Bytes;
 use multicast::ids::GroupId;
 use serde::{Deserialize, Serialize};
@@ -295,7 +295,7 @@ impl Attr {
 }
 
 /// Where an extent's bytes are: a range of one blob.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobRange {
     /// The blob.
     pub blob: BlobRef,
@@ -311,7 +311,7 @@ impl From<BlobRef> for BlobRange {
 }
 
 /// A byte range of a file. Extents of one file never overlap; what none covers is a hole.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
     /// The offset in the file, in bytes.
     pub offset: u64,
@@ -351,6 +351,6 @@ impl Content {
             Content::Inline(_) => &[][..],
             Content::Extents { extents, .. } | Content::Mixed { extents, .. } => extents,
         };
-        extents.iter().filter_map(|extent| Some(extent.source?.blob.id))
+        extents.iter().filter_map(|extent| Some(extent.source.as_ref()?.blob.id))
     }
 }

@@ -15,7 +15,7 @@ use crate::wire::op::{Ancestor, Change, FsOp, NewNode, RenameMode, SetAttr};
 use crate::wire::outcome::Errno;
 use crate::wire::publish::{FinalAttributes, Publish, STAMP_BYTES_MAX};
 use crate::wire::types::{
-    BLOB_BYTES_MAX, FILE_BYTES_MAX, FileKind, InodeId, NAME_BYTES_MAX, NodeRef, SYMLINK_BYTES_MAX,
+    BlobRef, FILE_BYTES_MAX, FileKind, InodeId, NAME_BYTES_MAX, NodeRef, SYMLINK_BYTES_MAX, SourceObject,
 };
 
 /// Most changes of one write.
@@ -132,13 +132,16 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
         FsOp::Policy { change: PolicyChange::Covered(entries), .. } => {
             (entries.len() <= TASKS_MAX).then_some(()).ok_or(Errno::Malformed)
         }
+        FsOp::Policy { change: PolicyChange::Source(change), .. } => {
+            (1..=SourceObject::SOURCE_BYTES_MAX).contains(&change.source.len()).then_some(()).ok_or(Errno::Malformed)
+        }
         FsOp::SetInodeData { node, policy, .. } => {
             policy_regions(&policy.regions)?;
             let has_content = matches!(node.kind, FileKind::File | FileKind::Directory);
             if has_content && usize::from(policy.sync) <= policy.regions.len() { Ok(()) } else { Err(Errno::Invalid) }
         }
         FsOp::Missing { blobs, .. } => {
-            let fits = blobs.len() <= TASKS_MAX && blobs.iter().all(|blob| blob.content_len() <= BLOB_BYTES_MAX);
+            let fits = blobs.len() <= TASKS_MAX && blobs.iter().all(BlobRef::is_valid);
             if fits { Ok(()) } else { Err(Errno::Malformed) }
         }
         FsOp::Replicate { reports, claim, .. } => {
@@ -306,7 +309,8 @@ fn rewrite(Rewrite { blob, places, ranges, .. }: &Rewrite) -> Result<(), Errno> 
         && ranges.iter().all(|range| range.len > 0 && end(range) <= FILE_BYTES_MAX)
         && ranges.is_sorted_by(|one, next| end(one) <= next.offset)
         && (ranges.is_empty() || bytes == u64::from(blob.content_len()))
-        && blob.content_len() <= BLOB_BYTES_MAX
+        && blob.is_valid()
+        && blob.slice().is_none()
         // The regions of the group's policy and of the file's, and the blob's origin.
         && places.len() <= 2 * REGIONS_MAX + 1
         && places.is_sorted_by(|one, next| one < next);
@@ -335,11 +339,7 @@ fn change(change: &Change) -> Result<(), Errno> {
         Change::Blob { source, .. } => {
             let end = u64::from(source.start).checked_add(len);
             let inside = end.is_some_and(|end| end <= u64::from(source.blob.content_len()));
-            if len == 0 || !inside || source.blob.content_len() > BLOB_BYTES_MAX {
-                Err(Errno::Malformed)
-            } else {
-                Ok(())
-            }
+            if len == 0 || !inside || !source.blob.is_valid() { Err(Errno::Malformed) } else { Ok(()) }
         }
         Change::Hole { .. } | Change::Zero { .. } | Change::Allocate { .. } => {
             if len == 0 {

@@ -159,7 +159,7 @@ fn files_only_tail_becomes_a_blob_in_all_moments_and_in_their_restores() {
     let content = ReadOp::Content { ino: files[0].ino, offset: 0, len: 50_000 };
     let blobs = |cluster: &Cluster, op: &ReadOp| match cluster.read(ROOT.home, op) {
         Ok(ReadAnswer::Content { content: Content::Extents { extents, .. }, .. }) => {
-            Vec::from_iter(extents.iter().map(|extent| extent.source.unwrap().blob.id))
+            Vec::from_iter(extents.iter().map(|extent| extent.source.clone().unwrap().blob.id))
         }
         Ok(ReadAnswer::Content { content: Content::Inline(bytes), .. }) if bytes.is_empty() => Vec::new(),
         other => panic!("{other:?}"),

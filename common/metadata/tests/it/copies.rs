@@ -161,7 +161,7 @@ impl World {
         let claim = Some(Claim { bytes_max: blobs * u64::from(BLOB_BYTES), lasts_ms: CLAIM_MS, is_in_target: true });
         let outcome = self.cluster.submit(S, &FsOp::Replicate { home, direction, reports: Vec::new(), claim });
         let Ok(Done::Claimed(tasks)) = outcome else { panic!("{outcome:?}") };
-        self.claimed.extend(tasks.iter().map(|task| (home, direction, *task)));
+        self.claimed.extend(tasks.iter().map(|task| (home, direction, task.clone())));
         tasks
     }
 
@@ -278,7 +278,7 @@ proptest! {
                 Step::Wait(seconds) => world.wait(seconds),
                 Step::Claim(group, direction, blobs) => _ = world.claim(GroupId(group), direction, blobs),
                 Step::Report(which, succeeds) if !world.claimed.is_empty() => {
-                    world.report(world.claimed[which % world.claimed.len()], succeeds);
+                    world.report(world.claimed[which % world.claimed.len()].clone(), succeeds);
                 }
                 Step::Report(..) => {}
             }
@@ -318,19 +318,19 @@ fn a_claim_expires_and_a_failed_copy_steps_aside_for_longer_each_time() {
     let mut world = World::new();
     world.set(HERE, &[1]);
     let (first, second) = (world.write(0, 0, (0, 10)), world.write(1, 0, (0, 10)));
-    let task = world.claim(HERE, EAST, 1)[0];
+    let task = world.claim(HERE, EAST, 1)[0].clone();
     assert_eq!((task.blob.id, world.claim(HERE, EAST, 9)[0].blob.id), (first, second));
-    world.report(world.claimed[1], true);
+    world.report(world.claimed[1].clone(), true);
     world.wait(59);
     assert_eq!(world.claim(HERE, EAST, 9), []);
     world.wait(1);
-    assert_eq!(world.claim(HERE, EAST, 9), [task]);
+    assert_eq!(world.claim(HERE, EAST, 9), std::slice::from_ref(&task));
     for pause in [5, 10, 20] {
-        world.report((HERE, EAST, task), false);
+        world.report((HERE, EAST, task.clone()), false);
         world.wait(pause - 1);
         assert_eq!(world.claim(HERE, EAST, 9), []);
         world.wait(1);
-        assert_eq!(world.claim(HERE, EAST, 9), [task]);
+        assert_eq!(world.claim(HERE, EAST, 9), std::slice::from_ref(&task));
     }
 }
 
@@ -339,7 +339,7 @@ fn a_late_report_does_not_settle_a_later_request() {
     let mut world = World::new();
     world.set(HERE, &[1]);
     world.write(0, 0, (0, 10));
-    let task = world.claim(HERE, EAST, 1)[0];
+    let task = world.claim(HERE, EAST, 1)[0].clone();
     for regions in [&[][..], &[1]] {
         world.set(HERE, regions);
         world.finish_scan(HERE);
@@ -381,7 +381,7 @@ fn a_shared_blob_keeps_the_copies_that_any_of_its_files_wants() {
     let mut world = World::new();
     world.set_file(1, &[1]);
     let blob = world.write(0, 0, (0, 10));
-    let source = world.ranges(0)[0];
+    let source = world.ranges(0)[0].clone();
     world.change(1, Change::Blob { offset: 0, len: 10, source, fresh: false });
     world.set_file(0, &[]);
     world.set(HERE, &[2]);
@@ -397,7 +397,7 @@ fn a_lost_original_is_requested_and_an_earlier_report_does_not_settle_a_loss() {
     let mut world = World::new();
     world.set(HERE, &[1]);
     let blob = world.write(0, 0, (0, 10));
-    let task = world.claim(HERE, EAST, 1)[0];
+    let task = world.claim(HERE, EAST, 1)[0].clone();
     [0, 1, 2].into_iter().for_each(|region| world.lose(region, blob));
     world.report((HERE, EAST, task), true);
     assert_eq!(world.places(HERE, blob), Places { stored: vec![], pending: vec![(0, 1), (1, 2)] });

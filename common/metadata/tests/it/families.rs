@@ -1187,7 +1187,7 @@ mod contents {
         let last = first.last().unwrap();
         let (second, more) = ask(last.offset + last.len, u64::MAX);
         assert_eq!((second.len(), more), (476, false));
-        assert_eq!(ask(15, 10).0, vec![first[1]], "only extents that touch the range are returned");
+        assert_eq!(ask(15, 10).0, vec![first[1].clone()], "only extents that touch the range are returned");
         assert!(ask(10, 10).0.is_empty(), "a hole");
     }
 }

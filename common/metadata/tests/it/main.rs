@@ -14,6 +14,7 @@ mod publish;
 mod registry;
 mod repairs;
 mod room;
+mod sources;
 mod store;
 mod subvolumes;
 mod support;

@@ -10,7 +10,7 @@ const CHILD: &str = "GLOBALFS_TEST_ENDPOINT_CHILD";
 
 fn cloud_bucket(config: BucketConfig) -> CloudBucket {
     CloudBucket {
-        is_foreign: false,
+        contents: Contents::Blobs,
         config,
         shown: "s3://data/eu".to_owned(),
         name: "data".to_owned(),

@@ -26,7 +26,7 @@ impl Stored {
     async fn new(fault: Option<Fault>) -> Stored {
         let ((bucket, faults), (blob, data)) = (memory_bucket("b"), blob(0, 1, LEN as usize));
         faults.next(Operation::Put, [fault]);
-        let stored = Stored { bucket, faults, blob, data };
+        let stored = Stored { bucket, faults, blob: blob.clone(), data };
         stored.store(None).put(blob.id, stored.data.clone()).await.unwrap();
         stored
     }
@@ -120,7 +120,7 @@ async fn object_without_a_table_is_fetched_whole() {
 async fn directory_serves_blocks_until_a_tool_drops_the_table() {
     let (folder, (blob, data)) = (tempfile::tempdir().unwrap(), blob(0, 1, LEN as usize));
     let bucket = Bucket::open(&BucketConfig::new(folder.path().to_str().unwrap())).await.unwrap();
-    let stored = Stored { bucket, faults: Faults::default(), blob, data };
+    let stored = Stored { bucket, faults: Faults::default(), blob: blob.clone(), data };
     stored.store(None).put(blob.id, stored.data.clone()).await.unwrap();
     let path = folder.path().join(blob.id.object_path());
     // Not every file system has extended attributes.

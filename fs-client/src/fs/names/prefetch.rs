@@ -184,7 +184,7 @@ impl Names<'_> {
             let Some(left) = room.checked_sub(u64::from(range.blob.len_bytes)) else { continue };
             room = left;
 
-            let blob = range.blob;
+            let blob = range.blob.clone();
             let is_free = blobs.store.is_free(&blob);
             self.state.prefetcher.are_blobs_free.store(is_free, Ordering::Relaxed);
             if is_free {

@@ -67,7 +67,7 @@ impl Reads<'_> {
         for piece in behind.take_while(|piece| !step.ahead.is_empty() && piece.offset < step.ahead.end) {
             let end = if step.is_sequential { piece.end() } else { piece.end().min(step.ahead.end) };
             if let Source::Blob(range) = &piece.source
-                && let blob = range.blob
+                && let blob = &range.blob
                 && blobs.uploader.pending(blob.id).is_none()
             {
                 let wanted = range.start..range.start + (end - piece.offset) as u32;
@@ -75,8 +75,8 @@ impl Reads<'_> {
                 let is_begun = piece.offset == step.ahead.start && piece.offset > read.end && range.start > 0;
                 let may_preload = read.start >= PRELOAD_OFFSET_MIN && piece.offset >= read.end && range.start == 0;
                 let prefetch = || match step.is_sequential && !is_begun {
-                    true => store.prefetch(&blob) && (!may_preload || store.preload(&blob)),
-                    false => store.prefetch_range(&blob, Span::new(blob, wanted).stored),
+                    true => store.prefetch(blob) && (!may_preload || store.preload(blob)),
+                    false => store.prefetch_range(blob, Span::new(blob.clone(), wanted).stored),
                 };
                 if store.is_busy() || !prefetch() {
                     break;
@@ -195,7 +195,7 @@ impl Reads<'_> {
 
 fn blob_of(piece: &Piece) -> Option<BlobRef> {
     match &piece.source {
-        Source::Blob(range) => Some(range.blob),
+        Source::Blob(range) => Some(range.blob.clone()),
         Source::Inline(_) | Source::Zeros => None,
     }
 }

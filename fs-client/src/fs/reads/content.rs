@@ -298,7 +298,7 @@ impl<'a> Reads<'a> {
         }
         // A blob that was diverted to another region's bucket has another name there. Uncommitted data still have the
         // name under which it was submitted.
-        let blob = BlobRef { id: blobs.uploader.stored_as(range.blob.id), ..range.blob };
+        let blob = BlobRef { id: blobs.uploader.stored_as(range.blob.id), ..range.blob.clone() };
         let since = waiting::since();
         let getting = match access {
             Access::Sequential => Either::Left(blobs.store.get(&blob, wanted)),
@@ -374,7 +374,7 @@ impl FailedFetches {
 
 fn span_of(range: &BlobRange, len: u64) -> Span {
     // Pieces lie within their blobs.
-    Span::new(range.blob, range.start..range.start + len as u32)
+    Span::new(range.blob.clone(), range.start..range.start + len as u32)
 }
 
 /// The piece that answers all of `from..to` alone, if one does.

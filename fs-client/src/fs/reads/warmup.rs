@@ -30,7 +30,7 @@ impl Reads<'_> {
                 break;
             }
             if let Source::Blob(range) = &piece.source {
-                *blobs.entry(range.blob).or_default() += piece.len;
+                *blobs.entry(range.blob.clone()).or_default() += piece.len;
             }
         }
         let mut warmed = Warmed { next: (offset < next && next < map.attr.size).then_some(next), ..Warmed::default() };

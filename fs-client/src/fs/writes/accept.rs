@@ -187,7 +187,7 @@ impl Writes<'_> {
 
             // Writers went on meanwhile, and may have overwritten the whole chunk. Its blob is then deleted.
             let unused = self.with_state(file, |state| {
-                let blob = submitted.as_ref().map(|blob| BlobRange::from(*blob));
+                let blob = submitted.as_ref().map(|blob| BlobRange::from(blob.clone()));
                 if let Ok(blob) = &blob {
                     state.note_upload(blob.blob.id);
                 }

@@ -59,7 +59,7 @@ impl Segment {
             Data::Frozen { chunk, start, bytes } => {
                 Data::Frozen { chunk: *chunk, start: start + skip as u32, bytes: bytes.slice(skip..end) }
             }
-            Data::Blob(range) => Data::Blob(BlobRange { start: range.start + skip as u32, ..*range }),
+            Data::Blob(range) => Data::Blob(BlobRange { start: range.start + skip as u32, ..range.clone() }),
         };
         Segment { offset: from, len: to - from, data }
     }
@@ -198,7 +198,7 @@ impl WriteBuffer {
             if let Data::Frozen { chunk: frozen, start, .. } = &segment.data
                 && *frozen == chunk
             {
-                segment.data = Data::Blob(BlobRange { start: blob.start + start, ..blob });
+                segment.data = Data::Blob(BlobRange { start: blob.start + start, ..blob.clone() });
                 found = true;
             }
         }
@@ -304,7 +304,7 @@ impl WriteBuffer {
                 Data::Memory(bytes) => Overlay::Bytes(start, Bytes::copy_from_slice(&bytes[skip..stop])),
                 Data::Frozen { bytes, .. } => Overlay::Bytes(start, bytes.slice(skip..stop)),
                 Data::Blob(range) => {
-                    Overlay::Blob(start, end - start, BlobRange { start: range.start + skip as u32, ..*range })
+                    Overlay::Blob(start, end - start, BlobRange { start: range.start + skip as u32, ..range.clone() })
                 }
             });
         }

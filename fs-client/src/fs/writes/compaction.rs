@@ -206,7 +206,7 @@ async fn gather(fs: &Fs, store: &BlobStore, batch: &Batch) -> Result<Bytes> {
         match &piece.source {
             Source::Blob(range) => {
                 let in_blob = range.start..range.start.saturating_add(piece.len as u32);
-                wanted.entry(range.blob).or_default().push((in_blob, at));
+                wanted.entry(range.blob.clone()).or_default().push((in_blob, at));
             }
             Source::Inline(bytes) if bytes.len() as u64 == piece.len => {
                 data[at..][..bytes.len()].copy_from_slice(bytes)

@@ -272,7 +272,7 @@ impl Writes<'_> {
         let mut late: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (blob, holders) in blobs {
             let is_own = blob.id.writer == self.fs.session().0 || !Safeguard::ForeignBlobs.is_on();
-            late.entry(need(store, policy, blob.id, holders, is_own)).or_default().push(*blob);
+            late.entry(need(store, policy, blob, holders, is_own)).or_default().push(blob.clone());
         }
         late.retain(|need, _| need.count > 0);
         late
@@ -312,7 +312,7 @@ impl Writes<'_> {
         for (blob, holders) in blobs.iter().filter(|_| self.fs.tenancy.is_none()) {
             for (region, _) in holders.iter().filter(|(_, put)| put.is_some_and(|put| put.elapsed() < REPORTED_AGE_MAX))
             {
-                made.entry(*region).or_default().push(*blob);
+                made.entry(*region).or_default().push(blob.clone());
             }
         }
         for (target, blobs) in made {
@@ -344,7 +344,7 @@ impl Writes<'_> {
                 part.iter()
                     .zip(&places)
                     .filter(|(_, places)| places.as_ref().is_some_and(is_missing))
-                    .map(|(blob, _)| *blob),
+                    .map(|(blob, _)| blob.clone()),
             );
             let tasks = pending_tasks(part, places, target);
             let copy = |blob: BlobRef| async move { store.copy(&blob, target, false).await };
@@ -402,7 +402,7 @@ impl Writes<'_> {
 /// Those of the blobs whose copy in a region is pending, each with the number of its task.
 fn pending_tasks(blobs: &[BlobRef], places: Vec<Option<Places>>, target: Region) -> Vec<(BlobRef, u64)> {
     let task = |(blob, places): (&BlobRef, Option<Places>)| {
-        Some((*blob, places?.pending.into_iter().find(|(region, _)| *region == target.0)?.1))
+        Some((blob.clone(), places?.pending.into_iter().find(|(region, _)| *region == target.0)?.1))
     };
     blobs.iter().zip(places).filter_map(task).collect()
 }
@@ -457,7 +457,7 @@ impl Unsynced {
         self.committed += 1;
         self.record();
         self.blobs.extend(op.changes().iter().filter_map(|change| match change {
-            Change::Blob { source, .. } => Some((source.blob, self.early.holders(&source.blob))),
+            Change::Blob { source, .. } => Some((source.blob.clone(), self.early.holders(&source.blob))),
             _ => None,
         }));
     }

@@ -19,7 +19,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use metadata::wire::copies::{InodePolicy, TASKS_MAX};
 use metadata::wire::op::Change;
-use metadata::wire::types::{BlobId, NodeRef};
+use metadata::wire::types::NodeRef;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
@@ -60,7 +60,7 @@ impl EarlyCopies {
 /// extent.
 fn named_blobs(changes: &[Change]) -> BTreeMap<BlobRef, bool> {
     let named = |change: &Change| match change {
-        Change::Blob { source, fresh, .. } => Some((source.blob, *fresh)),
+        Change::Blob { source, fresh, .. } => Some((source.blob.clone(), *fresh)),
         _ => None,
     };
     changes.iter().filter_map(named).collect()
@@ -76,12 +76,14 @@ pub(super) fn with_buckets<T>(store: &BlobStore, decide: impl FnOnce(Buckets<'_>
 pub(super) fn need(
     store: &BlobStore,
     policy: &InodePolicy,
-    blob: BlobId,
+    blob: &BlobRef,
     holders: &Holders,
     is_new: bool,
 ) -> Need<u16> {
-    let holders: Vec<u16> = holders.keys().copied().chain([blob.origin]).collect();
-    with_buckets(store, |buckets| blob_need(policy, buckets, &holders, is_new))
+    // No writer has put an imported slice anywhere, not even into its origin's bucket.
+    let was_written = blob.slice().is_none();
+    let holders: Vec<u16> = holders.keys().copied().chain(was_written.then_some(blob.id.origin)).collect();
+    with_buckets(store, |buckets| blob_need(policy, buckets, &holders, is_new && was_written))
 }
 
 impl<'a> Writes<'a> {
@@ -107,21 +109,22 @@ impl<'a> Writes<'a> {
 
     /// Gives the copies of a blob that was just submitted their head start, if there is memory for it.
     pub(super) fn start_copies(self, file: &OpenFile, blob: &BlobRef, data: Bytes) {
-        let (node, blob) = (self.policy_holder(file), *blob);
+        let node = self.policy_holder(file);
         if self.may_wait_for_copies(node.ino) == Some(false) {
             return;
         }
         let Ok(room) = self.state.head_starts.clone().try_acquire_many_owned(blob.len_bytes) else { return };
         let fs = self.fs.clone();
+        let copied_blob = blob.clone();
         let task = tokio::spawn(async move {
             let (_room, writes, mut holders) = (room, fs.writes(), Holders::new());
             let copied = match writes.sync_policy(node).await {
-                Ok(Some(policy)) => writes.spread(&policy, (blob, true), Some(data), &mut holders).await,
+                Ok(Some(policy)) => writes.spread(&policy, (copied_blob, true), Some(data), &mut holders).await,
                 other => other.map(drop).map_err(Error::from),
             };
             (holders, copied)
         });
-        file.unsynced.lock().early.head_starts.insert(blob, task);
+        file.unsynced.lock().early.head_starts.insert(blob.clone(), task);
     }
 
     /// Returns when an update of the file may name the blobs of these changes.
@@ -133,12 +136,13 @@ impl<'a> Writes<'a> {
             let Some(policy) = &policy else { return Ok(()) };
 
             // A shared blob may have copies already, which its group knows.
-            let shared: Vec<BlobRef> = named.iter().filter(|(_, is_new)| !**is_new).map(|(blob, _)| *blob).collect();
+            let shared: Vec<BlobRef> =
+                named.iter().filter(|(_, is_new)| !**is_new).map(|(blob, _)| blob.clone()).collect();
             for part in shared.chunks(TASKS_MAX) {
                 let places = self.places(node.home, part.iter().map(|blob| blob.id).collect()).await?;
                 for (blob, places) in part.iter().zip(places) {
                     let stored = places.unwrap_or_default().stored.into_iter().map(|region| (region, None));
-                    file.unsynced.lock().early.holders.insert(*blob, stored.collect());
+                    file.unsynced.lock().early.holders.insert(blob.clone(), stored.collect());
                 }
             }
 
@@ -165,7 +169,7 @@ impl<'a> Writes<'a> {
             }
         }
         if copied.is_ok() {
-            copied = self.spread(policy, blob, None, &mut holders).await;
+            copied = self.spread(policy, blob.clone(), None, &mut holders).await;
         }
         file.unsynced.lock().early.holders.insert(blob.0, holders);
         copied
@@ -184,7 +188,7 @@ impl<'a> Writes<'a> {
     {
         Box::pin(async move {
             let blobs = self.fs.blobs.as_ref().ok_or(Errno::EIO)?;
-            let (need, object) = (need(&blobs.store, policy, blob.id, holders, is_new), &blob);
+            let (need, object) = (need(&blobs.store, policy, &blob, holders, is_new), &blob);
             let (data, holders) = (&data.or_else(|| blobs.uploader.pending(object.id)), &Mutex::new(holders));
             let put = |target: u16| async move {
                 blobs.store.put_copy(object, data.clone(), Region(target)).await?;

@@ -454,7 +454,7 @@ impl<'a> Writes<'a> {
     async fn reload_collected(self, delivery: &mut Delivery, gone: BlobId) -> Result<(), Failure> {
         for at in 0..delivery.segments.len() {
             let segment = &delivery.segments[at];
-            let Data::Blob(range) = segment.data else { continue };
+            let Data::Blob(range) = segment.data.clone() else { continue };
             if range.blob.id.writer != gone.writer || range.blob.id.sequence > gone.sequence {
                 continue;
             }
@@ -666,7 +666,7 @@ async fn submit_pack<F: Future<Output = datastore::Result<BlobRef>>>(
     let mut start = 0;
     for at in packed.drain(..) {
         let segment = &mut segments[at];
-        segment.data = Data::Blob(BlobRange { blob, start });
+        segment.data = Data::Blob(BlobRange { blob: blob.clone(), start });
         // Packs are never longer than a blob.
         start += segment.len as u32;
     }
@@ -687,7 +687,7 @@ fn inline_changes(segments: &[Segment], change: impl Fn(u64, Bytes) -> Change) -
 fn blob_change(segment: &Segment) -> Option<Change> {
     match &segment.data {
         Data::Blob(range) => {
-            Some(Change::Blob { offset: segment.offset, len: segment.len, source: *range, fresh: true })
+            Some(Change::Blob { offset: segment.offset, len: segment.len, source: range.clone(), fresh: true })
         }
         Data::Memory(_) | Data::Frozen { .. } => None,
     }

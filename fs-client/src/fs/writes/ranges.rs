@@ -150,14 +150,15 @@ impl Writes<'_> {
                 changes.push(Change::Hole { offset: to + (at - from), len: piece.offset - at });
             }
             let offset = to + (piece.offset - from);
+            at = piece.end();
             changes.push(match piece.source {
-                Source::Blob(source) if may_share(source.blob.id.label()) => {
+                // A full slice whose source is hidden from a tenant is too long for a plain blob.
+                Source::Blob(source) if may_share(source.blob.id.label()) && source.blob.is_valid() => {
                     Change::Blob { offset, len: piece.len, source, fresh: false }
                 }
                 Source::Zeros => Change::Zero { offset, len: piece.len },
                 Source::Blob(_) | Source::Inline(_) => return None,
             });
-            at = piece.end();
         }
         if at < end {
             changes.push(Change::Hole { offset: to + (at - from), len: end - at });

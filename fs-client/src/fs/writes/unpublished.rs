@@ -251,7 +251,7 @@ impl Unpublished {
             _ if len <= self.fs.limits.inline_bytes_max.into() => (vec![Change::Inline { offset: 0, bytes }], None),
             _ => {
                 let source = self.upload(parent, bytes, &mut holders).await?;
-                (vec![Change::Blob { offset: 0, len, source, fresh: true }], Some(source))
+                (vec![Change::Blob { offset: 0, len, source: source.clone(), fresh: true }], Some(source))
             }
         };
         let NewEntry { mode, umask, uid, gid, .. } = self.entry;
@@ -279,18 +279,18 @@ impl Unpublished {
             Ok(blob) => blob,
             Err(error) => return writes.note_bucket(Err(error)),
         };
-        let mut blob = submitted;
+        let mut blob = submitted.clone();
         let uploaded = async {
             let mut copied = Ok(());
             if let Some(policy) = &policy {
-                copied = writes.spread(policy, (blob, true), Some(bytes.clone()), holders).await;
+                copied = writes.spread(policy, (blob.clone(), true), Some(bytes.clone()), holders).await;
             }
             writes.note_bucket(uploader.flush(&[id]).await)?;
             blob.id = uploader.stored_as(id);
             // A blob that was diverted to another region's bucket has another name, so its copies are made again.
             if let Some(policy) = policy.as_ref().filter(|_| blob != submitted) {
                 holders.clear();
-                copied = writes.spread(policy, (blob, true), Some(bytes), holders).await;
+                copied = writes.spread(policy, (blob.clone(), true), Some(bytes), holders).await;
             }
             copied.map_err(|error| log_errno(&error))
         };

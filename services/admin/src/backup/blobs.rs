@@ -62,8 +62,9 @@ impl Joined {
                 let len = u64::from(blob.len_bytes);
                 self.sound = self.objects.iter().any(|object| object.1 == len).then_some(len).or(self.sound);
                 for region in regions {
-                    if !self.objects.contains(&(region, len)) && !self.missing.contains(&(region, group, blob)) {
-                        self.missing.push((region, group, blob));
+                    if !self.objects.contains(&(region, len)) && !self.missing.contains(&(region, group, blob.clone()))
+                    {
+                        self.missing.push((region, group, blob.clone()));
                     }
                 }
             }

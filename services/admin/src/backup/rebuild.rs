@@ -78,6 +78,9 @@ pub struct Findings {
     pub common_snapshot: Option<String>,
     /// For each region, the number of blobs that its bucket lacks and that the restored cluster copies from others.
     pub queued_copies: BTreeMap<String, u64>,
+    /// For each source that the restored files still need, the bytes that were not adopted. No backup has those.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub needed_sources: BTreeMap<String, u64>,
 }
 
 /// One group of a restored state.
@@ -335,6 +338,13 @@ async fn check(
     )?;
     findings.losses.extend(problems);
     findings.queued_copies = queued.into_iter().map(|(region, count)| (region_name(cluster, region), count)).collect();
+
+    for state in states.values() {
+        let known = metadata::rows::sources::all(state).map_err(scratch_failure)?;
+        for (name, source) in known.into_iter().filter(|(_, source)| source.slices > 0) {
+            *findings.needed_sources.entry(name).or_default() += source.bytes;
+        }
+    }
     Ok(())
 }
 

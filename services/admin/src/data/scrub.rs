@@ -11,6 +11,7 @@ use metadata::wire::registry::CommandKind;
 use metadata::wire::types::BlobId;
 
 use crate::operator::Operator;
+use crate::source::{self, LostSlice};
 use crate::unfinished::Unfinished;
 use crate::usage;
 
@@ -67,8 +68,13 @@ pub async fn run<'a>(
                 *shard = findings.next_shard.min(SHARDS - 1).to_string();
             }
         };
-        let done = command.run(scrub.run(&mut findings, note)).await;
+        let mut done = command.run(scrub.run(&mut findings, note)).await;
         drop(scrub);
+        if done.is_ok() && !trims {
+            let checked = source::check(operator, client_options, Some(region.number)).await;
+            done = checked.and_then(|checked| add_lost_slices(checked, &mut findings));
+        }
+
         let problem = match done {
             Err(failure) if failure.kind == ErrorKind::Conflict => return Err(failure),
             done => done.err().map(|failure| failure.message()),
@@ -77,6 +83,18 @@ pub async fn run<'a>(
     }
     name_files(operator, client_options, &mut all).await;
     Ok(all)
+}
+
+/// Counts a slice whose object has changed as a lost original. Fails if some could not be checked.
+fn add_lost_slices(checked: source::Checked, findings: &mut Findings) -> Result {
+    let finding = |lost: LostSlice| Finding { blob: lost.blob.to_string(), kind: "lost".into(), files: Vec::new() };
+    findings.lost += checked.lost;
+    findings.named.extend(checked.named.into_iter().map(finding));
+
+    let Some(unchecked) = checked.unchecked.first() else { return Ok(()) };
+    // A repetition must have a shard to resume at.
+    findings.next_shard = SHARDS - 1;
+    Err(Failure::new(ErrorKind::Unavailable, format!("cannot check {unchecked}")))
 }
 
 /// Adds to each finding the paths of the files that use its blob.

@@ -6,6 +6,7 @@ mod online;
 mod rebuild;
 mod report;
 mod scan;
+mod sources;
 mod states;
 pub mod tree;
 

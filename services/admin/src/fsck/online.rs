@@ -26,7 +26,7 @@ use tokio::sync::Semaphore;
 
 use super::report::{Problem, Report, ScanResult};
 use super::scan::Scan;
-use super::{buckets, tree};
+use super::{buckets, sources, tree};
 use crate::operator::Operator;
 
 /// A violation that this many scans have found is reported even without a consistent cut.
@@ -70,6 +70,8 @@ pub fn check_online(cluster: &Cluster, region: Option<&str>, plan: Plan, progres
     runtime.block_on(connect::with_client(cluster, &client_options, async |client| {
         let check = Check { cluster, client_options: &client_options, plan, client, progress };
         check.run(&mut report).await?;
+        let operator = Operator { cluster, client, timeout: plan.timeout, progress };
+        sources::check(&operator, &client_options, &mut report).await?;
         check.repair(&mut report, handle).await
     }))?;
     if cluster.is_topology_unknown {

@@ -20,6 +20,7 @@ use metadata::wire::operate::{GarbagePosition, Leftovers, Operated, Operation, R
 use metadata::wire::protocol::Reply;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::registry::CommandKind;
+use metadata::wire::sources::SourceState;
 use metadata::wire::types::{BlobId, InodeId};
 use metadata::wire::validate::BATCH_MAX;
 use multicast::Moment;
@@ -54,6 +55,10 @@ pub async fn run(
     let purge = Purge { operator, until: Instant::now() + operator.timeout };
     purge.check_nodes().await?;
     purge.check_window(before).await?;
+    for entry in operator.cluster.sources.values().filter(|entry| entry.state != SourceState::Removed) {
+        let url = &entry.bucket.url;
+        operator.progress.warn(format!("a purge leaves the objects in {url} and its keys, also for imported files"));
+    }
 
     let time =
         before.map(|second| fs_client::bookmark::format_time(i64::from(second) * 1_000_000_000)).unwrap_or_default();

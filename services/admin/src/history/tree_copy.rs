@@ -385,7 +385,7 @@ impl<'a> TreeCopy<'a> {
         };
         // Preallocated space may reach beyond the end.
         let shared =
-            extents.iter().map(|extent| Extent { len: extent.len.min(size - extent.offset), ..*extent }.into());
+            extents.iter().map(|extent| Extent { len: extent.len.min(size - extent.offset), ..extent.clone() }.into());
         let changes: Vec<Change> =
             shared.chain(inline.into_iter().map(|(offset, bytes)| Change::Inline { offset, bytes })).collect();
         let next = more.then(|| end_of(&changes));

@@ -244,6 +244,11 @@ async fn assess_with<'a>(
                 past = Some(since..until);
                 Ok(())
             }
+            // No region's loss affects a source.
+            ScanFact::Held { blob, places, .. } if places.is_only_in_source(&blob) => {
+                past = None;
+                Ok(())
+            }
             ScanFact::Held { ino, blob, places } => {
                 let regions = Vec::from_iter(places.stored.iter().copied().filter(|region| !gone.contains(region)));
                 let reliance = Reliance { blob, file: ino, span: past.take(), regions };

@@ -103,12 +103,12 @@ impl<'a> SaveDirectory<'a> {
     }
 
     async fn read(&self, range: &BlobRange, len: u32) -> anyhow::Result<Bytes> {
-        let blob = range.blob;
+        let blob = range.blob.clone();
         let wanted = range.start..range.start.saturating_add(len);
         if !blob.is_encrypted() {
             return Ok(self.store.get(&blob, wanted).await?);
         }
-        let frames = Frames::of(blob, wanted);
+        let frames = Frames::of(blob.clone(), wanted);
         let stored = self.store.get(&blob, frames.stored()).await?;
         let (master, generation) = frames.version(&stored)?;
         let secret =

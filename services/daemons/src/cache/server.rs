@@ -224,7 +224,8 @@ impl Server {
             Role::Tenant => match codec::decode::<TenantRequest>(VERSION, &frame, REQUEST_BYTES_MAX) {
                 Ok(asked) => {
                     let turn = self.progress.follow(self.tenants.admit(&peer.name, &asked));
-                    (Ok(asked.request), report_progress(&connection, &sender, turn).await)
+                    let turn = report_progress(&connection, &sender, turn).await;
+                    (Ok(asked.request), turn)
                 }
                 Err(error) => (Err(error), Ok(None)),
             },
@@ -249,8 +250,10 @@ impl Server {
                     .copy(blob, target, is_sent.then_some(&sender), &mut receiver)
                     .await
                     .unwrap_or_else(Reply::Refused),
-                (.., Role::Tenant) => self.answer(request).await.unwrap_or_else(|error| Reply::Refused(error.into())),
-                _ => self.answer(request).await.unwrap_or_else(|error| Reply::Failed(error.to_string())),
+                (_, request, Role::Tenant) => {
+                    self.answer(request).await.unwrap_or_else(|error| Reply::Refused(error.into()))
+                }
+                (_, request, _) => self.answer(request).await.unwrap_or_else(|error| Reply::Failed(error.to_string())),
             }
         };
         let reply = report_progress(&connection, &sender, self.progress.record(answer)).await;
@@ -284,7 +287,7 @@ impl Server {
             return Err(RelayError::Unavailable(format!("{target} is unknown, lost or being removed")));
         }
         let data = match sender {
-            Some(sender) => Some(receive_blob(blob, sender, receiver).await?),
+            Some(sender) => Some(receive_blob(blob.clone(), sender, receiver).await?),
             None => None,
         };
         tokio::select! {

@@ -102,7 +102,7 @@ impl Losses<'_> {
     }
 
     /// Lists groups for the user: by their top directories if those are known, or else by their names.
-    fn name<'g>(&self, groups: impl IntoIterator<Item = &'g GroupId>) -> String {
+    pub(super) fn name<'g>(&self, groups: impl IntoIterator<Item = &'g GroupId>) -> String {
         let of_group = |id: &GroupId| {
             self.places.get(id).cloned().unwrap_or_else(|| vec![format!("group {}", self.cluster.group_name(*id))])
         };

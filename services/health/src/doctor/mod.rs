@@ -18,6 +18,7 @@ use futures::future::join_all;
 use maintenance::bucket_watch::sample;
 use maintenance_core::promise::BucketHealth;
 use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::sources::SourceUse;
 use multicast::ids::GroupId;
 use serde::Serialize;
 use tokio::time::timeout;
@@ -25,6 +26,7 @@ use tokio::time::timeout;
 use self::losses::Losses;
 use crate::names::region_name;
 use crate::promises::{self, Assessment, Remedy, UnfinishedCommand, Verdict, some_of};
+use crate::sources::{Dependence, SourceReport};
 use crate::status::{self, GroupView, NodeReport, alarms, backup, certificates, clocks, links};
 
 /// The limit for each query, so that a silent node or group does not hold up the report.
@@ -107,8 +109,10 @@ pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result
         backup::lost_checkpoints(cluster, progress.as_ref()).await.into_iter().next()
     };
 
-    let (nodes, samples, places, history, gap) =
-        tokio::join!(asking, drawing, places(client), of_history(client), listing);
+    let importing = Dependence::ask(client, cluster, READ_TIMEOUT, false);
+
+    let (nodes, samples, places, history, gap, dependence) =
+        tokio::join!(asking, drawing, places(client), of_history(client), listing, importing);
     if nodes.iter().all(|node| node.answer.is_err()) {
         let problem = "no node answers: check that the nodes run, and that UDP reaches their ports from this machine";
         return Err(Failure::new(ErrorKind::Unavailable, problem));
@@ -130,6 +134,7 @@ pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result
 
     let mut points = of_promises(cluster, &assessment);
     points.extend(losses.points());
+    points.extend(dependence.reports(cluster).iter().map(|source| of_source(source, &dependence, &losses)));
     points.extend([of_backup(cluster, &groups, gap), history]);
     points.extend(of_machines(cluster, &nodes, &groups, &assessment));
     Ok(Report {
@@ -184,6 +189,30 @@ fn of_promises(cluster: &Cluster, assessment: &Assessment<'_>) -> Vec<Point> {
         points.push(Point::good(TOPIC, "none were made with `data set` or `place set --survive`"));
     }
     points
+}
+
+/// What the loss of a source's objects would cost. Neither snapshots nor the backup protect against it.
+fn of_source(source: &SourceReport, dependence: &Dependence, losses: &Losses<'_>) -> Point {
+    const TOPIC: &str = "If a source changes";
+    let name = plain(&source.name);
+    let Some(url) = source.url.as_deref().map(plain) else {
+        let what = format!("{} cannot be read, because the cluster has lost source {name}", source.describe_need());
+        return Point::concern(TOPIC, (true, what, Remedy::advice("Repeat its `globalfs import`.")));
+    };
+
+    if source.is_needed() {
+        let needs_source =
+            |known: &BTreeMap<String, SourceUse>| known.get(&source.name).is_some_and(SourceUse::is_needed);
+        let groups = dependence.by_group.iter().filter(|(_, known)| needs_source(known));
+        let places = losses.name(groups.map(|(group, _)| group));
+        let what = format!("imported files in {places} and their snapshots need {url}: {}", source.describe_need());
+        return Point::warning(TOPIC, what, Remedy::command(&["source", "adopt", &source.name]));
+    }
+    if !dependence.silent_groups.is_empty() {
+        let what = format!("it is unknown whether group {} needs {url}", some_of(dependence.silent_groups.clone()));
+        return Point::warning(TOPIC, what, Remedy::advice("Start the nodes that are down."));
+    }
+    Point::good(TOPIC, format!("nothing needs {url}"))
 }
 
 /// Whether the backup could restore the files after the loss of all servers. `gap` describes a checkpoint that the

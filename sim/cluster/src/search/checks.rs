@@ -276,6 +276,6 @@ async fn origin_of(client: &Client, path: String) -> Option<usize> {
     let node = client.stat(&path).await.ok()?.node();
     let answer = client.query(node.home, ReadOp::Layout { ino: node.ino, offset: 0 }).await;
     let Ok(Ok(ReadAnswer::Layout(layout))) = answer else { return None };
-    let Source::Blob(range) = layout.pieces.first()?.source else { return None };
+    let Source::Blob(range) = &layout.pieces.first()?.source else { return None };
     Some(range.blob.id.origin.into())
 }

@@ -210,8 +210,8 @@ impl Namespace<'_> {
         // This group now owes the copies that its own data policy and the file's ask for.
         let policy = self.inode_policy(&attr)?;
         for (_, extent) in &bundle.extents {
-            if let Source::Blob(range) = extent.source {
-                self.want_copies(range.blob, &policy, Reference::Arrived)?;
+            if let Source::Blob(range) = &extent.source {
+                self.want_copies(&range.blob, &policy, Reference::Arrived)?;
             }
         }
         if attr.kind == FileKind::Directory {

@@ -99,7 +99,7 @@ impl Namespace<'_> {
             let live = references::live(self.store, blob.id)?;
             // Only if no other file uses the blob does this file's policy alone decide on its copies.
             if live == pieces {
-                self.unpin_unwanted(blob, &file.attr)?;
+                self.unpin_unwanted(&blob, &file.attr)?;
             }
             // As a compactor does, this takes the other pieces to be as long as these.
             let used = bytes.saturating_mul(live) / pieces;

@@ -50,6 +50,7 @@ impl Namespace<'_> {
                     self.remove(&keys::numbered(kind, number))?;
                 }
             }
+            self.forget_slice(blob)?;
             self.retire(blob)?;
         }
         Ok(Done::Nothing)

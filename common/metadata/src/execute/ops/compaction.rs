@@ -182,8 +182,8 @@ impl Namespace<'_> {
             && self.respects_origin(rewrite, known_origin)?
             && wanted.iter().chain([&blob.id.origin]).all(|region| places.contains(region))
         {
-            let whole = BlobRange::from(*blob);
-            moved = self.unchanged_parts(node.ino, ranges, whole)?;
+            let whole = BlobRange::from(blob.clone());
+            moved = self.unchanged_parts(node.ino, ranges, &whole)?;
         }
         let Some(row) = row.filter(|_| !moved.is_empty()) else {
             // Adding no reference to a new blob makes it garbage.
@@ -218,11 +218,11 @@ impl Namespace<'_> {
     }
 
     /// The parts of `ranges` that still have their bytes, as pieces of the new blob. Neighbours are joined.
-    fn unchanged_parts(&self, ino: InodeId, ranges: &[MovedRange], blob: BlobRange) -> Result<Vec<Piece>, Error> {
+    fn unchanged_parts(&self, ino: InodeId, ranges: &[MovedRange], blob: &BlobRange) -> Result<Vec<Piece>, Error> {
         let (mut parts, mut start): (Vec<Piece>, u32) = (Vec::new(), 0);
         for range in ranges {
             let end = range.offset + u64::from(range.len);
-            let new = Piece { start: range.offset, end, source: Source::Blob(BlobRange { start, ..blob }) };
+            let new = Piece { start: range.offset, end, source: Source::Blob(BlobRange { start, ..blob.clone() }) };
             start += range.len;
             let present = pieces_from(self.store, ino, range.offset, PIECES_PER_RANGE_MAX)?;
             for old in present.iter().filter(|old| old.start < end && has_bytes_of(old, range)) {

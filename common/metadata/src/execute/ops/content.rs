@@ -15,7 +15,7 @@ use crate::rows::pieces::{Piece, pieces_from, pieces_of};
 use crate::rows::{self, BlobRow, keys};
 use crate::wire::compaction::{SHORT_BYTES, Wear};
 use crate::wire::subvolume::Amount;
-use crate::wire::types::{BlobId, BlobRange};
+use crate::wire::types::{BlobId, BlobRef};
 use crate::wire::values::{ExtentRow, InodeRow, Source};
 
 /// Pieces that are read together.
@@ -35,7 +35,7 @@ pub(crate) struct FileEdit<'n, 's> {
     references: BTreeMap<BlobId, i64>,
     /// The blobs of new pieces, whose copies `finish` requests. Even the remainder of a cut piece counts: its new key
     /// may lie in the part that the scan for a changed policy has passed.
-    added: BTreeMap<BlobId, BlobRange>,
+    added: BTreeMap<BlobId, BlobRef>,
     /// The bytes of each blob that the file has lost, less those that it has gained.
     lost_bytes: BTreeMap<BlobId, i64>,
     changes: PieceChanges,
@@ -215,8 +215,8 @@ impl<'n, 's> FileEdit<'n, 's> {
             if self.added.is_empty() { Default::default() } else { self.namespace.inode_policy(&self.row.attr)? };
         for (blob, change) in &self.references {
             let is_referenced = self.namespace.add_references(*blob, *change, false)? > 0;
-            if let Some(range) = self.added.get(blob).filter(|_| is_referenced) {
-                self.namespace.want_copies(range.blob, &policy, Reference::Written)?;
+            if let Some(added) = self.added.get(blob).filter(|_| is_referenced) {
+                self.namespace.want_copies(added, &policy, Reference::Written)?;
             }
             // Lost bytes are wasted only in a blob that stays.
             if let Some(lost) = self.lost_bytes.get(blob).filter(|_| is_referenced) {
@@ -242,7 +242,7 @@ impl<'n, 's> FileEdit<'n, 's> {
             Source::Zero => {}
             Source::Blob(range) => {
                 *self.references.entry(range.blob.id).or_default() += 1;
-                self.added.insert(range.blob.id, *range);
+                self.added.insert(range.blob.id, range.blob.clone());
                 // A piece is no longer than its blob, so the cast is exact.
                 self.lost_bytes.entry(range.blob.id).and_modify(|lost| *lost -= len as i64);
             }
@@ -302,6 +302,7 @@ impl Namespace<'_> {
                 self.put_counters(&counters)?;
                 self.put(keys::numbered(kind, counters.garbage_last), rows::encode(&blob))?;
                 self.forget_copies(blob)?;
+                self.release_slice(blob, row.beyond || beyond)?;
             }
             Some(_) | None => {}
         }

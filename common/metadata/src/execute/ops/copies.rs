@@ -28,6 +28,7 @@ use crate::wire::copies::{
 };
 use crate::wire::op::XattrCondition;
 use crate::wire::outcome::Done;
+use crate::wire::sources::SourceState;
 use crate::wire::suspension::{GroupSuspensions, Suspensions};
 use crate::wire::types::{Attr, BlobId, BlobRef, InodeId, NodeRef, TimeNs};
 use crate::wire::values::{ExtentRow, Source};
@@ -75,11 +76,16 @@ impl Namespace<'_> {
         // A new group must stay without a policy row, or it would not inherit the root's policy.
         let has_blobs = !self.store.scan(&[keys::BLOB], &[keys::BLOB], 1)?.is_empty();
         if has_blobs && before.0.values().chain(regions.0.values()).any(Option::is_some) {
-            let policy = copies::policy(self.store)?.unwrap_or_default();
-            self.put(keys::policy(), rows::encode(&Policy { unscanned: Some((InodeId(0), 0)), ..policy }))?;
-            self.apply_policy_to_history()?;
+            self.rescan_for_copies()?;
         }
         Ok(Done::Nothing)
+    }
+
+    /// Has ticks go through all present and past extents again, although the policy is the same.
+    pub(super) fn rescan_for_copies(&mut self) -> Result<(), Error> {
+        let policy = copies::policy(self.store)?.unwrap_or_default();
+        self.put(keys::policy(), rows::encode(&Policy { unscanned: Some((InodeId(0), 0)), ..policy }))?;
+        self.apply_policy_to_history()
     }
 
     /// Applies a changed policy to some more extents. Those that are written meanwhile follow it by themselves.
@@ -101,7 +107,7 @@ impl Namespace<'_> {
                 let ino = keys::number_at(&key, 1).map(InodeId).filter(|_| has_substitutes);
                 let file = ino.map(|ino| self.inode(ino)).transpose()?.flatten();
                 let own = file.map(|file| self.inode_policy(&file.attr)).transpose()?.unwrap_or_default();
-                self.want_copies(range.blob, &own, Reference::Scanned)?;
+                self.want_copies(&range.blob, &own, Reference::Scanned)?;
             }
         }
         self.put(keys::policy(), rows::encode(&Policy { regions, unscanned }))
@@ -122,10 +128,10 @@ impl Namespace<'_> {
 
         let step = self.step_rows.div_ceil(ROWS_PER_EXTENT);
         let page = if row.extents == 0 { Vec::new() } else { pieces_from(self.store, node.ino, from, step)? };
-        let mut counts: BTreeMap<BlobRef, u64> = BTreeMap::new();
+        let mut counts: BTreeMap<&BlobRef, u64> = BTreeMap::new();
         for piece in &page {
-            if let Source::Blob(range) = piece.source {
-                *counts.entry(range.blob).or_default() += 1;
+            if let Source::Blob(range) = &piece.source {
+                *counts.entry(&range.blob).or_default() += 1;
             }
         }
         for (blob, count) in counts {
@@ -139,7 +145,7 @@ impl Namespace<'_> {
     }
 
     /// Gives up the pinned copies of a blob that the only file which uses it does not ask for.
-    pub(super) fn unpin_unwanted(&mut self, blob: BlobRef, file: &Attr) -> Result<(), Error> {
+    pub(super) fn unpin_unwanted(&mut self, blob: &BlobRef, file: &Attr) -> Result<(), Error> {
         let own = self.inode_policy(file)?;
         if self.copies_of(blob.id)?.regions.iter().all(|copy| !copy.is_pinned || own.regions.contains(&copy.region)) {
             return Ok(());
@@ -164,9 +170,15 @@ impl Namespace<'_> {
 
     /// Requests the missing copies of a blob to which an extent of a file with the policy `own` refers. Also pins those
     /// that `own` names, and forgets those that no policy wants.
-    pub(super) fn want_copies(&mut self, blob: BlobRef, own: &InodePolicy, how: Reference) -> Result<(), Error> {
+    pub(super) fn want_copies(&mut self, blob: &BlobRef, own: &InodePolicy, how: Reference) -> Result<(), Error> {
+        if how == Reference::Arrived {
+            self.note_slice(blob)?;
+        }
+        let source_state = self.state_if_unadopted(blob)?;
+        let is_adopting = source_state.is_some_and(|state| state != SourceState::Open);
+
         let group = copies::policy(self.store)?;
-        if group.is_none() && own.regions.is_empty() && how != Reference::Scanned {
+        if group.is_none() && own.regions.is_empty() && how != Reference::Scanned && !is_adopting {
             return Ok(());
         }
 
@@ -176,14 +188,24 @@ impl Namespace<'_> {
         // A past version has no policy, and only its pinned copies show where that of its file has kept it.
         let pinned = known.regions.iter().filter(|copy| copy.is_pinned && own.regions.is_empty());
         let kept_in = named.clone().chain(pinned.flat_map(|copy| [copy.region, origin]));
-        let wanted = BTreeSet::from_iter(named.chain(kept_in.filter_map(|region| suspensions.stand_in(region))));
+        let mut wanted = BTreeSet::from_iter(named.chain(kept_in.filter_map(|region| suspensions.stand_in(region))));
 
-        for target in wanted.into_iter().filter(|region| *region != origin && known.get(*region).is_none()) {
+        // The origin has every blob but an unadopted slice. `sync` counts on the original, and a source cannot stand in
+        // for that: the cluster does not control it.
+        if source_state.is_none() {
+            wanted.remove(&origin);
+        } else if is_adopting || own.sync > 0 {
+            wanted.insert(origin);
+        }
+
+        for target in wanted.into_iter().filter(|region| known.get(*region).is_none()) {
             if how == Reference::Arrived && self.level >= ENFORCEMENT_LEVEL {
                 self.take_over_debt(blob, target)?;
                 continue;
             }
             let (queue, may_exist) = match how {
+                // Imports may be vast, so new blobs must not wait for them, and no promise may count them as new.
+                Reference::Written if source_state.is_some() => ((Queue::Old, 0), false),
                 // The writer makes these copies itself, unless it is a tenant: tenants cannot copy blobs.
                 Reference::Written if own.sync > 0 && self.command.scope.is_none() => {
                     ((Queue::New, WRITER_FIRST_MS), true)
@@ -212,7 +234,7 @@ impl Namespace<'_> {
 
     /// Requests the copies again that the region `target` has lost.
     pub(crate) fn note_missing(&mut self, target: u16, blobs: &[BlobRef]) -> Result<Done, Error> {
-        for &blob in blobs {
+        for blob in blobs {
             let is_referenced = self.read(&keys::blob(blob.id))?.is_some_and(|row: BlobRow| row.references > 0);
             let known = self.copies_of(blob.id)?.get(target).copied();
             if !is_referenced || (known.is_none() && target != blob.id.origin) {
@@ -229,9 +251,10 @@ impl Namespace<'_> {
 
     /// Queues a new pending copy. `queue` also has the milliseconds until it is due. `may_exist`: the replicator should
     /// look in the target's bucket first.
-    fn request(&mut self, blob: BlobRef, target: u16, queue: (Queue, u64), may_exist: bool) -> Result<(), Error> {
+    fn request(&mut self, blob: &BlobRef, target: u16, queue: (Queue, u64), may_exist: bool) -> Result<(), Error> {
         let direction = Direction { target, origin: blob.id.origin };
-        let task = CopyTask { number: copies::backlog(self.store, direction)?.last_number + 1, blob, may_exist };
+        let task =
+            CopyTask { number: copies::backlog(self.store, direction)?.last_number + 1, blob: blob.clone(), may_exist };
         let (queue, pause_ms) = queue;
         let reason = if queue == Queue::Old && self.level >= REGISTRY_LEVEL { BACKFILL } else { "" };
         self.enqueue(
@@ -244,9 +267,13 @@ impl Namespace<'_> {
 
     /// Requests the copy of a blob that has moved here. It counts as no younger than what its old group owed, or each
     /// move would give it the grace period of a new blob.
-    fn take_over_debt(&mut self, blob: BlobRef, target: u16) -> Result<(), Error> {
+    fn take_over_debt(&mut self, blob: &BlobRef, target: u16) -> Result<(), Error> {
         let direction = Direction { target, origin: blob.id.origin };
-        let task = CopyTask { number: copies::backlog(self.store, direction)?.last_number + 1, blob, may_exist: true };
+        let task = CopyTask {
+            number: copies::backlog(self.store, direction)?.last_number + 1,
+            blob: blob.clone(),
+            may_exist: true,
+        };
         let since = self.command.protection.pending_since.map_or(self.now, |since| since.min(self.now));
         let (queue, reason) =
             if self.command.protection.is_overdue { (Queue::Old, BACKFILL) } else { (Queue::New, "") };
@@ -309,6 +336,9 @@ impl Namespace<'_> {
             return self.enqueue(direction, Queue::Failed, pause_ms, &copy);
         }
         self.set_slot(report.blob, direction.target, None)?;
+        if direction.target == direction.origin {
+            self.forget_slice(report.blob)?;
+        }
         self.change_backlog(direction, |backlog| {
             backlog.copied += 1;
             backlog.copied_bytes = backlog.copied_bytes.saturating_add(copy.task.blob.len_bytes.into());

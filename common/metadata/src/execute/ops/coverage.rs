@@ -54,7 +54,8 @@ fn entrances(op: &FsOp) -> impl Iterator<Item = Entrance> {
 }
 
 impl Namespace<'_> {
-    /// Changes the group's policy or its suspended regions by compare-and-set, or removes `Uncovered` records.
+    /// Changes the group's policy or its suspended regions by compare-and-set, removes `Uncovered` records, or records
+    /// a source's state.
     pub(crate) fn change_policy(&mut self, change: &PolicyChange) -> OpResult<Done> {
         match change {
             PolicyChange::Replace { expected, regions } => {
@@ -70,6 +71,7 @@ impl Namespace<'_> {
                 present if present == **expected => self.suspend(&present.regions, regions),
                 _ => Err(EarlyExit::errno(Rank::NameTaken, Errno::Exists)),
             },
+            PolicyChange::Source(change) => self.change_source(change),
             PolicyChange::Covered(entries) => {
                 entries.iter().try_for_each(|entry| self.remove(&keys::uncovered(entry)))?;
                 Ok(Done::Nothing)

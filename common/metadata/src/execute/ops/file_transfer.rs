@@ -159,8 +159,8 @@ impl Namespace<'_> {
         let policy = policy_of(bundle).map(|policy| InodePolicy::decode(&policy)).transpose()?.unwrap_or_default();
         for (end, extent) in &bundle.extents {
             self.put(keys::extent(ino, *end), rows::encode(extent))?;
-            if let Source::Blob(range) = extent.source {
-                self.want_copies(range.blob, &policy, Reference::Arrived)?;
+            if let Source::Blob(range) = &extent.source {
+                self.want_copies(&range.blob, &policy, Reference::Arrived)?;
             }
         }
         Ok(())
@@ -232,7 +232,7 @@ impl Namespace<'_> {
 
     fn drop_extent(&mut self, ino: InodeId, end: u64, extent: &ExtentRow) -> Result<(), Error> {
         self.remove(&keys::extent(ino, end))?;
-        match extent.source {
+        match &extent.source {
             Source::Blob(range) => self.add_references(range.blob.id, -1, false).map(drop),
             Source::Zero | Source::Inline(_) => Ok(()),
         }

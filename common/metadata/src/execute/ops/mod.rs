@@ -34,6 +34,7 @@ mod rename;
 mod rewinding;
 mod scope;
 mod setattr;
+mod sources;
 mod subvolume;
 mod topology;
 mod transfer;

@@ -61,7 +61,7 @@ impl Namespace<'_> {
             recorder.content_bytes = recorder.content_bytes.saturating_add(len);
             // A new data policy is being applied, and the scans of live and of past extents may both miss this extent.
             if copies::policy(self.store)?.is_some_and(|policy| policy.unscanned.is_some()) {
-                self.want_copies(range.blob, &InodePolicy::default(), Reference::Scanned)?;
+                self.want_copies(&range.blob, &InodePolicy::default(), Reference::Scanned)?;
             }
         }
         recorder.rows += 1;
@@ -194,7 +194,7 @@ impl Namespace<'_> {
                     recorder.note_due(version.until.previous());
                 }
                 if let Some((range, _)) = version.blob()?.filter(|_| recorder.applies_policy) {
-                    self.want_copies(range.blob, &InodePolicy::default(), Reference::Scanned)?;
+                    self.want_copies(&range.blob, &InodePolicy::default(), Reference::Scanned)?;
                 }
             }
             previous = Some(version);

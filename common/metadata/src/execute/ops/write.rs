@@ -100,7 +100,14 @@ impl Namespace<'_> {
             // The old bytes must not go if a quota may refuse the new ones.
             self.check_room(account, growth_by(changes))?;
         }
-        let mut edit = FileEdit::new(self, cleared?);
+        let row = cleared?;
+        for change in changes {
+            if let Change::Blob { source, fresh: true, .. } = change {
+                self.note_slice(&source.blob)?;
+            }
+        }
+
+        let mut edit = FileEdit::new(self, row);
         for change in changes {
             apply_change(&mut edit, base, change)?;
         }
@@ -188,6 +195,7 @@ impl Namespace<'_> {
             }
             Change::Blob { source, fresh, .. } => {
                 self.check_reference(source.blob.id, *fresh)?;
+                self.check_slice(&source.blob, *fresh)?;
                 Ok(end)
             }
             Change::Hole { .. } | Change::Zero { .. } | Change::Allocate { .. } => Ok(0),
@@ -226,7 +234,7 @@ fn apply_change(edit: &mut FileEdit<'_, '_>, base: u64, change: &Change) -> OpRe
     match change {
         Change::Inline { bytes, .. } => edit.write_inline(start, bytes)?,
         Change::Tail { bytes, .. } | Change::LogFirst { bytes, .. } => edit.write_tail(start, bytes)?,
-        Change::Blob { source, .. } => edit.replace(start, len, Source::Blob(*source))?,
+        Change::Blob { source, .. } => edit.replace(start, len, Source::Blob(source.clone()))?,
         Change::Hole { .. } => edit.clear(start, start + len)?,
         Change::Zero { .. } => edit.replace(start, len, Source::Zero)?,
         Change::Allocate { .. } => edit.allocate(start, start + len)?,

@@ -254,6 +254,8 @@ impl Welcome {
 
     /// The rules for a machine's update that need no rows. The entries of a batch must be checked one by one.
     pub fn check_update(&self, op: &FsOp) -> Result<(), Refusal> {
+        // Replicators would read whatever object a slice names, with the cluster's credentials.
+        require(!op.has_slice(), "the update names an object of a source")?;
         for change in op.changes() {
             let Change::Blob { source, fresh, .. } = change else { continue };
             let why = "the update names a blob of a subvolume that the tenant may not change";

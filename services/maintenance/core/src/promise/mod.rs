@@ -19,7 +19,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use metadata::wire::copies::InodePolicy;
+use metadata::wire::copies::{Debt, InodePolicy};
 use metadata::wire::registry::{Intent, IntentState};
 use metadata::wire::types::TimeNs;
 use multicast::ids::GroupId;
@@ -312,7 +312,12 @@ fn of_copies(promise: &Promise, id: GroupId, facts: &Facts) -> Vec<Finding> {
         promise.since.max(obligations.suspensions.since).max(TimeNs(facts.now.0.saturating_sub(facts.lag_max_ns)));
     let mut findings =
         Vec::from_iter((obligations.is_scanning || obligations.has_uncovered).then_some(Finding::Applying));
-    for debt in obligations.debts.iter().filter(|debt| promise.policy.regions.contains(&debt.target)) {
+
+    // An imported blob's original is itself a pending copy, in a region that the policy need not name. If the named
+    // regions are too few for `sync` without it, such a debt counts too.
+    let needs_originals = promise.policy.regions.len() <= promise.policy.sync.into() && promise.policy.sync > 0;
+    let counts = |debt: &&Debt| promise.policy.regions.contains(&debt.target) || (needs_originals && debt.is_backfill);
+    for debt in obligations.debts.iter().filter(counts) {
         if debt.has_failed {
             findings.push(Finding::CopiesFail(debt.target));
         } else if debt.is_backfill || debt.since <= due || doubts_originals {

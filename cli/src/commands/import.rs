@@ -1,0 +1,160 @@
+//! `globalfs import`: gives the objects of an existing bucket their names in the volume, without copying them.
+
+use std::path::PathBuf;
+
+use admin::import::{Action, OnChange, Plan, Report};
+use admin::operator::Operator;
+use clap::Args;
+use cluster::error::Result;
+use cluster::process;
+use cluster::progress::Progress;
+use cluster::text::plain;
+use cluster::units::TimeSpan;
+use datastore::{BucketConfig, Credentials};
+use fs_client::connect::{self, ClientOptions};
+use indicatif::HumanBytes;
+use maintenance::compactor;
+use serde_json::json;
+
+use crate::args::{Globals, OutputArgs};
+use crate::exit::Exit;
+use crate::output::say;
+use crate::progress::Consent;
+use crate::target::Target;
+
+// A heading in `--help`.
+const ACCESS: &str = "Access to the source, for its first import";
+
+/// Command-line arguments.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  globalfs import s3://lake/images /us/images --keys lake.keys
+  globalfs import s3://lake/images /us/images --delete      later, for the changes
+  globalfs import gs://public-data/maps /eu/maps --anonymous --dry-run
+
+The files read from the source until `globalfs source adopt` has copied it in. A repetition keeps the files that were \
+made or changed in the volume; it names them, and its exit code is then 6. Requires the admin certificate.")]
+pub struct ImportArgs {
+    /// s3://, gs:// or az://BUCKET/FOLDER
+    url: String,
+    /// A directory in a mount, or an absolute path in the volume; it is created if it is missing
+    target: PathBuf,
+    /// Also delete the imported files whose objects are gone
+    #[arg(long)]
+    delete: bool,
+    #[command(flatten)]
+    consent: Consent,
+    /// Print the changes instead of making them
+    #[arg(long, short = 'n')]
+    dry_run: bool,
+    /// Print each change
+    #[arg(long, short)]
+    verbose: bool,
+    /// The source's name [default: that of its bucket]
+    #[arg(long)]
+    name: Option<String>,
+    /// The region of this machine
+    #[arg(long, env = "GLOBALFS_REGION", hide_env_values = true)]
+    region: Option<String>,
+    #[command(flatten)]
+    output: OutputArgs,
+    /// How long to wait for nodes
+    #[arg(long, value_name = "TIME", default_value = "30s")]
+    deadline: TimeSpan,
+    /// A file such as ~/.aws/credentials, with keys that may list and read
+    #[arg(long, value_name = "FILE", group = "credentials", help_heading = ACCESS)]
+    keys: Option<PathBuf>,
+    /// The section of that file
+    #[arg(long, value_name = "NAME", requires = "keys", help_heading = ACCESS)]
+    profile: Option<String>,
+    /// Each machine uses the role or identity that its cloud has given it
+    #[arg(long, group = "credentials", help_heading = ACCESS)]
+    machine_role: bool,
+    /// Send no credentials, for a public bucket
+    #[arg(long, group = "credentials", help_heading = ACCESS)]
+    anonymous: bool,
+    /// The server, unless it is the cloud's own
+    #[arg(long, value_name = "URL", help_heading = ACCESS)]
+    endpoint: Option<String>,
+    /// The cloud's name of the region, if the server does not tell it
+    #[arg(long, value_name = "NAME", help_heading = ACCESS)]
+    bucket_region: Option<String>,
+    /// Whether S3 requests name the bucket in their path, or else in the host [default: true for most endpoints]
+    #[arg(long, value_name = "BOOL", help_heading = ACCESS)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    path_style: Option<bool>,
+}
+
+/// Imports, and prints the totals.
+pub fn run(globals: &Globals, args: ImportArgs) -> Result<Exit> {
+    let target = Target::find(globals, &args.target)?;
+    let cluster = &target.cluster;
+    connect::refuse_tenant(cluster)?;
+    let options = ClientOptions::tool(cluster, args.region.as_deref().or(target.region.as_deref()), args.deadline.0)?;
+
+    let json = args.output.json;
+    let progress = &args.consent.progress(!json);
+    let access = BucketConfig {
+        allow_http: args.endpoint.as_ref().is_some_and(|url| url.starts_with("http://")),
+        endpoint: args.endpoint,
+        region: args.bucket_region,
+        path_style: args.path_style,
+        credentials_file: args.keys,
+        profile: args.profile,
+        anonymous: args.anonymous,
+        credentials: args.machine_role.then_some(Credentials::Machine),
+        ..BucketConfig::default()
+    };
+    let plan = Plan {
+        url: args.url,
+        target: target.path.clone(),
+        name: args.name,
+        access,
+        deletes: args.delete,
+        is_dry_run: args.dry_run,
+        on_change: (args.verbose || args.dry_run).then(|| printer(progress.clone(), json)),
+    };
+
+    let report = process::runtime()?.block_on(async {
+        let (client, _) = compactor::connect(cluster, &options)?;
+        target.await_seen(&client).await;
+        let operator = Operator { cluster, client: &client, timeout: options.deadline, progress };
+        connect::finish(&client, setup::import::run(&operator, plan, &options.region).await).await
+    })?;
+
+    print(&report, args.dry_run, json);
+    Ok(if report.conflicts + report.failed == 0 { Exit::Done } else { Exit::Partly })
+}
+
+// Prints each change through `progress`, which hides its bar meanwhile.
+fn printer(progress: Progress, json: bool) -> OnChange {
+    Box::new(move |action: Action, path: &str| match json {
+        true => progress.output(json!({ "schema": 1, "action": action, "path": path })),
+        false => progress.output(format_args!("{:7} {}", format!("{action:?}").to_lowercase(), plain(path))),
+    })
+}
+
+fn print(report: &Report, is_dry_run: bool, json: bool) {
+    if json {
+        let mut all = json!(report);
+        all["schema"] = json!(1);
+        all["dry_run"] = json!(is_dry_run);
+        return say!("{all}");
+    }
+
+    let others = [
+        (report.unchanged, "unchanged"),
+        (report.deleted, "deleted"),
+        (report.conflicts, "kept"),
+        (report.failed, "failed"),
+    ];
+    let others = others.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!(", {count} {what}"));
+    say!(
+        "{}{} imported from source {} ({}){}",
+        if is_dry_run { "dry run: " } else { "" },
+        report.created + report.replaced,
+        report.source,
+        HumanBytes(report.bytes),
+        String::from_iter(others)
+    );
+}

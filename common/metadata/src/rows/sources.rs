@@ -1,0 +1,37 @@
+//! Reads which [slices](crate::wire::sources) are not adopted, and the totals of each source.
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::Error;
+use crate::rows::store::Store;
+use crate::rows::{self, keys};
+use crate::wire::sources::{SOURCES_MAX, SourceUse};
+use crate::wire::types::BlobId;
+
+/// A slice that its origin's bucket is not known to have.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unadopted {
+    /// The name of its source.
+    pub source: String,
+    /// The length of its content, in bytes.
+    pub content_len: u32,
+    /// It counts in [`SourceUse::departed`], and not among the slices that are referred to.
+    pub has_departed: bool,
+}
+
+pub(crate) fn unadopted(store: &dyn Store, blob: BlobId) -> Result<Option<Unadopted>, Error> {
+    rows::read(store, &keys::unadopted(blob))
+}
+
+pub(crate) fn source_use(store: &dyn Store, source: &str) -> Result<SourceUse, Error> {
+    Ok(rows::read(store, &keys::source(source))?.unwrap_or_default())
+}
+
+/// The sources that the group knows of, by name.
+pub fn all(store: &dyn Store) -> Result<Vec<(String, SourceUse)>, Error> {
+    let decode = |(key, value): (Vec<u8>, Vec<u8>)| {
+        let name = String::from_utf8_lossy(&key[keys::SOURCE.len()..]).into_owned();
+        Ok((name, rows::decode(&key, &value)?))
+    };
+    store.scan(&keys::SOURCE, &[], SOURCES_MAX)?.into_iter().map(decode).collect()
+}

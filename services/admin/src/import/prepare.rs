@@ -1,0 +1,208 @@
+//! Checks an import's plan against the cluster and the bucket, before anything is changed.
+
+use std::io;
+use std::path::Path;
+
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::text::plain;
+use datastore::{BucketConfig, ListedSourceObject, SourceListing};
+use fs_client::connect::members::Members;
+use fs_client::connect::path_failure;
+use fs_client::{Attr, Errno, Error, FileKind};
+use futures::{StreamExt, TryStreamExt};
+use metadata::wire::sources::SourceState;
+use metadata::wire::types::SourceObject;
+
+use super::{Plan, files};
+use crate::operator::Operator;
+use crate::source;
+
+/// The access to the source is tried on one of this many objects at the start of its listing.
+const TRIED_OBJECTS_MAX: usize = 100;
+
+/// A plan that has passed its checks.
+pub struct Prepared {
+    /// The source's name.
+    pub name: String,
+    /// The source as it is to be registered. The caller may replace its `credentials_file` by one that all machines get.
+    pub bucket: BucketConfig,
+    pub(super) listing: SourceListing,
+    /// The prefix of the keys, without slashes at its ends.
+    pub(super) folder: String,
+    /// The target, or else the deepest directory above it that exists.
+    pub(super) nearest_directory: Attr,
+    /// The names that lead from `nearest_directory` to the target.
+    pub(super) missing_names: Vec<String>,
+    /// The region whose bucket is to adopt the slices.
+    pub(super) origin: u16,
+}
+
+impl Prepared {
+    /// The URL that is imported.
+    pub(super) fn url(&self) -> String {
+        plain(format!("{}/{}", self.bucket.url, self.folder).trim_end_matches('/'))
+    }
+
+    /// An object's path below the target.
+    pub(super) fn path_of<'k>(&self, key: &'k str) -> &'k str {
+        match key.strip_prefix(&self.folder) {
+            Some(rest) if !self.folder.is_empty() => rest.strip_prefix('/').unwrap_or(rest),
+            _ => key,
+        }
+    }
+
+    /// The inverse of [`Prepared::path_of`].
+    pub(super) fn key_of(&self, path: &str) -> String {
+        if self.folder.is_empty() { path.to_owned() } else { format!("{}/{path}", self.folder) }
+    }
+
+    pub(super) fn listing_failure(&self, error: io::Error) -> Failure {
+        Failure::new(ErrorKind::Config, format!("cannot list {}, so nothing is deleted: {error}", self.url()))
+    }
+
+    /// Fails unless the credentials may read, and a read would find the ETag of the listing. Otherwise the import would
+    /// succeed, and none of its files could be read.
+    async fn try_access(&self, may_be_empty: bool) -> Result {
+        let objects = self.listing.objects(&self.folder).map_err(|error| self.listing_failure(error))?;
+        let first = objects.take(TRIED_OBJECTS_MAX).try_collect().await;
+        let first: Vec<ListedSourceObject> = first.map_err(|error| self.listing_failure(error))?;
+        if first.is_empty() && !may_be_empty {
+            return Err(invalid(format!("there are no objects below {}/: check the URL", self.url())));
+        }
+
+        let is_importable = |object: &&ListedSourceObject| files::check(object, self.path_of(&object.key)).is_ok();
+        let mut compared = None;
+        for object in first.iter().filter(is_importable).filter(|object| object.size > 0) {
+            let subject = || format!("cannot read {}/{}", self.bucket.url, plain(&object.key));
+            let present = self.listing.present_etag(&object.key).await.or_kind_with(ErrorKind::Config, subject)?;
+            // A single mismatch may be an object that has just changed.
+            if present == object.etag {
+                return Ok(());
+            }
+            compared = Some(object);
+        }
+        let Some(object) = compared else { return Ok(()) };
+        let problem = format!(
+            "the server lists {} with another ETag than it reads it with, so changes could not be noticed: use \
+             `globalfs copy`",
+            plain(&object.key)
+        );
+        Err(Failure::new(ErrorKind::Config, problem))
+    }
+}
+
+/// Checks the plan, and tries the source's credentials. `own_region` is that of the command's client.
+pub async fn prepare(operator: &Operator<'_>, plan: &Plan, own_region: &str) -> Result<Prepared> {
+    let (bucket_url, bucket_name, folder) = split_url(&plan.url)?;
+    let name = plan.name.clone().unwrap_or_else(|| bucket_name.replace(['.', '_'], "-"));
+    check_name(&name)?;
+    let bucket = choose_access(operator.cluster, &name, BucketConfig { url: bucket_url, ..plan.access.clone() })?;
+    refuse_own_buckets(operator.cluster, &bucket, &folder)?;
+
+    let (nearest_directory, missing_names) = find_target(operator, &plan.target).await?;
+    let origin = choose_origin(operator, &nearest_directory, own_region).await?;
+    let listing = SourceListing::open(&bucket).or_kind(ErrorKind::Config)?;
+    let prepared = Prepared { name, bucket, listing, folder, nearest_directory, missing_names, origin };
+
+    prepared.try_access(plan.deletes && prepared.missing_names.is_empty()).await?;
+    Ok(prepared)
+}
+
+fn invalid(problem: String) -> Failure {
+    Failure::new(ErrorKind::InvalidInput, problem)
+}
+
+/// The URL of the whole bucket, the bucket's name, and the folder in it.
+fn split_url(url: &str) -> Result<(String, &str, String)> {
+    let (scheme, rest) = url.split_once("://").unwrap_or_default();
+    let (bucket, folder) = rest.split_once('/').unwrap_or((rest, ""));
+    let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    if !["s3", "gs", "az"].contains(&scheme) || bucket.is_empty() || !bucket.bytes().all(is_name) {
+        let problem = "the source must be s3://, gs:// or az:// with a bucket's name, such as s3://lake/images";
+        return Err(invalid(format!("{problem}; for a directory, use `globalfs copy`")));
+    }
+    Ok((format!("{scheme}://{bucket}"), bucket, folder.trim_matches('/').to_owned()))
+}
+
+fn check_name(name: &str) -> Result {
+    const _: () = assert!(net::pki::NAME_LEN_MAX <= SourceObject::SOURCE_BYTES_MAX);
+    net::pki::check_name(name).map_err(|error| invalid(format!("{error}: give the source a name with --name")))
+}
+
+/// The given settings if they have credentials, and otherwise those of the registered source.
+fn choose_access(cluster: &Cluster, name: &str, given: BucketConfig) -> Result<BucketConfig> {
+    let known = cluster.sources.get(name).filter(|known| known.state != SourceState::Removed);
+    let has_credentials = given.credentials_file.is_some() || given.credentials.is_some() || given.anonymous;
+    let has_settings = given != BucketConfig::new(&given.url);
+    match known {
+        Some(known) if known.state == SourceState::Closed => Err(source::being_removed(name)),
+        Some(known) if known.bucket.url != given.url => Err(source::name_taken(name, known)),
+        Some(known) if !has_settings => Ok(known.bucket.clone()),
+        // The files of earlier imports would look for their objects on the other server.
+        Some(known) if has_credentials && known.bucket.server() != given.server() => {
+            Err(source::name_taken(name, known))
+        }
+        _ if has_credentials => Ok(given),
+        _ => Err(invalid(format!(
+            "all machines will read {}, so say how: with --keys FILE, --machine-role or --anonymous",
+            given.url
+        ))),
+    }
+}
+
+/// The collector deletes from the regions' buckets, and their objects are of no use as files.
+fn refuse_own_buckets(cluster: &Cluster, bucket: &BucketConfig, folder: &str) -> Result {
+    let imported = Path::new(&bucket.url).join(folder);
+    for region in cluster.regions.iter().filter(|region| region.bucket.may_share_server(bucket)) {
+        let own = Path::new(&region.bucket.url);
+        if own.starts_with(&imported) || imported.starts_with(own) {
+            let (name, url) = (&region.name, &region.bucket.url);
+            return Err(invalid(format!(
+                "the source overlaps {url}, where region {name} keeps its blobs: name another folder"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// The deepest directory on the way to the target, and the names that are missing below it.
+async fn find_target(operator: &Operator<'_>, target: &str) -> Result<(Attr, Vec<String>)> {
+    let mut names = Vec::from_iter(target.split('/').filter(|name| !name.is_empty()));
+    let mut missing_names = Vec::new();
+    let found = loop {
+        match operator.client.stat(&format!("/{}", names.join("/"))).await {
+            Err(Error::Posix(Errno::ENOENT)) if !names.is_empty() => {
+                missing_names.extend(names.pop().map(String::from))
+            }
+            found => break found.map_err(|error| path_failure(target, error))?,
+        }
+    };
+    missing_names.reverse();
+
+    let shown = plain(target);
+    if found.kind != FileKind::Directory || missing_names.iter().any(|name| files::name_problem(name).is_some()) {
+        return Err(invalid(format!("{shown} cannot be a directory: choose another target")));
+    }
+    if fs_client::is_past(found.ino) {
+        return Err(invalid(format!("{shown} is in a snapshot, which cannot change: choose another target")));
+    }
+    if found.label().is_encrypted() {
+        return Err(invalid(format!("{shown} is encrypted, and the source is not: use `globalfs copy`")));
+    }
+    Ok((found, missing_names))
+}
+
+/// The region of the target's group, where its files are used. If that group spans regions, the command's own.
+async fn choose_origin(operator: &Operator<'_>, target: &Attr, own_region: &str) -> Result<u16> {
+    let members = Members::ask(operator.client, operator.cluster).await;
+    let voters = members.voters(target.placement);
+    let only_region = voters.first().filter(|first| voters.iter().all(|voter| voter.region == first.region));
+
+    let region = operator.cluster.region(only_region.map_or(own_region, |voter| &voter.region))?;
+    if !region.is_in_use() || region.is_read_only() {
+        let problem = format!("region {} takes no writes: choose a target or a --region that does", region.name);
+        return Err(Failure::new(ErrorKind::NotPermitted, problem));
+    }
+    Ok(region.number)
+}

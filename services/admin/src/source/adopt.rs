@@ -1,0 +1,154 @@
+//! Has all slices of a source copied into the cluster's buckets, and waits for that.
+//!
+//! The groups request the copies and the replicators make them, so an interrupted command loses nothing, and files stay
+//! in use. No extent changes: snapshots, clones and the backup refer to the same slices, and are adopted with them.
+
+use std::time::Duration;
+
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::units::TimeSpan;
+use datastore::BlobStore;
+use fs_client::GroupId;
+use fs_client::connect::client_failure;
+use futures::{StreamExt, stream};
+use health::sources::SourceReport;
+use metadata::wire::copies::{Claim, CopyReport, CopyTask, Direction, Queue, REASON_BYTES_MAX};
+use metadata::wire::op::FsOp;
+use metadata::wire::outcome::Done;
+use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::sources::SourceState;
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+
+use super::{advance, ask_all, find, tell_groups};
+use crate::operator::Operator;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Without failures, the command waits this long for progress: a replicator of another region stands in after a minute.
+const SILENCE_MAX: Duration = Duration::from_secs(150);
+/// The claim for the copies that this command makes itself.
+const CLAIM: Claim = Claim { bytes_max: 64 << 20, lasts_ms: 60_000, is_in_target: false };
+const COPIES_AT_ONCE: usize = 8;
+
+/// What was adopted while the command ran.
+#[derive(Debug, Serialize)]
+pub struct Adopted {
+    /// The number of slices.
+    pub slices: u64,
+    /// Their bytes.
+    pub bytes: u64,
+}
+
+/// The state of the groups' copies of one source's slices.
+#[derive(Default)]
+struct Backlog {
+    /// Some group has not requested all of them yet.
+    is_scanning: bool,
+    /// The reason for which one has failed.
+    failure: Option<String>,
+}
+
+/// Returns when nothing needs the source. Fails if copies fail, and none succeeds for the operator's timeout.
+pub async fn adopt(operator: &Operator<'_>, store: &BlobStore, name: &str) -> Result<Adopted> {
+    find(operator.cluster, name)?;
+    let first = ask_all(operator, operator.cluster).await?.of(operator.cluster, name);
+    let cluster = &advance(operator, name, SourceState::Adopting).await?;
+    tell_groups(operator.client, cluster, name, find(cluster, name)?.state.min(SourceState::Closed)).await?;
+
+    let counter = operator.progress.count("bytes");
+    counter.set_total(first.bytes);
+    let mut last_change = ((first.slices, first.departed_slices), Instant::now());
+    loop {
+        let left = ask_all(operator, cluster).await?.of(cluster, name);
+        if !left.is_needed() {
+            return Ok(Adopted { slices: first.slices, bytes: first.bytes });
+        }
+        counter.set_done(first.bytes.saturating_sub(left.bytes));
+        counter.set_subject(if left.slices > 0 { "copying" } else { "waiting for the collector" });
+
+        let backlog = tend_copies(operator, cluster, store, name).await?;
+        let counts = (left.slices, left.departed_slices);
+        if counts != last_change.0 || backlog.is_scanning {
+            last_change = (counts, Instant::now());
+        }
+        check_progress(operator, &left, backlog, last_change.1.elapsed())?;
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Fails if the counts have stood still for too long.
+fn check_progress(operator: &Operator<'_>, left: &SourceReport, backlog: Backlog, still_for: Duration) -> Result {
+    let collection_time = SILENCE_MAX + 2 * operator.cluster.timeouts.collect;
+    let cause = match backlog.failure {
+        Some(reason) if still_for > operator.timeout => format!(
+            "{reason}. `globalfs data status` names the files: import or remove them, and delete the snapshots that \
+             have them"
+        ),
+        None if still_for > if left.slices > 0 { SILENCE_MAX } else { collection_time } => {
+            let waited = TimeSpan(Duration::from_secs(still_for.as_secs()));
+            format!("nothing has changed for {waited}: see `globalfs status`")
+        }
+        Some(_) | None => return Ok(()),
+    };
+    let problem = format!("source {} is still needed for {}: {cause}", left.name, left.describe_need());
+    Err(Failure::new(ErrorKind::Incomplete, problem))
+}
+
+/// Reads the state of all groups' adoptions, and makes those that no replicator would.
+async fn tend_copies(operator: &Operator<'_>, cluster: &Cluster, store: &BlobStore, name: &str) -> Result<Backlog> {
+    let mut backlog = Backlog::default();
+    for group in &cluster.groups {
+        let Some(status) = operator.client.copies(group.id).await.map_err(client_failure)? else { continue };
+        backlog.is_scanning |= status.policy.is_some_and(|policy| policy.unscanned.is_some());
+
+        // An adoption is a copy to the slice's own origin.
+        for (direction, queues) in status.backlogs.into_iter().filter(|(one, _)| one.target == one.origin) {
+            if cluster.is_removed(direction.origin) && queues.pending() > 0 {
+                adopt_for_removed_region(operator, store, group.id, direction).await?;
+            }
+            if backlog.failure.is_none() && queues.queue(Queue::Failed).count > 0 {
+                backlog.failure = first_failure(operator, group.id, direction, name).await?;
+            }
+        }
+    }
+    Ok(backlog)
+}
+
+async fn first_failure(
+    operator: &Operator<'_>,
+    home: GroupId,
+    direction: Direction,
+    name: &str,
+) -> Result<Option<String>> {
+    let question = ReadOp::PendingCopies { direction, queue: Queue::Failed };
+    let answer = operator.client.query(home, question).await.map_err(client_failure)?;
+    let Ok(ReadAnswer::PendingCopies(failed)) = answer else { return Ok(None) };
+
+    let is_of_source = |task: &CopyTask| task.blob.slice().is_some_and(|slice| slice.object.source == name);
+    Ok(failed.into_iter().find(|copy| is_of_source(&copy.task)).map(|copy| copy.reason))
+}
+
+/// Adopts some slices whose origin was removed. They go to this process's region, as the removal has done with that
+/// region's other blobs. Readers look for those in all buckets.
+async fn adopt_for_removed_region(
+    operator: &Operator<'_>,
+    store: &BlobStore,
+    home: GroupId,
+    direction: Direction,
+) -> Result {
+    let replicate = async |reports, claim| {
+        operator.client.update(FsOp::Replicate { home, direction, reports, claim }).await.map_err(client_failure)
+    };
+    let Ok(Done::Claimed(tasks)) = replicate(Vec::new(), Some(CLAIM)).await? else { return Ok(()) };
+
+    let copy = async |task: CopyTask| {
+        let mut failure = store.copy(&task.blob, store.local(), true).await.err().map(|error| error.to_string());
+        if let Some(reason) = &mut failure {
+            reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+        }
+        CopyReport { blob: task.blob.id, number: task.number, failure }
+    };
+    let reports = stream::iter(tasks).map(copy).buffer_unordered(COPIES_AT_ONCE).collect().await;
+    replicate(reports, None).await.map(drop)
+}

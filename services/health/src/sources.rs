@@ -1,0 +1,108 @@
+//! Reports what still depends on each *source*, a bucket of others from which files were imported.
+//!
+//! The topology lists the sources, and each group counts the slices that only a source is known to have.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cluster::config::Cluster;
+use cluster::text::counted;
+use cluster::units::ByteSize;
+use fs_client::{Client, GroupId};
+use futures::future::join_all;
+use metadata::wire::sources::{SourceState, SourceUse};
+use serde::Serialize;
+use tokio::time::timeout;
+
+/// One source, and what the groups that have answered need of it.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct SourceReport {
+    /// Its name.
+    pub name: String,
+    /// Its bucket; `None` if the topology has lost it in a failover.
+    pub url: Option<String>,
+    /// Its state in the topology.
+    pub state: SourceState,
+    /// The slices of files and their past versions that are not adopted.
+    pub slices: u64,
+    /// The bytes of those slices.
+    pub bytes: u64,
+    /// The unadopted slices of files that have changed their group, which count until the collector has settled them.
+    pub departed_slices: u64,
+    /// The names of the groups that have any of these slices.
+    pub groups: Vec<String>,
+}
+
+impl SourceReport {
+    /// True if deleting the source could lose contents.
+    #[must_use]
+    pub fn is_needed(&self) -> bool {
+        !self.groups.is_empty()
+    }
+
+    /// How much depends on it, for people.
+    #[must_use]
+    pub fn describe_need(&self) -> String {
+        format!("{} in {}", ByteSize(self.bytes), counted(self.slices + self.departed_slices, "slice"))
+    }
+}
+
+/// The groups' answers.
+#[derive(Debug, Default)]
+pub struct Dependence {
+    /// What each group that has answered knows, by the name of the source.
+    pub by_group: BTreeMap<GroupId, BTreeMap<String, SourceUse>>,
+    /// The names of the other groups. They may depend on any source.
+    pub silent_groups: Vec<String>,
+}
+
+impl Dependence {
+    /// Asks all groups at once. With `is_strict`, an answer includes all that its group has committed.
+    pub async fn ask(client: &Client, cluster: &Cluster, patience: Duration, is_strict: bool) -> Dependence {
+        let ask = async |group| {
+            if is_strict {
+                client.catch_up_with(group).await?;
+            }
+            client.sources(group).await
+        };
+        let answers = join_all(cluster.groups.iter().map(|group| timeout(patience, ask(group.id)))).await;
+
+        let mut dependence = Dependence::default();
+        for (group, answer) in cluster.groups.iter().zip(answers) {
+            match answer {
+                Ok(Ok(sources)) => _ = dependence.by_group.insert(group.id, sources),
+                Ok(Err(_)) | Err(_) => dependence.silent_groups.push(group.name.clone()),
+            }
+        }
+        dependence
+    }
+
+    /// The report on the source with this name.
+    #[must_use]
+    pub fn of(&self, cluster: &Cluster, name: &str) -> SourceReport {
+        let mut report = SourceReport { name: name.to_owned(), ..SourceReport::default() };
+        if let Some(entry) = cluster.sources.get(name) {
+            report.url = Some(entry.bucket.url.clone());
+            report.state = entry.state;
+        }
+
+        for (group, sources) in &self.by_group {
+            let Some(known) = sources.get(name).filter(|known| known.is_needed()) else { continue };
+            report.slices += known.slices;
+            report.bytes += known.bytes;
+            report.departed_slices += known.departed;
+            report.groups.push(cluster.group_name(*group));
+        }
+        report
+    }
+
+    /// The reports on all sources that are listed or needed, by name.
+    #[must_use]
+    pub fn reports(&self, cluster: &Cluster) -> Vec<SourceReport> {
+        let known_to_groups = self.by_group.values().flat_map(BTreeMap::keys);
+        let names = BTreeSet::from_iter(cluster.sources.keys().chain(known_to_groups));
+        let is_listed = |report: &SourceReport| report.url.is_some() && report.state != SourceState::Removed;
+        let reports = names.into_iter().map(|name| self.of(cluster, name));
+        reports.filter(|report| report.is_needed() || is_listed(report)).collect()
+    }
+}

@@ -1,0 +1,50 @@
+//! Runs an import, and makes its source's keys available to every machine that reads the imported files.
+//!
+//! In a cluster of `setup` they become a secret, which travels like the keys of a region's bucket. In any other cluster
+//! the topology only names their file, and the operator must put that on each machine.
+
+use admin::import::{self, Plan, Report};
+use admin::operator::Operator;
+use cluster::config::home;
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::text::plain_path;
+
+use crate::candidate::Candidate;
+use crate::secrets;
+
+/// Imports. `own_region` is that of the operator's client.
+pub async fn run(operator: &Operator<'_>, mut plan: Plan, own_region: &str) -> Result<Report> {
+    let Operator { client, cluster, progress, .. } = *operator;
+    let Some(file) = plan.access.credentials_file.clone() else {
+        return import::run(operator, &plan, &import::prepare(operator, &plan, own_region).await?).await;
+    };
+    if cluster.roster.is_none() && file.metadata().is_ok_and(|found| !found.is_file()) {
+        let problem = format!("--keys: all machines will read {} again, so it must be a file", plain_path(&file));
+        return Err(Failure::new(ErrorKind::InvalidInput, problem));
+    }
+
+    // The keys may come from a pipe, so they are read only once.
+    plan.access.url = plan.url.splitn(4, '/').take(3).collect::<Vec<_>>().join("/");
+    let candidate = Candidate::read(plan.access)?;
+    plan.access = candidate.config.clone();
+    let mut prepared = import::prepare(operator, &plan, own_region).await?;
+
+    if cluster.roster.is_none() {
+        let file = file.canonicalize().or_kind_with(ErrorKind::Config, || plain_path(&file))?;
+        if !cluster.sources.contains_key(&prepared.name) {
+            progress.notice(format!("every node and mount needs the keys in {}", plain_path(&file)));
+        }
+        prepared.bucket.credentials_file = Some(file);
+    } else if let (bucket, Some(secret)) = candidate.shared(home::source_keys(&prepared.name))
+        && !plan.is_dry_run
+    {
+        // Unchanged keys must not outdate the saved recovery file at each repetition.
+        let is_known = std::fs::read(cluster.home().0.join(&secret.path)).is_ok_and(|known| known == secret.bytes)
+            && cluster.roster.iter().any(|roster| roster.secrets.contains_key(&secret.path));
+        if !is_known {
+            secrets::publish(client, cluster, secret, progress).await?;
+        }
+        prepared.bucket = bucket;
+    }
+    import::run(operator, &plan, &prepared).await
+}
