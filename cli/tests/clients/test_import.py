@@ -1,0 +1,452 @@
+"""`globalfs import` and `globalfs source`. The source ignores `If-Match`, as some real servers do."""
+
+import errno
+import io
+import json
+import os
+import shutil
+import subprocess
+from contextlib import ExitStack
+
+import pyarrow
+import pyarrow.parquet
+import pytest
+from clouds import BUCKET, KEY, SECRET, Front, Google, error, three_clouds
+from machines import BINARY, MIB, NODE, REGIONS, Cluster, eventually, fails, running
+
+
+class Lake:
+    """A bucket with a server of its own, which is a source of its own name."""
+
+    def __init__(self, cluster, front):
+        self.cluster, self.front, self.objects = cluster, front, front.behind
+        self.name = f"lake-{next(cluster.numbers)}"
+        self.target = f"/eu/{self.name}"
+        self.keys = cluster.root / f"{self.name}.keys"
+        self.keys.write_text(
+            f"aws_access_key_id = {KEY}\naws_secret_access_key = {SECRET}\n"
+        )
+
+    def put(self, files):
+        for path, content in files.items():
+            self.objects.put(f"set/{path}", content)
+        return files
+
+    def delete(self, path):
+        del self.objects.objects[f"set/{path}"]
+
+    def arguments(self):
+        access = ["--keys", self.keys, "--endpoint", self.front.url]
+        return [
+            "import",
+            f"s3://{BUCKET}/set",
+            self.target,
+            "--name",
+            self.name,
+            "--region",
+            "eu",
+            *access,
+        ]
+
+    def run_import(self, *options, code=0):
+        return json.loads(
+            self.cluster.command(
+                *self.arguments(), "--json", *options, code=code
+            ).stdout.splitlines()[-1]
+        )
+
+    def refusal(self, *options, code):
+        return self.cluster.command(*self.arguments(), *options, code=code).stderr
+
+    def files(self, path=""):
+        return self.cluster.mounted(f"{self.target}/{path}")
+
+    def gets(self):
+        return [one for one in self.front.requests if one.method == "GET" and one.key]
+
+    def report(self):
+        [own] = [
+            one
+            for one in self.cluster.json("source", "list")["sources"]
+            if one["name"] == self.name
+        ]
+        return own
+
+    def vanish(self):
+        self.objects.objects.clear()
+
+
+def contents(top):
+    return {
+        str(path.relative_to(top)): path.read_bytes()
+        for path in top.rglob("*")
+        if path.is_file()
+    }
+
+
+def output_of(cluster, *arguments):
+    """For a report whose exit code depends on what other tests have left."""
+    command = [BINARY, "--config", cluster.operator / "cluster.toml", *arguments]
+    return subprocess.run(command, capture_output=True, text=True, check=False).stdout
+
+
+def counts(report):
+    return {
+        name: report[name]
+        for name in ["created", "replaced", "deleted", "conflicts", "failed"]
+        if report[name]
+    }
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """Tests destroy sources, so this cluster would not pass the `fsck` at the end of `running`."""
+    cluster = Cluster(tmp_path_factory.mktemp("import-cluster"))
+    try:
+        cluster.found()
+        # A bucket can be scrubbed once a mount has stamped it.
+        with cluster.mounting("cache_size=0"):
+            pass
+        yield cluster
+    finally:
+        cluster.stop()
+
+
+@pytest.fixture(scope="module")
+def servers():
+    """They outlive their tests, because `fsck` lists all sources."""
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def lake(cluster, servers):
+    front = servers.enter_context(Front(Google()))
+    yield Lake(cluster, front)
+    front.fault = lambda _: None
+    assert {one.method for one in front.requests} <= {"GET", "HEAD"}, (
+        "a source is never written"
+    )
+
+
+def test_names_appear_without_a_get_and_read_in_every_region(cluster, lake):
+    sizes = [0, 1, 4096, 4 * MIB - 1, 4 * MIB, 4 * MIB + 1, 9 * MIB]
+    files = lake.put({f"by size/{size}": os.urandom(size) for size in sizes})
+    files |= lake.put(
+        {f"{number % 3}/ü +&%?#<{number}": b"%d" % number for number in range(50)}
+    )
+    lake.put({"empty folder/": b""})
+    lake.objects.put("setting", b"beside the folder")
+
+    assert counts(lake.run_import("--dry-run")) == {"created": len(files)}
+    assert not lake.files().exists()
+    assert counts(lake.run_import()) == {"created": len(files)}
+    assert lake.gets() == [] and lake.files("empty folder").is_dir()
+    assert lake.report()["bytes"] == sum(map(len, files.values()))
+
+    assert contents(lake.files()) == files
+    with cluster.mounting("cache_size=1GiB", region="ap") as mount:
+        assert contents(mount / lake.target[1:]) == files
+    assert all(one.headers["if-match"] for one in lake.gets())
+    assert lake.run_import()["unchanged"] == len(files)
+
+
+def test_scattered_read_fetches_only_its_blocks(lake):
+    content = lake.put({"large": os.urandom(40 * MIB)})["large"]
+    lake.run_import()
+    with lake.files("large").open("rb", buffering=0) as file:
+        # The first read looks in the local bucket, and a directory serves only whole blobs.
+        os.pread(file.fileno(), 1, 17 * MIB)
+        lake.front.requests.clear()
+        for offset in [30 * MIB + 5, 9 * MIB - 100, 40 * MIB - 10]:
+            assert (
+                os.pread(file.fileno(), 4096, offset) == content[offset : offset + 4096]
+            )
+
+    ranges = [
+        map(int, one.headers["range"].removeprefix("bytes=").split("-"))
+        for one in lake.gets()
+    ]
+    assert 0 < sum(last + 1 - first for first, last in ranges) < MIB
+
+
+def test_repetition_brings_changes_and_keeps_what_was_changed_here(cluster, lake):
+    names = [
+        "same",
+        "new version",
+        "gone/file",
+        "written",
+        "written and gone",
+        "truncated",
+        "empty",
+    ]
+    lake.put({name: b"" if name == "empty" else os.urandom(5000) for name in names})
+    lake.run_import()
+    lake.files("new version").chmod(0o600)
+    for name in ["written", "written and gone", "empty"]:
+        with lake.files(name).open("r+b") as file:
+            file.write(b"ours")
+    os.truncate(lake.files("truncated"), 100)
+    lake.files("only here").write_bytes(b"ours")
+    expected = contents(lake.files())
+
+    expected |= lake.put({"new version": b"theirs", "added": b"theirs"})
+    lake.put({"written": b"theirs", "truncated": b"theirs"})
+    lake.delete("gone/file")
+    lake.delete("written and gone")
+    del expected["gone/file"]
+    report = lake.run_import("--delete", code=6)
+
+    assert counts(report) == {"created": 1, "replaced": 1, "deleted": 1, "conflicts": 5}
+    assert {one["path"] for one in report["problems"]} == {*names[3:], "only here"}
+    assert contents(lake.files()) == expected and not lake.files("gone").exists()
+    assert lake.files("new version").stat().st_mode & 0o777 == 0o600
+
+
+def test_failed_listing_deletes_nothing(lake):
+    files = lake.put({f"{number:02}": b"x" for number in range(130)})
+    lake.run_import()
+    lake.front.fault = lambda one: (
+        one.query.get("continuation-token", "") > "set/80"
+        and error(403, "AccessDenied")
+    )
+    assert "nothing is deleted" in lake.refusal("--delete", code=3)
+    assert contents(lake.files()) == files
+
+
+def test_changed_or_missing_object_gives_an_error_and_is_reported(cluster, lake):
+    lake.put({"changed": os.urandom(6 * MIB), "missing": b"old", "fine": b"fine"})
+    lake.run_import()
+    cluster.command("data", "scrub", "us")
+    lake.put({"changed": os.urandom(6 * MIB)})
+    lake.delete("missing")
+
+    for name in ["changed", "missing"]:
+        with fails(errno.EIO):
+            lake.files(name).read_bytes()
+    problems = json.loads(cluster.command("fsck", "--online", "--json", code=5).stdout)[
+        "problems"
+    ]
+    own = [one["path"] for one in problems if lake.name in one["what"]]
+    assert sorted(own) == [f"{lake.target}/changed", f"{lake.target}/missing"]
+    assert (
+        f"of {lake.target}/missing"
+        in cluster.command("data", "scrub", "eu", code=5).stdout
+    )
+
+    refusal = cluster.command(
+        "source", "adopt", lake.name, "--deadline", "10s", code=6
+    ).stderr
+    assert "has changed" in refusal or "not found" in refusal
+    assert "still need" in cluster.command("source", "remove", lake.name, code=9).stderr
+
+
+def test_objects_that_cannot_be_files_are_named_and_the_rest_is_imported(lake):
+    odd = ["a//b", "a/../b", "n" * 256, "/".join(["long" * 50] * 3), "file/below"]
+    lake.put({"file": b"file", "good": b"good"} | dict.fromkeys(odd, b"odd"))
+    report = lake.run_import(code=6)
+    assert report["created"] == 2 and report["failed"] + report["conflicts"] == len(
+        odd
+    ), report
+    assert lake.files("good").read_bytes() == b"good"
+
+
+def test_checks_and_a_new_policy_copy_only_what_the_policy_names(cluster, lake):
+    files = lake.put({"file": os.urandom(5000)})
+    lake.run_import()
+    risk = json.loads(output_of(cluster, "region", "risk", "eu", "--json"))
+    assert f"{lake.target}/file" not in risk["files"]
+    assert lake.target not in output_of(cluster, "data", "scrub")
+    assert lake.gets() == []
+
+    cluster.command(
+        "data", "set", lake.target, "--tree", "--regions", "us", "--no-check"
+    )
+    eventually(
+        "the copy",
+        lambda: (
+            cluster.json("info", f"{lake.target}/file")["pieces"][0]["stored_in"]
+            == ["us"]
+        ),
+    )
+    assert lake.report()["slices"] == 1
+    lake.vanish()
+    assert contents(lake.files()) == files
+
+
+def test_tree_with_sync_is_kept_only_once_its_slices_are_in_buckets(cluster, lake):
+    def verdict():
+        promises = json.loads(output_of(cluster, "doctor", "--json"))["promises"]
+        return next(one["verdict"] for one in promises if one["subject"] == lake.target)
+
+    files = lake.put({"file": os.urandom(5000)})
+    lake.files().mkdir()
+    cluster.command(
+        "data", "set", lake.target, "--tree", "--regions", "eu,us", "--sync", "1"
+    )
+    lake.front.fault = lambda one: (
+        one.method == "GET" and one.key and error(503, "SlowDown")
+    )
+    assert "will copy 4.9KiB" in cluster.command(*lake.arguments()).stderr
+    assert verdict() != "kept"
+
+    lake.front.fault = lambda _: None
+    eventually("the copies", lambda: verdict() == "kept")
+    lake.vanish()
+    assert contents(lake.files()) == files
+
+
+def test_file_that_enters_a_tree_with_sync_is_in_both_buckets_after_fsync(
+    cluster, lake
+):
+    lake.put({"file": os.urandom(100_000)})
+    lake.run_import()
+    tree = f"{lake.target}-safe"
+    cluster.mounted(tree).mkdir()
+    cluster.command("data", "set", tree, "--tree", "--regions", "eu,us", "--sync", "1")
+    slice_path = cluster.json("info", f"{lake.target}/file")["pieces"][0]["object"]
+
+    with (
+        cluster.mounting("cache_size=1GiB") as mount,
+        (mount / lake.target[1:] / "file").open("rb") as file,
+    ):
+        # Only this mount's cache has the bytes now, so no replicator can make the first copy.
+        file.read()
+        lake.front.fault = lambda one: one.key and error(403, "AccessDenied")
+        os.rename(file.name, mount / tree[1:] / "file")
+        os.fsync(file.fileno())
+        assert [
+            (cluster.root / "buckets" / region / slice_path).exists()
+            for region in ["eu", "us"]
+        ] == [True, True]
+
+
+def test_encrypted_subvolume_refuses_and_a_quota_counts_the_full_size(cluster, lake):
+    lake.put({"small": os.urandom(5000), "large": os.urandom(3 * MIB)})
+    lake.target = cluster.subvolume("--encrypt", "--key-saved")
+    assert "globalfs copy" in lake.refusal(code=2)
+
+    lake.target = cluster.subvolume()
+    cluster.command("quota", "set", lake.target, "--bytes", "1MiB")
+    [problem] = lake.run_import(code=6)["problems"]
+    assert problem["path"] == "large" and "quota" in problem["reason"]
+
+
+def test_wrong_requests_are_refused_before_a_source_is_registered(cluster, lake):
+    assert "no objects" in lake.refusal(code=2)
+    lake.put({"file": b"file"})
+    lake.front.fault = lambda one: one.key and error(403, "AccessDenied")
+    assert "cannot read" in lake.refusal(code=3)
+
+    without_keys = ["import", f"s3://{BUCKET}/set", lake.target, "--name", lake.name]
+    assert "--keys" in cluster.command(*without_keys, code=2).stderr
+    assert (
+        "globalfs copy"
+        in cluster.command("import", "/a/directory", lake.target, code=2).stderr
+    )
+    assert lake.name not in cluster.command("source", "list").stdout
+
+
+@pytest.mark.long
+def test_files_snapshots_clones_and_a_restore_outlive_an_adopted_source(tmp_path):
+    with running(tmp_path) as cluster, Front(Google()) as front:
+        lake, table, parquet = (
+            Lake(cluster, front),
+            pyarrow.table({"number": range(100_000)}),
+            io.BytesIO(),
+        )
+        pyarrow.parquet.write_table(table, parquet)
+        files = lake.put(
+            {
+                "model": os.urandom(9 * MIB),
+                "data/0.parquet": parquet.getvalue(),
+                "moved": b"moved",
+            }
+        )
+        cluster.command("backup", "on", "--key-saved")
+        lake.run_import()
+        assert pyarrow.parquet.read_table(lake.files("data")) == table
+
+        cluster.command("snapshot", "create", "/", "imported")
+        cluster.command("clone", lake.target, "/us/clone")
+        lake.files("moved").rename(cluster.mount / "us/moved")
+        with lake.files("model").open("r+b") as model:
+            model.write(bytes(5 * MIB))
+        present = {
+            "model": bytes(5 * MIB) + files["model"][5 * MIB :],
+            "data/0.parquet": files["data/0.parquet"],
+        }
+        assert f"source adopt {lake.name}" in output_of(cluster, "doctor")
+        eventually(
+            "the backup",
+            lambda: (
+                lake.name in cluster.json("backup", "verify").get("needed_sources", {})
+            ),
+        )
+
+        cluster.command("source", "adopt", lake.name)
+        lake.vanish()
+        cluster.command("source", "remove", lake.name)
+        eventually(
+            "the backup",
+            lambda: "needed_sources" not in cluster.json("backup", "verify"),
+        )
+
+        def check():
+            with cluster.mounting("cache_size=0", region="ap") as mount:
+                assert (
+                    contents(mount / lake.target[1:]) == present
+                    and (mount / "us/moved").read_bytes() == b"moved"
+                )
+                assert (
+                    contents(mount / ".snapshots/imported" / lake.target[1:]) == files
+                )
+                assert contents(mount / "us/clone") == files
+
+        check()
+        for process in reversed(cluster.processes):
+            process.terminate()
+            process.wait()
+        cluster.command("backup", "restore", "--yes")
+        for region in REGIONS:
+            machine = cluster.machine(f"node.{region}-1")
+            shutil.copy(cluster.operator / "tls/content.keys", machine / "tls")
+            cluster.spawn(machine, *NODE, f"{region}-1", "--found")
+        cluster.insist("place", "apply")
+        check()
+
+
+@pytest.mark.long
+def test_azure_and_google_are_imported_and_a_server_without_etags_is_refused(tmp_path):
+    (tmp_path / "cluster").mkdir()
+    with three_clouds(tmp_path) as clouds, running(tmp_path / "cluster") as cluster:
+        files = {"a/small": b"small", "a/empty": b"", "large": os.urandom(5 * MIB)}
+        for scheme, code in [("az", 0), ("gs", 0), ("s3", 6)]:
+            for path, content in files.items():
+                clouds.put(scheme, f"set/{path}", content)
+            access = [
+                "--keys",
+                clouds.credentials[scheme],
+                "--endpoint",
+                clouds.endpoint(scheme),
+                "--name",
+                scheme,
+            ]
+            done = cluster.command(
+                "import",
+                f"{scheme}://{BUCKET}/set",
+                f"/us/{scheme}",
+                *access,
+                code=code,
+            )
+            assert (
+                "no strong ETag" in done.stderr
+                if code
+                else contents(cluster.mounted(f"/us/{scheme}")) == files
+            )
+
+        for scheme in ["az", "gs"]:
+            cluster.command("source", "adopt", scheme)
+            clouds.delete(scheme, "set/large")
+        with cluster.mounting("cache_size=0") as mount:
+            assert contents(mount / "us/az") == contents(mount / "us/gs") == files
