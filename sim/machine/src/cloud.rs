@@ -70,6 +70,18 @@ impl Bucket {
         self.0.lock().objects = Arc::new(contents.0.fork());
     }
 
+    /// Stores an object, as the owner of a source would.
+    pub fn put(&self, key: &str, content: Bytes) {
+        let objects = self.0.lock().objects.clone();
+        at_once(objects.put(&key.into(), content.into()));
+    }
+
+    /// Deletes an object, if it exists.
+    pub fn delete(&self, key: &str) {
+        let objects = self.0.lock().objects.clone();
+        at_once(objects.delete(&key.into()));
+    }
+
     /// The contents of each blob in the bucket.
     pub fn blobs(&self) -> Vec<Bytes> {
         let objects = self.0.lock().objects.clone();

@@ -11,6 +11,7 @@
 mod checks;
 pub mod commands;
 mod conditions;
+mod imports;
 mod losses;
 mod model;
 mod operator;
@@ -23,6 +24,7 @@ use std::time::Duration;
 
 use sim_engine::rng::Rnd;
 
+use self::imports::Imports;
 use self::world::World;
 use crate::report::{Checked, note};
 
@@ -34,6 +36,8 @@ const WORLD_STREAM: u64 = 1;
 const FIRST_STEP_STREAM: u64 = 2;
 /// The stream that decides whether mounts use `log_first`. Its number is beyond those of all steps.
 const LOG_FIRST_STREAM: u64 = 1000;
+/// The stream that decides whether a run has imports.
+const IMPORTS_STREAM: u64 = 1001;
 
 type Step = fn(&mut World, &mut Rnd) -> Checked;
 
@@ -104,6 +108,7 @@ pub fn step_count(seed: u64) -> usize {
 pub fn play(seed: u64, chosen: Option<&[usize]>) -> Checked {
     let log_first = Rnd::new(seed, LOG_FIRST_STREAM).chance(350);
     let mut world = World::found(&mut Rnd::new(seed, WORLD_STREAM), log_first)?;
+    let mut imports = Rnd::new(seed, IMPORTS_STREAM).chance(350).then(Imports::new);
 
     for (number, step) in plan(seed).into_iter().enumerate() {
         if chosen.is_none_or(|chosen| chosen.contains(&number)) && !world.is_over {
@@ -114,6 +119,9 @@ pub fn play(seed: u64, chosen: Option<&[usize]>) -> Checked {
             work::start_calls(&mut world, random)?;
             if log_first {
                 work::unpack(&mut world, random)?;
+            }
+            if let Some(imports) = &mut imports {
+                imports.go_on(&mut world, random)?;
             }
             sleep(pause);
         }
