@@ -26,6 +26,16 @@ const DIRECT_BYTES_MIN: usize = 1 << 20;
 #[derive(Debug)]
 pub(super) struct Directory(pub(super) PathBuf);
 
+/// The files of some sub-folders.
+#[derive(Default)]
+pub(super) struct Listing {
+    /// Whole blobs, each with the time of its file.
+    pub(super) blobs: Vec<(SystemTime, Part)>,
+    pub(super) blocks: Vec<Part>,
+    /// The number of damaged files, which were removed.
+    pub(super) torn: u64,
+}
+
 /// The lock file of a cache directory. Its lock is released on drop.
 #[derive(Debug)]
 pub(super) struct LockFile(pub(super) File);
@@ -70,30 +80,24 @@ impl Directory {
         repair_directory(&temporary)
     }
 
-    /// Returns the blobs whose files have the length in their names, oldest first. Removes and counts other files with
-    /// a blob's name, and removes blocks. What cannot be listed is skipped.
-    pub(super) fn scan(&self) -> (Vec<BlobRef>, u64) {
-        let mut found: Vec<(SystemTime, BlobRef)> = Vec::new();
-        let mut torn = 0;
-        for shard in 0..=u8::MAX {
-            for entry in fs::read_dir(self.shard(shard)).into_iter().flatten().map_while(Result::ok) {
-                // Files with other names do not belong to the cache.
-                let Some(part) = entry.file_name().to_str().and_then(parse_file_name) else { continue };
-                let blob = part.blob();
-                match entry.metadata() {
-                    _ if part.block.is_some() => _ = fs::remove_file(entry.path()),
-                    Ok(metadata) if blob.id.shard() == shard && fits(&metadata, &part) => {
-                        found.push((metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH), blob));
-                    }
-                    _ => {
-                        torn += 1;
-                        let _ = fs::remove_file(entry.path());
-                    }
+    /// Adds one sub-folder's files to `listing`. Removes the files with a blob's name that lack the length in that name.
+    /// What cannot be listed is skipped.
+    pub(super) fn scan(&self, shard: u8, listing: &mut Listing) {
+        for entry in fs::read_dir(self.shard(shard)).into_iter().flatten().map_while(Result::ok) {
+            // Files with other names do not belong to the cache.
+            let Some(part) = entry.file_name().to_str().and_then(parse_file_name) else { continue };
+            let is_in_place = part.blob().id.shard() == shard;
+            match entry.metadata() {
+                _ if is_in_place && part.block.is_some() => listing.blocks.push(part),
+                Ok(metadata) if is_in_place && fits(&metadata, &part) => {
+                    listing.blobs.push((metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH), part));
+                }
+                _ => {
+                    listing.torn += u64::from(part.block.is_none());
+                    let _ = fs::remove_file(entry.path());
                 }
             }
         }
-        found.sort_unstable();
-        (found.into_iter().map(|(_, blob)| blob).collect(), torn)
     }
 
     /// Whether the part has a file of its length.

@@ -1,7 +1,7 @@
 //! The disk cache. It holds *parts*: whole blobs, and single blocks of blobs. The local disk is not trusted, so every
 //! read is verified (`checksums.rs`). `policy.rs` decides what is evicted.
 //!
-//! The index is rebuilt from the files' names (`directory.rs`), so none is stored, and nothing is flushed. A file that
+//! The index is rebuilt from the files' names (`rebuild.rs`), so none is stored, and nothing is flushed. A file that
 //! this process has not written is verified as a whole at its first use. One that fails a check is dropped.
 //! Nothing could verify a block from an earlier process, so those are removed at the start.
 //!
@@ -15,6 +15,7 @@ mod directory;
 pub(crate) mod lru;
 pub(crate) mod memory;
 mod policy;
+mod rebuild;
 pub(crate) mod shared;
 mod slow_reads;
 pub(crate) mod write_behind;
@@ -216,21 +217,6 @@ impl Cache {
     fn checksums_of(&self, blob: &[u8]) -> Checksums {
         let cached_bytes = self.shared.index.lock().status.bytes;
         Checksums::of(blob, checksums::chunk_bytes_at(cached_bytes, self.shared.chunk_bytes))
-    }
-
-    fn rebuild_index(&self) {
-        let (found, torn) = self.shared.directory.scan();
-        self.with_index(|index, victims| {
-            index.open = Lru::new();
-            index.policy = Policy::new();
-            let forgotten = index.blobs.drain().map(|(_, entry)| u64::from(footprint(&entry.part, index.block_bytes)));
-            index.status.bytes -= forgotten.sum::<u64>();
-            index.status.torn += torn;
-            for part in found.iter().map(Part::from) {
-                index.status.bytes += u64::from(footprint(&part, index.block_bytes));
-                index.add(Entry { part, checksums: None }, Queue::Probation, &self.shared.config, victims);
-            }
-        });
     }
 
     /// Starts afresh if the folder was removed, emptied or replaced.
