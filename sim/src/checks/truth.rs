@@ -72,7 +72,9 @@ impl Ledger {
         // may be made after it, empty, which adds no version to its names.
         let is_shown = |was: &ReadResult| if was.is_ok() { fits(op, told, was) } else { has_no_names };
         let fitting = versions.iter().enumerate().filter(|(_, (_, was))| is_shown(was));
-        spans.extend(fitting.map(|(at, (since, _))| Span { from: since.0, until: end(at + 1).max(since.0) }));
+        // The last version stays correct beyond `newest`, also across an own update that leaves the answer as it is.
+        let until = |at: usize| if at + 1 == versions.len() { u64::MAX } else { end(at + 1) };
+        spans.extend(fitting.map(|(at, (since, _))| Span { from: since.0, until: until(at).max(since.0) }));
         let later = spans.iter().position(|span| span.from > newest).unwrap_or(spans.len());
         spans.truncate(later + 1);
         spans

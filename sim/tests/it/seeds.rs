@@ -45,6 +45,13 @@ fn client_does_not_remember_a_file_that_was_never_created() {
     assert_eq!(run(3_404_393_802_836_084, None, false).verdict, Verdict::Clean);
 }
 
+/// An exchange of two names, at the time of their directory's last change, leaves that directory's attributes as they
+/// are. The client answers with them before the directory's group has executed the exchange.
+#[test]
+fn checker_accepts_a_cached_answer_that_an_own_update_does_not_change() {
+    assert_eq!(run(6_193_841_691_508_842, None, false).verdict, Verdict::Clean);
+}
+
 /// A cluster that was founded by the first release is upgraded while it works and things go wrong: one group after the
 /// other may do more.
 #[test]
