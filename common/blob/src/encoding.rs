@@ -83,7 +83,8 @@ mod tests {
     proptest! {
         #[test]
         fn written_blob_keeps_its_released_form(len in prop_oneof![Just(ESCAPE), any::<u32>()], crc32c: u32) {
-            let (blob, released) = (BlobRef::new(ID, len, crc32c), postcard::to_allocvec(&(ID, len, crc32c)).unwrap());
+            let blob = BlobRef::new(ID, len, crc32c);
+            let released = postcard::to_allocvec(&(ID, len, crc32c)).unwrap();
             prop_assert_eq!(&postcard::to_allocvec(&blob).unwrap(), &released);
             prop_assert_eq!(postcard::from_bytes::<BlobRef>(&released).unwrap(), blob);
         }

@@ -99,7 +99,8 @@ impl BlobStore {
             flight.wait_until_stored().await;
         }
 
-        let (checked, wanted) = (cache.clone(), blob.clone());
+        let checked = cache.clone();
+        let wanted = blob.clone();
         let was_there = tokio::task::spawn_blocking(move || checked.is_on_disk(&wanted));
         let was_there = was_there.await.map_err(|error| error.to_string())?;
         match action {

@@ -302,19 +302,17 @@ async fn readers_share_one_fetch_that_survives_a_cancellation() {
     let store = world.store(US);
     world.faults[0].always(Operation::Get, Some(Fault::Delay(Duration::from_secs(1))));
     let before = world.gets()[0];
-    let value = blob.clone();
     let first = tokio::spawn({
         let store = store.clone();
-        async move { store.get(&value, 0..1).await }
+        let blob = blob.clone();
+        async move { store.get(&blob, 0..1).await }
     });
     tokio::time::sleep(Duration::from_millis(100)).await;
     let readers: Vec<_> = (0..50_u32)
         .map(|n| {
             let store = store.clone();
-            tokio::spawn({
-                let value = blob.clone();
-                async move { store.get(&value, n * 100..n * 100 + 100).await }
-            })
+            let blob = blob.clone();
+            tokio::spawn(async move { store.get(&blob, n * 100..n * 100 + 100).await })
         })
         .collect();
     first.abort();

@@ -19,7 +19,8 @@ impl BlobStore {
     /// `may_exist` it looks there before it fetches. Fills no cache and bypasses the fetch budget: the caller bounds
     /// the memory.
     pub fn copy<'a>(&'a self, blob: &'a BlobRef, target: Region, may_exist: bool) -> BoxFuture<'a, Result<()>> {
-        let (store, blob) = (self.clone(), blob.clone());
+        let store = self.clone();
+        let blob = blob.clone();
         Box::pin(workers::run(blob.len_bytes as usize, async move {
             let (shared, blob) = (&store.shared, &blob);
             store.check_range(blob, &(0..blob.len_bytes))?;
@@ -48,7 +49,8 @@ impl BlobStore {
     /// Puts a blob into the bucket of `target` before an update names it, and so replaces no object. Without `data`, it
     /// takes the bytes from the cache or another bucket.
     pub fn put_copy<'a>(&'a self, blob: &'a BlobRef, data: Option<Bytes>, target: Region) -> BoxFuture<'a, Result<()>> {
-        let (store, blob) = (self.clone(), blob.clone());
+        let store = self.clone();
+        let blob = blob.clone();
         Box::pin(workers::run(blob.len_bytes as usize, async move {
             let (shared, blob) = (&store.shared, &blob);
             store.check_range(blob, &(0..blob.len_bytes))?;

@@ -46,7 +46,8 @@ fn unlink(cluster: &mut Cluster, entry: &str, target: NodeRef, keep_open: bool) 
 }
 
 fn file_in_blob(cluster: &mut Cluster, entry: &str, fresh: bool) -> NodeRef {
-    let (file, source) = (cluster.mkfile(S, ROOT, entry), BlobRange::from(BlobRef::new(BLOB, 900, 0)));
+    let file = cluster.mkfile(S, ROOT, entry);
+    let source = BlobRange::from(BlobRef::new(BLOB, 900, 0));
     cluster.write(S, file, vec![Change::Blob { offset: 0, len: 900, source, fresh }]).unwrap();
     file
 }
