@@ -49,7 +49,7 @@ fn used(cluster: &Cluster, group: GroupId) -> SourceUse {
 fn adopt(cluster: &mut Cluster, home: GroupId, failure: Option<&str>) -> usize {
     let direction = Direction { target: 0, origin: 0 };
     let claim = Some(Claim { bytes_max: 1 << 20, lasts_ms: 1000, is_in_target: true });
-    (0..8).for_each(|_| _ = cluster.on(home, |namespace| namespace.tick()));
+    (0..8).for_each(|_| cluster.on(home, |namespace| namespace.tick()));
     cluster.now += 3600 * 1_000_000_000;
     let claimed = cluster.submit(S, &FsOp::Replicate { home, direction, reports: Vec::new(), claim });
     let Ok(Done::Claimed(tasks)) = claimed else { panic!("{claimed:?}") };
@@ -88,6 +88,7 @@ fn old_group_counts_a_moved_slice_until_it_is_collected() {
     let (mut cluster, node) = with_import();
     cluster.submit(S, &FsOp::MoveInode { parent: ROOT, name: name("a"), node, to: THERE }).unwrap();
     assert_eq!((used(&cluster, HERE).slices, used(&cluster, HERE).departed, used(&cluster, THERE).slices), (0, 1, 1));
+    cluster.check();
 
     cluster.submit(S, &FsOp::Collected { home: HERE, blobs: vec![slice(1).id] }).unwrap();
     assert!(!used(&cluster, HERE).is_needed() && used(&cluster, THERE).is_needed());

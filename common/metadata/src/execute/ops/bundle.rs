@@ -132,7 +132,11 @@ impl Namespace<'_> {
             let key = keys::blob(blob);
             let counted: BlobRow = self.read(&key)?.unwrap_or_default();
             let left = counted.references.saturating_sub(references);
-            if left == 0 {
+            if left == 0 && rows::sources::unadopted(self.store, blob)?.is_some() {
+                // The slice counts for its source until the collector has found it in the other group.
+                self.put(key, rows::encode(&BlobRow { beyond: true, ..counted }))?;
+                self.add_references(blob, -counted.references.cast_signed(), true)?;
+            } else if left == 0 {
                 self.remove(&key)?;
                 self.forget_copies(blob)?;
             } else {
