@@ -229,6 +229,8 @@ async fn assess_with<'a>(
     let (endpoint, _) = connect::endpoint(cluster, client_options)?;
     let (mut names, counter) = (CrossCheck::<Spill>::default(), operator.progress.count("rows"));
     let mut blobs: BTreeMap<BlobId, (BlobRef, Holders)> = BTreeMap::new();
+    // The imported slices that this region may have adopted, although their groups do not know it.
+    let mut slices = BTreeMap::new();
     let (mut inodes, mut policies) = (BTreeSet::new(), BTreeSet::new());
     // The files that depend on copies which are recorded elsewhere. Those copies are looked for after the survey.
     let mut reliances = Reliances::default();
@@ -244,9 +246,12 @@ async fn assess_with<'a>(
                 past = Some(since..until);
                 Ok(())
             }
-            // No region's loss affects a source.
-            ScanFact::Held { blob, places, .. } if places.is_only_in_source(&blob) => {
-                past = None;
+            ScanFact::Held { ino, blob, places } if places.is_only_in_source(&blob) => {
+                let reliance = Reliance { blob, file: ino, span: past.take(), regions: Vec::new() };
+                let origin = reliance.blob.id.origin;
+                if is_concerned(origin) || cluster.is_removed(origin) {
+                    mark_at_risk(&mut slices, reliance);
+                }
                 Ok(())
             }
             ScanFact::Held { ino, blob, places } => {
@@ -279,6 +284,13 @@ async fn assess_with<'a>(
     let (store, mut problems) = (connect::store_unchecked(cluster, client_options, None)?, Vec::new());
     let Doubts { missing, unconfirmed, errors } = reliances.confirm(&store, &counter).await?;
     missing.into_iter().for_each(|reliance| mark_at_risk(&mut blobs, reliance));
+    if let Err(error) = move_listed(&store, region, &mut slices, &mut blobs).await
+        && departs
+        && region.lost.is_none()
+    {
+        problems.push(format!("the bucket of {} may hold the only copies of imported files: {error}", region.name));
+        blobs.append(&mut slices);
+    }
     let unlisted = errors.iter().filter(|_| unconfirmed > 0);
     problems.extend(unlisted.map(|(other, error)| {
         format!("the copies in the bucket of {} cannot be confirmed: {error}", region_name(cluster, *other))
@@ -346,6 +358,26 @@ pub(super) fn newest_primary<'s, N>(
 ) -> Option<&'s (N, GroupStatus)> {
     let primaries = outside.iter().chain(inside).filter(|(_, replica)| replica.role == ReplicaRole::Primary);
     primaries.max_by_key(|(_, replica)| replica.ballot_round)
+}
+
+/// Moves the slices that a region's bucket has to `at_risk`. Their objects may have been deleted since their adoption.
+async fn move_listed(
+    store: &BlobStore,
+    region: &Region,
+    slices: &mut BTreeMap<BlobId, (BlobRef, Holders)>,
+    at_risk: &mut BTreeMap<BlobId, (BlobRef, Holders)>,
+) -> datastore::Result<()> {
+    let mut objects = store.list(datastore::Region(region.number), None);
+    while !slices.is_empty()
+        && let Some(object) = objects.try_next().await?
+    {
+        let ListedObject::Blob { id, .. } = object else { continue };
+        let Some((blob, holders)) = slices.remove(&id) else { continue };
+        let (_, known) = at_risk.entry(id).or_insert_with(|| (blob, Holders::default()));
+        known.files.extend(holders.files);
+        known.spans.extend(holders.spans);
+    }
+    Ok(())
 }
 
 /// Removes the blobs that a bucket has after all: copies that were not reported yet, were put there by hand, or

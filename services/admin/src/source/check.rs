@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use cluster::config::Group;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::text::plain;
-use datastore::SourceListing;
+use datastore::{BlobStore, Region, SourceListing};
 use fs_client::GroupId;
 use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions, client_failure};
@@ -95,20 +95,21 @@ pub async fn check(operator: &Operator<'_>, client_options: &ClientOptions, orig
         }
     }
 
+    let store = connect::store_unchecked(operator.cluster, client_options, None)?;
     for part in 0..PARTS {
         let present: HashSet<u128> = listed.records(part)?.into_iter().collect();
         let is_missing = |object| !present.contains(&hash_of(object));
         let slices: Vec<(GroupId, BlobRef)> = needed.slices.records(part)?;
 
-        let mut suspects: BTreeMap<GroupId, BTreeMap<BlobId, &SourceObject>> = BTreeMap::new();
+        let mut suspects: BTreeMap<GroupId, BTreeMap<BlobId, &BlobRef>> = BTreeMap::new();
         for (group, blob) in &slices {
             let Some(object) = blob.slice().map(|slice| &slice.object) else { continue };
             if listed_sources.contains(&object.source) && is_missing(object) {
-                suspects.entry(*group).or_default().insert(blob.id, object);
+                suspects.entry(*group).or_default().insert(blob.id, blob);
             }
         }
-        for (group, objects) in suspects {
-            confirm(operator, group, &objects, &mut checked).await?;
+        for (group, slices) in suspects {
+            confirm(operator, &store, group, &slices, &mut checked).await?;
         }
     }
     Ok(checked)
@@ -173,8 +174,9 @@ async fn list(operator: &Operator<'_>, name: &str, folder: &str, listed: &mut Sp
 /// Counts the suspects that their group still refers to, and still has in no bucket.
 async fn confirm(
     operator: &Operator<'_>,
+    store: &BlobStore,
     group: GroupId,
-    suspects: &BTreeMap<BlobId, &SourceObject>,
+    suspects: &BTreeMap<BlobId, &BlobRef>,
     checked: &mut Checked,
 ) -> Result {
     for batch in Vec::from_iter(suspects.keys().copied()).chunks(TASKS_MAX) {
@@ -182,9 +184,15 @@ async fn confirm(
         let lost =
             batch.iter().zip(answers).filter(|(_, places)| places.as_ref().is_some_and(|it| it.stored.is_empty()));
         for (&blob, _) in lost {
+            // The slice may have been adopted in another group.
+            let descriptor = suspects[&blob];
+            if store.verify(descriptor, Region(blob.origin)).await.unwrap_or(false) {
+                continue;
+            }
+
             checked.lost += 1;
-            if checked.named.len() < NAMED_MAX {
-                checked.named.push(LostSlice { blob, object: suspects[&blob].clone() });
+            if let Some(slice) = descriptor.slice().filter(|_| checked.named.len() < NAMED_MAX) {
+                checked.named.push(LostSlice { blob, object: slice.object.clone() });
             }
         }
     }
