@@ -106,6 +106,15 @@ async fn tend_copies(operator: &Operator<'_>, cluster: &Cluster, store: &BlobSto
         for (direction, queues) in status.backlogs.into_iter().filter(|(one, _)| one.target == one.origin) {
             if cluster.is_removed(direction.origin) && queues.pending() > 0 {
                 adopt_for_removed_region(operator, store, group.id, direction).await?;
+            } else if let Some(lost) = cluster.numbered_region(direction.origin).filter(|one| one.lost.is_some())
+                && queues.pending() > 0
+            {
+                let problem = format!(
+                    "imported files belong in the bucket of region {0}, which was given up: keep source {name}, and \
+                     repeat this after `globalfs region return {0}` or `globalfs region remove {0}`",
+                    lost.name
+                );
+                return Err(Failure::new(ErrorKind::Incomplete, problem));
             }
             if backlog.failure.is_none() && queues.queue(Queue::Failed).count > 0 {
                 backlog.failure = first_failure(operator, group.id, direction, name).await?;
