@@ -64,7 +64,10 @@ pub struct ImportArgs {
     /// A file such as ~/.aws/credentials, with keys that may list and read
     #[arg(long, value_name = "FILE", group = "credentials", help_heading = ACCESS)]
     keys: Option<PathBuf>,
-    /// The section of that file
+    /// Let these credentials replace the source's earlier ones, for the files of earlier imports too
+    #[arg(long, requires = "credentials", help_heading = ACCESS)]
+    replace_keys: bool,
+    /// The section of the file with the keys
     #[arg(long, value_name = "NAME", requires = "keys", help_heading = ACCESS)]
     profile: Option<String>,
     /// Each machine uses the role or identity that its cloud has given it
@@ -110,6 +113,7 @@ pub fn run(globals: &Globals, args: ImportArgs) -> Result<Exit> {
         target: target.path.clone(),
         name: args.name,
         access,
+        replaces_keys: args.replace_keys,
         deletes: args.delete,
         is_dry_run: args.dry_run,
         on_change: (args.verbose || args.dry_run).then(|| printer(progress.clone(), json)),

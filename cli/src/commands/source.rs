@@ -120,7 +120,9 @@ async fn remove(operator: &Operator<'_>, name: &str, json: bool) -> Result<Exit>
     source::remove(operator, name).await?;
     match json {
         true => say!("{}", json!({ "schema": 1, "source": name, "removed": true })),
-        false => say!("removed source {name}; its objects and keys can be deleted"),
+        false => {
+            say!("removed source {name}; its objects can be deleted, and its keys should be revoked at their cloud")
+        }
     }
     Ok(Exit::Done)
 }

@@ -23,9 +23,7 @@ class Lake:
         self.name = f"lake-{next(cluster.numbers)}"
         self.target = f"/eu/{self.name}"
         self.keys = cluster.root / f"{self.name}.keys"
-        self.keys.write_text(
-            f"aws_access_key_id = {KEY}\naws_secret_access_key = {SECRET}\n"
-        )
+        self.keys.write_text(f"aws_access_key_id = {KEY}\naws_secret_access_key = {SECRET}\n")
 
     def put(self, files):
         for path, content in files.items():
@@ -37,22 +35,11 @@ class Lake:
 
     def arguments(self):
         access = ["--keys", self.keys, "--endpoint", self.front.url]
-        return [
-            "import",
-            f"s3://{BUCKET}/set",
-            self.target,
-            "--name",
-            self.name,
-            "--region",
-            "eu",
-            *access,
-        ]
+        return ["import", f"s3://{BUCKET}/set", self.target, "--name", self.name, "--region", "eu", *access]
 
     def run_import(self, *options, code=0):
         return json.loads(
-            self.cluster.command(
-                *self.arguments(), "--json", *options, code=code
-            ).stdout.splitlines()[-1]
+            self.cluster.command(*self.arguments(), "--json", *options, code=code).stdout.splitlines()[-1]
         )
 
     def refusal(self, *options, code):
@@ -65,11 +52,7 @@ class Lake:
         return [one for one in self.front.requests if one.method == "GET" and one.key]
 
     def report(self):
-        [own] = [
-            one
-            for one in self.cluster.json("source", "list")["sources"]
-            if one["name"] == self.name
-        ]
+        [own] = [one for one in self.cluster.json("source", "list")["sources"] if one["name"] == self.name]
         return own
 
     def vanish(self):
@@ -77,11 +60,7 @@ class Lake:
 
 
 def contents(top):
-    return {
-        str(path.relative_to(top)): path.read_bytes()
-        for path in top.rglob("*")
-        if path.is_file()
-    }
+    return {str(path.relative_to(top)): path.read_bytes() for path in top.rglob("*") if path.is_file()}
 
 
 def output_of(cluster, *arguments):
@@ -91,11 +70,7 @@ def output_of(cluster, *arguments):
 
 
 def counts(report):
-    return {
-        name: report[name]
-        for name in ["created", "replaced", "deleted", "conflicts", "failed"]
-        if report[name]
-    }
+    return {name: report[name] for name in ["created", "replaced", "deleted", "conflicts", "failed"] if report[name]}
 
 
 @pytest.fixture(scope="module")
@@ -124,17 +99,13 @@ def lake(cluster, servers):
     front = servers.enter_context(Front(Google()))
     yield Lake(cluster, front)
     front.fault = lambda _: None
-    assert {one.method for one in front.requests} <= {"GET", "HEAD"}, (
-        "a source is never written"
-    )
+    assert {one.method for one in front.requests} <= {"GET", "HEAD"}, "a source is never written"
 
 
 def test_names_appear_without_a_get_and_read_in_every_region(cluster, lake):
     sizes = [0, 1, 4096, 4 * MIB - 1, 4 * MIB, 4 * MIB + 1, 9 * MIB]
     files = lake.put({f"by size/{size}": os.urandom(size) for size in sizes})
-    files |= lake.put(
-        {f"{number % 3}/ü +&%?#<{number}": b"%d" % number for number in range(50)}
-    )
+    files |= lake.put({f"{number % 3}/ü +&%?#<{number}": b"%d" % number for number in range(50)})
     lake.put({"empty folder/": b""})
     lake.objects.put("setting", b"beside the folder")
 
@@ -159,27 +130,14 @@ def test_scattered_read_fetches_only_its_blocks(lake):
         os.pread(file.fileno(), 1, 17 * MIB)
         lake.front.requests.clear()
         for offset in [30 * MIB + 5, 9 * MIB - 100, 40 * MIB - 10]:
-            assert (
-                os.pread(file.fileno(), 4096, offset) == content[offset : offset + 4096]
-            )
+            assert os.pread(file.fileno(), 4096, offset) == content[offset : offset + 4096]
 
-    ranges = [
-        map(int, one.headers["range"].removeprefix("bytes=").split("-"))
-        for one in lake.gets()
-    ]
+    ranges = [map(int, one.headers["range"].removeprefix("bytes=").split("-")) for one in lake.gets()]
     assert 0 < sum(last + 1 - first for first, last in ranges) < MIB
 
 
 def test_repetition_brings_changes_and_keeps_what_was_changed_here(cluster, lake):
-    names = [
-        "same",
-        "new version",
-        "gone/file",
-        "written",
-        "written and gone",
-        "truncated",
-        "empty",
-    ]
+    names = ["same", "new version", "gone/file", "written", "written and gone", "truncated", "empty"]
     lake.put({name: b"" if name == "empty" else os.urandom(5000) for name in names})
     lake.run_import()
     lake.files("new version").chmod(0o600)
@@ -206,10 +164,7 @@ def test_repetition_brings_changes_and_keeps_what_was_changed_here(cluster, lake
 def test_failed_listing_deletes_nothing(lake):
     files = lake.put({f"{number:02}": b"x" for number in range(130)})
     lake.run_import()
-    lake.front.fault = lambda one: (
-        one.query.get("continuation-token", "") > "set/80"
-        and error(403, "AccessDenied")
-    )
+    lake.front.fault = lambda one: one.query.get("continuation-token", "") > "set/80" and error(403, "AccessDenied")
     assert "nothing is deleted" in lake.refusal("--delete", code=3)
     assert contents(lake.files()) == files
 
@@ -224,19 +179,12 @@ def test_changed_or_missing_object_gives_an_error_and_is_reported(cluster, lake)
     for name in ["changed", "missing"]:
         with fails(errno.EIO):
             lake.files(name).read_bytes()
-    problems = json.loads(cluster.command("fsck", "--online", "--json", code=5).stdout)[
-        "problems"
-    ]
+    problems = json.loads(cluster.command("fsck", "--online", "--json", code=5).stdout)["problems"]
     own = [one["path"] for one in problems if lake.name in one["what"]]
     assert sorted(own) == [f"{lake.target}/changed", f"{lake.target}/missing"]
-    assert (
-        f"of {lake.target}/missing"
-        in cluster.command("data", "scrub", "eu", code=5).stdout
-    )
+    assert f"of {lake.target}/missing" in cluster.command("data", "scrub", "eu", code=5).stdout
 
-    refusal = cluster.command(
-        "source", "adopt", lake.name, "--deadline", "10s", code=6
-    ).stderr
+    refusal = cluster.command("source", "adopt", lake.name, "--deadline", "10s", code=6).stderr
     assert "has changed" in refusal or "not found" in refusal
     assert "still need" in cluster.command("source", "remove", lake.name, code=9).stderr
 
@@ -245,9 +193,7 @@ def test_objects_that_cannot_be_files_are_named_and_the_rest_is_imported(lake):
     odd = ["a//b", "a/../b", "n" * 256, "/".join(["long" * 50] * 3), "file/below"]
     lake.put({"file": b"file", "good": b"good"} | dict.fromkeys(odd, b"odd"))
     report = lake.run_import(code=6)
-    assert report["created"] == 2 and report["failed"] + report["conflicts"] == len(
-        odd
-    ), report
+    assert report["created"] == 2 and report["failed"] + report["conflicts"] == len(odd), report
     assert lake.files("good").read_bytes() == b"good"
 
 
@@ -259,34 +205,25 @@ def test_checks_and_a_new_policy_copy_only_what_the_policy_names(cluster, lake):
     assert lake.target not in output_of(cluster, "data", "scrub")
     assert lake.gets() == []
 
-    cluster.command(
-        "data", "set", lake.target, "--tree", "--regions", "us", "--no-check"
-    )
-    eventually(
-        "the copy",
-        lambda: (
-            cluster.json("info", f"{lake.target}/file")["pieces"][0]["stored_in"]
-            == ["us"]
-        ),
-    )
+    cluster.command("data", "set", lake.target, "--tree", "--regions", "us", "--no-check")
+    eventually("the copy", lambda: cluster.json("info", f"{lake.target}/file")["pieces"][0]["stored_in"] == ["us"])
     assert lake.report()["slices"] == 1
     lake.vanish()
     assert contents(lake.files()) == files
 
 
 def test_tree_with_sync_is_kept_only_once_its_slices_are_in_buckets(cluster, lake):
+    # Other tests leave copies that fail in the group `eu`, and those would count against this promise.
+    lake.target = f"/us/{lake.name}"
+
     def verdict():
         promises = json.loads(output_of(cluster, "doctor", "--json"))["promises"]
         return next(one["verdict"] for one in promises if one["subject"] == lake.target)
 
     files = lake.put({"file": os.urandom(5000)})
     lake.files().mkdir()
-    cluster.command(
-        "data", "set", lake.target, "--tree", "--regions", "eu,us", "--sync", "1"
-    )
-    lake.front.fault = lambda one: (
-        one.method == "GET" and one.key and error(503, "SlowDown")
-    )
+    cluster.command("data", "set", lake.target, "--tree", "--regions", "eu,us", "--sync", "1")
+    lake.front.fault = lambda one: one.method == "GET" and one.key and error(503, "SlowDown")
     assert "will copy 4.9KiB" in cluster.command(*lake.arguments()).stderr
     assert verdict() != "kept"
 
@@ -296,9 +233,7 @@ def test_tree_with_sync_is_kept_only_once_its_slices_are_in_buckets(cluster, lak
     assert contents(lake.files()) == files
 
 
-def test_file_that_enters_a_tree_with_sync_is_in_both_buckets_after_fsync(
-    cluster, lake
-):
+def test_file_that_enters_a_tree_with_sync_is_in_both_buckets_after_fsync(cluster, lake):
     lake.put({"file": os.urandom(100_000)})
     lake.run_import()
     tree = f"{lake.target}-safe"
@@ -306,19 +241,41 @@ def test_file_that_enters_a_tree_with_sync_is_in_both_buckets_after_fsync(
     cluster.command("data", "set", tree, "--tree", "--regions", "eu,us", "--sync", "1")
     slice_path = cluster.json("info", f"{lake.target}/file")["pieces"][0]["object"]
 
-    with (
-        cluster.mounting("cache_size=1GiB") as mount,
-        (mount / lake.target[1:] / "file").open("rb") as file,
-    ):
+    with cluster.mounting("cache_size=1GiB") as mount, (mount / lake.target[1:] / "file").open("rb") as file:
         # Only this mount's cache has the bytes now, so no replicator can make the first copy.
         file.read()
         lake.front.fault = lambda one: one.key and error(403, "AccessDenied")
         os.rename(file.name, mount / tree[1:] / "file")
         os.fsync(file.fileno())
-        assert [
-            (cluster.root / "buckets" / region / slice_path).exists()
-            for region in ["eu", "us"]
-        ] == [True, True]
+        assert [(cluster.root / "buckets" / region / slice_path).exists() for region in ["eu", "us"]] == [True, True]
+
+
+def test_other_keys_replace_those_of_earlier_files_only_on_request(lake):
+    lake.put({"file": b"file"})
+    lake.run_import()
+    lake.keys = shutil.copy(lake.keys, f"{lake.keys}.other")
+    assert "--replace-keys" in lake.refusal(code=9)
+    assert lake.run_import("--replace-keys")["unchanged"] == lake.run_import()["unchanged"] == 1
+
+
+def test_adopted_files_are_not_deleted_with_their_objects(cluster, lake, servers):
+    files = lake.put({"file": b"file"})
+    lake.run_import()
+    cluster.command("source", "adopt", lake.name)
+    lake.vanish()
+    assert "adopted" in lake.refusal("--delete", "--yes", code=9)
+
+    cluster.command("source", "remove", lake.name)
+    files |= lake.put({"later": b"later"})
+    lake.run_import()
+    assert "adopted" in lake.refusal("--delete", "--yes", code=9)
+
+    cluster.command("source", "adopt", lake.name)
+    cluster.command("source", "remove", lake.name)
+    lake.front = servers.enter_context(Front(Google()))
+    lake.front.behind.put("set/file", b"of another server")
+    assert "--name" in lake.refusal(code=9)
+    assert contents(lake.files()) == files
 
 
 def test_encrypted_subvolume_refuses_and_a_quota_counts_the_full_size(cluster, lake):
@@ -340,29 +297,16 @@ def test_wrong_requests_are_refused_before_a_source_is_registered(cluster, lake)
 
     without_keys = ["import", f"s3://{BUCKET}/set", lake.target, "--name", lake.name]
     assert "--keys" in cluster.command(*without_keys, code=2).stderr
-    assert (
-        "globalfs copy"
-        in cluster.command("import", "/a/directory", lake.target, code=2).stderr
-    )
+    assert "globalfs copy" in cluster.command("import", "/a/directory", lake.target, code=2).stderr
     assert lake.name not in cluster.command("source", "list").stdout
 
 
 @pytest.mark.long
 def test_files_snapshots_clones_and_a_restore_outlive_an_adopted_source(tmp_path):
-    with running(tmp_path) as cluster, Front(Google()) as front:
-        lake, table, parquet = (
-            Lake(cluster, front),
-            pyarrow.table({"number": range(100_000)}),
-            io.BytesIO(),
-        )
+    with Front(Google()) as front, running(tmp_path) as cluster:
+        lake, table, parquet = (Lake(cluster, front), pyarrow.table({"number": range(100_000)}), io.BytesIO())
         pyarrow.parquet.write_table(table, parquet)
-        files = lake.put(
-            {
-                "model": os.urandom(9 * MIB),
-                "data/0.parquet": parquet.getvalue(),
-                "moved": b"moved",
-            }
-        )
+        files = lake.put({"model": os.urandom(9 * MIB), "data/0.parquet": parquet.getvalue(), "moved": b"moved"})
         cluster.command("backup", "on", "--key-saved")
         lake.run_import()
         assert pyarrow.parquet.read_table(lake.files("data")) == table
@@ -372,35 +316,19 @@ def test_files_snapshots_clones_and_a_restore_outlive_an_adopted_source(tmp_path
         lake.files("moved").rename(cluster.mount / "us/moved")
         with lake.files("model").open("r+b") as model:
             model.write(bytes(5 * MIB))
-        present = {
-            "model": bytes(5 * MIB) + files["model"][5 * MIB :],
-            "data/0.parquet": files["data/0.parquet"],
-        }
+        present = {"model": bytes(5 * MIB) + files["model"][5 * MIB :], "data/0.parquet": files["data/0.parquet"]}
         assert f"source adopt {lake.name}" in output_of(cluster, "doctor")
-        eventually(
-            "the backup",
-            lambda: (
-                lake.name in cluster.json("backup", "verify").get("needed_sources", {})
-            ),
-        )
+        eventually("the backup", lambda: lake.name in cluster.json("backup", "verify").get("needed_sources", {}))
 
         cluster.command("source", "adopt", lake.name)
         lake.vanish()
         cluster.command("source", "remove", lake.name)
-        eventually(
-            "the backup",
-            lambda: "needed_sources" not in cluster.json("backup", "verify"),
-        )
+        eventually("the backup", lambda: "needed_sources" not in cluster.json("backup", "verify"))
 
         def check():
             with cluster.mounting("cache_size=0", region="ap") as mount:
-                assert (
-                    contents(mount / lake.target[1:]) == present
-                    and (mount / "us/moved").read_bytes() == b"moved"
-                )
-                assert (
-                    contents(mount / ".snapshots/imported" / lake.target[1:]) == files
-                )
+                assert contents(mount / lake.target[1:]) == present and (mount / "us/moved").read_bytes() == b"moved"
+                assert contents(mount / ".snapshots/imported" / lake.target[1:]) == files
                 assert contents(mount / "us/clone") == files
 
         check()
@@ -417,6 +345,26 @@ def test_files_snapshots_clones_and_a_restore_outlive_an_adopted_source(tmp_path
 
 
 @pytest.mark.long
+def test_slice_that_was_adopted_before_a_move_follows_its_region_to_a_new_bucket(tmp_path):
+    with Front(Google()) as front, running(tmp_path) as cluster:
+        cluster.command("history", "off", "--yes")
+        cluster.command("data", "set", "/eu", "--regions", "eu")
+        lake = Lake(cluster, front)
+        files = lake.put({"file": os.urandom(5000)})
+        lake.run_import()
+        eventually("the copy", lambda: lake.report()["slices"] == 0)
+        lake.vanish()
+        lake.files("file").rename(cluster.mount / "us/file")
+        cluster.command("fsck", "--online")
+
+        (tmp_path / "new").mkdir()
+        cluster.command("region", "set", "eu", "--bucket", tmp_path / "new")
+        shutil.rmtree(tmp_path / "buckets/eu/blobs")
+        with cluster.mounting("cache_size=0", region="us") as mount:
+            assert (mount / "us/file").read_bytes() == files["file"]
+
+
+@pytest.mark.long
 def test_azure_and_google_are_imported_and_a_server_without_etags_is_refused(tmp_path):
     (tmp_path / "cluster").mkdir()
     with three_clouds(tmp_path) as clouds, running(tmp_path / "cluster") as cluster:
@@ -424,26 +372,9 @@ def test_azure_and_google_are_imported_and_a_server_without_etags_is_refused(tmp
         for scheme, code in [("az", 0), ("gs", 0), ("s3", 6)]:
             for path, content in files.items():
                 clouds.put(scheme, f"set/{path}", content)
-            access = [
-                "--keys",
-                clouds.credentials[scheme],
-                "--endpoint",
-                clouds.endpoint(scheme),
-                "--name",
-                scheme,
-            ]
-            done = cluster.command(
-                "import",
-                f"{scheme}://{BUCKET}/set",
-                f"/us/{scheme}",
-                *access,
-                code=code,
-            )
-            assert (
-                "no strong ETag" in done.stderr
-                if code
-                else contents(cluster.mounted(f"/us/{scheme}")) == files
-            )
+            access = ["--keys", clouds.credentials[scheme], "--endpoint", clouds.endpoint(scheme), "--name", scheme]
+            done = cluster.command("import", f"{scheme}://{BUCKET}/set", f"/us/{scheme}", *access, code=code)
+            assert "no strong ETag" in done.stderr if code else contents(cluster.mounted(f"/us/{scheme}")) == files
 
         for scheme in ["az", "gs"]:
             cluster.command("source", "adopt", scheme)

@@ -53,6 +53,8 @@ pub struct Plan {
     pub name: Option<String>,
     /// How to reach the bucket. Its URL is ignored. Without credentials, those of the registered source are used.
     pub access: BucketConfig,
+    /// The credentials may differ from those of the registered source, and then take their place.
+    pub replaces_keys: bool,
     /// Also delete the imported files whose objects are gone.
     pub deletes: bool,
     /// Change nothing.
@@ -142,7 +144,12 @@ pub async fn run(operator: &Operator<'_>, plan: &Plan, prepared: &Prepared) -> R
     if !copied_to.is_empty() {
         let estimate = pass(true, None);
         estimate.import_objects(progress, None).await?;
-        announce_copies(operator.cluster, progress, &copied_to, estimate.report.into_inner().bytes);
+        let bytes = estimate.report.into_inner().bytes;
+        let warning = (bytes > 0).then(|| describe_copies(operator.cluster, &copied_to, bytes));
+        match plan.is_dry_run {
+            true => warning.into_iter().for_each(|warning| progress.notice(warning)),
+            false => progress.confirm(warning).await?,
+        }
     }
 
     if !plan.is_dry_run {
@@ -172,17 +179,15 @@ async fn regions_that_get_copies(operator: &Operator<'_>, prepared: &Prepared) -
     let mut regions = BTreeSet::from_iter(own.regions);
     regions.extend(of_group.and_then(|status| status.policy).into_iter().flat_map(|policy| policy.regions));
     let state = operator.cluster.sources.get(&prepared.name).map(|source| source.state);
-    if own.sync > 0 || state == Some(SourceState::Adopting) {
+    if own.sync > 0 || state.is_some_and(|state| state != SourceState::Open) {
         regions.insert(prepared.origin);
     }
     Ok(regions)
 }
 
-fn announce_copies(cluster: &Cluster, progress: &Progress, regions: &BTreeSet<u16>, bytes: u64) {
-    for region in regions.iter().filter(|_| bytes > 0) {
-        let name = region_name(cluster, *region);
-        progress.notice(format!("the nodes will copy {} from the source to the bucket of {name}", ByteSize(bytes)));
-    }
+fn describe_copies(cluster: &Cluster, regions: &BTreeSet<u16>, bytes: u64) -> String {
+    let names = Vec::from_iter(regions.iter().map(|region| region_name(cluster, *region)));
+    format!("the nodes will copy {} from the source to each of the buckets of {}", ByteSize(bytes), names.join(", "))
 }
 
 impl Run<'_> {

@@ -99,6 +99,13 @@ pub async fn prepare(operator: &Operator<'_>, plan: &Plan, own_region: &str) -> 
     check_name(&name)?;
     let bucket = choose_access(operator.cluster, &name, BucketConfig { url: bucket_url, ..plan.access.clone() })?;
     refuse_own_buckets(operator.cluster, &bucket, &folder)?;
+    if plan.deletes && operator.cluster.sources.get(&name).is_some_and(|known| known.state != SourceState::Open) {
+        let problem = format!(
+            "source {name} was adopted, so a file may be the only copy of its object: leave out --delete, and remove \
+             unwanted files by hand"
+        );
+        return Err(Failure::new(ErrorKind::Conflict, problem));
+    }
 
     let (nearest_directory, missing_names) = find_target(operator, &plan.target).await?;
     let origin = choose_origin(operator, &nearest_directory, own_region).await?;
@@ -132,13 +139,13 @@ fn check_name(name: &str) -> Result {
 
 /// The given settings if they have credentials, and otherwise those of the registered source.
 fn choose_access(cluster: &Cluster, name: &str, given: BucketConfig) -> Result<BucketConfig> {
-    let known = cluster.sources.get(name).filter(|known| known.state != SourceState::Removed);
+    let known = cluster.sources.get(name);
     let has_credentials = given.credentials_file.is_some() || given.credentials.is_some() || given.anonymous;
     let has_settings = given != BucketConfig::new(&given.url);
     match known {
         Some(known) if known.state == SourceState::Closed => Err(source::being_removed(name)),
         Some(known) if known.bucket.url != given.url => Err(source::name_taken(name, known)),
-        Some(known) if !has_settings => Ok(known.bucket.clone()),
+        Some(known) if !has_settings && known.state != SourceState::Removed => Ok(known.bucket.clone()),
         // The files of earlier imports would look for their objects on the other server.
         Some(known) if has_credentials && known.bucket.server() != given.server() => {
             Err(source::name_taken(name, known))

@@ -32,7 +32,7 @@ pub fn find<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a SourceEntry> {
     cluster.sources.get(name).ok_or_else(|| Failure::new(ErrorKind::Config, problem()))
 }
 
-/// Adds a source, opens a removed one again, or gives one other settings. Returns the cluster with that change.
+/// Adds a source, brings a removed one back, or gives one other settings. Returns the cluster with that change.
 pub async fn register(operator: &Operator<'_>, name: &str, bucket: &BucketConfig) -> Result<Cluster> {
     let cluster = operator.cluster;
     // A file may move to any group, so all must know slices.
@@ -48,11 +48,13 @@ pub async fn register(operator: &Operator<'_>, name: &str, bucket: &BucketConfig
         let state = match next.sources.get(name) {
             None if next.sources.len() >= SOURCES_MAX => {
                 let problem =
-                    format!("the cluster has had {SOURCES_MAX} sources: pass --name with a removed one's name");
+                    format!("the cluster has had {SOURCES_MAX} sources, which is its limit: use `globalfs copy`");
                 return Err(Failure::new(ErrorKind::Conflict, problem));
             }
-            None | Some(SourceEntry { state: SourceState::Removed, .. }) => SourceState::Open,
+            None => SourceState::Open,
             Some(known) if known.bucket.url != bucket.url => return Err(name_taken(name, known)),
+            // Its earlier files may have lost their objects, so it must never count as their holder again.
+            Some(SourceEntry { state: SourceState::Removed, .. }) => SourceState::Adopting,
             Some(SourceEntry { state: SourceState::Closed, .. }) => return Err(being_removed(name)),
             Some(known) => known.state,
         };
