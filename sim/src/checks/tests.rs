@@ -188,5 +188,5 @@ fn a_directory_that_was_asked_for_before_it_was_made_has_no_names() {
         let spans = ledger.when_true(THERE, &question, &Ok(ReadAnswer::Lookup(found)), 41);
         spans.last().map(|span| span.until)
     };
-    assert_eq!((true_until(None), true_until(Some((file, None)))), (Some(41), None));
+    assert_eq!((true_until(None), true_until(Some((file, None)))), (Some(u64::MAX), None));
 }
