@@ -86,7 +86,7 @@ pub fn shrink(seed: u64, steps: Option<Vec<usize>>, without: Option<Safeguard>) 
         let report = Job::Seed { seed, steps: Some(steps.into()), without }.run(Stdio::null(), None)?;
         Ok(report.failures.into_iter().next().map(|failure| failure.kind))
     };
-    let mut steps = steps.unwrap_or_else(|| (0..search::step_count(seed)).collect());
+    let mut steps = steps.unwrap_or_else(|| search::all_steps(seed));
     let wanted = failure(&steps)?.with_context(|| format!("seed {seed} passes, so there is nothing to shrink"))?;
 
     // Try to drop four steps at a time before single ones, because most steps do not matter.

@@ -38,6 +38,8 @@ const FIRST_STEP_STREAM: u64 = 2;
 const LOG_FIRST_STREAM: u64 = 1000;
 /// The stream that decides whether a run has imports.
 const IMPORTS_STREAM: u64 = 1001;
+/// The number by which the imports are chosen or left out like a step, although they follow each of the others.
+const IMPORTS_STEP: usize = 100;
 
 type Step = fn(&mut World, &mut Rnd) -> Checked;
 
@@ -100,18 +102,21 @@ fn weighted(random: &mut Rnd, choices: &[(u64, Step)]) -> Step {
     random.choose(choices.iter().flat_map(|(weight, step)| (0..*weight).map(|_| *step))).unwrap_or(work::create)
 }
 
-pub fn step_count(seed: u64) -> usize {
-    plan(seed).len()
+/// The numbers of all steps of a seed.
+pub fn all_steps(seed: u64) -> Vec<usize> {
+    (0..plan(seed).len()).chain([IMPORTS_STEP]).collect()
 }
 
 /// Plays all steps of a seed, or only the `chosen` ones.
 pub fn play(seed: u64, chosen: Option<&[usize]>) -> Checked {
     let log_first = Rnd::new(seed, LOG_FIRST_STREAM).chance(350);
     let mut world = World::found(&mut Rnd::new(seed, WORLD_STREAM), log_first)?;
-    let mut imports = Rnd::new(seed, IMPORTS_STREAM).chance(350).then(Imports::new);
+    let is_chosen = |number| chosen.is_none_or(|chosen| chosen.contains(&number));
+    let has_imports = Rnd::new(seed, IMPORTS_STREAM).chance(350) && is_chosen(IMPORTS_STEP);
+    let mut imports = has_imports.then(Imports::new);
 
     for (number, step) in plan(seed).into_iter().enumerate() {
-        if chosen.is_none_or(|chosen| chosen.contains(&number)) && !world.is_over {
+        if is_chosen(number) && !world.is_over {
             note("", format_args!("---- step {number}"));
             let random = &mut Rnd::new(seed, FIRST_STEP_STREAM + number as u64);
             let pause = Duration::from_millis(*random.pick(&[50, 500, 1000, 1500]));

@@ -2,15 +2,25 @@
 
 use crate::{failures, play};
 
+/// Leaves a seed's imports out unless the line names its steps. They would change the run that has shown the fault.
+fn without_imports(line: &str) -> String {
+    if !line.starts_with("--seed") || line.contains("--steps") {
+        return line.to_owned();
+    }
+    let steps = Vec::from_iter((0..30).map(|step| step.to_string()));
+    format!("{line} --steps {}", steps.join(","))
+}
+
 fn expect_pass(line: &str) {
-    assert_eq!(failures(&play(line)[0]), [""; 0], "./x sim cluster {line}");
+    let line = without_imports(line);
+    assert_eq!(failures(&play(&line)[0]), [""; 0], "./x sim cluster {line}");
 }
 
 /// The seed passes, and has a failure with these words without the safeguard.
 fn expect_safeguard(line: &str, safeguard: &str, words: &str) {
     expect_pass(line);
 
-    let line = format!("{line} --without {safeguard}");
+    let line = format!("{} --without {safeguard}", without_imports(line));
     let played = play(&line);
     let found = failures(&played[0]);
     assert!(
