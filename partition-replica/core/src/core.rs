@@ -123,7 +123,7 @@ pub enum LogEvent {
 /// In each turn the driver:
 /// 1. passes in all inputs (`handle_*`), then calls [`ReplicaCore::handle_turn`];
 /// 2. handles every [`ReplicaCore::poll_output`];
-/// 3. calls [`ReplicaCore::execute`] and, if there is an [`AppliedBatch`], locks readers out, writes it, advances the
+/// 3. calls [`ReplicaCore::execute`] and, if there is an `AppliedBatch`, locks readers out, writes it, advances the
 ///    [`StateHeader`] with [`ReplicaCore::publish`], and sends every [`ReplicaCore::poll_client_message`];
 /// 4. repeats 2 and 3 until nothing is left.
 ///
