@@ -3,7 +3,9 @@
 import os
 import re
 import shutil
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -70,6 +72,36 @@ def test_doctor_leads_a_bare_cluster_to_safety(cluster):
     for _ in range(2):
         cluster.add_node("us")
     mend(cluster, "work can stop in /us, /eu, /ap until it is back", "group add-voter")
+
+
+class OneObject(BaseHTTPRequestHandler):
+    """A public bucket with the object `file`."""
+
+    def do_HEAD(self):
+        fields = "<Key>file</Key><Size>4</Size><LastModified>2020-01-01T00:00:00Z</LastModified><ETag>1</ETag>"
+        listing = f"<ListBucketResult><Contents>{fields}</Contents></ListBucketResult>"
+        self.body = b"data" if self.path.endswith("/file") else listing.encode()
+        self.send_response(200)
+        self.send_header("content-length", len(self.body))
+        self.send_header("etag", '"1"')
+        self.send_header("last-modified", "Wed, 01 Jan 2020 00:00:00 GMT")
+        self.end_headers()
+
+    def do_GET(self):
+        self.do_HEAD()
+        self.wfile.write(self.body)
+
+
+@pytest.mark.long
+def test_doctor_ends_the_dependence_on_a_source(cluster):
+    fill(cluster, "/us/work")
+    with ThreadingHTTPServer(("127.0.0.1", 0), OneObject) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        endpoint = f"http://127.0.0.1:{server.server_port}"
+        cluster.operator.run("import", "s3://lake", "/us/lake", "--anonymous", "--endpoint", endpoint)
+        mend(cluster, "need s3://lake", "source adopt")
+        server.shutdown()
+    assert cluster.new_mount("reader", "eu", "cache_size=0").local("/us/lake/file").read_bytes() == b"data"
 
 
 @pytest.mark.long
