@@ -137,7 +137,7 @@ impl Default for Tuning {
 pub struct EndpointConfig {
     /// Local address. Port 0 for any.
     pub bind: SocketAddr,
-    /// Whether peers may connect. Needs a node's certificate.
+    /// Whether peers may connect. Needs the certificate of a node or a client.
     pub accepts: bool,
     /// Certificate, key and authority.
     pub identity: Identity,
@@ -250,7 +250,7 @@ impl Endpoint {
     /// Binds the socket and begins to accept. Must be called inside a tokio runtime.
     pub fn bind(config: EndpointConfig) -> Result<Self> {
         let EndpointConfig { accepts, identity, limits, tuning, overflow, .. } = config.clone();
-        if accepts && identity.peer_name().role != Role::Node {
+        if accepts && !matches!(identity.peer_name().role, Role::Node | Role::Client) {
             return Err(Error::Invalid(format!("{} may not accept connections", identity.peer_name())));
         }
         if limits.frame_len_bytes_max > u32::MAX as usize / 2 {
@@ -317,25 +317,36 @@ impl Endpoint {
     /// Connects to a node and checks that it is the one expected. The other side's verdict on our own
     /// certificate comes later, with the first answer on a channel.
     pub async fn connect(&self, address: SocketAddr, node: &str) -> Result<Connection> {
+        self.connect_to(address, &PeerName::node(node)).await
+    }
+
+    /// As [`Endpoint::connect`], also to a client that accepts connections.
+    pub async fn connect_to(&self, address: SocketAddr, expected: &PeerName) -> Result<Connection> {
         let shared = &self.shared;
-        let expected = PeerName::node(node);
-        let failed = |problem: String| Error::Connect { node: node.into(), address, problem };
-        shared.denylist.check_name(&expected).map_err(failed)?;
+        let failed = |problem: String| Error::Connect { node: expected.name.clone(), address, problem };
+        shared.denylist.check_name(expected).map_err(failed)?;
 
         let limit = shared.limits.handshake_timeout;
         let (answer, tcp_failure) = match &shared.socket {
             Socket::Udp { quic, tunnels } => {
-                let route = tunnels.route(address, &expected);
+                // Only nodes listen for tunnels.
+                let route = (expected.role == Role::Node).then(|| tunnels.route(address, expected));
                 let begin = || async {
                     let config = shared.tls_state.read().client.clone();
                     let connecting = quic.connect_with(config, address, &expected.to_string());
                     Ok::<_, Error>(connecting.map_err(|error| failed(error.to_string()))?.await)
                 };
-                let answer = match tokio::time::timeout(limit, route.handshake(begin)).await {
+                let handshake = async {
+                    match &route {
+                        Some(route) => route.handshake(begin).await,
+                        None => begin().await,
+                    }
+                };
+                let answer = match tokio::time::timeout(limit, handshake).await {
                     Ok(begun) => Ok(begun?.map(Transport::Quic)),
                     Err(elapsed) => Err(elapsed),
                 };
-                (answer, route.failure())
+                (answer, route.map(|route| route.failure()).unwrap_or_default())
             }
             Socket::Simulated(socket) => {
                 let answer = tokio::time::timeout(limit, socket.connect(address)).await;
@@ -349,7 +360,7 @@ impl Endpoint {
             .map_err(|_| failed(format!("no answer within {limit:?}{tcp_failure}")))?
             .map_err(|error| failed(format!("{error}{tcp_failure}")))?;
         let peer = shared.verified_peer(&transport).map_err(failed)?;
-        if peer != expected {
+        if peer != *expected {
             transport.close(REFUSED, b"unexpected node identity");
             return Err(Error::Refused(format!("{address} is {peer}, not {expected}")));
         }

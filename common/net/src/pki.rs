@@ -1,7 +1,7 @@
 //! The cluster's authority and the certificates of nodes and clients.
 //!
 //! A certificate names exactly one role and name as a DNS name (`node.us-1.globalfs`, `client.laptop.globalfs`)
-//! and its cluster as a URI (`globalfs:cluster/NAME`). Only nodes' certificates may be used by servers.
+//! and its cluster as a URI (`globalfs:cluster/NAME`). Only nodes' certificates have the key usage of servers.
 
 use std::{
     fmt,
@@ -42,7 +42,7 @@ const PEM_BYTES_MAX: u64 = 256 << 10;
 pub enum Role {
     /// A process that hosts replicas; accepts connections.
     Node,
-    /// A mount or a tool; only dials.
+    /// A mount or a tool. It accepts connections only if it shares its cache.
     Client,
     /// A client with limited rights. Older releases cannot parse its name, so they never take it for another role.
     Tenant,

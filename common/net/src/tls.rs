@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::{
-    CertificateError, ClientConfig, RootCertStore, ServerConfig,
-    client::{Resumption, WebPkiServerVerifier, danger::ServerCertVerifier},
+    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
+    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    client::{Resumption, WebPkiServerVerifier, verify_server_name},
     crypto::CryptoProvider,
-    server::{NoServerSessionStorage, WebPkiClientVerifier, danger::ClientCertVerifier},
+    server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier, danger::ClientCertVerifier},
     sign::CertifiedKey,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
@@ -17,7 +18,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::{
     Error, Result,
-    pki::{Identity, Role},
+    pki::{Identity, PeerName, Role},
     trust::{CertificateStatus, Trust},
 };
 
@@ -54,7 +55,8 @@ pub(crate) fn tunnel_acceptor(identity: &Identity) -> Result<TlsAcceptor> {
 fn client_config(identity: &Identity, protocols: Vec<Vec<u8>>) -> Result<ClientConfig> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_root_certificates(roots(&identity.trust)?)
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(MemberVerifier::new(&identity.trust)?))
         .with_client_auth_cert(identity.chain.clone(), identity.key.clone_key())?;
     config.alpn_protocols = protocols;
     // Every connection is verified afresh: no tickets, no early data.
@@ -107,10 +109,7 @@ pub(crate) fn check_identity(identity: &Identity) -> Result<()> {
     if identity.peer_name().role == Role::Node {
         let name = ServerName::try_from(identity.peer_name().to_string())
             .map_err(|error| Error::Invalid(error.to_string()))?;
-        WebPkiServerVerifier::builder_with_provider(Arc::new(roots(&identity.trust)?), provider)
-            .build()
-            .map_err(|error| Error::Invalid(error.to_string()))?
-            .verify_server_cert(first, rest, &name, &[], now)?;
+        node_verifier(&identity.trust)?.verify_server_cert(first, rest, &name, &[], now)?;
     }
     Ok(())
 }
@@ -131,6 +130,69 @@ pub(crate) fn standing(trust: &Trust, chain: &[CertificateDer<'static>]) -> Resu
         )) => Ok(CertificateStatus::Expired),
         Err(_) => Ok(CertificateStatus::Unknown),
     }
+}
+
+/// Verifies the member that was dialled: a node, or a client that shares its cache.
+///
+/// Clients' certificates lack the key usage of servers, and those that exist must stay usable. So a client that was
+/// dialled by its name is verified as if it had dialled. It never passes for a node, whose name differs.
+#[derive(Debug)]
+struct MemberVerifier {
+    of_nodes: Arc<WebPkiServerVerifier>,
+    of_clients: Arc<dyn ClientCertVerifier>,
+}
+
+impl MemberVerifier {
+    fn new(trust: &Trust) -> Result<MemberVerifier> {
+        Ok(MemberVerifier { of_nodes: node_verifier(trust)?, of_clients: client_verifier(trust)? })
+    }
+}
+
+impl ServerCertVerifier for MemberVerifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        issuers: &[CertificateDer<'_>],
+        dialled: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        if !dialled.to_str().parse().is_ok_and(|peer: PeerName| peer.role == Role::Client) {
+            return self.of_nodes.verify_server_cert(certificate, issuers, dialled, ocsp, now);
+        }
+
+        self.of_clients.verify_client_cert(certificate, issuers, now)?;
+        verify_server_name(&ParsedCertificate::try_from(certificate)?, dialled)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.of_nodes.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.of_nodes.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.of_nodes.supported_verify_schemes()
+    }
+}
+
+fn node_verifier(trust: &Trust) -> Result<Arc<WebPkiServerVerifier>> {
+    WebPkiServerVerifier::builder_with_provider(Arc::new(roots(trust)?), provider())
+        .build()
+        .map_err(|error| Error::Invalid(error.to_string()))
 }
 
 fn client_verifier(trust: &Trust) -> Result<Arc<dyn ClientCertVerifier>> {

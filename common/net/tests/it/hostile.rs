@@ -155,6 +155,24 @@ async fn dialler_refuses_other_cluster_other_name_and_client_as_server() {
     assert!(client.connect(address, "us-2").await.is_err());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_that_accepts_is_reached_only_under_its_own_name_and_authority() {
+    let cluster = Cluster::new();
+    let accepting = |identity| Endpoint::bind(crate::common::node_config(identity));
+    let sharing = accepting(cluster.identity(Role::Client, "gpu-1")).unwrap();
+    let foreign = accepting(Cluster::new().identity(Role::Client, "gpu-1")).unwrap();
+    let node = cluster.echo("gpu-1");
+    let client = cluster.client("gpu-2");
+    let name = net::PeerName::client;
+
+    assert_eq!(client.connect_to(sharing.local_addr(), &name("gpu-1")).await.unwrap().peer(), &name("gpu-1"));
+    assert!(client.connect_to(sharing.local_addr(), &name("gpu-3")).await.is_err());
+    assert!(client.connect_to(foreign.local_addr(), &name("gpu-1")).await.is_err());
+    assert!(client.connect_to(node.local_addr(), &name("gpu-1")).await.is_err());
+    assert!(client.connect(sharing.local_addr(), "gpu-1").await.is_err());
+    assert!(accepting(cluster.identity(Role::Tenant, "acme")).is_err());
+}
+
 /// A server with a client's certificate.
 fn impersonate(ca: &ClusterCa) -> quinn::Endpoint {
     use rustls::pki_types::{PrivateKeyDer, pem::PemObject};
