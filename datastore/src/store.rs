@@ -159,6 +159,8 @@ pub(crate) struct StoreInner {
     pub(crate) locality: Mutex<Locality>,
     /// Bounds the memory of fetches. One permit stands for one byte.
     pub(crate) fetch_budget: Semaphore,
+    /// Further memory, only for blobs that this process supplies to other mounts.
+    pub(crate) fetch_reserve: Semaphore,
     /// The progress of the fetches that hold the budget.
     pub(crate) fetches: Progress,
     pub(crate) memory: Mutex<MemoryCache>,
@@ -206,6 +208,7 @@ impl BlobStore {
         }
         // One blob must always fit, or it would wait for ever.
         let fetch_budget = limits.fetch_bytes_max.max(limits.blob_len_bytes_max as usize).min(u32::MAX as usize);
+        let fetch_reserve = (fetch_budget / 4).max(limits.blob_len_bytes_max as usize);
         Ok(BlobStore {
             shared: Arc::new(StoreInner {
                 offers: Offers::default(),
@@ -225,6 +228,7 @@ impl BlobStore {
                 preloads: Mutex::default(),
                 backlog: Mutex::default(),
                 fetch_budget: Semaphore::new(fetch_budget),
+                fetch_reserve: Semaphore::new(fetch_reserve),
                 fetches: Progress::default(),
                 block_flights: Mutex::default(),
                 write_behind: WriteBehind::new(fetch_budget / 2),

@@ -10,11 +10,11 @@ use cluster::config::topology::CacheEntry;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::process;
 use cluster::units::ByteSize;
-use daemons::cache::{self, Added, Plan};
+use daemons::cache::{self, Added, Answer, Plan, SharingMount, Survey};
 use fs_client::Client;
 use fs_client::connect::{ClientOptions, topology};
 use indicatif::HumanBytes;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::service::{self, Parent};
 use crate::args::{Globals, OutputArgs};
@@ -93,7 +93,7 @@ the earlier ones.")]
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Show the cache nodes with their contents and hits
+    /// Show the cache nodes, and the mounts that share their caches, with their contents and hits
     #[command(after_help = "Examples:\n  globalfs cache list\n  globalfs cache list --json | jq '.caches[].usage'
 
 The exit code is 5 if a cache node is down.")]
@@ -173,33 +173,75 @@ async fn remove(client: &Client, file: &Cluster, name: &str, json: bool) -> Resu
 }
 
 async fn list(cluster: &Cluster, client_options: &ClientOptions, json: bool) -> Result<Exit> {
-    let answers = cache::usage(cluster, client_options).await?;
-    let mut table = Table::new(["cache", "region", "address", "weight", "state", "blobs", "bytes", "hits", "misses"])
+    let survey = cache::survey(cluster, client_options).await?;
+    if json {
+        say!("{}", survey_as_json(cluster, &survey));
+    } else {
+        print_survey(cluster, &survey);
+    }
+    // Mounts come and go, and may be reachable only from their own network.
+    Ok(if survey.nodes.iter().all(Answer::is_ok) { Exit::Done } else { Exit::Problems })
+}
+
+fn survey_as_json(cluster: &Cluster, survey: &Survey) -> Value {
+    let node = |(CacheEntry { name, region, address, weight }, answer): (&CacheEntry, &Answer)| {
+        json!({
+            "name": name, "region": region, "address": address, "weight": weight,
+            "usage": answer.as_ref().ok(), "problem": answer.as_ref().err(),
+        })
+    };
+    let mount = |SharingMount { region, peer, answer }: &SharingMount| {
+        json!({
+            "client": peer.client, "region": region, "address": peer.offer.address,
+            "usage": answer.as_ref().ok(), "problem": answer.as_ref().err(),
+        })
+    };
+
+    json!({
+        "schema": 1,
+        "caches": Value::from_iter(cluster.caches.iter().zip(&survey.nodes).map(node)),
+        "mounts": Value::from_iter(survey.mounts.iter().map(mount)),
+        "regions_with_unknown_mounts": survey.unlisted_regions,
+    })
+}
+
+fn print_survey(cluster: &Cluster, survey: &Survey) {
+    let mut nodes = Table::new(["cache", "region", "address", "weight", "state", "blobs", "bytes", "hits", "misses"])
         .right(&[3, 5, 6, 7, 8]);
-    let mut rows = Vec::new();
-    for (CacheEntry { name, region, address, weight }, answer) in cluster.caches.iter().zip(&answers) {
-        let (usage, problem) = (answer.as_ref().ok(), answer.as_ref().err());
-        rows.push(json!({
-            "name": name, "region": region, "address": address, "weight": weight, "usage": usage, "problem": problem,
-        }));
-        let mut row = vec![name.clone(), region.clone(), address.clone(), weight.to_string()];
-        row.extend(match answer {
-            Ok(usage) => vec![
-                green("up"),
-                usage.blobs.to_string(),
-                HumanBytes(usage.bytes).to_string(),
-                usage.hits.to_string(),
-                usage.misses.to_string(),
-            ],
-            Err(why) => vec![red(&format!("down: {why}"))],
-        });
-        table.row(row);
+    for (CacheEntry { name, region, address, weight }, answer) in cluster.caches.iter().zip(&survey.nodes) {
+        let place = vec![name.clone(), region.clone(), address.clone(), weight.to_string()];
+        nodes.row([place, usage_cells(answer, "down")].concat());
+    }
+    match survey.nodes.is_empty() {
+        true => say!("there are no cache nodes; `globalfs cache add` creates one"),
+        false => say_all(&nodes.render()),
     }
 
-    match (json, rows.is_empty()) {
-        (true, _) => say!("{}", json!({ "schema": 1, "caches": rows })),
-        (false, true) => say!("there are no cache nodes; `globalfs cache add` creates one"),
-        (false, false) => say_all(&table.render()),
+    let mut mounts =
+        Table::new(["mount of", "region", "address", "state", "blobs", "bytes", "hits", "misses"]).right(&[4, 5, 6, 7]);
+    for SharingMount { region, peer, answer } in &survey.mounts {
+        let place = vec![peer.client.clone(), region.clone(), peer.offer.address.to_string()];
+        mounts.row([place, usage_cells(answer, "not reached from here")].concat());
     }
-    Ok(if answers.iter().all(|answer| answer.is_ok()) { Exit::Done } else { Exit::Problems })
+    if !survey.mounts.is_empty() {
+        say!("");
+        say_all(&mounts.render());
+    }
+    for region in &survey.unlisted_regions {
+        say!("no node tells which mounts share their caches in region {region}; see `globalfs status`");
+    }
+}
+
+/// The columns from the state on. `failure` is the state of a cache that has not answered.
+fn usage_cells(answer: &Answer, failure: &str) -> Vec<String> {
+    match answer {
+        Ok(usage) => vec![
+            green("up"),
+            usage.blobs.to_string(),
+            HumanBytes(usage.bytes).to_string(),
+            usage.hits.to_string(),
+            usage.misses.to_string(),
+        ],
+        Err(why) => vec![red(&format!("{failure}: {why}"))],
+    }
 }

@@ -29,6 +29,7 @@ use crate::progress::Consent;
   globalfs join < token                                               a further server, or a tenant's machine
   globalfs join --region eu --bucket s3://data-eu --keys eu.keys      the first server of a new region
   globalfs join --mount /mnt/globalfs                                 a client
+  globalfs join --mount /mnt/globalfs --share-cache on                one of many that read the same files
 
 The token comes from `globalfs token` or `globalfs tenant token`. It is read from stdin, because other users can see a \
 process's arguments. Exit code 7 if it is used up, expired or revoked. Servers and clients check bucket, clock and \

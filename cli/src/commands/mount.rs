@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use clap::{Args, FromArgMatches};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use daemons::cache::sharing::ShareCache;
 use daemons::mount::{self, Location, Part, Plan, Worker, background, host, keeper, reload};
 use daemons::program;
 use fs_client::connect::ClientOptions;
@@ -40,6 +41,7 @@ const DEADLINE_MIN: Duration = Duration::from_millis(100);
   globalfs mount --config /etc/globalfs/cluster.toml --region eu /mnt/globalfs
   globalfs mount --region eu /mnt/globalfs -o ro,deadline=10s
   globalfs mount --region eu /mnt/globalfs -o cache_dir=/var/cache/globalfs,cache_size=20GiB
+  globalfs mount --region eu /mnt/globalfs -o share_cache=on
   globalfs mount --region eu /mnt/globalfs --on-cut block
   globalfs mount --region eu /mnt/globalfs -o on_cut=error,deadline=5s
   globalfs mount --region eu /mnt/globalfs --consistency close-to-open
@@ -243,6 +245,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         as_user: settings.as_user,
         is_mirror,
     };
+    let share_cache = settings.share_cache.map_or_else(|| ShareCache::of_machine(&file), Ok)?;
     let client_options = ClientOptions {
         role: net::Role::Client,
         identity: settings.identity.unwrap_or_else(|| file.mount_identity(&region)),
@@ -250,7 +253,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         deadline,
         settings: client_settings,
         handover: Handover::default(),
-        memory: settings.memory.unwrap_or(cluster.limits.client_memory),
+        memory: share_cache.client_memory(settings.memory.unwrap_or(cluster.limits.client_memory)),
         cache: settings.cache_dir.map(|folder| (folder, cache_size)),
         // There is none if its size is 0, or if it would be inside this mount.
         default_cache: fs_client::connect::default_cache::place(&cluster.name, &region)
@@ -295,6 +298,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         point,
         log,
         replicate,
+        share_cache,
         metrics,
         access_log,
         is_private_by_default,

@@ -184,6 +184,9 @@ pub struct Settings {
     /// Size of the disk cache; 0 turns it off [default: limits.cache of the configuration, or up to half of its disk]
     #[arg(long, value_name = "SIZE", env = "GLOBALFS_CACHE_SIZE", hide_env_values = true)]
     pub cache_size: Option<ByteSize>,
+    /// Share the disk cache with the region's other mounts, which then fetch each blob once for all [default: off]
+    #[arg(long, value_name = "on|off|PORT|IP:PORT", env = "GLOBALFS_SHARE_CACHE", hide_env_values = true)]
+    pub share_cache: Option<daemons::cache::sharing::ShareCache>,
     /// Name of the client certificate to use [default: this machine's if it has joined, else the region's name]
     #[arg(long, value_name = "NAME", env = "GLOBALFS_IDENTITY", hide_env_values = true)]
     pub identity: Option<String>,

@@ -9,6 +9,7 @@ use cluster::config::Cluster;
 use cluster::config::home::Home;
 use cluster::error::Result;
 use cluster::paths::absolute;
+use daemons::cache::sharing::ShareCache;
 use daemons::launch::{Launch, Mode, SYSTEM_HOME, run_unit_once};
 use daemons::program::Program;
 use serde_json::json;
@@ -41,6 +42,9 @@ pub struct SiteArgs {
     /// Mount the volume here
     #[arg(long, value_name = "DIR")]
     mount: Option<PathBuf>,
+    /// Make this the default of the option share_cache for the machine's mounts
+    #[arg(long, value_name = "on|off|PORT|IP:PORT")]
+    share_cache: Option<ShareCache>,
     /// Keep the machine's files here, and leave systemd alone [default: /var/lib/globalfs]
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
@@ -73,6 +77,7 @@ impl SiteArgs {
             || self.address.is_some()
             || self.listen.is_some()
             || self.mount.is_some()
+            || self.share_cache.is_some()
             || self.foreground
     }
 
@@ -87,7 +92,8 @@ impl SiteArgs {
     /// How the machine will be started. Fails if that cannot work, so call this before anything is committed.
     pub fn launch(&self, is_server: bool) -> Result<Launch> {
         self.parent.bind()?;
-        let mut launch = Launch { mode: self.mode(), mount: self.mount.as_deref().map(absolute) };
+        let mount = self.mount.as_deref().map(absolute);
+        let mut launch = Launch { mode: self.mode(), mount, share_cache: self.share_cache };
         launch.check(is_server).map(|()| launch)
     }
 

@@ -15,8 +15,9 @@ def test_sample_grows_to_three_servers_and_loses_the_first(cluster):
 
     mount = cluster.blank(Mount, "app")
     token = cluster.operator.run("token client").stdout
-    mount.start("join", "--dir", ".", "--foreground", "--mount", "mnt", stdin=token)
-    mount.ready()
+    mount.variables = {"GLOBALFS_CACHE_SIZE": "64MiB", "GLOBALFS_CACHE_DIR": "cache"}
+    mount.start("join", "--dir", ".", "--foreground", "--mount", "mnt", "--share-cache", "on", stdin=token)
+    shared_at = mount.ready()["share_cache"]
     with writer(mount, "/work") as written:
         grow(cluster, 2)
         assert cluster.members("voter") == {group: ["us-1", "us-2", "us-3"] for group in ["global", "us"]}
@@ -25,6 +26,11 @@ def test_sample_grows_to_three_servers_and_loses_the_first(cluster):
 
     assert cluster.members("voter") == {group: ["us-2", "us-3", "us-4"] for group in ["global", "us"]}
     assert cluster.operator.ask("info", "/work")["group"] == "us"
+    # None of the servers that list the mount now existed when it joined.
+    eventually(
+        "the shared cache to be listed",
+        lambda: [one["address"] for one in cluster.operator.ask("cache list")["mounts"] if one["usage"]] == [shared_at],
+    )
     read_anew(cluster, "us", written)
     cluster.operator.insist("status")
 

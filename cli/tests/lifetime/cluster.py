@@ -199,7 +199,7 @@ class Cluster:
         cache = "cache_dir=cache,cache_size=64MiB"
         for durability in ["call", "fsync"]:
             if durability not in self.mounts:
-                options = f"durability={durability},{cache}"
+                options = f"durability={durability},{cache},share_cache=on"
                 self.mounts[durability] = self.new_mount(f"mount-{durability}", random.choice(self.regions()), options)
         self.gateway = self.gateway or self._new_gateway(random.choice(self.regions()))
         self.cache = self.cache or self._new_cache(random.choice(self.regions()))

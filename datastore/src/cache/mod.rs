@@ -312,6 +312,12 @@ impl Cache {
         Ok(())
     }
 
+    /// The folder that holds the cached files.
+    #[must_use]
+    pub fn folder(&self) -> &std::path::Path {
+        &self.shared.config.folder
+    }
+
     /// True from a failed insert until a successful one.
     #[must_use]
     pub fn is_failing(&self) -> bool {

@@ -1,5 +1,5 @@
-//! The interface to the shared cache, which *cache nodes* provide for several machines. Also the warm-up: loading,
-//! checking or evicting a blob on request, in the shared cache or the local one.
+//! The interface to the shared cache, which *cache nodes* and other mounts provide for several machines. Also the
+//! warm-up: loading, checking or evicting a blob on request, in the shared cache or the local one.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tokio::sync::{AcquireError, SemaphorePermit};
 
 use super::Purpose;
 use crate::store::StoreInner;
@@ -50,6 +51,9 @@ pub trait SharedCache: Send + Sync + 'static {
 
     /// True if this process is one of the cache's nodes.
     fn has_this_process(&self) -> bool;
+
+    /// True if other mounts get this blob from this process, which does not ask any of them for it.
+    fn supplies_mounts(&self, blob: &BlobRef) -> bool;
 }
 
 impl StoreInner {
@@ -64,13 +68,34 @@ impl StoreInner {
             }
         };
         if !is_right {
-            tracing::warn!(blob = %blob.id, "a cache node returned wrong bytes; check its disk and memory");
+            tracing::warn!(blob = %blob.id, "a cache node or another mount returned wrong bytes; check its memory");
         }
         is_right.then_some(reply)
     }
 
     pub(crate) fn is_cache_node(&self) -> bool {
         self.shared_cache.get().is_some_and(|cache| cache.has_this_process())
+    }
+
+    fn supplies_mounts(&self, blob: &BlobRef) -> bool {
+        self.shared_cache.get().is_some_and(|cache| cache.supplies_mounts(blob))
+    }
+
+    /// True if other processes will probably ask this one for the blob.
+    pub(crate) fn has_other_readers(&self, blob: &BlobRef) -> bool {
+        self.is_cache_node() || self.supplies_mounts(blob)
+    }
+
+    /// Waits for memory in which to fetch `bytes` of a blob.
+    ///
+    /// Mounts that share their caches may each have spent their whole budget on requests to the others. So the fetches
+    /// that answer those requests can also use a reserve, whose holders never wait for a mount.
+    pub(crate) async fn acquire_budget(&self, blob: &BlobRef, bytes: u32) -> Result<SemaphorePermit<'_>, AcquireError> {
+        tokio::select! {
+            biased;
+            permit = self.fetch_budget.acquire_many(bytes) => permit,
+            permit = self.fetch_reserve.acquire_many(bytes), if self.supplies_mounts(blob) => permit,
+        }
     }
 }
 
@@ -158,6 +183,25 @@ mod tests {
         fn has_this_process(&self) -> bool {
             self.has_this_process
         }
+
+        fn supplies_mounts(&self, blob: &BlobRef) -> bool {
+            blob.matches(&self.data)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_blob_that_other_mounts_wait_for_is_fetched_when_the_budget_is_spent() {
+        let (supplied, data) = blob(0, 1, 1000);
+        let (other, other_data) = blob(0, 2, 2000);
+        let buckets = [(Region(0), memory_bucket("b").0)];
+        let limits = StoreLimits { cache_writes: false, ..StoreLimits::default() };
+        let store = BlobStore::new(Region(0), buckets, None, Arc::new(Direct), limits).unwrap();
+        store.put(other.id, other_data).await.unwrap();
+        store.share_cache(Arc::new(OneBlob { data: data.clone(), has_this_process: false }));
+
+        store.shared.fetch_budget.forget_permits(usize::MAX);
+        assert_eq!(store.get(&supplied, 0..1000).await.unwrap(), data);
+        assert!(store.get(&other, 0..2000).await.is_err());
     }
 
     #[tokio::test]

@@ -105,8 +105,9 @@ impl StoreInner {
                 other => return drop(sender.send(other.map(|(data, _)| data))),
             };
 
-            // A cache node has many readers, and no other pages of the blob.
-            let purpose = if purpose == Purpose::Later && shared.is_cache_node() { Purpose::Soon } else { purpose };
+            // Other processes' requests are answered from the kernel's pages of the cached file.
+            let is_needed_soon = purpose == Purpose::Later && shared.has_other_readers(&guard.blob);
+            let purpose = if is_needed_soon { Purpose::Soon } else { purpose };
             if purpose == Purpose::Later || shared.cache.is_none() {
                 shared.keep_in_memory((&guard.blob).into(), data.clone(), true);
             }
@@ -128,7 +129,7 @@ impl StoreInner {
             return Ok((data, None));
         }
         let deadline = Instant::now() + self.limits.deadline;
-        let budget = self.fetches.follow(self.fetch_budget.acquire_many(blob.len_bytes));
+        let budget = self.fetches.follow(self.acquire_budget(blob, blob.len_bytes));
         let Ok(Ok(budget)) = timeout_at(deadline, budget).await else {
             let tried = Arc::from(Vec::new());
             return Err(Error::Get { id: blob.id, tried, class: ErrorClass::Retry });

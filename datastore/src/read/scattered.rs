@@ -241,7 +241,7 @@ impl StoreInner {
     /// Fetches the blocks in a range of bytes, passes them to their readers, and caches them.
     async fn fetch_blocks(&self, blob: &BlobRef, blocks: Range<u32>, readers: oneshot::Sender<Bytes>) -> Option<()> {
         let deadline = Instant::now() + self.limits.deadline / 4;
-        let budget = self.fetch_budget.acquire_many((blocks.end - blocks.start) * BUDGET_FACTOR);
+        let budget = self.acquire_budget(blob, (blocks.end - blocks.start) * BUDGET_FACTOR);
         let _budget = timeout_at(deadline, budget).await.ok()?.ok()?;
         self.memory.lock().trim(self.spare_bytes());
 
@@ -326,8 +326,8 @@ impl StoreInner {
         })
     }
 
-    /// The trailer depends on the whole content, so a slice's last block is never fetched alone. A cache node fetches
-    /// whole slices too, because its readers need their tables.
+    /// The trailer depends on the whole content, so a slice's last block is never fetched alone. A process that
+    /// serves others fetches whole slices too, because those need their tables.
     async fn fetch_blocks_from_source(
         &self,
         source: &Source,
@@ -335,7 +335,7 @@ impl StoreInner {
         blocks: &Range<u32>,
         deadline: Instant,
     ) -> Option<Bytes> {
-        let slice = blob.slice().filter(|_| blocks.end <= blob.content_len() && !self.is_cache_node())?;
+        let slice = blob.slice().filter(|_| blocks.end <= blob.content_len() && !self.has_other_readers(blob))?;
         let Admission::Go(permit) = source.admit() else { return None };
         let data = source.read(permit, (slice, blocks.clone()), deadline, self.limits.stall_timeout).await.ok()?;
         self.note_sender(blob.id, None);

@@ -9,7 +9,9 @@ use cluster::config::{Cluster, Rule};
 use cluster::error::Result;
 use datastore::{BlobStore, Region};
 use net::Endpoint;
+use tokio::sync::watch;
 
+use super::cache_peers::Peers;
 use super::cache_ring::{Asker, NO_CACHE_NODE, Ring};
 use super::{ClientOptions, tenant, topology};
 use crate::fs::UnitRule;
@@ -25,6 +27,8 @@ pub struct Attachment {
     pub store: BlobStore,
     ring: Arc<Ring>,
     region: String,
+    /// The latest description of the cluster.
+    present: watch::Sender<Cluster>,
     /// The [rank](Topology::rank) of the topology that the cluster gave at the start.
     first_rank: Option<(u64, u64)>,
 }
@@ -47,9 +51,20 @@ impl Attachment {
         let client = Client::connect(config, endpoint.clone(), Some(store.clone()));
         let (client, region) = (client.map_err(super::client_failure)?, options.region.clone());
         let first_rank = (!cluster.is_topology_unknown).then_some((cluster.epoch, cluster.topology_version));
-        let attachment = Attachment { client, endpoint, store, ring, region, first_rank };
+        let present = watch::Sender::new(cluster.clone());
+        let attachment = Attachment { client, endpoint, store, ring, region, present, first_rank };
         attachment.learn_rules(cluster);
         Ok((attachment, warnings))
+    }
+
+    /// The mounts that the store asks for blobs. There are none until the caller sets them.
+    pub fn peers(&self) -> Arc<Peers> {
+        self.ring.peers.clone()
+    }
+
+    /// Follows the descriptions of the cluster that this client adopts.
+    pub fn watch_cluster(&self) -> watch::Receiver<Cluster> {
+        self.present.subscribe()
     }
 
     /// Passes the topology's rules to the file system: the lost regions for which writers no longer wait, the groups of
@@ -80,6 +95,7 @@ impl Attachment {
         }
         self.ring.follow(cluster, &self.region);
         self.learn_rules(cluster);
+        self.present.send_replace(cluster.clone());
     }
 
     /// Applies changes of the file and the topology for ever. Calls `on_removal` when the client's region is removed or

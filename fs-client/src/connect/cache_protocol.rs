@@ -1,5 +1,8 @@
-//! The messages between mounts and cache nodes. Each request has its own channel, so that a slow fetch holds up no
-//! other. A *dialect* is a connection's protocol version: the newest that both ends know.
+//! The messages between mounts and the caches that they ask: cache nodes, and *peers*, which are mounts that share their
+//! disk caches. Each request has its own channel, so that a slow fetch holds up no other. A *dialect* is a connection's
+//! protocol version: the newest that both ends know.
+
+use std::net::SocketAddr;
 
 use bytes::Bytes;
 use datastore::{BLOB_LEN_BYTES_MAX, BlobRef, BlockTable, Region, RelayError, Warm};
@@ -9,11 +12,14 @@ use net::{ChannelKind, codec};
 use serde::{Deserialize, Serialize};
 
 pub const CACHE_CHANNEL: ChannelKind = ChannelKind::new(6, 1);
+/// The channel on which a node lists a region's peers: one [`Subscription`], and then a `Vec<Peer>` after each change.
+pub const PEERS_CHANNEL: ChannelKind = ChannelKind::new(10, 1);
 pub const VERSION: u8 = 1;
 pub const DIALECT_OF_BLOCKS: u16 = 5;
 pub const DIALECT_OF_COPIES: u16 = 6;
 pub const DIALECT_OF_PROGRESS: u16 = 7;
 pub const DIALECT_OF_SLICES: u16 = 8;
+pub const DIALECT_OF_PEERS: u16 = 8;
 /// The longest request is for a slice, with its object's key.
 pub const REQUEST_BYTES_MAX: usize = 1024;
 pub const REPLY_BYTES_MAX: usize = BLOB_LEN_BYTES_MAX as usize + 256;
@@ -132,6 +138,8 @@ pub enum Reply {
     AccessVersion(u64),
     /// The bytes that the request waits for are moving, and another reply follows. Needs [`DIALECT_OF_PROGRESS`].
     Moving,
+    /// Instead of `Blob`: the blob follows in a frame of its own, which saves a copy. Needs [`DIALECT_OF_PEERS`].
+    BlobFollows,
 }
 
 impl Reply {
@@ -148,7 +156,31 @@ impl Reply {
     }
 }
 
-/// A cache node's contents, and its requests for blobs since its start.
+/// Asks a node for a region's peers.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Subscription {
+    pub region: Region,
+    /// Set if the sender is a peer itself. It is listed for as long as the channel is open.
+    pub offer: Option<Offer>,
+}
+
+/// A disk cache that a mount shares.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offer {
+    /// Decides which blobs the cache supplies. It stays the same when the mount restarts.
+    pub id: u64,
+    pub address: SocketAddr,
+}
+
+/// An entry of a node's list of peers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Peer {
+    /// The name in the mount's certificate, which several mounts may have.
+    pub client: String,
+    pub offer: Offer,
+}
+
+/// A cache's contents, and the requests for blobs that it has answered since its start.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Usage {
     pub blobs: u64,

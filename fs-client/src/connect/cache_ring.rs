@@ -3,34 +3,29 @@
 //! Weighted rendezvous hashing ranks the *configured* nodes for each blob. A node that is down is passed over and keeps
 //! its rank, so its restart moves nothing. A node asks those ranked above it before a bucket, and keeps nothing that
 //! they have, so the region fetches and stores a blob once. The blobs of one file spread over all nodes.
+//!
+//! A mount that shares its cache asks its [`Peers`] before the cache nodes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use cluster::config::topology::CacheEntry;
 use cluster::config::{self, Cluster};
-use datastore::progress::{self, Meter, Progress};
+use datastore::progress::Progress;
 use datastore::{BlobId, BlobRef, Region, Relay, RelayError, SharedCache, SharedData, Warm};
-use net::{Connection, Endpoint, FrameReceiver, codec};
+use net::Endpoint;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::cache_protocol::{
-    CACHE_CHANNEL, DIALECT_OF_BLOCKS, DIALECT_OF_COPIES, DIALECT_OF_SLICES, REPLY_BYTES_MAX, Reply, Request,
-    TenantRequest, VERSION,
-};
+use super::cache_member::{Member, REQUESTS_MAX};
+use super::cache_peers::Peers;
+use super::cache_protocol::{Reply, Request};
 use crate::tenancy::Tenancy;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A node that is down is dialled again at this interval, in the background.
-const REDIAL_PAUSE: Duration = Duration::from_secs(1);
-/// Most concurrent requests to one node; fewer than the channels that a connection may have.
-const REQUESTS_MAX: usize = 12;
 /// Most concurrent copies to one region. While that region is down, they must leave room for other requests.
 const COPIES_MAX: usize = REQUESTS_MAX / 2;
 
@@ -52,33 +47,26 @@ pub enum Asker {
 pub struct Ring {
     endpoint: Endpoint,
     asker: Asker,
-    members: RwLock<Vec<Arc<Member>>>,
+    members: RwLock<Vec<(CacheEntry, Arc<Member>)>>,
+    /// Empty unless this process is a mount that shares its cache.
+    pub(super) peers: Arc<Peers>,
     /// See [`Relay::describe`].
     regions: RwLock<BTreeMap<Region, (String, Region)>>,
     /// By target region: the semaphore that limits the copies, and the progress of the running ones.
     copies: Mutex<BTreeMap<Region, (Arc<Semaphore>, Progress)>>,
 }
 
-/// One cache node, with the connection to it.
-pub struct Member {
-    entry: CacheEntry,
-    endpoint: Endpoint,
-    /// Locked while the node is dialled, so that concurrent requests share one connection.
-    connection: tokio::sync::Mutex<Option<Connection>>,
-    /// While the node is down: the time of the last attempt, and why it failed.
-    down: Mutex<Option<(Instant, String)>>,
-    /// Limits the concurrent requests to `REQUESTS_MAX`.
-    turns: Semaphore,
-    /// The progress of the running requests. While their bytes move, the timeouts of the waiting ones are postponed.
-    progress: Progress,
-    tenancy: Option<Arc<Tenancy>>,
-}
-
 impl Ring {
     /// A ring without members.
     pub fn new(endpoint: Endpoint, asker: Asker) -> Arc<Ring> {
-        let (members, regions, copies) = Default::default();
-        Arc::new(Ring { endpoint, asker, members, regions, copies })
+        Arc::new(Ring {
+            endpoint,
+            asker,
+            members: RwLock::default(),
+            peers: Arc::default(),
+            regions: RwLock::default(),
+            copies: Mutex::default(),
+        })
     }
 
     /// Adopts a region's present cache nodes.
@@ -92,11 +80,8 @@ impl Ring {
         }
         let mut members = self.members.write();
         let member = |entry: &CacheEntry| {
-            members
-                .iter()
-                .find(|known| known.entry == *entry)
-                .cloned()
-                .unwrap_or_else(|| Member::new(entry, &self.endpoint, tenancy.cloned()))
+            let known = members.iter().find(|(known, _)| known == entry).cloned();
+            known.unwrap_or_else(|| (entry.clone(), Member::new(entry, &self.endpoint, tenancy.cloned())))
         };
         *members = cluster.caches.iter().filter(|entry| entry.region == region).map(member).collect();
     }
@@ -107,7 +92,7 @@ impl Ring {
         for member in self.ranked(blob.id) {
             problem = match member.send(request.clone(), body.clone()).await {
                 Ok(Reply::Refused(RelayError::Unavailable(why))) | Err(why) => {
-                    RelayError::Unavailable(format!("{}: {why}", member.entry.name))
+                    RelayError::Unavailable(format!("{}: {why}", member.name()))
                 }
                 Ok(Reply::Refused(error)) => return Err(error),
                 Ok(reply) => return Ok(reply),
@@ -119,7 +104,7 @@ impl Ring {
     /// The nodes in the order in which they are asked for this blob.
     fn ranked(&self, blob: BlobId) -> Vec<Arc<Member>> {
         let mut scored: Vec<_> =
-            self.members.read().iter().map(|member| (score(&member.entry, blob), member.clone())).collect();
+            self.members.read().iter().map(|(entry, member)| (score(entry, blob), member.clone())).collect();
         scored.sort_by(|one, other| other.0.total_cmp(&one.0));
         scored.into_iter().map(|(_, member)| member).collect()
     }
@@ -132,53 +117,47 @@ fn score(entry: &CacheEntry, blob: BlobId) -> f64 {
     f64::from(entry.weight) / -uniform.ln()
 }
 
-/// Waits for the next reply other than `Moving`. Time in which bytes move does not count against the caller's timeout.
-async fn receive(receiver: &mut FrameReceiver) -> net::Result<Reply> {
-    loop {
-        let since = tokio::time::Instant::now();
-        let mut meter = Meter::default();
-        let frame = receiver.recv_counting(|bytes| _ = meter.count(bytes)).await?;
-        let frame = frame.ok_or_else(|| net::Error::Lost("the cache node did not reply".into()))?;
-
-        match Reply::decode(&frame)? {
-            Reply::Moving => progress::credit(since),
-            reply => return Ok(reply),
-        }
-    }
-}
-
 /// The reply of the first node that is up.
 async fn ask_first(members: &[Arc<Member>], request: Request) -> Result<Reply, String> {
     let mut problem = String::new();
     for member in members {
         match member.ask(request.clone()).await {
             Ok(reply) => return Ok(reply),
-            Err(why) => problem = format!("no cache node answers; {}: {why}", member.entry.name),
+            Err(why) => problem = format!("no cache node answers; {}: {why}", member.name()),
         }
     }
     Err(problem)
 }
 
+fn data_of(reply: Reply) -> Option<SharedData> {
+    match reply {
+        Reply::Blob(data) => Some(SharedData::Whole(data)),
+        Reply::Blocks(table, data) => Some(SharedData::Blocks(table, data)),
+        _ => None,
+    }
+}
+
 #[async_trait]
 impl SharedCache for Ring {
     async fn get(&self, blob: &BlobRef, blocks: Option<Range<u32>>) -> Option<SharedData> {
-        let mut members = self.ranked(blob.id);
-        if let Asker::Node(own) = &self.asker {
-            members.truncate(members.iter().position(|member| member.entry.name == *own)?);
-        }
         let request = match blocks {
             Some(Range { start, end }) => Request::GetBlocks { blob: blob.clone(), start, end },
             None => Request::Get(blob.clone()),
         };
-        match ask_first(&members, request).await {
-            Ok(Reply::Blob(data)) => Some(SharedData::Whole(data)),
-            Ok(Reply::Blocks(table, data)) => Some(SharedData::Blocks(table, data)),
-            _ => None,
+        if let Some(data) = self.peers.ask(blob.id, &request).await.and_then(data_of) {
+            return Some(data);
         }
+
+        let mut members = self.ranked(blob.id);
+        if let Asker::Node(own) = &self.asker {
+            members.truncate(members.iter().position(|member| member.name() == own)?);
+        }
+        ask_first(&members, request).await.ok().and_then(data_of)
     }
 
     async fn warm(&self, blob: &BlobRef, action: Warm) -> Option<Result<bool, String>> {
-        let (members, request) = (self.ranked(blob.id), Request::Warm(blob.clone(), action));
+        let members = self.ranked(blob.id);
+        let request = Request::Warm(blob.clone(), action);
         let outcome = |reply| match reply? {
             Reply::Warmed(is_cached) => Ok(is_cached),
             Reply::Failed(why) | Reply::Refused(RelayError::Failed(why) | RelayError::Unavailable(why)) => Err(why),
@@ -197,6 +176,10 @@ impl SharedCache for Ring {
 
     fn has_this_process(&self) -> bool {
         matches!(self.asker, Asker::Node(_))
+    }
+
+    fn supplies_mounts(&self, blob: &BlobRef) -> bool {
+        self.peers.is_supplier(blob.id)
     }
 }
 
@@ -233,106 +216,8 @@ impl Relay for Ring {
     }
 }
 
-impl Member {
-    pub fn new(entry: &CacheEntry, endpoint: &Endpoint, tenancy: Option<Arc<Tenancy>>) -> Arc<Member> {
-        let (connection, down) = Default::default();
-        Arc::new(Member {
-            entry: entry.clone(),
-            endpoint: endpoint.clone(),
-            connection,
-            down,
-            turns: Semaphore::new(REQUESTS_MAX),
-            progress: Progress::default(),
-            tenancy,
-        })
-    }
-
-    /// Fails if the node is down, at once if that is known.
-    pub async fn ask(self: &Arc<Self>, request: Request) -> Result<Reply, String> {
-        self.send(request, None).await
-    }
-
-    /// As [`Member::ask`], with the blob of a [`Request::Put`] or [`Request::Copy`].
-    pub async fn send(self: &Arc<Self>, request: Request, body: Option<Bytes>) -> Result<Reply, String> {
-        let _turn = self.progress.follow(self.turns.acquire()).await;
-        if let Some((tried, why)) = &mut *self.down.lock() {
-            if tried.elapsed() >= REDIAL_PAUSE {
-                *tried = Instant::now();
-                let member = self.clone();
-                tokio::spawn(async move { member.exchange(Request::Status, None).await });
-            }
-            return Err(why.clone());
-        }
-        self.progress.record(self.exchange(request, body)).await
-    }
-
-    /// Sends one request on a new channel, and records from the result whether the node is up or down.
-    async fn exchange(&self, request: Request, body: Option<Bytes>) -> Result<Reply, String> {
-        let exchange = async {
-            let connection = self.connect().await?;
-            let request = if connection.dialect() < DIALECT_OF_SLICES { request.without_source() } else { request };
-            let request = match request {
-                Request::GetBlocks { blob, .. } if connection.dialect() < DIALECT_OF_BLOCKS => Request::Get(blob),
-                Request::Copy { .. } if connection.dialect() < DIALECT_OF_COPIES => {
-                    let why = format!("cache node {} is too old to copy blobs to other regions", self.entry.name);
-                    return Ok(Reply::Refused(RelayError::Failed(why)));
-                }
-                request => request,
-            };
-            let (sender, mut receiver) = connection.open(CACHE_CHANNEL).await?;
-            receiver.limit_frames(REPLY_BYTES_MAX);
-            receiver.trust_lengths();
-            sender.send(self.encode(request)?).await?;
-            match (receive(&mut receiver).await?, body) {
-                (Reply::Ready, Some(body)) => {
-                    sender.send(body).await?;
-                    receive(&mut receiver).await
-                }
-                (reply, _) => Ok(reply),
-            }
-        };
-
-        let reply = exchange.await.map_err(|error| error.to_string());
-        let was_down =
-            std::mem::replace(&mut *self.down.lock(), reply.as_ref().err().map(|why| (Instant::now(), why.clone())));
-        match (&reply, was_down) {
-            (Err(why), None) => {
-                tracing::warn!(
-                    cache = self.entry.name,
-                    why,
-                    "skipping an unreachable cache node; see `globalfs cache list`"
-                )
-            }
-            (Ok(_), Some(_)) => tracing::info!(cache = self.entry.name, "a cache node is reachable again"),
-            _ => {}
-        }
-        reply
-    }
-
-    fn encode(&self, request: Request) -> net::Result<Bytes> {
-        let Some(tenancy) = &self.tenancy else { return codec::encode(VERSION, &request) };
-        let voucher = request.blob().and_then(|blob| tenancy.voucher(blob.id));
-        codec::encode(
-            VERSION,
-            &TenantRequest { introduction: tenancy.introduction, version: tenancy.version(), voucher, request },
-        )
-    }
-
-    async fn connect(&self) -> net::Result<Connection> {
-        let dial = async {
-            let mut kept = self.connection.lock().await;
-            if let Some(connection) = kept.as_ref().filter(|connection| !connection.is_closed()) {
-                return Ok(connection.clone());
-            }
-            Ok(kept.insert(self.endpoint.dial(&self.entry.address, &self.entry.name).await?).clone())
-        };
-        tokio::time::timeout(CONNECT_TIMEOUT, dial).await.map_err(|_| net::Error::Lost("no answer".into()))?
-    }
-}
-
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]

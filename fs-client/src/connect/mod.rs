@@ -1,6 +1,8 @@
 //! Builds clients and blob stores from the configuration, for mounts and tools.
 
 pub mod attachment;
+pub mod cache_member;
+pub mod cache_peers;
 pub mod cache_protocol;
 pub mod cache_ring;
 pub mod default_cache;

@@ -9,7 +9,7 @@ mod stop_signal;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -138,7 +138,7 @@ pub(crate) struct NodeContext {
     pub access: Arc<AccessControl>,
     pub audit: Arc<Audit>,
     /// See [`Node::delegate`].
-    pub delegate: OnceLock<(ChannelKind, Sender<Incoming>)>,
+    pub delegates: Mutex<Vec<(ChannelKind, Sender<Incoming>)>>,
     /// Held as long as the node works on its data.
     pub folder: DataFolder,
 }
@@ -247,7 +247,7 @@ impl Node {
             mirrors: Arc::default(),
             access: Arc::new(AccessControl::new(clock)),
             audit,
-            delegate: OnceLock::new(),
+            delegates: Mutex::default(),
             folder,
         });
 
@@ -330,9 +330,9 @@ impl Node {
         self.shared.access.clone()
     }
 
-    /// Leaves one kind of channel to another part of the process, for all peers but tenants. Later calls change nothing.
+    /// Leaves one kind of channel to another part of the process, for all peers but tenants.
     pub fn delegate(&self, kind: ChannelKind, service: Sender<Incoming>) {
-        let _ = self.shared.delegate.set((kind, service));
+        self.shared.delegates.lock().push((kind, service));
     }
 
     /// Names the certificates of read-only mirrors, each with its region's number.

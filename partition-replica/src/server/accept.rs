@@ -26,8 +26,9 @@ pub async fn accept(endpoint: Endpoint, waiting: Vec<Incoming>, shared: Arc<Node
 
 fn dispatch(incoming: Incoming, shared: &Arc<NodeContext>) {
     let (role, kind) = (incoming.peer.role, incoming.kind);
-    // Another part of the process may serve one kind of channel: see `Node::delegate`.
-    if let Some((_, service)) = shared.delegate.get().filter(|(served, _)| *served == kind && role != Role::Tenant) {
+    // Other parts of the process serve some kinds of channel: see `Node::delegate`.
+    let delegate = shared.delegates.lock().iter().find(|(served, _)| *served == kind).cloned();
+    if let Some((_, service)) = delegate.filter(|_| role != Role::Tenant) {
         if let Err(error) = service.try_send(incoming) {
             refuse(&error.into_inner(), "the node is busy");
         }

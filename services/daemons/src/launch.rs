@@ -22,6 +22,7 @@ use datastore::BucketConfig;
 use fs_fuse::mounts;
 use setup::rehearsal;
 
+use crate::cache::sharing::ShareCache;
 use crate::node::{self, FirstStart};
 use crate::program::{self, Program};
 
@@ -51,6 +52,8 @@ pub struct Launch {
     pub mode: Mode,
     /// The absolute path at which to mount the volume, if any.
     pub mount: Option<PathBuf>,
+    /// The new default for the machine's mounts, if it is to change.
+    pub share_cache: Option<ShareCache>,
 }
 
 impl Launch {
@@ -94,6 +97,10 @@ impl Launch {
         program: &Program,
         on_ready: impl FnOnce(&Cluster) + Send + 'static,
     ) -> Result {
+        if let Some(setting) = self.share_cache {
+            setting.save(&cluster)?;
+        }
+
         let mount = |point: &Path| {
             let mut command = Command::new(program::installed_path());
             command.arg("mount").arg("--config").arg(&cluster.file).arg(point);

@@ -188,6 +188,10 @@ impl SharedCache for (Node, BlobStore) {
     fn has_this_process(&self) -> bool {
         false
     }
+
+    fn supplies_mounts(&self, _: &BlobRef) -> bool {
+        false
+    }
 }
 
 #[tokio::test(start_paused = true)]

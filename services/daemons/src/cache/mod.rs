@@ -1,22 +1,34 @@
-//! Cache nodes, which keep blobs on their disks for the mounts of a region.
+//! The caches that the mounts of a region share: cache nodes, and the mounts' own disk caches.
 
+pub(crate) mod peer_lists;
+mod peer_server;
+mod replies;
 mod server;
+pub mod sharing;
 mod tenants;
 
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
 use admin::identity;
 use cluster::config::topology::{CacheEntry, Topology};
 use cluster::config::{self, Cluster};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use fs_client::Client;
-use fs_client::connect::cache_protocol::{Reply, Request, Usage};
-use fs_client::connect::cache_ring::Member;
+use fs_client::connect::cache_member::Member;
+use fs_client::connect::cache_protocol::{Peer, Reply, Request, Subscription, Usage};
 use fs_client::connect::{self, ClientOptions, topology};
+use futures::future::join_all;
 use multicast::levels::COPIES_LEVEL;
-use net::{ClusterCa, Role};
+use net::{ClusterCa, Endpoint, Role};
+use tokio::time::timeout;
 
+use peer_lists::Subscribed;
 pub use server::{Plan, run};
+
+/// How long `survey` waits for a node's list of mounts.
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The files that a new cache node needs on its machine.
 pub struct Added {
@@ -93,23 +105,82 @@ pub async fn remove(client: &Client, file: &Cluster, name: &str) -> Result {
     Ok(())
 }
 
-/// The usage of each node in `cluster.caches`, or why it is unknown. Waits up to the deadline of `client_options`.
-pub async fn usage(
-    cluster: &Cluster,
-    client_options: &ClientOptions,
-) -> Result<Vec<std::result::Result<Usage, String>>> {
+/// A cache's usage, or why it is unknown.
+pub type Answer = std::result::Result<Usage, String>;
+
+/// A mount that shares its cache.
+pub struct SharingMount {
+    /// The mount's region.
+    pub region: String,
+    /// The nodes' entry for the mount.
+    pub peer: Peer,
+    /// What the mount has said.
+    pub answer: Answer,
+}
+
+/// The state of all shared caches.
+pub struct Survey {
+    /// One for each node in `cluster.caches`.
+    pub nodes: Vec<Answer>,
+    /// The mounts that share their caches, by region and address.
+    pub mounts: Vec<SharingMount>,
+    /// The regions for which no node has listed the mounts.
+    pub unlisted_regions: Vec<String>,
+}
+
+/// The answer of each node in `cluster.caches`. Waits up to the deadline of `client_options`.
+pub async fn usage(cluster: &Cluster, client_options: &ClientOptions) -> Result<Vec<Answer>> {
     let (endpoint, _) = connect::endpoint(cluster, client_options)?;
-    let ask = async |entry: &CacheEntry| match tokio::time::timeout(
-        client_options.deadline,
-        Member::new(entry, &endpoint, None).ask(Request::Status),
-    )
-    .await
-    {
+    let ask = |entry: &CacheEntry| ask_usage(Member::new(entry, &endpoint, None), client_options.deadline);
+    let answers = join_all(cluster.caches.iter().map(ask)).await;
+    endpoint.close().await;
+    Ok(answers)
+}
+
+async fn ask_usage(member: Arc<Member>, deadline: Duration) -> Answer {
+    match timeout(deadline, member.ask(Request::Status)).await {
         Ok(Ok(Reply::Status(usage))) => Ok(usage),
         Ok(Err(why)) => Err(why),
         Ok(Ok(_)) | Err(_) => Err("no answer".to_owned()),
+    }
+}
+
+/// As [`usage`], and also asks the mounts that the nodes list.
+pub async fn survey(cluster: &Cluster, client_options: &ClientOptions) -> Result<Survey> {
+    let (endpoint, _) = connect::endpoint(cluster, client_options)?;
+    let ask_mounts = async |region: &config::Region| {
+        let peers = listed_peers(cluster, region, &endpoint).await.ok_or_else(|| region.name.clone())?;
+        let ask_mount = async |peer: Peer| {
+            let answer = ask_usage(Member::of_peer(&peer, &endpoint, Arc::default()), client_options.deadline).await;
+            SharingMount { region: region.name.clone(), peer, answer }
+        };
+        Ok(join_all(peers.into_iter().map(ask_mount)).await)
     };
-    let answers = futures::future::join_all(cluster.caches.iter().map(ask)).await;
+
+    let regions = join_all(cluster.regions.iter().filter(|region| region.is_in_use()).map(ask_mounts));
+    let (nodes, regions) = tokio::join!(usage(cluster, client_options), regions);
     endpoint.close().await;
-    Ok(answers)
+
+    let mut survey = Survey { nodes: nodes?, mounts: Vec::new(), unlisted_regions: Vec::new() };
+    for region in regions {
+        match region {
+            Ok(mounts) => survey.mounts.extend(mounts),
+            Err(name) => survey.unlisted_regions.push(name),
+        }
+    }
+    Ok(survey)
+}
+
+/// The mounts that share their caches in a region, by address. `None` if no node lists them.
+async fn listed_peers(cluster: &Cluster, region: &config::Region, endpoint: &Endpoint) -> Option<Vec<Peer>> {
+    let subscription = Subscription { region: datastore::Region(region.number), offer: None };
+    let ask = async |node: &config::Node| {
+        let first_list = async { Subscribed::at(node, endpoint, subscription).await.ok()?.next().await.ok()? };
+        timeout(LIST_TIMEOUT, first_list).await.ok()?
+    };
+
+    let lists = join_all(peer_lists::listing_nodes(cluster, &region.name).iter().map(ask)).await;
+    let mut peers = peer_lists::latest_of_each(lists.iter().flatten().flatten());
+    peers.sort_by_key(|peer| peer.offer.address);
+    lists.iter().any(Option::is_some).then_some(peers)
 }

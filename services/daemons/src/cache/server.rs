@@ -14,18 +14,17 @@ use cluster::process;
 use cluster::units::ByteSize;
 use datastore::progress::{self, Meter, Progress};
 use datastore::{BlobRef, BlobStore, Region, RelayError, workers};
-use fs_client::connect::cache_protocol::{
-    CACHE_CHANNEL, DIALECT_OF_PROGRESS, REQUEST_BYTES_MAX, Reply, Request, TenantRequest, Usage, VERSION,
-};
+use fs_client::connect::cache_protocol::{CACHE_CHANNEL, REQUEST_BYTES_MAX, Reply, Request, TenantRequest, VERSION};
 use fs_client::connect::cache_ring::{Asker, Ring};
 use fs_client::connect::renewal::CertificateWatcher;
 use fs_client::connect::{self, ClientOptions, topology};
-use net::{Connection, Endpoint, EndpointConfig, FrameReceiver, FrameSender, Incoming, Role, codec};
+use net::{Endpoint, EndpointConfig, FrameReceiver, FrameSender, Incoming, Role, codec};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::replies::{CountedStore, PEER_TIMEOUT, deliver, report_progress};
 use super::tenants::Tenants;
 use crate::access::Follower;
 use crate::program::Program;
@@ -33,8 +32,6 @@ use crate::program::Program;
 /// The maximum number of replies in memory. Mounts and other cache nodes each have this many, because a cache node must
 /// not queue behind the mounts that wait for it.
 const REPLIES_MAX: usize = 64;
-/// How long a peer may stall while it sends its request or receives the reply.
-const PEER_TIMEOUT: Duration = Duration::from_secs(20);
 /// At its start, a cache node waits this long for the topology before it uses the saved one.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,7 +58,7 @@ struct Server {
     store: BlobStore,
     for_mounts: Semaphore,
     for_nodes: Semaphore,
-    usage: Mutex<Usage>,
+    blobs: CountedStore,
     for_tenants: Semaphore,
     /// The progress of the requests that are being answered. Waiting requests report it as their own.
     progress: Progress,
@@ -136,7 +133,7 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
             for_tenants: Semaphore::new(2 * REPLIES_MAX),
             progress: Progress::default(),
             tenants: tenants.clone(),
-            usage: Mutex::default(),
+            blobs: CountedStore::new(store.clone()),
         });
         let enforced = tenants.clone();
         tokio::spawn(Follower::load(&cluster, folder)?.follow(
@@ -192,25 +189,6 @@ async fn receive_blob(blob: BlobRef, sender: &FrameSender, receiver: &mut FrameR
     }
 }
 
-/// Tells the peer while the transfers of `work` move, so that its deadline waits for them.
-async fn report_progress<T>(connection: &Connection, sender: &FrameSender, work: impl Future<Output = T>) -> T {
-    let progress = Progress::default();
-    let mut work = std::pin::pin!(progress.record(work));
-    loop {
-        let reported = progress.time();
-        if let Ok(output) = timeout(progress::INTERVAL, &mut work).await {
-            return output;
-        }
-
-        if progress.time() > reported
-            && connection.dialect() >= DIALECT_OF_PROGRESS
-            && let Ok(frame) = codec::encode(VERSION, &Reply::Moving)
-        {
-            let _ = sender.try_send(frame);
-        }
-    }
-}
-
 impl Server {
     /// Answers one request. A tenant's request first waits for a `turn`, one of that tenant's own permits. Every
     /// admitted request then waits for a `room`, a permit of its peer's role, which bounds the replies in memory.
@@ -257,16 +235,7 @@ impl Server {
             }
         };
         let reply = report_progress(&connection, &sender, self.progress.record(answer)).await;
-        let Ok(frame) = codec::encode(VERSION, &reply) else { return };
-        drop(reply);
-        // The peer ends the channel when it has the reply; until then that is in memory.
-        let delivered = async {
-            sender.send(frame).await?;
-            receiver.recv().await
-        };
-        if connection.unless_stalled(PEER_TIMEOUT, delivered).await.is_none() {
-            connection.close("timed out sending the reply");
-        }
+        deliver(reply, &connection, &sender, &mut receiver).await;
     }
 
     /// Never replaces an object, and succeeds again for the same bytes.
@@ -297,33 +266,17 @@ impl Server {
         }
     }
 
-    fn count(&self, is_hit: bool, served_bytes: usize) {
-        let mut usage = self.usage.lock();
-        *(if is_hit { &mut usage.hits } else { &mut usage.misses }) += 1;
-        usage.served_bytes += served_bytes as u64;
-    }
-
     async fn answer(&self, request: Request) -> datastore::Result<Reply> {
         Ok(match request {
             Request::Get(blob) => {
-                let is_hit = self.store.cache().is_some_and(|cache| cache.contains(&blob));
-                let data = self.store.get(&blob, 0..blob.len_bytes).await;
-                self.count(is_hit, data.as_ref().map_or(0, |data| data.len()));
-                Reply::Blob(data?)
+                let is_hit = self.blobs.has(&blob);
+                self.blobs.count(is_hit, self.store.get(&blob, 0..blob.len_bytes).await.map(Reply::Blob))?
             }
-            Request::GetBlocks { blob, start, end } => {
-                let is_hit = self.store.has_cached(&blob, start..end);
-                let found = self.store.get_blocks(&blob, start..end).await;
-                self.count(is_hit, found.as_ref().map_or(0, |(_, data)| data.len()));
-                found.map(|(table, data)| Reply::Blocks(table, data))?
-            }
+            Request::GetBlocks { blob, start, end } => self.blobs.get_blocks(&blob, start..end).await?,
             Request::Warm(blob, action) => {
                 self.store.warm_here(&blob, action).await.map_or_else(Reply::Failed, Reply::Warmed)
             }
-            Request::Status => {
-                let status = self.store.cache().map(datastore::Cache::status).unwrap_or_default();
-                Reply::Status(Usage { blobs: status.blobs as u64, bytes: status.bytes, ..*self.usage.lock() })
-            }
+            Request::Status => Reply::Status(self.blobs.usage()),
             Request::AccessVersion => Reply::AccessVersion(self.tenants.access.read().version),
             Request::Put(_) | Request::Copy { .. } => Reply::Failed("only tenants write through cache nodes".into()),
         })

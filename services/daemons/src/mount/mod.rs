@@ -21,7 +21,7 @@ pub mod umount;
 mod worker;
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -29,16 +29,18 @@ use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::process;
 use cluster::units::ByteSize;
-use datastore::BucketConfig;
+use datastore::{BucketConfig, Cache};
 use fs_client::Cause;
 use fs_client::connect::attachment::Attachment;
 use fs_client::connect::renewal::CertificateWatcher;
 use fs_client::connect::{self, ClientOptions, topology};
 use fs_fuse::{Mount, MountOptions, mounts};
+use futures::future::OptionFuture;
 use metadata::wire::access::Owners;
 use serde_json::json;
 use tokio::sync::Notify;
 
+use crate::cache::sharing::{Participant, ShareCache, Sharing};
 use crate::http::{Address, Server};
 use crate::program::{self, Program};
 use crate::replicate;
@@ -68,6 +70,8 @@ pub struct Plan {
     pub log: Option<PathBuf>,
     /// The rate of the mount's replicator, if it has one.
     pub replicate: Option<ByteSize>,
+    /// Whether and where the mount shares its disk cache.
+    pub share_cache: ShareCache,
     /// Where to serve metrics.
     pub metrics: Option<Address>,
     /// The file that receives a line for each request.
@@ -146,6 +150,10 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
     if !is_successor {
         fs_fuse::check_mountpoint(&plan.point)?;
     }
+    if plan.share_cache != ShareCache::Off && plan.file.tenant.is_some() {
+        let problem = "a tenant's mount cannot share its cache: leave out share_cache=, as it has the cache nodes";
+        return Err(Failure::new(ErrorKind::NotPermitted, problem));
+    }
 
     // A successor inherits the listening socket from the keeper.
     let metrics = match worker.take("metrics") {
@@ -192,8 +200,9 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
             };
             tokio::spawn(replicate::start(plan.file.clone(), plan.cluster.clone(), client_options, rate)?);
         }
+        let participant = Arc::new(OnceLock::new());
         let (mount, attachment, mut warnings) = tokio::select! {
-            started = start(&plan, worker) => started?,
+            started = start(&plan, worker, &participant) => started?,
             signal = ended() => {
                 return Err(Failure::new(ErrorKind::Interrupted, format!("received {signal} while mounting")));
             }
@@ -225,6 +234,9 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
         let mut details = json!({ "mount": point, "region": region });
         if !warnings.is_empty() {
             details["warnings"] = warnings.clone().into();
+        }
+        if let Some(address) = participant.get().and_then(|participant| participant.address()) {
+            details["share_cache"] = address.to_string().into();
         }
         if let Some(server) = metrics {
             details["metrics"] = format!("http://{}/metrics", server.address).into();
@@ -282,7 +294,8 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
         let left = end::commit(&mount, give_up).await;
         program.end_within(STOP_TIMEOUT, Some(ErrorKind::Other));
         let is_drained = mount.is_drained();
-        let closed = mount.unmount().await;
+        let leave = OptionFuture::from(participant.get().map(|participant| participant.leave()));
+        let (closed, _) = tokio::join!(mount.unmount(), leave);
         // `left` has the changes that were not committed. Closing makes a last attempt at them, but only at those that
         // have reached the client: unless the mount is drained, the kernel may have more.
         if let Some(left) = left.filter(|left| left.cause == Cause::Lost || closed.is_err() || !is_drained) {
@@ -294,11 +307,16 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
     })
 }
 
-/// Connects to the cluster and mounts, or takes over the inherited mount. Also returns warnings about the buckets.
-async fn start(plan: &Plan, worker: &Worker) -> Result<(Mount, Attachment, Vec<String>)> {
+/// Connects to the cluster and mounts, or takes over the inherited mount. Also returns warnings for the user. Sets
+/// `participant` once the mount shares its cache.
+async fn start(
+    plan: &Plan,
+    worker: &Worker,
+    participant: &Arc<OnceLock<Arc<Participant>>>,
+) -> Result<(Mount, Attachment, Vec<String>)> {
     let certificates =
         CertificateWatcher::watch(&plan.cluster, plan.client_options.role, &plan.client_options.identity);
-    let (attachment, warnings) = Attachment::connect(&plan.cluster, &plan.client_options).await?;
+    let (attachment, mut warnings) = Attachment::connect(&plan.cluster, &plan.client_options).await?;
     certificates.follow(attachment.endpoint.clone())?;
     if plan.client_options.settings.as_user.is_some() && attachment.client.fs().owners() == Owners::Any {
         return Err(Failure::new(
@@ -307,6 +325,17 @@ async fn start(plan: &Plan, worker: &Worker) -> Result<(Mount, Attachment, Vec<S
         ));
     }
     plan.part.select(&attachment.client).await?;
+
+    let folder = attachment.store.cache().map(Cache::folder);
+    match Sharing::new(plan.share_cache, &attachment, &plan.client_options, folder) {
+        Some(sharing) if worker.handover.is_successor() => {
+            let participant = participant.clone();
+            tokio::spawn(async move { participant.set(sharing.start_eventually().await) });
+        }
+        Some(sharing) => _ = participant.set(sharing.start()?),
+        None => {}
+    }
+
     let mount = Mount::start(
         attachment.client.clone(),
         &plan.options,
@@ -341,6 +370,9 @@ async fn start(plan: &Plan, worker: &Worker) -> Result<(Mount, Attachment, Vec<S
     // Contents may be in buckets of regions that the file does not have.
     if let Ok(topology) = topology::fetch(mount.client()).await {
         attachment.learn(&plan.file.clone().with_topology(&topology));
+    }
+    if let Some(participant) = participant.get() {
+        warnings.extend(participant.await_first_list().await);
     }
     Ok((mount, attachment, warnings))
 }

@@ -49,6 +49,8 @@ const STEWARD_STACK_BYTES: usize = 8 << 20;
 
 /// The queue must absorb a burst: all machines fetch a new secret within a few seconds.
 const ENROLMENT_QUEUE_LEN: usize = 1024;
+/// After a node's restart, all mounts that share their caches subscribe at once.
+const SUBSCRIPTIONS_QUEUE_LEN: usize = 1024;
 
 /// One step of periodic work. It must not wait for the network, and an error ends the process.
 pub type Task = Box<dyn FnMut(&Node) -> Result>;
@@ -72,6 +74,8 @@ pub fn start(
     rejoin: Option<Rejoin>,
     progress: &Progress,
 ) -> Result<Vec<Task>> {
+    list_cache_peers(setup, node);
+
     let client_options = ClientOptions::of_node(setup.me, "configuration", QUESTION_TIMEOUT);
     let (endpoint, client) = {
         let _inside = setup.runtime.enter();
@@ -102,6 +106,13 @@ pub fn start(
         rejoin.map(|rejoin| rejoin_groups(setup, rejoin, progress.clone())),
     ];
     Ok(tasks.into_iter().flatten().collect())
+}
+
+/// Tells the mounts that share their caches about each other.
+fn list_cache_peers(setup: &Setup<'_>, node: &Node) {
+    let (service, channels) = tokio::sync::mpsc::channel(SUBSCRIPTIONS_QUEUE_LEN);
+    node.delegate(connect::cache_protocol::PEERS_CHANNEL, service);
+    setup.runtime.spawn(crate::cache::peer_lists::serve(setup.present.subscribe(), channels));
 }
 
 /// Stops the node's updates when a bucket shows that others have continued without it.

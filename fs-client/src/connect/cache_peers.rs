@@ -1,0 +1,214 @@
+//! The *peers* of a mount: the other mounts of its region that share their disk caches.
+//!
+//! Many machines that read one file would each fetch it from its bucket. Instead, rendezvous hashing ranks the peers
+//! for each blob, and a mount asks the best one that is available. The rule is that a mount asks only peers that rank
+//! above itself. So the best one, the blob's *supplier*, fetches it for all. Mounts whose lists of peers differ may
+//! fetch a blob twice, but a request never goes round in a circle.
+//!
+//! A peer is somebody's machine, which may be busy or gone. One that is slow is bypassed, like one that is down.
+
+use std::cmp::Reverse;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use datastore::{BlobId, progress};
+use net::Endpoint;
+use parking_lot::{Mutex, RwLock};
+use tokio::time::{Instant, timeout};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::cache_member::Member;
+use super::cache_protocol::{Peer, Reply, Request};
+
+/// A read asks at most this many peers. More failures suggest that the network lets none through.
+const ATTEMPTS_MAX: usize = 3;
+/// A peer is slow if a request makes no progress for this long. That exceeds the time in which the peer notices a dead
+/// peer of its own.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// A peer is also slow if a blob takes this multiple of the usual time, within the two bounds below.
+const SLOW_FACTOR: u32 = 4;
+const TRANSFER_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT_MAX: Duration = Duration::from_secs(15);
+/// The weight of the earlier transfers in the usual time, against one for the latest.
+const SMOOTHING: u32 = 3;
+
+/// A mount's view of its peers.
+#[derive(Default)]
+pub struct Peers {
+    list: RwLock<List>,
+    transfers: Arc<Transfers>,
+}
+
+#[derive(Default)]
+struct List {
+    /// This mount's id, if the others know of its cache.
+    own: Option<u64>,
+    others: Vec<(Peer, Arc<Member>)>,
+}
+
+impl Peers {
+    /// Adopts the nodes' list. `own` is the id of this mount's cache, if it offers one.
+    pub fn set(&self, listed: &[Peer], own: Option<u64>, endpoint: &Endpoint) {
+        let mut list = self.list.write();
+        let is_own = |peer: &Peer| Some(peer.offer.id) == own;
+        list.own = own.filter(|_| listed.iter().any(is_own));
+
+        for (_, departed) in list.others.extract_if(.., |(peer, _)| !listed.contains(peer)) {
+            departed.disconnect();
+        }
+        for peer in listed.iter().filter(|peer| !is_own(peer)) {
+            if list.others.iter().all(|(known, _)| known != peer) {
+                list.others.push((peer.clone(), Member::of_peer(peer, endpoint, self.transfers.clone())));
+            }
+        }
+    }
+
+    /// Closes the connections that have not been used since the last call. Each costs both sides a packet per second.
+    pub fn disconnect_idle(&self) {
+        for (_, member) in &self.list.read().others {
+            member.disconnect_if_idle();
+        }
+    }
+
+    /// True if there are peers, and this mount is the one from which they get the blob.
+    pub fn is_supplier(&self, blob: BlobId) -> bool {
+        let list = self.list.read();
+        list.own.is_some() && !list.others.is_empty() && list.above(blob).is_empty()
+    }
+
+    /// True if this mount would ask a peer for the blob.
+    pub fn would_ask(&self, blob: BlobId) -> bool {
+        !self.list.read().above(blob).is_empty()
+    }
+
+    /// The reply of the best peer that answers in time, or `None` if this mount is to fetch the blob itself.
+    pub(super) async fn ask(&self, blob: BlobId, request: &Request) -> Option<Reply> {
+        let candidates = self.list.read().above(blob);
+        for member in candidates.iter().take(ATTEMPTS_MAX) {
+            match progress::timeout(STALL_TIMEOUT, member.ask(request.clone())).await {
+                Ok(Ok(reply)) => return Some(reply),
+                Ok(Err(_)) => {}
+                Err(_) => member.bypass(),
+            }
+        }
+        None
+    }
+}
+
+impl List {
+    /// The available peers that rank above this mount for a blob, the best first.
+    fn above(&self, blob: BlobId) -> Vec<Arc<Member>> {
+        if self.others.is_empty() {
+            return Vec::new();
+        }
+
+        let name = blob.to_string();
+        let rank = |id: u64| (xxh3_64_with_seed(name.as_bytes(), id), id);
+        let own_rank = self.own.map(rank);
+
+        let mut ranked = Vec::from_iter(self.others.iter().map(|(peer, member)| (rank(peer.offer.id), member)));
+        ranked.retain(|(rank, member)| Some(*rank) > own_rank && member.check_available().is_ok());
+        ranked.sort_by_key(|(rank, _)| Reverse(*rank));
+        ranked.into_iter().map(|(_, member)| member.clone()).collect()
+    }
+}
+
+/// How long blobs take to arrive from peers, from the announcement of their first byte.
+#[derive(Default)]
+pub struct Transfers {
+    /// The moving average.
+    usual: Mutex<Option<Duration>>,
+}
+
+impl Transfers {
+    /// Awaits a transfer; `None` once it has taken far longer than others. If this machine is the slow one, all
+    /// transfers take long, and so the limit is computed anew while the transfer runs.
+    pub(super) async fn unless_slow<T>(&self, transfer: impl Future<Output = T>) -> Option<T> {
+        let began = Instant::now();
+        let mut transfer = pin!(transfer);
+        while began.elapsed() < self.limit() {
+            if let Ok(output) = timeout(progress::INTERVAL, &mut transfer).await {
+                let took = began.elapsed();
+                let mut usual = self.usual.lock();
+                *usual = Some(usual.map_or(took, |usual| (usual * SMOOTHING + took) / (SMOOTHING + 1)));
+                return Some(output);
+            }
+        }
+        None
+    }
+
+    fn limit(&self) -> Duration {
+        let relative = self.usual.lock().map_or(TRANSFER_TIMEOUT_MAX, |usual| usual * SLOW_FACTOR);
+        relative.clamp(TRANSFER_TIMEOUT_MIN, TRANSFER_TIMEOUT_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use net::{ClusterCa, EndpointConfig, Role};
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::connect::cache_protocol::Offer;
+
+    /// The view of the mount `own` when the nodes list these ids.
+    fn view(own: u64, ids: impl IntoIterator<Item = u64>) -> Peers {
+        let identity = ClusterCa::create("test").unwrap().issue(Role::Client, "eu").unwrap();
+        let address = "127.0.0.1:0".parse().unwrap();
+        let endpoint = Endpoint::bind(EndpointConfig { bind: address, ..EndpointConfig::client(identity) }).unwrap();
+        let peer = |id: u64| Peer { client: id.to_string(), offer: Offer { id, address } };
+
+        let peers = Peers::default();
+        peers.set(&Vec::from_iter(ids.into_iter().map(peer)), Some(own), &endpoint);
+        peers
+    }
+
+    fn blobs() -> impl Iterator<Item = BlobId> {
+        (0..1000).map(|sequence| BlobId::new(0, 7, sequence))
+    }
+
+    #[tokio::test]
+    async fn each_blob_has_one_supplier_and_each_mount_supplies_its_share() {
+        let views = Vec::from_iter((0..5).map(|own| view(own, 0..5)));
+        assert!(blobs().all(|blob| views.iter().filter(|view| view.is_supplier(blob)).count() == 1));
+        for view in &views {
+            assert!((150..250).contains(&blobs().filter(|blob| view.is_supplier(*blob)).count()));
+        }
+    }
+
+    #[tokio::test]
+    async fn requests_end_although_each_mount_knows_only_the_next() {
+        let views = Vec::from_iter((0..3).map(|own| view(own, [own, (own + 1) % 3])));
+        assert!(blobs().all(|blob| views.iter().any(|view| !view.would_ask(blob))));
+    }
+
+    #[tokio::test]
+    async fn mount_that_is_not_listed_asks_for_every_blob() {
+        let unlisted = view(9, 0..2);
+        assert!(blobs().all(|blob| unlisted.would_ask(blob) && !unlisted.is_supplier(blob)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_peer_is_bypassed_for_a_while() {
+        let peers = view(0, 0..2);
+        peers.list.read().others[0].1.bypass();
+        assert!(blobs().all(|blob| peers.is_supplier(blob)));
+
+        sleep(Duration::from_secs(31)).await;
+        assert!(blobs().any(|blob| peers.would_ask(blob)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn transfer_is_slow_only_beside_faster_ones() {
+        let transfers = Transfers::default();
+        let arrives = async |seconds| transfers.unless_slow(sleep(Duration::from_secs(seconds))).await.is_some();
+        assert!(arrives(8).await && arrives(12).await && !arrives(20).await);
+
+        for _ in 0..10 {
+            assert!(arrives(0).await);
+        }
+        assert!(!arrives(8).await);
+    }
+}

@@ -1,0 +1,161 @@
+//! The lists through which the mounts that share their caches, the *peers*, find each other. This file has both ends.
+//!
+//! Machines come and go without an operator, so nothing is configured or stored. A mount *subscribes* at a few nodes,
+//! and each of those lists it for as long as that channel is open. The nodes send their lists after every change.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::config::{Cluster, Node};
+use datastore::Region;
+use fs_client::connect::cache_protocol::{
+    DIALECT_OF_PEERS, PEERS_CHANNEL, Peer, REQUEST_BYTES_MAX, Subscription, VERSION,
+};
+use net::{Endpoint, FrameReceiver, FrameSender, Incoming, PeerName, Role, codec};
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::{sleep, timeout};
+
+use super::replies::PEER_TIMEOUT;
+
+/// The number of nodes that list a region's peers.
+const NODES_MAX: usize = 3;
+/// Each subscription takes one of a node's connections for clients, and must leave most of them to sessions.
+const SUBSCRIPTIONS_MAX: usize = 256;
+/// The least time between two lists to one subscriber. When many mounts start together, one list covers several.
+const UPDATE_PAUSE: Duration = Duration::from_millis(100);
+/// An entry has at most 100 bytes.
+const LIST_BYTES_MAX: usize = 64 << 10;
+
+/// The peers of one region, by the sequence numbers of their subscriptions.
+type Listed = watch::Sender<BTreeMap<u64, Peer>>;
+
+/// The nodes that list a region's peers: its own, or others if it has none. All its mounts choose the same.
+pub(super) fn listing_nodes(cluster: &Cluster, region: &str) -> Vec<Node> {
+    let mut nodes = Vec::from_iter(cluster.nodes.iter().filter(|node| node.region == region));
+    if nodes.is_empty() {
+        // A mirror's node must not be able to choose where other regions get their data.
+        let is_trusted =
+            |name: &str| cluster.region(name).is_ok_and(|other| other.is_in_use() && !other.is_read_only());
+        nodes.extend(cluster.nodes.iter().filter(|node| is_trusted(&node.region)));
+    }
+
+    nodes.sort_by_key(|node| node.id);
+    nodes.into_iter().take(NODES_MAX).cloned().collect()
+}
+
+/// Whether a certificate may put data into the caches of a region's mounts. A read-only certificate may do so only in
+/// its own region, because checksums detect damage, but not forgery.
+pub(super) fn may_share(cluster: &Cluster, peer: &PeerName, region: Region) -> bool {
+    peer.role == Role::Client && cluster.read_only_certificates().get(peer).is_none_or(|own| *own == region.0)
+}
+
+/// A subscriber's end of the channel. Dropping it ends the subscription.
+pub(super) struct Subscribed {
+    _sender: FrameSender,
+    receiver: FrameReceiver,
+}
+
+impl Subscribed {
+    pub(super) async fn at(node: &Node, endpoint: &Endpoint, subscription: Subscription) -> net::Result<Subscribed> {
+        let connection = endpoint.dial(&node.address, &node.name).await?;
+        if connection.dialect() < DIALECT_OF_PEERS {
+            return Err(net::Error::Refused("the node's release is too old to list mounts".into()));
+        }
+
+        let (sender, mut receiver) = connection.open(PEERS_CHANNEL).await?;
+        receiver.limit_frames(LIST_BYTES_MAX);
+        sender.send(codec::encode(VERSION, &subscription)?).await?;
+        Ok(Subscribed { _sender: sender, receiver })
+    }
+
+    /// The next list. `None` follows the first one if the node has no room for another subscription.
+    pub(super) async fn next(&mut self) -> net::Result<Option<Vec<Peer>>> {
+        let frame = self.receiver.recv().await?;
+        frame.map(|frame| codec::decode(VERSION, &frame, LIST_BYTES_MAX)).transpose()
+    }
+}
+
+/// A node's lists.
+struct Lists {
+    cluster: watch::Receiver<Cluster>,
+    regions: parking_lot::Mutex<BTreeMap<Region, Listed>>,
+    /// One permit for each subscription.
+    room: Semaphore,
+}
+
+/// Serves the subscriptions that arrive at a node.
+pub async fn serve(cluster: watch::Receiver<Cluster>, mut channels: mpsc::Receiver<Incoming>) {
+    let lists = Arc::new(Lists { cluster, regions: Default::default(), room: Semaphore::new(SUBSCRIPTIONS_MAX) });
+    for sequence in 0.. {
+        let Some(incoming) = channels.recv().await else { return };
+        tokio::spawn(lists.clone().serve(sequence, incoming));
+    }
+}
+
+impl Lists {
+    async fn serve(self: Arc<Self>, sequence: u64, Incoming { peer, sender, mut receiver, connection, .. }: Incoming) {
+        receiver.limit_frames(REQUEST_BYTES_MAX);
+        let Ok(Ok(Some(frame))) = timeout(PEER_TIMEOUT, receiver.recv()).await else { return };
+        let Ok(subscription) = codec::decode::<Subscription>(VERSION, &frame, REQUEST_BYTES_MAX) else {
+            return connection.close("malformed request");
+        };
+        if let Err(why) = self.check(&peer, subscription) {
+            return connection.close(why);
+        }
+
+        let listed = self.regions.lock().entry(subscription.region).or_default().clone();
+        let Ok(_room) = self.room.try_acquire() else {
+            // This mount can still read from the listed ones.
+            let _ = send(&sender, &mut listed.subscribe()).await;
+            return;
+        };
+
+        if let Some(offer) = subscription.offer {
+            listed.send_modify(|peers| _ = peers.insert(sequence, Peer { client: peer.name, offer }));
+        }
+        tokio::select! {
+            _ = send_updates(&sender, listed.subscribe()) => {}
+            _ = receiver.recv() => {}
+        }
+        listed.send_if_modified(|peers| peers.remove(&sequence).is_some());
+    }
+
+    fn check(&self, peer: &PeerName, Subscription { region, offer }: Subscription) -> Result<(), &'static str> {
+        let cluster = self.cluster.borrow();
+        if !matches!(peer.role, Role::Client | Role::Node) {
+            return Err("this certificate may not list the mounts that share their caches");
+        }
+        if cluster.numbered_region(region.0).is_none() {
+            return Err("this node does not know the region");
+        }
+        if offer.is_some() && !may_share(&cluster, peer, region) {
+            return Err("this certificate may not share a cache in this region");
+        }
+        Ok(())
+    }
+}
+
+async fn send_updates(sender: &FrameSender, mut listed: watch::Receiver<BTreeMap<u64, Peer>>) -> net::Result<()> {
+    loop {
+        send(sender, &mut listed).await?;
+        sleep(UPDATE_PAUSE).await;
+        if listed.changed().await.is_err() {
+            return Ok(());
+        }
+    }
+}
+
+async fn send(sender: &FrameSender, listed: &mut watch::Receiver<BTreeMap<u64, Peer>>) -> net::Result<()> {
+    let peers = latest_of_each(listed.borrow_and_update().values());
+    sender.send(codec::encode(VERSION, &peers)?).await
+}
+
+/// Keeps the last entry for each id. A mount that has restarted thus replaces its dead process at once.
+pub(super) fn latest_of_each<'a>(peers: impl Iterator<Item = &'a Peer>) -> Vec<Peer> {
+    let mut by_id = BTreeMap::new();
+    for peer in peers {
+        by_id.insert(peer.offer.id, peer);
+    }
+    by_id.into_values().cloned().collect()
+}
