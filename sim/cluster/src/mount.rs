@@ -4,11 +4,13 @@
 //! the mount's runtime and waits for the result, so the call suffers the faults of the mount's machine, and fails if
 //! the mount is killed.
 
+use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::config::Cluster;
+use daemons::cache::sharing::{ShareCache, Sharing};
 use fs_client::connect::attachment::Attachment;
 use fs_client::connect::renewal::CertificateWatcher;
 use fs_client::connect::{ClientOptions, client_failure};
@@ -25,12 +27,20 @@ use crate::report::{self, Checked, Failure, note};
 /// How often a waiting caller checks whether the mount's process has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The options that all mounts of a run have in common.
+#[derive(Clone, Copy, Default)]
+pub struct Features {
+    /// A series of small new files is committed to the log first, and uploaded afterwards.
+    pub log_first: bool,
+    /// The mounts of a region share their caches, which here are in memory.
+    pub shares_cache: bool,
+}
+
 #[derive(Clone)]
 pub struct Mount {
     pub host: Host,
     pub durability: Durability,
-    /// Whether a series of small new files is committed to the log first, and uploaded afterwards.
-    pub log_first: bool,
+    pub features: Features,
     pub process: Process,
     /// Leaked, because dropping the client would run the mount's code in the scenario's process.
     client: &'static Client,
@@ -39,28 +49,28 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Starts a mount without `log_first`. No simulated mount has a disk cache.
+    /// Starts a mount without any of the [`Features`]. No simulated mount has a disk cache.
     pub fn start(host: &Host, durability: Durability) -> Checked<Mount> {
-        Mount::start_with(host, durability, false)
+        Mount::start_with(host, durability, Features::default())
     }
 
     /// Starts another mount with the same options on `host`.
     pub fn start_again(&self, host: &Host) -> Checked<Mount> {
-        Mount::start_with(host, self.durability, self.log_first)
+        Mount::start_with(host, self.durability, self.features)
     }
 
-    pub fn start_with(host: &Host, durability: Durability, log_first: bool) -> Checked<Mount> {
+    pub fn start_with(host: &Host, durability: Durability, features: Features) -> Checked<Mount> {
         note(&host.name, format_args!("mounts, with durability {durability:?}"));
         let (sender, started) = mpsc::channel();
         let own = host.clone();
         let process = host.machine.start("", move || {
-            let served = serve(&own, durability, log_first, &sender);
+            let served = serve(&own, durability, features, &sender);
             served.inspect_err(|failure| eprintln!("{}", failure.message())).is_err().into()
         });
 
         let (client, runtime) = receive(process, &started)
             .ok_or_else(|| Failure::new("a mount does not start", process.output().stderr))?;
-        Ok(Mount { host: host.clone(), durability, log_first, process, client, runtime })
+        Ok(Mount { host: host.clone(), durability, features, process, client, runtime })
     }
 
     /// Runs `work` in the mount's process, and waits for its result. Fails if the mount dies.
@@ -233,7 +243,7 @@ fn receive<T>(process: Process, receiver: &mpsc::Receiver<T>) -> Option<T> {
 fn serve(
     host: &Host,
     durability: Durability,
-    log_first: bool,
+    Features { log_first, shares_cache }: Features,
     started: &mpsc::Sender<(&'static Client, Handle)>,
 ) -> cluster::error::Result {
     let region = REGIONS[host.region];
@@ -251,6 +261,14 @@ fn serve(
         let (attachment, _warnings) = Attachment::connect(&location.cluster, &options).await?;
         certificates.follow(attachment.endpoint.clone())?;
         attachment.client.ready().await.map_err(client_failure)?;
+        if shares_cache {
+            // A name in place of a disk cache's folder tells the mounts of one machine apart.
+            let folder = PathBuf::from(format!("/{:?}", Process::current()));
+            let setting = ShareCache::On { ip: Some(host.machine.address().into()), port: 0 };
+            if let Some(sharing) = Sharing::new(setting, &attachment, &options, Some(&folder)) {
+                sharing.start()?.await_first_list().await;
+            }
+        }
         let _ = started.send((Box::leak(Box::new(attachment.client.clone())), Handle::current()));
 
         let is_given_up = Arc::new(Notify::new());

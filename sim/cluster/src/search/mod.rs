@@ -16,6 +16,7 @@ mod losses;
 mod model;
 mod operator;
 mod restore;
+mod sharing;
 mod work;
 mod world;
 
@@ -26,6 +27,7 @@ use sim_engine::rng::Rnd;
 
 use self::imports::Imports;
 use self::world::World;
+use crate::mount::Features;
 use crate::report::{Checked, note};
 
 /// The stream of random numbers that chooses the steps.
@@ -40,6 +42,10 @@ const LOG_FIRST_STREAM: u64 = 1000;
 const IMPORTS_STREAM: u64 = 1001;
 /// The number by which the imports are chosen or left out like a step, although they follow each of the others.
 const IMPORTS_STEP: usize = 100;
+/// The stream that decides whether the mounts of a run share their caches.
+const SHARING_STREAM: u64 = 1002;
+/// As `IMPORTS_STEP`, for the shared caches.
+const SHARING_STEP: usize = 101;
 
 type Step = fn(&mut World, &mut Rnd) -> Checked;
 
@@ -104,14 +110,15 @@ fn weighted(random: &mut Rnd, choices: &[(u64, Step)]) -> Step {
 
 /// The numbers of all steps of a seed.
 pub fn all_steps(seed: u64) -> Vec<usize> {
-    (0..plan(seed).len()).chain([IMPORTS_STEP]).collect()
+    (0..plan(seed).len()).chain([IMPORTS_STEP, SHARING_STEP]).collect()
 }
 
 /// Plays all steps of a seed, or only the `chosen` ones.
 pub fn play(seed: u64, chosen: Option<&[usize]>) -> Checked {
     let log_first = Rnd::new(seed, LOG_FIRST_STREAM).chance(350);
-    let mut world = World::found(&mut Rnd::new(seed, WORLD_STREAM), log_first)?;
     let is_chosen = |number| chosen.is_none_or(|chosen| chosen.contains(&number));
+    let shares_cache = Rnd::new(seed, SHARING_STREAM).chance(350) && is_chosen(SHARING_STEP);
+    let mut world = World::found(&mut Rnd::new(seed, WORLD_STREAM), Features { log_first, shares_cache })?;
     let has_imports = Rnd::new(seed, IMPORTS_STREAM).chance(350) && is_chosen(IMPORTS_STEP);
     let mut imports = has_imports.then(Imports::new);
 
@@ -127,6 +134,9 @@ pub fn play(seed: u64, chosen: Option<&[usize]>) -> Checked {
             }
             if let Some(imports) = &mut imports {
                 imports.go_on(&mut world, random)?;
+            }
+            if shares_cache {
+                sharing::read_together(&mut world, random)?;
             }
             sleep(pause);
         }

@@ -18,7 +18,7 @@ use super::model::{LAG, Model};
 use super::work;
 use crate::fleet::{Fleet, REGIONS};
 use crate::host::Host;
-use crate::mount::Mount;
+use crate::mount::{Features, Mount};
 use crate::report::{Checked, note};
 
 /// How often, in thousandths, a step takes the focus instead of a uniform choice.
@@ -55,7 +55,7 @@ pub struct World {
 
 impl World {
     /// Draws a cluster and starts it, with a mount in each region and the empty trees.
-    pub fn found(random: &mut Rnd, log_first: bool) -> Checked<World> {
+    pub fn found(random: &mut Rnd, features: Features) -> Checked<World> {
         let count = *random.pick(&[2, 2, 2, 3, 3, 3, 3, 3, 4, 5]);
         let focus = random.index(count);
         for (one, other) in (0..count).flat_map(|one| (0..one).map(move |other| (one, other))) {
@@ -87,7 +87,7 @@ impl World {
         let mut mounts = Vec::new();
         for (region, name) in REGIONS[..count].iter().enumerate() {
             let host = fleet.add_client(region)?;
-            let mount = Mount::start_with(&host, *random.pick(&[Durability::Call, Durability::Fsync]), log_first)?;
+            let mount = Mount::start_with(&host, *random.pick(&[Durability::Call, Durability::Fsync]), features)?;
             mount.make_directories(&format!("/{name}"))?;
             mount.catch_up()?;
             mounts.push(mount);

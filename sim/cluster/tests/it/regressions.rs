@@ -2,8 +2,8 @@
 
 use crate::{failures, play};
 
-/// Leaves a seed's imports out unless the line names its steps. They would change the run that has shown the fault.
-fn without_imports(line: &str) -> String {
+/// Leaves a seed's imports and shared caches out unless the line names its steps. They would change the run that has shown the fault.
+fn without_later_features(line: &str) -> String {
     if !line.starts_with("--seed") || line.contains("--steps") {
         return line.to_owned();
     }
@@ -12,7 +12,7 @@ fn without_imports(line: &str) -> String {
 }
 
 fn expect_pass(line: &str) {
-    let line = without_imports(line);
+    let line = without_later_features(line);
     assert_eq!(failures(&play(&line)[0]), [""; 0], "./x sim cluster {line}");
 }
 
@@ -20,7 +20,7 @@ fn expect_pass(line: &str) {
 fn expect_safeguard(line: &str, safeguard: &str, words: &str) {
     expect_pass(line);
 
-    let line = format!("{} --without {safeguard}", without_imports(line));
+    let line = format!("{} --without {safeguard}", without_later_features(line));
     let played = play(&line);
     let found = failures(&played[0]);
     assert!(

@@ -1,0 +1,63 @@
+//! Jobs whose mounts share their caches, beside all other steps.
+//!
+//! A job starts a few mounts in one region, which read the same files while one of them is killed. Faults may make a
+//! read fail, but it must end, and must never return another file's bytes.
+
+use std::thread;
+
+use bytes::Bytes;
+use sim_engine::rng::Rnd;
+
+use super::world::World;
+use crate::mount::Mount;
+use crate::report::{self, Checked, Failure, note};
+
+const MOUNTS: usize = 3;
+const FILES: usize = 6;
+
+/// Follows each step of a run whose mounts share their caches.
+pub fn read_together(world: &mut World, random: &mut Rnd) -> Checked {
+    if world.is_over || random.chance(600) {
+        return Ok(());
+    }
+
+    let template = random.pick(&world.mounts).clone();
+    let files = Vec::from_iter((0..FILES).filter_map(|_| first_version(world, random)));
+    let turns_until_kill = random.below(400);
+    note(&template.host.name, format_args!("{MOUNTS} further mounts read {} files", files.len()));
+
+    world.calls.push(thread::Builder::new().spawn(move || {
+        let mounts = Vec::from_iter((0..MOUNTS).filter_map(|_| template.start_again(&template.host).ok()));
+        if let Some(first) = mounts.first() {
+            first.process.kill_after_turns(turns_until_kill);
+        }
+        thread::scope(|scope| {
+            for mount in &mounts {
+                scope.spawn(|| files.iter().for_each(|(path, content)| read(mount, path, content)));
+            }
+        });
+        for mount in mounts {
+            mount.process.kill();
+        }
+    })?);
+    Ok(())
+}
+
+/// Draws a file that still has the name and the content with which it was made.
+fn first_version(world: &World, random: &mut Rnd) -> Option<(String, Bytes)> {
+    let model = world.model.lock();
+    let is_first = |origin: &str| ["created", "uploaded", "imported"].contains(&origin);
+    let (path, file) = random.choose(model.files.iter().filter(|(_, file)| is_first(file.origin)))?;
+    Some((path.clone(), file.contents.first()?.clone()))
+}
+
+fn read(mount: &Mount, path: &str, first: &Bytes) {
+    let Ok(found) = mount.read(path) else { return };
+    // The file may have been overwritten since, with a content that names its path. A lost region may leave it empty.
+    let is_own = found == first || found.is_empty() || found.starts_with(format!("{path}/").as_bytes());
+    if is_own {
+        report::count("files read through shared caches");
+    } else {
+        report::fail(Failure::new("a mount that shares its cache reads wrong bytes", path.to_owned()));
+    }
+}
