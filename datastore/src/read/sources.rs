@@ -87,7 +87,7 @@ impl StoreInner {
 
     /// Waits for an unknown source, whose first import may be newer than this process's topology. True if it became
     /// known during the wait.
-    pub(super) async fn await_new_source(&self, slice: &Slice, deadline: Instant) -> bool {
+    pub(crate) async fn await_new_source(&self, slice: &Slice, deadline: Instant) -> bool {
         let is_known = || self.source(&slice.object.source).is_some();
         if is_known() {
             return false;

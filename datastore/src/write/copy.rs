@@ -22,7 +22,8 @@ impl BlobStore {
         let store = self.clone();
         let blob = blob.clone();
         Box::pin(workers::run(blob.len_bytes as usize, async move {
-            let (shared, blob) = (&store.shared, &blob);
+            let shared = &store.shared;
+            let blob = &blob;
             store.check_range(blob, &(0..blob.len_bytes))?;
             let backend = &*shared.backends.get(target).ok_or(Error::NoBucket { region: target })?;
             shared.confirm(backend).await?;
@@ -52,7 +53,8 @@ impl BlobStore {
         let store = self.clone();
         let blob = blob.clone();
         Box::pin(workers::run(blob.len_bytes as usize, async move {
-            let (shared, blob) = (&store.shared, &blob);
+            let shared = &store.shared;
+            let blob = &blob;
             store.check_range(blob, &(0..blob.len_bytes))?;
             if let Some(relay) = shared.relay() {
                 return shared.repeat_relayed(blob, || relay.put_copy(blob, data.clone(), target)).await;
@@ -96,7 +98,8 @@ impl BlobStore {
     pub async fn verify(&self, blob: &BlobRef, region: Region) -> Result<bool> {
         self.check_range(blob, &(0..blob.len_bytes))?;
         let backend = self.shared.backends.get(region).ok_or(Error::NoBucket { region })?;
-        let (shared, blob) = (self.shared.clone(), blob.clone());
+        let shared = self.shared.clone();
+        let blob = blob.clone();
         workers::run(blob.len_bytes as usize, async move { shared.has(&backend, &blob).await }).await
     }
 
@@ -136,10 +139,17 @@ impl StoreInner {
 
     /// The verified bytes for a copy in `target`.
     async fn bytes_to_copy(&self, blob: &BlobRef, target: Region) -> Result<Bytes> {
-        match self.read_cached(blob, 0..blob.len_bytes).await {
-            Some(data) => Ok(data),
-            None => Ok(self.fetch_verified(blob, Some(target), Instant::now() + self.limits.deadline).await?.0),
+        if let Some(data) = self.read_cached(blob, 0..blob.len_bytes).await {
+            return Ok(data);
         }
+
+        let deadline = Instant::now() + self.limits.deadline;
+        let fetch = || self.fetch_verified(blob, Some(target), deadline);
+        let (data, _holder) = match (fetch().await, blob.slice()) {
+            (Err(_), Some(slice)) if self.await_new_source(slice, deadline).await => fetch().await?,
+            (fetched, _) => fetched?,
+        };
+        Ok(data)
     }
 
     async fn has(&self, backend: &Backend, blob: &BlobRef) -> Result<bool> {
