@@ -7,7 +7,7 @@ use cluster::error::Result;
 use cluster::process;
 use cluster::text::{counted, plain};
 use cluster::units::TimeSpan;
-use fs_client::connect::{self, ClientOptions};
+use fs_client::connect::ClientOptions;
 use health::sources::Dependence;
 use indicatif::HumanBytes;
 use serde_json::json;
@@ -77,7 +77,7 @@ pub fn run(globals: &Globals, args: &SourceArgs) -> Result<Exit> {
         match &args.action {
             Action::List => Ok(list(operator, json).await),
             Action::Adopt { name } => adopt(operator, options, name, json).await,
-            Action::Remove { name } => remove(operator, name, json).await,
+            Action::Remove { name } => remove(operator, options, name, json).await,
         }
     }))
 }
@@ -107,8 +107,7 @@ async fn list(operator: &Operator<'_>, json: bool) -> Exit {
 }
 
 async fn adopt(operator: &Operator<'_>, options: &ClientOptions, name: &str, json: bool) -> Result<Exit> {
-    let store = connect::store_unchecked(operator.cluster, options, None)?;
-    let source::Adopted { slices, bytes } = source::adopt(operator, &store, name).await?;
+    let source::Adopted { slices, bytes } = source::adopt(operator, options, name).await?;
     match json {
         true => say!("{}", json!({ "schema": 1, "source": name, "slices": slices, "bytes": bytes })),
         false => say!("adopted {} in {}; nothing needs source {name}", HumanBytes(bytes), counted(slices, "slice")),
@@ -116,8 +115,8 @@ async fn adopt(operator: &Operator<'_>, options: &ClientOptions, name: &str, jso
     Ok(Exit::Done)
 }
 
-async fn remove(operator: &Operator<'_>, name: &str, json: bool) -> Result<Exit> {
-    source::remove(operator, name).await?;
+async fn remove(operator: &Operator<'_>, options: &ClientOptions, name: &str, json: bool) -> Result<Exit> {
+    source::remove(operator, options, name).await?;
     match json {
         true => say!("{}", json!({ "schema": 1, "source": name, "removed": true })),
         false => {

@@ -79,9 +79,6 @@ def cluster(tmp_path_factory):
     cluster = Cluster(tmp_path_factory.mktemp("import-cluster"))
     try:
         cluster.found()
-        # A bucket can be scrubbed once a mount has stamped it.
-        with cluster.mounting("cache_size=0"):
-            pass
         yield cluster
     finally:
         cluster.stop()
@@ -250,6 +247,23 @@ def test_file_that_enters_a_tree_with_sync_is_in_both_buckets_after_fsync(cluste
         assert [(cluster.root / "buckets" / region / slice_path).exists() for region in ["eu", "us"]] == [True, True]
 
 
+def test_mount_that_has_not_heard_of_the_source_yet_copies_its_file_into_a_tree_with_sync(cluster, lake):
+    files = lake.put({"file": os.urandom(100_000)})
+    tree = f"{lake.target}-safe"
+    cluster.mounted(tree).mkdir()
+    cluster.command("data", "set", tree, "--tree", "--regions", "eu,us", "--sync", "1")
+
+    # A new mount asks for the topology again after 5 s.
+    with cluster.mounting("cache_size=0,prefetch=off") as mount:
+        lake.run_import()
+        subprocess.run([BINARY, "sync", mount], check=True)
+        with (mount / lake.target[1:] / "file").open("rb") as file:
+            os.rename(file.name, mount / tree[1:] / "file")
+            os.fsync(file.fileno())
+    lake.vanish()
+    assert contents(cluster.mounted(tree)) == files
+
+
 def test_other_keys_replace_those_of_earlier_files_only_on_request(lake):
     lake.put({"file": b"file"})
     lake.run_import()
@@ -276,6 +290,40 @@ def test_adopted_files_are_not_deleted_with_their_objects(cluster, lake, servers
     lake.front.behind.put("set/file", b"of another server")
     assert "--name" in lake.refusal(code=9)
     assert contents(lake.files()) == files
+
+
+def test_adopted_copy_that_was_lost_is_made_again_before_the_source_may_go(cluster, lake):
+    files = lake.put({"file": os.urandom(5000)})
+    lake.run_import()
+    cluster.command("source", "adopt", lake.name)
+    (cluster.root / "buckets/eu" / cluster.json("info", f"{lake.target}/file")["pieces"][0]["object"]).unlink()
+
+    assert "no bucket has" in cluster.command("source", "remove", lake.name, code=9).stderr
+    cluster.command("source", "adopt", lake.name)
+    lake.vanish()
+    assert contents(lake.files()) == files
+    cluster.command("source", "remove", lake.name)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("was_adopted", [False, True])
+def test_source_is_needed_while_the_region_of_its_files_is_given_up(tmp_path, was_adopted):
+    with Front(Google()) as front, ExitStack() as stack:
+        cluster = Cluster(tmp_path)
+        stack.callback(cluster.stop)
+        cluster.found()
+        lake = Lake(cluster, front)
+        files = lake.put({"file": os.urandom(5000)})
+        lake.run_import()
+        if was_adopted:
+            cluster.command("source", "adopt", lake.name)
+        assert contents(lake.files()) == files
+
+        cluster.nodes["eu-1"][1].kill()
+        shutil.rmtree(tmp_path / "buckets/eu")
+        cluster.insist("region", "failover", "eu", "--yes", "--list", tmp_path / "at-risk.json")
+        assert "given up" in cluster.command("source", "adopt", lake.name, code=6).stderr
+        cluster.command("source", "remove", lake.name, code=9)
 
 
 def test_encrypted_subvolume_refuses_and_a_quota_counts_the_full_size(cluster, lake):

@@ -158,6 +158,7 @@ pub async fn run(operator: &Operator<'_>, plan: &Plan, prepared: &Prepared) -> R
         let mut outdated = source::outdated(client, &cluster).await;
         outdated.retain(|(_, name, _)| *name == prepared.name);
         source::update(client, &cluster, &outdated).await?;
+        stamp_origin(operator, prepared.origin).await;
     }
 
     let run = pass(plan.is_dry_run, Some((plan, progress)));
@@ -167,6 +168,15 @@ pub async fn run(operator: &Operator<'_>, plan: &Plan, prepared: &Prepared) -> R
         run.delete_surplus(progress, listed).await?;
     }
     Ok(run.report.into_inner())
+}
+
+/// Replicators copy only into a bucket that has its region's stamp, which the region's first writer leaves there. The
+/// import may be that writer. It needs no bucket itself, so it goes on after a failure.
+async fn stamp_origin(operator: &Operator<'_>, origin: u16) {
+    let Some(region) = operator.cluster.numbered_region(origin) else { return };
+    if let Err(failure) = fs_client::connect::open_bucket(operator.cluster, region).await {
+        operator.progress.warn(format!("a later `globalfs source adopt` may fail: {}", failure.message()));
+    }
 }
 
 /// The regions whose buckets get the imported bytes, by the target's data policies or by an adoption.

@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use cluster::config::Cluster;
-use cluster::error::{ErrorKind, Failure, Result};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::units::TimeSpan;
-use datastore::BlobStore;
+use datastore::{BlobRef, BlobStore, Region};
 use fs_client::GroupId;
-use fs_client::connect::client_failure;
-use futures::{StreamExt, stream};
+use fs_client::connect::{self, ClientOptions, client_failure};
+use futures::{StreamExt, TryStreamExt, stream};
 use health::sources::SourceReport;
 use metadata::wire::copies::{Claim, CopyReport, CopyTask, Direction, Queue, REASON_BYTES_MAX};
 use metadata::wire::op::FsOp;
@@ -21,6 +21,7 @@ use metadata::wire::sources::SourceState;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
+use super::verify::Inventory;
 use super::{advance, ask_all, find, tell_groups};
 use crate::operator::Operator;
 
@@ -50,8 +51,9 @@ struct Backlog {
 }
 
 /// Returns when nothing needs the source. Fails if copies fail, and none succeeds for the operator's timeout.
-pub async fn adopt(operator: &Operator<'_>, store: &BlobStore, name: &str) -> Result<Adopted> {
+pub async fn adopt(operator: &Operator<'_>, client_options: &ClientOptions, name: &str) -> Result<Adopted> {
     find(operator.cluster, name)?;
+    let store = &connect::store_unchecked(operator.cluster, client_options, None)?;
     let first = ask_all(operator, operator.cluster).await?.of(operator.cluster, name);
     let cluster = &advance(operator, name, SourceState::Adopting).await?;
     tell_groups(operator.client, cluster, name, find(cluster, name)?.state.min(SourceState::Closed)).await?;
@@ -62,7 +64,7 @@ pub async fn adopt(operator: &Operator<'_>, store: &BlobStore, name: &str) -> Re
     loop {
         let left = ask_all(operator, cluster).await?.of(cluster, name);
         if !left.is_needed() {
-            return Ok(Adopted { slices: first.slices, bytes: first.bytes });
+            break;
         }
         counter.set_done(first.bytes.saturating_sub(left.bytes));
         counter.set_subject(if left.slices > 0 { "copying" } else { "waiting for the collector" });
@@ -75,6 +77,38 @@ pub async fn adopt(operator: &Operator<'_>, store: &BlobStore, name: &str) -> Re
         check_progress(operator, &left, backlog, last_change.1.elapsed())?;
         sleep(POLL_INTERVAL).await;
     }
+    drop(counter);
+
+    let mut adopted = Adopted { slices: first.slices, bytes: first.bytes };
+    let copy_again = async |missing: Vec<BlobRef>| {
+        adopted.slices += missing.len() as u64;
+        adopted.bytes += missing.iter().map(|blob| u64::from(blob.content_len())).sum::<u64>();
+        let copies = stream::iter(&missing).map(|blob| replace_lost_copy(cluster, store, name, blob));
+        copies.buffer_unordered(COPIES_AT_ONCE).try_collect().await
+    };
+    Inventory::take(operator, client_options, store, name).await?.for_missing(operator, copy_again).await?;
+    Ok(adopted)
+}
+
+/// Copies a slice that was adopted, and that no bucket has any more.
+async fn replace_lost_copy(cluster: &Cluster, store: &BlobStore, name: &str, blob: &BlobRef) -> Result {
+    let origin = blob.id.origin;
+    let target = if cluster.is_removed(origin) { store.local() } else { Region(origin) };
+    refuse_lost_region(cluster, target.0, name)?;
+
+    let doing = || format!("source {name} is still needed, because a copy was lost and cannot be made again");
+    store.copy(blob, target, true).await.or_kind_with(ErrorKind::Incomplete, doing)
+}
+
+/// Fails if the region whose bucket is to get slices was given up.
+fn refuse_lost_region(cluster: &Cluster, region: u16, name: &str) -> Result {
+    let Some(lost) = cluster.numbered_region(region).filter(|region| region.lost.is_some()) else { return Ok(()) };
+    let problem = format!(
+        "imported files belong in the bucket of region {0}, which was given up: keep source {name}, and repeat this \
+         after `globalfs region return {0}` or `globalfs region remove {0}`",
+        lost.name
+    );
+    Err(Failure::new(ErrorKind::Incomplete, problem))
 }
 
 /// Fails if the counts have stood still for too long.
@@ -106,15 +140,8 @@ async fn tend_copies(operator: &Operator<'_>, cluster: &Cluster, store: &BlobSto
         for (direction, queues) in status.backlogs.into_iter().filter(|(one, _)| one.target == one.origin) {
             if cluster.is_removed(direction.origin) && queues.pending() > 0 {
                 adopt_for_removed_region(operator, store, group.id, direction).await?;
-            } else if let Some(lost) = cluster.numbered_region(direction.origin).filter(|one| one.lost.is_some())
-                && queues.pending() > 0
-            {
-                let problem = format!(
-                    "imported files belong in the bucket of region {0}, which was given up: keep source {name}, and \
-                     repeat this after `globalfs region return {0}` or `globalfs region remove {0}`",
-                    lost.name
-                );
-                return Err(Failure::new(ErrorKind::Incomplete, problem));
+            } else if queues.pending() > 0 {
+                refuse_lost_region(cluster, direction.origin, name)?;
             }
             if backlog.failure.is_none() && queues.queue(Queue::Failed).count > 0 {
                 backlog.failure = first_failure(operator, group.id, direction, name).await?;

@@ -7,22 +7,19 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use cluster::config::Group;
-use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::error::{ErrorKind, OrKind, Result};
 use cluster::text::plain;
 use datastore::{BlobStore, Region, SourceListing};
 use fs_client::GroupId;
-use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions, client_failure};
 use futures::TryStreamExt;
 use health::sources::Dependence;
 use maintenance::spill::Spill;
-use maintenance::survey;
-use metadata::check::ScanFact;
-use metadata::check::survey::Survey;
-use metadata::wire::copies::TASKS_MAX;
+use metadata::wire::copies::{Places, TASKS_MAX};
 use metadata::wire::types::{BlobId, BlobRef, SourceObject};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::walk::Walk;
 use crate::operator::Operator;
 
 const PARTS: usize = 64;
@@ -122,36 +119,25 @@ async fn survey_groups(
     origin: Option<u16>,
     unchecked: &mut Vec<String>,
 ) -> Result<Needed> {
-    let Operator { cluster, client, progress, .. } = *operator;
+    let Operator { cluster, client, .. } = *operator;
     let dependence = Dependence::ask(client, cluster, operator.timeout, false).await;
     unchecked.extend(dependence.silent_groups.iter().map(|group| format!("the imported files of group {group}")));
     let needs_source = |group: &&Group| {
         dependence.by_group.get(&group.id).is_some_and(|sources| sources.values().any(|known| known.slices > 0))
     };
 
-    let (endpoint, _) = connect::endpoint(cluster, client_options)?;
-    let members = Members::ask(client, cluster).await;
-    let counter = progress.count("rows");
+    let walk = Walk::begin(operator, client_options).await?;
     let mut needed = Needed::default();
     for group in cluster.groups.iter().filter(needs_source) {
-        let mut surveyed = Err(Failure::new(ErrorKind::Unavailable, "it has no voter"));
-        for node in members.voters(group.id) {
-            let see = |fact| match fact {
-                ScanFact::Held { blob, .. } if origin.is_some_and(|origin| origin != blob.id.origin) => Ok(()),
-                ScanFact::Held { blob, places, .. } if places.is_only_in_source(&blob) => needed.add(group.id, &blob),
-                _ => Ok(()),
-            };
-            let asked = Survey { blobs: true, ..Survey::default() };
-            surveyed = survey::ask(&endpoint, group, node, asked, &counter, see).await;
-            if surveyed.is_ok() {
-                break;
-            }
-        }
-        if let Err(failure) = surveyed {
+        let see = |blob: BlobRef, places: Places| {
+            let is_asked_for = origin.is_none_or(|origin| origin == blob.id.origin);
+            if is_asked_for && places.is_only_in_source(&blob) { needed.add(group.id, &blob) } else { Ok(()) }
+        };
+        if let Err(failure) = walk.blobs_of(group, see).await {
             unchecked.push(format!("the imported files of group {}: {}", group.name, failure.message()));
         }
     }
-    endpoint.close().await;
+    walk.end().await;
     Ok(needed)
 }
 

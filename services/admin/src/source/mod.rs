@@ -5,13 +5,15 @@
 
 mod adopt;
 mod check;
+mod verify;
+mod walk;
 
 use cluster::config::Cluster;
 use cluster::config::topology::{SourceEntry, Topology, portable};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::text::plain;
 use datastore::BucketConfig;
-use fs_client::connect::{client_failure, topology};
+use fs_client::connect::{self, ClientOptions, client_failure, topology};
 use fs_client::{Client, GroupId};
 use futures::future::join_all;
 use health::sources::Dependence;
@@ -19,8 +21,10 @@ use metadata::wire::copies::PolicyChange;
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Errno, OpError};
 use metadata::wire::sources::{SOURCES_MAX, SourceChange, SourceState};
+use metadata::wire::types::BlobRef;
 use multicast::levels::IMPORT_LEVEL;
 
+use self::verify::Inventory;
 use crate::operator::{Operator, STATUS_TIMEOUT};
 
 pub use adopt::{Adopted, adopt};
@@ -68,9 +72,12 @@ pub async fn register(operator: &Operator<'_>, name: &str, bucket: &BucketConfig
 ///
 /// Imports are refused first. Without them, a group can get a slice only from another, which goes on counting it. So
 /// once no group counts any, none ever will.
-pub async fn remove(operator: &Operator<'_>, name: &str) -> Result {
-    find(operator.cluster, name)?;
+pub async fn remove(operator: &Operator<'_>, client_options: &ClientOptions, name: &str) -> Result {
+    let state = find(operator.cluster, name)?.state;
     require_unneeded(operator, operator.cluster, name).await?;
+    if state != SourceState::Removed {
+        require_copies(operator, client_options, name).await?;
+    }
 
     let closed = advance(operator, name, SourceState::Closed).await?;
     tell_groups(operator.client, &closed, name, find(&closed, name)?.state).await?;
@@ -90,6 +97,20 @@ async fn require_unneeded(operator: &Operator<'_>, cluster: &Cluster, name: &str
         source.describe_need()
     );
     Err(Failure::new(ErrorKind::Conflict, problem))
+}
+
+/// Fails if an adopted slice is in no bucket any more.
+async fn require_copies(operator: &Operator<'_>, client_options: &ClientOptions, name: &str) -> Result {
+    let store = connect::store_unchecked(operator.cluster, client_options, None)?;
+    let refuse = async |missing: Vec<BlobRef>| {
+        let Some(slice) = missing.iter().find_map(BlobRef::slice) else { return Ok(()) };
+        let problem = format!(
+            "files still need source {name}, as no bucket has their copy of {}: run `globalfs source adopt {name}` first",
+            plain(&slice.object.key)
+        );
+        Err(Failure::new(ErrorKind::Conflict, problem))
+    };
+    Inventory::take(operator, client_options, &store, name).await?.for_missing(operator, refuse).await
 }
 
 /// The newest counts of all groups. Fails if one does not answer.

@@ -1,0 +1,55 @@
+//! Reads the blobs that the groups' files and their past versions refer to.
+
+use cluster::config::Group;
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::progress::Counter;
+use fs_client::connect::members::Members;
+use fs_client::connect::{self, ClientOptions};
+use maintenance::survey;
+use metadata::check::ScanFact;
+use metadata::check::survey::Survey;
+use metadata::wire::copies::Places;
+use metadata::wire::types::BlobRef;
+use net::Endpoint;
+
+use crate::operator::Operator;
+
+/// What the surveys of several groups have in common.
+pub(super) struct Walk<'a> {
+    endpoint: Endpoint,
+    members: Members<'a>,
+    counter: Counter,
+}
+
+impl<'a> Walk<'a> {
+    pub(super) async fn begin(operator: &Operator<'a>, client_options: &ClientOptions) -> Result<Walk<'a>> {
+        let (endpoint, _) = connect::endpoint(operator.cluster, client_options)?;
+        let members = Members::ask(operator.client, operator.cluster).await;
+        Ok(Walk { endpoint, members, counter: operator.progress.count("rows") })
+    }
+
+    /// Asks one voter after the other until one has answered in full. So `see` may get a blob more than once.
+    pub(super) async fn blobs_of(
+        &self,
+        group: &Group,
+        mut see: impl FnMut(BlobRef, Places) -> std::result::Result<(), metadata::Error>,
+    ) -> Result {
+        let mut surveyed = Err(Failure::new(ErrorKind::Unavailable, format!("group {} has no voter", group.name)));
+        for node in self.members.voters(group.id) {
+            let see = |fact| match fact {
+                ScanFact::Held { blob, places, .. } => see(blob, places),
+                _ => Ok(()),
+            };
+            let asked = Survey { blobs: true, ..Survey::default() };
+            surveyed = survey::ask(&self.endpoint, group, node, asked, &self.counter, see).await;
+            if surveyed.is_ok() {
+                break;
+            }
+        }
+        surveyed
+    }
+
+    pub(super) async fn end(self) {
+        self.endpoint.close().await;
+    }
+}
