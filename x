@@ -47,6 +47,7 @@ usage() {
 ./x peers [OPTIONS]  install CephFS and GlusterFS, and measure GlobalFS beside them (options: ./x peers --help)
 ./x peers contents   measure reads and writes of file contents on a slow S3 server (options: ./x peers contents --help)
 ./x peers cores      measure a mount's CPU time per GiB, and that of its busiest thread (options: ./x peers cores --help)
+./x peers fleet      measure 50 mounts that load one file and share their caches (options: ./x peers fleet --help)
 ./x peers updates    measure the CPU time of an update in a mount, a primary and a learner (options: ./x peers updates --help)
 ./x peers costs --out FILE
                      write a table of costs for the lab, with history and the backup (options: ./x peers costs --help)
@@ -321,7 +322,7 @@ peers_on_s3() { # script, options
 
 peers() {
   packages python3
-  case ${1:-} in contents | cores | updates | costs | lines | tunnel | scale | history | gateways | access | regressions) peers_on_s3 "$@" ;; esac
+  case ${1:-} in contents | cores | fleet | updates | costs | lines | tunnel | scale | history | gateways | access | regressions) peers_on_s3 "$@" ;; esac
   case " $* " in
     *" -h "* | *" --help "*) ;;
     *)
