@@ -46,4 +46,6 @@ driver:
   memory: 256MiB
   # The disk cache, on each machine's own disk; at most half of the free room. Empty leaves it to `limits.cache`, or at 1 GiB.
   cacheSize: 16GiB
+  # The machines share those caches, and fetch each blob once for all. That needs UDP port 4600 open between the mounts' pods.
+  shareCache: false
   resources: { requests: { cpu: 250m, memory: 384Mi } }

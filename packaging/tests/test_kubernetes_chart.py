@@ -239,7 +239,10 @@ def test_driver_alone_uses_servers_elsewhere(site):
 
     site.shell("kubectl create namespace driver")
     site.shell("kubectl -n driver create secret generic globalfs --from-file machine.tgz")
-    values = "image=localhost/globalfs:1,region=us,servers.count=0"
+    values = "image=localhost/globalfs:1,region=us,servers.count=0,driver.shareCache=true"
     site.shell(f"helm install -n driver globalfs packaging/kubernetes --set {values}")
     with site.pod("work") as sh:
         sh("sha256sum --check sum; cp file copy; sync copy")
+
+    [mount] = json.loads(site.shell("kubectl -n globalfs exec globalfs-0 -- globalfs cache list --json").stdout)["mounts"]
+    assert mount["address"].endswith(":4600") and mount["usage"]["blobs"] > 0

@@ -11,6 +11,9 @@ data:
   {{- with .Values.driver.cacheSize }}
   GLOBALFS_CACHE_SIZE: {{ quote . }}
   {{- end }}
+  {{- if .Values.driver.shareCache }}
+  GLOBALFS_SHARE_CACHE: "4600"
+  {{- end }}
   OPTIONS: {{ quote .Values.driver.options }}
 
 {{- $annotations := .Values.serviceAccountAnnotations }}
