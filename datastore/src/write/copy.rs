@@ -301,7 +301,8 @@ mod tests {
             world.faults(ORIGIN).always(Operation::Put, Some(fault));
             let uploader = Uploader::new(world.store(ORIGIN), UploaderConfig::default());
             for (sequence, regions) in [(2, vec![ORIGIN, THIRD]), (3, vec![ORIGIN])] {
-                let (id, is_diverted) = (BlobId::new(ORIGIN.0, 1, sequence), regions.len() > 1);
+                let id = BlobId::new(ORIGIN.0, 1, sequence);
+                let is_diverted = regions.len() > 1;
                 let fallback: Fallback = Arc::new(move || Box::pin(std::future::ready(regions.clone())));
                 let blob = uploader.submit_with(id, Bytes::from_static(DATA), Some(fallback)).await.unwrap();
                 assert_eq!(uploader.flush(&[id]).await.is_ok(), is_diverted, "{fault:?}");

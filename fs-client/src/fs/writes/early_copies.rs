@@ -188,7 +188,8 @@ impl<'a> Writes<'a> {
     {
         Box::pin(async move {
             let blobs = self.fs.blobs.as_ref().ok_or(Errno::EIO)?;
-            let (need, object) = (need(&blobs.store, policy, &blob, holders, is_new), &blob);
+            let need = need(&blobs.store, policy, &blob, holders, is_new);
+            let object = &blob;
             let (data, holders) = (&data.or_else(|| blobs.uploader.pending(object.id)), &Mutex::new(holders));
             let put = |target: u16| async move {
                 blobs.store.put_copy(object, data.clone(), Region(target)).await?;

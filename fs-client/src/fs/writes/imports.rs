@@ -66,7 +66,8 @@ impl Writes<'_> {
         file: &ImportedFile,
     ) -> FsResult<Publication> {
         let nameless = self.fs.names().create_nameless(parent.node(), &file.entry).await?;
-        let (attrs, node) = (self.fs.attrs(), nameless.attr.node());
+        let attrs = self.fs.attrs();
+        let node = nameless.attr.node();
         let filled = async {
             for offset in (0..file.object.size).step_by(self.bytes_per_update() as usize) {
                 self.write_slices(node, || self.slices(parent, file, offset)).await?;
@@ -87,7 +88,8 @@ impl Writes<'_> {
     async fn write_slices(self, node: NodeRef, slices: impl Fn() -> FsResult<Vec<Change>>) -> FsResult<()> {
         let mut facts = Facts::new(self.fs.timeouts.deadline);
         loop {
-            let (node, changes) = (facts.at_home(node), slices()?);
+            let node = facts.at_home(node);
+            let changes = slices()?;
             let op =
                 FsOp::Write { node, at: WriteAt::Offsets, changes, size_min: 0, mtime: None, kill_privileges: false };
             if self.fs.update(op, &mut facts).await?.is_some() {
