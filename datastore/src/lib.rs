@@ -42,7 +42,7 @@ pub use bucket::simulated::{OpenBucket, simulate_clouds};
 pub use bucket::source_listing::{ListedSourceObject, SourceListing};
 pub use bucket::stamp::Owner;
 pub use bucket::{Bucket, ListedObject};
-pub use cache::shared::{SharedCache, SharedData, Warm};
+pub use cache::shared::{SharedCache, SharedData, Trial, Warm};
 pub use cache::{Cache, CacheConfig, CacheStatus};
 pub use encryption::{ContentKey, Frames};
 pub use error::{BucketAttempt, Error, ErrorClass, Result};

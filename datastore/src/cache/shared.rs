@@ -6,8 +6,11 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{AcquireError, SemaphorePermit};
+use tokio::time::Instant;
 
 use super::Purpose;
 use crate::store::StoreInner;
@@ -40,11 +43,15 @@ impl SharedData {
     }
 }
 
+/// Fetches a blob from the buckets and discards it, to see whether that is faster than the shared cache. Its result is
+/// true if the blob has arrived.
+pub type Trial<'a> = dyn Fn() -> BoxFuture<'a, bool> + Sync + 'a;
+
 /// Asked after the local cache and before the buckets. It is not trusted: its bytes are verified.
 #[async_trait]
 pub trait SharedCache: Send + Sync + 'static {
     /// The blocks in a range of bytes, or else the whole blob; `None` if the buckets are to be asked.
-    async fn get(&self, blob: &BlobRef, blocks: Option<Range<u32>>) -> Option<SharedData>;
+    async fn get(&self, blob: &BlobRef, blocks: Option<Range<u32>>, trial: &Trial<'_>) -> Option<SharedData>;
 
     /// As [`BlobStore::warm`]; `None` while the cache has no members.
     async fn warm(&self, blob: &BlobRef, action: Warm) -> Option<Result<bool, String>>;
@@ -59,7 +66,11 @@ pub trait SharedCache: Send + Sync + 'static {
 impl StoreInner {
     /// The shared cache's reply, if it is right. It gets half of the deadline, so that the buckets have the rest.
     pub(crate) async fn fetch_shared(&self, blob: &BlobRef, blocks: Option<Range<u32>>) -> Option<SharedData> {
-        let asking = self.shared_cache.get()?.get(blob, blocks.clone());
+        let trial = || {
+            let deadline = Instant::now() + self.limits.deadline;
+            self.fetch_verified(blob, None, deadline).map(|fetched| fetched.is_ok()).boxed()
+        };
+        let asking = self.shared_cache.get()?.get(blob, blocks.clone(), &trial);
         let reply = progress::timeout(self.limits.deadline / 2, asking).await.ok()??;
         let is_right = match &reply {
             SharedData::Whole(data) => blob.matches(data),
@@ -172,7 +183,7 @@ mod tests {
 
     #[async_trait]
     impl SharedCache for OneBlob {
-        async fn get(&self, _: &BlobRef, _: Option<Range<u32>>) -> Option<SharedData> {
+        async fn get(&self, _: &BlobRef, _: Option<Range<u32>>, _: &Trial<'_>) -> Option<SharedData> {
             Some(SharedData::Whole(self.data.clone()))
         }
 

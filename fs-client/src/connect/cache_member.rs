@@ -16,7 +16,6 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::cache_peers::Transfers;
 use super::cache_protocol::{
     CACHE_CHANNEL, DIALECT_OF_BLOCKS, DIALECT_OF_COPIES, DIALECT_OF_SLICES, Peer, REPLY_BYTES_MAX, Reply, Request,
     TenantRequest, VERSION,
@@ -27,15 +26,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A cache that is down is dialled again at this interval.
 const REDIAL_PAUSE: Duration = Duration::from_secs(1);
 /// A slow peer answers a redial at once, and would delay further reads. So it is left alone for this long.
-const BYPASS_PAUSE: Duration = Duration::from_secs(30);
+const BYPASS_PAUSE: Duration = Duration::from_secs(60);
 /// Most concurrent requests to one cache; fewer than the channels that a connection may have.
 pub(super) const REQUESTS_MAX: usize = 12;
 
 enum Target {
     /// A cache node, and the tenant for which this process asks it, if any.
     Node(CacheEntry, Option<Arc<Tenancy>>),
-    /// A peer, and the times that transfers from all peers take.
-    Peer(Peer, Arc<Transfers>),
+    Peer(Peer),
 }
 
 /// One shared cache, with the connection to it.
@@ -63,8 +61,8 @@ impl Member {
     }
 
     /// A peer.
-    pub fn of_peer(peer: &Peer, endpoint: &Endpoint, transfers: Arc<Transfers>) -> Arc<Member> {
-        Member::with_target(Target::Peer(peer.clone(), transfers), endpoint)
+    pub fn of_peer(peer: &Peer, endpoint: &Endpoint) -> Arc<Member> {
+        Member::with_target(Target::Peer(peer.clone()), endpoint)
     }
 
     fn with_target(target: Target, endpoint: &Endpoint) -> Arc<Member> {
@@ -84,7 +82,7 @@ impl Member {
     pub(super) fn name(&self) -> &str {
         match &self.target {
             Target::Node(entry, _) => &entry.name,
-            Target::Peer(peer, _) => &peer.client,
+            Target::Peer(peer) => &peer.client,
         }
     }
 
@@ -102,7 +100,7 @@ impl Member {
 
     /// Fails with the reason if the cache is known to be down or slow. Starts a redial if one is due.
     pub(super) fn check_available(self: &Arc<Self>) -> Result<(), String> {
-        if self.slow_at.lock().is_some_and(|at| at.elapsed() < BYPASS_PAUSE) {
+        if self.is_bypassed() {
             return Err("it is slow".into());
         }
 
@@ -115,15 +113,20 @@ impl Member {
         Err(why.clone())
     }
 
-    /// Makes requests to a slow peer fail for `BYPASS_PAUSE`.
+    fn is_bypassed(&self) -> bool {
+        self.slow_at.lock().is_some_and(|at| at.elapsed() < BYPASS_PAUSE)
+    }
+
+    /// Makes the running requests to a slow peer fail, and new ones for `BYPASS_PAUSE`.
     pub(super) fn bypass(&self) {
         let before = self.slow_at.lock().replace(Instant::now());
-        if let Target::Peer(Peer { client, offer }, _) = &self.target
+        if let Target::Peer(Peer { client, offer }) = &self.target
             && before.is_none_or(|at| at.elapsed() >= BYPASS_PAUSE)
         {
             let address = offer.address;
             tracing::warn!(client, %address, "bypassing a slow mount that shares its cache; check its load and network");
         }
+        self.disconnect();
     }
 
     /// Closes the connection, so that the requests on it fail at once.
@@ -145,13 +148,17 @@ impl Member {
         self.is_used.store(true, Ordering::Relaxed);
         let reply = self.call(request, body).await.map_err(|error| error.to_string());
 
+        if self.is_bypassed() {
+            return reply;
+        }
+
         let down = reply.as_ref().err().map(|why| (Instant::now(), why.clone()));
         let was_down = std::mem::replace(&mut *self.down.lock(), down).is_some();
         match (&reply, was_down, &self.target) {
             (Err(why), false, Target::Node(CacheEntry { name, .. }, _)) => {
                 tracing::warn!(cache = name, why, "skipping an unreachable cache node; see `globalfs cache list`");
             }
-            (Err(why), false, Target::Peer(Peer { client, offer }, _)) => tracing::warn!(
+            (Err(why), false, Target::Peer(Peer { client, offer })) => tracing::warn!(
                 client,
                 address = %offer.address,
                 why,
@@ -184,17 +191,9 @@ impl Member {
                 sender.send(body).await?;
                 receive_reply(&mut receiver).await
             }
-            (Reply::BlobFollows, _) => self.receive_blob(&mut receiver).await.map(Reply::Blob),
+            (Reply::BlobFollows, _) => receive_frame(&mut receiver).await.map(Reply::Blob),
             (reply, _) => Ok(reply),
         }
-    }
-
-    async fn receive_blob(&self, receiver: &mut FrameReceiver) -> net::Result<Bytes> {
-        let Target::Peer(_, transfers) = &self.target else { return receive_frame(receiver).await };
-        transfers.unless_slow(receive_frame(receiver)).await.unwrap_or_else(|| {
-            self.bypass();
-            Err(net::Error::Lost("a blob has taken too long".into()))
-        })
     }
 
     fn encode(&self, request: Request) -> net::Result<Bytes> {
@@ -215,7 +214,7 @@ impl Member {
 
             let connection = match &self.target {
                 Target::Node(entry, _) => self.endpoint.dial(&entry.address, &entry.name).await?,
-                Target::Peer(peer, _) => {
+                Target::Peer(peer) => {
                     self.endpoint.connect_to(peer.offer.address, &PeerName::client(&peer.client)).await?
                 }
             };

@@ -8,14 +8,13 @@
 //! A peer is somebody's machine, which may be busy or gone. One that is slow is bypassed, like one that is down.
 
 use std::cmp::Reverse;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use datastore::{BlobId, progress};
+use datastore::{BlobId, Trial, progress};
 use net::Endpoint;
 use parking_lot::{Mutex, RwLock};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::cache_member::Member;
@@ -26,18 +25,18 @@ const ATTEMPTS_MAX: usize = 3;
 /// A peer is slow if a request makes no progress for this long. That exceeds the time in which the peer notices a dead
 /// peer of its own.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// A peer is also slow if a blob takes this multiple of the usual time, within the two bounds below.
+/// A peer is also slow if it takes this many times as long as other requests, and as this mount's own fetch would.
 const SLOW_FACTOR: u32 = 4;
-const TRANSFER_TIMEOUT_MIN: Duration = Duration::from_secs(5);
-const TRANSFER_TIMEOUT_MAX: Duration = Duration::from_secs(15);
-/// The weight of the earlier transfers in the usual time, against one for the latest.
+/// No request is compared with a fetch from the bucket sooner than this.
+const TRIAL_DELAY_MIN: Duration = Duration::from_secs(5);
+/// The weight of the earlier requests in the usual time, against one for the latest.
 const SMOOTHING: u32 = 3;
 
 /// A mount's view of its peers.
 #[derive(Default)]
 pub struct Peers {
     list: RwLock<List>,
-    transfers: Arc<Transfers>,
+    pace: Pace,
 }
 
 #[derive(Default)]
@@ -59,7 +58,7 @@ impl Peers {
         }
         for peer in listed.iter().filter(|peer| !is_own(peer)) {
             if list.others.iter().all(|(known, _)| known != peer) {
-                list.others.push((peer.clone(), Member::of_peer(peer, endpoint, self.transfers.clone())));
+                list.others.push((peer.clone(), Member::of_peer(peer, endpoint)));
             }
         }
     }
@@ -83,13 +82,18 @@ impl Peers {
     }
 
     /// The reply of the best peer that answers in time, or `None` if this mount is to fetch the blob itself.
-    pub(super) async fn ask(&self, blob: BlobId, request: &Request) -> Option<Reply> {
+    pub(super) async fn ask(&self, blob: BlobId, request: &Request, trial: &Trial<'_>) -> Option<Reply> {
         let candidates = self.list.read().above(blob);
         for member in candidates.iter().take(ATTEMPTS_MAX) {
-            match progress::timeout(STALL_TIMEOUT, member.ask(request.clone())).await {
-                Ok(Ok(reply)) => return Some(reply),
-                Ok(Err(_)) => {}
-                Err(_) => member.bypass(),
+            let began = Instant::now();
+            let asking = progress::timeout(STALL_TIMEOUT, member.ask(request.clone()));
+            match self.pace.unless_slow(asking, trial).await {
+                Some(Ok(Ok(reply))) => {
+                    self.pace.note_answer(began.elapsed());
+                    return Some(reply);
+                }
+                Some(Ok(Err(_))) => {}
+                Some(Err(_)) | None => member.bypass(),
             }
         }
         None
@@ -114,41 +118,64 @@ impl List {
     }
 }
 
-/// How long blobs take to arrive from peers, from the announcement of their first byte.
+/// Decides that a peer is slow although its bytes move.
+///
+/// The time alone cannot tell: if this machine is overloaded, or the region's line to the bucket is slow, then all
+/// requests take long, and bypassing the peers would make that worse. So a late request is compared with a *trial*, in
+/// which this mount fetches the same blob from the bucket.
 #[derive(Default)]
-pub struct Transfers {
-    /// The moving average.
+struct Pace {
+    /// The moving average of the times of answered requests.
     usual: Mutex<Option<Duration>>,
+    /// Held during a trial and the pause after it, so that trials take a fraction of one connection's bandwidth.
+    trial_turn: tokio::sync::Mutex<()>,
 }
 
-impl Transfers {
-    /// Awaits a transfer; `None` once it has taken far longer than others. If this machine is the slow one, all
-    /// transfers take long, and so the limit is computed anew while the transfer runs.
-    pub(super) async fn unless_slow<T>(&self, transfer: impl Future<Output = T>) -> Option<T> {
-        let began = Instant::now();
-        let mut transfer = pin!(transfer);
-        while began.elapsed() < self.limit() {
-            if let Ok(output) = timeout(progress::INTERVAL, &mut transfer).await {
-                let took = began.elapsed();
-                let mut usual = self.usual.lock();
-                *usual = Some(usual.map_or(took, |usual| (usual * SMOOTHING + took) / (SMOOTHING + 1)));
-                return Some(output);
-            }
-        }
-        None
+impl Pace {
+    fn note_answer(&self, took: Duration) {
+        let mut usual = self.usual.lock();
+        *usual = Some(usual.map_or(took, |usual| (usual * SMOOTHING + took) / (SMOOTHING + 1)));
     }
 
-    fn limit(&self) -> Duration {
-        let relative = self.usual.lock().map_or(TRANSFER_TIMEOUT_MAX, |usual| usual * SLOW_FACTOR);
-        relative.clamp(TRANSFER_TIMEOUT_MIN, TRANSFER_TIMEOUT_MAX)
+    /// Awaits a request; `None` once a trial has shown that the peer is far slower than the bucket.
+    async fn unless_slow<T>(&self, request: impl Future<Output = T>, trial: &Trial<'_>) -> Option<T> {
+        tokio::select! {
+            biased;
+            answer = request => Some(answer),
+            () = self.await_faster_trial(Instant::now(), trial) => None,
+        }
+    }
+
+    async fn await_faster_trial(&self, began: Instant, trial: &Trial<'_>) {
+        loop {
+            // The usual time may grow meanwhile.
+            while began.elapsed() < self.trial_delay() {
+                sleep(progress::INTERVAL).await;
+            }
+
+            let _turn = self.trial_turn.lock().await;
+            let waited = began.elapsed();
+            if waited >= self.trial_delay() {
+                if timeout(waited / SLOW_FACTOR, trial()).await == Ok(true) {
+                    return;
+                }
+                sleep(waited).await;
+            }
+        }
+    }
+
+    fn trial_delay(&self) -> Duration {
+        self.usual.lock().map_or(TRIAL_DELAY_MIN, |usual| TRIAL_DELAY_MIN.max(usual * SLOW_FACTOR))
     }
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use futures::FutureExt;
     use net::{ClusterCa, EndpointConfig, Role};
-    use tokio::time::sleep;
 
     use super::*;
     use crate::connect::cache_protocol::Offer;
@@ -196,19 +223,32 @@ mod tests {
         peers.list.read().others[0].1.bypass();
         assert!(blobs().all(|blob| peers.is_supplier(blob)));
 
-        sleep(Duration::from_secs(31)).await;
+        sleep(Duration::from_secs(61)).await;
         assert!(blobs().any(|blob| peers.would_ask(blob)));
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn transfer_is_slow_only_beside_faster_ones() {
-        let transfers = Transfers::default();
-        let arrives = async |seconds| transfers.unless_slow(sleep(Duration::from_secs(seconds))).await.is_some();
-        assert!(arrives(8).await && arrives(12).await && !arrives(20).await);
+    /// Whether a request of `seconds` is awaited to its end while the bucket takes `bucket_seconds`, and the trials.
+    async fn race(pace: &Pace, seconds: u64, bucket_seconds: u64) -> (bool, u32) {
+        let trials = AtomicU32::new(0);
+        let trial = || {
+            trials.fetch_add(1, Ordering::Relaxed);
+            sleep(Duration::from_secs(bucket_seconds)).map(|()| true).boxed()
+        };
+        let answer = pace.unless_slow(sleep(Duration::from_secs(seconds)), &trial).await;
+        (answer.is_some(), trials.load(Ordering::Relaxed))
+    }
 
-        for _ in 0..10 {
-            assert!(arrives(0).await);
-        }
-        assert!(!arrives(8).await);
+    #[tokio::test(start_paused = true)]
+    async fn peer_is_slow_only_beside_a_far_faster_bucket() {
+        assert_eq!(race(&Pace::default(), 4, 0).await, (true, 0));
+        assert_eq!(race(&Pace::default(), 100, 1).await, (false, 1));
+        assert_eq!(race(&Pace::default(), 100, 100).await, (true, 4));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nothing_is_tried_while_all_requests_take_long() {
+        let pace = Pace::default();
+        pace.note_answer(Duration::from_secs(4));
+        assert_eq!(race(&pace, 12, 0).await, (true, 0));
     }
 }

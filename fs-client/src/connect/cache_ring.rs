@@ -15,7 +15,7 @@ use bytes::Bytes;
 use cluster::config::topology::CacheEntry;
 use cluster::config::{self, Cluster};
 use datastore::progress::Progress;
-use datastore::{BlobId, BlobRef, Region, Relay, RelayError, SharedCache, SharedData, Warm};
+use datastore::{BlobId, BlobRef, Region, Relay, RelayError, SharedCache, SharedData, Trial, Warm};
 use net::Endpoint;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
@@ -139,12 +139,12 @@ fn data_of(reply: Reply) -> Option<SharedData> {
 
 #[async_trait]
 impl SharedCache for Ring {
-    async fn get(&self, blob: &BlobRef, blocks: Option<Range<u32>>) -> Option<SharedData> {
+    async fn get(&self, blob: &BlobRef, blocks: Option<Range<u32>>, trial: &Trial<'_>) -> Option<SharedData> {
         let request = match blocks {
             Some(Range { start, end }) => Request::GetBlocks { blob: blob.clone(), start, end },
             None => Request::Get(blob.clone()),
         };
-        if let Some(data) = self.peers.ask(blob.id, &request).await.and_then(data_of) {
+        if let Some(data) = self.peers.ask(blob.id, &request, trial).await.and_then(data_of) {
             return Some(data);
         }
 

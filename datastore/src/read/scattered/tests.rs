@@ -168,7 +168,7 @@ enum Node {
 
 #[async_trait]
 impl SharedCache for (Node, BlobStore) {
-    async fn get(&self, blob: &BlobRef, blocks: Option<Range<u32>>) -> Option<SharedData> {
+    async fn get(&self, blob: &BlobRef, blocks: Option<Range<u32>>, _: &crate::Trial<'_>) -> Option<SharedData> {
         let (Some(blocks), false) = (blocks, matches!(self.0, Node::Released)) else {
             return self.1.get(blob, 0..blob.len_bytes).await.ok().map(SharedData::Whole);
         };

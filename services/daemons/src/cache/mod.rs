@@ -151,7 +151,7 @@ pub async fn survey(cluster: &Cluster, client_options: &ClientOptions) -> Result
     let ask_mounts = async |region: &config::Region| {
         let peers = listed_peers(cluster, region, &endpoint).await.ok_or_else(|| region.name.clone())?;
         let ask_mount = async |peer: Peer| {
-            let answer = ask_usage(Member::of_peer(&peer, &endpoint, Arc::default()), client_options.deadline).await;
+            let answer = ask_usage(Member::of_peer(&peer, &endpoint), client_options.deadline).await;
             SharingMount { region: region.name.clone(), peer, answer }
         };
         Ok(join_all(peers.into_iter().map(ask_mount)).await)
