@@ -6,7 +6,9 @@ import json
 import os
 import shutil
 import subprocess
-from contextlib import ExitStack
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 
 import pyarrow
 import pyarrow.parquet
@@ -44,6 +46,30 @@ class Lake:
 
     def refusal(self, *options, code):
         return self.cluster.command(*self.arguments(), *options, code=code).stderr
+
+    @contextmanager
+    def held_import(self, *options, listing=2, is_stale=True, code=0):
+        """An import that waits for its nth listing during the block. The first listing only tries the keys."""
+        listings, is_held, may_go_on = [], threading.Event(), threading.Event()
+
+        def hold(request):
+            listings.extend([] if request.key else [request])
+            if request.key or len(listings) != listing:
+                return None
+            early = self.objects(request)
+            is_held.set()
+            may_go_on.wait()
+            return early if is_stale else None
+
+        self.front.fault = hold
+        with ThreadPoolExecutor() as pool:
+            importing = pool.submit(self.cluster.command, *self.arguments(), *options, code=code)
+            try:
+                eventually("the listing", is_held.is_set)
+                yield
+            finally:
+                may_go_on.set()
+            importing.result()
 
     def files(self, path=""):
         return self.cluster.mounted(f"{self.target}/{path}")
@@ -156,6 +182,35 @@ def test_repetition_brings_changes_and_keeps_what_was_changed_here(cluster, lake
     assert {one["path"] for one in report["problems"]} == {*names[3:], "only here"}
     assert contents(lake.files()) == expected and not lake.files("gone").exists()
     assert lake.files("new version").stat().st_mode & 0o777 == 0o600
+
+
+def test_old_listing_undoes_nothing_that_a_later_import_has_done(lake):
+    lake.put({"changed": b"old"})
+    lake.run_import()
+    with lake.held_import("--delete"):
+        files = lake.put({"changed": b"new", "added": b"added"})
+        lake.run_import()
+    assert contents(lake.files()) == files
+
+
+def test_import_deletes_nothing_if_its_source_is_adopted_meanwhile(cluster, lake):
+    files = lake.put({"file": b"file"})
+    lake.run_import()
+    with lake.held_import("--delete", "--yes", is_stale=False, code=9):
+        cluster.command("source", "adopt", lake.name)
+        lake.vanish()
+    assert contents(lake.files()) == files
+
+
+def test_second_of_two_first_imports_does_not_take_the_name_over(cluster, lake, servers):
+    late = Lake(cluster, servers.enter_context(Front(Google())))
+    late.name = lake.name
+    late.put({"other": b"other"})
+    files = lake.put({"file": b"file"})
+    with late.held_import(listing=1, code=9):
+        lake.run_import()
+    with cluster.mounting("cache_size=0") as mount:
+        assert contents(mount / lake.target[1:]) == files
 
 
 def test_failed_listing_deletes_nothing(lake):
@@ -319,9 +374,17 @@ def test_source_is_needed_while_the_region_of_its_files_is_given_up(tmp_path, wa
             cluster.command("source", "adopt", lake.name)
         assert contents(lake.files()) == files
 
+        def fails_over():
+            output_of(cluster, "region", "failover", "eu", "--yes", "--list", tmp_path / "at-risk.json")
+            return "region eu was given up" in output_of(cluster, "doctor")
+
         cluster.nodes["eu-1"][1].kill()
         shutil.rmtree(tmp_path / "buckets/eu")
-        cluster.insist("region", "failover", "eu", "--yes", "--list", tmp_path / "at-risk.json")
+        # Otherwise the failover would rescue the slice from its source.
+        front.fault = lambda _: error(403, "AccessDenied")
+        eventually("the failover", fails_over)
+        front.fault = lambda _: None
+
         assert "given up" in cluster.command("source", "adopt", lake.name, code=6).stderr
         cluster.command("source", "remove", lake.name, code=9)
 
@@ -392,24 +455,44 @@ def test_files_snapshots_clones_and_a_restore_outlive_an_adopted_source(tmp_path
         check()
 
 
+def move_file_with_one_copy(lake, region):
+    """Leaves /us/file with its only bytes in the region's bucket, of which its new group does not know."""
+    cluster = lake.cluster
+    cluster.command("history", "off", "--yes")
+    cluster.command("data", "set", "/eu", "--regions", region)
+    content = lake.put({"file": os.urandom(5000), "unmoved": b"unmoved"})["file"]
+    lake.run_import()
+    eventually("the copy", lambda: cluster.json("info", f"{lake.target}/file")["pieces"][0]["stored_in"] == [region])
+    lake.delete("file")
+    lake.files("file").rename(cluster.mount / "us/file")
+    return content
+
+
 @pytest.mark.long
-def test_slice_that_was_adopted_before_a_move_follows_its_region_to_a_new_bucket(tmp_path):
+@pytest.mark.parametrize("region", ["eu", "ap"])
+def test_slice_that_was_copied_before_a_move_follows_its_region_to_a_new_bucket(tmp_path, region):
     with Front(Google()) as front, running(tmp_path) as cluster:
-        cluster.command("history", "off", "--yes")
-        cluster.command("data", "set", "/eu", "--regions", "eu")
-        lake = Lake(cluster, front)
-        files = lake.put({"file": os.urandom(5000)})
-        lake.run_import()
-        eventually("the copy", lambda: lake.report()["slices"] == 0)
-        lake.vanish()
-        lake.files("file").rename(cluster.mount / "us/file")
+        content = move_file_with_one_copy(Lake(cluster, front), region)
         cluster.command("fsck", "--online")
 
         (tmp_path / "new").mkdir()
-        cluster.command("region", "set", "eu", "--bucket", tmp_path / "new")
-        shutil.rmtree(tmp_path / "buckets/eu/blobs")
+        cluster.command("region", "set", region, "--bucket", tmp_path / "new")
+        shutil.rmtree(tmp_path / "buckets" / region / "blobs")
         with cluster.mounting("cache_size=0", region="us") as mount:
-            assert (mount / "us/file").read_bytes() == files["file"]
+            assert (mount / "us/file").read_bytes() == content
+
+
+@pytest.mark.long
+def test_failover_names_a_moved_file_whose_only_copy_was_in_the_lost_bucket(tmp_path):
+    with Front(Google()) as front, ExitStack() as stack:
+        cluster = Cluster(tmp_path)
+        stack.callback(cluster.stop)
+        cluster.found()
+        move_file_with_one_copy(Lake(cluster, front), "eu")
+
+        cluster.nodes["eu-1"][1].kill()
+        shutil.rmtree(tmp_path / "buckets/eu")
+        assert "/us/file" in json.loads(output_of(cluster, "region", "risk", "eu", "--json"))["files"]
 
 
 @pytest.mark.long

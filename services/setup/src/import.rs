@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use admin::import::{self, Plan, Prepared, Report};
 use admin::operator::Operator;
+use admin::source;
 use cluster::config::{Cluster, home};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::text::plain_path;
@@ -54,6 +55,11 @@ pub async fn run(operator: &Operator<'_>, mut plan: Plan, own_region: &str) -> R
             && cluster.roster.iter().any(|roster| roster.secrets.contains_key(&secret.path));
         check_replacement(cluster, &plan, &prepared, |known| is_known && known.credentials_file.is_some())?;
         if !is_known {
+            // Keys replace those of their path at once, before the source is registered.
+            let version = |cluster: &Cluster| cluster.roster.as_ref()?.secrets.get(&secret.path).copied();
+            if version(&source::newest_cluster(operator).await?) != version(cluster) {
+                return Err(source::changed_meanwhile(&prepared.name));
+            }
             secrets::publish(client, cluster, secret, progress).await?;
         }
         prepared.bucket = bucket;

@@ -115,11 +115,25 @@ impl Run<'_> {
             Provenance::Imported(_) | Provenance::ImportedEmpty => {}
         }
 
+        // The listing may be older than the file, which another import may have made. That was read before this request,
+        // and is replaced only if it is still the same.
+        match self.present_etag(&file.object.key).await {
+            Ok(present) if present.as_deref().unwrap_or_default() == file.object.etag => {}
+            Ok(_) => return Ok(Outcome::Unchanged),
+            Err(reason) => return Ok(Outcome::Failed(reason)),
+        }
+
         self.keep_attributes(&old.attr, &mut file.attributes).await?;
         match self.publish((parent, &old.name), Condition::unchanged(&old.attr), &file).await {
             Err(Errno::ESTALE | Errno::EISDIR) => Ok(Outcome::Conflict),
             published => published.map(|()| Outcome::Changed(Action::Replace, file.object.size)),
         }
+    }
+
+    /// The ETag that an object has now, or why that is unknown.
+    pub(super) async fn present_etag(&self, key: &str) -> Result<Option<String>, String> {
+        let present = self.prepared.listing.present_etag(key).await;
+        present.map_err(|error| format!("the source does not say whether its object has changed: {error}"))
     }
 
     /// Whether a file, which was read with [`EMPTY_XATTR`], is an unchanged import of this key.

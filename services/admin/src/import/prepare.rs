@@ -99,12 +99,8 @@ pub async fn prepare(operator: &Operator<'_>, plan: &Plan, own_region: &str) -> 
     check_name(&name)?;
     let bucket = choose_access(operator.cluster, &name, BucketConfig { url: bucket_url, ..plan.access.clone() })?;
     refuse_own_buckets(operator.cluster, &bucket, &folder)?;
-    if plan.deletes && operator.cluster.sources.get(&name).is_some_and(|known| known.state != SourceState::Open) {
-        let problem = format!(
-            "source {name} was adopted, so a file may be the only copy of its object: leave out --delete, and remove \
-             unwanted files by hand"
-        );
-        return Err(Failure::new(ErrorKind::Conflict, problem));
+    if plan.deletes {
+        refuse_deletion_after_adoption(operator.cluster, &name)?;
     }
 
     let (nearest_directory, missing_names) = find_target(operator, &plan.target).await?;
@@ -114,6 +110,18 @@ pub async fn prepare(operator: &Operator<'_>, plan: &Plan, own_region: &str) -> 
 
     prepared.try_access(plan.deletes && prepared.missing_names.is_empty()).await?;
     Ok(prepared)
+}
+
+/// Fails if a source's objects may have been deleted because the cluster has adopted them.
+pub(super) fn refuse_deletion_after_adoption(cluster: &Cluster, name: &str) -> Result {
+    if cluster.sources.get(name).is_none_or(|known| known.state == SourceState::Open) {
+        return Ok(());
+    }
+    let problem = format!(
+        "source {name} was adopted, so a file may be the only copy of its object: leave out --delete, and remove \
+         unwanted files by hand"
+    );
+    Err(Failure::new(ErrorKind::Conflict, problem))
 }
 
 fn invalid(problem: String) -> Failure {

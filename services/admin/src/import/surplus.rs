@@ -135,13 +135,22 @@ impl Run<'_> {
         Ok(is_deleted.then_some(entry.path))
     }
 
-    /// `None` if the name is gone already.
+    /// `None` if the name is gone already, or its object exists after all.
     async fn try_delete(&self, entry: &Entry) -> FsResult<Option<Outcome>> {
         let names = self.client.fs().names();
         let Some(file) = names.named(entry.parent, entry.name(), &EMPTY_XATTR).await? else { return Ok(None) };
         let key = self.prepared.key_of(&String::from_utf8_lossy(&entry.path));
-        if matches!(self.provenance(&file, &key).await?, Provenance::Local) {
-            return Ok(Some(Outcome::Conflict));
+        let own_etag = match self.provenance(&file, &key).await? {
+            Provenance::Local => return Ok(Some(Outcome::Conflict)),
+            Provenance::Imported(object) => Some(object.etag),
+            Provenance::ImportedEmpty => None,
+        };
+
+        // The object may be newer than the listing, and another import may have made its file.
+        match self.present_etag(&key).await {
+            Ok(Some(present)) if own_etag.is_none_or(|own| own == present) => return Ok(None),
+            Ok(_) => {}
+            Err(reason) => return Ok(Some(Outcome::Failed(reason))),
         }
 
         let removed =

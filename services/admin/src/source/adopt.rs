@@ -117,7 +117,7 @@ fn check_progress(operator: &Operator<'_>, left: &SourceReport, backlog: Backlog
     let cause = match backlog.failure {
         Some(reason) if still_for > operator.timeout => format!(
             "{reason}. `globalfs data status` names the files: import or remove them, and delete the snapshots that \
-             have them"
+             have them. Their past versions count until they leave the window of history: repeat this command then"
         ),
         None if still_for > if left.slices > 0 { SILENCE_MAX } else { collection_time } => {
             let waited = TimeSpan(Duration::from_secs(still_for.as_secs()));

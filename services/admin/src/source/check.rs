@@ -4,7 +4,7 @@
 //! only a suspicion, and its group is asked again before it is reported. Both sides may be too large for memory, so they
 //! are spread over the parts of temporary files by the hashes of their objects, and compared one part at a time.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use cluster::config::Group;
 use cluster::error::{ErrorKind, OrKind, Result};
@@ -13,6 +13,7 @@ use datastore::{BlobStore, Region, SourceListing};
 use fs_client::GroupId;
 use fs_client::connect::{self, ClientOptions, client_failure};
 use futures::TryStreamExt;
+use futures::future::join_all;
 use health::sources::Dependence;
 use maintenance::spill::Spill;
 use metadata::wire::copies::{Places, TASKS_MAX};
@@ -50,17 +51,26 @@ pub struct LostSlice {
 struct Needed {
     /// Each with its group.
     slices: Spill,
-    /// For each source, the deepest folder that has all their objects, with a slash at its end unless it is the top.
-    folders: BTreeMap<String, String>,
+    folders: Folders,
+}
+
+/// For each source, the deepest folder that has all needed objects, with a slash at its end unless it is the top.
+#[derive(Default)]
+struct Folders(BTreeMap<String, String>);
+
+impl Folders {
+    fn include(&mut self, object: &SourceObject) {
+        let folder = self.0.entry(object.source.clone()).or_insert_with(|| object.key.clone());
+        while !(folder.is_empty() || folder.ends_with('/') && object.key.starts_with(folder.as_str())) {
+            folder.pop();
+        }
+    }
 }
 
 impl Needed {
     fn add(&mut self, group: GroupId, blob: &BlobRef) -> std::result::Result<(), metadata::Error> {
         let Some(object) = blob.slice().map(|slice| &slice.object) else { return Ok(()) };
-        let folder = self.folders.entry(object.source.clone()).or_insert_with(|| object.key.clone());
-        while !(folder.is_empty() || folder.ends_with('/') && object.key.starts_with(folder.as_str())) {
-            folder.pop();
-        }
+        self.folders.include(object);
         self.slices.push(part_of(hash_of(object)), &(group, blob))
     }
 }
@@ -85,8 +95,8 @@ pub async fn check(operator: &Operator<'_>, client_options: &ClientOptions, orig
 
     let mut listed = Spill::default();
     let mut listed_sources = BTreeSet::new();
-    for (name, folder) in &needed.folders {
-        match list(operator, name, folder, &mut listed).await {
+    for (name, folder) in &needed.folders.0 {
+        match list(operator, name, folder, |hash| Ok(listed.push(part_of(hash), &hash)?)).await {
             Ok(()) => _ = listed_sources.insert(name),
             Err(failure) => checked.unchecked.push(format!("source {}: {}", plain(name), failure.message())),
         }
@@ -110,6 +120,23 @@ pub async fn check(operator: &Operator<'_>, client_options: &ClientOptions, orig
         }
     }
     Ok(checked)
+}
+
+/// Those of `slices` whose objects their sources no longer have in that version. Fails if a source cannot be listed.
+pub(crate) async fn gone_from_sources(operator: &Operator<'_>, slices: &[&BlobRef]) -> Result<Vec<BlobId>> {
+    let mut folders = Folders::default();
+    let mut needed: HashMap<u128, Vec<BlobId>> = HashMap::new();
+    for (blob, slice) in slices.iter().filter_map(|blob| Some((blob, blob.slice()?))) {
+        folders.include(&slice.object);
+        needed.entry(hash_of(&slice.object)).or_default().push(blob.id);
+    }
+
+    for (name, folder) in &folders.0 {
+        list(operator, name, folder, |hash| Ok(drop(needed.remove(&hash)))).await?;
+    }
+    let mut gone = Vec::from_iter(needed.into_values().flatten());
+    gone.sort();
+    Ok(gone)
 }
 
 /// Reads the groups that need a source. Adds to `unchecked` those that cannot be read.
@@ -141,8 +168,8 @@ async fn survey_groups(
     Ok(needed)
 }
 
-/// Adds the hash of each object below a source's folder to `listed`.
-async fn list(operator: &Operator<'_>, name: &str, folder: &str, listed: &mut Spill) -> Result {
+/// Passes the hash of each object below a source's folder to `see`.
+async fn list(operator: &Operator<'_>, name: &str, folder: &str, mut see: impl FnMut(u128) -> Result) -> Result {
     let listing = SourceListing::open(&super::find(operator.cluster, name)?.bucket).or_kind(ErrorKind::Config)?;
     let counter = operator.progress.count("objects");
     counter.set_subject(format!("source {name}"));
@@ -151,7 +178,7 @@ async fn list(operator: &Operator<'_>, name: &str, folder: &str, listed: &mut Sp
     while let Some(object) = objects.try_next().await.or_kind(ErrorKind::Unavailable)? {
         let etag = object.etag.unwrap_or_default();
         let hash = hash_of(&SourceObject { source: name.to_owned(), key: object.key, etag, size: object.size });
-        listed.push(part_of(hash), &hash)?;
+        see(hash)?;
         counter.advance(1);
     }
     Ok(())
@@ -170,9 +197,11 @@ async fn confirm(
         let lost =
             batch.iter().zip(answers).filter(|(_, places)| places.as_ref().is_some_and(|it| it.stored.is_empty()));
         for (&blob, _) in lost {
-            // The slice may have been adopted in another group.
+            // The slice may have been copied while its file was in another group.
             let descriptor = suspects[&blob];
-            if store.verify(descriptor, Region(blob.origin)).await.unwrap_or(false) {
+            let regions = operator.cluster.regions.iter().filter(|region| region.lost.is_none());
+            let copies = join_all(regions.map(|region| store.verify(descriptor, Region(region.number)))).await;
+            if copies.iter().any(|found| matches!(found, Ok(true))) {
                 continue;
             }
 

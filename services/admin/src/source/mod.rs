@@ -28,6 +28,7 @@ use self::verify::Inventory;
 use crate::operator::{Operator, STATUS_TIMEOUT};
 
 pub use adopt::{Adopted, adopt};
+pub(crate) use check::gone_from_sources;
 pub use check::{Checked, LostSlice, check};
 
 /// The source with this name, even if it was removed.
@@ -48,6 +49,9 @@ pub async fn register(operator: &Operator<'_>, name: &str, bucket: &BucketConfig
     }
 
     let base = cluster.file.parent().unwrap_or(&cluster.file);
+    let wanted = portable(base, bucket);
+    // The caller has compared its settings with these.
+    let checked = cluster.sources.get(name).map(|known| portable(base, &known.bucket));
     let register = |next: &mut Topology| {
         let state = match next.sources.get(name) {
             None if next.sources.len() >= SOURCES_MAX => {
@@ -57,12 +61,15 @@ pub async fn register(operator: &Operator<'_>, name: &str, bucket: &BucketConfig
             }
             None => SourceState::Open,
             Some(known) if known.bucket.url != bucket.url => return Err(name_taken(name, known)),
+            Some(known) if known.bucket != wanted && Some(&known.bucket) != checked.as_ref() => {
+                return Err(changed_meanwhile(name));
+            }
             // Its earlier files may have lost their objects, so it must never count as their holder again.
             Some(SourceEntry { state: SourceState::Removed, .. }) => SourceState::Adopting,
             Some(SourceEntry { state: SourceState::Closed, .. }) => return Err(being_removed(name)),
             Some(known) => known.state,
         };
-        next.sources.insert(name.to_owned(), SourceEntry { bucket: portable(base, bucket), state });
+        next.sources.insert(name.to_owned(), SourceEntry { bucket: wanted.clone(), state });
         Ok(())
     };
     change(operator, register).await
@@ -119,6 +126,13 @@ async fn ask_all(operator: &Operator<'_>, cluster: &Cluster) -> Result<Dependenc
     let Some(group) = dependence.silent_groups.first() else { return Ok(dependence) };
     let problem = format!("group {group} does not answer, and may have imported files: see `globalfs status`");
     Err(Failure::new(ErrorKind::Unavailable, problem))
+}
+
+/// The cluster with all changes of the topology that were acknowledged before this call.
+pub async fn newest_cluster(operator: &Operator<'_>) -> Result<Cluster> {
+    operator.client.catch_up_with(GroupId::GLOBAL).await.map_err(client_failure)?;
+    let file = Cluster::load(&operator.cluster.file)?;
+    Ok(file.with_topology(&topology::fetch(operator.client).await?))
 }
 
 /// Moves a source on to `state` in the topology, unless it is further already.
@@ -184,6 +198,12 @@ pub(crate) async fn update(client: &Client, cluster: &Cluster, outdated: &[(Grou
 pub(crate) fn name_taken(name: &str, known: &SourceEntry) -> Failure {
     let server = known.bucket.server().map(|server| format!(" at {server}")).unwrap_or_default();
     let problem = format!("source {name} is {}{server}: choose another name with --name", known.bucket.url);
+    Failure::new(ErrorKind::Conflict, problem)
+}
+
+/// The failure of an import whose checks another import has outdated.
+pub fn changed_meanwhile(name: &str) -> Failure {
+    let problem = format!("another import has just given source {name} other settings or keys: repeat this one");
     Failure::new(ErrorKind::Conflict, problem)
 }
 

@@ -55,8 +55,9 @@ impl Inventory {
         }
         walk.end().await;
 
-        // The blobs of a removed region may be in any bucket.
-        let is_anywhere = expected_in.iter().any(|region| cluster.is_removed(*region));
+        // The blobs of a region that was removed or given up may have been rescued into any bucket.
+        let is_in_use = |number: u16| cluster.regions.iter().any(|one| one.number == number && one.lost.is_none());
+        let is_anywhere = !expected_in.iter().copied().all(is_in_use);
         let usable = cluster.regions.iter().filter(|region| region.lost.is_none());
         let mut listed = Spill::default();
         for region in usable.filter(|region| is_anywhere || expected_in.contains(&region.number)) {
