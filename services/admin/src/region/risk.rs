@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::time::Duration;
 
 use cluster::config::topology::KnownLog;
 use cluster::config::{Group, Node, Region};
@@ -34,9 +35,12 @@ use tokio::time::timeout;
 use super::confirm::{Doubts, Reliance, Reliances};
 use crate::group::recover::log_end;
 use crate::operator::Operator;
+use crate::source;
 
 /// A replica that has not heard from its primary for this many seconds is cut off.
 const SILENCE_MIN_S: u64 = 2;
+/// How long the assessment of a loss lists the sources of imported files.
+const SOURCES_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A group's replicas on both sides of a region's border, of those that answer.
 pub struct Standing<'a> {
@@ -101,6 +105,8 @@ struct Holders {
     /// The moments of past versions.
     spans: Vec<Range<Moment>>,
 }
+
+type Blobs = BTreeMap<BlobId, (BlobRef, Holders)>;
 
 impl Standing<'_> {
     /// The number of log entries that only the region has; `None` if it does not answer, or no other region has the
@@ -228,8 +234,8 @@ async fn assess_with<'a>(
     let doomed: Vec<GroupId> = standings.iter().filter(|one| one.outside.is_empty()).map(|one| one.group.id).collect();
     let (endpoint, _) = connect::endpoint(cluster, client_options)?;
     let (mut names, counter) = (CrossCheck::<Spill>::default(), operator.progress.count("rows"));
-    let mut blobs: BTreeMap<BlobId, (BlobRef, Holders)> = BTreeMap::new();
-    // The imported slices that this region may have adopted, although their groups do not know it.
+    let mut blobs = Blobs::new();
+    // The imported slices without a recorded copy. Any bucket may have one from before a file's move between groups.
     let mut slices = BTreeMap::new();
     let (mut inodes, mut policies) = (BTreeSet::new(), BTreeSet::new());
     // The files that depend on copies which are recorded elsewhere. Those copies are looked for after the survey.
@@ -247,11 +253,7 @@ async fn assess_with<'a>(
                 Ok(())
             }
             ScanFact::Held { ino, blob, places } if places.is_only_in_source(&blob) => {
-                let reliance = Reliance { blob, file: ino, span: past.take(), regions: Vec::new() };
-                let origin = reliance.blob.id.origin;
-                if is_concerned(origin) || cluster.is_removed(origin) {
-                    mark_at_risk(&mut slices, reliance);
-                }
+                mark_at_risk(&mut slices, Reliance { blob, file: ino, span: past.take(), regions: Vec::new() });
                 Ok(())
             }
             ScanFact::Held { ino, blob, places } => {
@@ -282,19 +284,21 @@ async fn assess_with<'a>(
 
     // A blob whose recorded copies are missing from the other buckets is at risk too.
     let (store, mut problems) = (connect::store_unchecked(cluster, client_options, None)?, Vec::new());
-    let Doubts { missing, unconfirmed, errors } = reliances.confirm(&store, &counter).await?;
+    let Doubts { missing, mut unconfirmed, errors } = reliances.confirm(&store, &counter).await?;
     missing.into_iter().for_each(|reliance| mark_at_risk(&mut blobs, reliance));
-    if let Err(error) = move_listed(&store, region, &mut slices, &mut blobs).await
-        && departs
-        && region.lost.is_none()
-    {
-        problems.push(format!("the bucket of {} may hold the only copies of imported files: {error}", region.name));
-        blobs.append(&mut slices);
-    }
     let unlisted = errors.iter().filter(|_| unconfirmed > 0);
     problems.extend(unlisted.map(|(other, error)| {
         format!("the copies in the bucket of {} cannot be confirmed: {error}", region_name(cluster, *other))
     }));
+    // A departure can wait for the sources, and a failover cannot.
+    let patience = if departs { Duration::MAX } else { SOURCES_TIMEOUT };
+    if let Err(why) = find_slices_at_risk(operator, &store, region, patience, &mut slices, &mut blobs).await {
+        problems.push(format!("the bucket of {} may hold the only copies of imported files: {why}", region.name));
+        if departs && region.lost.is_none() {
+            blobs.append(&mut slices);
+        }
+        unconfirmed += slices.len() as u64;
+    }
     // No scrub would look after a blob that stays in a shared bucket under the name of a region that has left.
     gone.extend(cluster.sharing_bucket(region).into_iter().filter(|_| departs));
     for other in cluster.regions.iter().filter(|other| !gone.contains(&other.number)) {
@@ -331,7 +335,7 @@ async fn assess_with<'a>(
 }
 
 /// Records that a blob is at risk, and which present file or past version needs it.
-fn mark_at_risk(blobs: &mut BTreeMap<BlobId, (BlobRef, Holders)>, Reliance { blob, file, span, .. }: Reliance) {
+fn mark_at_risk(blobs: &mut Blobs, Reliance { blob, file, span, .. }: Reliance) {
     let (_, holders) = blobs.entry(blob.id).or_insert_with(|| (blob, Holders::default()));
     holders.files.extend(span.is_none().then_some(file));
     holders.spans.extend(span);
@@ -360,22 +364,46 @@ pub(super) fn newest_primary<'s, N>(
     primaries.max_by_key(|(_, replica)| replica.ballot_round)
 }
 
-/// Moves the slices that a region's bucket has to `at_risk`. Their objects may have been deleted since their adoption.
-async fn move_listed(
+/// Moves those of the `slices` without a recorded copy to `at_risk` that may depend on a region's bucket: those that it
+/// has, because their objects may be deleted at any time. If the bucket is gone, it may have had any, so those are moved
+/// whose objects are gone too. Fails with the reason if that leaves some slices in doubt.
+async fn find_slices_at_risk(
+    operator: &Operator<'_>,
     store: &BlobStore,
     region: &Region,
-    slices: &mut BTreeMap<BlobId, (BlobRef, Holders)>,
-    at_risk: &mut BTreeMap<BlobId, (BlobRef, Holders)>,
-) -> datastore::Result<()> {
-    let mut objects = store.list(datastore::Region(region.number), None);
-    while !slices.is_empty()
-        && let Some(object) = objects.try_next().await?
-    {
-        let ListedObject::Blob { id, .. } = object else { continue };
-        let Some((blob, holders)) = slices.remove(&id) else { continue };
+    patience: Duration,
+    slices: &mut Blobs,
+    at_risk: &mut Blobs,
+) -> std::result::Result<(), String> {
+    let mut move_to_risk = |slices: &mut Blobs, id| {
+        let Some((blob, holders)) = slices.remove(&id) else { return };
         let (_, known) = at_risk.entry(id).or_insert_with(|| (blob, Holders::default()));
         known.files.extend(holders.files);
         known.spans.extend(holders.spans);
+    };
+
+    let bucket = datastore::Region(region.number);
+    let list_bucket = async {
+        let mut objects = store.list(bucket, None);
+        while !slices.is_empty()
+            && let Some(object) = objects.try_next().await?
+        {
+            if let ListedObject::Blob { id, .. } = object {
+                move_to_risk(slices, id);
+            }
+        }
+        // A bucket that was emptied lists without an error, but lacks its stamp.
+        if slices.is_empty() { Ok(()) } else { store.confirm(bucket).await }
+    };
+    if list_bucket.await.is_ok() {
+        return Ok(());
+    }
+
+    let doubtful = Vec::from_iter(slices.values().map(|(blob, _)| blob));
+    let gone = timeout(patience, source::gone_from_sources(operator, &doubtful)).await;
+    let gone = gone.map_err(|_| "their sources take too long to list; `globalfs fsck --online` checks them")?;
+    for id in gone.map_err(|failure| format!("their sources cannot be listed: {}", failure.message()))? {
+        move_to_risk(slices, id);
     }
     Ok(())
 }
