@@ -375,8 +375,8 @@ def test_source_is_needed_while_the_region_of_its_files_is_given_up(tmp_path, wa
         assert contents(lake.files()) == files
 
         def fails_over():
-            output_of(cluster, "region", "failover", "eu", "--yes", "--list", tmp_path / "at-risk.json")
-            return "region eu was given up" in output_of(cluster, "doctor")
+            options = ["--yes", "--json", "--list", tmp_path / "at-risk.json"]
+            return json.loads(output_of(cluster, "region", "failover", "eu", *options) or "{}").get("done")
 
         cluster.nodes["eu-1"][1].kill()
         shutil.rmtree(tmp_path / "buckets/eu")
