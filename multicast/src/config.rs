@@ -30,7 +30,8 @@ pub enum Stake {
     Nothing,
     /// The groups disagree until a repair. The command waits unless the far members are silent.
     Agreement,
-    /// Data that the group takes over from another group are lost. The command always waits.
+    /// Data that leave another group are lost, whether this group takes them over or a third one does. The command
+    /// always waits.
     Takeover,
 }
 

@@ -52,6 +52,13 @@ fn checker_accepts_a_cached_answer_that_an_own_update_does_not_change() {
     assert_eq!(run(6_193_841_691_508_842, None, false).verdict, Verdict::Clean);
 }
 
+/// An inode moves between two groups, and a third one has its name. That one's learners are silent, and then its region is
+/// lost when only the inode's old group has executed the move.
+#[test]
+fn inode_outlives_the_loss_of_the_group_with_its_name() {
+    assert_eq!(run(6_815_092_087_284_345, None, false).verdict, Verdict::Clean);
+}
+
 /// A cluster that was founded by the first release is upgraded while it works and things go wrong: one group after the
 /// other may do more.
 #[test]

@@ -48,6 +48,8 @@ impl FsOp {
     pub fn stake(&self, group: GroupId) -> Stake {
         match self {
             _ if self.moves_into(group) => Stake::Takeover,
+            // The inode's new group cannot execute without this group's part, and its old one may have done so already.
+            _ if self.may_move_inode_of_other(group) => Stake::Takeover,
             FsOp::Create { .. } => Stake::Nothing,
             // The other groups only confirm ancestors.
             FsOp::Rename { from_parent, source, to_parent, target, .. }
@@ -70,6 +72,21 @@ impl FsOp {
                 let swapped = target.filter(|_| *mode == RenameMode::Exchange);
                 enters(from_parent, source, to_parent)
                     || swapped.is_some_and(|node| enters(to_parent, &node, from_parent))
+            }
+            _ => false,
+        }
+    }
+
+    /// True if an inode may leave a group other than `group`.
+    fn may_move_inode_of_other(&self, group: GroupId) -> bool {
+        let leaves = |node: &NodeRef, to: GroupId| node.home != group && node.home != to;
+        match self {
+            FsOp::MoveInode { node, to, .. } => leaves(node, *to),
+            FsOp::MoveInodes { inodes, to } => inodes.iter().any(|inode| leaves(&inode.node, *to)),
+            FsOp::Rename { from_parent, source, to_parent, target, mode, .. } => {
+                let follows = |node: &NodeRef, to: &NodeRef| node.kind != FileKind::Directory && leaves(node, to.home);
+                let swapped = target.filter(|_| *mode == RenameMode::Exchange);
+                follows(source, to_parent) || swapped.is_some_and(|node| follows(&node, from_parent))
             }
             _ => false,
         }
@@ -208,5 +225,23 @@ impl<'a> Outline<'a> {
     /// The directories whose entries or parent the update changes, and that survive it.
     pub(crate) fn directories(&self) -> impl Iterator<Item = NodeRef> {
         self.names.iter().map(|name| name.parent).chain(self.moved_directories.iter().copied())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::types::InodeId;
+
+    #[test]
+    fn move_of_an_inode_waits_for_every_group_but_its_old_one() {
+        let [of_name, old, new] = [1, 2, 3].map(GroupId);
+        let parent = NodeRef { ino: InodeId(2), kind: FileKind::Directory, home: of_name };
+        let node = NodeRef { ino: InodeId(3), kind: FileKind::File, home: old };
+        let op = FsOp::MoveInode { parent, name: "a".into(), node, to: new };
+        assert_eq!(
+            [of_name, old, new].map(|group| op.stake(group)),
+            [Stake::Takeover, Stake::Agreement, Stake::Takeover]
+        );
     }
 }
