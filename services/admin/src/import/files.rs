@@ -106,20 +106,24 @@ impl Run<'_> {
 
     async fn replace(&self, parent: &Attr, old: &Named, mut file: ImportedFile) -> FsResult<Outcome> {
         let is_empty = |size| size == 0 && old.attr.kind == FileKind::File;
-        match self.provenance(old, &file.object.key).await? {
+        let old_etag = match self.provenance(old, &file.object.key).await? {
             Provenance::Imported(object) if object == file.object => return Ok(Outcome::Unchanged),
             _ if is_empty(old.attr.size) && is_empty(file.object.size) => return Ok(Outcome::Unchanged),
             Provenance::Local => return Ok(Outcome::Conflict),
             // The other names would keep the old version.
             _ if old.attr.nlink > 1 => return Ok(Outcome::Conflict),
-            Provenance::Imported(_) | Provenance::ImportedEmpty => {}
-        }
+            Provenance::Imported(object) => Some(object.etag),
+            Provenance::ImportedEmpty => None,
+        };
 
         // The listing may be older than the file, which another import may have made. That was read before this request,
         // and is replaced only if it is still the same.
         match self.present_etag(&file.object.key).await {
             Ok(present) if present.as_deref().unwrap_or_default() == file.object.etag => {}
-            Ok(_) => return Ok(Outcome::Unchanged),
+            Ok(present) if present.is_some() && present == old_etag => return Ok(Outcome::Unchanged),
+            Ok(_) => {
+                return Ok(Outcome::Failed("its object has changed since it was listed: repeat the import".into()));
+            }
             Err(reason) => return Ok(Outcome::Failed(reason)),
         }
 

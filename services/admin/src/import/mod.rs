@@ -165,9 +165,7 @@ pub async fn run(operator: &Operator<'_>, plan: &Plan, prepared: &Prepared) -> R
     let mut listed = plan.deletes.then(ListedPaths::default);
     run.import_objects(progress, listed.as_mut()).await?;
     if let Some(listed) = listed {
-        // If no adoption has begun by now, none is the reason for which the listing lacks an object.
-        prepare::refuse_deletion_after_adoption(&source::newest_cluster(operator).await?, &prepared.name)?;
-        run.delete_surplus(progress, listed).await?;
+        run.delete_surplus(operator, listed).await?;
     }
     Ok(run.report.into_inner())
 }

@@ -11,16 +11,19 @@ use cluster::error::Result;
 use cluster::progress::Progress;
 use cluster::text::escaped;
 use fs_client::connect::client_failure;
-use fs_client::fs::{FsResult, PageRequest};
+use fs_client::fs::{FsResult, Named, PageRequest};
 use fs_client::{Errno, FileKind};
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::future::join_all;
 use maintenance::spill::Spill;
 use metadata::wire::types::NodeRef;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::files::{EMPTY_XATTR, Provenance};
+use super::prepare::refuse_deletion_after_adoption;
 use super::{Action, OBJECTS_AT_ONCE, Outcome, Run};
+use crate::operator::Operator;
+use crate::source;
 
 const PARTS: usize = 64;
 
@@ -37,6 +40,14 @@ struct Entry {
     parent: NodeRef,
     /// Below the target. A directory's ends in a slash, like the key of a folder's marker.
     path: Vec<u8>,
+}
+
+/// What is to become of a file that the listing lacks.
+enum Verdict {
+    /// It goes, unless it has changed since it was read.
+    Delete(Box<Named>),
+    /// It stays, with this to report.
+    Keep(Option<Outcome>),
 }
 
 impl Entry {
@@ -59,7 +70,8 @@ impl ListedPaths {
 
 impl Run<'_> {
     /// Deletes the surplus, and the directories that this leaves empty.
-    pub(super) async fn delete_surplus(&self, progress: &Progress, listed: ListedPaths) -> Result {
+    pub(super) async fn delete_surplus(&self, operator: &Operator<'_>, listed: ListedPaths) -> Result {
+        let progress = operator.progress;
         // A target that this run has created has no surplus.
         if !self.prepared.missing_names.is_empty() {
             return Ok(());
@@ -76,12 +88,13 @@ impl Run<'_> {
         // The paths of the directories above a deleted file.
         let mut touched = BTreeSet::new();
         for part in 0..PARTS {
-            let files = unlisted(&listed, &entries, part)?.into_iter().filter(|entry| !entry.path.ends_with(b"/"));
-            let mut deletions = stream::iter(files).map(|entry| self.delete(entry)).buffer_unordered(OBJECTS_AT_ONCE);
-            while let Some(deleted) = deletions.try_next().await? {
-                let Some(path) = deleted else { continue };
-                let ends = (1..=path.len()).filter(|end| path[end - 1] == b'/');
-                touched.extend(ends.map(|end| path[..end].to_vec()));
+            let mut files = unlisted(&listed, &entries, part)?;
+            files.retain(|entry| !entry.path.ends_with(b"/"));
+            for batch in files.chunks(OBJECTS_AT_ONCE) {
+                for path in self.delete_batch(operator, batch).await? {
+                    let ends = (1..=path.len()).filter(|end| path[end - 1] == b'/');
+                    touched.extend(ends.map(|end| path[..end].to_vec()));
+                }
             }
             counter.advance(1);
         }
@@ -126,38 +139,57 @@ impl Run<'_> {
         Ok(entries)
     }
 
-    /// Deletes a file that the source lacks, and records the outcome. Returns its path if it was deleted.
-    async fn delete(&self, entry: Entry) -> Result<Option<Vec<u8>>> {
-        let Some(outcome) = self.try_delete(&entry).await.transpose() else { return Ok(None) };
-        let is_deleted = matches!(outcome, Ok(Outcome::Changed(..)));
-        let shown = String::from_utf8(entry.path.clone()).unwrap_or_else(|_| escaped(&entry.path));
-        self.note(&shown, outcome)?;
-        Ok(is_deleted.then_some(entry.path))
+    /// Deletes the files that the source lacks, and records the outcomes. Returns the paths of the deleted ones.
+    async fn delete_batch(&self, operator: &Operator<'_>, batch: &[Entry]) -> Result<Vec<Vec<u8>>> {
+        let verdicts = join_all(batch.iter().map(|entry| self.judge(entry))).await;
+        // Objects may be deleted once they are adopted. If no adoption has begun by now, none is the reason for which
+        // the source has lacked these.
+        refuse_deletion_after_adoption(&source::newest_cluster(operator).await?, &self.prepared.name)?;
+
+        let carry_out = async |(entry, verdict): (&Entry, FsResult<Verdict>)| match verdict? {
+            Verdict::Delete(file) => self.delete(entry, &file).await.map(Some),
+            Verdict::Keep(outcome) => Ok(outcome),
+        };
+        let outcomes = join_all(batch.iter().zip(verdicts).map(carry_out)).await;
+
+        let mut deleted = Vec::new();
+        for (entry, outcome) in batch.iter().zip(outcomes) {
+            let Some(outcome) = outcome.transpose() else { continue };
+            if matches!(outcome, Ok(Outcome::Changed(..))) {
+                deleted.push(entry.path.clone());
+            }
+            let shown = String::from_utf8(entry.path.clone()).unwrap_or_else(|_| escaped(&entry.path));
+            self.note(&shown, outcome)?;
+        }
+        Ok(deleted)
     }
 
-    /// `None` if the name is gone already, or its object exists after all.
-    async fn try_delete(&self, entry: &Entry) -> FsResult<Option<Outcome>> {
-        let names = self.client.fs().names();
-        let Some(file) = names.named(entry.parent, entry.name(), &EMPTY_XATTR).await? else { return Ok(None) };
+    /// Reads a file that the listing lacks, and then asks the source for its object.
+    async fn judge(&self, entry: &Entry) -> FsResult<Verdict> {
+        let named = self.client.fs().names().named(entry.parent, entry.name(), &EMPTY_XATTR).await?;
+        let Some(file) = named else { return Ok(Verdict::Keep(None)) };
         let key = self.prepared.key_of(&String::from_utf8_lossy(&entry.path));
         let own_etag = match self.provenance(&file, &key).await? {
-            Provenance::Local => return Ok(Some(Outcome::Conflict)),
+            Provenance::Local => return Ok(Verdict::Keep(Some(Outcome::Conflict))),
             Provenance::Imported(object) => Some(object.etag),
             Provenance::ImportedEmpty => None,
         };
 
         // The object may be newer than the listing, and another import may have made its file.
-        match self.present_etag(&key).await {
-            Ok(Some(present)) if own_etag.is_none_or(|own| own == present) => return Ok(None),
-            Ok(_) => {}
-            Err(reason) => return Ok(Some(Outcome::Failed(reason))),
-        }
+        Ok(match self.present_etag(&key).await {
+            Ok(Some(present)) if own_etag.is_none_or(|own| own == present) => Verdict::Keep(None),
+            Ok(_) => Verdict::Delete(Box::new(file)),
+            Err(reason) => Verdict::Keep(Some(Outcome::Failed(reason))),
+        })
+    }
 
+    async fn delete(&self, entry: &Entry, file: &Named) -> FsResult<Outcome> {
+        let names = self.client.fs().names();
         let removed =
             if self.is_dry_run { Ok(()) } else { names.remove_unchanged(entry.parent, &file.name, &file.attr).await };
         match removed {
-            Err(Errno::ESTALE | Errno::EISDIR) => Ok(Some(Outcome::Conflict)),
-            removed => removed.map(|()| Some(Outcome::Changed(Action::Delete, 0))),
+            Err(Errno::ESTALE | Errno::EISDIR) => Ok(Outcome::Conflict),
+            removed => removed.map(|()| Outcome::Changed(Action::Delete, 0)),
         }
     }
 
