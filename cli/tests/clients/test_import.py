@@ -95,6 +95,13 @@ def output_of(cluster, *arguments):
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
 
+def fail_over(cluster):
+    """Gives up `eu`. Returns the report, or None if the command is to be repeated."""
+    options = ["--yes", "--json", "--list", cluster.root / "at-risk.json"]
+    report = json.loads(output_of(cluster, "region", "failover", "eu", *options) or "{}")
+    return report if report.get("done") else None
+
+
 def counts(report):
     return {name: report[name] for name in ["created", "replaced", "deleted", "conflicts", "failed"] if report[name]}
 
@@ -123,6 +130,13 @@ def lake(cluster, servers):
     yield Lake(cluster, front)
     front.fault = lambda _: None
     assert {one.method for one in front.requests} <= {"GET", "HEAD"}, "a source is never written"
+
+
+@pytest.fixture
+def own_lake(tmp_path):
+    """In a cluster of its own."""
+    with Front(Google()) as front, running(tmp_path) as cluster:
+        yield Lake(cluster, front)
 
 
 def test_names_appear_without_a_get_and_read_in_every_region(cluster, lake):
@@ -199,6 +213,38 @@ def test_import_deletes_nothing_if_its_source_is_adopted_meanwhile(cluster, lake
     with lake.held_import("--delete", "--yes", is_stale=False, code=9):
         cluster.command("source", "adopt", lake.name)
         lake.vanish()
+    assert contents(lake.files()) == files
+
+
+@pytest.mark.long
+def test_import_deletes_nothing_that_is_adopted_while_it_deletes(own_lake):
+    lake, cluster = own_lake, own_lake.cluster
+    # The past versions, whose objects are gone, would hold up the adoption.
+    cluster.command("history", "off", "--yes")
+    names = [*lake.put({f"{number}": b"old" for number in range(8)})]
+    files = lake.put({"kept": b"kept"})
+    lake.run_import()
+    for name in names:
+        lake.delete(name)
+    is_held, may_go_on = threading.Event(), threading.Event()
+
+    def hold_first_confirmation(request):
+        if request.method == "HEAD" and request.key != "set/kept" and not is_held.is_set():
+            is_held.set()
+            may_go_on.wait()
+
+    lake.front.fault = hold_first_confirmation
+    with ThreadPoolExecutor() as pool:
+        deleting = pool.submit(lake.refusal, "--delete", code=9)
+        try:
+            eventually("the first confirmation", is_held.is_set)
+            files |= lake.put(dict.fromkeys(names, b"new"))
+            lake.run_import()
+            cluster.command("source", "adopt", lake.name)
+            lake.vanish()
+        finally:
+            may_go_on.set()
+        deleting.result()
     assert contents(lake.files()) == files
 
 
@@ -374,15 +420,11 @@ def test_source_is_needed_while_the_region_of_its_files_is_given_up(tmp_path, wa
             cluster.command("source", "adopt", lake.name)
         assert contents(lake.files()) == files
 
-        def fails_over():
-            options = ["--yes", "--json", "--list", tmp_path / "at-risk.json"]
-            return json.loads(output_of(cluster, "region", "failover", "eu", *options) or "{}").get("done")
-
         cluster.nodes["eu-1"][1].kill()
         shutil.rmtree(tmp_path / "buckets/eu")
         # Otherwise the failover would rescue the slice from its source.
         front.fault = lambda _: error(403, "AccessDenied")
-        eventually("the failover", fails_over)
+        eventually("the failover", lambda: fail_over(cluster))
         front.fault = lambda _: None
 
         assert "given up" in cluster.command("source", "adopt", lake.name, code=6).stderr
@@ -492,7 +534,23 @@ def test_failover_names_a_moved_file_whose_only_copy_was_in_the_lost_bucket(tmp_
 
         cluster.nodes["eu-1"][1].kill()
         shutil.rmtree(tmp_path / "buckets/eu")
-        assert "/us/file" in json.loads(output_of(cluster, "region", "risk", "eu", "--json"))["files"]
+        assert "/us/file" in eventually("the failover", lambda: fail_over(cluster))["risk"]["files"]
+
+
+@pytest.mark.long
+def test_repeated_change_of_bucket_fetches_a_moved_slice_from_the_old_one(tmp_path):
+    with Front(Google()) as front, running(tmp_path) as cluster:
+        content = move_file_with_one_copy(Lake(cluster, front), "eu")
+        (tmp_path / "new").mkdir()
+        command = ["region", "set", "eu", "--bucket", tmp_path / "new"]
+
+        (tmp_path / "buckets/eu").rename(tmp_path / "away")
+        cluster.command(*command, "--force", code=6)
+        shutil.rmtree(tmp_path / "buckets/eu", ignore_errors=True)
+        (tmp_path / "away").rename(tmp_path / "buckets/eu")
+        cluster.command(*command)
+        with cluster.mounting("cache_size=0", region="us") as mount:
+            assert (mount / "us/file").read_bytes() == content
 
 
 @pytest.mark.long

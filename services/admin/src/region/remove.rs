@@ -61,7 +61,7 @@ pub async fn run<'a>(
         // With copies, other regions may have its blobs, and it may have the last copy of theirs.
         let has_copies = operator.client.level(GroupId::GLOBAL).await.map_err(connect::client_failure)? >= COPIES_LEVEL;
         if has_copies {
-            let risk = risk::assess_departure(operator, client_options, region).await?;
+            let risk = risk::assess_departure(operator, client_options, region, &[]).await?;
             if !risk.policies.is_empty() {
                 let named = Usage { count: risk.policies.len() as u64, paths: risk.policies, ..Usage::default() };
                 let what = format!("region {name} is in the data policy of");

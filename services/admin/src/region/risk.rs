@@ -40,7 +40,7 @@ use crate::source;
 /// A replica that has not heard from its primary for this many seconds is cut off.
 const SILENCE_MIN_S: u64 = 2;
 /// How long the assessment of a loss lists the sources of imported files.
-const SOURCES_TIMEOUT: Duration = Duration::from_secs(20);
+const SOURCES_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A group's replicas on both sides of a region's border, of those that answer.
 pub struct Standing<'a> {
@@ -200,17 +200,19 @@ pub(super) async fn standings<'a>(operator: &Operator<'a>, region: &Region) -> V
 
 /// Surveys every group where it would survive, and compares the rows with the other buckets.
 pub async fn assess<'a>(operator: &Operator<'a>, client_options: &ClientOptions, region: &Region) -> Result<Risk<'a>> {
-    assess_with(operator, client_options, region, false).await
+    assess_with(operator, client_options, region, false, &[]).await
 }
 
 /// As [`assess`], for a region that is to leave its bucket, even a shared one. Also finds the policies that name it,
-/// which costs memory for every inode below a policy.
+/// which costs memory for every inode below a policy. `earlier_buckets` are those that the region has left before,
+/// which may still have blobs that could not be copied then.
 pub(super) async fn assess_departure<'a>(
     operator: &Operator<'a>,
     client_options: &ClientOptions,
     region: &Region,
+    earlier_buckets: &[(&BlobStore, datastore::Region)],
 ) -> Result<Risk<'a>> {
-    assess_with(operator, client_options, region, true).await
+    assess_with(operator, client_options, region, true, earlier_buckets).await
 }
 
 async fn assess_with<'a>(
@@ -218,6 +220,7 @@ async fn assess_with<'a>(
     client_options: &ClientOptions,
     region: &Region,
     departs: bool,
+    earlier_buckets: &[(&BlobStore, datastore::Region)],
 ) -> Result<Risk<'a>> {
     let (cluster, standings) = (operator.cluster, standings(operator, region).await);
 
@@ -284,20 +287,33 @@ async fn assess_with<'a>(
 
     // A blob whose recorded copies are missing from the other buckets is at risk too.
     let (store, mut problems) = (connect::store_unchecked(cluster, client_options, None)?, Vec::new());
-    let Doubts { missing, mut unconfirmed, errors } = reliances.confirm(&store, &counter).await?;
+    let Doubts { missing, unconfirmed, errors } = reliances.confirm(&store, &counter).await?;
     missing.into_iter().for_each(|reliance| mark_at_risk(&mut blobs, reliance));
     let unlisted = errors.iter().filter(|_| unconfirmed > 0);
     problems.extend(unlisted.map(|(other, error)| {
         format!("the copies in the bucket of {} cannot be confirmed: {error}", region_name(cluster, *other))
     }));
-    // A departure can wait for the sources, and a failover cannot.
-    let patience = if departs { Duration::MAX } else { SOURCES_TIMEOUT };
-    if let Err(why) = find_slices_at_risk(operator, &store, region, patience, &mut slices, &mut blobs).await {
-        problems.push(format!("the bucket of {} may hold the only copies of imported files: {why}", region.name));
-        if departs && region.lost.is_none() {
+    let is_listed = move_listed(&store, datastore::Region(region.number), &mut slices, &mut blobs).await.is_ok();
+    for (store, bucket) in earlier_buckets {
+        let _may_be_deleted = move_listed(store, *bucket, &mut slices, &mut blobs).await;
+    }
+    if !slices.is_empty() && (!is_listed || !earlier_buckets.is_empty()) {
+        // A bucket that is gone may have had any slice, but probably only those that its region was to adopt.
+        slices.retain(|id, _| is_concerned(id.origin) || cluster.is_removed(id.origin));
+        // A failover must not wait for the sources before it has brought the groups back.
+        let may_ask_sources = departs || region.lost.is_some();
+        if may_ask_sources
+            && move_gone_from_sources(operator, departs, &mut slices, &mut blobs).await.is_none()
+            && departs
+            && region.lost.is_none()
+        {
             blobs.append(&mut slices);
         }
-        unconfirmed += slices.len() as u64;
+        problems.push(format!(
+            "the bucket of {} may have held the last copies of imported files whose objects are gone: `globalfs fsck \
+             --online` names those",
+            region.name
+        ));
     }
     // No scrub would look after a blob that stays in a shared bucket under the name of a region that has left.
     gone.extend(cluster.sharing_bucket(region).into_iter().filter(|_| departs));
@@ -364,48 +380,47 @@ pub(super) fn newest_primary<'s, N>(
     primaries.max_by_key(|(_, replica)| replica.ballot_round)
 }
 
-/// Moves those of the `slices` without a recorded copy to `at_risk` that may depend on a region's bucket: those that it
-/// has, because their objects may be deleted at any time. If the bucket is gone, it may have had any, so those are moved
-/// whose objects are gone too. Fails with the reason if that leaves some slices in doubt.
-async fn find_slices_at_risk(
-    operator: &Operator<'_>,
+fn move_to_risk(id: BlobId, slices: &mut Blobs, at_risk: &mut Blobs) {
+    let Some((blob, holders)) = slices.remove(&id) else { return };
+    let (_, known) = at_risk.entry(id).or_insert_with(|| (blob, Holders::default()));
+    known.files.extend(holders.files);
+    known.spans.extend(holders.spans);
+}
+
+/// Moves the slices that a bucket has to `at_risk`, because their objects may have been deleted since they were copied.
+/// Fails if the bucket is gone.
+async fn move_listed(
     store: &BlobStore,
-    region: &Region,
-    patience: Duration,
+    bucket: datastore::Region,
     slices: &mut Blobs,
     at_risk: &mut Blobs,
-) -> std::result::Result<(), String> {
-    let mut move_to_risk = |slices: &mut Blobs, id| {
-        let Some((blob, holders)) = slices.remove(&id) else { return };
-        let (_, known) = at_risk.entry(id).or_insert_with(|| (blob, Holders::default()));
-        known.files.extend(holders.files);
-        known.spans.extend(holders.spans);
-    };
-
-    let bucket = datastore::Region(region.number);
-    let list_bucket = async {
-        let mut objects = store.list(bucket, None);
-        while !slices.is_empty()
-            && let Some(object) = objects.try_next().await?
-        {
-            if let ListedObject::Blob { id, .. } = object {
-                move_to_risk(slices, id);
-            }
+) -> datastore::Result<()> {
+    let mut objects = store.list(bucket, None);
+    while !slices.is_empty()
+        && let Some(object) = objects.try_next().await?
+    {
+        if let ListedObject::Blob { id, .. } = object {
+            move_to_risk(id, slices, at_risk);
         }
-        // A bucket that was emptied lists without an error, but lacks its stamp.
-        if slices.is_empty() { Ok(()) } else { store.confirm(bucket).await }
-    };
-    if list_bucket.await.is_ok() {
-        return Ok(());
     }
+    // A bucket that was emptied lists without an error, but lacks its stamp.
+    if slices.is_empty() { Ok(()) } else { store.confirm(bucket).await }
+}
 
+/// Moves the slices whose objects are gone to `at_risk`. `None` if their sources cannot be listed in time.
+async fn move_gone_from_sources(
+    operator: &Operator<'_>,
+    is_patient: bool,
+    slices: &mut Blobs,
+    at_risk: &mut Blobs,
+) -> Option<()> {
+    let patience = if is_patient { Duration::MAX } else { SOURCES_TIMEOUT };
     let doubtful = Vec::from_iter(slices.values().map(|(blob, _)| blob));
-    let gone = timeout(patience, source::gone_from_sources(operator, &doubtful)).await;
-    let gone = gone.map_err(|_| "their sources take too long to list; `globalfs fsck --online` checks them")?;
-    for id in gone.map_err(|failure| format!("their sources cannot be listed: {}", failure.message()))? {
-        move_to_risk(slices, id);
+    let gone = timeout(patience, source::gone_from_sources(operator, &doubtful)).await.ok()?.ok()?;
+    for id in gone {
+        move_to_risk(id, slices, at_risk);
     }
-    Ok(())
+    Some(())
 }
 
 /// Removes the blobs that a bucket has after all: copies that were not reported yet, were put there by hand, or

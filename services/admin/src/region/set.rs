@@ -263,13 +263,18 @@ fn with_old_buckets(planned: &Cluster, client_options: &ClientOptions, region: &
     let client_options = ClientOptions { region: region.name.clone(), ..client_options.clone() };
     let store = connect::store_unchecked(planned, &client_options, None)?;
     let earlier = region.history.replaced.iter().filter_map(|old| located(base(planned), old.clone()).ok());
-    for (number, old) in (0..=u16::MAX).rev().zip(earlier.chain([region.bucket.clone()])) {
+    for (number, old) in old_bucket_numbers().zip(earlier.chain([region.bucket.clone()])) {
         // A bucket that is gone or mistyped matters only if a blob is missing, and that is reported.
         if let Ok(bucket) = Bucket::configure(&BucketConfig { create: false, ..old }) {
-            store.add(datastore::Region(number), bucket);
+            store.add(number, bucket);
         }
     }
     Ok(store)
+}
+
+/// The numbers under which [`with_old_buckets`] has a region's buckets, from its first one on.
+fn old_bucket_numbers() -> impl Iterator<Item = datastore::Region> {
+    (0..=u16::MAX).rev().map(datastore::Region)
 }
 
 /// Copies the blobs that no other region has into the new bucket, unless they are in `copied`. If some fail, outputs
@@ -281,7 +286,9 @@ async fn copy_sole_blobs(
     region: &Region,
     copied: &mut BTreeSet<BlobId>,
 ) -> Result<Option<String>> {
-    let mut risk = risk::assess_departure(operator, client_options, region).await?;
+    let earlier =
+        Vec::from_iter(old_bucket_numbers().take(region.history.replaced.len()).map(|number| (store, number)));
+    let mut risk = risk::assess_departure(operator, client_options, region, &earlier).await?;
     if let Some(silent) = risk.standings.iter().find(|one| risk::newest_primary(&one.outside, &one.inside).is_none()) {
         let problem = format!("no primary of group {} answers, so its latest files are unknown", silent.group.name);
         return Err(Failure::new(ErrorKind::Unavailable, problem));
