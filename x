@@ -60,7 +60,9 @@ usage() {
 ./x peers regressions --before BINARY
                      run those beside an earlier version, and mark what is slower (options: ./x peers regressions --help)
 ./x copies [OPTIONS] measure copies of file contents to a far mirror (options: ./x copies --help)
-./x package          build a Debian package in dist/; with micromamba also an archive and a wheel for glibc 2.28
+./x package [ARCH]   build a Debian package in dist/; with micromamba also an archive and a wheel for glibc 2.28, and on
+                     amd64 all three for arm64 too, in dist/arm64/; ARCH chooses one of the two
+./x arm64            as root on amd64: run the formats' tests, a cluster and the released volumes for arm64, emulated
 ./x setup [tests]    only install what building (or ./x ci) needs
 ./x run ARGS...      build, then run globalfs with ARGS; with --release before them, the release binary
 ./x cargo ARGS...    cargo with the settings of these commands, so that nothing is compiled twice
@@ -150,10 +152,10 @@ lifetime() {
 }
 
 build_packages() { # directory
-  local package
+  local package built=$CARGO_TARGET_DIR/${CARGO_BUILD_TARGET:-}/release
   packages dpkg-dev
   build_release
-  package=$(packaging/debian/build "$release_binary" "$1")
+  package=$(packaging/debian/build "$built/globalfs" "$1")
   echo "$package"
 
   command -v micromamba >/dev/null || { say "no archive and no wheel: their compiler needs micromamba"; return 0; }
@@ -162,7 +164,25 @@ build_packages() { # directory
     python3 -m venv "$tools/wheels"
     "$tools/wheels/bin/pip" install --quiet 'maturin>=1.9,<2' wheel
   fi
-  PATH=$tools/wheels/bin:$PATH packaging/portable/build "$package" "$CARGO_TARGET_DIR/release/libglobalfs_native.so" "$1"
+  PATH=$tools/wheels/bin:$PATH packaging/portable/build "$package" "$built/libglobalfs_native.so" "$1"
+}
+
+# The files for arm64 have a directory of their own, so that patterns such as dist/*.deb match one file.
+package() { # architecture
+  local own
+  setup_build
+  own=$(dpkg --print-architecture)
+  case ${1:-both} in
+    "$own") build_packages dist ;;
+    arm64) for_arm64 build_packages dist/arm64 ;;
+    both)
+      build_packages dist
+      [ "$own" = amd64 ] || return 0
+      command -v micromamba >/dev/null || { say "no packages for arm64: their compiler needs micromamba"; return 0; }
+      for_arm64 build_packages dist/arm64
+      ;;
+    *) say "./x package builds for $own and arm64, not for '$1'"; exit 2 ;;
+  esac
 }
 
 test_package() { # systemd or kubernetes, pytest's arguments
@@ -366,6 +386,7 @@ up() {
   run "${profile[@]}" up "${options[@]}"
 }
 
+. scripts/arm64.sh
 . scripts/test-tools.sh
 . scripts/tests.sh
 
@@ -384,7 +405,8 @@ case $command in
   clients | promises | enrolment) test_python_suite "$command" "$@" ;;
   peers) peers "$@" ;;
   copies) setup_build; packages python3 iproute2; build_release; exec python3 -B benches/peers/copies.py --globalfs "$release_binary" "$@" ;;
-  package) setup_build; build_packages dist ;;
+  package) package "$@" ;;
+  arm64) test_arm64 ;;
   systemd | kubernetes) test_package "$command" "$@" ;;
   soak) soak "$@" ;;
   lifetime) lifetime "$@" ;;
