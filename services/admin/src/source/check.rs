@@ -131,8 +131,12 @@ pub(crate) async fn gone_from_sources(operator: &Operator<'_>, slices: &[&BlobRe
         needed.entry(hash_of(&slice.object)).or_default().push(blob.id);
     }
 
+    let mut strike = |hash| {
+        needed.remove(&hash);
+        Ok(())
+    };
     for (name, folder) in &folders.0 {
-        list(operator, name, folder, |hash| Ok(drop(needed.remove(&hash)))).await?;
+        list(operator, name, folder, &mut strike).await?;
     }
     let mut gone = Vec::from_iter(needed.into_values().flatten());
     gone.sort();
