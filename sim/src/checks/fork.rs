@@ -9,8 +9,9 @@ use metadata::check::{ScanFact, Subject, Violation, check_group};
 use metadata::read::answer::read;
 use metadata::rows::store::stored_digest;
 use metadata::wire::op::FsOp;
-use metadata::wire::outcome::Done;
+use metadata::wire::outcome::{Done, Outcome};
 use metadata::wire::read::{ReadAnswer, ReadOp};
+use metadata::wire::types::NodeRef;
 use multicast::Stake;
 use multicast::ids::{Ballot, GroupId, LogIndex, ReplicaId};
 use multicast::levels::REPAIR_LEVEL;
@@ -100,19 +101,12 @@ pub fn check_tree(world: &World) -> Result<(), String> {
     let Some(outage) = world.options.faults.outage else { return check_repaired(world) };
 
     // A group's stake is what the loss of its part of a command costs. With the learners cut off, commands do not wait
-    // for mere agreement, so only parts that take over data must have survived.
+    // for mere agreement, so only the parts on which a departed inode depends must have survived.
     let kept = if outage.are_learners_cut { Stake::Takeover } else { Stake::Agreement };
     let succeeded = || world.ledger.executed.values().flatten().filter(|execution| execution.outcome.is_ok());
     let done = BTreeSet::from_iter(succeeded().map(|execution| (execution.command.id, execution.group)));
     for Execution { command, op, group, outcome, .. } in succeeded() {
-        let has_moved_only_names = match (&**op, outcome) {
-            (FsOp::Rename { source, target: expected, .. }, Ok(Done::Renamed { attr, target, .. })) => {
-                attr.home == source.home
-                    && target.as_ref().zip(*expected).is_none_or(|(now, before)| now.home == before.home)
-            }
-            _ => false,
-        };
-        if outage.are_learners_cut && has_moved_only_names {
+        if outage.are_learners_cut && !has_given_up_inode(op, outcome, *group) {
             continue;
         }
 
@@ -123,6 +117,20 @@ pub fn check_tree(world: &World) -> Result<(), String> {
     }
 
     check_repaired(world)
+}
+
+/// True if an inode may have left `group` when that executed the update.
+fn has_given_up_inode(op: &FsOp, outcome: &Outcome, group: GroupId) -> bool {
+    let has_left = |before: &NodeRef, now: GroupId| before.home == group && now != group;
+    match (op, outcome) {
+        (FsOp::MoveInode { node, to, .. }, _) => has_left(node, *to),
+        (FsOp::MoveInodes { inodes, to }, _) => inodes.iter().any(|inode| has_left(&inode.node, *to)),
+        (FsOp::Rename { source, target: expected, .. }, Ok(Done::Renamed { attr, target, .. })) => {
+            has_left(source, attr.home)
+                || target.as_ref().zip(*expected).is_some_and(|(now, before)| has_left(&before, now.home))
+        }
+        _ => false,
+    }
 }
 
 /// The repairs have made one tree. Inodes of a subvolume whose root is lost stay without names.

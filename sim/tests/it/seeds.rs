@@ -59,6 +59,14 @@ fn inode_outlives_the_loss_of_the_group_with_its_name() {
     assert_eq!(run(6_815_092_087_284_345, None, false).verdict, Verdict::Clean);
 }
 
+/// The old group of a moved inode is lost with its part of the move, so the inode has not left it.
+#[test]
+fn checker_accepts_a_half_done_move_whose_old_group_has_lost_it() {
+    for seed in [1_810_753_761_172_414, 1_810_753_761_174_604] {
+        assert_eq!(run(seed, None, false).verdict, Verdict::Clean, "{seed}");
+    }
+}
+
 /// A cluster that was founded by the first release is upgraded while it works and things go wrong: one group after the
 /// other may do more.
 #[test]
