@@ -146,8 +146,8 @@ async fn second_endpoint_on_same_address_fails_naming_it() {
     let config = EndpointConfig { bind: node.local_addr(), ..cluster.node_config("us-2") };
     let error = Endpoint::bind(config).unwrap_err().to_string();
     assert!(error.contains(&node.local_addr().to_string()), "{error}");
-    let client = EndpointConfig::node(LOCAL, cluster.identity(Role::Client, "laptop"));
-    assert!(Endpoint::bind(client).is_err(), "a client's certificate may not serve");
+    let joiner = EndpointConfig::node(LOCAL, cluster.identity(Role::Joiner, "laptop"));
+    assert!(Endpoint::bind(joiner).is_err(), "a token's certificate may not serve");
 }
 
 #[tokio::test]
