@@ -77,7 +77,8 @@ def mounted(system: GlobalFS, count: int, options: str) -> Iterator[list[Mount]]
         point.mkdir()
         arguments = ["mount", "--foreground", "--region", system.region, "-o", f"cache_dir={point}.cache,{options}"]
         log = folder / f"{number}.log"
-        keeper = start(log, system.binary, "--config", system.config, *arguments, point).pid
+        # The node and the S3 server would have machines of their own, and must not starve among hundreds of threads.
+        keeper = start(log, "nice", system.binary, "--config", system.config, *arguments, point).pid
         wait_for(f"the mount at {point}", partial(is_ready, log))
         mounts.append(Mount(point, keeper, int(run("pgrep", "--parent", keeper))))
 
@@ -111,7 +112,7 @@ def load(system: GlobalFS, size: int, mounts: list[Mount], reader: Reader, kille
     cpu_before = sum(map(cpu_seconds, pids))
     began = time.monotonic()
 
-    with ProcessPoolExecutor(len(mounts)) as pool:
+    with ProcessPoolExecutor(len(mounts), initializer=partial(os.nice, 10)) as pool:
         reads = [pool.submit(reader, size, mount.point / system.region) for mount in mounts]
         if killed:
             wait_for("a third of the file", lambda: system.totals()["bytes"] - fetched_before > size / 3)
