@@ -166,11 +166,16 @@ fn play(world: &mut World) -> Result<SearchStats, Failure> {
 /// Runs until all is quiet, or `is_futile`.
 fn settle(world: &mut World, is_futile: impl Fn(&World) -> bool) -> Result<(), Failure> {
     let mut limit = world.now + LIVENESS_MS * MS;
+    let mut were_clients_done = world.are_clients_done();
     while !world.is_quiet() && !is_futile(world) {
         if world.now >= limit {
             return Err(Failure::Liveness(world.describe()));
         }
         if world.are_clients_done() {
+            // On the slowest lines the clients' work takes nearly all of the time, and the groups settle only afterwards.
+            if !std::mem::replace(&mut were_clients_done, true) {
+                limit = limit.max(world.now + LIVENESS_MS * MS);
+            }
             world.expire_all();
             world.set_next_beats(Time(u64::MAX));
         }

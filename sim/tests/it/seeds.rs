@@ -67,6 +67,12 @@ fn checker_accepts_a_half_done_move_whose_old_group_has_lost_it() {
     }
 }
 
+/// With round trips of 380 ms, the last client finishes half a second before its time is over.
+#[test]
+fn groups_get_time_to_settle_after_slow_clients() {
+    assert_eq!(run(1_810_753_761_169_041, None, false).verdict, Verdict::Clean);
+}
+
 /// A cluster that was founded by the first release is upgraded while it works and things go wrong: one group after the
 /// other may do more.
 #[test]
