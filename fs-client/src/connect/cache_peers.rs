@@ -8,7 +8,8 @@
 //! A peer is somebody's machine, which may be busy or gone. One that is slow is bypassed, like one that is down.
 
 use std::cmp::Reverse;
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use datastore::{BlobId, Trial, progress};
@@ -29,6 +30,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 const SLOW_FACTOR: u32 = 4;
 /// No request is compared with a fetch from the bucket sooner than this.
 const TRIAL_DELAY_MIN: Duration = Duration::from_secs(5);
+/// If more peers than this are late at once, the cause is in this machine or in all, and no trial is made.
+const LATE_PEERS_MAX: usize = 2;
 /// The weight of the earlier requests in the usual time, against one for the latest.
 const SMOOTHING: u32 = 3;
 
@@ -84,10 +87,10 @@ impl Peers {
     /// The reply of the best peer that answers in time, or `None` if this mount is to fetch the blob itself.
     pub(super) async fn ask(&self, blob: BlobId, request: &Request, trial: &Trial<'_>) -> Option<Reply> {
         let candidates = self.list.read().above(blob);
-        for member in candidates.iter().take(ATTEMPTS_MAX) {
+        for (id, member) in candidates.iter().take(ATTEMPTS_MAX) {
             let began = Instant::now();
             let asking = progress::timeout(STALL_TIMEOUT, member.ask(request.clone()));
-            match self.pace.unless_slow(asking, trial).await {
+            match self.pace.unless_slow(*id, asking, trial).await {
                 Some(Ok(Ok(reply))) => {
                     self.pace.note_answer(began.elapsed());
                     return Some(reply);
@@ -101,8 +104,8 @@ impl Peers {
 }
 
 impl List {
-    /// The available peers that rank above this mount for a blob, the best first.
-    fn above(&self, blob: BlobId) -> Vec<Arc<Member>> {
+    /// The available peers that rank above this mount for a blob, with their ids, the best first.
+    fn above(&self, blob: BlobId) -> Vec<(u64, Arc<Member>)> {
         if self.others.is_empty() {
             return Vec::new();
         }
@@ -114,7 +117,7 @@ impl List {
         let mut ranked = Vec::from_iter(self.others.iter().map(|(peer, member)| (rank(peer.offer.id), member)));
         ranked.retain(|(rank, member)| Some(*rank) > own_rank && member.check_available().is_ok());
         ranked.sort_by_key(|(rank, _)| Reverse(*rank));
-        ranked.into_iter().map(|(_, member)| member.clone()).collect()
+        ranked.into_iter().map(|((_, id), member)| (id, member.clone())).collect()
     }
 }
 
@@ -127,6 +130,8 @@ impl List {
 struct Pace {
     /// The moving average of the times of answered requests.
     usual: Mutex<Option<Duration>>,
+    /// The peer's id for each running request that has taken half of `TRIAL_DELAY_MIN`.
+    late: Mutex<Vec<Weak<u64>>>,
     /// Held during a trial and the pause after it, so that trials take a fraction of one connection's bandwidth.
     trial_turn: tokio::sync::Mutex<()>,
 }
@@ -138,24 +143,28 @@ impl Pace {
     }
 
     /// Awaits a request; `None` once a trial has shown that the peer is far slower than the bucket.
-    async fn unless_slow<T>(&self, request: impl Future<Output = T>, trial: &Trial<'_>) -> Option<T> {
+    async fn unless_slow<T>(&self, peer: u64, request: impl Future<Output = T>, trial: &Trial<'_>) -> Option<T> {
         tokio::select! {
             biased;
             answer = request => Some(answer),
-            () = self.await_faster_trial(Instant::now(), trial) => None,
+            () = self.await_faster_trial(peer, trial) => None,
         }
     }
 
-    async fn await_faster_trial(&self, began: Instant, trial: &Trial<'_>) {
+    async fn await_faster_trial(&self, peer: u64, trial: &Trial<'_>) {
+        let began = Instant::now();
+        sleep(TRIAL_DELAY_MIN / 2).await;
+        let peer = Arc::new(peer);
+        self.late.lock().push(Arc::downgrade(&peer));
+
         loop {
-            // The usual time may grow meanwhile.
-            while began.elapsed() < self.trial_delay() {
+            while !self.is_trial_due(began.elapsed()) {
                 sleep(progress::INTERVAL).await;
             }
 
             let _turn = self.trial_turn.lock().await;
             let waited = began.elapsed();
-            if waited >= self.trial_delay() {
+            if self.is_trial_due(waited) {
                 if timeout(waited / SLOW_FACTOR, trial()).await == Ok(true) {
                     return;
                 }
@@ -164,8 +173,14 @@ impl Pace {
         }
     }
 
-    fn trial_delay(&self) -> Duration {
-        self.usual.lock().map_or(TRIAL_DELAY_MIN, |usual| TRIAL_DELAY_MIN.max(usual * SLOW_FACTOR))
+    /// True if a request that has waited this long stands out among the others.
+    fn is_trial_due(&self, waited: Duration) -> bool {
+        let mut late = self.late.lock();
+        late.retain(|request| request.strong_count() > 0);
+        let late_peers = BTreeSet::from_iter(late.iter().filter_map(Weak::upgrade));
+
+        let usual = self.usual.lock().unwrap_or_default();
+        late_peers.len() <= LATE_PEERS_MAX && waited >= TRIAL_DELAY_MIN.max(usual * SLOW_FACTOR)
     }
 }
 
@@ -228,13 +243,14 @@ mod tests {
     }
 
     /// Whether a request of `seconds` is awaited to its end while the bucket takes `bucket_seconds`, and the trials.
+    /// Requests of different lengths go to different peers.
     async fn race(pace: &Pace, seconds: u64, bucket_seconds: u64) -> (bool, u32) {
         let trials = AtomicU32::new(0);
         let trial = || {
             trials.fetch_add(1, Ordering::Relaxed);
             sleep(Duration::from_secs(bucket_seconds)).map(|()| true).boxed()
         };
-        let answer = pace.unless_slow(sleep(Duration::from_secs(seconds)), &trial).await;
+        let answer = pace.unless_slow(seconds, sleep(Duration::from_secs(seconds)), &trial).await;
         (answer.is_some(), trials.load(Ordering::Relaxed))
     }
 
@@ -243,6 +259,13 @@ mod tests {
         assert_eq!(race(&Pace::default(), 4, 0).await, (true, 0));
         assert_eq!(race(&Pace::default(), 100, 1).await, (false, 1));
         assert_eq!(race(&Pace::default(), 100, 100).await, (true, 4));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nothing_is_tried_while_many_peers_are_late() {
+        let pace = Pace::default();
+        let (first, ..) = tokio::join!(race(&pace, 20, 0), race(&pace, 21, 0), race(&pace, 22, 0));
+        assert_eq!(first, (true, 0));
     }
 
     #[tokio::test(start_paused = true)]
