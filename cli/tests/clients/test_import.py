@@ -525,6 +525,22 @@ def test_slice_that_was_copied_before_a_move_follows_its_region_to_a_new_bucket(
 
 
 @pytest.mark.long
+def test_change_of_a_bucket_that_is_away_does_not_give_up_the_moved_slice_of_another_region(tmp_path):
+    with Front(Google()) as front, running(tmp_path) as cluster:
+        move_file_with_one_copy(Lake(cluster, front), "ap")
+        (tmp_path / "new").mkdir()
+
+        # The bucket is a mount point, so it is hidden under an empty one.
+        subprocess.run(["mount", "-t", "tmpfs", "empty", tmp_path / "buckets/ap"], check=True)
+        try:
+            refusal = cluster.command("region", "set", "ap", "--bucket", tmp_path / "new", code=9)
+        finally:
+            subprocess.run(["umount", "--lazy", tmp_path / "buckets/ap"], check=True)
+        assert "/us/file" in refusal.stdout
+        assert "the last copies of imported files whose objects are gone" in refusal.stderr
+
+
+@pytest.mark.long
 def test_failover_names_a_moved_file_whose_only_copy_was_in_the_lost_bucket(tmp_path):
     with Front(Google()) as front, ExitStack() as stack:
         cluster = Cluster(tmp_path)

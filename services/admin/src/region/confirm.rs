@@ -86,7 +86,7 @@ impl Reliances {
 }
 
 /// The blobs of a shard, with their lengths.
-async fn list(store: &BlobStore, region: u16, shard: u8) -> datastore::Result<BTreeSet<(BlobId, u64)>> {
+pub(super) async fn list(store: &BlobStore, region: u16, shard: u8) -> datastore::Result<BTreeSet<(BlobId, u64)>> {
     let blob = async |object| match object {
         ListedObject::Blob { id, len_bytes, .. } => Ok(Some((id, len_bytes))),
         ListedObject::Foreign { .. } => Ok(None),

@@ -10,6 +10,7 @@ pub mod risk;
 mod saving;
 pub mod set;
 mod silent;
+mod slices;
 pub mod suspension;
 
 use std::path::Path;

@@ -91,6 +91,7 @@ pub async fn run<'a>(
                 let problem = format!("{count} files may need region {name}, but {problem}; nothing was removed");
                 return Err(Failure::new(ErrorKind::Conflict, problem));
             }
+            risk.problems.iter().for_each(|problem| operator.progress.warn(problem));
         }
         let remedy = match host.lost {
             Some(_) => "copy their blobs from a backup into another region's bucket, or delete them",

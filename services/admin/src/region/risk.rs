@@ -8,7 +8,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::time::Duration;
 
 use cluster::config::topology::KnownLog;
 use cluster::config::{Group, Node, Region};
@@ -33,14 +32,12 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::confirm::{Doubts, Reliance, Reliances};
+use super::slices::{Assessed, Unrecorded};
 use crate::group::recover::log_end;
 use crate::operator::Operator;
-use crate::source;
 
 /// A replica that has not heard from its primary for this many seconds is cut off.
 const SILENCE_MIN_S: u64 = 2;
-/// How long the assessment of a loss lists the sources of imported files.
-const SOURCES_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A group's replicas on both sides of a region's border, of those that answer.
 pub struct Standing<'a> {
@@ -238,8 +235,7 @@ async fn assess_with<'a>(
     let (endpoint, _) = connect::endpoint(cluster, client_options)?;
     let (mut names, counter) = (CrossCheck::<Spill>::default(), operator.progress.count("rows"));
     let mut blobs = Blobs::new();
-    // The imported slices without a recorded copy. Any bucket may have one from before a file's move between groups.
-    let mut slices = BTreeMap::new();
+    let mut slices = Unrecorded::default();
     let (mut inodes, mut policies) = (BTreeSet::new(), BTreeSet::new());
     // The files that depend on copies which are recorded elsewhere. Those copies are looked for after the survey.
     let mut reliances = Reliances::default();
@@ -256,8 +252,7 @@ async fn assess_with<'a>(
                 Ok(())
             }
             ScanFact::Held { ino, blob, places } if places.is_only_in_source(&blob) => {
-                mark_at_risk(&mut slices, Reliance { blob, file: ino, span: past.take(), regions: Vec::new() });
-                Ok(())
+                slices.add(&Reliance { blob, file: ino, span: past.take(), regions: Vec::new() })
             }
             ScanFact::Held { ino, blob, places } => {
                 let regions = Vec::from_iter(places.stored.iter().copied().filter(|region| !gone.contains(region)));
@@ -293,28 +288,12 @@ async fn assess_with<'a>(
     problems.extend(unlisted.map(|(other, error)| {
         format!("the copies in the bucket of {} cannot be confirmed: {error}", region_name(cluster, *other))
     }));
-    let is_listed = move_listed(&store, datastore::Region(region.number), &mut slices, &mut blobs).await.is_ok();
-    for (store, bucket) in earlier_buckets {
-        let _may_be_deleted = move_listed(store, *bucket, &mut slices, &mut blobs).await;
-    }
-    if !slices.is_empty() && (!is_listed || !earlier_buckets.is_empty()) {
-        // A bucket that is gone may have had any slice, but probably only those that its region was to adopt.
-        slices.retain(|id, _| is_concerned(id.origin) || cluster.is_removed(id.origin));
-        // A failover must not wait for the sources before it has brought the groups back.
-        let may_ask_sources = departs || region.lost.is_some();
-        if may_ask_sources
-            && move_gone_from_sources(operator, departs, &mut slices, &mut blobs).await.is_none()
-            && departs
-            && region.lost.is_none()
-        {
-            blobs.append(&mut slices);
-        }
-        problems.push(format!(
-            "the bucket of {} may have held the last copies of imported files whose objects are gone: `globalfs fsck \
-             --online` names those",
-            region.name
-        ));
-    }
+
+    let buckets = [&[(&store, datastore::Region(region.number))], earlier_buckets].concat();
+    let Assessed { at_risk, problem } = slices.assess(operator, region, &buckets, departs).await?;
+    at_risk.into_iter().for_each(|slice| mark_at_risk(&mut blobs, slice));
+    problems.extend(problem);
+
     // No scrub would look after a blob that stays in a shared bucket under the name of a region that has left.
     gone.extend(cluster.sharing_bucket(region).into_iter().filter(|_| departs));
     for other in cluster.regions.iter().filter(|other| !gone.contains(&other.number)) {
@@ -378,49 +357,6 @@ pub(super) fn newest_primary<'s, N>(
 ) -> Option<&'s (N, GroupStatus)> {
     let primaries = outside.iter().chain(inside).filter(|(_, replica)| replica.role == ReplicaRole::Primary);
     primaries.max_by_key(|(_, replica)| replica.ballot_round)
-}
-
-fn move_to_risk(id: BlobId, slices: &mut Blobs, at_risk: &mut Blobs) {
-    let Some((blob, holders)) = slices.remove(&id) else { return };
-    let (_, known) = at_risk.entry(id).or_insert_with(|| (blob, Holders::default()));
-    known.files.extend(holders.files);
-    known.spans.extend(holders.spans);
-}
-
-/// Moves the slices that a bucket has to `at_risk`, because their objects may have been deleted since they were copied.
-/// Fails if the bucket is gone.
-async fn move_listed(
-    store: &BlobStore,
-    bucket: datastore::Region,
-    slices: &mut Blobs,
-    at_risk: &mut Blobs,
-) -> datastore::Result<()> {
-    let mut objects = store.list(bucket, None);
-    while !slices.is_empty()
-        && let Some(object) = objects.try_next().await?
-    {
-        if let ListedObject::Blob { id, .. } = object {
-            move_to_risk(id, slices, at_risk);
-        }
-    }
-    // A bucket that was emptied lists without an error, but lacks its stamp.
-    if slices.is_empty() { Ok(()) } else { store.confirm(bucket).await }
-}
-
-/// Moves the slices whose objects are gone to `at_risk`. `None` if their sources cannot be listed in time.
-async fn move_gone_from_sources(
-    operator: &Operator<'_>,
-    is_patient: bool,
-    slices: &mut Blobs,
-    at_risk: &mut Blobs,
-) -> Option<()> {
-    let patience = if is_patient { Duration::MAX } else { SOURCES_TIMEOUT };
-    let doubtful = Vec::from_iter(slices.values().map(|(blob, _)| blob));
-    let gone = timeout(patience, source::gone_from_sources(operator, &doubtful)).await.ok()?.ok()?;
-    for id in gone {
-        move_to_risk(id, slices, at_risk);
-    }
-    Some(())
 }
 
 /// Removes the blobs that a bucket has after all: copies that were not reported yet, were put there by hand, or

@@ -293,6 +293,10 @@ async fn copy_sole_blobs(
         let problem = format!("no primary of group {} answers, so its latest files are unknown", silent.group.name);
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     }
+    for problem in &risk.problems {
+        operator.progress.warn(problem);
+    }
+
     risk.blobs.retain(|blob| !copied.contains(&blob.id));
     let (done, failure) = rescue(store, &risk.blobs, region, operator.progress).await;
     copied.extend(done);

@@ -1,29 +1,24 @@
 //! Finds the slices that are lost, because their objects have changed or are gone and no bucket has a copy.
 //!
 //! The groups are surveyed first and the sources are listed later, while imports and adoptions go on. So a difference is
-//! only a suspicion, and its group is asked again before it is reported. Both sides may be too large for memory, so they
-//! are spread over the parts of temporary files by the hashes of their objects, and compared one part at a time.
+//! only a suspicion, and its group is asked again before it is reported.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::BTreeMap;
 
 use cluster::config::Group;
-use cluster::error::{ErrorKind, OrKind, Result};
-use cluster::text::plain;
-use datastore::{BlobStore, Region, SourceListing};
+use cluster::error::Result;
+use datastore::{BlobStore, Region};
 use fs_client::GroupId;
 use fs_client::connect::{self, ClientOptions, client_failure};
-use futures::TryStreamExt;
 use futures::future::join_all;
 use health::sources::Dependence;
-use maintenance::spill::Spill;
 use metadata::wire::copies::{Places, TASKS_MAX};
 use metadata::wire::types::{BlobId, BlobRef, SourceObject};
-use xxhash_rust::xxh3::xxh3_128;
 
+use super::needed::Needed;
 use super::walk::Walk;
 use crate::operator::Operator;
 
-const PARTS: usize = 64;
 /// Lost slices that are kept by name.
 const NAMED_MAX: usize = 1000;
 
@@ -46,44 +41,6 @@ pub struct LostSlice {
     pub object: SourceObject,
 }
 
-/// The slices that only their sources have.
-#[derive(Default)]
-struct Needed {
-    /// Each with its group.
-    slices: Spill,
-    folders: Folders,
-}
-
-/// For each source, the deepest folder that has all needed objects, with a slash at its end unless it is the top.
-#[derive(Default)]
-struct Folders(BTreeMap<String, String>);
-
-impl Folders {
-    fn include(&mut self, object: &SourceObject) {
-        let folder = self.0.entry(object.source.clone()).or_insert_with(|| object.key.clone());
-        while !(folder.is_empty() || folder.ends_with('/') && object.key.starts_with(folder.as_str())) {
-            folder.pop();
-        }
-    }
-}
-
-impl Needed {
-    fn add(&mut self, group: GroupId, blob: &BlobRef) -> std::result::Result<(), metadata::Error> {
-        let Some(object) = blob.slice().map(|slice| &slice.object) else { return Ok(()) };
-        self.folders.include(object);
-        self.slices.push(part_of(hash_of(object)), &(group, blob))
-    }
-}
-
-fn hash_of(SourceObject { source, key, etag, size }: &SourceObject) -> u128 {
-    // Neither a source's name nor an ETag has a space.
-    xxh3_128(format!("{source} {etag} {size} {key}").as_bytes())
-}
-
-fn part_of(hash: u128) -> usize {
-    (hash % PARTS as u128) as usize
-}
-
 /// Compares the unadopted slices with their sources: all, or those that `origin` is to adopt. Sends no request in a
 /// cluster that has never had a source.
 pub async fn check(operator: &Operator<'_>, client_options: &ClientOptions, origin: Option<u16>) -> Result<Checked> {
@@ -93,27 +50,15 @@ pub async fn check(operator: &Operator<'_>, client_options: &ClientOptions, orig
     }
     let needed = survey_groups(operator, client_options, origin, &mut checked.unchecked).await?;
 
-    let mut listed = Spill::default();
-    let mut listed_sources = BTreeSet::new();
-    for (name, folder) in &needed.folders.0 {
-        match list(operator, name, folder, |hash| Ok(listed.push(part_of(hash), &hash)?)).await {
-            Ok(()) => _ = listed_sources.insert(name),
-            Err(failure) => checked.unchecked.push(format!("source {}: {}", plain(name), failure.message())),
-        }
-    }
+    let listed = needed.list(operator).await;
+    checked.unchecked.extend(listed.failures());
 
     let store = connect::store_unchecked(operator.cluster, client_options, None)?;
-    for part in 0..PARTS {
-        let present: HashSet<u128> = listed.records(part)?.into_iter().collect();
-        let is_missing = |object| !present.contains(&hash_of(object));
-        let slices: Vec<(GroupId, BlobRef)> = needed.slices.records(part)?;
-
+    for part in needed.compare(&listed) {
+        let gone = part?.gone;
         let mut suspects: BTreeMap<GroupId, BTreeMap<BlobId, &BlobRef>> = BTreeMap::new();
-        for (group, blob) in &slices {
-            let Some(object) = blob.slice().map(|slice| &slice.object) else { continue };
-            if listed_sources.contains(&object.source) && is_missing(object) {
-                suspects.entry(*group).or_default().insert(blob.id, blob);
-            }
+        for (blob, group) in &gone {
+            suspects.entry(*group).or_default().insert(blob.id, blob);
         }
         for (group, slices) in suspects {
             confirm(operator, &store, group, &slices, &mut checked).await?;
@@ -122,34 +67,13 @@ pub async fn check(operator: &Operator<'_>, client_options: &ClientOptions, orig
     Ok(checked)
 }
 
-/// Those of `slices` whose objects their sources no longer have in that version. Fails if a source cannot be listed.
-pub(crate) async fn gone_from_sources(operator: &Operator<'_>, slices: &[&BlobRef]) -> Result<Vec<BlobId>> {
-    let mut folders = Folders::default();
-    let mut needed: HashMap<u128, Vec<BlobId>> = HashMap::new();
-    for (blob, slice) in slices.iter().filter_map(|blob| Some((blob, blob.slice()?))) {
-        folders.include(&slice.object);
-        needed.entry(hash_of(&slice.object)).or_default().push(blob.id);
-    }
-
-    let mut strike = |hash| {
-        needed.remove(&hash);
-        Ok(())
-    };
-    for (name, folder) in &folders.0 {
-        list(operator, name, folder, &mut strike).await?;
-    }
-    let mut gone = Vec::from_iter(needed.into_values().flatten());
-    gone.sort();
-    Ok(gone)
-}
-
 /// Reads the groups that need a source. Adds to `unchecked` those that cannot be read.
 async fn survey_groups(
     operator: &Operator<'_>,
     client_options: &ClientOptions,
     origin: Option<u16>,
     unchecked: &mut Vec<String>,
-) -> Result<Needed> {
+) -> Result<Needed<GroupId>> {
     let Operator { cluster, client, .. } = *operator;
     let dependence = Dependence::ask(client, cluster, operator.timeout, false).await;
     unchecked.extend(dependence.silent_groups.iter().map(|group| format!("the imported files of group {group}")));
@@ -158,11 +82,11 @@ async fn survey_groups(
     };
 
     let walk = Walk::begin(operator, client_options).await?;
-    let mut needed = Needed::default();
+    let mut needed = Needed::new();
     for group in cluster.groups.iter().filter(needs_source) {
         let see = |blob: BlobRef, places: Places| {
             let is_asked_for = origin.is_none_or(|origin| origin == blob.id.origin);
-            if is_asked_for && places.is_only_in_source(&blob) { needed.add(group.id, &blob) } else { Ok(()) }
+            if is_asked_for && places.is_only_in_source(&blob) { needed.add(&blob, &group.id) } else { Ok(()) }
         };
         if let Err(failure) = walk.blobs_of(group, see).await {
             unchecked.push(format!("the imported files of group {}: {}", group.name, failure.message()));
@@ -170,22 +94,6 @@ async fn survey_groups(
     }
     walk.end().await;
     Ok(needed)
-}
-
-/// Passes the hash of each object below a source's folder to `see`.
-async fn list(operator: &Operator<'_>, name: &str, folder: &str, mut see: impl FnMut(u128) -> Result) -> Result {
-    let listing = SourceListing::open(&super::find(operator.cluster, name)?.bucket).or_kind(ErrorKind::Config)?;
-    let counter = operator.progress.count("objects");
-    counter.set_subject(format!("source {name}"));
-
-    let mut objects = listing.objects(folder.trim_end_matches('/')).or_kind(ErrorKind::Config)?;
-    while let Some(object) = objects.try_next().await.or_kind(ErrorKind::Unavailable)? {
-        let etag = object.etag.unwrap_or_default();
-        let hash = hash_of(&SourceObject { source: name.to_owned(), key: object.key, etag, size: object.size });
-        see(hash)?;
-        counter.advance(1);
-    }
-    Ok(())
 }
 
 /// Counts the suspects that their group still refers to, and still has in no bucket.

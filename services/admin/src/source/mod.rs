@@ -5,6 +5,7 @@
 
 mod adopt;
 mod check;
+mod needed;
 mod verify;
 mod walk;
 
@@ -28,8 +29,8 @@ use self::verify::Inventory;
 use crate::operator::{Operator, STATUS_TIMEOUT};
 
 pub use adopt::{Adopted, adopt};
-pub(crate) use check::gone_from_sources;
 pub use check::{Checked, LostSlice, check};
+pub(crate) use needed::Needed;
 
 /// The source with this name, even if it was removed.
 pub fn find<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a SourceEntry> {
