@@ -5,6 +5,7 @@ import io
 import json
 import os
 import shutil
+import socket
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +15,7 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 from clouds import BUCKET, KEY, SECRET, Front, Google, error, three_clouds
-from machines import BINARY, MIB, NODE, REGIONS, Cluster, eventually, fails, running
+from machines import BINARY, MIB, NODE, REGIONS, Cluster, eventually, fails, free_port, running
 
 
 class Lake:
@@ -257,6 +258,28 @@ def test_second_of_two_first_imports_does_not_take_the_name_over(cluster, lake, 
         lake.run_import()
     with cluster.mounting("cache_size=0") as mount:
         assert contents(mount / lake.target[1:]) == files
+
+
+def test_second_of_two_first_imports_does_not_replace_the_keys_that_setup_distributes(tmp_path, servers, request):
+    cluster = Cluster(tmp_path)
+    request.addfinalizer(cluster.stop)
+    address = f"127.0.0.1:{free_port(socket.SOCK_DGRAM)}"
+    setup = ["setup", "--region", "eu", "--bucket", tmp_path / "bucket", "--dir", cluster.operator, "--foreground"]
+    with (tmp_path / "log").open("w") as log:
+        cluster.processes.append(subprocess.Popen([BINARY, *setup, "--address", address], stdout=log, stderr=log))
+    eventually("the setup", lambda: "\nready" in (tmp_path / "log").read_text())
+
+    first, late = (Lake(cluster, servers.enter_context(Front(Google()))) for _ in range(2))
+    late.name = first.name
+    late.keys.write_text(f"aws_access_key_id = late-key\naws_secret_access_key = {SECRET}\n")
+    late.put({"other": b"other"})
+    first.put({"file": b"file"})
+    with late.held_import(listing=1, code=9):
+        first.run_import()
+
+    first.put({"new": b"new"})
+    cluster.command("import", f"s3://{BUCKET}/set", first.target, "--name", first.name)
+    assert all(f"Credential={KEY}/" in one.headers["authorization"] for one in first.front.requests)
 
 
 def test_failed_listing_deletes_nothing(lake):
