@@ -160,6 +160,15 @@ def test_names_appear_without_a_get_and_read_in_every_region(cluster, lake):
     assert lake.run_import()["unchanged"] == len(files)
 
 
+def test_new_directory_is_placed_by_the_rule_above_it(cluster, lake):
+    cluster.mounted("/work").mkdir()
+    cluster.command("place", "auto", "/work")
+    lake.target = "/work/unit/images"
+    lake.put({"file": b"file"})
+    lake.run_import()
+    assert cluster.json("info", f"{lake.target}/file")["group"] == "eu"
+
+
 def test_scattered_read_fetches_only_its_blocks(lake):
     content = lake.put({"large": os.urandom(40 * MIB)})["large"]
     lake.run_import()

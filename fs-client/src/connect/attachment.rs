@@ -33,6 +33,20 @@ pub struct Attachment {
     first_rank: Option<(u64, u64)>,
 }
 
+/// Passes the topology's rules to a client of `region`: the lost regions for which writers no longer wait, the groups of
+/// trees with `--survive`, and the rules of `place auto`, which choose a group for each new directory at some depth. A
+/// tenant may not name a group, so its directories inherit their placement instead.
+pub fn learn_rules(client: &Client, cluster: &Cluster, region: &str) {
+    client.fs().writes().set_suspensions(cluster.suspensions());
+
+    let surviving = cluster.groups.iter().filter(|group| !group.survives.is_empty());
+    client.fs().names().set_surviving_groups(surviving.map(|group| group.id).collect());
+
+    let rules = cluster.rules.iter().filter(|_| cluster.tenant.is_none());
+    let own = |rule: &Rule| UnitRule { depth: rule.depth, group: rule.groups.get(region).copied() };
+    client.fs().names().set_unit_rules(rules.map(|rule| (rule.directory.ino, own(rule))).collect());
+}
+
 impl Attachment {
     /// Checks the region's bucket. Waits for no node, except that a tenant waits to be admitted. Also returns warnings
     /// for the user.
@@ -53,7 +67,7 @@ impl Attachment {
         let first_rank = (!cluster.is_topology_unknown).then_some((cluster.epoch, cluster.topology_version));
         let present = watch::Sender::new(cluster.clone());
         let attachment = Attachment { client, endpoint, store, ring, region, present, first_rank };
-        attachment.learn_rules(cluster);
+        learn_rules(&attachment.client, cluster, &attachment.region);
         Ok((attachment, warnings))
     }
 
@@ -65,18 +79,6 @@ impl Attachment {
     /// Follows the descriptions of the cluster that this client adopts.
     pub fn watch_cluster(&self) -> watch::Receiver<Cluster> {
         self.present.subscribe()
-    }
-
-    /// Passes the topology's rules to the file system: the lost regions for which writers no longer wait, the groups of
-    /// trees with `--survive`, and the rules of `place auto`, which choose a group for each new directory at some
-    /// depth. A tenant may not name a group, so its directories inherit their placement instead.
-    fn learn_rules(&self, cluster: &Cluster) {
-        self.client.fs().writes().set_suspensions(cluster.suspensions());
-        let surviving = cluster.groups.iter().filter(|group| !group.survives.is_empty());
-        self.client.fs().names().set_surviving_groups(surviving.map(|group| group.id).collect());
-        let rules = cluster.rules.iter().filter(|_| cluster.tenant.is_none());
-        let own = |rule: &Rule| UnitRule { depth: rule.depth, group: rule.groups.get(&self.region).copied() };
-        self.client.fs().names().set_unit_rules(rules.map(|rule| (rule.directory.ino, own(rule))).collect());
     }
 
     /// True if `cluster` is older than the topology at the start. That topology was the newest of all nodes, whereas
@@ -94,7 +96,7 @@ impl Attachment {
             super::learn_regions(cluster, &self.store);
         }
         self.ring.follow(cluster, &self.region);
-        self.learn_rules(cluster);
+        learn_rules(&self.client, cluster, &self.region);
         self.present.send_replace(cluster.clone());
     }
 

@@ -7,6 +7,7 @@ use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::text::plain;
 use datastore::{BucketConfig, ListedSourceObject, SourceListing};
+use fs_client::connect::attachment::learn_rules;
 use fs_client::connect::members::Members;
 use fs_client::connect::path_failure;
 use fs_client::{Attr, Errno, Error, FileKind};
@@ -103,6 +104,8 @@ pub async fn prepare(operator: &Operator<'_>, plan: &Plan, own_region: &str) -> 
         refuse_deletion_after_adoption(operator.cluster, &name)?;
     }
 
+    // The import's directories are placed as those of a mount would be.
+    learn_rules(operator.client, operator.cluster, own_region);
     let (nearest_directory, missing_names) = find_target(operator, &plan.target).await?;
     let origin = choose_origin(operator, &nearest_directory, own_region).await?;
     let listing = SourceListing::open(&bucket).or_kind(ErrorKind::Config)?;
