@@ -98,7 +98,8 @@ fn show(report: &Report, as_json: bool) {
         say!("group {group}: {rows} rows of {node} at index {index}");
     }
     for bucket in &report.buckets {
-        say!("bucket of {}: {}, {}", bucket.region, counted(bucket.blobs, "blob"), ByteSize(bucket.bytes));
+        let blobs = counted(bucket.blobs, "blob");
+        say!("bucket of {}: {blobs}, {}, without copies from other regions", bucket.region, ByteSize(bucket.bytes));
     }
     for note in &report.notes {
         say!("{note}");

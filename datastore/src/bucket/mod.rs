@@ -530,7 +530,7 @@ impl Bucket {
     pub(crate) async fn confirm(&self) -> Result<(), Failure> {
         self.verify().await?;
         let reason = "the bucket has no readable owner stamp, so it may not belong to the region: check its `url` and \
-            credentials, and mount the region once";
+            credentials; an empty bucket gets its stamp from the region's first mount";
         if self.is_confirmed() { Ok(()) } else { Err(Failure::new(FailureKind::Foreign, reason)) }
     }
 

@@ -79,12 +79,6 @@ pub async fn run(
     } else {
         risk::show(&after, &region);
         tree.lines().for_each(|line| say!("{line}"));
-        tell!(
-            "the cluster continues without {}, and has rescued {}; the list is in {}",
-            region.name,
-            counted(rescued, "blob"),
-            list.display()
-        );
         // A surviving replica lacks log entries of the lost region, or may lack some because that does not answer.
         if plan.forced().any(|one| one.behind() != Some(0)) {
             tell!(
@@ -99,16 +93,22 @@ pub async fn run(
             };
             tell!("these groups have one voter now: {}; {remedy}", names.join(", "));
             tell!(
-                "mounts of older releases that have seen lost updates may hang, show files that are gone, or \
-                 report success for the fsync of a lost write: remount them"
+                "if any mounts are of older releases, remount them: they may hang, show files that are gone, or \
+                 report success for the fsync of a lost write"
             );
         }
         for why in unfenced {
             tell!(
-                "globalfs: if the nodes of {} still run, they may delete blobs from a bucket that could not be closed to them: {why}",
+                "globalfs: make sure that the nodes of {} are stopped, or they may delete blobs from a bucket that could not be closed to them: {why}",
                 region.name
             );
         }
+        tell!(
+            "the cluster continues without {}, and has rescued {}; the list is in {}",
+            region.name,
+            counted(rescued, "blob"),
+            list.display()
+        );
     }
     Ok(if after.is_any() || tree.needs_attention() { Exit::Partly } else { Exit::Done })
 }

@@ -43,7 +43,7 @@ pub struct BucketSummary {
     pub number: u16,
     /// The region's name.
     pub region: String,
-    /// Number of blobs.
+    /// The number of blobs that were written in the region; copies from other regions do not count.
     pub blobs: u64,
     /// Total size of the blobs.
     pub bytes: u64,

@@ -216,8 +216,8 @@ impl Losses<'_> {
         let (seen, unseen): (Vec<_>, Vec<_>) = at_risk.partition(|(id, _)| self.samples.contains_key(id));
         let (groups, vital): (BTreeSet<GroupId>, BTreeSet<u16>) = seen.into_iter().unzip();
         let silent = self.name(&BTreeSet::from_iter(unseen.iter().map(|(id, _)| *id)));
-        let caveat =
-            (!unseen.is_empty()).then(|| format!("the losses in {silent} are unknown while their nodes are silent"));
+        let caveat = (!unseen.is_empty())
+            .then(|| format!("the losses in {silent} are unknown: no replica has answered in time"));
         if let Some(caveat) = caveat.clone().filter(|_| groups.is_empty()) {
             return Point::warning(TOPIC, caveat, Remedy::default());
         }
