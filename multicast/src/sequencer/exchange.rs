@@ -9,8 +9,16 @@
 //! fact asks for it, with back-off, and gets all of the other group's facts about the command. So no acknowledgements
 //! are needed, lost messages only cost time, and a new primary needs nothing but its log.
 //!
-//! The exception is a *forced* group, which an operator has continued without its quorum. It may have *lost* committed
-//! facts; `forced.rs` explains how the others get past that.
+//! A command is `Preparing` until all timestamps are known, `Ordered` until this group logs its `Commit`, and
+//! `Committing` until it has all contributions. A *refusal* is one group's reason never to prepare a command; with that
+//! group's name it is a *rejection*, on which the others abort. Normally none arrives after `Preparing`.
+//!
+//! The exception is a *forced* group, which an operator has continued without its quorum, and which may have *lost*
+//! committed facts. Two rules keep the others from waiting for ever (`forced.rs` has the reasons):
+//!
+//! - A group that cannot supply a fact any more answers with a rejection, which is accepted at any stage.
+//! - A forced group may *restamp* a command: prepare it again, with another timestamp. Whoever notices that aborts the
+//!   command or, after its own `Commit`, asks the others to abort.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,6 +60,15 @@ pub(super) struct EarlyTimestamps {
     pub(super) timestamps: BTreeMap<GroupId, Timestamp>,
 }
 
+/// An answer that only a replica may give which has proven that it is still the primary.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum DeferredAnswer {
+    /// This group needs nothing more about the command.
+    Closed,
+    /// The asker waits for a contribution that this group has lost, so the command is rejected.
+    Lost,
+}
+
 impl Sequencer {
     /// A message from a replica of another group.
     pub(crate) fn handle_message(&mut self, cx: &mut CallContext<'_>, from: (GroupId, ReplicaId), message: Message) {
@@ -90,7 +107,7 @@ impl Sequencer {
                 let answer = ProgressReport { question, committed, last, version, incarnation };
                 self.handle_reached(cx, from, answer);
             }
-            Message::DependsOn { index } => Self::outgrow(cx, index),
+            Message::DependsOn { index } => Self::pad_log(cx, index),
             _ => ignore(cx, from, "message type that is not valid between groups"),
         }
         self.run(cx);
@@ -140,12 +157,13 @@ impl Sequencer {
                 cx.send(from, Message::Busy { id, binding });
             }
             CommandStatus::New if cx.order.session_is_flooded(command) => {
-                // Close the session: otherwise the other group could wait for ever, or refusals could pile up without
-                // bound.
+                // The client acknowledges not even refusals. Close its session: otherwise the other group could wait
+                // for ever, or refusals could pile up without bound.
                 let timestamp = self.next_timestamp(cx);
                 cx.append(Record::SessionClose { sessions: vec![id.session], timestamp });
                 self.refuse(cx, command, Refusal::UnknownSession);
             }
+            // The client has left too many replies unacknowledged.
             CommandStatus::New if cx.order.session_is_full(command) => {
                 self.refuse(cx, command, Refusal::BeyondWindow);
             }
@@ -158,7 +176,7 @@ impl Sequencer {
             CommandStatus::Rejected(rejection) => answer_rejected(cx, from, id, binding, rejection),
             // This group has executed the command and forgotten its facts. After a force the sender may need them
             // again, and would wait for ever.
-            CommandStatus::Executed(_) if self.may_have_lost(cx, from.0) => self.refuse_lost(cx, from, id, binding),
+            CommandStatus::Executed(_) if self.may_have_lost(cx, from.0) => self.answer_lost(cx, from, id, binding),
             CommandStatus::Executed(_) => cx.send(from, Message::Facts(closed(id, binding))),
             CommandStatus::Prepared | CommandStatus::Settled => self.answer(cx, from, id, binding),
         }
@@ -192,26 +210,28 @@ impl Sequencer {
             return ignore(cx, from, "contribution that is too large, or has an index out of range");
         }
 
-        // `is_forced`: this group or the sender was forced. `is_lost`: the facts hold a refusal that may be due to a
-        // force, and so may come even after all timestamps were known.
-        let is_forced = self.may_have_lost(cx, from.0);
-        let is_lost = facts.refused.is_some_and(|rejection| is_forced || self.may_have_lost(cx, rejection.by));
+        let is_either_forced = self.may_have_lost(cx, from.0);
+        // A rejection that may be due to a force can arrive even after all timestamps were known.
+        let reports_loss =
+            facts.refused.is_some_and(|rejection| is_either_forced || self.may_have_lost(cx, rejection.by));
         let Some(multi) = self.multis.get_mut(id).filter(|multi| multi.binding == binding) else {
             return self.handle_facts_of_unknown(cx, from, &facts);
         };
         let Some(remote) = multi.others.get_mut(from.0) else {
-            // The refusal of a lost command names only the first group that asked. The others ask again.
-            if multi.command.is_some() || !is_forced {
+            // A command that this group has lost is settled here without its content, so only the first group that
+            // asked about it counts as a destination. The real other ones are not at fault, and will ask again.
+            let is_lost_here = multi.command.is_none() && is_either_forced;
+            if !is_lost_here {
                 ignore(cx, from, "facts from a group that is not a destination");
             }
             return;
         };
 
         remote.closed |= facts.closed;
-        // A group that has lost its `Prepare` may log another, and so *restamp* the command. That aborts the command
-        // here or, after its `Commit`, makes `ask_about` tell the others to abort it; see `forced.rs`.
-        let is_other = remote.timestamp.zip(facts.timestamp).is_some_and(|(known, told)| known != told);
-        let is_restamped = is_forced && is_other;
+        let has_new_timestamp = remote.timestamp.zip(facts.timestamp).is_some_and(|(known, told)| known != told);
+        let is_restamped = is_either_forced && has_new_timestamp;
+        // After its `Commit`, this group may know only the final timestamp, `bound`. A greater one must be a restamp,
+        // which `ask_about` reports to the others.
         if multi.stage == Stage::Committing && facts.timestamp > Some(multi.bound) {
             multi.restamped_by = Some(from.0);
         }
@@ -221,8 +241,8 @@ impl Sequencer {
             remote.contribution = facts.contribution;
             self.awake.push_back(id);
         }
-        if is_lost && multi.stage == Stage::Committing && remote.contribution.is_none() {
-            // It is too late to abort, but a machine treats an empty contribution as a refusal.
+        if reports_loss && multi.stage == Stage::Committing && remote.contribution.is_none() {
+            // It is too late to abort, but the state machine treats an empty contribution as a refusal.
             let nothing = Contribution { value: Bytes::new(), index: LogIndex::ZERO, depends_on: Arc::default() };
             remote.contribution = Some(nothing);
             self.awake.push_back(id);
@@ -232,7 +252,7 @@ impl Sequencer {
             self.learn_timestamp(id, from.0, timestamp);
         }
         if let Some(rejection) = facts.refused.or(is_restamped.then(|| lost_by(from.0))) {
-            self.abort(cx, id, rejection, is_lost || is_restamped);
+            self.abort(cx, id, rejection, reports_loss || is_restamped);
         }
         if facts.ask {
             self.answer(cx, from, id, binding);
@@ -261,10 +281,9 @@ impl Sequencer {
                 answer_rejected(cx, from, id, binding, Rejection { by: self.group, reason });
             }
             CommandStatus::Settled if facts.ask => self.answer(cx, from, id, binding),
-            // The asker has committed, so this group had prepared the command, and a force has undone that. The answer
-            // is a refusal (`true`).
-            _ if facts.ask && facts.contribution.is_some() && self.group_to_blame(cx, from.0).is_some() => {
-                self.answer_when_confirmed(cx, from, (id, binding), true);
+            // The asker has committed, so this group had prepared the command, and a force has undone that.
+            _ if facts.ask && facts.contribution.is_some() && self.cause_of_loss(cx, from.0).is_some() => {
+                self.answer_when_confirmed(cx, from, (id, binding), DeferredAnswer::Lost);
             }
             CommandStatus::New => self.keep_early(from.0, facts),
             _ => {}
@@ -284,23 +303,21 @@ impl Sequencer {
             return cx.send(from, Message::Facts(closed(id, binding)));
         }
         // Either the command is long forgotten, or a newer primary, unknown to this one, has prepared it and needs the
-        // facts that the other group would forget. Committing an entry in this ballot rules out the latter. The answer
-        // is then that the command is closed (`false`).
-        self.answer_when_confirmed(cx, from, (id, binding), false);
+        // facts that the other group would forget. Committing an entry in this ballot rules out the latter.
+        self.answer_when_confirmed(cx, from, (id, binding), DeferredAnswer::Closed);
     }
 
-    /// Appends a `Tick`, and defers an answer until that entry is applied; see `close_confirmed`. The answer is a
-    /// refusal if `is_refusal`, and otherwise says that the command is closed.
+    /// Appends a `Tick`, and defers an answer until that entry is applied; see `close_confirmed`.
     fn answer_when_confirmed(
         &mut self,
         cx: &mut CallContext<'_>,
         to: (GroupId, ReplicaId),
         (id, binding): (CommandId, u64),
-        is_refusal: bool,
+        answer: DeferredAnswer,
     ) {
         if self.closing.len() < CLOSING_MAX {
             self.handle_tick(cx);
-            self.closing.push_back(PendingClose { after: cx.log.last().index, to, id, binding, is_refusal });
+            self.closing.push_back(PendingClose { after: cx.log.last().index, to, id, binding, answer });
         }
     }
 
@@ -310,12 +327,12 @@ impl Sequencer {
             if closing.after > cx.order.applied() {
                 break;
             }
-            if let Some(PendingClose { to, id, binding, is_refusal, .. }) = self.closing.pop_front()
+            if let Some(PendingClose { to, id, binding, answer, .. }) = self.closing.pop_front()
                 && !self.multis.contains(id)
             {
-                match is_refusal {
-                    true => self.refuse_for_good(cx, to, id, binding),
-                    false => cx.send(to, Message::Facts(closed(id, binding))),
+                match answer {
+                    DeferredAnswer::Lost => self.log_and_answer_lost(cx, to, id, binding),
+                    DeferredAnswer::Closed => cx.send(to, Message::Facts(closed(id, binding))),
                 }
             }
         }
@@ -442,6 +459,7 @@ impl Sequencer {
         }
     }
 
+    /// Sends this group's facts, except for those that are withheld until a second region has them.
     fn answer(&mut self, cx: &mut CallContext<'_>, to: (GroupId, ReplicaId), id: CommandId, binding: u64) {
         cx.send(to, Message::Facts(self.released_facts(cx, id, binding)));
     }

@@ -38,22 +38,22 @@ impl Sequencer {
     /// A group to name as the cause if this group has lost or aborted a command that `other` has committed: this group
     /// if it or `other` was forced, or else any forced group. That may be a third destination, whose refusal has
     /// aborted the command here. `None` if no known group was forced.
-    pub(super) fn group_to_blame(&self, cx: &CallContext<'_>, other: GroupId) -> Option<GroupId> {
+    pub(super) fn cause_of_loss(&self, cx: &CallContext<'_>, other: GroupId) -> Option<GroupId> {
         let third = || self.peers.iter().find(|(_, peer)| peer.was_forced()).map(|(group, _)| *group);
         self.may_have_lost(cx, other).then_some(self.group).or_else(third)
     }
 
     /// Tells a group that the facts for which it waits are lost.
-    pub(super) fn refuse_lost(&self, cx: &mut CallContext<'_>, to: (GroupId, ReplicaId), id: CommandId, binding: u64) {
+    pub(super) fn answer_lost(&self, cx: &mut CallContext<'_>, to: (GroupId, ReplicaId), id: CommandId, binding: u64) {
         // The asker believes in a loss only if a group involved was forced: the sender, the named group, or the asker
         // itself.
-        answer_rejected(cx, to, id, binding, lost_by(self.group_to_blame(cx, to.0).unwrap_or(self.group)));
+        answer_rejected(cx, to, id, binding, lost_by(self.cause_of_loss(cx, to.0).unwrap_or(self.group)));
     }
 
-    /// As [`Sequencer::refuse_lost`], for a command that this group might still prepare. The asker will finish the
+    /// As [`Sequencer::answer_lost`], for a command that this group might still prepare. The asker will finish the
     /// command without effect, but keeps its own contribution. With that contribution, a retry would execute in this
     /// group alone. So the refusal is logged first, which rules the retry out.
-    pub(super) fn refuse_for_good(
+    pub(super) fn log_and_answer_lost(
         &mut self,
         cx: &mut CallContext<'_>,
         to: (GroupId, ReplicaId),
@@ -66,7 +66,7 @@ impl Sequencer {
             let groups = vec![self.group.min(to.0), self.group.max(to.0)];
             self.log_refusal(cx, (id, binding), groups, lost_by(self.group).reason);
         } else {
-            self.refuse_lost(cx, to, id, binding);
+            self.answer_lost(cx, to, id, binding);
         }
     }
 
@@ -85,7 +85,7 @@ impl Sequencer {
     }
 
     /// Pads the log of a forced group towards `index`.
-    pub(super) fn outgrow(cx: &mut CallContext<'_>, index: LogIndex) {
+    pub(super) fn pad_log(cx: &mut CallContext<'_>, index: LogIndex) {
         let until = index.0.min(cx.log.committed().0.saturating_add(PADDING_MAX));
         while cx.log.membership().follows_force() && cx.log.last().index.0 < until {
             cx.append(Record::Noop);

@@ -41,7 +41,7 @@ use crate::planted::Planted;
 use crate::record::{Record, Refusal};
 use crate::time::Time;
 use conflicts::Conflicts;
-use exchange::EarlyTimestamps;
+use exchange::{DeferredAnswer, EarlyTimestamps};
 use multi::MultiCommand;
 use peers::Peer;
 use proof::{Proof, UnprovenCommand};
@@ -116,8 +116,7 @@ struct PendingClose {
     to: (GroupId, ReplicaId),
     id: CommandId,
     binding: u64,
-    /// The asker has not finished the command, and waits for a contribution that this group does not have.
-    is_refusal: bool,
+    answer: DeferredAnswer,
 }
 
 /// The commands that were accepted and have not executed yet. Beyond its limits, new commands are declined.
