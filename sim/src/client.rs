@@ -27,7 +27,7 @@ const SILENCE_MAX_MS: u64 = 3_000;
 #[derive(Clone, Copy, Debug)]
 pub struct Connection {
     /// Distinguishes this connection from earlier ones to the same node.
-    pub number: u64,
+    pub generation: u64,
     /// The node has answered.
     pub up: bool,
 }

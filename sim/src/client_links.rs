@@ -1,4 +1,7 @@
 //! The clients' connections over the simulated network, their keep-alives and their knowledge of members.
+//!
+//! This stands in for a mount's transport. A message may arrive after its connection has broken, so each carries the
+//! connection's *generation*, and is dropped unless that is the present one. A `number` is a client's index.
 
 use client_core::route::Member;
 use client_core::session::{ConnectionId, Expect};
@@ -11,23 +14,24 @@ use crate::network::End;
 use crate::options::MS;
 use crate::planted::Bug;
 use crate::task_queue::AskId;
+use crate::trace::EventKind;
 use crate::world::{Event, World};
 
 impl World {
     /// The client's connection to a node; a new one if there is none.
     pub(crate) fn connection(&mut self, client: usize, node: ReplicaId) -> ConnectionId {
         if let Some(connection) = self.clients[client].connections.get(&node) {
-            return ConnectionId { node, generation: connection.number };
+            return ConnectionId { node, generation: connection.generation };
         }
         self.connections += 1;
-        let connection = self.connections;
-        self.clients[client].connections.insert(node, Connection { number: connection, up: false });
+        let generation = self.connections;
+        self.clients[client].connections.insert(node, Connection { generation, up: false });
         let (from, to) = (End::Client(client), End::Node(node));
         if !self.network.is_cut(from, to) {
             let delay = self.network.stream(&mut self.rnd, &self.options, self.now, self.faulty, from, to);
-            self.after(delay, Event::Connect { client, node, connection });
+            self.after(delay, Event::Connect { client, node, connection: generation });
         }
-        ConnectionId { node, generation: connection }
+        ConnectionId { node, generation }
     }
 
     pub(crate) fn subscribe(&mut self, number: usize, connection: ConnectionId, group: GroupId) {
@@ -52,20 +56,22 @@ impl World {
         self.post(number, connection, &ToNode { request, body });
     }
 
-    fn post(&mut self, client: usize, ConnectionId { node, generation: connection }: ConnectionId, message: &ToNode) {
+    fn post(&mut self, client: usize, ConnectionId { node, generation }: ConnectionId, message: &ToNode) {
         let (from, to) = (End::Client(client), End::Node(node));
         if self.network.is_cut(from, to) || self.network.is_cut(to, from) {
-            return self.break_connection(node, client, connection);
+            return self.break_connection(node, client, generation);
         }
         let bytes = codec::encode_to_node(message);
         let delay = self.network.stream(&mut self.rnd, &self.options, self.now, self.faulty, from, to);
-        self.after(delay, Event::ToNode { client, node, connection, bytes });
+        self.after(delay, Event::ToNode { client, node, connection: generation, bytes });
     }
 
     /// Something has arrived on a connection.
     pub(crate) fn connected(&mut self, number: usize, node: ReplicaId, generation: u64) {
         let client = &mut self.clients[number];
-        let Some(found) = client.connections.get_mut(&node).filter(|found| found.number == generation) else { return };
+        let Some(found) = client.connections.get_mut(&node).filter(|found| found.generation == generation) else {
+            return;
+        };
         client.silent.remove(&node);
         if !std::mem::replace(&mut found.up, true) {
             let connection = ConnectionId { node, generation };
@@ -78,7 +84,7 @@ impl World {
     /// A connection has ended: its requests have failed.
     pub(crate) fn lost(&mut self, number: usize, node: ReplicaId, generation: u64) {
         let client = &mut self.clients[number];
-        if client.connections.get(&node).is_none_or(|found| found.number != generation) {
+        if client.connections.get(&node).is_none_or(|found| found.generation != generation) {
             return;
         }
         let connection = ConnectionId { node, generation };
@@ -88,7 +94,8 @@ impl World {
         let lost = client.requests.values().filter(|request| request.connection == connection);
         let asks: Vec<AskId> = lost.filter_map(|request| request.ask).collect();
         client.requests.retain(|_, request| request.connection != connection);
-        // A mount dials again at once. Only where calls must end in time can that not wait for the next keep-alive.
+        // A real mount dials again at once. Most runs leave that to the next keep-alive, but those with an outage check
+        // how soon calls end.
         if self.options.faults.outage.is_some() {
             self.connection(number, node);
         }
@@ -115,7 +122,7 @@ impl World {
 
     /// A node's message arrives.
     pub(crate) fn hear_node(&mut self, number: usize, node: ReplicaId, generation: u64, bytes: &[u8]) {
-        self.trace.event(self.now, 7, number as u64, bytes);
+        self.trace.event(self.now, EventKind::Reply, number as u64, bytes);
         let message = match codec::decode_to_client(bytes) {
             Ok(message) => message,
             Err(error) => return self.violate(format!("cannot decode a reply: {error}")),
@@ -215,7 +222,7 @@ impl World {
     fn seems_near(&self, number: usize, node: ReplicaId) -> bool {
         match self.clients[number].session.id().0 % 4 {
             3 => self.options.nodes.get(&node) == self.options.clients.get(number),
-            third => u64::from(node.0) % 3 == third,
+            remainder => u64::from(node.0) % 3 == remainder,
         }
     }
 }

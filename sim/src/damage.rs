@@ -5,6 +5,7 @@ use multicast::ids::{GroupId, ReplicaId};
 
 use crate::options::MS;
 use crate::planted::Bug;
+use crate::trace::EventKind;
 use crate::world::{Node, World};
 
 /// A disk is full, or slow, for at most this long.
@@ -51,7 +52,7 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         if let Some((group, index)) = node.disk.flip(place) {
             self.trace.line(now, || format!("a bit flips in entry {index} of {group} in the log of {id}"));
-            self.trace.event(now, 9, u64::from(id.0), &[]);
+            self.trace.event(now, EventKind::LogDamage, u64::from(id.0), &[]);
         }
     }
 
@@ -65,7 +66,7 @@ impl World {
         let Some(replica) = node.replicas.get_mut(&group) else { return };
         if let Some(key) = replica.flip_row(place, bug == Some(Bug::ServeBadRows)) {
             self.trace.line(now, || format!("a bit flips in row {key:x?} of {group} at {id}"));
-            self.trace.event(now, 10, u64::from(id.0), &[]);
+            self.trace.event(now, EventKind::RowDamage, u64::from(id.0), &[]);
         }
     }
 

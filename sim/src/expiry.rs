@@ -41,7 +41,7 @@ impl World {
     }
 
     /// All sessions end, and with them all that they hold.
-    pub(crate) fn expire_all(&mut self) {
+    pub(crate) fn expire_sessions(&mut self) {
         for group in self.options.groups.keys().copied().collect::<Vec<_>>() {
             let sessions: Vec<SessionId> =
                 self.primary_of(group).into_iter().flat_map(|(_, core)| core.order().sessions()).collect();

@@ -147,7 +147,7 @@ impl World {
     fn disconnect_one(&mut self) {
         let client = self.rnd.index(self.clients.len());
         let connections: Vec<(ReplicaId, u64)> =
-            self.clients[client].connections.iter().map(|(&node, connection)| (node, connection.number)).collect();
+            self.clients[client].connections.iter().map(|(&node, connection)| (node, connection.generation)).collect();
         for (node, connection) in connections {
             self.forget_connection(node, client, connection);
             self.lost(client, node, connection);

@@ -13,6 +13,7 @@ use crate::network::End;
 use crate::options::{MS, US};
 use crate::planted::Bug;
 use crate::replica::{Action, StartError, Ticket, tell};
+use crate::trace::EventKind;
 use crate::view::Link;
 use crate::world::{Address, Event, Node, World};
 
@@ -49,7 +50,7 @@ impl World {
         }
         let groups: Vec<GroupId> = node.replicas.keys().copied().collect();
         self.trace.line(now, || format!("{id} starts, life {life}"));
-        self.trace.event(now, 1, u64::from(id.0), &[]);
+        self.trace.event(now, EventKind::Start, u64::from(id.0), &[]);
         match broken {
             Some(StartError::Damaged(why)) => return self.break_down(id, &why),
             Some(StartError::Inconsistent(why)) => return self.violate(format!("{id} cannot start: {why}")),
@@ -96,7 +97,7 @@ impl World {
             self.after(delay, Event::Lost { client, node: id, connection });
         }
         self.trace.line(now, || format!("{id} crashes: {why}"));
-        self.trace.event(now, 2, u64::from(id.0), &[]);
+        self.trace.event(now, EventKind::Crash, u64::from(id.0), &[]);
     }
 
     /// Crashes a node just after it has promised a ballot, and restarts it soon.
@@ -114,7 +115,7 @@ impl World {
 
     /// A message between replicas arrives.
     pub(crate) fn deliver(&mut self, from: Address, to: Address, bytes: &[u8]) {
-        self.trace.event(self.now, 3, u64::from(to.0.0) << 32 | u64::from(to.1.0), bytes);
+        self.trace.event(self.now, EventKind::ReplicaMessage, u64::from(to.0.0) << 32 | u64::from(to.1.0), bytes);
         let message = match Message::decode(bytes) {
             Ok(message) => message,
             Err(error) => return self.violate(format!("cannot decode a message from {from:?}: {error}")),
@@ -194,7 +195,7 @@ impl World {
         let Some(live) = self.live((group, id), life) else { return };
         // A timer that an earlier one has replaced must not forget the current one, or timers would multiply.
         live.timer = live.timer.filter(|&timer| timer > now);
-        self.trace.event(now, 4, u64::from(id.0), &[]);
+        self.trace.event(now, EventKind::Timer, u64::from(id.0), &[]);
         self.turn(id, life, group);
     }
 
@@ -278,7 +279,7 @@ impl World {
         }
         let told = node.disk.end_flush(bug);
         let time = node.clock.time(now);
-        self.trace.event(now, 5, u64::from(id.0), &[]);
+        self.trace.event(now, EventKind::Flush, u64::from(id.0), &[]);
         for (group, token) in told {
             if let Some(live) = self.live((group, id), life)
                 && bug != Some(Bug::AcknowledgeBeforeFlush)
@@ -412,7 +413,7 @@ impl World {
     /// A client's request arrives.
     pub(crate) fn hear_client(&mut self, client: usize, id: ReplicaId, connection: u64, bytes: &[u8]) {
         let now = self.now;
-        self.trace.event(now, 6, u64::from(id.0), bytes);
+        self.trace.event(now, EventKind::Request, u64::from(id.0), bytes);
         let request = match codec::decode_to_node(bytes) {
             Ok(request) => request,
             Err(error) => return self.violate(format!("cannot decode a request: {error}")),

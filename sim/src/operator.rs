@@ -16,6 +16,7 @@ use crate::disk::Disk;
 use crate::options::MS;
 use crate::planted::Bug;
 use crate::replica::{Replica, VolatileState};
+use crate::trace::EventKind;
 use crate::world::{Event, Node, World};
 
 /// The longest that a stopping node waits for other primaries to take over.
@@ -297,7 +298,7 @@ impl World {
         }
         self.operator.wipes += 1;
         self.trace.line(self.now, || format!("{id} has an empty disk"));
-        self.trace.event(self.now, 8, u64::from(id.0), &[]);
+        self.trace.event(self.now, EventKind::Wipe, u64::from(id.0), &[]);
     }
 
     /// Deletes the replicas of removed members.

@@ -146,13 +146,15 @@ fn play(world: &mut World) -> Result<SearchStats, Failure> {
     world.run_until(world.options.faults_until_ms * MS)?;
     settle(world, |world| world.ledger.has_lost_entries)?;
     if world.ledger.has_lost_entries {
-        // Clients that have seen what is lost wait for it for ever. New ones must work once the groups have settled.
+        // Clients that have seen what is lost wait for it for ever, so they are replaced: first by idle ones while the
+        // groups settle, and then by ones that must get work done.
         for is_working in [false, true] {
             world.remount(is_working);
             world.set_next_beats(Time::default());
             settle(world, |_| false)?;
         }
-        // Work on a damaged tree comes first, as after the failovers of earlier releases.
+
+        // The tree is repaired only after that work, because the failovers of earlier releases left it damaged.
         for _ in 0..ROUNDS_MAX {
             if !world.begin_repairs().map_err(|error| Failure::Safety(error.to_string()))? {
                 break;
@@ -176,7 +178,7 @@ fn settle(world: &mut World, is_futile: impl Fn(&World) -> bool) -> Result<(), F
             if !std::mem::replace(&mut were_clients_done, true) {
                 limit = limit.max(world.now + LIVENESS_MS * MS);
             }
-            world.expire_all();
+            world.expire_sessions();
             world.set_next_beats(Time(u64::MAX));
         }
         if world.awaits_a_clock() {
@@ -225,9 +227,10 @@ impl World {
         let has_all = |replica: &Replica| {
             let live = replica.live.as_ref();
             // The log of a voter that was given up may end at the same index by chance.
-            let is_level =
+            let is_caught_up =
                 |core: &multicast::Core| core.order().applied() == last && core.status().last_ballot == ballot;
-            live.is_some_and(|live| is_level(live.ordering()) && is_idle(&live.store.rows)) && !replica.is_quarantined()
+            live.is_some_and(|live| is_caught_up(live.ordering()) && is_idle(&live.store.rows))
+                && !replica.is_quarantined()
         };
         let is_in_place = |member: &multicast::Member| {
             member.role != MemberRole::Joining

@@ -2,6 +2,21 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+/// What has happened. The numbers enter the hash.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum EventKind {
+    Start = 1,
+    Crash = 2,
+    ReplicaMessage = 3,
+    Timer = 4,
+    Flush = 5,
+    Request = 6,
+    Reply = 7,
+    Wipe = 8,
+    LogDamage = 9,
+    RowDamage = 10,
+}
+
 /// The trace of a run.
 #[derive(Debug, Default)]
 pub struct Trace {
@@ -18,11 +33,11 @@ impl Trace {
     }
 
     /// Mixes an event into the hash.
-    pub fn event(&mut self, at_ns: u64, kind: u64, number: u64, bytes: &[u8]) {
+    pub(crate) fn event(&mut self, at_ns: u64, kind: EventKind, number: u64, bytes: &[u8]) {
         self.events += 1;
         let mut head = [0_u8; 24];
         head[..8].copy_from_slice(&at_ns.to_le_bytes());
-        head[8..16].copy_from_slice(&kind.to_le_bytes());
+        head[8..16].copy_from_slice(&(kind as u64).to_le_bytes());
         head[16..].copy_from_slice(&number.to_le_bytes());
         self.hash = xxh3_64_with_seed(&head, self.hash);
         if !bytes.is_empty() {
