@@ -666,8 +666,8 @@ impl Core {
     /// Like [`Core::truncatable_below`], for a disk that is short of space: keeps nothing for absent members, which
     /// will get a state transfer.
     #[must_use]
-    pub fn droppable_below(&self) -> LogIndex {
-        self.log.droppable_below()
+    pub fn truncatable_without_absent(&self) -> LogIndex {
+        self.log.truncatable_without_absent()
     }
 
     /// Restores the newest [`crate::Writes::committed`] found on disk; call it first after start. Entries up to it can

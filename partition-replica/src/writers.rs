@@ -26,9 +26,9 @@ pub(crate) struct WriterHistory {
 struct Slots(VecDeque<(u64, Writers)>);
 
 impl WriterHistory {
-    /// Adds a client's report, unless it is oversized. `is_tenants`: the client is a tenant.
-    pub(crate) fn add(&mut self, now_s: u64, report: &Writers, is_tenants: bool) {
-        let Slots(slots) = if is_tenants { &mut self.of_tenants } else { &mut self.of_members };
+    /// Adds a client's report, unless it is oversized. `is_tenant`: the client is a tenant.
+    pub(crate) fn add(&mut self, now_s: u64, report: &Writers, is_tenant: bool) {
+        let Slots(slots) = if is_tenant { &mut self.of_tenants } else { &mut self.of_members };
         if report.rows().len() > REPORTED_ROWS_MAX {
             return;
         }

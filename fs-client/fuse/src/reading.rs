@@ -1,4 +1,7 @@
 //! read(2) and lseek(2).
+//!
+//! A read is answered on its FUSE thread if the mount has the bytes in memory, and the kernel has dropped all that was
+//! invalidated before. Otherwise a program could see these bytes, and then something older. All other reads become tasks.
 
 use std::sync::Arc;
 
@@ -7,7 +10,7 @@ use fs_client::Errno;
 use fs_client::fs::file::OpenFile;
 use fs_client::fs::{Fs, FsResult};
 use fuser::{INodeNo, ReplyData, ReplyLseek, Request};
-use metadata::wire::types::{InodeId, NodeRef};
+use metadata::wire::types::NodeRef;
 
 use crate::answers::reply_data;
 use crate::{FuseFilesystem, REQUEST_BYTES_MAX, errno};
@@ -22,7 +25,7 @@ struct PageRead {
 }
 
 impl PageRead {
-    /// Counts the sizes that were announced for the file. Take the count before the data are fetched.
+    /// How often the mount has told the kernel a size of the file. Take the count before the data are fetched.
     fn announcements(&self) -> u64 {
         self.file.as_ref().map_or(0, |file| file.kernel_view.announcements())
     }
@@ -60,8 +63,10 @@ impl FuseFilesystem {
         reply: ReplyData,
     ) {
         let (ino, node) = (self.ino(ino), self.fs.node(self.ino(ino)));
+        // The thread's next changes may depend on this read, and the file's access time does.
         self.fs.writes().note_look(ino, req.pid());
         self.fs.attrs().note_read(node.ino);
+
         let size = size.min(REQUEST_BYTES_MAX);
         // Read-ahead spawns tasks, and this FUSE thread is outside the runtime.
         let _context = self.runtime.enter();
@@ -69,14 +74,17 @@ impl FuseFilesystem {
         let file = self.fs.table().file(ino).filter(|_| fills_pages);
         let read = PageRead { file, offset, size };
         let announcements = read.announcements();
-        let at_hand = self.fs.reads().read_cached(node, offset, size);
+        let cached = self.fs.reads().read_cached(node, offset, size);
+        // The file may have grown without the kernel being told yet.
         self.pages.catch_up(&self.fs, ino);
-        if let Some(bytes) = at_hand
+        if let Some(bytes) = cached
             && self.caches.is_settled()
             && read.is_complete(&bytes, announcements)
         {
             return reply_data(Ok(bytes), reply);
         }
+
+        // A new file gets its final inode only when it is flushed, which `settled_node` waits for.
         let fs = self.fs.clone();
         let work = async move { read.fetch(&fs, fs.writes().settled_node(ino).await?).await };
         self.answer_to_reader(req, size as usize, work, move |bytes| reply_data(bytes, reply));
@@ -90,8 +98,9 @@ impl FuseFilesystem {
             _ => return reply.error(errno(Errno::EINVAL)),
         };
         let Ok(offset) = u64::try_from(offset) else { return reply.error(errno(Errno::ENXIO)) };
+        let ino = self.ino(ino);
         let fs = self.fs.clone();
-        let work = async move { fs.writes().seek(fs.writes().settled_node(InodeId(ino.0)).await?, offset, hole).await };
+        let work = async move { fs.writes().seek(fs.writes().settled_node(ino).await?, offset, hole).await };
         self.answer_to(req, work, move |found| match found {
             Ok(found) => reply.offset(i64::try_from(found).unwrap_or(i64::MAX)),
             Err(error) => reply.error(errno(error)),

@@ -599,7 +599,7 @@ impl Replicator {
 
     /// Like `truncatable_below`, but keeps nothing for absent members. Entries are still kept for members that respond
     /// or are receiving a state transfer.
-    pub(crate) fn droppable_below(&self) -> LogIndex {
+    pub(crate) fn truncatable_without_absent(&self) -> LogIndex {
         let truncatable = self.truncatable_below();
         if self.awaited().is_some() {
             return truncatable;

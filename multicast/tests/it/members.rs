@@ -862,7 +862,7 @@ fn members_that_lag_hold_the_log_only_up_to_its_limit() {
         assert!(executes(&mut sim, A, &write(sequence, &[A]), 20));
     }
     assert!(sim.core(primary).truncatable_below() <= has, "the member may still come back");
-    assert!(sim.core(primary).droppable_below() <= has, "the member responded a moment ago");
+    assert!(sim.core(primary).truncatable_without_absent() <= has, "the member responded a moment ago");
     for sequence in 21..=80 {
         assert!(executes(&mut sim, A, &write(sequence, &[A]), 20));
     }
@@ -870,7 +870,7 @@ fn members_that_lag_hold_the_log_only_up_to_its_limit() {
     let until = sim.now + 20_000 * MS;
     sim.run_until(until);
     assert_eq!(
-        sim.core(primary).droppable_below(),
+        sim.core(primary).truncatable_without_absent(),
         sim.core(primary).order().applied(),
         "the log can be dropped when space runs out"
     );

@@ -165,7 +165,7 @@ pub struct ReplicaCore<T: Ticket> {
     progress_at: Option<Time>,
     /// The next value of `progress_at`, if the progress round that is under way leaves subscribers behind.
     progress_next: Time,
-    /// The removed inodes whose holders are not decided yet. Loaded when the replica has become primary.
+    /// The removed inodes of which it is not decided yet whether a mount still has them open. Loaded when the replica has become primary.
     undecided: Option<Undecided>,
     /// Finds the multi-group commands that stay unfinished for too long after their `Commit`.
     stalls: StallTimer,
@@ -175,10 +175,11 @@ impl<T: Ticket> ReplicaCore<T> {
     /// Wraps a recovered ordering core.
     #[must_use]
     pub fn new(config: ReplicaConfig, mut ordering: Core) -> ReplicaCore<T> {
-        // A command that only relies on a directory may overtake changes of its entries. That is safe because the
-        // namespace uses the mode `Add` only for directories, and a lock or a nameless file does not depend on their
-        // entries.
+        // A command that only needs a directory to exist, such as a lock on it or a nameless file in it, does not depend
+        // on its entries. So it may execute before earlier commands that only add or remove entries.
         ordering.allow_overtaking();
+        // Tells the ordering what this group would lose with its part of a command, and so whether that part must reach
+        // a second region first.
         ordering.set_stake(|group, command| {
             metadata::wire::codec::decode_op(&command.payload).map_or(multicast::Stake::Nothing, |op| op.stake(group))
         });
@@ -350,7 +351,8 @@ impl<T: Ticket> ReplicaCore<T> {
         let Some(ticket) = self.admit(ticket) else { return };
         self.beat_if_due(now);
         self.waiting.add_update(now, command.id, ticket);
-        match metadata::wire::codec::is_tenants(&command.payload) {
+        // A tenant could invent its dependencies, so other groups must confirm them.
+        match metadata::wire::codec::is_from_tenant(&command.payload) {
             true => self.ordering.handle_untrusted_submit(now, command),
             false => self.ordering.handle_submit(now, command),
         }
@@ -423,7 +425,7 @@ impl<T: Ticket> ReplicaCore<T> {
         }
 
         self.watch_stalls(now);
-        // `Progress` also publishes the stall, which lets some parked reads proceed.
+        // Reads of attributes stop waiting for a change of entries that has stalled, and `Progress` wakes them.
         if self.stalls.expire(self.ordering.order(), now) {
             self.outputs.push_back(Output::Progress);
         }
@@ -493,11 +495,13 @@ impl<T: Ticket> ReplicaCore<T> {
     /// `flushed` stays, to anchor the log. With `is_scarce`, entries are not retained for absent voters.
     #[must_use]
     pub fn log_needed_from(&self, flushed: LogIndex, is_scarce: bool) -> LogIndex {
-        // When space is scarce the other groups take priority; a copy will be newer than the flushed state.
+        // A quarantined replica keeps its whole log, unless other groups need the space: the state that will replace
+        // its own is newer than the flushed one anyway.
         if self.quarantine.is_some() && !is_scarce {
             return LogIndex::ZERO;
         }
-        let needed = if is_scarce { self.ordering.droppable_below() } else { self.ordering.truncatable_below() };
+        let needed =
+            if is_scarce { self.ordering.truncatable_without_absent() } else { self.ordering.truncatable_below() };
         needed.min(flushed)
     }
 

@@ -301,8 +301,8 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
             ticket.reply(Reply::Alive);
         }
         Request::ReportWriters(report) => {
-            let is_tenants = ticket.client().admission().is_some();
-            shared.writers.lock().add(shared.clock.uptime_ms() / 1000, &report, is_tenants);
+            let is_tenant = ticket.client().admission().is_some();
+            shared.writers.lock().add(shared.clock.uptime_ms() / 1000, &report, is_tenant);
             ticket.reply(Reply::Alive);
         }
         Request::ReportReads(mut reads) => {

@@ -19,7 +19,7 @@ pub fn show(risk: &Risk<'_>, region: &Region) {
         let (fate, node, index) = match one.outside.first() {
             None => ("is lost", "none".to_owned(), "-".to_owned()),
             Some((node, replica)) => (
-                match (one.goes_on, one.has_quorum) {
+                match (one.has_live_quorum, one.has_quorum) {
                     (true, _) => "continues",
                     (false, true) => "needs voters that are down",
                     (false, false) => "needs a failover",

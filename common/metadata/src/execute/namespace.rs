@@ -185,7 +185,7 @@ impl<'s> Namespace<'s> {
 
         let is_accepted =
             self.level >= ACCESS_LEVEL && contribution.as_ref().is_ok_and(|part| part.refusals.is_empty());
-        self.changes.refuses_tenant |= !is_accepted && codec::is_tenants(&command.payload);
+        self.changes.refuses_tenant |= !is_accepted && codec::is_from_tenant(&command.payload);
         let time = self.correction.map(|_| self.now);
         self.record_failure(contribution.map(|part| codec::encode_contribution(&Contribution { time, ..part })))
     }
@@ -720,7 +720,7 @@ fn admit(command: &Command) -> Result<FsOp, Errno> {
 
 /// The lowest level at which a command may execute.
 fn level_of(command: &Command, op: &FsOp) -> Level {
-    if codec::is_tenants(&command.payload) { op.level().max(ACCESS_LEVEL) } else { op.level() }
+    if codec::is_from_tenant(&command.payload) { op.level().max(ACCESS_LEVEL) } else { op.level() }
 }
 
 /// Decodes every destination's contribution; `None` if one is missing or makes no sense.

@@ -55,12 +55,12 @@ pub fn encode_op(op: &FsOp) -> Bytes {
 
 /// Decodes an operation from a command's payload.
 pub fn decode_op(bytes: &[u8]) -> Result<FsOp, Error> {
-    decode_as(if is_tenants(bytes) { TENANT_VERSION } else { VERSION }, bytes, OP_BYTES_MAX)
+    decode_as(if is_from_tenant(bytes) { TENANT_VERSION } else { VERSION }, bytes, OP_BYTES_MAX)
 }
 
 /// True for a payload that groups execute only within its session's [scope](crate::wire::access::Scope).
 #[must_use]
-pub fn is_tenants(payload: &[u8]) -> bool {
+pub fn is_from_tenant(payload: &[u8]) -> bool {
     payload.first() == Some(&TENANT_VERSION)
 }
 

@@ -1,4 +1,7 @@
-//! The backup's objects in all buckets. A restored cluster is not the buckets' owner yet, so only the key vouches for them.
+//! Finds the backup's objects in all buckets, for a restore or a verification.
+//!
+//! The buckets' owner stamps are not checked, because a restored cluster does not own them yet. An object is trusted
+//! only if the cluster's content keys open it.
 //!
 //! The operator's `cluster.toml` (`file`) may be outdated. Each bucket therefore has a *record* with its own address
 //! (its *place*) and the cluster's topology, which leads to further buckets. The file may also name a *copy* of a
@@ -40,7 +43,7 @@ pub(super) struct Sources {
     /// The buckets that cannot be listed, each with its first region and the reason.
     unreachable: BTreeMap<Place, (String, Failure)>,
     listed_at: Instant,
-    /// The latest restore that was completed; zero if there was none.
+    /// The number of the latest restore that was completed. Restores count from one, and are part of the objects' names.
     pub restore: u64,
     /// The latest restore that was begun.
     pub restore_begun: u64,
@@ -53,21 +56,27 @@ pub async fn newest_topology(file: &Cluster) -> Result<Option<Topology>> {
 }
 
 impl Source {
-    /// Where the cluster has this bucket, if the file names a copy of it. Backups of release 6f4ab90 have no record.
+    /// Where the cluster has this bucket, if the file names a copy of it.
     fn original(&self, cluster: &Cluster) -> Option<BucketConfig> {
-        let recorded =
-            cluster.region(&self.region).ok().and_then(|region| cluster.recorded_buckets.get(&region.number));
-        let recorded = recorded.unwrap_or(&self.config);
+        let region = cluster.region(&self.region).ok();
+        let in_topology = region.and_then(|region| cluster.recorded_buckets.get(&region.number));
+        let in_topology = in_topology.unwrap_or(&self.config);
+
         match &self.record {
-            Ok(Some(BucketRecord { place, .. })) => {
-                // Records of release 9d3daff1 know no endpoint from a credentials file.
-                let as_earlier = (self.place.0.clone(), self.config.endpoint.clone().or_else(|| self.config.account()));
-                (*place != self.place && *place != as_earlier)
-                    .then(|| BucketConfig { url: place.0.clone(), ..recorded.clone() })
+            Ok(Some(BucketRecord { place: written_at, .. })) => {
+                // Early records leave out an endpoint that comes from a credentials file.
+                let (url, _) = &self.place;
+                let early_form = (url.clone(), self.config.endpoint.clone().or_else(|| self.config.account()));
+                let is_copy = *written_at != self.place && *written_at != early_form;
+
+                let (original_url, _) = written_at;
+                is_copy.then(|| BucketConfig { url: original_url.clone(), ..in_topology.clone() })
             }
+            // The earliest backups have no record, so only the topology can tell.
             _ => {
                 let is_in_use = cluster.regions.iter().any(|region| place_of(&region.bucket) == self.place);
-                (is_in_use && !self.names.is_empty() && place_of(recorded) != self.place).then(|| recorded.clone())
+                (is_in_use && !self.names.is_empty() && place_of(in_topology) != self.place)
+                    .then(|| in_topology.clone())
             }
         }
     }
@@ -190,8 +199,11 @@ impl Sources {
         self.listed.iter().filter(|source| !source.names.is_empty()).all(|source| source.original(cluster).is_some())
     }
 
-    /// Whether a cluster still writes to these buckets. Where only some are copies, the others may belong to a cluster
-    /// that writes its backup to the originals.
+    /// Whether a cluster still writes to these buckets. `pause` is how long that cluster may rest while it is idle.
+    ///
+    /// The file may name a copy of the bucket that has the backup, and the real bucket of another region. The live
+    /// cluster then writes its backup to neither, but a restore would take that real bucket away from it. So the
+    /// original of the copy is watched too.
     pub async fn are_written(&self, cluster: &Cluster, pause: Duration) -> bool {
         let is_genuine = |source: &Source| matches!(source.record, Ok(Some(_))) && source.original(cluster).is_none();
 

@@ -299,7 +299,7 @@ fn hears_lost_primary(Standing { outside, has_quorum, .. }: &Standing<'_>) -> bo
 /// a group's level is too low, or if a group that would be forced still hears its primary.
 fn check(standings: &[Standing<'_>], region: &Region) -> Result {
     let refuse = |kind, problem: String| Err(Failure::new(kind, format!("{problem}; nothing was changed")));
-    for standing @ Standing { group, outside, has_quorum, goes_on, .. } in standings {
+    for standing @ Standing { group, outside, has_quorum, has_live_quorum, .. } in standings {
         let name = &group.name;
         let Some((node, best)) = outside.first() else {
             if group.id == GroupId::GLOBAL {
@@ -316,7 +316,7 @@ fn check(standings: &[Standing<'_>], region: &Region) -> Result {
                 format!("{} does not report the length of its log of group {name}: try again", busy.name),
             );
         }
-        if group.id == GroupId::GLOBAL && *has_quorum && !goes_on {
+        if group.id == GroupId::GLOBAL && *has_quorum && !has_live_quorum {
             let remedy =
                 format!("start them, or run `globalfs group recover {name} --from {}` if they are lost too", node.name);
             return refuse(

@@ -3,6 +3,7 @@
 //! Each group is surveyed for its names and blobs. A file or directory is at risk if its inode or its name is in a
 //! group of which no replica answers outside the region. A blob is at risk if no bucket that outlives the region has a
 //! copy. The rows' record of copies may be wrong in both directions, so it is compared with the buckets.
+//! The contents of imported files, *slices*, may also be in a bucket without any record; `slices.rs` judges those.
 //!
 //! The same survey serves a *loss*, where the region fails, and a *departure*, where it leaves its bucket on purpose.
 
@@ -52,7 +53,7 @@ pub struct Standing<'a> {
     /// A quorum of its voters is outside, whether it answers or not.
     pub has_quorum: bool,
     /// A quorum of its voters is outside, and answers.
-    pub goes_on: bool,
+    pub has_live_quorum: bool,
 }
 
 /// The files, blobs and groups that exist in only one region.
@@ -188,9 +189,9 @@ pub(super) async fn standings<'a>(operator: &Operator<'a>, region: &Region) -> V
         };
         let remaining = voters.iter().filter_map(|voter| node(*voter)).filter(|node| survives(node) && !has_left(node));
         let has_quorum = remaining.count() > voters.len() / 2;
-        let goes_on = outside.iter().filter(|(node, _)| voters.contains(&node.id.0)).count() > voters.len() / 2;
+        let has_live_quorum = outside.iter().filter(|(node, _)| voters.contains(&node.id.0)).count() > voters.len() / 2;
         let silent = cluster.nodes.iter().filter(|node| statuses.iter().all(|(id, _)| *id != node.id)).collect();
-        Standing { group, outside, inside, silent, has_quorum, goes_on }
+        Standing { group, outside, inside, silent, has_quorum, has_live_quorum }
     };
     cluster.groups.iter().map(standing).collect()
 }
@@ -294,9 +295,11 @@ async fn assess_with<'a>(
     at_risk.into_iter().for_each(|slice| mark_at_risk(&mut blobs, slice));
     problems.extend(problem);
 
-    // No scrub would look after a blob that stays in a shared bucket under the name of a region that has left.
-    gone.extend(cluster.sharing_bucket(region).into_iter().filter(|_| departs));
-    for other in cluster.regions.iter().filter(|other| !gone.contains(&other.number)) {
+    // A blob is safe after all if another bucket has it. The bucket that the region leaves does not count, even if others
+    // go on using it: they scrub only the blobs that are recorded for themselves.
+    let mut not_searched = gone;
+    not_searched.extend(cluster.sharing_bucket(region).into_iter().filter(|_| departs));
+    for other in cluster.regions.iter().filter(|other| !not_searched.contains(&other.number)) {
         counter.set_subject(format!("bucket of {}", other.name));
         if let Err(error) = strike_found(&store, other, &mut blobs).await {
             problems

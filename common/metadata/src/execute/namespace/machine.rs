@@ -53,7 +53,7 @@ impl Machine for Namespace<'_> {
 
     fn veto(&mut self, context: &Context, command: &Command) -> Bytes {
         self.enter(context);
-        self.changes.refuses_tenant |= codec::is_tenants(&command.payload);
+        self.changes.refuses_tenant |= codec::is_from_tenant(&command.payload);
 
         // The first rank: no group's reasons count for a command that has left its place in the order.
         let refusals = vec![Refusal { rank: Rank::Malformed, error: OpError::Stale(Vec::new()) }];

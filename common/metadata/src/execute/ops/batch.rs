@@ -105,7 +105,7 @@ impl Namespace<'_> {
     fn run_entry(&mut self, session: SessionId, journal: &mut JournalRow, entry: &Entry) -> Result<Outcome, Error> {
         let op = codec::decode_op(&entry.op)
             .ok()
-            .filter(|op| !codec::is_tenants(&entry.op) && op.journal_home() == Some(self.group));
+            .filter(|op| !codec::is_from_tenant(&entry.op) && op.journal_home() == Some(self.group));
         let Some(op) = op else { return Ok(Err(OpError::Errno(Errno::Malformed))) };
 
         for node in op.guarded_inodes() {

@@ -44,7 +44,7 @@ impl Namespace<'_> {
         command: &Command,
         work: impl FnOnce(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        if codec::is_tenants(&command.payload) {
+        if codec::is_from_tenant(&command.payload) {
             self.command.scope =
                 Some(owner_of(self.store, command.id.session)?.and_then(|owner| owner.scope).unwrap_or_default());
         }
