@@ -46,7 +46,7 @@ struct Batch {
 /// One node's disk.
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
-    /// The starts on this disk, and what its node has heard of others.
+    /// How often a node has started on this disk, and what it knows of other nodes' disks.
     pub identities: Identities,
     /// The flushes that have finished.
     pub flushes: u64,
@@ -292,7 +292,8 @@ fn apply(images: &mut BTreeMap<GroupId, LogImage>, record: &LogRecord) {
         LogRecord::VoidFrom(group, from) => {
             let image = images.entry(*group).or_default();
             image.entries.split_off(from);
-            // Only has an effect when the log restarts at a copy: committed entries are never truncated otherwise.
+            // Only has an effect when a state transfer replaces the log: committed entries are never truncated
+            // otherwise.
             image.committed = image.committed.min(LogIndex(from.0 - 1));
         }
         LogRecord::Append(group, entry) => {

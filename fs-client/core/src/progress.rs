@@ -10,7 +10,11 @@
 //! later. The client may see the update's *effect* in one group while another has only prepared it, and has therefore
 //! sent no invalidation. That group's older entries would contradict what the client has seen. So only entries that
 //! were requested since then may be served (the *floor*), until the stream reports the update as *settled*: executed
-//! there too.
+//! there too. For example, whoever has seen the new name of a rename between groups must not find the old one cached.
+//!
+//! The client knows which keys its own updates change, and drops just those. So there are two floors. Serving an entry
+//! is limited only by *foreign* effects, those of other clients. Caching a reply is limited by all effects, because a
+//! reply to an older request could bring a dropped key back. Callers record [`Progress::effects`] with each request.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -27,7 +31,7 @@ pub struct Progress {
     groups: AppendOnlyMap<GroupId, GroupProgress>,
     /// The parts of the clock that are passed on as received: effects, and components of unknown groups.
     forwarded: Mutex<VectorClock>,
-    /// The latest [`Moment`] seen.
+    /// The latest [`Moment`] of history seen. It is only passed on with requests, and has no part in the rules above.
     moment: AtomicU64,
 }
 
@@ -228,11 +232,12 @@ impl Progress {
             let Some(group) = self.group(id) else { continue };
             let others = dependencies.effects_beside(id, self.session);
             let is_known = index.0 <= group.effects.fetch_max(index.0, Ordering::AcqRel);
-            // A clock keeps only the newest effect, and the newest of any other session. If the client knew of the
-            // newest already, only other clients' effects raise the floor. The newest may also hide older, unanswered
-            // updates of this client: the group is then returned, unless its stream has settled them.
+            // A clock keeps only the newest effect, and the newest of any other session. If the client did not know of
+            // the newest, it has dropped no keys for it, and must treat it as foreign even if it is its own.
             let foreign = if is_known { others } else { index };
             group.foreign.fetch_max(foreign.0, Ordering::AcqRel);
+
+            // A known effect may hide older, unanswered updates of this client, unless the stream has settled them.
             if foreign < index && group.settled.load(Ordering::Acquire) < index.0 {
                 shown.push(id);
             }

@@ -1,7 +1,8 @@
 //! read(2) and lseek(2).
 //!
 //! A read is answered on its FUSE thread if the mount has the bytes in memory, and the kernel has dropped all that was
-//! invalidated before. Otherwise a program could see these bytes, and then something older. All other reads become tasks.
+//! invalidated before. Otherwise a program could see these bytes, and then something older. All other reads become
+//! tasks.
 
 use std::sync::Arc;
 

@@ -33,9 +33,9 @@ pub struct Attachment {
     first_rank: Option<(u64, u64)>,
 }
 
-/// Passes the topology's rules to a client of `region`: the lost regions for which writers no longer wait, the groups of
-/// trees with `--survive`, and the rules of `place auto`, which choose a group for each new directory at some depth. A
-/// tenant may not name a group, so its directories inherit their placement instead.
+/// Passes the topology's rules to a client of `region`: the lost regions for which writers no longer wait, the groups
+/// of trees with `--survive`, and the rules of `place auto`, which choose a group for each new directory at some depth.
+/// A tenant may not name a group, so its directories inherit their placement instead.
 pub fn learn_rules(client: &Client, cluster: &Cluster, region: &str) {
     client.fs().writes().set_suspensions(cluster.suspensions());
 

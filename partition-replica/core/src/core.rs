@@ -165,7 +165,8 @@ pub struct ReplicaCore<T: Ticket> {
     progress_at: Option<Time>,
     /// The next value of `progress_at`, if the progress round that is under way leaves subscribers behind.
     progress_next: Time,
-    /// The removed inodes of which it is not decided yet whether a mount still has them open. Loaded when the replica has become primary.
+    /// The removed inodes of which it is not decided yet whether a mount still has them open. Loaded when the replica
+    /// has become primary.
     undecided: Option<Undecided>,
     /// Finds the multi-group commands that stay unfinished for too long after their `Commit`.
     stalls: StallTimer,
@@ -175,8 +176,8 @@ impl<T: Ticket> ReplicaCore<T> {
     /// Wraps a recovered ordering core.
     #[must_use]
     pub fn new(config: ReplicaConfig, mut ordering: Core) -> ReplicaCore<T> {
-        // A command that only needs a directory to exist, such as a lock on it or a nameless file in it, does not depend
-        // on its entries. So it may execute before earlier commands that only add or remove entries.
+        // A command that only needs a directory to exist, such as a lock on it or a nameless file in it, does not
+        // depend on its entries. So it may execute before earlier commands that only add or remove entries.
         ordering.allow_overtaking();
         // Tells the ordering what this group would lose with its part of a command, and so whether that part must reach
         // a second region first.

@@ -1,4 +1,4 @@
-//! Makes one tree of groups whose backups end at different moments, as the last step of a restore.
+//! Joins the groups into one consistent tree at the end of a restore, although their backups end at different moments.
 //!
 //! A command of several groups may then be in only some of them, so an inode may exist in two groups or in none, or
 //! have the wrong names. Where groups disagree, the group whose backup ends later wins, and no inode is deleted.

@@ -1,4 +1,5 @@
-//! Rebuilds a group from its [backup](crate::rows::backup).
+//! The steps of a restore that change a group's rows, after its checkpoint was loaded from the
+//! [backup](crate::rows::backup).
 
 use multicast::ids::GroupId;
 use multicast::{OrderState, Record};

@@ -1,4 +1,12 @@
 //! Reads a group's policy, the [copies](crate::wire::copies) of its blobs, and the queues of those that are pending.
+//!
+//! A blob is written to the bucket of one region, its *origin*, and policies ask for copies in others. Each
+//! *direction*, an origin with a target, has four queues of pending copies, each ordered by when they are due. A copy
+//! waits in `New`, or in `Old` if its blob is older than the policy or was lost. A replicator *claims* a batch, which
+//! moves to `Claimed` until it is reported. A copy that has failed waits in `Failed` for another attempt.
+//!
+//! There may be millions of pending copies, so no function here reads a whole queue. A direction's *backlog* has the
+//! totals, and the place at which each queue begins.
 
 use serde::{Deserialize, Serialize};
 
@@ -54,6 +62,7 @@ pub fn status(store: &dyn Store) -> Result<CopyStatus, Error> {
 pub(crate) fn places(store: &dyn Store, blob: BlobId) -> Result<Places, Error> {
     let known: BlobCopies = rows::read(store, &keys::copies(blob))?.unwrap_or_default();
     let mut places = Places::default();
+    // An imported blob is only in the bucket that it was imported from, until it is *adopted*: copied to its origin.
     let is_in_origin = known.get(blob.origin).is_none() && rows::sources::unadopted(store, blob)?.is_none();
     places.stored.extend(is_in_origin.then_some(blob.origin));
     for RegionCopy { region, slot, .. } in known.regions {
@@ -105,7 +114,9 @@ pub fn queued(
     Ok(found)
 }
 
-/// Sums up the pending copies, from the head of each queue and the first four claims.
+/// What the group still has to do before its policies are met. A *debt* describes the copies that one region lacks.
+///
+/// The debts are estimated from the head of each queue, where the copies are that have been due for longest.
 pub fn obligations(store: &dyn Store) -> Result<Obligations, Error> {
     let CopyStatus { policy, backlogs } = status(store)?;
     let Policy { regions, unscanned } = policy.unwrap_or_default();
@@ -114,21 +125,26 @@ pub fn obligations(store: &dyn Store) -> Result<Obligations, Error> {
     for (direction, backlog) in backlogs.into_iter().filter(|(_, backlog)| backlog.pending() > 0) {
         let mut debt = Debt { target: direction.target, since: TimeNs(i64::MAX), ..Debt::default() };
         for queue in Queue::ALL {
+            // Claimed copies are ordered by when their claims expire, and not by age, so a few whole claims are read.
             let limit = if queue == Queue::Claimed { 4 * TASKS_MAX } else { 1 };
             for (_, copy) in queued(store, direction, queue, backlog.queue(queue), limit)? {
                 debt.since = debt.since.min(copy.since);
                 debt.has_failed |= copy.failures > 0;
+                // A copy keeps a `reason` when it leaves `Old`, and gets one when it fails.
                 debt.is_backfill |= queue == Queue::Old || !copy.reason.is_empty();
             }
         }
         debts.push(debt);
     }
+
+    // A small file may still be only in the log. Its blob does not exist yet, so no queue has its copies.
     let uploads = rows::compaction::upload_debts(store)?;
     debts.extend(uploads.into_iter().map(|(target, since)| Debt { target, since, ..Debt::default() }));
 
     let has_uncovered = !uncovered(store, 1)?.is_empty();
     Ok(Obligations {
         policy: regions,
+        // A new policy is still being applied to the older files.
         is_scanning: unscanned.is_some(),
         debts,
         has_uncovered,
@@ -136,7 +152,7 @@ pub fn obligations(store: &dyn Store) -> Result<Obligations, Error> {
     })
 }
 
-/// The first of the inodes that have entered a directory without its policy.
+/// The first of the inodes that were moved or linked into a directory, and lack the policy that its new files inherit.
 pub(crate) fn uncovered(store: &dyn Store, limit: usize) -> Result<Vec<Uncovered>, Error> {
     store.scan(&[keys::UNCOVERED], &[], limit)?.iter().map(|(key, value)| rows::decode(key, value)).collect()
 }

@@ -43,7 +43,8 @@ pub(super) struct Sources {
     /// The buckets that cannot be listed, each with its first region and the reason.
     unreachable: BTreeMap<Place, (String, Failure)>,
     listed_at: Instant,
-    /// The number of the latest restore that was completed. Restores count from one, and are part of the objects' names.
+    /// The number of the latest restore that was completed. Restores count from one, and are part of the objects'
+    /// names.
     pub restore: u64,
     /// The latest restore that was begun.
     pub restore_begun: u64,

@@ -2,7 +2,8 @@
 //!
 //! Each group is handled in turn. A learner just leaves. A voter leaves without a replacement if the group has a spare
 //! voter already, as after an interrupted drain; otherwise another node replaces it first. The command records each
-//! group's number of voters at its start, so that a repeated drain does not add a second replacement.
+//! group's number of voters at its start, so that a repeated drain does not add a second replacement. If the node's
+//! region follows the group and would be left without a replica, another of its nodes becomes a learner.
 //!
 //! A group is *spread* if it must outlive any one region (`place set --survive`). A *vital* region is one without which
 //! the voters have no quorum, so a spread group must not get one.
@@ -39,7 +40,8 @@ pub async fn drain(operator: &Operator<'_>, node: &Node, to: &[String], shrink: 
         targets.push(operator.cluster.node(name)?);
     }
 
-    // A refusal must come before any group is drained.
+    // A node of a lost region may have the only copy of updates that the failover has discarded. The drain is then
+    // refused, before it has changed any group.
     if operator.cluster.region(&node.region)?.lost.is_some() && operator.node_status(node.id).await.is_some() {
         for group in &operator.cluster.groups {
             operator.check_old_replica(group, node.id).await?;
@@ -87,7 +89,7 @@ async fn drain_groups(
         let done = drain_group(operator, group, node, targets, shrink, before.get(&group.id).copied()).await;
         match done {
             Ok(Some(what)) => {
-                let what = with_successor(what, follow::hand_over(operator, group, node).await);
+                let what = with_learner(what, follow::hand_over(operator, group, node).await);
                 operator.progress.step(&what);
                 moved.push(Moved { group: group.name.clone(), done: what });
             }
@@ -102,7 +104,7 @@ async fn drain_groups(
     Ok(moved)
 }
 
-fn with_successor(change: String, learner: Option<&Node>) -> String {
+fn with_learner(change: String, learner: Option<&Node>) -> String {
     match learner {
         Some(learner) => format!("{change}; {} follows", learner.name),
         None => change,
@@ -125,44 +127,45 @@ async fn drain_group(
         return Ok(is_deleted.then(|| format!("{}: deleted", group.name)));
     };
     let leave = async |change: String| -> Result<Option<String>> {
-        Ok(Some(with_successor(change, departure::leave(operator, group, node).await?)))
+        Ok(Some(with_learner(change, departure::leave(operator, group, node).await?)))
     };
     if member.role == MemberRole::Learner {
         return leave(format!("{}: {} is no longer a learner", group.name, node.name)).await;
     }
-    // An interrupted drain leaves one extra voter, current or joining. So does an operator who has added the successor
-    // by hand, which makes their number even. Two voters may also be intended.
-    let to_be = members.members.iter().filter(|member| member.role != MemberRole::Learner).count();
-    let has_grown = voters_before.is_some_and(|before| to_be > usize::from(before));
-    let one_too_many = has_grown || to_be.is_multiple_of(2);
-    // With an odd number, a joining member is replacing its own lost disk and cannot replace another voter.
-    let is_taken = |member: &&Member| member.is_voter() || (!one_too_many && member.role == MemberRole::Joining);
-    let taken = members.members.iter().filter(is_taken).map(|member| member.replica);
-    let taken: BTreeSet<ReplicaId> = taken.chain([node.id]).collect();
-    let votes =
-        |target: &&&Node| target.id != node.id && members.member(target.id).is_some_and(|member| member.is_voter());
-    let voters = members.voters().count();
 
-    // The group has one voter too many, and none is still joining.
-    let is_spare = one_too_many && voters == to_be;
-    let successor = targets.iter().find(votes).filter(|_| is_spare);
+    // An interrupted drain leaves one extra voter, current or joining. So does an operator who has added the successor
+    // by hand, which makes their number even.
+    let voting_or_joining = members.members.iter().filter(|member| member.role != MemberRole::Learner).count();
+    let has_grown = voters_before.is_some_and(|before| voting_or_joining > usize::from(before));
+    let has_extra_member = has_grown || voting_or_joining.is_multiple_of(2);
+    let voters = members.voters().count();
+    let has_extra_voter = has_extra_member && voters == voting_or_joining;
+
+    // The others suffice if they are as many as before the drain, at least three, or as many as the group was founded
+    // with. That keeps a group that is meant to have two voters from losing one.
     let staying = Vec::from_iter(operator.voters_of(&members).into_iter().filter(|voter| voter.id != node.id));
     let is_spread = !group.survives.is_empty();
-    let is_enough =
+    let is_rest_enough =
         (has_grown || voters >= 4 || group.voters.len() == 1) && !(is_spread && vital_region(&staying).is_some());
 
     // No replacement is needed if the other voters suffice, or if a node of `--to` votes already.
-    if targets.is_empty() && is_spare && is_enough {
+    if targets.is_empty() && has_extra_voter && is_rest_enough {
         let rest = match voters {
             2 => "one voter remains, as when the group was founded",
             _ => "the remaining voters tolerate as many failures",
         };
         return leave(format!("{}: {} is no longer a voter; {rest}", group.name, node.name)).await;
     }
-    if let Some(successor) = successor {
+    let votes =
+        |target: &&&Node| target.id != node.id && members.member(target.id).is_some_and(|member| member.is_voter());
+    if let Some(successor) = targets.iter().find(votes).filter(|_| has_extra_voter) {
         return leave(format!("{}: {} votes in place of {}", group.name, successor.name, node.name)).await;
     }
 
+    // With an odd number, a joining member is replacing its own lost disk and cannot replace another voter.
+    let is_taken = |member: &&Member| member.is_voter() || (!has_extra_member && member.role == MemberRole::Joining);
+    let taken = members.members.iter().filter(is_taken).map(|member| member.replica);
+    let taken: BTreeSet<ReplicaId> = taken.chain([node.id]).collect();
     let is_joining = |id| members.member(id).is_some_and(|member| member.role == MemberRole::Joining);
     let keeps_spread = |new| !is_spread || vital_region(&[&staying[..], &[new]].concat()).is_none();
     let Some(target) = target(operator, node, targets, &taken, (is_joining, keeps_spread)).await else {
@@ -187,7 +190,7 @@ async fn drain_group(
         });
         operator.order(group, &voters).await?;
     }
-    Ok(Some(with_successor(format!("{}: {} votes in place of {}", group.name, target.name, node.name), learner)))
+    Ok(Some(with_learner(format!("{}: {} votes in place of {}", group.name, target.name, node.name), learner)))
 }
 
 /// Picks a replacement that is up and not in `taken`: the first such node in `named`, if any are named. Otherwise

@@ -295,8 +295,8 @@ async fn assess_with<'a>(
     at_risk.into_iter().for_each(|slice| mark_at_risk(&mut blobs, slice));
     problems.extend(problem);
 
-    // A blob is safe after all if another bucket has it. The bucket that the region leaves does not count, even if others
-    // go on using it: they scrub only the blobs that are recorded for themselves.
+    // A blob is safe after all if another bucket has it. The bucket that the region leaves does not count, even if
+    // others go on using it: they scrub only the blobs that are recorded for themselves.
     let mut not_searched = gone;
     not_searched.extend(cluster.sharing_bucket(region).into_iter().filter(|_| departs));
     for other in cluster.regions.iter().filter(|other| !not_searched.contains(&other.number)) {

@@ -2,7 +2,8 @@
 //!
 //! A group does not learn of the copies that were made before a file moved to it. Such a copy may be the last one,
 //! because the slice's object may have been deleted since. So a slice without a recorded copy is at risk if the bucket
-//! has it. If the bucket cannot be listed, then it may have had any slice, and those whose objects are gone are at risk.
+//! has it. If the bucket cannot be listed, then it may have had any slice, and those whose objects are gone are at
+//! risk.
 
 use std::time::Duration;
 

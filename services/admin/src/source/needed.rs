@@ -1,7 +1,7 @@
 //! Finds the slices whose objects a source no longer has in their version.
 //!
-//! Both the slices and the sources' listings may be too large for memory. So they are spread over the parts of temporary
-//! files by the hashes of their objects, and compared one part at a time.
+//! Both the slices and the sources' listings may be too large for memory. So they are spread over the parts of
+//! temporary files by the hashes of their objects, and compared one part at a time.
 
 use std::collections::{BTreeMap, HashSet};
 use std::marker::PhantomData;

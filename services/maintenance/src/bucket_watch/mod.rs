@@ -199,6 +199,7 @@ impl Watch {
         }
         self.reports.send_modify(|reports| _ = reports.insert(region.number, report.clone()));
 
+        // The registry is updated if the probe has found another stamp than it records, or missing blobs.
         let revised = bucket::revised(region.number, record.as_ref(), &probe_of(&report));
         if inputs.has_registry && region.is_in_use() && revised.is_some() && (revised != record || report.lacks_blobs) {
             match self.record(cluster, region.number, &probe_of(&report)).await {
