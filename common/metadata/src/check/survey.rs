@@ -1,5 +1,9 @@
 //! Lists a group's names and file contents for operators: where each blob is, or what has changed since some time.
 //! Unlike [`crate::check`] it trusts the rows, and reads only those that it is asked for.
+//!
+//! A *piece* is a range of a file that is stored in one place: in a blob, inline, or as preallocated zeros. A *past*
+//! piece is one that history keeps for an earlier version of its file. An inode's *policy* names regions that are to
+//! keep copies of its blobs. `ScanFact::Rows` only reports progress.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -22,7 +26,8 @@ const PAGE: usize = 1024;
 pub struct Survey {
     /// [`ScanFact::Name`] for every name.
     pub names: bool,
-    /// [`ScanFact::Held`] for every present or past piece of a file that is in a blob, and [`ScanFact::Policy`] for every policy.
+    /// [`ScanFact::Held`] for every present or past piece of a file that is in a blob, and [`ScanFact::Policy`] for
+    /// every policy.
     pub blobs: bool,
     /// [`ScanFact::Changed`] for every inode with a name that has changed since then, followed by its pieces.
     pub changed_since: Option<TimeNs>,
@@ -46,7 +51,9 @@ pub fn survey(store: &dyn Store, asked: Survey, see: See<'_>) -> Result<(), Erro
     if asked.blobs {
         past_pieces(store, see)?;
     }
-    // The bound is a timestamp. While file times are corrected it says nothing about them, so any inode may have changed.
+    // The bound is a timestamp of the log. After a wrong clock, file times come from the primary's clock instead (a
+    // *correction*, see `execute::file_time`). They cannot be compared with the bound then, so any inode may have
+    // changed.
     let is_corrected = store.get(&keys::correction())?.is_some();
     each(store, keys::INODE, see, |_, InodeRow { attr, extents, .. }, see| {
         let is_changed = attr.nlink > 0 && asked.changed_since.is_some_and(|since| is_corrected || attr.ctime >= since);

@@ -1,5 +1,10 @@
 //! Answers to reads, straight from a group's rows: bounded work, no state of their own, so that many threads may read
 //! one store at once.
+//!
+//! A read has three kinds of results: an answer, a refusal for the client (the inner error, such as a stale handle), or
+//! a failure of the store (the outer error). A read of a past *moment* runs the same code on a view of the rows as they
+//! were then. A name and its inode may be in different groups, so lookups and listings have attributes only for the
+//! inodes whose *home* is this group.
 
 use bytes::{Bytes, BytesMut};
 use multicast::ids::{GroupId, SessionId};
@@ -115,8 +120,8 @@ pub(crate) fn read_rows(store: &dyn Store, group: GroupId, op: &ReadOp) -> Resul
     }
 }
 
-/// Orphans that a session holds, above `after`, by number; looks at no more than `rows` orphans and says where it
-/// stopped if there are more.
+/// Lists the orphans (inodes without a name that may still be open) that a session holds, by ascending number, after
+/// `after`. Looks at no more than `rows` orphans, and also returns the last that it looked at if there may be more.
 pub fn orphans_held(
     store: &dyn Store,
     session: SessionId,
@@ -313,6 +318,7 @@ impl Reader<'_> {
 
     /// The whole content of a small file that is entirely inline.
     fn whole_inline(&self, row: &InodeRow) -> Result<Option<Bytes>, Error> {
+        // `allocated` counts all pieces, so it equals `inline_bytes` only if every piece is inline.
         if row.attr.allocated != u64::from(row.inline_bytes) || u64::from(row.inline_bytes) > INLINE_WHOLE_MAX {
             return Ok(None);
         }
@@ -368,6 +374,7 @@ impl Reader<'_> {
         let prefix = keys::of_inode(keys::XATTR, ino);
         let rows = self.store.scan(&prefix, &prefix, usize::MAX)?;
         let names = rows.iter().map(|(key, _)| Bytes::copy_from_slice(&key[prefix.len()..]));
+        // The inode's data policy is stored as an xattr, but programs must not see it.
         Ok(ReadAnswer::Xattrs(names.filter(|name| name != POLICY_XATTR).collect()))
     }
 

@@ -1,4 +1,11 @@
 //! Finds the files that need [compaction](crate::wire::compaction), and reads what a rewrite depends on.
+//!
+//! Compaction moves a file's *pieces* (its extents and inline ranges) into new blobs; the *compactor* is the task that
+//! does it. A *tail* is a small write that is kept inline until then. This module lists three kinds of files, a page at
+//! a time:
+//! - *candidates*, whose writes have noted in a row that they may need compaction;
+//! - *fragmented* files, which a pass over all inodes recognises by their number of pieces;
+//! - *logged* files, whose first content was committed through the log as a tail, and is in no blob yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -83,6 +90,7 @@ pub(crate) fn logged_file(store: &dyn Store, ino: InodeId) -> Result<Option<Logg
 pub(crate) fn upload_debts(store: &dyn Store) -> Result<BTreeMap<u16, TimeNs>, Error> {
     // Skip the scan if the group counts no tail bytes: it would pass over the deleted rows of all recent files.
     let mut from = store.get(&keys::tail_bytes())?.map(|_| InodeId(0));
+    // Files with the same policy are owed to the same regions, so only the oldest file of each policy matters.
     let mut oldest_by_policy = BTreeMap::new();
     while let Some(start) = from {
         let page = logged_files(store, start)?;
@@ -134,7 +142,8 @@ pub(crate) fn is_busy(store: &dyn Store, ino: InodeId) -> Result<bool, Error> {
         || store.get(&keys::of_inode(keys::DEFERRED_DELETE, ino))?.is_some())
 }
 
-/// The regions that must have each of a file's blobs. A suspended one gets its copies when it returns.
+/// The regions that must have each of a file's blobs: those of the group's policy and of the file's own. A suspended
+/// region is replaced by its substitute, if it has one, and gets its copies when it returns.
 pub(crate) fn regions(store: &dyn Store, ino: InodeId) -> Result<Vec<u16>, Error> {
     let own = store.get(&keys::xattr(ino, POLICY_XATTR))?;
     let own = own.map(|value| InodePolicy::decode(&value)).transpose()?.unwrap_or_default().regions;

@@ -243,7 +243,8 @@ pub struct Contested {
     pub inodes: Vec<(InodeId, TimeNs)>,
 }
 
-/// The last beat of a group whose timestamps are wrong.
+/// The source of file times while a wrong clock has left the log's timestamps far ahead: the last *beat*, a log record
+/// with the time of the primary's clock. See `execute::file_time`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Correction {
     /// Its time.

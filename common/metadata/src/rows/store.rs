@@ -1,5 +1,9 @@
 //! The ordered key-value store that the namespace lives in: a trait, its in-memory twin, and an overlay that collects
 //! what a batch of log entries writes.
+//!
+//! The store also has a row with its *digest*, a hash of all rows of the namespace. Replicas compare their digests to
+//! detect divergence. The overlay updates the digest from the old and new value of each row that it writes, which is
+//! why a write may have to read.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -191,6 +195,7 @@ impl<'a> Overlay<'a> {
         writes
     }
 
+    /// Scans the base. A scan of the sessions from their beginning is answered from `sessions` if possible.
     fn scan_base(&self, prefix: &[u8], from: &[u8], limit: usize) -> Result<Vec<Row>, Error> {
         if prefix != [keys::SESSION] || from != prefix {
             return self.base.scan(prefix, from, limit);
@@ -231,6 +236,8 @@ impl Store for Overlay<'_> {
             return Ok(cell.value().clone());
         }
         let before = self.base.get(key)?;
+        // The value is kept for later reads, and as the old value of a later write. The absence of a rare row is not
+        // kept: updates look for such rows with every inode, and few inodes have one.
         if before.is_some() || !keys::is_rare(key) {
             self.cells.borrow_mut().insert(key.to_vec(), Cell { before: before.clone(), written: None });
         }
@@ -255,6 +262,7 @@ impl Store for Overlay<'_> {
             rows.extend(merge(page, written));
             let Some(end) = page_end else { break };
             from = [end.as_slice(), &[0]].concat();
+            // All rows of the base from `start` up to `from` are deleted in the overlay, so later scans skip them.
             if rows.is_empty() {
                 let mut emptied = self.emptied.borrow_mut();
                 emptied.retain(|range| range.start != start);
@@ -338,6 +346,7 @@ pub fn row_hash(key: &[u8], value: &[u8]) -> u128 {
     xxh3_128(&[&(key.len() as u64).to_be_bytes(), key, value].concat())
 }
 
+/// Applies writes to a page of the base's rows. Both must be sorted by key.
 fn merge<'w>(page: Vec<Row>, written: impl Iterator<Item = (&'w Vec<u8>, &'w Option<Vec<u8>>)>) -> Vec<Row> {
     let mut merged = Vec::with_capacity(page.len());
     let mut page = page.into_iter().peekable();

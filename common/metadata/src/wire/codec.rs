@@ -1,5 +1,11 @@
 //! Encoding of operations, outcomes and messages: one version byte, then postcard. Channel messages omit the byte,
 //! because the hello compares versions. Decoding rejects oversized input and trailing bytes.
+//!
+//! A *contribution* is what one group tells the other groups of a multi-group command: its refusals, and the facts that
+//! they need. It has several versions, because groups may be at different *levels* (feature versions). The encoder
+//! picks the lowest version that can hold the value. The fields of the later versions are skipped by serde, and are
+//! encoded here beside the struct. Versions 6 and 7 are wrappers: a timed contribution may contain a protected one,
+//! which contains a basic one.
 
 use bytes::Bytes;
 use multicast::command::Key;
@@ -64,7 +70,8 @@ pub fn is_from_tenant(payload: &[u8]) -> bool {
     payload.first() == Some(&TENANT_VERSION)
 }
 
-/// The mark is the same on all nodes and for all grants, so a repeated command keeps its binding.
+/// Marks a payload as a tenant's by replacing its version byte. The mark is the same on all nodes and for all grants,
+/// so a repeated command keeps its *binding*, the hash that ties its id to its content.
 pub(crate) fn mark_as_tenants(payload: &[u8]) -> Bytes {
     [&[TENANT_VERSION], payload.get(1..).unwrap_or_default()].concat().into()
 }

@@ -1,4 +1,12 @@
 //! Updates: each names all that it touches, so that its footprint is known before it is ordered.
+//!
+//! The *footprint* is the set of keys by which a group finds conflicts between updates. To name everything, the client
+//! states what it last saw, such as the inode behind a name and that inode's *home*, the group that holds it. If that
+//! is out of date, the update changes nothing, and its outcome (`Stale` or `Moved`) has corrections for a retry.
+//!
+//! A directory's *placement* is the home that it gives to new children. A group's *level* is its feature version, which
+//! decides the operations that it executes. `docs/glossary.md` and `docs/internals/terms.md` define the terms of the
+//! individual operations.
 
 use bytes::Bytes;
 use multicast::ids::{GroupId, Level};

@@ -1,4 +1,8 @@
-//! Operator requests: querying and changing the members of groups.
+//! Operator requests to a node, and their results. Most query or change the members of groups. The others repair a
+//! replica, raise a group's level, list or purge the remains of deleted data, or probe the buckets.
+//!
+//! A *level* is a group's feature version, and a *dialect* is a connection's protocol version. An *incarnation*
+//! distinguishes a replica from earlier ones on the same node.
 
 use multicast::ids::{GroupId, Incarnation, Level, LogIndex, ReplicaId};
 use multicast::membership::{ChangeRefused, ForceRefused, MemberChange, Membership};

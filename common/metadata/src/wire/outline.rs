@@ -1,5 +1,9 @@
 //! Lists, in one place, the names and inodes that each update refers to. This *outline* determines how groups execute
 //! the update, what clients cache of it, and what must finish before it.
+//!
+//! An update's *destinations* are the groups that execute it, and an inode's *home* is the group that holds it. An
+//! update that may have several destinations is *joint*. A group can lose its part of a joint update if it loses the
+//! region that had committed that part, so this file also rates what such a loss would cost: the update's *stake*.
 
 use multicast::Stake;
 use multicast::ids::GroupId;

@@ -337,7 +337,8 @@ pub enum Content {
     Mixed {
         /// In order of their offsets.
         extents: Vec<Extent>,
-        /// Offsets and bytes of the ranges held in the metadata, in order. All together within the inline limit.
+        /// Offsets and bytes of the ranges held in the metadata, in order. All together are within the volume's inline
+        /// limit or, if the file has tails, within `TAIL_BYTES_MAX`.
         inline: Vec<(u64, Bytes)>,
         /// True if the answer was cut at its limit: ask again from the end of the last one of either.
         more: bool,

@@ -1,5 +1,10 @@
 //! Grants leases: the sole right of a mount's journal to change an inode. The outcome carries the inodes' rows, so the
 //! mount's copy starts from exactly the group's state.
+//!
+//! A *journal* is the sequence of updates that a mount executes on that copy and commits later, in *batches*. A batch
+//! may also request leases. Each request is granted whole or not at all, and a refusal is no error: the inodes are just
+//! missing from the outcome. An inode is refused if another session holds it, or for one of the reasons in `leasable`.
+//! Any other update of a leased inode *recalls* the lease. See `wire::journal` for the protocol.
 
 use std::collections::BTreeSet;
 
@@ -122,7 +127,7 @@ impl Namespace<'_> {
 
     /// The row of an inode that nobody holds, if it may be leased.
     fn leasable(&self, granting: &Granting<'_>, ino: InodeId) -> Result<Option<InodeRow>, Error> {
-        // A prepared command may have passed its check for leases already.
+        // An unfinished multi-group command that will change the inode may have passed its check for leases already.
         let is_about_to_change =
             [key_inode(ino), key_transfer(ino)].into_iter().any(|key| granting.locked.contains(key));
         let has_room = granting.bytes_left > 0 && granting.journal.blocks.len() < BLOCKS_MAX;
@@ -136,6 +141,8 @@ impl Namespace<'_> {
             return Ok(None);
         }
         let label = row.attr.label();
+        // The label names the inode's subvolume. A journal's entries cannot be refused later, so the subvolume's quota
+        // must have room for them now.
         if label != Label::NONE && !(granting.knows_subvolumes && self.has_room_for_journal(label)?) {
             return Ok(None);
         }
@@ -145,6 +152,7 @@ impl Namespace<'_> {
         {
             return Ok(None);
         }
+        // An inode is not leased while some of its rows still await deferred deletion.
         Ok(self.deferred(ino)?.is_none().then_some(row))
     }
 

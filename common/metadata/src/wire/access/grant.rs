@@ -1,4 +1,8 @@
 //! A tenant's rights. Its own client applies the same rules, so that it answers nothing early that nodes would refuse.
+//!
+//! A *tenant* is a client that may use only certain subvolumes, which are identified by their *labels*. Its *grant*
+//! lists them with a right each. The grant also limits the owners, modes and xattrs of its files, so that a tenant
+//! cannot create a file that gives privileges on the other machines that mount the volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -132,6 +136,7 @@ impl Owners {
 
     /// Checks a change of attributes.
     pub fn check_set(self, kind: FileKind, set: &SetAttr) -> Result<(), Errno> {
+        // An id is allowed if `of_creator` leaves it unchanged. The 0 for an id that is not set is never compared.
         let (uid, gid) = self.of_creator(set.uid.unwrap_or(0), set.gid.unwrap_or(0));
         self.permit(set.uid.is_none_or(|wanted| wanted == uid) && set.gid.is_none_or(|wanted| wanted == gid))?;
         self.permit(kind == FileKind::Directory || set.mode.unwrap_or(0) & SET_ID_BITS == 0)
