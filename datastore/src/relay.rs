@@ -1,4 +1,8 @@
-//! The store of a process that has no credentials for buckets. Other processes get and put its blobs.
+//! The store of a process that has no credentials for buckets: a tenant's client. It sends its gets and puts to a
+//! *relay*, which passes them to the cache nodes of its region. They access the buckets on its behalf.
+//!
+//! Fetched bytes are verified against the blob's checksum. A request is repeated while the relay reports `Unavailable`,
+//! until the deadline. A blob's *origin* is the region whose bucket it was written to.
 
 use std::sync::Arc;
 
@@ -59,7 +63,8 @@ pub(crate) struct Relayed {
 }
 
 impl BlobStore {
-    /// A store that can only get and put. Blobs that it abandons are left to the sweep.
+    /// A store that can only get and put. Blobs that it abandons are left to the *sweep*, the cluster's periodic search
+    /// for unreferenced objects.
     pub fn relayed(
         local: Region,
         relay: Arc<dyn Relay>,
@@ -110,6 +115,7 @@ impl StoreInner {
         let (id, deadline) = (blob.id, Instant::now() + self.limits.deadline);
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
         let mut reason = "no answer before the deadline".to_owned();
+        // The time in which bytes move extends the deadline, so that a slow transfer does not time out.
         let progress = Progress::default();
         while let Ok(result) = timeout_at(deadline + progress.time(), progress.record(attempt())).await {
             reason = match result {

@@ -1,4 +1,11 @@
 //! The UDP socket under QUIC: large buffers and, when asked for, the emulated network.
+//!
+//! To emulate a wide-area network on one machine, `WanSocket` wraps the real socket. It delays or drops each datagram
+//! as the *matrix* (`wan::Matrix`) prescribes for the direction between two regions, which are identified by their
+//! indexes in it. Datagrams to or from an address whose region is unknown pass unchanged.
+//!
+//! The sender normally applies the delay. But nodes do not know the addresses of clients, so a client's socket also
+//! delays what it receives (`both_ways`), and keeps those datagrams in its *inbox* until they are due.
 
 use std::{
     cmp::Reverse,
@@ -183,6 +190,7 @@ impl WanSocket {
         self.side.wan.matrix().shape(from, to).cut
     }
 
+    /// Whether single datagrams to this region may be dropped, at random or by the full queue of a limited line.
     fn is_lossy(&self, to: usize) -> bool {
         let shape = *self.side.wan.matrix().shape(self.own, to);
         shape.loss > 0.0 || shape.bandwidth.is_some()

@@ -78,6 +78,7 @@ impl CloudBucket {
         let is_known = [&OF_AMAZON[..], &OF_GOOGLE, &OF_MICROSOFT, &OF_OTHERS].into_iter().any(is_at);
         ServerTraits {
             checks_uploads: is_known.then_some(true),
+            // A CRC is worth trying only for S3 over TLS. For all other buckets the answer is known to be no.
             checks_crc: (!is_s3 || !self.is_encrypted()).then_some(false),
             deletes_singly: self.shown.starts_with("gs:"),
         }

@@ -1,4 +1,10 @@
-//! Objects beside the blobs that have names of their own: those of the backup.
+//! Objects beside the blobs that have names of their own: those of the backup. Also the queries about a bucket's
+//! identity, epoch and clock.
+//!
+//! A bucket's *stamp* is a small object that names its *owner*, one region of one cluster. Named objects are written
+//! and deleted only after `confirm` has found the right stamp, so that a wrong URL cannot damage another owner's
+//! bucket. `check_step` runs a request with retries and a timeout for each attempt; its text names the step in the
+//! error.
 
 use std::time::{Duration, SystemTime};
 

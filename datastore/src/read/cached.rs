@@ -73,7 +73,9 @@ impl StoreInner {
         let in_memory = self.memory.lock().get(&part, range.clone());
         let Some(cache) = self.disk() else { return in_memory };
         let offset = range.start;
+        // A blob that is being preloaded from the disk into memory would otherwise be read twice.
         let from_disk = || if self.is_preloading(&part.blob()) { None } else { cache.try_read(part, range) };
+        // A hit in memory also counts as a use for the disk cache's eviction policy.
         in_memory.inspect(|_| cache.note_hit(&part, offset)).or_else(from_disk)
     }
 
