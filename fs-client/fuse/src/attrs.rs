@@ -1,4 +1,12 @@
 //! Requests for attributes, extended attributes and the volume's totals.
+//!
+//! The kernel answers from its own caches, so a reply must wait until they hold nothing that contradicts it: they are
+//! then *settled*. A *lease* is a reply with a TTL. Two more waits apply to attributes. A directory is *closed* while
+//! the kernel may have stale names in it, and a request for its attributes waits until those are gone
+//! (`name_leases.rs`). A file's size waits until the kernel has no *padding*, the zeros that fill a cached last page,
+//! below it (`pages.rs`).
+//!
+//! Where both appear, `attr` has the committed attributes, and `shown` also includes this mount's uncommitted writes.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;

@@ -1,5 +1,10 @@
 //! The FUSE callbacks. Each opens a span, decodes its arguments, makes one call and replies. Requests that take more
 //! than that are handled in the neighbouring modules.
+//!
+//! The kernel calls the mounted directory 1, so a callback whose inode may be a directory first translates it with
+//! `number`. A directory can have several numbers, and `ino` gives the inode behind one. `check_handle` fails for a
+//! handle that has lost its lock, or data in a crash. `fence` makes the same check for a change of contents, and
+//! returns the *fence* that keeps the change from being sent once the lock has expired.
 
 use std::ffi::OsStr;
 use std::io;

@@ -1,5 +1,9 @@
 //! close(2) and fsync(2). The kernel sends FLUSH for each closed descriptor and waits for the reply. It sends RELEASE
 //! when the last reference to a handle is gone, and no application waits for that.
+//!
+//! Both commit the file's buffered data before they release locks, so that the next holder of a lock sees the data.
+//! Only FLUSH can return an error to the program, so a failure at RELEASE is logged. A *recipient* is the handle to
+//! which a loss of data is reported. A *successor* is the process that continues the mount after a reload or a crash.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +39,7 @@ impl FuseFilesystem {
         let (fs, intact) = (self.fs.clone(), self.handles.check(fh));
         let thread = req.pid();
         let done = move |flushed: Result<(), Errno>| {
+            // The kernel also sends FLUSH when it closes a descriptor implicitly. No program gets the error then.
             if flushed.is_err()
                 && let Some(file) = fs.table().file(ino)
             {
@@ -105,7 +110,7 @@ impl FuseFilesystem {
         owners.extend(flock.filter(|owner| !owners.contains(owner)));
         if file.is_none() && owners.is_empty() {
             self.fs.close_handle(ino);
-            // Others may have the file open still.
+            // Others may still have the file open, so give the kernel a larger size if that was put off.
             self.pages.catch_up(&self.fs, ino);
             return;
         }

@@ -1,4 +1,10 @@
 //! Requests on open directories.
+//!
+//! The kernel may hold a directory's lock during a request, and the mount's expiry of a cached name needs that lock. So
+//! a listing or a sync keeps a `request` guard, which holds back expiries in the directory (`name_leases.rs`).
+//!
+//! A listing with attributes also acts as a lookup of each entry. It counts the kernel's reference to the inode, and
+//! may grant *leases*: TTLs within which the kernel uses the name and the attributes without asking.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -73,12 +79,15 @@ impl FuseFilesystem {
                 // The kernel uses nothing of `.` and `..` but their numbers.
                 let dot = entry.attr.is_none();
                 let attr = entry.attr.as_deref().cloned().unwrap_or_else(|| entry.placeholder());
+                // A directory that has moved gets a new number, an alias, because the kernel keeps one location for
+                // each.
                 let counts = !dot && attr.kind == FileKind::Directory;
                 let number = if counts { aliases.show(attr.ino, ino.0, &entry.name) } else { entry.ino.0 };
                 let shown = FileAttr { ino: INodeNo(number), ..file_attr(&fs, &attr) };
                 let (attr_ttl, name_ttl) = if dot {
                     (NO_TTL, NO_TTL)
                 } else {
+                    // A listing does not wait for page invalidations. If the size needs one, the kernel must ignore it.
                     pages.withhold_size(&fs, &attr);
                     let was_known = fs.table().remember(&attr);
                     fs.table().note_name(attr.ino, dir.ino, &entry.name);
@@ -116,6 +125,7 @@ impl FuseFilesystem {
             let _request = request;
             fs.writes().sync_dir_for(dir, fh.0).await
         };
+        // Tells the mount's next process, after a crash, that this fsync had no reply.
         let syncing = self.fs.handover().record(Record::Syncing(dir));
         self.answer_to(req, work, move |synced| {
             reply_empty(synced, reply);

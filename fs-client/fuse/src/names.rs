@@ -1,4 +1,13 @@
 //! Requests that look up, create, remove or rename directory entries.
+//!
+//! The kernel caches a name for the TTL of its reply, a *lease*, and the mount must revoke the lease if the name
+//! changes (`name_leases.rs`). So each request takes an `EntryReplier`, which holds back the expiry of names in the
+//! directory while the request may hold its lock. After a removal or a rename the kernel updates its own copy, and the
+//! mount updates its record of the leases. Leases are shorter in a directory that has changed recently;
+//! `note_own_change` marks the changes that need not shorten those on the names of subdirectories.
+//!
+//! A *border* is the edge of a tree that is set up to outlive any region. Renames and links across it fail with
+//! `EXDEV`.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -22,6 +31,7 @@ pub(super) struct KernelName<'a> {
 
 impl FuseFilesystem {
     pub(super) fn look_up(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        // The kernel sends these names only to resolve a file handle, as for an NFS server.
         if matches!(name.as_bytes(), b"." | b"..") {
             return self.find_by_handle(req, parent, name.as_bytes() == b"..", reply);
         }
@@ -121,6 +131,7 @@ impl FuseFilesystem {
         let replier = self.entry_replier(req, newparent, &name);
         let pages = self.pages.clone();
         let work = async move {
+            // A file without a name is flushed first, so that it appears with all its data.
             fs.names().complete_nameless(InodeId(ino.0)).await?;
             let node = fs.writes().settled_node(InodeId(ino.0)).await?;
             fs.names().check_link_border(node, fs.table().directory(dir)).await?;

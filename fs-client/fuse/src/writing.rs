@@ -1,4 +1,12 @@
 //! write(2), fallocate(2) and copy_file_range(2). A write is usually buffered at once; remaining work runs in a task.
+//!
+//! `take_now` buffers the data if that needs no waiting. `finish` does what remains: it flushes first if the data were
+//! not accepted (`FlushFirst`), makes room in the buffer (`Settle`), and commits a synchronous write.
+//!
+//! A file's `kernel_view` records the pages and the size that the kernel may have cached, so each call that may extend
+//! the file notes its end there. A *direct* write bypasses those pages. Before its reply they are invalidated if the
+//! file is being read, or if the kernel may have *padding*, the zeros that fill a last page, below the write's end.
+//! Otherwise a reader could get old data or those zeros (`pages.rs`).
 
 use std::sync::Arc;
 
