@@ -1,5 +1,9 @@
 //! A cluster in memory for tests: the real namespace, several groups, any number of clients with real caches;
 //! no network, no log. Commands execute one after the other.
+//!
+//! A `MemVolume` replaces a client's connection to the nodes. An update executes in all its groups under one lock, and
+//! invalidates every client's cache before it returns. Tests inject failures through the cluster's public fields and
+//! through `doom`, which sets the `Fate` of the next updates.
 
 #![allow(clippy::unwrap_used)]
 
@@ -44,11 +48,11 @@ pub struct MemCluster {
     state: Mutex<State>,
     updates: AtomicU64,
     reads: AtomicU64,
-    /// Of clients that come.
+    /// The consistency of clients that are created from now on.
     pub consistency: Mutex<Consistency>,
-    /// The same.
+    /// When those clients create new files.
     pub creation: Mutex<Creation>,
-    /// The same.
+    /// When those clients commit changes.
     pub durability: Mutex<Durability>,
     /// The level that clients are told; `None` for the newest.
     pub level: Mutex<Option<Level>>,
@@ -216,7 +220,7 @@ pub async fn store(folder: &std::path::Path) -> datastore::BlobStore {
 }
 
 impl State {
-    /// Once.
+    /// Executes a command in all its groups, or returns the stored reply if its id has executed before.
     fn execute(&mut self, id: CommandId, op: &FsOp) -> (GroupId, LogIndex, Outcome) {
         if let Some(reply) = self.replies.get(&id) {
             return reply.clone();
@@ -316,7 +320,7 @@ impl MemVolume {
 impl Volume for MemVolume {
     fn settle<'a>(&'a self, update: &'a Update) -> BoxFuture<'a, Result<Outcome>> {
         Box::pin(async move {
-            // Elsewhere: an answer never comes on the asker's own stack.
+            // Yield first, because a real answer is never ready at the first poll.
             tokio::task::yield_now().await;
             let groups = update.groups();
             let registrations = || vec![0; groups.len()];

@@ -1,4 +1,10 @@
 //! A session's view of one group: whom to ask, where its invalidations come from, whether the session is registered.
+//!
+//! A group executes a session's updates only while the session is *registered* there. It closes a session that stays
+//! silent, and the client may not notice. So the client trusts a registration only if the session's lease was
+//! *confirmed* recently, by a keep-alive or by registering, and no *doubt* is unresolved. A doubt arises when a voter
+//! connects after a long absence: it may have been primary meanwhile, and have closed the session. Only a registration
+//! that began after the doubt resolves it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -1,5 +1,10 @@
 //! An update and the command id under which it was sent. Every retry uses that id, so the update executes once even if
 //! an answer is lost.
+//!
+//! An update gets its id at its first attempt. It is *uncertain* once an attempt may have reached a replica's log. If a
+//! call ends without an answer, an uncertain update keeps its id and is *parked*, so that a later call can resume it.
+//! Any other update drops its id. The `SequenceGuard` keeps the client from acknowledging the id, which would let the
+//! groups forget the reply; `window.rs` says when a parked command is given up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,8 @@
 //! Requests to single nodes and groups, for tools that administer a cluster.
+//!
+//! A group's *level* is its feature level, which every member's program must know. Most requests that came with a later
+//! level first call `has_reached`; below that level, a query returns an empty or default answer. Nodes report the
+//! levels to the client, so a read whose answer is ignored serves to wait for a new report.
 
 use bytes::Bytes;
 use metadata::wire::access::Access;
@@ -144,6 +148,7 @@ impl Client {
     /// Compacts a file. Fails with `ESTALE` if it is deleted, and with `EOPNOTSUPP` below the level of compaction.
     #[doc(hidden)]
     pub async fn compact(&self, file: NodeRef, how: &Compaction<'_>) -> Result<Compacted> {
+        // This only refreshes the known level, which `compact` checks.
         self.has_reached(file.home, COMPACTION_LEVEL).await?;
         self.fs.writes().compact(file, how).await
     }

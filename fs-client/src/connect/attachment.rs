@@ -1,4 +1,10 @@
 //! A client that reads and writes file contents, for a mount or a program, and follows changes of the cluster.
+//!
+//! The *topology* is the cluster's own list of regions, buckets, nodes and groups. It is applied on top of *the file*,
+//! this machine's `cluster.toml`, which may lack later changes. An attachment polls for changes, and passes them to the
+//! client, to its blob store and to the *ring*, which chooses the region's cache node for each blob. It ignores a
+//! topology that is older than the one it started with. Age is compared by *epoch*, the number of failovers so far, and
+//! then by version.
 
 use std::sync::Arc;
 use std::time::Duration;

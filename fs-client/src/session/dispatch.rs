@@ -1,4 +1,9 @@
 //! Hands what happens on the connections to the [`Session`], and wakes the engine's background tasks.
+//!
+//! The session does no I/O, so the dispatcher sends the subscriptions that it asks for. A subscription starts a
+//! *stream*: the events in which one replica reports a group's changed keys. The dispatcher also copies the session's
+//! clock to the *records* after each reply and event. A process that takes the mount over starts from those, and so
+//! reads nothing older than programs have seen.
 
 use std::sync::Arc;
 
@@ -56,6 +61,7 @@ impl Dispatcher {
 
     pub(super) fn handle_connected(&self, link: &Link, connection: ConnectionId) {
         let connected = self.session.handle_connected(connection, now_ms());
+        // The keep-alive task also registers a tenant's session again where a group may lack its newest rights.
         if connected.keep_alive || self.tenancy.as_ref().is_some_and(|tenancy| tenancy.revision() > 0) {
             self.keep_alive.notify_one();
         }
