@@ -1,4 +1,11 @@
 //! A primary's view of the other groups: their presumed primary, whether it answers, and the progress of their logs.
+//!
+//! Requests about shared commands go to one voter, the *target*. The target changes when another replica answers as
+//! primary, or when the target denies being primary, stays silent or is no longer a voter.
+//!
+//! Progress is tracked to verify *claims*, the positions in other groups' logs that a client says it has seen. The
+//! primary asks a group's voters for it with `HowFar` (`proof.rs`). A *forced* group is one that an operator has
+//! continued without its quorum, so it may have lost committed entries.
 
 use std::collections::BTreeMap;
 

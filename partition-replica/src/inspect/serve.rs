@@ -1,4 +1,8 @@
 //! The server side of an inspection.
+//!
+//! An inspection scans one replica's rows as of one log index, for `fsck`. The node sends that position, then the
+//! findings in batches at the client's pace, and finally `End` or `Failed`. A *survey* lists names and file contents
+//! without checking them. A connection's *dialect* is the highest protocol version that both sides speak.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,6 +87,7 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
     };
     let replica = shared.replicas.get(group).ok_or_else(|| Failed::new("this node has no replica of that group"))?;
     let (header, read_view) = replica.view.read_view().map_err(of_store)?;
+    // A quarantined replica, such as one that its group has given up, answers only a survey of changes.
     if header.is_quarantined && survey.is_none_or(|asked| asked.changed_since.is_none()) {
         return Err(Failed::new("this replica is quarantined, or not yet a member of its group"));
     }
