@@ -1,4 +1,11 @@
 //! A node's status report. Serializes to JSON; fields are only ever added.
+//!
+//! A node hosts *replicas* of *groups*, each of which orders and stores one part of the namespace. A group's *primary*
+//! appends to its log, and a *ballot* (a round and its owner) numbers the primary's election. An *incarnation*
+//! distinguishes a replica from earlier ones on the same node, and a *digest* is a hash of all of a replica's rows.
+//!
+//! *Copy* has two meanings here. `CopyStatus` describes a state transfer, which sends a group's rows to a replica.
+//! `MissingCopies` counts the blobs that a region's bucket should have and lacks.
 
 mod observations;
 mod ordering;
@@ -423,7 +430,8 @@ pub struct GroupStatus {
     /// One entry for each region that gets copies of the group's blobs, or has got some.
     #[serde(default)]
     pub missing_copies: Vec<MissingCopies>,
-    /// The same for the judge of promises; `None` from an older node.
+    /// The group's data policy and pending copies, for the check of whether promised protection exists. `None` from an
+    /// older node.
     #[serde(default)]
     pub obligations: Option<metadata::wire::copies::Obligations>,
 }

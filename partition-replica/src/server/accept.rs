@@ -1,4 +1,11 @@
 //! Authorises incoming channels and starts the tasks that serve them.
+//!
+//! The role in the peer's certificate decides which kinds of channel it may open. Only nodes may open those that link
+//! nodes, check a starting node (*admission*) or transfer a group's state (*copy*). A *tenant* is a client that may use
+//! only certain subvolumes; it gets only the client channel. A *joiner* holds just a token, and gets only the channels
+//! that other parts of the process serve.
+//!
+//! A *dialect* is a connection's protocol version. A *clone* is a process that runs on a copy of a node's disk.
 
 use std::sync::Arc;
 

@@ -1,4 +1,11 @@
 //! Membership queries and operators' requests. Every change requires the operator certificate.
+//!
+//! Requests for a replica's protocol, such as a change of members, go into that replica's mailbox with their `Ticket`,
+//! through which the client gets the reply. Requests that need the disk run on a blocking thread.
+//!
+//! A group's *level* is its feature version, which determines what its log may contain. A link's *dialect* is the
+//! newest level that both of its ends know. To *force* a group is to make one replica its only voter, without
+//! consensus.
 
 use std::sync::Arc;
 
@@ -33,6 +40,7 @@ pub fn directory(shared: &NodeContext) -> Directory {
 /// Executes or refuses an operator's request.
 pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
     let refuse = |ticket: Ticket, why| ticket.reply(Reply::Operated(Operated::Refused(why)));
+    // Any client but a tenant may ask for a probe. Only a tenant's client has an admission.
     let is_harmless = matches!(operation, Operation::ProbeBuckets { .. }) && ticket.client().admission().is_none();
     if !ticket.client().is_operator() && !is_harmless {
         tracing::warn!(
