@@ -1,4 +1,11 @@
 //! Switches the backup on and off, reports on it, verifies it, and restores a cluster from it.
+//!
+//! The nodes write the backup, not these commands: the node of each group's primary writes the group's log, and now and
+//! then a *checkpoint* of its rows, into buckets. A restore also needs the rows that updates have replaced, so the
+//! backup requires history.
+//!
+//! The backup is on when the global group has a record of its progress, and the topology has the id of its key. It is
+//! switched on only after the operator has confirmed that the key is saved, and only if all nodes have the key.
 
 mod blobs;
 mod freshness;
@@ -171,6 +178,7 @@ pub async fn switch_on(client: &Client, cluster: &Cluster, is_key_saved: bool, p
 
 /// Waits until all groups have a backup, if that is on.
 pub(crate) async fn await_first(client: &Client, cluster: &Cluster, progress: &Progress) -> Result {
+    // A cluster whose level is too low for history has no backup, and `progress_of` would fail there.
     if cluster.backup_key.is_none() && client.history(GroupId::GLOBAL).await.map_err(client_failure)?.is_none() {
         return Ok(());
     }
@@ -245,6 +253,7 @@ async fn buckets(cluster: &Cluster) -> Result<Vec<(&Region, Bucket)>> {
 
 /// How far the groups' backups have come, according to the global group. `None` if the backup is off.
 async fn progress_of(client: &Client) -> Result<Option<Backup>> {
+    // This fails with advice to upgrade if the cluster's level is too low for history.
     history::of_group(client, GroupId::GLOBAL).await?;
     maintenance::backup::progress(client).await
 }

@@ -1,4 +1,12 @@
 //! The copies of blobs that regions lack.
+//!
+//! A *data policy* names the regions whose buckets keep a copy of each blob. Each group records the copies that are
+//! still to be made, in queues for each *direction* (a pair of origin and target region). This module adds them up by
+//! group and target region, and can wait until they are made.
+//!
+//! The counts are only lower bounds while a group applies a new policy to its older blobs, while a bucket that is new
+//! or lacks blobs awaits its *scrub* (a comparison with the metadata), or while an *intent* (the protection that was
+//! asked for a tree) is being applied. The rows are then marked as `scanning`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,7 +40,7 @@ pub struct Row {
     pub group: String,
     /// The region's name.
     pub region: String,
-    /// Blobs that are older than the policy are still being looked up, so more may be missing.
+    /// The missing copies are still being determined, so there may be more.
     pub scanning: bool,
     /// The number of missing blobs.
     pub missing: u64,

@@ -1,4 +1,9 @@
 //! Checks the data directories of stopped nodes.
+//!
+//! Each replica is checked in itself, and its *digest* (a hash of its rows) is compared with those of the group's other
+//! replicas at the same log index. The groups are then checked against each other and against the buckets. The nodes
+//! may have stopped while a multi-group command had executed in only some of its groups. In that case, the findings
+//! across groups are reported as uncertain, and not as problems.
 
 use std::collections::BTreeMap;
 use std::sync::PoisonError;

@@ -1,5 +1,12 @@
 //! Checks a running cluster. Groups are read at different moments, so the scan is repeated and only persistent
 //! violations are reported. A scan that yields a consistent cut needs no repetition.
+//!
+//! The states of the groups form a *consistent cut* if no multi-group command has executed in one of them and is still
+//! pending in another. Each scan checks every healthy replica in itself. One replica of each group also supplies
+//! *facts*: what the checks across groups and buckets need to know of its rows.
+//!
+//! A repair first rebuilds the replicas that differ from their groups. It deletes *orphans*, the blobs that nothing
+//! refers to, only if the check has found no such replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,9 @@
 //! Restarts a group from one surviving replica, losing the updates that did not reach it.
+//!
+//! This is for a group that has lost its quorum for good. `plan` changes nothing: it chooses the members to keep,
+//! describes what may be lost, and refuses a group that has a primary. `force` then makes the *survivor* the only
+//! voter, without consensus. The kept members follow it, and those that were voters vote again once they have caught
+//! up. An *incarnation* distinguishes a replica from earlier ones on the same node.
 
 use std::time::Duration;
 

@@ -1,4 +1,9 @@
 //! Moves a whole group to another region, by changing its voters. No inode changes its home.
+//!
+//! The new voters are an odd number of the target region's nodes that answer. The operator first confirms the *losses*:
+//! the ways in which the move weakens the group or the protection that was promised for its trees. A group whose voters
+//! were spread over regions by `place set --survive` no longer outlives any one region after the move, so that setting
+//! is removed from the group and its trees.
 
 use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Group, Node};
@@ -47,7 +52,9 @@ pub async fn run(
             &["group", "move", &group.name, "--to", region],
         )
         .await;
+    // The command's record keeps the number from the first attempt, so a resumed move aims at the same number.
     let count = usize::from(*command.record.borrow_mut().voters.entry(group.id).or_insert(voters_wanted(&old) as u8));
+    // `(n - 1) | 1` is the largest odd number up to `n`.
     new.truncate(count.min(new.len().saturating_sub(1) | 1));
     if new.is_empty() {
         let problem = format!("no node of region {region} answers: see `globalfs status`; nothing was changed");

@@ -1,4 +1,11 @@
 //! Takes, lists, deletes and schedules snapshots.
+//!
+//! A *moment* is a logical time that names one consistent state of all groups. While history is on, the groups keep
+//! every moment of the recent *window*; the *horizon* is the last moment before it. A snapshot copies nothing: it is a
+//! name for a moment in the global group's *catalog*, and keeps that moment beyond the window.
+//!
+//! The *retention* tells the other groups which moments to keep. A group that has not received the latest one only
+//! keeps too much, so a snapshot succeeds even if some groups do not answer.
 
 use std::time::Duration;
 
@@ -140,6 +147,7 @@ pub async fn list(client: &Client) -> Result<Vec<Listed>> {
     let listed = |Snapshot { name, time, expires, period, .. }| Listed {
         name,
         time: format_time(time.0),
+        // Expiry is counted in *beats*, the log records that begin a new moment each second.
         expires_in_seconds: expires.map(|beat| beat.saturating_sub(beats)),
         schedule: period.map(Period::name),
     };

@@ -1,4 +1,8 @@
 //! Checks an import's plan against the cluster and the bucket, before anything is changed.
+//!
+//! An import turns the objects of a foreign bucket, the *source*, into files without copying them. The blobs of such a
+//! file are *slices*, which are read from the source. To *adopt* a slice is to copy it into the bucket of its *origin*
+//! region, after which it needs the source no more.
 
 use std::io;
 use std::path::Path;
@@ -111,6 +115,7 @@ pub async fn prepare(operator: &Operator<'_>, plan: &Plan, own_region: &str) -> 
     let listing = SourceListing::open(&bucket).or_kind(ErrorKind::Config)?;
     let prepared = Prepared { name, bucket, listing, folder, nearest_directory, missing_names, origin };
 
+    // An empty listing is accepted only with `--delete` and an existing target, where there may be files to delete.
     prepared.try_access(plan.deletes && prepared.missing_names.is_empty()).await?;
     Ok(prepared)
 }

@@ -1,4 +1,12 @@
 //! Adds nodes to a cluster, drains them and removes them.
+//!
+//! Nodes are listed in two places. The *topology* is the cluster's own list, stored in the group `global`. *The file*
+//! is this machine's `cluster.toml`, which may lack changes that were made elsewhere. A new node is written to the file
+//! and then published to the topology. A new address or a removal goes to the topology first. A removed node keeps its
+//! entry, so that its name and number are never used again.
+//!
+//! A cluster of `globalfs setup` also has a *roster* of the accepted machines. There, the *planner* chooses the members
+//! of all groups except the *pinned* ones, whose members an operator has chosen.
 
 mod departure;
 mod drain;
@@ -222,7 +230,8 @@ pub fn record_address(file: &Cluster, node: &Node) -> Result {
 
 /// Marks a node that hosts nothing as removed, in the topology and in the file. A node that `is_lost` need not answer.
 pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_lost: bool) -> Result {
-    // If the global group is down, the checks below have the better advice, so they fail first.
+    // The removal is announced before the checks, so that it fails if the node is made a voter after them. If the
+    // global group is down, the checks below have the better advice, so they fail first.
     let pending = PendingRemoval::announce(operator.client, file, node).await;
 
     // A stolen server must be locked out at once. The planner gives its replicas to others.

@@ -1,4 +1,14 @@
 //! Places directories on groups.
+//!
+//! Each inode is stored in one group, its *home*. A directory's *placement* is the home that it gives to the inodes
+//! created in it. `set` changes the placement, and can also move the existing inodes. `apply` creates the placed
+//! directories that the configuration lists.
+//!
+//! A move must not silently weaken a tree's protection. A *data policy* names the regions that keep copies of blobs;
+//! groups have one, and inodes can have their own. Before a move, the regions that only the old groups copy to are
+//! therefore added to the tree's own policy. An *intent* is the stored form of the protection that was asked for a
+//! tree. A change that rewrites intents ends by *settling* them, which makes the trees follow them. With `sync` in a
+//! policy, `close` and `fsync` wait for other regions, so those need a replica of the new group.
 
 pub mod advise;
 pub mod auto;

@@ -1,4 +1,9 @@
 //! Creates, lists and deletes subvolumes.
+//!
+//! A *subvolume* is a directory tree with its own totals and quota. Its number is its *label*, which each of its inodes
+//! has. It may span several groups. Each group keeps its part of the usage, and its *share* of the quota, in an
+//! *account*, so the totals are the sum of all groups' accounts. The *ledger*, in the global group, has the quota and
+//! issues the shares.
 
 pub mod quota;
 
@@ -240,6 +245,7 @@ pub(crate) async fn remove_tree(
     };
     client.fs().trees().walk(Walk::ALL, (top, parent), remove, |_, _| {}).await.map_err(|error| Errno::from(&error))?;
 
+    // A directory was recorded before those in it, so the reverse order removes each one when it is empty.
     for (parent, name) in directories.take().iter().rev() {
         names.remove_subvolume(*parent, name).await?;
         counter.advance(1);

@@ -1,4 +1,10 @@
 //! Creates, changes, lists and revokes tenants.
+//!
+//! A *tenant* is a team or partner whose machines may use only certain subvolumes. Its *grant* has its right in each of
+//! them by *label* (the subvolume's number), and the steps of the paths that lead to them, which are the only names
+//! that it sees outside. Its machines join with *tokens*. All of this is stored in the global group's *access
+//! document*. Each change waits for the nodes and cache nodes to enforce it, and returns those that have not confirmed
+//! it.
 
 pub mod join;
 pub(crate) mod successors;
@@ -113,6 +119,7 @@ async fn changed_grant(client: &Client, cluster: &Cluster, mut grant: Grant, cha
     if grant.rights.len() > SUBVOLUMES_MAX {
         return invalid(format!("a tenant can have {SUBVOLUMES_MAX} subvolumes: use --remove, or another tenant"));
     }
+    // The old steps stay if some subvolume's path is unknown, because the tenant may need them to reach it.
     if is_complete {
         grant.paths.clear();
     }
@@ -177,6 +184,7 @@ pub async fn set(client: &Client, cluster: &Cluster, name: &str, change: &GrantC
                 format!("another command has changed tenant {name} meanwhile: try again"),
             ));
         }
+        // A new epoch ends the tenant's sessions, which is necessary only if it loses a right.
         (tenant.grant, tenant.epoch) = (new.clone(), if ends_clients { rand::random() } else { tenant.epoch });
         Ok(())
     };

@@ -1,4 +1,11 @@
 //! A cache node: serves blobs from its disk, and fetches each missing blob only once, however many mounts wait for it.
+//!
+//! It answers the mounts of its region, the region's other cache nodes, and *tenants*: clients that may use only
+//! certain subvolumes. Only tenants write through it, and each of their requests is checked against the *access
+//! document*, which has their rights.
+//!
+//! The node follows the *topology*, the cluster's list of regions, buckets and nodes. It saves that in its directory,
+//! so that it can start while the cluster is unreachable.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -96,6 +103,7 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
         let mut signals = process::signals()?;
         let (dialling, wan) = connect::endpoint(&cluster, &client_options)?;
         let store = connect::store_unchecked(&cluster, &client_options, wan)?;
+        // With a threshold of zero clients, the workers' runtime serves every connection.
         let overflow = workers::handle().map(|workers| (0, workers.clone()));
         let endpoint = Endpoint::bind(EndpointConfig { overflow, ..EndpointConfig::node(listen, identity) })
             .or_kind(ErrorKind::Conflict)?;

@@ -1,5 +1,11 @@
 //! Who updates which trees, and the moves that would save waiting. It rests on the [counts](metadata::wire::writers)
 //! that clients report, and prices each update as [`explain`](health::explain) does, with measured round trips.
+//!
+//! An update waits for other regions if its writer's region cannot commit it alone in the group that orders it. A *row*
+//! of the counts has the updates of one `Site`: a directory, the writers' region and the group. The rows are added up
+//! along the directories' present ancestors, and `choice` picks the trees whose updates come mostly from one such
+//! region. Moving a tree to that region's own group is proposed if the waiting that it saves, less the waiting that it
+//! causes for other regions, reaches `Plan::saving_min`.
 
 mod choice;
 
@@ -153,6 +159,7 @@ async fn report_with(client: &Client, cluster: &Cluster, nodes: &[NodeReport<'_>
     let (mut tree, mut placed, mut names) = (Tree::default(), BTreeMap::<InodeId, Counts>::new(), BTreeMap::new());
     for (site, updates) in rows {
         let (Some(way), key) = (adviser.way_to(site), (site.region.clone(), site.group)) else { continue };
+        // The row is listed under the highest directory from which its own inherits the group without a break.
         let top = way.iter().rev().take_while(|dir| dir.placement == site.group).last();
         top.into_iter().for_each(|top| add(placed.entry(top.ino).or_default(), key.clone(), updates));
         tree.add(&Vec::from_iter(way.iter().map(|dir| dir.ino)), &key, updates);
@@ -165,6 +172,7 @@ async fn report_with(client: &Client, cluster: &Cluster, nodes: &[NodeReport<'_>
         |region: &str, group| adviser.distances.update(&[group], region).is_some_and(|cost| cost.round_trips > 0);
     let is_fixed = |id| cluster.groups.iter().any(|group| group.id == id && !group.survives.is_empty());
     let mut chosen = Vec::new();
+    // Trees that must outlive any region (`place set --survive`) stay, and so do the directories above them.
     let fixed = adviser.ways_to_surviving_trees(nodes).await;
     for (dir, region) in tree.choose(is_far, is_fixed).into_iter().filter(|(dir, _)| !fixed.contains(dir)) {
         let Some(to) = own_group(cluster, &adviser.distances.members, region) else { continue };
