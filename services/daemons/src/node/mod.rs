@@ -1,4 +1,11 @@
 //! A process that hosts replicas, with the background work that belongs to a node.
+//!
+//! `run` finds the configuration, starts the replicas, and then runs periodic tasks until a signal or a failure. The
+//! configuration is the local file merged with the *topology*: the cluster's own list of regions, nodes and groups, of
+//! which the node saves a copy in its data directory.
+//!
+//! A *restored* cluster was made from a backup; a *seed* supplies the first rows of its groups. The *collector* deletes
+//! the blobs that the groups list as garbage.
 
 mod rebuild;
 mod restored;
@@ -167,6 +174,7 @@ fn configuration(file: Cluster, plan: &Plan, runtime: &Runtime) -> Result<(LiveC
         && !has_joined
         && plan.first_start != FirstStart::NewDisk
     {
+        // A founding node needs the seed, which only the backup has. Any other can ask the cluster instead.
         let is_marked = data.is_some_and(|data| data.join(partition_replica::INITIALISE_MARKER).exists());
         match restored::fetch(&file, &me.region, number, runtime.handle()) {
             Ok((topology, seed)) => return Ok((LiveConfig::new(file, topology), Some(seed))),

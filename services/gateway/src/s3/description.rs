@@ -1,5 +1,8 @@
 //! An object's *description*, which is what clients say about it: content headers, user metadata and tags. Also the
 //! operations on its attributes, and on its ACL, which is always `private`.
+//!
+//! The description is stored in the object's *record*, an extended attribute of its file, which also has the ETag, the
+//! checksum and the sizes of the parts.
 
 use std::collections::BTreeMap;
 

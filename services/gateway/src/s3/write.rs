@@ -1,4 +1,8 @@
 //! PUT, copy and DELETE.
+//!
+//! PUT and copy fill a *draft*, a file without a name, and then publish it under the key, so an object appears whole or
+//! not at all. Its *record* (ETag, checksum, content headers, metadata and tags) is an extended attribute of the file.
+//! A copy shares the source's blobs where possible. A copy of an object onto itself only replaces the record.
 
 use fs_client::fs::SharedRange;
 use futures::StreamExt;
