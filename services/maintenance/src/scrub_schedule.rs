@@ -1,5 +1,10 @@
-//! A node scrubs buckets every `timeouts.scrub`, and goes on after a restart where it stopped. It also makes the
-//! scrubs that a [refill](crate::refill) needs.
+//! Decides when a node scrubs which bucket. A *scrub* compares a region's bucket with the metadata, and has the missing
+//! blobs copied again.
+//!
+//! A scheduled scrub is due `timeouts.scrub` after the last one ended. Its progress is saved in a file, so it resumes
+//! after a restart. The registry can also *request* a scrub, for the [refill](crate::refill) of a bucket that was
+//! replaced or has lost blobs. Only the bucket's *warden*, the node that watches it, runs that one. It does not wait
+//! for the schedule, and is repeated until one that began after the settling time has completed.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -157,6 +162,7 @@ impl Schedule {
                 self.save(saved);
             };
             scrub.run(findings, save).await?;
+            // A scrub that began within the settling time may have missed blobs, so it leaves the request in place.
             match requested.filter(|requested| requested.is_final) {
                 Some(requested) => requested.settle(client).await,
                 None => Ok(()),

@@ -1,4 +1,9 @@
 //! The backup's objects in one bucket. Each is a version byte and a value in postcard, deflated and then encrypted.
+//!
+//! A group's backup consists of *segments*, which have consecutive log entries, and *checkpoints*, which have all rows
+//! as of one log index. A checkpoint is written as several *parts*, and counts only once its *manifest* exists. The
+//! parts' names include a random *attempt* number, which the manifest repeats, so parts of two attempts never mix.
+//! A *lineage* is one history of a group's log: a restore or a forced change of members begins a new one.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
