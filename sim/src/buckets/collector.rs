@@ -1,4 +1,11 @@
 //! Drives the shipped collector: its schedule and its decision. A planted bug falsifies their inputs.
+//!
+//! The *collector* deletes the blobs that a group lists as garbage. Its schedule makes a blob due after a *grace
+//! period*, in which readers may still fetch it. Its decision then asks all groups whether the blob is unused. This
+//! file answers those requests from the simulated groups, and fails the run if a blob is freed within the grace period.
+//!
+//! A failover writes a new *epoch* into the buckets. That *fences* a collector which knows only an earlier epoch: it
+//! deletes nothing.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -65,6 +72,7 @@ impl World {
                 Step::Done(Verdict::Delete { free, handed_over, epoch }) => {
                     self.check_grace(&free)?;
                     let mut deleted = self.delete_fenced(free, epoch);
+                    // Another group lists these as garbage too and will delete them, so this group only drops them.
                     deleted.gone.extend(handed_over);
                     return Ok(deleted);
                 }

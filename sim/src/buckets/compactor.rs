@@ -1,4 +1,8 @@
 //! The shipped compaction planner, with uploads that fail, updates that come late, and compactors that die.
+//!
+//! A *compactor* copies pieces of a file into a new blob, and later submits a *rewrite*, the update that makes the file
+//! refer to that blob. The file may have changed in between. The run fails if a rewrite changes the file's content or
+//! attributes, or if the file refers to the new blob while copies of it are pending.
 
 use client_core::compaction::{Batch, Regions, Scope, is_due, plan};
 use metadata::rows::compaction;
@@ -84,6 +88,7 @@ impl World {
         {
             return Err(format!("file {} refers to {id} before all regions of its policies have that", node.ino));
         }
+        // The file was one inline piece (a tail). A restore of an earlier moment may show this blob in its place.
         if let Some(history) = self.history.as_mut().filter(|_| is_one_tail && bytes > 0) {
             history.folds.insert((node.ino, id), self.groups.moment);
         }

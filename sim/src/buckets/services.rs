@@ -15,6 +15,8 @@ use super::{BucketBug, Checked, Event, GROUPS, MS, Mirror, REGIONS, SECOND, Work
 const CLAIM_MS: u32 = 5000;
 
 impl World {
+    /// Lets the mirror catch up unless it is cut off, and gives each group's services one turn. The *mirror* is a
+    /// lagging copy of all groups. It may still refer to old blobs, so its lag extends the collector's grace period.
     pub(super) fn round(&mut self) -> Checked {
         self.within(if self.is_busy() { 2 * SECOND } else { 8 * SECOND }, Event::Round);
         self.step_history()?;

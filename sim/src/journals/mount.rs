@@ -1,4 +1,11 @@
 //! The driver of one mount's journals, and its links to the groups.
+//!
+//! A *journal* answers a mount's updates from a local copy of one group's rows, and commits them later as *entries* of
+//! a *batch*. The shipped `Journals` does no I/O, so this file sends its batches, and the updates that bypass it, as
+//! commands. A command is sent again under the same id until it is answered or its deadline passes.
+//!
+//! After a crash, a new process continues the session and inherits the unreported losses. It sends each group a
+//! *closing* batch, so that the leases of the old journals need not time out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,10 @@
 //! The threads of the mounts. Each call looks a name up, then changes it or syncs. A mount mostly works in directories
 //! of its own, so that journals last, and now and then in those of the others.
+//!
+//! A *journal* answers a mount's updates from a local copy of the rows, and commits them later as *entries* of a
+//! *batch*. Each step of a call asks the shipped `Journals`, which answers it, has it sent to the group, makes it wait,
+//! or stops it because it may depend on lost entries. The steps report these decisions to `checks`. Each thread is its
+//! own *origin*, the unit that is stopped after a loss.
 
 use bytes::Bytes;
 use client_core::journal::{Caller, Origin, Position, ReadStep, UpdateStep};
@@ -34,7 +39,8 @@ struct Call {
 
 #[derive(Clone)]
 enum Stage {
-    /// `holder` is set while a replica is asked.
+    /// `holder` is the journal that held inodes of the group when a replica was asked. If it has ended before the
+    /// answer arrives, the answer may lack its entries, and the lookup is repeated.
     Lookup {
         dir: NodeRef,
         name: Bytes,

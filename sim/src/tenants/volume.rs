@@ -1,4 +1,11 @@
 //! Two groups without logs, with three subvolumes that each span both.
+//!
+//! This is the state that the simulated tenant sends its requests to. The tenant may write one subvolume, may only read
+//! the second, and may not read the third. The simulation builds the volume twice, with different *secrets*. A secret
+//! affects only what the tenant may not read, so a reply that differs between the two volumes is a leak.
+//!
+//! The *neighbour* is the trusted client that builds the volume. In each group its journal keeps a lease on a file of
+//! the third subvolume, and no request of the tenant may cause that lease to be recalled.
 
 use bytes::Bytes;
 use metadata::read::answer::read;
