@@ -160,5 +160,5 @@ pub(crate) async fn adopt_address(cluster: &Cluster, name: &str, address: String
     let moved = Node { address, ..known.clone() };
     ping(cluster, &moved).await?;
     override_topology(&cluster.home(), name, &moved.address)?;
-    nodes::record_address(&Cluster::load(&cluster.file)?, &moved)
+    nodes::record_address(&Cluster::load(&cluster.file)?, &moved, cluster.region(&moved.region)?)
 }

@@ -215,7 +215,7 @@ pub fn write_address(file: &Cluster, node: &Node, address: &str, listen: Option<
 }
 
 /// As [`write_address`], also for a server that has joined after the file was written.
-pub fn record_address(file: &Cluster, node: &Node) -> Result {
+pub fn record_address(file: &Cluster, node: &Node, own_region: &Region) -> Result {
     let Node { id, name, region, address, .. } = node;
     if file.node(name).is_ok() {
         return write_address(file, node, address, None);
@@ -223,8 +223,13 @@ pub fn record_address(file: &Cluster, node: &Node) -> Result {
 
     let _lock = lock(&file.file)?;
     let mut text = std::fs::read_to_string(&file.file)?;
+    // The file must name the region of each of its nodes.
+    if file.region(region).is_err() {
+        text += &region_entry(file, own_region);
+    }
     let _ = writeln!(text, "\n[[node]]\nnumber = {}\nname = {name:?}\nregion = {region:?}", id.0);
     let _ = writeln!(text, "address = {address:?}\ndata = {name:?}");
+    check(file, &text)?;
     replace(&file.file, &text)
 }
 
@@ -357,6 +362,22 @@ mod tests {
 
     fn in_eu(name: &str) -> NewNode<'_> {
         NewNode { name, region: "eu", address: "127.0.0.1:19999", listen: None, data: None }
+    }
+
+    #[test]
+    fn file_still_loads_with_the_address_of_a_server_in_a_later_region() {
+        let (_folder, file) = cluster();
+        let region =
+            Region { name: "ap".into(), number: 2, bucket: BucketConfig::new("/ap"), ..file.regions[0].clone() };
+        let node = Node {
+            id: multicast::ids::ReplicaId(9),
+            name: "ap-1".into(),
+            region: "ap".into(),
+            address: "127.0.0.1:19999".into(),
+            ..file.nodes[0].clone()
+        };
+        record_address(&file, &node, &region).unwrap();
+        assert_eq!(Cluster::load(&file.file).unwrap().node("ap-1").unwrap().address, node.address);
     }
 
     #[test]
