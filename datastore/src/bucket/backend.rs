@@ -57,6 +57,11 @@ impl Backends {
         self.present.read().get(&region).cloned()
     }
 
+    /// True unless the backend's region has got another bucket since it was taken.
+    pub(crate) fn is_present(&self, backend: &Arc<Backend>) -> bool {
+        self.present.read().get(&backend.region).is_some_and(|present| Arc::ptr_eq(present, backend))
+    }
+
     pub(crate) fn has(&self, region: Region) -> bool {
         self.present.read().contains_key(&region)
     }

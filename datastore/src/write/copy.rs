@@ -1,8 +1,8 @@
 //! Copies a blob into another region's bucket.
 //!
-//! Two rules keep a copy from being counted that does not exist. The target bucket must have the region's *stamp*, the
-//! object that names a bucket's owner. And an existing object counts as the blob only after its bytes have been read
-//! and verified.
+//! Three rules keep a copy from being counted that does not exist. The target bucket must have the region's *stamp*,
+//! the object that names a bucket's owner. An existing object counts as the blob only after its bytes have been read
+//! and verified. And a copy is made again if its region has got another bucket meanwhile.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -25,25 +25,13 @@ impl BlobStore {
             let shared = &store.shared;
             let blob = &blob;
             store.check_range(blob, &(0..blob.len_bytes))?;
-            let backend = &*shared.backends.get(target).ok_or(Error::NoBucket { region: target })?;
-            shared.confirm(backend).await?;
-            if may_exist && shared.has(backend, blob).await? {
-                return Ok(());
+            loop {
+                let backend = shared.backends.get(target).ok_or(Error::NoBucket { region: target })?;
+                shared.copy_into(&backend, blob, may_exist).await?;
+                if shared.backends.is_present(&backend) {
+                    return Ok(());
+                }
             }
-            let data = match shared.bytes_to_copy(blob, target).await {
-                Ok(data) => data,
-                // An earlier attempt may have made the copy before the source was lost.
-                Err(_) if !may_exist && shared.has(backend, blob).await.unwrap_or(false) => return Ok(()),
-                Err(error) => return Err(error),
-            };
-            // `true`: the metadata refer to the blob already, so a different object of its name is replaced.
-            shared.put(backend, blob, data, true).await?;
-            // A bucket may damage what it stores. From far away, reading it back would double the traffic.
-            if target == shared.local && !shared.has(backend, blob).await? {
-                let failure = Failure::corrupt(format!("the bucket accepted blob {}, but does not return it", blob.id));
-                return Err(bucket_error(backend, "copy", failure));
-            }
-            Ok(())
         }))
     }
 
@@ -61,13 +49,18 @@ impl BlobStore {
             }
             // Remembered, so that the copy is deleted if the blob is abandoned.
             shared.offers.note(blob.id, target);
-            let backend = &*shared.backends.get(target).ok_or(Error::NoBucket { region: target })?;
-            shared.confirm(backend).await?;
-            let data = match data {
-                Some(data) => data,
-                None => shared.bytes_to_copy(blob, target).await?,
-            };
-            shared.put(backend, blob, data, false).await
+            loop {
+                let backend = shared.backends.get(target).ok_or(Error::NoBucket { region: target })?;
+                shared.confirm(&backend).await?;
+                let data = match &data {
+                    Some(data) => data.clone(),
+                    None => shared.bytes_to_copy(blob, target).await?,
+                };
+                shared.put(&backend, blob, data, false).await?;
+                if shared.backends.is_present(&backend) {
+                    return Ok(());
+                }
+            }
         }))
     }
 
@@ -129,6 +122,27 @@ impl BlobStore {
 }
 
 impl StoreInner {
+    async fn copy_into(&self, backend: &Backend, blob: &BlobRef, may_exist: bool) -> Result<()> {
+        self.confirm(backend).await?;
+        if may_exist && self.has(backend, blob).await? {
+            return Ok(());
+        }
+        let data = match self.bytes_to_copy(blob, backend.region).await {
+            Ok(data) => data,
+            // An earlier attempt may have made the copy before the source was lost.
+            Err(_) if !may_exist && self.has(backend, blob).await.unwrap_or(false) => return Ok(()),
+            Err(error) => return Err(error),
+        };
+        // `true`: the metadata refer to the blob already, so a different object of its name is replaced.
+        self.put(backend, blob, data, true).await?;
+        // A bucket may damage what it stores. From far away, reading it back would double the traffic.
+        if backend.region == self.local && !self.has(backend, blob).await? {
+            let failure = Failure::corrupt(format!("the bucket accepted blob {}, but does not return it", blob.id));
+            return Err(bucket_error(backend, "copy", failure));
+        }
+        Ok(())
+    }
+
     pub(crate) async fn confirm(&self, backend: &Backend) -> Result<()> {
         if backend.bucket.is_confirmed() {
             Ok(())
@@ -268,6 +282,22 @@ mod tests {
             world.store(TARGET).copy(&world.blob, TARGET, false).await.unwrap();
             assert!(world.target_has_it().await, "{fault:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn copy_that_outlasts_its_bucket_is_made_in_the_new_one() {
+        let world = World::new().await;
+        let store = world.store(TARGET);
+        world.faults(ORIGIN).always(Operation::Get, Some(Fault::Throttle));
+        let replace = async {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            store.replace(TARGET, 1, || Some(memory_bucket("new").0));
+            world.faults(ORIGIN).heal();
+        };
+
+        let (copied, ()) = tokio::join!(store.copy(&world.blob, TARGET, false), replace);
+        copied.unwrap();
+        assert!(store.verify(&world.blob, TARGET).await.unwrap());
     }
 
     #[tokio::test(start_paused = true)]
