@@ -116,6 +116,13 @@ impl Run<'_> {
             Provenance::ImportedEmpty => None,
         };
 
+        // A replacement inherits only its directory's policy.
+        let writes = self.client.fs().writes();
+        let own_policy = writes.inode_policy(old.attr.node()).await?;
+        if !writes.inode_policy(parent.node()).await?.covers(&own_policy) {
+            return Ok(Outcome::OwnPolicy);
+        }
+
         // The listing may be older than the file, which another import may have made. That was read before this request,
         // and is replaced only if it is still the same.
         match self.present_etag(&file.object.key).await {

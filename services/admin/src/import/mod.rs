@@ -119,6 +119,8 @@ enum Outcome {
     /// The object only marks a folder.
     Directory,
     Conflict,
+    /// A conflict: the file has a data policy that a replacement would lack.
+    OwnPolicy,
     Failed(String),
 }
 
@@ -264,6 +266,10 @@ impl Run<'_> {
             }
             Outcome::Directory => return Ok(()),
             Outcome::Conflict => ("kept, because it was made or changed here".to_owned(), true),
+            Outcome::OwnPolicy => {
+                let reason = "kept, because its replacement would lack its data policy: give that to its directory";
+                (reason.to_owned(), true)
+            }
             Outcome::Failed(reason) => (reason, false),
         };
 
