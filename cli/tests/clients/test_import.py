@@ -208,6 +208,21 @@ def test_repetition_brings_changes_and_keeps_what_was_changed_here(cluster, lake
     assert lake.files("new version").stat().st_mode & 0o777 == 0o600
 
 
+def test_file_with_a_policy_of_its_own_is_replaced_only_once_its_directory_has_that(cluster, lake):
+    files = lake.put({"file": os.urandom(5000)})
+    lake.run_import()
+    cluster.command("data", "set", f"{lake.target}/file", "--regions", "us")
+    cluster.command("data", "status", "--wait")
+
+    changed = lake.put({"file": os.urandom(5000)})
+    assert counts(lake.run_import(code=6)) == {"conflicts": 1}
+    assert contents(lake.files()) == files
+
+    cluster.command("data", "set", lake.target, "--tree", "--regions", "us")
+    assert counts(lake.run_import("--yes")) == {"replaced": 1}
+    assert contents(lake.files()) == changed
+
+
 def test_old_listing_undoes_nothing_that_a_later_import_has_done(lake):
     lake.put({"changed": b"old"})
     lake.run_import()
@@ -530,7 +545,7 @@ def test_files_snapshots_clones_and_a_restore_outlive_an_adopted_source(tmp_path
 
 
 def move_file_with_one_copy(lake, region):
-    """Leaves /us/file with its only bytes in the region's bucket, of which its new group does not know."""
+    """Leaves /us/file with its only bytes in the region's bucket, which no policy of its new group names."""
     cluster = lake.cluster
     cluster.command("history", "off", "--yes")
     cluster.command("data", "set", "/eu", "--regions", region)
@@ -557,19 +572,63 @@ def test_slice_that_was_copied_before_a_move_follows_its_region_to_a_new_bucket(
 
 
 @pytest.mark.long
-def test_change_of_a_bucket_that_is_away_does_not_give_up_the_moved_slice_of_another_region(tmp_path):
-    with Front(Google()) as front, running(tmp_path) as cluster:
-        move_file_with_one_copy(Lake(cluster, front), "ap")
-        (tmp_path / "new").mkdir()
+def test_bucket_that_is_away_is_not_given_up_with_the_last_copy_of_a_moved_file(own_lake, tmp_path):
+    cluster = own_lake.cluster
+    move_file_with_one_copy(own_lake, "ap")
+    assert cluster.json("info", "/us/file")["pieces"][0]["stored_in"] == ["ap"]
+    own_lake.front.fault = lambda _: error(404, "NoSuchBucket")
+    (tmp_path / "new").mkdir()
 
-        # The bucket is a mount point, so it is hidden under an empty one.
-        subprocess.run(["mount", "-t", "tmpfs", "empty", tmp_path / "buckets/ap"], check=True)
+    # The bucket is a mount point, so it is hidden under an empty one.
+    subprocess.run(["mount", "-t", "tmpfs", "empty", tmp_path / "buckets/ap"], check=True)
+    try:
+        assert "/us/file" in cluster.command("region", "set", "ap", "--bucket", tmp_path / "new", code=9).stdout
+    finally:
+        subprocess.run(["umount", "--lazy", tmp_path / "buckets/ap"], check=True)
+        own_lake.front.fault = lambda _: None
+
+
+def test_slice_that_a_bucket_has_without_a_record_is_at_risk_with_it(cluster, lake):
+    lake.put({"copied": os.urandom(5000), "other": os.urandom(5000)})
+    lake.run_import()
+    [piece] = cluster.json("info", f"{lake.target}/copied")["pieces"]
+    planted = cluster.root / "buckets/us" / piece["object"]
+    planted.parent.mkdir(parents=True, exist_ok=True)
+    planted.write_bytes(bytes(5004))
+
+    files = json.loads(output_of(cluster, "region", "risk", "us", "--json"))["files"]
+    planted.unlink()
+    assert [path for path in files if path.startswith(f"{lake.target}/")] == [f"{lake.target}/copied"]
+
+
+def test_guest_is_removed_although_its_host_has_the_last_copy_of_a_moved_file(own_lake):
+    move_file_with_one_copy(own_lake, "eu")
+    own_lake.cluster.command("region", "add", "sa", "--bucket-of", "eu", "--access", "read", "--no-follow")
+    own_lake.cluster.command("region", "remove", "sa")
+
+
+@pytest.mark.long
+def test_adoption_that_outlasts_a_change_of_bucket_ends_in_the_new_one(own_lake, tmp_path):
+    lake, cluster = own_lake, own_lake.cluster
+    files = lake.put({"file": os.urandom(5000)})
+    lake.run_import()
+    may_read = threading.Event()
+    lake.front.fault = lambda one: None if may_read.is_set() or not one.key else error(503, "SlowDown")
+
+    (tmp_path / "new").mkdir()
+    with ThreadPoolExecutor() as pool:
+        adopting = pool.submit(cluster.command, "source", "adopt", lake.name, "--deadline", "5m")
         try:
-            refusal = cluster.command("region", "set", "ap", "--bucket", tmp_path / "new", code=9)
+            eventually("a get", lake.gets)
+            cluster.command("region", "set", "eu", "--bucket", tmp_path / "new")
         finally:
-            subprocess.run(["umount", "--lazy", tmp_path / "buckets/ap"], check=True)
-        assert "/us/file" in refusal.stdout
-        assert "the last copies of imported files whose objects are gone" in refusal.stderr
+            may_read.set()
+        adopting.result()
+
+    lake.vanish()
+    shutil.rmtree(tmp_path / "buckets/eu")
+    with cluster.mounting("cache_size=0", region="us") as mount:
+        assert contents(mount / lake.target[1:]) == files
 
 
 @pytest.mark.long

@@ -3,6 +3,8 @@
 //! Each destination sees only its own rows. All of them compute the same verdict from all contributions, so the command
 //! executes everywhere or nowhere. A *guess* is what the client expected to find, such as the inode behind a name.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use serde::{Deserialize, Serialize};
@@ -11,7 +13,7 @@ use crate::wire::compaction::LoggedFile;
 use crate::wire::copies::InodePolicy;
 use crate::wire::outcome::OpError;
 use crate::wire::subvolume::Label;
-use crate::wire::types::{Attr, Dirent, InodeId, NodeRef, TimeNs};
+use crate::wire::types::{Attr, BlobId, Dirent, InodeId, NodeRef, TimeNs};
 use crate::wire::values::{Copied, DirentRow, ExtentRow, InodeRow};
 
 /// The precedence of refusals: the first in this list wins, whichever group raised it. Refusals that hold whatever the
@@ -77,6 +79,8 @@ pub(crate) struct Protection {
     pub(crate) is_overdue: bool,
     /// The files that may move, and are still to be uploaded.
     pub(crate) logged: Vec<(InodeId, LoggedFile)>,
+    /// The slices that may move and are in any bucket, each with the regions that have it.
+    pub(crate) slices: BTreeMap<BlobId, Vec<u16>>,
 }
 
 /// The policies that apply to an inode.
@@ -99,6 +103,9 @@ impl Protection {
         for Contribution { protection, .. } in parts {
             all.inodes.extend_from_slice(&protection.inodes);
             all.logged.extend_from_slice(&protection.logged);
+            for (slice, regions) in &protection.slices {
+                all.slices.entry(*slice).or_default().extend(regions);
+            }
             all.note_debt(protection.pending_since, protection.is_overdue);
         }
         all

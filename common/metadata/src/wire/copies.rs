@@ -89,8 +89,8 @@ impl Places {
         self.stored.iter().copied().chain(self.pending.iter().map(|(region, _)| *region))
     }
 
-    /// True if `blob`, whose places these are, is a slice that the group knows of in no bucket. Its origin may have it
-    /// all the same, because an adoption is forgotten when a file changes its group.
+    /// True if `blob`, whose places these are, is a slice that the group knows of in no bucket. A bucket may have
+    /// it all the same, if a failover or a restore has lost the report of a copy.
     #[must_use]
     pub fn is_only_in_source(&self, blob: &BlobRef) -> bool {
         self.stored.is_empty() && blob.slice().is_some()

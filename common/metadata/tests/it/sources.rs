@@ -2,6 +2,7 @@
 
 use metadata::read::answer::read_as;
 use metadata::read::viewer::Viewer;
+use metadata::rows::copies;
 use metadata::wire::copies::{Claim, CopyReport, Direction, PolicyChange};
 use metadata::wire::op::{Change, FsOp, SetAttr};
 use metadata::wire::outcome::{Done, Errno, OpError, Outcome};
@@ -45,9 +46,27 @@ fn used(cluster: &Cluster, group: GroupId) -> SourceUse {
     all.pop().map(|(_, used)| used).unwrap_or_default()
 }
 
-/// A replicator makes all pending adoptions, or fails in them. Returns their number.
+fn set_policy(cluster: &mut Cluster, home: GroupId, regions: &[u16]) {
+    let expected = copies::status(&cluster.stores[&home]).unwrap().policy.map(|policy| policy.regions);
+    let change = PolicyChange::Replace { expected, regions: regions.to_vec() };
+    cluster.submit(S, &FsOp::Policy { home, change }).unwrap();
+    (0..8).for_each(|_| cluster.on(home, |namespace| namespace.tick()));
+}
+
+/// The regions in which a group knows the slice of `a`.
+fn stored(cluster: &Cluster, group: GroupId) -> Vec<u16> {
+    let answer = cluster.read(group, &ReadOp::Places { blobs: vec![slice(1).id] });
+    let Ok(ReadAnswer::Places(mut places)) = answer else { panic!("{answer:?}") };
+    places.remove(0).unwrap().stored
+}
+
 fn adopt(cluster: &mut Cluster, home: GroupId, failure: Option<&str>) -> usize {
-    let direction = Direction { target: 0, origin: 0 };
+    copy(cluster, home, 0, failure)
+}
+
+/// A replicator makes all copies that are pending for a region, or fails in them. Returns their number.
+fn copy(cluster: &mut Cluster, home: GroupId, target: u16, failure: Option<&str>) -> usize {
+    let direction = Direction { target, origin: 0 };
     let claim = Some(Claim { bytes_max: 1 << 20, lasts_ms: 1000, is_in_target: true });
     (0..8).for_each(|_| cluster.on(home, |namespace| namespace.tick()));
     cluster.now += 3600 * 1_000_000_000;
@@ -92,6 +111,36 @@ fn old_group_counts_a_moved_slice_until_it_is_collected() {
 
     cluster.submit(S, &FsOp::Collected { home: HERE, blobs: vec![slice(1).id] }).unwrap();
     assert!(!used(&cluster, HERE).is_needed() && used(&cluster, THERE).is_needed());
+    cluster.check();
+}
+
+#[test]
+fn adopted_slice_stays_adopted_when_it_moves() {
+    let (mut cluster, node) = with_import();
+    set_state(&mut cluster, HERE, SourceState::Adopting, 1).unwrap();
+    adopt(&mut cluster, HERE, None);
+
+    cluster.submit(S, &FsOp::MoveInode { parent: ROOT, name: name("a"), node, to: THERE }).unwrap();
+    assert!(!used(&cluster, HERE).is_needed() && !used(&cluster, THERE).is_needed());
+    assert_eq!(stored(&cluster, THERE), [0]);
+    cluster.check();
+}
+
+#[test]
+fn last_copy_outlives_its_policy_and_a_move_until_another_is_made() {
+    let (mut cluster, node) = with_import();
+    set_policy(&mut cluster, HERE, &[1]);
+    assert_eq!(copy(&mut cluster, HERE, 1, None), 1);
+    set_policy(&mut cluster, HERE, &[]);
+    assert_eq!(stored(&cluster, HERE), [1]);
+
+    set_policy(&mut cluster, THERE, &[2]);
+    cluster.submit(S, &FsOp::MoveInode { parent: ROOT, name: name("a"), node, to: THERE }).unwrap();
+    assert_eq!(copy(&mut cluster, THERE, 2, Some("the bucket is down")), 1);
+    assert_eq!(stored(&cluster, THERE), [1]);
+
+    assert_eq!(copy(&mut cluster, THERE, 2, None), 1);
+    assert_eq!((stored(&cluster, THERE), used(&cluster, THERE).slices), (vec![2], 1));
     cluster.check();
 }
 

@@ -33,7 +33,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::confirm::{Doubts, Reliance, Reliances};
-use super::slices::{Assessed, Unrecorded};
+use super::slices::Unrecorded;
 use crate::group::recover::log_end;
 use crate::operator::Operator;
 
@@ -253,7 +253,9 @@ async fn assess_with<'a>(
                 Ok(())
             }
             ScanFact::Held { ino, blob, places } if places.is_only_in_source(&blob) => {
-                slices.add(&Reliance { blob, file: ino, span: past.take(), regions: Vec::new() })
+                let may_have_it = !is_guest || blob.id.origin == region.number || places.wanted().any(is_concerned);
+                let slice = Reliance { blob, file: ino, span: past.take(), regions: Vec::new() };
+                if may_have_it { slices.add(&slice) } else { Ok(()) }
             }
             ScanFact::Held { ino, blob, places } => {
                 let regions = Vec::from_iter(places.stored.iter().copied().filter(|region| !gone.contains(region)));
@@ -290,10 +292,17 @@ async fn assess_with<'a>(
         format!("the copies in the bucket of {} cannot be confirmed: {error}", region_name(cluster, *other))
     }));
 
-    let buckets = [&[(&store, datastore::Region(region.number))], earlier_buckets].concat();
-    let Assessed { at_risk, problem } = slices.assess(operator, region, &buckets, departs).await?;
-    at_risk.into_iter().for_each(|slice| mark_at_risk(&mut blobs, slice));
-    problems.extend(problem);
+    let mut found = |slice| mark_at_risk(&mut blobs, slice);
+    if let Some(error) = slices.find_in(&store, datastore::Region(region.number), &mut found).await? {
+        problems.push(format!(
+            "the bucket of {} cannot be searched for unrecorded copies of imported files ({error}): `globalfs fsck \
+             --online` names the files whose objects are gone",
+            region.name
+        ));
+    }
+    for (store, bucket) in earlier_buckets {
+        let _may_be_deleted = slices.find_in(store, *bucket, &mut found).await?;
+    }
 
     // A blob is safe after all if another bucket has it. The bucket that the region leaves does not count, even if
     // others go on using it: they scrub only the blobs that are recorded for themselves.

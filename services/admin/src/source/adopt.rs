@@ -21,8 +21,8 @@ use metadata::wire::sources::SourceState;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::verify::Inventory;
-use super::{advance, ask_all, find, tell_groups};
+use super::verify::for_missing_slices;
+use super::{advance, ask_all, find, newest_cluster, tell_groups};
 use crate::operator::Operator;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -61,6 +61,7 @@ pub async fn adopt(operator: &Operator<'_>, client_options: &ClientOptions, name
     let counter = operator.progress.count("bytes");
     counter.set_total(first.bytes);
     let mut last_change = ((first.slices, first.departed_slices), Instant::now());
+    let mut has_explained_wait = false;
     loop {
         let left = ask_all(operator, cluster).await?.of(cluster, name);
         if !left.is_needed() {
@@ -71,6 +72,10 @@ pub async fn adopt(operator: &Operator<'_>, client_options: &ClientOptions, name
 
         let backlog = tend_copies(operator, cluster, store, name).await?;
         let counts = (left.slices, left.departed_slices);
+        if left.slices == 0 && !std::mem::replace(&mut has_explained_wait, true) {
+            let wait = TimeSpan(cluster.timeouts.collect);
+            operator.progress.step(format!("files have moved between groups; waiting about {wait} for the collector"));
+        }
         if counts != last_change.0 || backlog.is_scanning {
             last_change = (counts, Instant::now());
         }
@@ -80,13 +85,13 @@ pub async fn adopt(operator: &Operator<'_>, client_options: &ClientOptions, name
     drop(counter);
 
     let mut adopted = Adopted { slices: first.slices, bytes: first.bytes };
-    let copy_again = async |missing: Vec<BlobRef>| {
+    let copy_again = async |cluster: &Cluster, store: &BlobStore, missing: Vec<BlobRef>| {
         adopted.slices += missing.len() as u64;
         adopted.bytes += missing.iter().map(|blob| u64::from(blob.content_len())).sum::<u64>();
         let copies = stream::iter(&missing).map(|blob| replace_lost_copy(cluster, store, name, blob));
         copies.buffer_unordered(COPIES_AT_ONCE).try_collect().await
     };
-    Inventory::take(operator, client_options, store, name).await?.for_missing(operator, copy_again).await?;
+    for_missing_slices(operator, client_options, name, copy_again).await?;
     Ok(adopted)
 }
 
@@ -176,6 +181,8 @@ async fn adopt_for_removed_region(
     let replicate = async |reports, claim| {
         operator.client.update(FsOp::Replicate { home, direction, reports, claim }).await.map_err(client_failure)
     };
+    // An adoption may take days, in which the region may get another bucket.
+    connect::learn_regions(&newest_cluster(operator).await?, store);
     let Ok(Done::Claimed(tasks)) = replicate(Vec::new(), Some(CLAIM)).await? else { return Ok(()) };
 
     let copy = async |task: CopyTask| {

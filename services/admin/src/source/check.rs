@@ -1,24 +1,29 @@
 //! Finds the slices that are lost, because their objects have changed or are gone and no bucket has a copy.
 //!
 //! The groups are surveyed first and the sources are listed later, while imports and adoptions go on. So a difference is
-//! only a suspicion, and its group is asked again before it is reported.
+//! only a suspicion, and its group is asked again before it is reported. Both sides may be too large for memory, so they
+//! are spread over the parts of temporary files by the hashes of their objects, and compared one part at a time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use cluster::config::Group;
-use cluster::error::Result;
-use datastore::{BlobStore, Region};
+use cluster::error::{ErrorKind, OrKind, Result};
+use cluster::text::plain;
+use datastore::{BlobStore, Region, SourceListing};
 use fs_client::GroupId;
 use fs_client::connect::{self, ClientOptions, client_failure};
+use futures::TryStreamExt;
 use futures::future::join_all;
 use health::sources::Dependence;
+use maintenance::spill::Spill;
 use metadata::wire::copies::{Places, TASKS_MAX};
 use metadata::wire::types::{BlobId, BlobRef, SourceObject};
+use xxhash_rust::xxh3::xxh3_128;
 
-use super::needed::Needed;
 use super::walk::Walk;
 use crate::operator::Operator;
 
+const PARTS: usize = 64;
 /// Lost slices that are kept by name.
 const NAMED_MAX: usize = 1000;
 
@@ -41,6 +46,44 @@ pub struct LostSlice {
     pub object: SourceObject,
 }
 
+/// The slices that only their sources have.
+#[derive(Default)]
+struct Needed {
+    /// Each with its group.
+    slices: Spill,
+    folders: Folders,
+}
+
+/// For each source, the deepest folder that has all needed objects, with a slash at its end unless it is the top.
+#[derive(Default)]
+struct Folders(BTreeMap<String, String>);
+
+impl Folders {
+    fn include(&mut self, object: &SourceObject) {
+        let folder = self.0.entry(object.source.clone()).or_insert_with(|| object.key.clone());
+        while !(folder.is_empty() || folder.ends_with('/') && object.key.starts_with(folder.as_str())) {
+            folder.pop();
+        }
+    }
+}
+
+impl Needed {
+    fn add(&mut self, group: GroupId, blob: &BlobRef) -> std::result::Result<(), metadata::Error> {
+        let Some(object) = blob.slice().map(|slice| &slice.object) else { return Ok(()) };
+        self.folders.include(object);
+        self.slices.push(part_of(hash_of(object)), &(group, blob))
+    }
+}
+
+fn hash_of(SourceObject { source, key, etag, size }: &SourceObject) -> u128 {
+    // Neither a source's name nor an ETag has a space.
+    xxh3_128(format!("{source} {etag} {size} {key}").as_bytes())
+}
+
+fn part_of(hash: u128) -> usize {
+    (hash % PARTS as u128) as usize
+}
+
 /// Compares the unadopted slices with their sources: all, or those that `origin` is to adopt. Sends no request in a
 /// cluster that has never had a source.
 pub async fn check(operator: &Operator<'_>, client_options: &ClientOptions, origin: Option<u16>) -> Result<Checked> {
@@ -50,15 +93,27 @@ pub async fn check(operator: &Operator<'_>, client_options: &ClientOptions, orig
     }
     let needed = survey_groups(operator, client_options, origin, &mut checked.unchecked).await?;
 
-    let listed = needed.list(operator).await;
-    checked.unchecked.extend(listed.failures());
+    let mut listed = Spill::default();
+    let mut listed_sources = BTreeSet::new();
+    for (name, folder) in &needed.folders.0 {
+        match list(operator, name, folder, |hash| Ok(listed.push(part_of(hash), &hash)?)).await {
+            Ok(()) => _ = listed_sources.insert(name),
+            Err(failure) => checked.unchecked.push(format!("source {}: {}", plain(name), failure.message())),
+        }
+    }
 
     let store = connect::store_unchecked(operator.cluster, client_options, None)?;
-    for part in needed.compare(&listed) {
-        let gone = part?.gone;
+    for part in 0..PARTS {
+        let present: HashSet<u128> = listed.records(part)?.into_iter().collect();
+        let is_missing = |object| !present.contains(&hash_of(object));
+        let slices: Vec<(GroupId, BlobRef)> = needed.slices.records(part)?;
+
         let mut suspects: BTreeMap<GroupId, BTreeMap<BlobId, &BlobRef>> = BTreeMap::new();
-        for (blob, group) in &gone {
-            suspects.entry(*group).or_default().insert(blob.id, blob);
+        for (group, blob) in &slices {
+            let Some(object) = blob.slice().map(|slice| &slice.object) else { continue };
+            if listed_sources.contains(&object.source) && is_missing(object) {
+                suspects.entry(*group).or_default().insert(blob.id, blob);
+            }
         }
         for (group, slices) in suspects {
             confirm(operator, &store, group, &slices, &mut checked).await?;
@@ -73,7 +128,7 @@ async fn survey_groups(
     client_options: &ClientOptions,
     origin: Option<u16>,
     unchecked: &mut Vec<String>,
-) -> Result<Needed<GroupId>> {
+) -> Result<Needed> {
     let Operator { cluster, client, .. } = *operator;
     let dependence = Dependence::ask(client, cluster, operator.timeout, false).await;
     unchecked.extend(dependence.silent_groups.iter().map(|group| format!("the imported files of group {group}")));
@@ -82,11 +137,11 @@ async fn survey_groups(
     };
 
     let walk = Walk::begin(operator, client_options).await?;
-    let mut needed = Needed::new();
+    let mut needed = Needed::default();
     for group in cluster.groups.iter().filter(needs_source) {
         let see = |blob: BlobRef, places: Places| {
             let is_asked_for = origin.is_none_or(|origin| origin == blob.id.origin);
-            if is_asked_for && places.is_only_in_source(&blob) { needed.add(&blob, &group.id) } else { Ok(()) }
+            if is_asked_for && places.is_only_in_source(&blob) { needed.add(group.id, &blob) } else { Ok(()) }
         };
         if let Err(failure) = walk.blobs_of(group, see).await {
             unchecked.push(format!("the imported files of group {}: {}", group.name, failure.message()));
@@ -94,6 +149,22 @@ async fn survey_groups(
     }
     walk.end().await;
     Ok(needed)
+}
+
+/// Passes the hash of each object below a source's folder to `see`.
+async fn list(operator: &Operator<'_>, name: &str, folder: &str, mut see: impl FnMut(u128) -> Result) -> Result {
+    let listing = SourceListing::open(&super::find(operator.cluster, name)?.bucket).or_kind(ErrorKind::Config)?;
+    let counter = operator.progress.count("objects");
+    counter.set_subject(format!("source {name}"));
+
+    let mut objects = listing.objects(folder.trim_end_matches('/')).or_kind(ErrorKind::Config)?;
+    while let Some(object) = objects.try_next().await.or_kind(ErrorKind::Unavailable)? {
+        let etag = object.etag.unwrap_or_default();
+        let hash = hash_of(&SourceObject { source: name.to_owned(), key: object.key, etag, size: object.size });
+        see(hash)?;
+        counter.advance(1);
+    }
+    Ok(())
 }
 
 /// Counts the suspects that their group still refers to, and still has in no bucket.
@@ -109,7 +180,7 @@ async fn confirm(
         let lost =
             batch.iter().zip(answers).filter(|(_, places)| places.as_ref().is_some_and(|it| it.stored.is_empty()));
         for (&blob, _) in lost {
-            // The slice may have been copied while its file was in another group.
+            // A failover or a restore may have lost the report of a copy.
             let descriptor = suspects[&blob];
             let regions = operator.cluster.regions.iter().filter(|region| region.lost.is_none());
             let copies = join_all(regions.map(|region| store.verify(descriptor, Region(region.number)))).await;

@@ -5,7 +5,6 @@
 
 mod adopt;
 mod check;
-mod needed;
 mod verify;
 mod walk;
 
@@ -13,8 +12,8 @@ use cluster::config::Cluster;
 use cluster::config::topology::{SourceEntry, Topology, portable};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::text::plain;
-use datastore::BucketConfig;
-use fs_client::connect::{self, ClientOptions, client_failure, topology};
+use datastore::{BlobStore, BucketConfig};
+use fs_client::connect::{ClientOptions, client_failure, topology};
 use fs_client::{Client, GroupId};
 use futures::future::join_all;
 use health::sources::Dependence;
@@ -25,12 +24,10 @@ use metadata::wire::sources::{SOURCES_MAX, SourceChange, SourceState};
 use metadata::wire::types::BlobRef;
 use multicast::levels::IMPORT_LEVEL;
 
-use self::verify::Inventory;
 use crate::operator::{Operator, STATUS_TIMEOUT};
 
 pub use adopt::{Adopted, adopt};
 pub use check::{Checked, LostSlice, check};
-pub(crate) use needed::Needed;
 
 /// The source with this name, even if it was removed.
 pub fn find<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a SourceEntry> {
@@ -109,8 +106,7 @@ async fn require_unneeded(operator: &Operator<'_>, cluster: &Cluster, name: &str
 
 /// Fails if an adopted slice is in no bucket any more.
 async fn require_copies(operator: &Operator<'_>, client_options: &ClientOptions, name: &str) -> Result {
-    let store = connect::store_unchecked(operator.cluster, client_options, None)?;
-    let refuse = async |missing: Vec<BlobRef>| {
+    let refuse = async |_: &Cluster, _: &BlobStore, missing: Vec<BlobRef>| {
         let Some(slice) = missing.iter().find_map(BlobRef::slice) else { return Ok(()) };
         let problem = format!(
             "files still need source {name}, as no bucket has their copy of {}: run `globalfs source adopt {name}` first",
@@ -118,7 +114,7 @@ async fn require_copies(operator: &Operator<'_>, client_options: &ClientOptions,
         );
         Err(Failure::new(ErrorKind::Conflict, problem))
     };
-    Inventory::take(operator, client_options, &store, name).await?.for_missing(operator, refuse).await
+    verify::for_missing_slices(operator, client_options, name, refuse).await
 }
 
 /// The newest counts of all groups. Fails if one does not answer.

@@ -8,23 +8,53 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use cluster::config::{Cluster, Place, place_of};
 use cluster::error::Result;
 use datastore::{BlobStore, ListedObject, Region};
 use fs_client::GroupId;
-use fs_client::connect::{ClientOptions, client_failure};
+use fs_client::connect::{self, ClientOptions, client_failure};
 use futures::TryStreamExt;
 use maintenance::spill::Spill;
 use metadata::wire::copies::TASKS_MAX;
 use metadata::wire::types::{BlobId, BlobRef};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::newest_cluster;
 use super::walk::Walk;
 use crate::operator::Operator;
 
 const PARTS: usize = 64;
 
+/// Passes on, in batches, the source's slices that are in none of the cluster's present buckets, with that cluster and
+/// a store for it. Starts again if a region has changed or lost its bucket meanwhile.
+pub(super) async fn for_missing_slices(
+    operator: &Operator<'_>,
+    client_options: &ClientOptions,
+    name: &str,
+    mut handle: impl AsyncFnMut(&Cluster, &BlobStore, Vec<BlobRef>) -> Result,
+) -> Result {
+    let mut cluster = newest_cluster(operator).await?;
+    loop {
+        let present = &Operator { cluster: &cluster, ..*operator };
+        let store = connect::store_unchecked(&cluster, client_options, None)?;
+        let inventory = Inventory::take(present, client_options, &store, name).await?;
+        inventory.for_missing(present, async |missing| handle(&cluster, &store, missing).await).await?;
+
+        let newest = newest_cluster(operator).await?;
+        if usable_buckets(&newest) == usable_buckets(&cluster) {
+            return Ok(());
+        }
+        cluster = newest;
+    }
+}
+
+fn usable_buckets(cluster: &Cluster) -> BTreeMap<u16, Place> {
+    let usable = cluster.regions.iter().filter(|region| region.lost.is_none());
+    usable.map(|region| (region.number, place_of(&region.bucket))).collect()
+}
+
 /// The slices of one source, and the blobs of the buckets that should have them.
-pub(super) struct Inventory {
+struct Inventory {
     /// Each with its group.
     slices: Spill,
     listed: Spill,
@@ -32,7 +62,7 @@ pub(super) struct Inventory {
 
 impl Inventory {
     /// Reads all groups, and then lists the buckets. Fails if a group cannot be read.
-    pub(super) async fn take(
+    async fn take(
         operator: &Operator<'_>,
         client_options: &ClientOptions,
         store: &BlobStore,
@@ -77,7 +107,7 @@ impl Inventory {
     }
 
     /// Passes on, in batches, the slices that no bucket has listed and that their groups still refer to.
-    pub(super) async fn for_missing(
+    async fn for_missing(
         &self,
         operator: &Operator<'_>,
         mut handle: impl AsyncFnMut(Vec<BlobRef>) -> Result,

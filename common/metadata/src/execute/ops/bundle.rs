@@ -190,6 +190,7 @@ impl Namespace<'_> {
         for (end, extent) in &bundle.extents {
             self.put(keys::extent(ino, *end), rows::encode(extent))?;
         }
+        self.receive_slices(&bundle.extents)?;
         let blobs = blob_counts(&bundle.extents);
         for (&blob, &references) in &blobs {
             // `true` marks the blob as `beyond`: the old home may still refer to it.

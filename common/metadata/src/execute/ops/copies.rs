@@ -171,9 +171,6 @@ impl Namespace<'_> {
     /// Requests the missing copies of a blob to which an extent of a file with the policy `own` refers. Also pins those
     /// that `own` names, and forgets those that no policy wants.
     pub(super) fn want_copies(&mut self, blob: &BlobRef, own: &InodePolicy, how: Reference) -> Result<(), Error> {
-        if how == Reference::Arrived {
-            self.note_slice(blob)?;
-        }
         let source_state = self.state_if_unadopted(blob)?;
         let is_adopting = source_state.is_some_and(|state| state != SourceState::Open);
 
@@ -218,13 +215,35 @@ impl Namespace<'_> {
         }
 
         self.pin(blob.id, |copy| copy.is_pinned || own.regions.contains(&copy.region))?;
-        // Nothing watches a copy that is not wanted, so it must not count if its region is named again.
-        self.want_no_copies(blob.id, |copy| {
-            !copy.is_pinned
-                && copy.region != origin
-                && !group.contains(&copy.region)
-                && !suspensions.is_substitute(copy.region)
-        })
+        self.forget_unwanted(blob, &group, &suspensions)
+    }
+
+    /// Forgets the copies that neither the regions of the `group`'s policy nor any file's policy ask for. Nothing
+    /// watches such a copy, so it must not count if its region is named again.
+    fn forget_unwanted(&mut self, blob: &BlobRef, group: &[u16], suspensions: &Suspensions) -> Result<(), Error> {
+        let is_wanted = |copy: &RegionCopy| {
+            copy.is_pinned
+                || copy.region == blob.id.origin
+                || group.contains(&copy.region)
+                || suspensions.is_substitute(copy.region)
+        };
+
+        // The copies of an unadopted slice may be all that is left of its object, so they stay until a wanted one
+        // exists.
+        let is_replacement =
+            |copy: &RegionCopy| copy.slot.is_none() && is_wanted(copy) && !suspensions.affect(&[copy.region]);
+        let keeps_made =
+            self.state_if_unadopted(blob)?.is_some() && !self.copies_of(blob.id)?.regions.iter().any(is_replacement);
+
+        self.want_no_copies(blob.id, |copy| !is_wanted(copy) && !(keeps_made && copy.slot.is_none()))
+    }
+
+    /// Records a copy that another group knows of. One that is pending here stays so.
+    pub(super) fn note_copy(&mut self, blob: BlobId, region: u16) -> Result<(), Error> {
+        match self.copies_of(blob)?.get(region) {
+            Some(_) => Ok(()),
+            None => self.set_slot(blob, region, None),
+        }
     }
 
     /// Forgets the copies of a blob that has lost its last reference here. Its collector deletes it from every bucket.
@@ -338,6 +357,11 @@ impl Namespace<'_> {
         self.set_slot(report.blob, direction.target, None)?;
         if direction.target == direction.origin {
             self.forget_slice(report.blob)?;
+        }
+        // Copies of the slice may have been kept only until there was this one.
+        if copy.task.blob.slice().is_some() {
+            let group = copies::policy(self.store)?.unwrap_or_default().regions;
+            self.forget_unwanted(&copy.task.blob, &group, &copies::suspensions(self.store)?.regions)?;
         }
         self.change_backlog(direction, |backlog| {
             backlog.copied += 1;

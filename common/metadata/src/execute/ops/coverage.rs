@@ -16,6 +16,7 @@ use multicast::safeguard::Safeguard;
 use smallvec::{SmallVec, smallvec};
 
 use super::bundle::blob_counts;
+use super::sources::slices_of;
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
@@ -103,6 +104,11 @@ impl Namespace<'_> {
                 let pending: PendingCopy = self.read(&key)?.ok_or(Error::CorruptRow { key })?;
                 protection.note_debt(Some(pending.since), !pending.reason.is_empty());
             }
+        }
+
+        for slice in facts.bundle.iter().flat_map(|bundle| slices_of(&bundle.extents).into_keys()) {
+            let regions = copies::places(self.store, slice)?.stored;
+            protection.slices.extend((!regions.is_empty()).then_some((slice, regions)));
         }
         Ok(protection)
     }

@@ -146,6 +146,8 @@ impl Namespace<'_> {
         // command's lock has kept them, so the removal is cancelled.
         self.end_deferred(ino)?;
 
+        self.receive_slices(&bundle.extents)?;
+
         // References are added first, so that a blob which stays never looks like garbage.
         for (blob, references) in blob_counts(&bundle.extents) {
             self.add_references(blob, references.cast_signed(), true)?;

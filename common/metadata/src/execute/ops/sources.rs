@@ -3,16 +3,31 @@
 //! A source must not be removed while any file depends on it, and a walk of the tree would miss files that move. So a
 //! group records a slice as unadopted in the very update that gives it the slice, whether by an import or by a move. The
 //! record ends only when a replicator has put the slice into its origin's bucket, or nothing can refer to it any more.
+//!
+//! An object may be deleted at any time, so any copy of its slices may be the last. A group therefore never forgets all
+//! copies of a slice that it refers to, and tells them to the group to which a file moves.
+
+use std::collections::BTreeMap;
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
 use crate::rows::sources::{self, Unadopted};
-use crate::rows::{self, keys};
+use crate::rows::{self, BlobRow, keys};
 use crate::wire::contribution::Rank;
 use crate::wire::outcome::{Done, Errno, Fact};
 use crate::wire::sources::{SourceChange, SourceState, SourceUse};
 use crate::wire::types::{BlobId, BlobRef};
+use crate::wire::values::{ExtentRow, Source};
+
+/// The slices to which the extents refer.
+pub(super) fn slices_of(extents: &[(u64, ExtentRow)]) -> BTreeMap<BlobId, &BlobRef> {
+    let blobs = extents.iter().filter_map(|(_, extent)| match &extent.source {
+        Source::Blob(range) => Some(&range.blob),
+        Source::Zero | Source::Inline(_) => None,
+    });
+    blobs.filter(|blob| blob.slice().is_some()).map(|blob| (blob.id, blob)).collect()
+}
 
 impl Namespace<'_> {
     /// Records a source's state. When adoption begins, ticks request the copies of all its slices.
@@ -48,8 +63,28 @@ impl Namespace<'_> {
         }
     }
 
-    /// The group has got a blob by an import or from another group. If it is a slice, it counts as unadopted: what the
-    /// other group knew does not travel, and an adoption finds a copy that exists.
+    /// Adds what the old group of arriving extents knows about their slices to what this group knows. Call it before
+    /// their references are counted.
+    pub(super) fn receive_slices(&mut self, extents: &[(u64, ExtentRow)]) -> Result<(), Error> {
+        for (id, slice) in slices_of(extents) {
+            let regions = self.command.protection.slices.get(&id).cloned().unwrap_or_default();
+            if regions.contains(&id.origin) {
+                self.forget_slice(id)?;
+                continue;
+            }
+
+            let is_referenced = self.read(&keys::blob(id))?.is_some_and(|row: BlobRow| row.references > 0);
+            if !is_referenced {
+                self.note_slice(slice)?;
+            }
+            for region in regions {
+                self.note_copy(id, region)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The group has got a blob that its origin lacks. If it is a slice, it counts as unadopted.
     pub(super) fn note_slice(&mut self, blob: &BlobRef) -> Result<(), Error> {
         let Some(slice) = blob.slice() else { return Ok(()) };
         let source = &slice.object.source;
