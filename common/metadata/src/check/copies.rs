@@ -57,14 +57,11 @@ pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(
         each(store, keys::BLOB, |key, row: BlobRow| {
             let Some(blob) = keys::blob_of(key).filter(|_| row.references > 0) else { return Ok(None) };
             let known = copies_of(blob)?;
-            let is_wanted = |copy: &RegionCopy| {
-                copy.is_pinned
-                    || copy.region == blob.origin
-                    || regions.contains(&copy.region)
-                    || suspensions.is_substitute(copy.region)
-            };
+            // An unadopted slice also keeps copies that no policy wants, because they may be its last.
+            let is_allowed = rows::sources::unadopted(store, blob)?.is_some()
+                || known.regions.iter().all(|copy| copy.is_wanted(blob, regions, &suspensions));
             let is_known = |region: &u16| *region == blob.origin || known.get(*region).is_some();
-            if known.regions.iter().all(is_wanted) && regions.iter().all(is_known) {
+            if is_allowed && regions.iter().all(is_known) {
                 return Ok(None);
             }
             wrong(Subject::Blob(blob), format!("the copies of blob {blob} do not match the data policy"))

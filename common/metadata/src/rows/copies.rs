@@ -18,7 +18,7 @@ use crate::wire::copies::{
     Backlog, CopyStatus, Debt, Direction, Obligations, PendingCopy, Places, Policy, Queue, QueueHead, REGIONS_MAX,
     TASKS_MAX, Uncovered,
 };
-use crate::wire::suspension::GroupSuspensions;
+use crate::wire::suspension::{GroupSuspensions, Suspensions};
 use crate::wire::types::{BlobId, TimeNs};
 
 /// Most pending copies in one answer.
@@ -40,6 +40,16 @@ pub struct RegionCopy {
     pub slot: Option<Slot>,
     /// A file's own policy has asked for this copy, so it stays whatever the group's policy says.
     pub is_pinned: bool,
+}
+
+impl RegionCopy {
+    /// True if a policy asks for this copy of `blob`. `group` has the regions of the group's policy.
+    pub(crate) fn is_wanted(&self, blob: BlobId, group: &[u16], suspensions: &Suspensions) -> bool {
+        self.is_pinned
+            || self.region == blob.origin
+            || group.contains(&self.region)
+            || suspensions.is_substitute(self.region)
+    }
 }
 
 impl BlobCopies {

@@ -221,12 +221,7 @@ impl Namespace<'_> {
     /// Forgets the copies that neither the regions of the `group`'s policy nor any file's policy ask for. Nothing
     /// watches such a copy, so it must not count if its region is named again.
     fn forget_unwanted(&mut self, blob: &BlobRef, group: &[u16], suspensions: &Suspensions) -> Result<(), Error> {
-        let is_wanted = |copy: &RegionCopy| {
-            copy.is_pinned
-                || copy.region == blob.id.origin
-                || group.contains(&copy.region)
-                || suspensions.is_substitute(copy.region)
-        };
+        let is_wanted = |copy: &RegionCopy| copy.is_wanted(blob.id, group, suspensions);
 
         // The copies of an unadopted slice may be all that is left of its object, so they stay until a wanted one
         // exists.
