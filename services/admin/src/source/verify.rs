@@ -17,6 +17,7 @@ use futures::TryStreamExt;
 use maintenance::spill::Spill;
 use metadata::wire::copies::TASKS_MAX;
 use metadata::wire::types::{BlobId, BlobRef};
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::newest_cluster;
@@ -53,10 +54,19 @@ fn usable_buckets(cluster: &Cluster) -> BTreeMap<u16, Place> {
     usable.map(|region| (region.number, place_of(&region.bucket))).collect()
 }
 
+/// A slice, and where a copy of it counts. Nothing protects a copy in another bucket, which is only a leftover.
+#[derive(Serialize, Deserialize)]
+struct Expected {
+    group: GroupId,
+    blob: BlobRef,
+    /// The regions' numbers.
+    regions: Vec<u16>,
+}
+
 /// The slices of one source, and the blobs of the buckets that should have them.
 struct Inventory {
-    /// Each with its group.
     slices: Spill,
+    /// Each blob with its length and the number of its bucket's region.
     listed: Spill,
 }
 
@@ -69,6 +79,7 @@ impl Inventory {
         name: &str,
     ) -> Result<Inventory> {
         let cluster = operator.cluster;
+        let usable = Vec::from_iter(usable_buckets(cluster).into_keys());
         let mut slices = Spill::default();
         let mut expected_in = BTreeSet::new();
         let walk = Walk::begin(operator, client_options).await?;
@@ -77,20 +88,22 @@ impl Inventory {
                 if blob.slice().is_none_or(|slice| slice.object.source != name) {
                     return Ok(());
                 }
-                expected_in.insert(blob.id.origin);
-                expected_in.extend(places.stored);
-                slices.push(part_of(blob.id), &(group.id, blob))
+
+                // The blobs of a region that was removed or given up may have been rescued into any bucket.
+                let origin = blob.id.origin;
+                let mut regions = usable.clone();
+                if usable.contains(&origin) {
+                    regions.retain(|region| *region == origin || places.stored.contains(region));
+                }
+                expected_in.extend(regions.iter().copied());
+                slices.push(part_of(blob.id), &Expected { group: group.id, blob, regions })
             })
             .await?;
         }
         walk.end().await;
 
-        // The blobs of a region that was removed or given up may have been rescued into any bucket.
-        let is_in_use = |number: u16| cluster.regions.iter().any(|one| one.number == number && one.lost.is_none());
-        let is_anywhere = !expected_in.iter().copied().all(is_in_use);
-        let usable = cluster.regions.iter().filter(|region| region.lost.is_none());
         let mut listed = Spill::default();
-        for region in usable.filter(|region| is_anywhere || expected_in.contains(&region.number)) {
+        for region in cluster.regions.iter().filter(|region| expected_in.contains(&region.number)) {
             let counter = operator.progress.count("blobs");
             counter.set_subject(format!("bucket of {}", region.name));
 
@@ -98,7 +111,7 @@ impl Inventory {
             // What a bucket does not list counts as missing there, and the caller's own request then shows the reason.
             while let Ok(Some(object)) = objects.try_next().await {
                 if let ListedObject::Blob { id, len_bytes, .. } = object {
-                    listed.push(part_of(id), &(id, len_bytes))?;
+                    listed.push(part_of(id), &(id, len_bytes, region.number))?;
                 }
                 counter.advance(1);
             }
@@ -106,17 +119,17 @@ impl Inventory {
         Ok(Inventory { slices, listed })
     }
 
-    /// Passes on, in batches, the slices that no bucket has listed and that their groups still refer to.
+    /// Passes on, in batches, the slices that none of their buckets has listed and that their groups still refer to.
     async fn for_missing(
         &self,
         operator: &Operator<'_>,
         mut handle: impl AsyncFnMut(Vec<BlobRef>) -> Result,
     ) -> Result {
         for part in 0..PARTS {
-            let present: HashSet<(BlobId, u64)> = self.listed.records(part)?.into_iter().collect();
+            let present: HashSet<(BlobId, u64, u16)> = self.listed.records(part)?.into_iter().collect();
             let mut suspects: BTreeMap<GroupId, BTreeMap<BlobId, BlobRef>> = BTreeMap::new();
-            for (group, blob) in self.slices.records::<(GroupId, BlobRef)>(part)? {
-                if !present.contains(&(blob.id, blob.len_bytes.into())) {
+            for Expected { group, blob, regions } in self.slices.records(part)? {
+                if !regions.iter().any(|region| present.contains(&(blob.id, blob.len_bytes.into(), *region))) {
                     suspects.entry(group).or_default().insert(blob.id, blob);
                 }
             }
