@@ -214,6 +214,8 @@ def test_file_with_a_policy_of_its_own_is_replaced_only_once_its_directory_has_t
     cluster.command("data", "set", f"{lake.target}/file", "--regions", "us")
     cluster.command("data", "status", "--wait")
 
+    lake.delete("file")
+    assert counts(lake.run_import("--delete", "--yes", code=6)) == {"conflicts": 1}
     changed = lake.put({"file": os.urandom(5000)})
     assert counts(lake.run_import(code=6)) == {"conflicts": 1}
     assert contents(lake.files()) == files
@@ -599,6 +601,34 @@ def test_slice_that_a_bucket_has_without_a_record_is_at_risk_with_it(cluster, la
     files = json.loads(output_of(cluster, "region", "risk", "us", "--json"))["files"]
     planted.unlink()
     assert [path for path in files if path.startswith(f"{lake.target}/")] == [f"{lake.target}/copied"]
+
+
+def test_last_copy_outlives_its_policy_and_passes_the_checks(own_lake):
+    cluster = own_lake.cluster
+    cluster.command("data", "set", "/eu", "--regions", "us")
+    own_lake.put({"file": os.urandom(5000)})
+    own_lake.run_import()
+    cluster.command("data", "status", "--wait")
+
+    cluster.command("data", "set", "/eu", "--remove", "us")
+    cluster.command("data", "status", "--wait")
+    assert cluster.json("info", f"{own_lake.target}/file")["pieces"][0]["stored_in"] == ["us"]
+    cluster.command("fsck", "--online")
+
+
+def test_leftover_in_another_bucket_does_not_stand_in_for_a_lost_adoption(cluster, lake):
+    lake.put({name: os.urandom(5000) for name in ["lost", "other"]})
+    lake.run_import()
+    cluster.command("data", "set", lake.target, "--tree", "--regions", "us")
+    cluster.command("data", "status", "--wait")
+    cluster.command("source", "adopt", lake.name)
+    cluster.command("data", "set", f"{lake.target}/lost", "--remove", "us")
+
+    adopted = cluster.root / "buckets/eu" / cluster.json("info", f"{lake.target}/lost")["pieces"][0]["object"]
+    adopted.unlink()
+    cluster.command("source", "remove", lake.name, code=9)
+    cluster.command("source", "adopt", lake.name)
+    assert adopted.exists()
 
 
 def test_guest_is_removed_although_its_host_has_the_last_copy_of_a_moved_file(own_lake):

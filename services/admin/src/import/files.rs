@@ -11,7 +11,7 @@ use fs_client::fs::{FsResult, ImportedFile, Named};
 use fs_client::{Attr, Condition, Errno, FileKind};
 use metadata::wire::op::{NewNode, SetAttr, SetTime};
 use metadata::wire::publish::{FinalAttributes, OBJECT_XATTR, Stamp, unstamp};
-use metadata::wire::types::{NAME_BYTES_MAX, SourceObject};
+use metadata::wire::types::{NAME_BYTES_MAX, NodeRef, SourceObject};
 
 use super::directories::{Directory, new_entry};
 use super::{Action, Outcome, Run};
@@ -116,13 +116,6 @@ impl Run<'_> {
             Provenance::ImportedEmpty => None,
         };
 
-        // A replacement inherits only its directory's policy.
-        let writes = self.client.fs().writes();
-        let own_policy = writes.inode_policy(old.attr.node()).await?;
-        if !writes.inode_policy(parent.node()).await?.covers(&own_policy) {
-            return Ok(Outcome::OwnPolicy);
-        }
-
         // The listing may be older than the file, which another import may have made. That was read before this request,
         // and is replaced only if it is still the same.
         match self.present_etag(&file.object.key).await {
@@ -135,10 +128,21 @@ impl Run<'_> {
         }
 
         self.keep_attributes(&old.attr, &mut file.attributes).await?;
+        if self.has_own_policy(parent.node(), &old.attr).await? {
+            return Ok(Outcome::OwnPolicy);
+        }
         match self.publish((parent, &old.name), Condition::unchanged(&old.attr), &file).await {
             Err(Errno::ESTALE | Errno::EISDIR) => Ok(Outcome::Conflict),
             published => published.map(|()| Outcome::Changed(Action::Replace, file.object.size)),
         }
+    }
+
+    /// True if a file has a data policy that a new file in its directory would lack. The group's condition does not
+    /// cover that, so ask right before the update.
+    pub(super) async fn has_own_policy(&self, parent: NodeRef, file: &Attr) -> FsResult<bool> {
+        let writes = self.client.fs().writes();
+        let own = writes.inode_policy(file.node()).await?;
+        Ok(!writes.inode_policy(parent).await?.covers(&own))
     }
 
     /// The ETag that an object has now, or why that is unknown.

@@ -119,7 +119,7 @@ enum Outcome {
     /// The object only marks a folder.
     Directory,
     Conflict,
-    /// A conflict: the file has a data policy that a replacement would lack.
+    /// A conflict: the file has a data policy that its directory lacks.
     OwnPolicy,
     Failed(String),
 }
@@ -267,7 +267,7 @@ impl Run<'_> {
             Outcome::Directory => return Ok(()),
             Outcome::Conflict => ("kept, because it was made or changed here".to_owned(), true),
             Outcome::OwnPolicy => {
-                let reason = "kept, because its replacement would lack its data policy: give that to its directory";
+                let reason = "kept, because it has a data policy that its directory lacks";
                 (reason.to_owned(), true)
             }
             Outcome::Failed(reason) => (reason, false),

@@ -184,6 +184,10 @@ impl Run<'_> {
     }
 
     async fn delete(&self, entry: &Entry, file: &Named) -> FsResult<Outcome> {
+        if self.has_own_policy(entry.parent, &file.attr).await? {
+            return Ok(Outcome::OwnPolicy);
+        }
+
         let names = self.client.fs().names();
         let removed =
             if self.is_dry_run { Ok(()) } else { names.remove_unchanged(entry.parent, &file.name, &file.attr).await };
