@@ -147,7 +147,7 @@ fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
         FsOp::Policy { change: PolicyChange::Source(change), .. } => {
             ("policy", json!({ "source": change.source, "state": change.state }))
         }
-        FsOp::Policy { change: PolicyChange::Covered(_), .. } => return None,
+        FsOp::Policy { change: PolicyChange::Covered(_) | PolicyChange::BucketReplaced(_), .. } => return None,
         FsOp::SetData { regions, .. } | FsOp::Policy { change: PolicyChange::Replace { regions, .. }, .. } => {
             ("policy", json!({ "regions": regions }))
         }

@@ -283,6 +283,9 @@ pub enum PolicyChange {
     },
     /// Records the state of a source, which says whether its slices are to be copied.
     Source(SourceChange),
+    /// This region has got another bucket. The copies that replicators have claimed for it may have gone to the old
+    /// one.
+    BucketReplaced(u16),
 }
 
 /// The pending copies of one direction.

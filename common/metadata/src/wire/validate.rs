@@ -132,6 +132,7 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
         FsOp::Policy { change: PolicyChange::Covered(entries), .. } => {
             (entries.len() <= TASKS_MAX).then_some(()).ok_or(Errno::Malformed)
         }
+        FsOp::Policy { change: PolicyChange::BucketReplaced(_), .. } => Ok(()),
         FsOp::Policy { change: PolicyChange::Source(change), .. } => {
             (1..=SourceObject::SOURCE_BYTES_MAX).contains(&change.source.len()).then_some(()).ok_or(Errno::Malformed)
         }

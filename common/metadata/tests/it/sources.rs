@@ -51,6 +51,7 @@ fn set_policy(cluster: &mut Cluster, home: GroupId, regions: &[u16]) {
     let change = PolicyChange::Replace { expected, regions: regions.to_vec() };
     cluster.submit(S, &FsOp::Policy { home, change }).unwrap();
     (0..8).for_each(|_| cluster.on(home, |namespace| namespace.tick()));
+    cluster.check();
 }
 
 /// The regions in which a group knows the slice of `a`.
@@ -77,6 +78,7 @@ fn copy(cluster: &mut Cluster, home: GroupId, target: u16, failure: Option<&str>
     let reports =
         tasks.iter().map(|task| CopyReport { blob: task.blob.id, number: task.number, failure: failure.clone() });
     cluster.submit(S, &FsOp::Replicate { home, direction, reports: reports.collect(), claim: None }).unwrap();
+    cluster.check();
     tasks.len()
 }
 
@@ -142,6 +144,24 @@ fn last_copy_outlives_its_policy_and_a_move_until_another_is_made() {
     assert_eq!(copy(&mut cluster, THERE, 2, None), 1);
     assert_eq!((stored(&cluster, THERE), used(&cluster, THERE).slices), (vec![2], 1));
     cluster.check();
+}
+
+#[test]
+fn copy_that_was_claimed_before_a_change_of_bucket_is_made_again() {
+    let (mut cluster, _) = with_import();
+    set_policy(&mut cluster, HERE, &[1]);
+    let direction = Direction { target: 1, origin: 0 };
+    let claim = Some(Claim { bytes_max: 1 << 20, lasts_ms: 1000, is_in_target: true });
+    let claimed = cluster.submit(S, &FsOp::Replicate { home: HERE, direction, reports: Vec::new(), claim });
+    let Ok(Done::Claimed(tasks)) = claimed else { panic!("{claimed:?}") };
+
+    cluster.submit(S, &FsOp::Policy { home: HERE, change: PolicyChange::BucketReplaced(1) }).unwrap();
+    let reports = vec![CopyReport { blob: slice(1).id, number: tasks[0].number, failure: None }];
+    cluster.submit(S, &FsOp::Replicate { home: HERE, direction, reports, claim: None }).unwrap();
+    assert!(stored(&cluster, HERE).is_empty());
+
+    assert_eq!(copy(&mut cluster, HERE, 1, None), 1);
+    assert_eq!(stored(&cluster, HERE), [1]);
 }
 
 #[test]

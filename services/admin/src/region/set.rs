@@ -16,10 +16,12 @@ use fs_client::connect::{self, ClientOptions, topology};
 use maintenance::refill;
 use maintenance::scrub::{Findings, Scrub};
 use maintenance_core::promise::Facts;
+use metadata::wire::copies::PolicyChange;
+use metadata::wire::op::FsOp;
 use metadata::wire::registry::CommandKind;
 use metadata::wire::types::BlobId;
 use multicast::ids::{GroupId, Level};
-use multicast::levels::{REGISTRY_LEVEL, REPLACEMENT_LEVEL};
+use multicast::levels::{ENFORCEMENT_LEVEL, REGISTRY_LEVEL, REPLACEMENT_LEVEL};
 
 use super::rescue::rescue;
 use super::{GRACE, base, check_access, chosen_bucket, fate_of, risk, shown};
@@ -201,6 +203,7 @@ pub async fn bucket(
         Ok(())
     };
     let finish = async {
+        void_claims(operator, &moving).await?;
         let left = copy_sole_blobs(operator, client_options, &store, region, &mut copied).await?;
         let requested = request_copies(&Operator { cluster: &planned, ..*operator }, client_options, &moving).await?;
         backup::follow_move(client, file, &bucket, operator.progress).await?;
@@ -235,6 +238,26 @@ pub async fn bucket(
     let fate = (place_of(&bucket) != place_of(&region.bucket)).then(|| fate_of(&region.bucket, &planned, &[]).0);
     let regions = moving.iter().map(|region| region.name.clone()).collect();
     Ok(Switched { regions, bucket, copied: copied.len(), requested, fate })
+}
+
+/// A replicator reports its copies when its whole claim has ended, which may be long after it has put some into the old
+/// bucket. After this, such reports do not count.
+async fn void_claims(operator: &Operator<'_>, regions: &[&Region]) -> Result {
+    let client = operator.client;
+    for group in &operator.cluster.groups {
+        if !client.has_reached(group.id, ENFORCEMENT_LEVEL).await.map_err(connect::client_failure)? {
+            continue;
+        }
+
+        for region in regions {
+            let op = FsOp::Policy { home: group.id, change: PolicyChange::BucketReplaced(region.number) };
+            if let Err(error) = client.update(op).await.map_err(connect::client_failure)? {
+                let problem = format!("group {} refuses the news of the new bucket: {error:?}", group.name);
+                return Err(Failure::new(ErrorKind::Other, problem));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Once the old bucket is deleted, only the file can lead a restore to the new one.

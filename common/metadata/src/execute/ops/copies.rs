@@ -263,6 +263,18 @@ impl Namespace<'_> {
         Ok(Done::Nothing)
     }
 
+    /// Requests the copies again that replicators have claimed for `target`, so that their reports do not count.
+    pub(super) fn void_claims(&mut self, target: u16) -> Result<Done, Error> {
+        let mut claimed = Vec::new();
+        for (direction, backlog) in copies::status(self.store)?.backlogs {
+            if direction.target == target {
+                let queue = backlog.queue(Queue::Claimed);
+                claimed.extend(copies::queued(self.store, direction, Queue::Claimed, queue, usize::MAX)?);
+            }
+        }
+        self.note_missing(target, &Vec::from_iter(claimed.into_iter().map(|(_, copy)| copy.task.blob)))
+    }
+
     /// Queues a new pending copy. `queue` also has the milliseconds until it is due. `may_exist`: the replicator should
     /// look in the target's bucket first.
     fn request(&mut self, blob: &BlobRef, target: u16, queue: (Queue, u64), may_exist: bool) -> Result<(), Error> {

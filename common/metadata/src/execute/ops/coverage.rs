@@ -55,8 +55,8 @@ fn entrances(op: &FsOp) -> impl Iterator<Item = Entrance> {
 }
 
 impl Namespace<'_> {
-    /// Changes the group's policy or its suspended regions by compare-and-set, removes `Uncovered` records, or records
-    /// a source's state.
+    /// Changes the group's policy or its suspended regions by compare-and-set, removes `Uncovered` records, records a
+    /// source's state, or voids the claims for a replaced bucket.
     pub(crate) fn change_policy(&mut self, change: &PolicyChange) -> OpResult<Done> {
         match change {
             PolicyChange::Replace { expected, regions } => {
@@ -73,6 +73,7 @@ impl Namespace<'_> {
                 _ => Err(EarlyExit::errno(Rank::NameTaken, Errno::Exists)),
             },
             PolicyChange::Source(change) => self.change_source(change),
+            PolicyChange::BucketReplaced(region) => Ok(self.void_claims(*region)?),
             PolicyChange::Covered(entries) => {
                 entries.iter().try_for_each(|entry| self.remove(&keys::uncovered(entry)))?;
                 Ok(Done::Nothing)
