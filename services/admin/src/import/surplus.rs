@@ -11,14 +11,16 @@ use cluster::error::Result;
 use cluster::progress::Progress;
 use cluster::text::escaped;
 use fs_client::connect::client_failure;
-use fs_client::fs::{FsResult, Named, PageRequest};
+use fs_client::fs::{FsResult, Named, NewEntry, PageRequest};
 use fs_client::{Errno, FileKind};
 use futures::future::join_all;
 use maintenance::spill::Spill;
+use metadata::wire::op::NewNode;
 use metadata::wire::types::NodeRef;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::directories::new_entry;
 use super::files::{EMPTY_XATTR, Provenance};
 use super::prepare::refuse_deletion_after_adoption;
 use super::{Action, OBJECTS_AT_ONCE, Outcome, Run};
@@ -69,7 +71,7 @@ impl ListedPaths {
 }
 
 impl Run<'_> {
-    /// Deletes the surplus, and the directories that this leaves empty.
+    /// Deletes the surplus, and the plain directories that this leaves empty.
     pub(super) async fn delete_surplus(&self, operator: &Operator<'_>, listed: ListedPaths) -> Result {
         let progress = operator.progress;
         // A target that this run has created has no surplus.
@@ -197,11 +199,31 @@ impl Run<'_> {
         }
     }
 
+    /// True if a later import would make the directory again just as it is. Any other must stay, or its next files
+    /// would lack the permissions, the data policy or the placement that it was given.
+    async fn is_plain(&self, entry: &Entry) -> FsResult<bool> {
+        let fs = self.client.fs();
+        let parent = fs.attrs().attr(entry.parent).await?;
+        let own = fs.names().lookup(entry.parent, &entry.name()).await?;
+
+        let NewEntry { mode, umask, uid, gid, .. } = new_entry(NewNode::Directory { placement: None });
+        Ok((own.mode, own.uid, own.gid) == (mode & !umask, uid, gid)
+            && own.placement == parent.placement
+            && fs.attrs().xattr_names(own.node()).await?.is_empty()
+            && fs.writes().inode_policy(own.node()).await? == fs.writes().inode_policy(entry.parent).await?)
+    }
+
     async fn remove_if_empty(&self, mut directories: Vec<Entry>) -> Result {
         // A directory comes after all that is below it.
         directories.sort_by(|one, other| other.path.cmp(&one.path));
         for directory in directories {
-            match self.client.fs().names().remove(directory.parent, &directory.name(), true).await {
+            let remove = async {
+                match self.is_plain(&directory).await? {
+                    true => self.client.fs().names().remove(directory.parent, &directory.name(), true).await,
+                    false => Ok(()),
+                }
+            };
+            match remove.await {
                 // `EBUSY` is the answer for a subvolume.
                 Ok(()) | Err(Errno::ENOTEMPTY | Errno::ENOENT | Errno::EBUSY) => {}
                 Err(errno) => self.note(&escaped(&directory.path), Err(errno))?,
