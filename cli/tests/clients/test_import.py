@@ -4,12 +4,15 @@ import errno
 import io
 import json
 import os
+import pty
 import shutil
+import signal
 import socket
 import subprocess
+import termios
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 
 import pyarrow
 import pyarrow.parquet
@@ -223,6 +226,22 @@ def test_file_with_a_policy_of_its_own_is_replaced_only_once_its_directory_has_t
     cluster.command("data", "set", lake.target, "--tree", "--regions", "us")
     assert counts(lake.run_import("--yes")) == {"replaced": 1}
     assert contents(lake.files()) == changed
+
+
+def test_emptied_directory_stays_if_anything_was_set_on_it(cluster, lake):
+    names = ["mode", "owner", "placement", "policy", "xattr"]
+    lake.put({f"{name}/file": b"file" for name in [*names, "plain"]} | {"kept": b"kept"})
+    lake.run_import()
+    lake.files("mode").chmod(0o700)
+    os.chown(lake.files("owner"), 7, 7)
+    cluster.command("place", "set", f"{lake.target}/placement", "--group", "us")
+    cluster.command("data", "set", f"{lake.target}/policy", "--tree", "--regions", "us")
+    os.setxattr(lake.files("xattr"), "user.team", b"vision")
+
+    for name in [*names, "plain"]:
+        lake.delete(f"{name}/file")
+    assert counts(lake.run_import("--delete", "--yes")) == {"deleted": 6}
+    assert sorted(os.listdir(lake.files())) == ["kept", *names]
 
 
 def test_old_listing_undoes_nothing_that_a_later_import_has_done(lake):
@@ -629,6 +648,37 @@ def test_leftover_in_another_bucket_does_not_stand_in_for_a_lost_adoption(cluste
     cluster.command("source", "remove", lake.name, code=9)
     cluster.command("source", "adopt", lake.name)
     assert adopted.exists()
+
+
+def test_file_that_moves_to_a_group_which_was_read_already_keeps_its_source_from_removal(own_lake, servers):
+    cluster = own_lake.cluster
+    cluster.command("history", "off", "--yes")
+    # The groups are read in the order us, eu, ap. These files make the second take long enough to be seen.
+    own_lake.put({f"{number // 500}/{number}": b"x" for number in range(12_000)})
+    own_lake.run_import()
+    lake = Lake(cluster, servers.enter_context(Front(Google())))
+    lake.target = "/ap/imported"
+    lake.put({"file": os.urandom(5000)})
+    lake.run_import()
+    cluster.command("source", "adopt", lake.name)
+    (cluster.root / "buckets/ap" / cluster.json("info", "/ap/imported/file")["pieces"][0]["object"]).unlink()
+
+    file = lake.files("file")
+    screen, terminal = pty.openpty()
+    termios.tcsetwinsize(terminal, (40, 200))
+    command = [BINARY, "--config", cluster.operator / "cluster.toml", "source", "remove", lake.name]
+    with subprocess.Popen(command, stderr=terminal, env=os.environ | {"TERM": "xterm"}) as removal:
+        os.close(terminal)
+        # Reading fails once the command has ended.
+        with suppress(OSError):
+            while shown := os.read(screen, 65536):
+                if b"group eu" in shown and file.exists():
+                    removal.send_signal(signal.SIGSTOP)
+                    file.rename(cluster.mount / "us/file")
+                    removal.send_signal(signal.SIGCONT)
+    os.close(screen)
+    assert removal.returncode == 9
+    cluster.command("source", "adopt", lake.name)
 
 
 def test_guest_is_removed_although_its_host_has_the_last_copy_of_a_moved_file(own_lake):

@@ -19,6 +19,7 @@ pub mod init;
 pub mod nodes;
 pub mod operator;
 pub mod packed;
+mod passes;
 pub mod pending_removal;
 pub mod place;
 pub mod profile;

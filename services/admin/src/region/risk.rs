@@ -36,6 +36,7 @@ use super::confirm::{Doubts, Reliance, Reliances};
 use super::slices::Unrecorded;
 use crate::group::recover::log_end;
 use crate::operator::Operator;
+use crate::passes::Passes;
 
 /// A replica that has not heard from its primary for this many seconds is cut off.
 const SILENCE_MIN_S: u64 = 2;
@@ -240,7 +241,11 @@ async fn assess_with<'a>(
     let (mut inodes, mut policies) = (BTreeSet::new(), BTreeSet::new());
     // The files that depend on copies which are recorded elsewhere. Those copies are looked for after the survey.
     let mut reliances = Reliances::default();
-    for Standing { group, outside, inside, .. } in &standings {
+    let mut passes = if departs { Passes::begin(operator).await } else { Passes::single(operator) };
+    while let Some(group) = passes.next().await {
+        let Some(Standing { outside, inside, .. }) = standings.iter().find(|one| one.group.id == group.id) else {
+            continue;
+        };
         // A loss is judged by what the others know. A departure must not miss the files that a learner lacks.
         let primary = newest_primary(outside, inside).filter(|_| departs);
         let Some((node, _)) = primary.or(outside.first()).or(inside.first()) else { continue };
@@ -284,7 +289,8 @@ async fn assess_with<'a>(
     endpoint.close().await;
 
     // A blob whose recorded copies are missing from the other buckets is at risk too.
-    let (store, mut problems) = (connect::store_unchecked(cluster, client_options, None)?, Vec::new());
+    let store = connect::store_unchecked(cluster, client_options, None)?;
+    let mut problems = Vec::new();
     let Doubts { missing, unconfirmed, errors } = reliances.confirm(&store, &counter).await?;
     missing.into_iter().for_each(|reliance| mark_at_risk(&mut blobs, reliance));
     let unlisted = errors.iter().filter(|_| unconfirmed > 0);
@@ -315,6 +321,7 @@ async fn assess_with<'a>(
                 .push(format!("the bucket of {} may hold more blobs than the metadata record: {error}", other.name));
         }
     }
+    problems.extend(passes.problem());
     drop(counter);
 
     inodes.extend(blobs.values().flat_map(|(_, holders)| &holders.files));

@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use cluster::config::{Cluster, Place, place_of};
 use cluster::error::Result;
 use datastore::{BlobStore, ListedObject, Region};
-use fs_client::GroupId;
 use fs_client::connect::{self, ClientOptions, client_failure};
 use futures::TryStreamExt;
+use futures::future::try_join_all;
 use maintenance::spill::Spill;
 use metadata::wire::copies::TASKS_MAX;
 use metadata::wire::types::{BlobId, BlobRef};
@@ -23,6 +23,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::newest_cluster;
 use super::walk::Walk;
 use crate::operator::Operator;
+use crate::passes::Passes;
 
 const PARTS: usize = 64;
 
@@ -57,7 +58,6 @@ fn usable_buckets(cluster: &Cluster) -> BTreeMap<u16, Place> {
 /// A slice, and where a copy of it counts. Nothing protects a copy in another bucket, which is only a leftover.
 #[derive(Serialize, Deserialize)]
 struct Expected {
-    group: GroupId,
     blob: BlobRef,
     /// The regions' numbers.
     regions: Vec<u16>,
@@ -83,7 +83,8 @@ impl Inventory {
         let mut slices = Spill::default();
         let mut expected_in = BTreeSet::new();
         let walk = Walk::begin(operator, client_options).await?;
-        for group in &cluster.groups {
+        let mut passes = Passes::begin(operator).await;
+        while let Some(group) = passes.next().await {
             walk.blobs_of(group, |blob, places| {
                 if blob.slice().is_none_or(|slice| slice.object.source != name) {
                     return Ok(());
@@ -96,11 +97,12 @@ impl Inventory {
                     regions.retain(|region| *region == origin || places.stored.contains(region));
                 }
                 expected_in.extend(regions.iter().copied());
-                slices.push(part_of(blob.id), &Expected { group: group.id, blob, regions })
+                slices.push(part_of(blob.id), &Expected { blob, regions })
             })
             .await?;
         }
         walk.end().await;
+        passes.problem().into_iter().for_each(|problem| operator.progress.warn(problem));
 
         let mut listed = Spill::default();
         for region in cluster.regions.iter().filter(|region| expected_in.contains(&region.number)) {
@@ -119,7 +121,7 @@ impl Inventory {
         Ok(Inventory { slices, listed })
     }
 
-    /// Passes on, in batches, the slices that none of their buckets has listed and that their groups still refer to.
+    /// Passes on, in batches, the slices that none of their buckets has listed and that any group still refers to.
     async fn for_missing(
         &self,
         operator: &Operator<'_>,
@@ -127,19 +129,21 @@ impl Inventory {
     ) -> Result {
         for part in 0..PARTS {
             let present: HashSet<(BlobId, u64, u16)> = self.listed.records(part)?.into_iter().collect();
-            let mut suspects: BTreeMap<GroupId, BTreeMap<BlobId, BlobRef>> = BTreeMap::new();
-            for Expected { group, blob, regions } in self.slices.records(part)? {
+            let mut suspects = BTreeMap::new();
+            for Expected { blob, regions } in self.slices.records(part)? {
                 if !regions.iter().any(|region| present.contains(&(blob.id, blob.len_bytes.into(), *region))) {
-                    suspects.entry(group).or_default().insert(blob.id, blob);
+                    suspects.insert(blob.id, blob);
                 }
             }
 
-            for (group, slices) in suspects {
-                for batch in Vec::from_iter(slices.keys().copied()).chunks(TASKS_MAX) {
-                    let answers = operator.client.places(group, batch).await.map_err(client_failure)?;
-                    let referenced = batch.iter().zip(answers).filter(|(_, places)| places.is_some());
-                    handle(referenced.map(|(id, _)| slices[id].clone()).collect()).await?;
-                }
+            // A file may have moved since its group was read, so all groups are asked.
+            for batch in Vec::from_iter(suspects.keys().copied()).chunks(TASKS_MAX) {
+                let asking = operator.cluster.groups.iter().map(|group| operator.client.places(group.id, batch));
+                let answers = try_join_all(asking).await.map_err(client_failure)?;
+                let is_referenced = |at: usize| answers.iter().any(|places| matches!(places.get(at), Some(Some(_))));
+
+                let referenced = batch.iter().enumerate().filter(|(at, _)| is_referenced(*at));
+                handle(referenced.map(|(_, id)| suspects[id].clone()).collect()).await?;
             }
         }
         Ok(())
