@@ -229,8 +229,9 @@ impl Namespace<'_> {
             |copy: &RegionCopy| copy.slot.is_none() && is_wanted(copy) && !suspensions.affect(&[copy.region]);
         let keeps_made =
             self.state_if_unadopted(blob)?.is_some() && !self.copies_of(blob.id)?.regions.iter().any(is_replacement);
+        let stays = |copy: &RegionCopy| is_wanted(copy) || (keeps_made && copy.slot.is_none());
 
-        self.want_no_copies(blob.id, |copy| !is_wanted(copy) && !(keeps_made && copy.slot.is_none()))
+        self.want_no_copies(blob.id, |copy| !stays(copy))
     }
 
     /// Records a copy that another group knows of. One that is pending here stays so.
