@@ -18,7 +18,17 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 from clouds import BUCKET, KEY, SECRET, Front, Google, error, three_clouds
-from machines import BINARY, MIB, NODE, REGIONS, Cluster, eventually, fails, free_port, running
+from machines import (
+    BINARY,
+    MIB,
+    NODE,
+    REGIONS,
+    Cluster,
+    eventually,
+    fails,
+    free_port,
+    running,
+)
 
 
 class Lake:
