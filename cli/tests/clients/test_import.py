@@ -91,6 +91,11 @@ class Lake:
     def gets(self):
         return [one for one in self.front.requests if one.method == "GET" and one.key]
 
+    def await_copy(self, path, region):
+        """`data status --wait` would fail for the objects that other tests have deleted."""
+        info = ["info", f"{self.target}/{path}"]
+        eventually("the copy", lambda: region in self.cluster.json(*info)["pieces"][0]["stored_in"])
+
     def report(self):
         [own] = [one for one in self.cluster.json("source", "list")["sources"] if one["name"] == self.name]
         return own
@@ -225,7 +230,7 @@ def test_file_with_a_policy_of_its_own_is_replaced_only_once_its_directory_has_t
     files = lake.put({"file": os.urandom(5000)})
     lake.run_import()
     cluster.command("data", "set", f"{lake.target}/file", "--regions", "us")
-    cluster.command("data", "status", "--wait")
+    lake.await_copy("file", "us")
 
     lake.delete("file")
     assert counts(lake.run_import("--delete", "--yes", code=6)) == {"conflicts": 1}
@@ -246,6 +251,7 @@ def test_emptied_directory_stays_if_anything_was_set_on_it(cluster, lake):
     os.chown(lake.files("owner"), 7, 7)
     cluster.command("place", "set", f"{lake.target}/placement", "--group", "us")
     cluster.command("data", "set", f"{lake.target}/policy", "--tree", "--regions", "us")
+    lake.await_copy("policy/file", "us")
     os.setxattr(lake.files("xattr"), "user.team", b"vision")
 
     for name in [*names, "plain"]:
@@ -649,7 +655,7 @@ def test_leftover_in_another_bucket_does_not_stand_in_for_a_lost_adoption(cluste
     lake.put({name: os.urandom(5000) for name in ["lost", "other"]})
     lake.run_import()
     cluster.command("data", "set", lake.target, "--tree", "--regions", "us")
-    cluster.command("data", "status", "--wait")
+    lake.await_copy("lost", "us")
     cluster.command("source", "adopt", lake.name)
     cluster.command("data", "set", f"{lake.target}/lost", "--remove", "us")
 
