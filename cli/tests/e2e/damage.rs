@@ -33,8 +33,9 @@ fn lost_and_altered_blobs_are_errors_and_never_wrong_bytes() {
     for name in ["altered", "shortened", "lost", "intact"] {
         let before = files(&cluster.data().join("buckets/us"));
         create(&cluster.path("us", "us").join(name), &content).unwrap();
+        // The nodes' probes of the bucket come and go beside the blobs.
         let blobs: Vec<_> =
-            files(&cluster.data().join("buckets/us")).into_iter().filter(|path| !before.contains(path)).collect();
+            files(&cluster.data().join("buckets/us/blobs")).into_iter().filter(|path| !before.contains(path)).collect();
         assert!(!blobs.is_empty(), "closed, and not in the bucket");
         for blob in blobs {
             let mut bytes = fs::read(&blob).unwrap();
