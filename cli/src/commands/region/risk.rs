@@ -35,8 +35,8 @@ pub fn show(risk: &Risk<'_>, region: &Region) {
     let (count, bytes) = (risk.paths.len(), indicatif::HumanBytes(risk.bytes()));
     // A horizon is the point up to which other regions know a group that cannot continue without this one.
     let (name, (horizons, is_complete)) = (&region.name, risk.horizons(region));
-    let extent = if is_complete { "" } else { "at least " };
-    tell!("{}{extent}{count} files and directories are only in {name}, with {bytes} in its bucket", table.render());
+    let verb = if is_complete { "are" } else { "are known to be" };
+    tell!("{}{count} files and directories {verb} only in {name}, with {bytes} in its bucket", table.render());
     if risk.past.blobs > 0 {
         tell!("only {name} has {}", risk.past.describe());
     }
