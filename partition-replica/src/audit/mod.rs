@@ -171,14 +171,18 @@ impl Audit {
     /// Makes the lines so far durable, and follows a rotation of the file.
     pub fn sync(&self) {
         let Some((config, trail)) = &self.0 else { return };
-        let (file, id) = (trail.lock().file.clone(), |found: fs::Metadata| (found.dev(), found.ino()));
+        let id = |found: fs::Metadata| (found.dev(), found.ino());
+        let file = trail.lock().file.clone();
         let mut result = Ok(());
         // The file was rotated if the path no longer leads to it. `file` stays the old one, which is synced below.
-        if fs::metadata(&config.path).map(id).ok() != file.metadata().map(id).ok() {
+        let is_rotated = fs::metadata(&config.path).map(id).ok() != file.metadata().map(id).ok();
+        if is_rotated {
             result = open(&config.path).map(|new| trail.lock().file = new);
         }
-        // Sync without the lock, so that the groups do not wait for the disk.
-        if !std::mem::replace(&mut trail.lock().is_synced, true) {
+
+        // After a rotation, unsynced lines may be in either file, so the flag is left for the new one. The sync runs
+        // without the lock, so that the groups do not wait for the disk.
+        if is_rotated || !std::mem::replace(&mut trail.lock().is_synced, true) {
             result = result.and(file.sync_data());
         }
         if let Err(error) = result {
