@@ -163,14 +163,22 @@ pub fn detach_bound(point: &Path) -> anyhow::Result<usize> {
 /// Removes each of the GlobalFS mounts that are stacked at this point with `detach`.
 fn detach_each(point: &Path, detach: fn(&MountEntry) -> io::Result<()>) -> anyhow::Result<usize> {
     let mut detached = 0;
+    let mut misses = 0;
     while let Some(entry) = mounted_at(point)? {
         if entry.fs_type != FS_TYPE || detached == STACKED_MAX {
             break;
         }
         match detach(&entry) {
             Ok(()) => detached += 1,
-            // Another process has unmounted it.
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+            // Another process has unmounted it. If it stays in the table, the path does not lead to it.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                misses += 1;
+                anyhow::ensure!(
+                    misses <= STACKED_MAX,
+                    "cannot unmount {} ({error}); if another mount covers it, unmount that one first",
+                    entry.point.display()
+                );
+            }
             Err(error) => return Err(error).with_context(|| format!("unmount {}", entry.point.display())),
         }
     }
