@@ -118,8 +118,14 @@ pub(crate) async fn keep(
         }
         let ended = match spawn(&spec) {
             Ok(process) => {
-                let started = EventKind::Started { pid: process.id().unwrap_or(0) };
-                let _ = events.send(Event { child, kind: started }).await;
+                let pid = process.id().unwrap_or(0);
+                // The child runs already, so it is supervised in any case.
+                if let Err(error) = fs::write(&spec.pid_file, format!("{pid}\n")) {
+                    let file = spec.pid_file.display();
+                    program.progress.warn(format!("cannot write the pid file {file} ({error}); continuing without it"));
+                }
+
+                let _ = events.send(Event { child, kind: EventKind::Started { pid } }).await;
                 watch_over(child, process, &events, &mut stop).await
             }
             Err(error) => Err(error),
@@ -158,11 +164,7 @@ fn spawn(spec: &Spec) -> io::Result<Child> {
     if std::env::var_os("MALLOC_ARENA_MAX").is_none() {
         command.env("MALLOC_ARENA_MAX", "2");
     }
-    let child = command.spawn()?;
-    if let Some(pid) = child.id() {
-        fs::write(&spec.pid_file, format!("{pid}\n"))?;
-    }
-    Ok(child)
+    command.spawn()
 }
 
 fn open_log(log: &Path) -> io::Result<File> {
