@@ -93,6 +93,38 @@ fn a_killed_supervisor_takes_its_children_along_and_leaves_usable_data() {
 }
 
 #[test]
+fn child_is_supervised_although_its_pid_file_cannot_be_written() {
+    if is_reference() {
+        return;
+    }
+    let mut cluster = Cluster::up(Options::default().regions(&["us"]));
+    fs::write(cluster.path("us", "us/kept"), "kept").unwrap();
+    cluster.stop();
+
+    fs::create_dir(cluster.data().join("run/mount-us.pid")).unwrap();
+    cluster.start();
+    assert_eq!(fs::read(cluster.path("us", "us/kept")).unwrap(), b"kept");
+
+    cluster.stop();
+    assert!(cluster.processes().is_empty());
+}
+
+#[test]
+fn forced_unmount_of_a_covered_mount_fails_with_the_reason() {
+    if is_reference() {
+        return;
+    }
+    let cluster = Cluster::up(Options::default().regions(&["us"]));
+    let script = r#"mount -t tmpfs cover "$1" && mkdir "$1/us" && exec "$0" umount --force "$1/us""#;
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-c", script, binary()]).arg(cluster.mounts());
+
+    let output = run(command, HANG);
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("another mount covers it"), "{output:?}");
+}
+
+#[test]
 fn a_second_up_on_the_same_data_is_refused() {
     if is_reference() {
         return;
