@@ -10,6 +10,10 @@
 //! Long work is spread over many log entries. It continues after each command, or at *ticks*, which the primary logs
 //! while work is left. A *beat* is the record that begins a new *moment*, the unit of time in history. A method that
 //! ends in `_beside` also takes what the log knows of the commands that are prepared meanwhile.
+//!
+//! Ticks continue the deferred deletes, and four scans. One applies a changed data policy, and the *pruner* drops past
+//! rows that no snapshot shows. The other two build the index of changes, and count history's references to blobs (the
+//! *census*). A beat starts those that are due, and maintains the *catalog* of snapshots.
 
 mod machine;
 
@@ -176,6 +180,7 @@ impl<'s> Namespace<'s> {
                 if part.refusals.is_empty() && !is_contended {
                     part.facts.directories = self.changing_directories(&op)?;
                 }
+                // The data policies that promises require, for inodes that the update brings into other trees.
                 part.protection = self.protection(&op, &part.facts)?;
                 Ok(part)
             }),
@@ -213,7 +218,7 @@ impl<'s> Namespace<'s> {
             .and_then(|done| self.record_touched().map(|()| done));
 
         // Each command also does a step of the deferred deletes, at the group's moment and not at the command's.
-        let own = self.changes.keys.len();
+        let keys_before_drain = self.changes.keys.len();
         self.moment = self.group_moment;
         let drained = self.drain(around.locked);
         self.record_failure(drained);
@@ -221,15 +226,15 @@ impl<'s> Namespace<'s> {
         let outcome = outcome.and_then(|outcome| match command.is_multi_group() {
             // All destinations must return the same outcome.
             true => self.note_outdated(&outcome).map(|()| outcome),
-            false => self.refresh_allocated(outcome, own),
+            false => self.refresh_allocated(outcome, keys_before_drain),
         });
         self.record_failure(outcome.map(|outcome| codec::encode_outcome(&outcome)))
     }
 
     /// Updates `allocated` in the outcome after the deferred deletes that followed the update: the client caches the
-    /// outcome and gets no invalidation for them. The first `own` changed keys precede those deletes.
-    fn refresh_allocated(&self, mut outcome: Outcome, own: usize) -> Result<Outcome, Error> {
-        let stepped = &self.changes.keys[own..];
+    /// outcome and gets no invalidation for them. The changed keys up to `keys_before_drain` are the update's own.
+    fn refresh_allocated(&self, mut outcome: Outcome, keys_before_drain: usize) -> Result<Outcome, Error> {
+        let stepped = &self.changes.keys[keys_before_drain..];
         if stepped.is_empty() {
             return Ok(outcome);
         }
@@ -345,26 +350,24 @@ impl<'s> Namespace<'s> {
         };
         let session = command.id.session;
 
-        // The attributes that other groups' directories will have after the update.
-        let mut far = Vec::new();
-        let is_known = level_of(command, &op) <= self.level;
-        // The refusals below are for commands of one group. A command of several groups gets them through its
-        // contributions, so that all destinations agree. `unchanged`: the update has succeeded without any change.
-        let (outcome, unchanged) = if !command.is_multi_group() && !is_known {
-            return Ok(Err(OpError::Errno(Errno::Malformed)));
-        } else if !command.is_multi_group()
-            && let Some(errno) = self.scope_refusal(&op)?
+        // A command of several groups gets these refusals through its contributions, so that all destinations agree.
+        if !command.is_multi_group()
+            && let Some(refusal) = self.single_group_refusal(now, command, &op)?
         {
-            return Ok(Err(OpError::Errno(errno)));
-        } else if let FsOp::Batch(batch) = &op {
+            return Ok(Err(refusal));
+        }
+
+        if let FsOp::Batch(batch) = &op {
             (self.command.updates, self.command.is_in_journal) = (batch.entries.len().max(1), true);
             let outcome = self.run_batch(now, session, batch, around);
             (self.command.updates, self.command.is_in_journal) = (1, false);
             return Ok(Ok(Done::Batch(Box::new(outcome?))));
-        } else if !command.is_multi_group() && self.level >= JOURNAL_LEVEL && self.recall(now, &op)? {
-            // A journal has a lease on one of the inodes. The client retries until the recall has ended the lease.
-            return Ok(Err(OpError::Stale(Vec::new())));
-        } else if !op.outline().is_joint {
+        }
+
+        // The attributes that other groups' directories will have after the update.
+        let mut far = Vec::new();
+        // `unchanged`: the update has succeeded without any change.
+        let (outcome, unchanged) = if !op.outline().is_joint {
             (self.run_alone(now, session, &op)?, false)
         } else if command.is_multi_group() {
             let knows = |part: &Contribution| level_of(command, &op) <= part.level;
@@ -379,7 +382,7 @@ impl<'s> Namespace<'s> {
 
         if outcome.is_err() && command.is_multi_group() && self.level >= JOURNAL_LEVEL {
             // A contribution may have refused because of a lease, but it cannot write, so the recall is recorded here.
-            self.recall(now, &op)?;
+            self.recall_leases(now, &op)?;
         }
         if let Ok(done) = &outcome
             && !unchanged
@@ -401,6 +404,22 @@ impl<'s> Namespace<'s> {
             }
             outcome => Ok(outcome),
         }
+    }
+
+    /// Why a command of this group alone must not run now. Recalls the leases that are in its way.
+    fn single_group_refusal(&mut self, now: TimeNs, command: &Command, op: &FsOp) -> Result<Option<OpError>, Error> {
+        if level_of(command, op) > self.level {
+            return Ok(Some(OpError::Errno(Errno::Malformed)));
+        }
+        if let Some(errno) = self.scope_refusal(op)? {
+            return Ok(Some(OpError::Errno(errno)));
+        }
+
+        // If a journal has a lease on one of the inodes, the client retries until the recall has ended the lease. A
+        // journal's own batch has its leases checked when it runs.
+        let needs_recall = self.level >= JOURNAL_LEVEL && !matches!(op, FsOp::Batch(_));
+        let is_leased = needs_recall && self.recall_leases(now, op)?;
+        Ok(is_leased.then(|| OpError::Stale(Vec::new())))
     }
 
     /// The directories of this group whose entries an update is about to change.
@@ -541,6 +560,7 @@ impl<'s> Namespace<'s> {
             FsOp::ReserveNumbers { .. } => self.reserve_numbers(session),
             FsOp::CreateWritten { .. } => self.create_written(now, session, op),
             FsOp::CreateNameless { .. } => self.create_nameless(now, session, op),
+            // Only a publish with new content runs alone; the others are joint.
             FsOp::Publish(publish) => self.publish_new(now, session, publish),
             FsOp::Accessed { files, .. } => self.accessed(now, files),
             FsOp::SetTopology { after, document } => self.set_topology(*after, document),
@@ -602,8 +622,8 @@ pub fn needs_ticks(store: &dyn Store, is_locked: impl Fn(InodeId) -> bool) -> Re
     let recorder = history::recorder(store)?.unwrap_or_default();
     let is_indexing = index::state(store)?.is_some_and(|index| index.position.is_some() || recorder.since.is_none());
     let is_counting = references::census(store)?.is_some_and(|census| census != Census::Done);
-    let is_passing = is_scanning || recorder.position.is_some() || is_indexing || is_counting;
-    Ok(is_passing || crate::execute::ops::can_drain(store, is_locked)?)
+    let has_scan = is_scanning || recorder.position.is_some() || is_indexing || is_counting;
+    Ok(has_scan || crate::execute::ops::can_drain(store, is_locked)?)
 }
 
 /// Access to rows, for the families of operations.

@@ -46,7 +46,7 @@ impl Namespace<'_> {
     }
 
     /// Recalls the leases that are in an update's way. True if there were any: the update must be refused.
-    pub(crate) fn recall(&mut self, now: TimeNs, op: &FsOp) -> Result<bool, Error> {
+    pub(crate) fn recall_leases(&mut self, now: TimeNs, op: &FsOp) -> Result<bool, Error> {
         let leases = self.leases_against(op)?;
         if leases.is_empty() {
             return Ok(false);
