@@ -37,7 +37,7 @@ pub fn alarms(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
         }
     });
 
-    let split = ownership::split(cluster, statuses()).map(|what| Alarm {
+    let split = ownership::describe_split(cluster, statuses()).map(|what| Alarm {
         is_problem: true,
         what,
         action:

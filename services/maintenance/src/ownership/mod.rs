@@ -3,6 +3,9 @@
 //! A node that is *founded* (started as a new cluster) a second time has the live cluster's name and certificates, but
 //! knows none of its blobs, and would delete them. So each founding has an id, and writes it into an object of each
 //! bucket, the *claim*. This module reads the nodes' ids and the claims, and [`maintenance_core::ownership`] decides.
+//!
+//! A *clone* is a copy of a node's disk that runs beside the original. If that is the cluster's only node, the two have
+//! one id but know different blobs. So a bucket that both have used gets a mark, and nothing is deleted from it.
 
 pub mod claimer;
 
@@ -50,7 +53,7 @@ async fn founding(client: &Client, cluster: &Cluster) -> Result<Founding> {
 }
 
 /// Says which nodes are of different foundings, if any.
-pub fn split<'a>(cluster: &Cluster, statuses: impl Iterator<Item = &'a NodeStatus>) -> Option<String> {
+pub fn describe_split<'a>(cluster: &Cluster, statuses: impl Iterator<Item = &'a NodeStatus>) -> Option<String> {
     founding_of(cluster, statuses).err().filter(|doubt| *doubt != Doubt::Unknown).as_ref().map(describe)
 }
 
@@ -101,37 +104,13 @@ impl Claim {
     /// Fails unless the founding may delete from the bucket. The error is [`ErrorKind::Conflict`] if the bucket belongs
     /// to another founding, or a clone has used it.
     async fn prove(&self, founding: &Founding, client: &Client, cluster: &Cluster) -> Result {
-        let objection = async {
-            if cluster.nodes.len() == 1
-                && self.bucket.get_named(CLONE_MARK).await.or_kind(ErrorKind::Unavailable)?.is_some()
-            {
-                let problem = format!(
-                    "bucket {} was used by the node and its clone at once, so nothing is deleted: remove the clone, \
-                     and then the bucket's object `{CLONE_MARK}`",
-                    self.bucket.url()
-                );
-                return Err(Failure::new(ErrorKind::Conflict, problem));
-            }
-
-            let claim = self.read().await?;
-            let of_first_region = match cluster.regions.first().filter(|_| claim.is_none()) {
-                Some(first) => async { Claim::of(cluster, first)?.read().await }.await.unwrap_or_default(),
-                None => None,
-            };
-
-            Result::Ok(match founding.title(claim.as_deref(), of_first_region.as_deref()) {
-                Title::Own => None,
-                Title::Foreign => Some("is claimed by another founding of this cluster"),
-                Title::OwnUnlessUsedBefore(time_ms) => {
-                    let was_used = self.has_unknown_blob(time_ms, client, cluster).await?;
-                    was_used.then_some("has blobs from before this cluster was founded")
-                }
-            })
-        };
-
         let url = self.bucket.url();
+        let checks = async {
+            self.refuse_if_cloned(cluster).await?;
+            self.objection(founding, client, cluster).await
+        };
         let late = |_| Failure::new(ErrorKind::Unavailable, format!("bucket {url}: no answer in {BUCKET_TIMEOUT:?}"));
-        let Some(objection) = timeout(BUCKET_TIMEOUT, objection).await.map_err(late)?? else { return Ok(()) };
+        let Some(objection) = timeout(BUCKET_TIMEOUT, checks).await.map_err(late)?? else { return Ok(()) };
 
         let remedy = match founding.claim() {
             Some(text) => format!("write `{text}` into the bucket's object `{}`", self.name),
@@ -142,6 +121,42 @@ impl Claim {
              it, and start it on an empty disk with --initialise. If no other cluster needs these blobs, {remedy}"
         );
         Err(Failure::new(ErrorKind::Conflict, problem))
+    }
+
+    /// Fails if the cluster has one node, and the bucket has the mark of a clone.
+    async fn refuse_if_cloned(&self, cluster: &Cluster) -> Result {
+        if cluster.nodes.len() != 1 {
+            return Ok(());
+        }
+        if self.bucket.get_named(CLONE_MARK).await.or_kind(ErrorKind::Unavailable)?.is_none() {
+            return Ok(());
+        }
+
+        let problem = format!(
+            "bucket {} was used by the node and its clone at once, so nothing is deleted: remove the clone, and then \
+             the bucket's object `{CLONE_MARK}`",
+            self.bucket.url()
+        );
+        Err(Failure::new(ErrorKind::Conflict, problem))
+    }
+
+    /// Why the bucket may belong to another founding, as the predicate of a sentence; `None` if it is this one's.
+    async fn objection(&self, founding: &Founding, client: &Client, cluster: &Cluster) -> Result<Option<&'static str>> {
+        let claim = self.read().await?;
+        // An unclaimed bucket, such as a new region's, is judged by the claim in the first region's bucket.
+        let of_first_region = match cluster.regions.first().filter(|_| claim.is_none()) {
+            Some(first) => async { Claim::of(cluster, first)?.read().await }.await.unwrap_or_default(),
+            None => None,
+        };
+
+        Ok(match founding.title(claim.as_deref(), of_first_region.as_deref()) {
+            Title::Own => None,
+            Title::Foreign => Some("is claimed by another founding of this cluster"),
+            Title::OwnUnlessUsedBefore(time_ms) => {
+                let was_used = self.has_unknown_blob(time_ms, client, cluster).await?;
+                was_used.then_some("has blobs from before this cluster was founded")
+            }
+        })
     }
 
     async fn write(&self, founding: &Founding) -> Result {
@@ -186,7 +201,7 @@ pub async fn prove(client: &Client, cluster: &Cluster, region: &Region) -> Resul
     Claim::of(cluster, region)?.prove(&founding(client, cluster).await?, client, cluster).await
 }
 
-/// A store that has only these buckets; `None` if there are none.
+/// A store that has only these buckets; `None` if there are none, or if it cannot be built.
 fn store_of(claims: &[Claim]) -> Option<BlobStore> {
     let buckets = claims.iter().map(|claim| (claim.region, claim.bucket.clone()));
     BlobStore::new(claims.first()?.region, buckets, None, Arc::new(Direct), StoreLimits::default()).ok()
