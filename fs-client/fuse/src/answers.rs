@@ -16,7 +16,7 @@ use tracing::Instrument as _;
 
 use crate::convert::{file_attr, nothing};
 use crate::directory_aliases::DirectoryAliases;
-use crate::interrupts::signalled;
+use crate::interrupts::wait_for_interrupt;
 use crate::kernel_cache::{InKernel, KernelCaches};
 use crate::name_leases::{DirectoryRequest, Place};
 use crate::pages::Pages;
@@ -83,8 +83,8 @@ impl FuseFilesystem {
             tokio::select! {
                 biased;
                 result = asked_by(thread, work) => result,
-                () = interrupts.interrupted(thread) => Err(Errno::EINTR),
-                () = signalled(interrupt.as_ref()) => Err(Errno::EINTR),
+                () = interrupts.wait_for_signal(thread) => Err(Errno::EINTR),
+                () = wait_for_interrupt(interrupt.as_ref()) => Err(Errno::EINTR),
             }
         }
     }

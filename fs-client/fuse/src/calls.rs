@@ -56,7 +56,7 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn interrupt(&self, _req: &Request, request: RequestId) -> Result<(), fuser::Errno> {
-        self.interrupts.signal(request);
+        self.interrupts.deliver(request);
         Ok(())
     }
 

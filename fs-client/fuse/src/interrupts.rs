@@ -1,7 +1,9 @@
-//! FUSE INTERRUPT requests. They do not say which signal the caller has, so they are used only for callers that are
-//! invisible from here, outside the mount's container. For all others [`crate::signals`] knows more.
+//! Lets a signal end a call that waits for the cluster. There are two kinds of caller.
 //!
-//! The kernel gives an invisible caller the thread id 0.
+//! - An *invisible* caller runs outside the mount's container, and has the thread id 0. Only a FUSE INTERRUPT request
+//!   shows that it has a signal, though not which one.
+//! - For a *visible* thread, [`crate::signals`] reads the pending signals, so INTERRUPT is ignored. A thread that was
+//!   just interrupted is remembered, so that the `close` calls with which it cleans up do not block it again.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -42,12 +44,12 @@ impl Interrupts {
     }
 
     /// Returns once a visible thread has a signal that asks it to end.
-    pub(super) async fn interrupted(&self, thread: u32) {
+    pub(super) async fn wait_for_signal(&self, thread: u32) {
         crate::signals::interrupted(thread).await;
         self.note_cleanup(thread);
     }
 
-    /// The thread is likely to close further files next.
+    /// Records that the thread is likely to close further files next.
     pub(super) fn note_cleanup(&self, thread: u32) {
         let mut recent = self.recent.lock();
         recent.retain(|_, at| at.elapsed() < CLEANUP_WINDOW);
@@ -59,8 +61,8 @@ impl Interrupts {
         self.recent.lock().get(&thread).is_some_and(|at| at.elapsed() < CLEANUP_WINDOW)
     }
 
-    /// The request's caller has a signal.
-    pub(super) fn signal(&self, request: RequestId) {
+    /// Wakes the request that an INTERRUPT names, if it is watched.
+    pub(super) fn deliver(&self, request: RequestId) {
         if let Some(signalled) = self.watched.lock().get(&request) {
             signalled.notify_one();
         }
@@ -74,7 +76,7 @@ impl Drop for InterruptWatch {
 }
 
 /// Returns once an invisible caller has a signal. Never returns for `None`, a visible caller.
-pub(super) async fn signalled(caller: Option<&InterruptWatch>) {
+pub(super) async fn wait_for_interrupt(caller: Option<&InterruptWatch>) {
     match caller {
         Some(caller) => caller.signalled.notified().await,
         None => std::future::pending().await,

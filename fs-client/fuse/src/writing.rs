@@ -20,7 +20,7 @@ use fuser::{FileHandle, INodeNo, OpenFlags, ReplyEmpty, ReplyWrite, Request, Wri
 use metadata::wire::types::InodeId;
 
 use crate::answers::reply_empty;
-use crate::interrupts::{InterruptWatch, Interrupts, signalled};
+use crate::interrupts::{InterruptWatch, Interrupts, wait_for_interrupt};
 use crate::opening::{Caller, OpenHandle};
 use crate::pages::{Outdated, Pages, extending};
 use crate::signals::killed;
@@ -261,8 +261,8 @@ impl WriteRequest {
             WriteOutcome::FlushFirst => tokio::select! {
                 biased;
                 taken = self.take(&bytes) => taken?,
-                () = self.interrupts.interrupted(self.thread) => return Err(Errno::EINTR),
-                () = signalled(self.interrupt.as_ref()) => return Err(Errno::EINTR),
+                () = self.interrupts.wait_for_signal(self.thread) => return Err(Errno::EINTR),
+                () = wait_for_interrupt(self.interrupt.as_ref()) => return Err(Errno::EINTR),
             },
             taken => taken,
         };
@@ -287,8 +287,8 @@ impl WriteRequest {
             match is_synchronous && append {
                 true => killed(thread).await,
                 false => tokio::select! {
-                    () = self.interrupts.interrupted(thread) => {}
-                    () = signalled(interrupt.as_ref()) => {}
+                    () = self.interrupts.wait_for_signal(thread) => {}
+                    () = wait_for_interrupt(interrupt.as_ref()) => {}
                 },
             }
         };
