@@ -114,7 +114,7 @@ impl Faults {
         };
     }
 
-    /// From now on every operation has this fault (or none).
+    /// From now on every kind of [`Operation`] has this fault (or none).
     pub fn always_all(&self, fault: Option<Fault>) {
         for operation in [Operation::Put, Operation::Get, Operation::Delete, Operation::List] {
             self.always(operation, fault);

@@ -1,4 +1,4 @@
-//! A minimal async executor: a client's tasks queue requests here, and the world answers them in virtual time.
+//! A client's async tasks queue their requests here, and the world answers them in virtual time.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};

@@ -3,6 +3,8 @@
 //!
 //! Diversion starts when the local put has failed, or as soon as the local bucket is known to be down. In the second
 //! case the two puts race, and the first to succeed counts.
+//!
+//! A store without the buckets' keys writes through a cache node, its *relay*. It never diverts a blob itself.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -66,14 +68,17 @@ impl BlobStore {
     #[must_use]
     pub fn share_bucket(&self, one: Region, other: Region) -> bool {
         let holds = |one, other| match self.shared.relay() {
-            Some(relay) => relay.describe(one).zip(relay.describe(other)).is_some_and(|(one, other)| one.1 == other.1),
+            Some(relay) => {
+                let bucket_region = |region| relay.describe(region).map(|(_name, bucket_region)| bucket_region);
+                bucket_region(one).is_some_and(|region| bucket_region(other) == Some(region))
+            }
             None => self.shared.backends.get(one).is_some_and(|backend| backend.bucket.is_home_of(other)),
         };
         one == other || holds(one, other) || holds(other, one)
     }
 
     /// Those of `regions` that have another bucket than this process, one for each bucket. Unknown ones are kept.
-    fn further(&self, regions: &[Region]) -> Vec<Region> {
+    fn with_other_buckets(&self, regions: &[Region]) -> Vec<Region> {
         let mut distinct = vec![self.shared.local];
         for &region in regions {
             if !distinct.iter().any(|&known| self.share_bucket(known, region)) {
@@ -98,19 +103,23 @@ impl BlobStore {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
-        let diverted = pin!(self.divert(blob, &data, &fallback, targets));
+        let diversion = pin!(self.divert(blob, &data, &fallback, targets));
+
         // The local put continues during the diversion, because its retries notice when the bucket works again.
-        let (error, diverted) = match select(local, away).await {
-            Either::Left((put, _)) => (put, diverted),
-            Either::Right(((), local)) => match select(local, diverted).await {
-                Either::Left(ended) => ended,
+        let (local_result, diversion) = match select(local, away).await {
+            // The put has ended while the bucket counted as up. The diversion has not started.
+            Either::Left((local_result, _)) => (local_result, diversion),
+            // The bucket is down, so the two race.
+            Either::Right(((), local)) => match select(local, diversion).await {
+                Either::Left((local_result, unfinished)) => (local_result, unfinished),
                 Either::Right((Some(region), _)) => return Ok(region),
                 Either::Right((None, local)) => return local.await,
             },
         };
-        match error {
+
+        match local_result {
             Ok(region) => Ok(region),
-            Err(error) => diverted.await.ok_or(error),
+            Err(error) => diversion.await.ok_or(error),
         }
     }
 
@@ -118,7 +127,7 @@ impl BlobStore {
     /// took the blob.
     async fn divert(&self, blob: &BlobRef, data: &Bytes, fallback: &Fallback, targets: &Targets) -> Option<Region> {
         let shared = &self.shared;
-        let regions = self.further(&fallback().await);
+        let regions = self.with_other_buckets(&fallback().await);
         let mut backends: Vec<_> = regions.into_iter().filter_map(|region| shared.backends.get(region)).collect();
         backends.sort_by_cached_key(|backend| {
             (backend.breaker.failures(), backend.sightings.latency(backend.region).unwrap_or(Duration::MAX))
@@ -137,6 +146,7 @@ impl BlobStore {
                         bucket,
                         "the local bucket is failing, so a blob was stored in another region's bucket"
                     );
+                    // Whatever the settings for writes say: reading it back would cross regions.
                     shared.cache_blob(&renamed, data, Purpose::Soon).await;
                     return Some(region);
                 }

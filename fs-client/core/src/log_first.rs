@@ -17,7 +17,7 @@ use std::time::Duration;
 const SERIES_MIN: u32 = 8;
 /// A longer pause between two files ends a series.
 const SERIES_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// The budget at the start and after a suspension.
+/// The budget at the start, and the size to which a suspension resets it.
 const BYTES_MIN: u64 = 1 << 20;
 /// The size up to which the budget grows.
 const BYTES_MAX: u64 = 8 << 20;

@@ -1,8 +1,11 @@
 //! Keeps the groups' members and the nodes' addresses up to date. The configuration only says which nodes to ask first.
 //!
-//! A background task asks a few nodes at intervals for their `Directory`: the members of each group, and how far the
-//! node's replicas have applied their logs. The client is *in doubt* when something suggests a change, such as a new
-//! connection or a hint from a failed attempt. It then starts a round early, and asks more nodes.
+//! A background task asks a few nodes at intervals for their `Directory`. That is a report, not a directory of files:
+//! it has the members of each group, and how far the node's replicas have applied their logs. A replica *lags* if it
+//! is far behind what the client has seen. It is read again once it has applied all that was seen before a question.
+//!
+//! If something suggests a change, such as a new connection or a hint from a failed attempt, the task starts a round
+//! early and asks more nodes. Other questions to a single node are here too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -102,8 +105,9 @@ impl Engine {
         tokio::spawn(async move {
             let mut interval = INTERVAL;
             loop {
-                let in_doubt = tokio::time::timeout(interval, dispatcher.refresh_members.notified()).await.is_ok();
-                if !ask_around(&weak, in_doubt).await {
+                let suspects_change =
+                    tokio::time::timeout(interval, dispatcher.refresh_members.notified()).await.is_ok();
+                if !ask_around(&weak, suspects_change).await {
                     return;
                 }
                 tokio::time::sleep(PAUSE).await;
@@ -123,22 +127,23 @@ impl Engine {
         lagging.filter(is_connected).collect()
     }
 
-    /// The nodes to ask: near learners, lagging voters and one connected node. In doubt, all connected nodes are asked
-    /// too. If in addition some group has no readable voter, all nodes are asked: a far learner may be readable.
-    fn informants(&self, in_doubt: bool) -> BTreeSet<ReplicaId> {
+    /// The nodes to ask. These are always one connected node, lagging voters, and near learners, whose reports say
+    /// whether they can serve reads. If a change is suspected, all connected nodes are asked. If some group then has no
+    /// readable voter, all nodes are asked: a far learner may be readable.
+    fn informants(&self, suspects_change: bool) -> BTreeSet<ReplicaId> {
         let routes = || self.core().groups().values().map(|group| group.route());
         let mut asked: BTreeSet<ReplicaId> = routes().flat_map(|route| route.near_learners()).collect();
         let links = self.links.all();
         let connected = || links.iter().filter(|link| link.connection().is_some()).map(|link| link.node.number);
         asked.extend(self.lagging());
-        if !in_doubt {
+        if !suspects_change {
             asked.extend(connected().next());
             return asked;
         }
 
-        let is_lost =
+        let lacks_readable_voter =
             routes().any(|route| route.voters().iter().all(|&id| !self.may_be_up(id) || route.is_lagging(id)));
-        match is_lost {
+        match lacks_readable_voter {
             true => asked.extend(links.iter().map(|link| link.node.number)),
             false => asked.extend(connected()),
         }
@@ -197,10 +202,10 @@ fn unanswered(why: NoReply) -> Error {
 }
 
 /// One round of questions. False if the engine is gone.
-async fn ask_around(weak: &Weak<Engine>, in_doubt: bool) -> bool {
+async fn ask_around(weak: &Weak<Engine>, suspects_change: bool) -> bool {
     let Some(engine) = weak.upgrade() else { return false };
     let mut asking = Vec::new();
-    for link in engine.informants(in_doubt).into_iter().filter_map(|id| engine.links.get(id)) {
+    for link in engine.informants(suspects_change).into_iter().filter_map(|id| engine.links.get(id)) {
         let weak = weak.clone();
         asking.push(tokio::spawn(async move {
             // The clock is read after connecting: the node may lack what was seen while it was away.

@@ -101,8 +101,9 @@ impl Checks {
         self.mounts[mount].entries[entry].is_stored = is_stored;
     }
 
-    /// An update goes into the journal of `home`, or else out as a command. The first `after` entries precede it.
-    pub fn released(&self, mount: usize, thread: usize, after: usize, home: Option<GroupId>) -> Checked {
+    /// Checks that an update overtakes no uncommitted entry of another group. It goes into the journal of `home`, or
+    /// else out as a command. The first `after` entries precede it.
+    pub fn check_may_send(&self, mount: usize, thread: usize, after: usize, home: Option<GroupId>) -> Checked {
         let record = &self.mounts[mount];
         if record.to_stop.contains(&thread) {
             return Err(format!("thread {thread} of mount {mount} continues after its lost entry"));
@@ -113,6 +114,7 @@ impl Checks {
         }
     }
 
+    /// The mount has refused a thread's update, which tells the thread that an earlier one was lost.
     pub fn stopped(&mut self, mount: usize, thread: usize) {
         self.mounts[mount].to_stop.remove(&thread);
     }
@@ -132,8 +134,10 @@ impl Checks {
     /// `fsync` has returned. The first `after` entries precede it.
     pub fn synced(&mut self, mount: usize, after: usize, ino: InodeId, has_failed: bool) -> Checked {
         let record = &mut self.mounts[mount];
-        let is_excused = record.in_doubt.remove(&ino) && has_failed;
-        if record.to_tell.remove(&ino) != has_failed && !is_excused {
+        let must_fail = record.to_tell.remove(&ino);
+        let may_fail = record.in_doubt.remove(&ino);
+        let is_right = if has_failed { must_fail || may_fail } else { !must_fail };
+        if !is_right {
             return Err(format!("fsync of {ino} on mount {mount} misreports a loss"));
         }
         match record.entries[..after].iter().find(|entry| entry.is_open() && entry.inodes.contains(&ino)) {
@@ -173,6 +177,7 @@ impl Checks {
         }
     }
 
+    /// A group has taken all of a mount's leases away.
     pub fn revoked(&mut self, group: GroupId, mount: usize) {
         self.coverage.revocations += 1;
         self.end_leases(group, mount);
@@ -259,8 +264,8 @@ impl Checks {
                 _ => told.nlink == 0,
             };
             let is_it = |told: &Answered| told.op == op && told.attr.as_ref().is_none_or(is_as_told);
-            // Only lost entries may be skipped. One of them may yet execute, if its batch was only late; but not after
-            // a later journal has begun, whose entry may look the same.
+            // If an entry remains that is not lost, the first such must be this one. Otherwise the batch was only late,
+            // and may commit any lost entry that matches.
             let mut candidates = entries.iter().enumerate().skip(next).filter(|(_, told)| told.group == group);
             let found = match candidates.clone().find(|(_, told)| !told.is_lost) {
                 Some(open) => Some(open).filter(|(_, told)| is_it(told)),
@@ -274,6 +279,7 @@ impl Checks {
             if !entries[at].is_stored {
                 return Err(format!("{op:?} of mount {mount} is committed without its data"));
             }
+            // A journal holds a lease on each inode that it changes, also on those that it has just created.
             for &ino in &entries[at].inodes {
                 if let Some(other) = self.leases.insert((group, ino), mount).filter(|other| *other != mount) {
                     return Err(format!("{op:?} of mount {mount} changes {ino}, which mount {other} holds"));

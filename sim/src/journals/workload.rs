@@ -181,7 +181,7 @@ impl World {
                 self.end(mount, thread);
             }
             UpdateStep::Send => {
-                self.checks.released(mount, thread, after.1, None)?;
+                self.checks.check_may_send(mount, thread, after.1, None)?;
                 self.submit(mount, Some(thread), op);
             }
             UpdateStep::Answer(outcome) => {
@@ -189,7 +189,7 @@ impl World {
                     self.checks.answered_locally(mount, node, own.progress.seen(node.home))?;
                 }
                 if let (Ok(done), Some(home)) = (&outcome, op.journal_home()) {
-                    self.checks.released(mount, thread, after.1, Some(home))?;
+                    self.checks.check_may_send(mount, thread, after.1, Some(home))?;
                     self.checks.accept(mount, thread, home, op, done);
                     if uploads {
                         self.begin_upload(mount, entry);

@@ -51,7 +51,7 @@ fn a_mirror_is_mounted_and_promoted_with_only_its_file_and_certificate() {
     let list = cluster.folder().join("lost.json");
     let failover = cluster.globalfs(&["region", "failover", "us", "--yes", "--list", list.to_str().unwrap()]);
     let said = String::from_utf8_lossy(&failover.stderr);
-    assert!(failover.status.success() && said.contains("0 files and directories are known to be only in"), "{said}");
+    assert!(failover.status.success() && said.contains("\n0 files and directories are known to be only in"), "{said}");
     assert!(
         said.contains("group us: the surviving replica's last entry is") && said.contains("lost with it"),
         "{said}"

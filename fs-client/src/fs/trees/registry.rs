@@ -105,6 +105,7 @@ impl Trees<'_> {
         let mut registry = Registry::default();
         loop {
             let after = registry.entries.keys().next_back().copied();
+            // A replica leaves out the page if the version is its own. No page is left out for version 0.
             let version = if after.is_none() { known.version } else { 0 };
             let op = match self.has_command_kinds() {
                 true => ReadOp::TypedRegistry { known: version, after },
@@ -190,6 +191,7 @@ impl Trees<'_> {
     async fn find_by_parents(self, node: NodeRef, path: &str) -> Result<Option<Located>> {
         let Some(attr) = self.follow(node).await?.filter(|attr| attr.nlink > 0) else { return Ok(None) };
         let above = self.ancestors(&attr).await?;
+        // A file does not know its parent, and the root has none. Both keep the recorded path.
         let mut found = Located { path: if above.is_empty() { path.into() } else { String::new() }, attr, above };
         for (at, dir) in found.above.iter().enumerate() {
             let name = self.name_in(dir, found.above.get(at + 1).unwrap_or(&found.attr).ino).await?;
@@ -228,7 +230,14 @@ impl Trees<'_> {
 
         // Forwarding rows can form a loop after a group has lost entries.
         for _ in 0..HOPS_MAX * groups.len() {
-            let Some(group) = next.take().or_else(|| unasked.pop().filter(|_| is_searching)) else { return Ok(None) };
+            // Follow the last forwarding row. Without one the inode is gone, unless other groups remain to be searched.
+            let candidate = match next.take() {
+                Some(group) => Some(group),
+                None if is_searching => unasked.pop(),
+                None => None,
+            };
+            let Some(group) = candidate else { return Ok(None) };
+
             if !groups.contains(&group) {
                 is_searching = true;
                 continue;
@@ -239,8 +248,9 @@ impl Trees<'_> {
             match self.fs.volume.read(group, ReadOp::GetAttr { ino: node.ino }).await? {
                 Ok(ReadAnswer::Attr(attr)) => return Ok(Some(attr.into())),
                 Err(OpError::Moved { home, .. }) => next = Some(home),
+                // This group does not know the inode.
                 Err(error) if Errno::from(&error) == Errno::ESTALE => {}
-                _ => break,
+                _ => return Err(Errno::EIO.into()),
             }
         }
         Err(Errno::EIO.into())

@@ -3,7 +3,8 @@
 //! A *draft* is a new, open file that only this mount knows so far. Other clients must not see an effect before its
 //! cause, such as a later change by a program that has created or seen the draft. So a draft is *published*, that is
 //! created in the metadata without content, before anything that may depend on it: the next change by its author or by
-//! a thread that has seen it, and their writes to other files.
+//! a thread that has seen it, and their writes to other files. Those wait only for a while: the draft's region may be
+//! cut off.
 //!
 //! A draft is known either to its author alone or to everybody. Communication outside the file system is invisible
 //! here, which is why drafts are short-lived.
@@ -92,9 +93,13 @@ impl Drafts {
         }
         let open = self.open.lock();
         for (file, draft) in open.values().filter(|(_, draft)| !draft.is_known_to_everybody()) {
-            let is_author = thread != ANYBODY && draft.is_known_to(thread);
-            // Either another thread sees the draft, or a thread that knows it writes to another file.
-            if (file.ino == ino && !is_author) || (file.ino != ino && writes && draft.is_known_to(thread)) {
+            // Only its author knows the draft. A request from `ANYBODY` may be the author's, or another thread's.
+            let may_be_author = draft.is_known_to(thread);
+            let may_be_other = thread == ANYBODY || !may_be_author;
+
+            let is_seen_by_other = file.ino == ino && may_be_other;
+            let is_passed_on = file.ino != ino && writes && may_be_author;
+            if is_seen_by_other || is_passed_on {
                 draft.mark_known_to_everybody(&open);
             }
         }
@@ -112,14 +117,16 @@ impl Writes<'_> {
         self.state.drafts.note(ino, thread, true);
     }
 
-    /// Before a change: publishes the drafts that the calling thread knows, except those that the change touches.
+    /// Before a change: publishes the drafts that the calling thread knows. Those that the change touches are left
+    /// to the caller, which settles them.
     pub(super) async fn publish_known(self, is_touched: impl Fn(&Draft) -> bool) {
         if let Ok(asker) = ASKER.try_with(|thread| *thread) {
             self.publish_those(|draft| draft.is_known_to(asker) && !is_touched(draft)).await;
         }
     }
 
-    /// Before a flush: publishes the drafts on which the file or its data may depend.
+    /// Before a flush: publishes the drafts on which the file or its data may depend. Each write has marked its
+    /// thread's drafts as known to everybody, so those include all causes of the data.
     pub(super) async fn publish_causes(self, file: &OpenFile) {
         if self.state.drafts.is_empty() {
             return;

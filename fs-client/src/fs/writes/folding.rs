@@ -74,6 +74,7 @@ impl Folded {
 
 impl<'a> Writes<'a> {
     /// Moves the tails of files of one origin into blobs. A failure of one file does not stop the call.
+    /// `is_in_use` is false for a region that was removed or given up.
     pub fn fold_files(
         self,
         files: Vec<NodeRef>,
