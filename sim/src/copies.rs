@@ -1,5 +1,10 @@
 //! State transfer, for members whose missing entries were trimmed: all rows as of one entry are sent out of band and
 //! replace the receiver's atomically.
+//!
+//! A *copy* here is always such a copy of a replica's state. The copies of blobs are simulated in `buckets`.
+//!
+//! A transfer stays within one group. `from` is the sender's `Address`, a pair of group and node, and `to` is the node
+//! of the receiver.
 
 use std::collections::BTreeMap;
 
@@ -67,6 +72,7 @@ impl Replica {
         let StateCopy { transfer, store, mut order } = copy;
         let transfer = TransferHeader::decode(&transfer).map_err(|error| error.to_string())?;
         live.ordering().check_transfer(transfer.entry.index).map_err(|refused| refused.to_string())?;
+        // True if the copy is of a log entry that the group was forced to go on without, as in a failover.
         let is_abandoned = ledger.is_abandoned(group, transfer.entry.index, Some(transfer.entry.ballot));
         if self.bug == Some(Bug::CopyWithoutOrder) {
             // The prefixes of prepared commands and of stored replies.
@@ -81,6 +87,7 @@ impl Replica {
             };
         }
         let digest = stored_digest(&store).map_err(|error| error.to_string())?;
+        // The ledger records the group's valid history, for the checks. An abandoned state is no part of that.
         if self.bug != Some(Bug::Diverge) && !is_abandoned {
             ledger.installed(group, loaded.applied(), digest, loaded.digest());
         }
@@ -113,20 +120,22 @@ impl Replica {
 impl World {
     /// A core wants a copy of its state sent.
     pub(crate) fn send_copy(&mut self, from: Address, life: u64, to: ReplicaId, incarnation: Incarnation) {
-        let Some(replica) = self.nodes.get_mut(&from.1).and_then(|node| node.replicas.get_mut(&from.0)) else { return };
+        let (group, sender) = from;
+        let Some(replica) = self.nodes.get_mut(&sender).and_then(|node| node.replicas.get_mut(&group)) else { return };
         if replica.live.as_ref().is_some_and(|live| live.store.is_bad()) {
-            return self.break_down(from.1, "a row of a state transfer has a wrong checksum");
+            return self.break_down(sender, "a row of a state transfer has a wrong checksum");
         }
         let copy = replica.copy();
         let is_lost = self.faulty && self.rnd.chance(self.options.faults.lost_copies);
-        let (a, b) = (End::Node(from.1), End::Node(to));
-        let travel = self.network.delay(&mut self.rnd, &self.options, self.faulty, a, b);
+        let source = End::Node(sender);
+        let target = End::Node(to);
+        let travel = self.network.delay(&mut self.rnd, &self.options, self.faulty, source, target);
         let delay = travel + self.rnd.range(1, 300) * MS;
-        let cut = self.network.is_cut(a, b) || self.network.is_cut(b, a);
+        let cut = self.network.is_cut(source, target) || self.network.is_cut(target, source);
         match copy.filter(|_| !is_lost && !cut) {
             Some(copy) => {
                 self.operator.copies_sent += 1;
-                self.trace.line(self.now, || format!("{}/{} sends a state transfer to {to}", from.0, from.1));
+                self.trace.line(self.now, || format!("{group}/{sender} sends a state transfer to {to}"));
                 let transfer = Box::new(StateTransfer { from, life, to, incarnation, copy });
                 self.after(delay, Event::CopyArrives(transfer));
             }
@@ -137,58 +146,67 @@ impl World {
     /// A copy is complete at its receiver.
     pub(crate) fn copy_arrives(&mut self, transfer: StateTransfer) {
         let StateTransfer { from, life, to, incarnation, copy } = transfer;
-        let (a, b) = (End::Node(from.1), End::Node(to));
-        let is_cut = self.network.is_cut(a, b) || self.network.is_cut(b, a);
-        let installed = if is_cut { None } else { self.install_copy((from.0, to), incarnation, copy) };
-        let delay = self.network.delay(&mut self.rnd, &self.options, self.faulty, b, a);
+        let (group, sender) = from;
+        let source = End::Node(sender);
+        let target = End::Node(to);
+        let is_cut = self.network.is_cut(source, target) || self.network.is_cut(target, source);
+        let installed = if is_cut { None } else { self.install_copy((group, to), incarnation, copy) };
+        let delay = self.network.delay(&mut self.rnd, &self.options, self.faulty, target, source);
         self.after(delay, Event::CopySent { from, life, to, installed });
     }
 
-    fn install_copy(&mut self, to: Address, incarnation: Incarnation, copy: StateCopy) -> Option<LogIndex> {
+    /// Returns the log index of the copy, if the receiver has installed it durably.
+    fn install_copy(&mut self, receiver: Address, incarnation: Incarnation, copy: StateCopy) -> Option<LogIndex> {
+        let (group, to) = receiver;
         let now = self.now;
-        let target = self.nodes.get(&to.1).filter(|node| node.up).and_then(|node| node.replicas.get(&to.0));
+        let target = self.nodes.get(&to).filter(|node| node.up).and_then(|node| node.replicas.get(&group));
         let is_there = target.is_some_and(|replica| replica.config.incarnation == incarnation);
-        // In a run with crashes, the receiver crashes before the installation (below 100), or after the copy is durable
-        // but before the running replica has switched to it (100 to 299).
-        let dice = if self.faulty && self.options.faults.crash > 0 { self.rnd.below(1000) } else { 1000 };
+        // In a run with crashes, 10 % of the receivers crash before the installation. Another 20 % crash when the copy
+        // is durable, but the running replica has not switched to it.
+        let may_crash = self.faulty && self.options.faults.crash > 0;
+        let per_mille = may_crash.then(|| self.rnd.below(1000));
+        let crashes_before_install = matches!(per_mille, Some(0..100));
+        let crashes_before_switch = matches!(per_mille, Some(100..300));
         if !is_there {
             return None;
         }
-        if dice < 100 {
-            self.crash_for_a_while(to.1, "before a state transfer is installed");
+        if crashes_before_install {
+            self.crash_for_a_while(to, "before a state transfer is installed");
             return None;
         }
-        let node = self.nodes.get_mut(&to.1)?;
+        let node = self.nodes.get_mut(&to)?;
         let time = node.clock.time(now);
-        let replica = node.replicas.get_mut(&to.0)?;
+        let replica = node.replicas.get_mut(&group)?;
         let order = match replica.install(copy, &mut self.ledger) {
             Ok(order) => order,
             Err(why) => {
-                self.trace.line(now, || format!("{}/{} rejects the state transfer: {why}", to.0, to.1));
+                self.trace.line(now, || format!("{group}/{to} rejects the state transfer: {why}"));
                 return None;
             }
         };
         let index = order.applied();
-        if dice >= 300 {
+        if !crashes_before_switch {
             replica.take_over(time, order);
         }
         self.operator.copies_installed += 1;
-        self.operator.newcomers.insert(to);
-        self.trace.line(now, || format!("{}/{} has installed a state transfer at {index}", to.0, to.1));
-        if dice < 300 {
+        // Newcomers are the replicas that rightly lack the early log, so the checks let them miss trimmed entries.
+        self.operator.newcomers.insert(receiver);
+        self.trace.line(now, || format!("{group}/{to} has installed a state transfer at {index}"));
+        if crashes_before_switch {
             // The state is in its place, the log is not.
-            self.crash_for_a_while(to.1, "just after a step of a state transfer");
+            self.crash_for_a_while(to, "just after a step of a state transfer");
         }
-        self.wake(to);
+        self.wake(receiver);
         Some(index)
     }
 
     /// Reports a transfer's result to its sender.
     pub(crate) fn copy_sent(&mut self, from: Address, life: u64, to: ReplicaId, installed: Option<LogIndex>) {
         let now = self.now;
-        let Some(node) = self.nodes.get_mut(&from.1).filter(|node| node.up && node.life == life) else { return };
+        let (group, sender) = from;
+        let Some(node) = self.nodes.get_mut(&sender).filter(|node| node.up && node.life == life) else { return };
         let time = node.clock.time(now);
-        if let Some(live) = node.replicas.get_mut(&from.0).and_then(|replica| replica.live.as_mut()) {
+        if let Some(live) = node.replicas.get_mut(&group).and_then(|replica| replica.live.as_mut()) {
             live.is_sending = false;
             live.core.handle_transfer_ended(time, to, installed);
         }

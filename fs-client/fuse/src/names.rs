@@ -1,10 +1,16 @@
 //! Requests that look up, create, remove or rename directory entries.
 //!
-//! The kernel caches a name for the TTL of its reply, a *lease*, and the mount must revoke the lease if the name
-//! changes (`name_leases.rs`). So each request takes an `EntryReplier`, which holds back the expiry of names in the
-//! directory while the request may hold its lock. After a removal or a rename the kernel updates its own copy, and the
-//! mount updates its record of the leases. Leases are shorter in a directory that has changed recently;
-//! `note_own_change` marks the changes that need not shorten those on the names of subdirectories.
+//! The kernel caches a name for the TTL of its reply, a *lease*. If the name changes elsewhere, the mount tells the
+//! kernel to expire it (`name_leases.rs`). An expiry needs the kernel's lock on the directory, which the kernel may
+//! hold until a request there is answered. So each request takes an `EntryReplier`, which puts off expiries in the
+//! directory until the reply. After a removal or a rename through this mount, the kernel updates its cache itself, and
+//! the mount only updates its record of the leases.
+//!
+//! A directory that has changed recently gets shorter leases. But adding a name, or removing a file, leaves the names
+//! of its subdirectories valid. Such requests call `note_own_change`, so that the leases on these names stay longer.
+//!
+//! The kernel names inodes by number. That is the inode's own number, except that a directory which has moved may have
+//! an *alias*, a second number. `self.ino(number)` resolves an alias; it is short for `aliases.inode(number.0)`.
 //!
 //! A *border* is the edge of a tree that is set up to outlive any region. Renames and links across it fail with
 //! `EXDEV`.
@@ -37,17 +43,22 @@ impl FuseFilesystem {
         }
         let (dir, name) = (self.ino(parent), to_name(name));
         let replier = self.entry_replier(req, parent, &name);
+        // Reply at once from the cache only if the mount is *settled*: the kernel caches nothing that still has to be
+        // invalidated, and so might contradict the reply.
         if let Some(found) = self.fs.names().lookup_cached(dir, &name)
             && self.is_settled()
         {
-            return replier.reply_found(found, true, reply);
+            // Only a missing name that is known from the cache may be cached as missing by the kernel, too.
+            let from_cache = true;
+            return replier.reply_found(found, from_cache, reply);
         }
         let fs = self.fs.clone();
         let work = async move {
             fs.names().prefetch_for_lookup(dir, &name).await;
             fs.names().lookup(fs.table().directory(dir), &name).await
         };
-        self.answer_to(req, work, move |found| replier.reply_found(found, false, reply));
+        let from_cache = false;
+        self.answer_to(req, work, move |found| replier.reply_found(found, from_cache, reply));
     }
 
     /// The kernel drops `nlookup` of its references to an inode.
@@ -75,6 +86,7 @@ impl FuseFilesystem {
     }
 
     pub(super) fn remove(&self, req: &Request, parent: INodeNo, name: &OsStr, directory: bool, reply: ReplyEmpty) {
+        // rmdir(2), like a rename, may end the name of a subdirectory, so it must shorten the leases on such names.
         if !directory {
             self.note_own_change(parent);
         }
@@ -130,12 +142,16 @@ impl FuseFilesystem {
         let (fs, dir, name) = (self.fs.clone(), self.ino(newparent), to_name(newname));
         let replier = self.entry_replier(req, newparent, &name);
         let pages = self.pages.clone();
+        // A directory cannot be linked, so this number is no alias.
+        let file = InodeId(ino.0);
         let work = async move {
             // A file without a name is flushed first, so that it appears with all its data.
-            fs.names().complete_nameless(InodeId(ino.0)).await?;
-            let node = fs.writes().settled_node(InodeId(ino.0)).await?;
+            fs.names().complete_nameless(file).await?;
+            let node = fs.writes().settled_node(file).await?;
             fs.names().check_link_border(node, fs.table().directory(dir)).await?;
             let attr = fs.names().link(node, fs.table().directory(dir), &name).await?;
+            // The reply tells the kernel the file's size, which may have grown elsewhere. The zeros with which the
+            // kernel has padded the old last page must be gone by then, or a reader would take them for data.
             pages.prepare_size(&fs, attr.ino, attr.size).await;
             Ok(attr)
         };

@@ -5,6 +5,10 @@
 //! applied that index, or while an unfinished multi-group command blocks one of its keys. A *long* read, which touches
 //! too many rows to run under the lock, goes to a reader thread. An answer normally subscribes the client to the keys
 //! that were read, so that it is sent an invalidation when they change.
+//!
+//! A read's `index` is how far its client has seen this group's log. Its `effects` is the index up to which the client
+//! may have seen this group's commands executed in *other* groups. An unfinished command blocks a read of the present
+//! only if it was committed at or before `effects`: the client cannot know of the results of a later one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -109,7 +113,8 @@ impl View {
         self.older_waits.lock().note_role(self.clock.now(), is_primary);
     }
 
-    /// Refuses further reads and ends all subscriptions.
+    /// Closes the view: refuses further reads and ends all subscriptions. The header's name for a closed view is
+    /// `is_quarantined`, whatever the reason: the state has diverged, or the replica is no member, or it stops.
     pub fn close(&self) {
         self.advance(|header, subscriptions| {
             (header.is_quarantined, header.primary) = (true, None);
@@ -127,7 +132,7 @@ impl View {
         })
     }
 
-    /// True if reads are refused.
+    /// True if the view is closed, and so refuses reads.
     pub fn is_closed(&self) -> bool {
         self.header.read().is_quarantined
     }
@@ -161,6 +166,8 @@ impl View {
         }
         let client = ticket.client().clone();
         let busy = |why: &str| Reply::Unavailable { group: self.group, why: why.into() };
+        // The job is queued first, so that no stream starts without it. It misses no orphan, since the state cannot
+        // advance before the stream starts. If the stream is refused, the orphans that the job sends are still valid.
         if !self.long_reads.push(|| Job::Orphans { session, client: client.clone() }) {
             return ticket.reply(busy("too many reads are queued at this replica"));
         }
@@ -177,8 +184,8 @@ impl View {
         self.subscriptions.lock().unsubscribe(client.number());
     }
 
-    /// Answers a read, or parks it until the replica has caught up. True if it waits for entries, and the replica's
-    /// thread is due to be told.
+    /// Answers a read, or parks it until the replica has caught up. Returns true if the caller must report lag to the
+    /// replica's thread: the read waits for log entries, and no such read was reported recently.
     pub fn serve(&self, mut read: PendingRead) -> bool {
         let header = self.header.read();
         let lacks_entries = header.applied < read.index;
@@ -227,7 +234,11 @@ impl View {
         let rows = RowLimitedStore::new(&self.state, self.rows_at_once);
         match metadata::read::answer::read_as(&rows, self.group, &read.op, read.ticket.client().viewer()) {
             Ok(result) => {
-                let verdict = read.conclude(self.group, header, header, |_| false, keys, result);
+                // A short read runs under the lock, so the state is the same before and after it.
+                let before = header;
+                let after = header;
+                let is_changed = |_: Key| false;
+                let verdict = read.conclude(self.group, before, after, is_changed, keys, result);
                 self.settle(read, header, verdict)
             }
             Err(_) if rows.is_exhausted() => {
@@ -243,7 +254,7 @@ impl View {
 
     /// Sends the verdict's reply, or returns the read if it must be parked. The caller holds the `header` lock.
     pub(super) fn settle(&self, read: PendingRead, header: &StateHeader, verdict: Verdict) -> Option<PendingRead> {
-        let Verdict::Answer(body, noted) = verdict else { return Some(read) };
+        let Verdict::Answer(body, keys_to_subscribe) = verdict else { return Some(read) };
         let body = header.refusal(self.group).unwrap_or(body);
         if let Some(audit) = &read.ticket.audit {
             audit.note_read(read.ticket.client(), self.group, &read.op, &body);
@@ -251,14 +262,17 @@ impl View {
         // Only a tenant's client has an admission. Whether it may subscribe depends on the result.
         let may_subscribe = read.ticket.client().admission().is_none()
             || matches!(&body, Reply::Read { result, .. } if Viewer::may_subscribe(result));
-        let (session, keys) = (read.session, noted.filter(|_| may_subscribe).unwrap_or_default());
-        let tell = &mut |client: &Arc<Client>, event: Event| client.push(&ToClient::Event(event));
+        let session = read.session;
+        let keys = keys_to_subscribe.filter(|_| may_subscribe).unwrap_or_default();
+        let send_event = &mut |client: &Arc<Client>, event: Event| client.push(&ToClient::Event(event));
+        // `reply_after` runs the closure, queues the reply, and only then drops what the closure has returned.
         read.ticket.reply_after(body, |client| {
             let mut subscriptions = self.subscriptions.lock();
             // Even without keys to subscribe, the client is sent the applied index, so that it sees that the answer is
             // older and does not cache it.
-            subscriptions.note(session, client, &keys, header.applied, tell);
-            // Hold the lock until the reply is queued: an invalidation of these keys must come after it.
+            subscriptions.note(session, client, &keys, header.applied, send_event);
+            // Returning the guard holds the lock until the reply is queued: an invalidation of these keys must come
+            // after the reply.
             subscriptions
         });
         None
@@ -339,6 +353,7 @@ impl View {
     /// Retries parked reads and returns their next deadline, if any. Called on the network runtime when `progress` is
     /// notified or a deadline passes.
     pub fn serve_parked(self: &Arc<View>) -> Option<Time> {
+        // For the jobs that were queued since the last call, even if no read is parked.
         self.start_readers();
         if self.parked_count.load(Ordering::Acquire) == 0 {
             return None;
@@ -356,6 +371,7 @@ impl View {
                 self.park(read, &header);
             }
         }
+        // For the retried reads that have turned out to be long.
         self.start_readers();
         self.parked.lock().deadline()
     }
@@ -451,8 +467,8 @@ pub(super) mod tests {
             header.locks.keys = locked.iter().map(|&(key, at)| (key, LogIndex(at), mode)).collect();
             header.locks.contributed = Arc::new(locked.iter().map(|&(_, at)| committed(LogIndex(at))).collect());
             view.note_changed(changed);
-            let tell = &mut |client: &Arc<Client>, event: Event| client.push(&ToClient::Event(event));
-            subscriptions.publish(header, changed, &[], &[], Vec::new(), tell);
+            let send_event = &mut |client: &Arc<Client>, event: Event| client.push(&ToClient::Event(event));
+            subscriptions.publish(header, changed, &[], &[], Vec::new(), send_event);
         });
     }
 
@@ -562,7 +578,7 @@ pub(super) mod tests {
         advance(view, 4, &[(key, 4)], &[]);
         view.serve(read(&client, 1, 3, later));
         view.serve(read(&client, 2, 4, later));
-        // Has seen the log beyond the lock, but nothing elsewhere.
+        // This client has seen log entry 4, which took the lock, but not that command's results in other groups.
         view.serve(PendingRead { effects: LogIndex(3), ..read(&client, 3, 4, later) });
         view.serve_parked();
         assert_eq!(taken(&client), ["read 1 at 4", "read 3 at 4"]);

@@ -55,6 +55,8 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     let report = &RefCell::new(Report::default());
     let is_in_use = &|region| is_in_use(cluster, region);
     let how = &Compaction { scope: Scope::All, is_dry_run: plan.is_dry_run, is_in_use, pace: &|_| Duration::ZERO };
+    // Called for each inode. `Some(path)` makes the walk descend into a directory, whose entries then get that path as
+    // `visit.above`. `None` means that there is nothing to descend into.
     let compact = |visit: Visit<Arc<str>>| async move {
         let path = visit.path_in(&visit.above);
         if visit.node.kind != FileKind::File {

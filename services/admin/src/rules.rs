@@ -41,12 +41,15 @@ pub async fn list(client: &Client, cluster: &Cluster) -> Result<Vec<Shown>> {
 
 /// The path of a rule's directory; `None` if that has been removed.
 pub(crate) async fn path_of(client: &Client, rule: &Rule) -> Result<Option<String>> {
-    let mut found = Err(Errno::ENOENT);
-    for _ in 0..ATTEMPTS_MAX {
-        if found == Err(Errno::ENOENT) {
-            found = directory_path(client, rule.directory, &mut BTreeMap::new()).await;
+    let mut attempts = 0;
+    let found = loop {
+        let found = directory_path(client, rule.directory, &mut BTreeMap::new()).await;
+        attempts += 1;
+        let has_met_rename = found == Err(Errno::ENOENT);
+        if !has_met_rename || attempts == ATTEMPTS_MAX {
+            break found;
         }
-    }
+    };
 
     match found {
         Ok(path) => Ok(Some(if path.is_empty() { "/".into() } else { path })),

@@ -60,6 +60,7 @@ pub fn observe(process: Process, what: &str) {
     progress.last = what.into();
     progress.count += 1;
     if progress.fatal == Some(progress.count) {
+        // A *turn* is the run of a simulated thread until it next waits. The command gets no further one.
         process.kill_after_turns(0);
     }
 }

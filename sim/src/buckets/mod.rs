@@ -2,6 +2,11 @@
 //! per region. Meanwhile policies change, files move, replicators die or come late, buckets are unreachable or lose
 //! objects, a mirror lags and is failed over to, and snapshots and backups hold blobs.
 //!
+//! A *mirror* is a region that follows the groups, with some lag. A *failover* continues from the mirror's states
+//! without the region that led the groups. That region is then *given up*, but its nodes may keep running. So the
+//! failover *fences* the buckets: it raises their *epoch*, a number stored in each, and a collector that knows only an
+//! earlier epoch deletes nothing.
+//!
 //! A group is one state here, without a log: [`crate::run`] tests logs. That leaves the time for replicators' claims,
 //! pauses and grace periods, which take minutes to show. Each seed also plays overwrites of a file with `sync`.
 
@@ -79,11 +84,11 @@ pub enum BucketBug {
     IgnoreBackupAge,
     /// A writer with `sync` commits a blob, and then copies it.
     CommitBeforeCopies,
-    /// It waits for the log of a third region that is dead.
+    /// A writer with `sync` waits for the log of a third region that is dead.
     AwaitDeadGroups,
-    /// It counts a group's own region as a further copy of that group's log.
+    /// A writer with `sync` counts a group's own region as a further copy of that group's log.
     CountHomeRegion,
-    /// It folds its tails into a blob in the only region of the policy.
+    /// A writer with `sync` folds its tails into a blob in the only region of the policy.
     FoldIgnoresSync,
 }
 
@@ -206,7 +211,9 @@ struct World {
 pub fn run(seed: u64, bug: Option<BucketBug>) -> Result<Coverage, String> {
     let coverage = overwrites::run(seed, bug)?;
     let mut rnd = Rnd::new(seed, 0);
-    let groups = Groups::new(*rnd.pick(&[8, 64, 1024]))?;
+    // The rows that a group handles in one step of long work. With few, such work is spread over many steps.
+    let step_rows = *rnd.pick(&[8, 64, 1024]);
+    let groups = Groups::new(step_rows)?;
     let mut world = World {
         now: 0,
         queue: EventQueue::default(),
@@ -228,14 +235,17 @@ pub fn run(seed: u64, bug: Option<BucketBug>) -> Result<Coverage, String> {
     };
     world.create_files()?;
     world.start_services();
-    let kind = &mut Rnd::new(seed, 1);
-    if kind.chance(300) {
-        world.queue.push(kind.range(10, 60) * SECOND, Event::Failover(Step::Cut));
-    } else if kind.chance(500) {
+    // A second generator chooses between a failover, history, and neither. Chances are in thousandths.
+    let scenario_rnd = &mut Rnd::new(seed, 1);
+    if scenario_rnd.chance(300) {
+        world.queue.push(scenario_rnd.range(10, 60) * SECOND, Event::Failover(Step::Cut));
+    } else if scenario_rnd.chance(500) {
         world.start_history()?;
     }
     while let Some((at, event)) = world.queue.pop_until(QUIET_NS) {
-        (world.now, world.groups.now) = (at, at.max(world.groups.now));
+        world.now = at;
+        // Each command advances the groups' clock by a nanosecond, so that clock may be ahead. It must not go back.
+        world.groups.now = at.max(world.groups.now);
         world.handle(event).map_err(|what| format!("at {} ms: {what}", at / MS))?;
     }
     world.check_end()?;

@@ -112,7 +112,8 @@ enum Event {
     Poll {
         mount: usize,
     },
-    /// The upload of a mount's entry with this number and position ends.
+    /// The upload of an entry's data ends. `entry` names the entry twice: for the checks by its number, which counts
+    /// the mount's entries from 0 and across crashes, and for the journals by its position.
     Uploaded {
         mount: usize,
         entry: (usize, Position),
@@ -193,7 +194,8 @@ pub fn run(seed: u64, bug: Option<JournalBug>) -> Result<Coverage, String> {
     if has_faults {
         world.checks.has_faults = true;
         world.after(2000 * MS, Event::Fault);
-        for _ in 0..seed % 2 * CRASHES {
+        let crashes = if seed % 2 == 1 { CRASHES } else { 0 };
+        for _ in 0..crashes {
             let delay = world.rnd.below(BUSY_NS);
             world.after(delay, Event::Crash);
         }

@@ -1,6 +1,8 @@
 //! Open files: their locks, and the orphans that they become.
 //!
 //! An *orphan* is an inode without a name that a session may still have open.
+//!
+//! The argument of `chance` is in thousandths: `chance(400)` is true in 40 % of the calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +53,8 @@ impl Application {
     }
 
     async fn open(&self) {
-        let Some(node) = self.some_node(true) else { return };
+        let files_only = true;
+        let Some(node) = self.some_node(files_only) else { return };
         if let Ok(ReadAnswer::Attr(attr)) = self.read(node, ReadOp::GetAttr { ino: node.ino }).await
             && attr.nlink > 0
         {
@@ -106,7 +109,8 @@ impl Application {
 
     /// Takes, changes or drops a lock.
     pub(super) async fn lock(&self) {
-        let Some(node) = self.some_node(true) else { return };
+        let files_only = true;
+        let Some(node) = self.some_node(files_only) else { return };
         let (owner, flock, start) = (self.below(2), self.chance(200), self.below(LOCKED_BYTES));
         let range = LockRange { start, end: start + self.below(LOCKED_BYTES - start) };
         let kind = self.context.draw(|rnd| *rnd.pick(&[None, Some(LockKind::Read), Some(LockKind::Write)]));

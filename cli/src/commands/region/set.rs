@@ -49,6 +49,8 @@ pub struct SetArgs {
     pub output: OutputArgs,
 }
 
+/// `file` is the cluster as the local `cluster.toml` describes it, which may be out of date. `operator.cluster` is the
+/// same cluster with its current topology.
 pub async fn run(
     operator: &Operator<'_>,
     file: &Cluster,
@@ -148,7 +150,7 @@ async fn set_bucket(
     let exit = rotated.as_ref().map_or(Exit::Done, exit_after);
 
     let new = NewBucket { bucket: bucket.as_deref(), bucket_of: args.bucket_of.as_deref(), is_forced: args.force };
-    let Switched { regions: names, bucket, copied, requested, fate } =
+    let Switched { regions: names, bucket, copied, requested, fate: old_bucket_fate } =
         set::bucket(operator, file, client_options, region, &new).await?;
     let name = &region.name;
     if args.output.json {
@@ -170,8 +172,9 @@ async fn set_bucket(
     if requested > 0 {
         say!("replicators copy {requested} more: `globalfs data status --wait` returns when that is done");
     }
-    if let Some(fate) = fate {
-        say!("{fate}");
+    // A sentence on whether the old bucket may be deleted. `None` if the bucket has stayed the same.
+    if let Some(sentence) = old_bucket_fate {
+        say!("{sentence}");
         match file.enrolment {
             Some(_) => say!("save {} again: a restore needs the new bucket", setup::recovery::path(file).display()),
             None => {

@@ -2,7 +2,12 @@
 //!
 //! A group finds what has changed in one of two ways. Normally it reads its *touches*, the recorded lists of what each
 //! moment has changed. If it no longer has those, it *scans* its rows for the moments at which they were written.
+//! Either way it answers in pages. A *position* is an opaque byte string that says where a page starts.
+//!
+//! A *moment* is a logical time that names one consistent state of all groups. A group has *closed* a moment once
+//! nothing more can execute at it there.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -21,6 +26,10 @@ use super::{Failure, Result, Source};
 
 /// Reads that are under way at once.
 const READS_AT_ONCE: usize = 256;
+
+/// The position of the first page, with which the group reads its touches if it has them. `SCAN` is the position that
+/// makes it scan in any case.
+const START: &[u8] = b"";
 
 /// An inode at a moment.
 pub(super) type Version = (InodeId, Moment);
@@ -51,8 +60,8 @@ pub(super) struct Past<'s, E> {
 pub(super) type Candidate = (GroupId, Moment, Touched);
 
 impl<'s, E> Past<'s, E> {
-    /// `span` is `(from, to)`. Waits until all groups have closed `to`, so that nothing more can execute at it. Returns
-    /// the wanted items that they have touched since `from`.
+    /// `span` is `(from, to)`. Waits until all groups have closed the moment `to`. Returns the wanted items that they
+    /// have touched since `from`.
     pub(super) async fn open(
         source: &'s dyn Source<E>,
         span: (Moment, Moment),
@@ -60,9 +69,9 @@ impl<'s, E> Past<'s, E> {
     ) -> Result<(Self, Vec<Candidate>), E> {
         let ask = |group, position| touched(source, group, span, position, is_wanted);
         // The global group comes first: once it has closed the moment, it knows all groups that had files by then.
-        let mut found = vec![ask(GroupId::GLOBAL, Bytes::new()).await?];
+        let mut found = vec![ask(GroupId::GLOBAL, START.into()).await?];
         let others = source.groups().await.map_err(Failure::Source)?.into_iter();
-        let others: Vec<_> = others.filter(|id| *id != GroupId::GLOBAL).map(|id| ask(id, Bytes::new())).collect();
+        let others: Vec<_> = others.filter(|id| *id != GroupId::GLOBAL).map(|id| ask(id, START.into())).collect();
         found.extend(try_join_all(others).await?);
         // If one group has scanned, all must. When an inode changes and moves in one moment, the touches show it in one
         // group and a scan in the other, so a mix of both methods could miss it.
@@ -105,21 +114,23 @@ impl<'s, E> Past<'s, E> {
         likely: GroupId,
         op: ReadOp,
     ) -> Result<Option<ReadAnswer>, E> {
-        let (mut next, mut asked) = (vec![ino.birth_group(), likely], BTreeSet::new());
-        while let Some(group) = next.pop() {
+        // A stack: the last group is asked first.
+        let mut to_ask = vec![ino.birth_group(), likely];
+        let mut asked = BTreeSet::new();
+        while let Some(group) = to_ask.pop() {
             if !asked.insert(group) {
                 continue;
             }
             if !self.groups.contains_key(&group) {
                 // The forwarding rows of a deleted group are gone, so any group may have the inode.
-                next.extend(self.groups.keys());
+                to_ask.extend(self.groups.keys());
             }
             if !self.had_inodes(group, moment) {
                 continue;
             }
             match self.source.read(group, op.at(moment)).await.map_err(Failure::Source)? {
                 Ok(answer) => return Ok(Some(answer)),
-                Err(OpError::Moved { home, .. }) => next.push(home),
+                Err(OpError::Moved { home, .. }) => to_ask.push(home),
                 Err(OpError::Errno(Errno::StaleHandle | Errno::NotFound)) => {}
                 Err(error) => return Err(Failure::of(error)),
             }
@@ -183,9 +194,12 @@ impl<'s, E> Past<'s, E> {
     async fn find_names(&self, version: Version, likely: GroupId) -> Result<Vec<(GroupId, InodeId, Bytes)>, E> {
         let Some(attr) = self.attr(version, likely).await? else { return Ok(Vec::new()) };
         let ((ino, moment), mut found) = (version, Vec::new());
-        let first = attr.parent.map_or(attr.home, InodeId::birth_group);
+        // Only a directory records its parent, and only by number. The number tells the group in which the parent was
+        // created, where it still is unless it has moved.
+        let likeliest = attr.parent.map_or(attr.home, InodeId::birth_group);
         let mut groups: Vec<GroupId> = self.groups.keys().copied().collect();
-        groups.sort_by_key(|group| (*group != first, *group != attr.home));
+        // The likeliest group, then the inode's own, then all others.
+        groups.sort_by_key(|group| Reverse((*group == likeliest, *group == attr.home)));
         for group in groups {
             if found.len() >= attr.name_count() {
                 break;
@@ -203,8 +217,11 @@ impl<'s, E> Past<'s, E> {
     pub(super) fn path(&self, (mut dir, moment): Version) -> Option<Bytes> {
         let (root, mut way) = (self.root(moment)?, Vec::new());
         while dir != root {
-            // Only damaged rows can form a loop.
-            let (parent, name) = self.names.get(&(dir, moment))?.first().filter(|_| way.len() <= self.names.len())?;
+            // More steps than loaded inodes mean a loop, which only damaged rows can form.
+            if way.len() > self.names.len() {
+                return None;
+            }
+            let (parent, name) = self.names.get(&(dir, moment))?.first()?;
             way.push(&name[..]);
             dir = *parent;
         }
@@ -232,7 +249,7 @@ struct GroupCandidates {
     candidates: BTreeSet<Candidate>,
 }
 
-/// Reads all pages of a group's candidates. An empty `position` starts at the beginning; `SCAN` forces a scan.
+/// Reads all pages of a group's candidates, from `position` on, which is `START` or `SCAN`.
 async fn touched<E>(
     source: &dyn Source<E>,
     group: GroupId,

@@ -25,7 +25,8 @@ const DAY_NS: i128 = 24 * 3600 * 1_000_000_000;
 /// The accesses that wait for the next batch.
 #[derive(Debug, Default)]
 pub(in crate::fs) struct AccessTimes {
-    /// Each file with its mtime at the time of the read.
+    /// Each file with its mtime at the time of the read. The group skips a file whose mtime has changed since, so that
+    /// new content does not appear to have been read.
     files: Mutex<BTreeMap<GroupId, BTreeMap<InodeId, TimeNs>>>,
     /// Wakes the reporter when a batch gets its first file.
     first: Notify,

@@ -300,6 +300,7 @@ impl Participant {
     async fn follow_node(&self, node: &Node) {
         loop {
             let Err(error) = self.subscribe(node).await else {
+                // No error: the node is full. It has sent one list, but has no room for the subscription.
                 sleep(FULL_PAUSE).await;
                 continue;
             };
@@ -312,7 +313,7 @@ impl Participant {
         }
     }
 
-    /// Adopts a node's lists until the subscription ends.
+    /// Adopts a node's lists until the subscription ends. It ends with `Ok` only if the node has no room for it.
     async fn subscribe(&self, node: &Node) -> net::Result<()> {
         let subscription = Subscription { region: self.sharing.store.local(), offer: self.offer };
         let mut subscribed = Subscribed::at(node, &self.endpoint, subscription).await?;

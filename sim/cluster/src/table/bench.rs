@@ -1,6 +1,12 @@
-//! The test bench of the table: the cluster that the cells of one part share, and the loss of `us` that ends it.
+//! The test bench of the table of promises: a simulated cluster, and the loss of the region `us` that ends it.
 //!
-//! The cluster has one server in each of `us`, `eu` and `ap`.
+//! The *table of promises* tests that no action silently breaks a *promise*, a protection of a directory tree such as
+//! copies in a second region. A *cell* is one test: one tree, one kind of promise, and one action. A *part* is the
+//! cells that try one action against all kinds of promise. They share one bench, whose cluster has one server in each
+//! of `us`, `eu` and `ap`.
+//!
+//! A host runs a `globalfs` command in one of three ways: `run` accepts any exit code, `must` requires success, and
+//! `insist` repeats the command a few times while it fails transiently, and leaves the last code to the caller.
 
 use std::thread::{self, sleep};
 use std::time::{Duration, SystemTime};
@@ -51,12 +57,13 @@ impl Bench {
             gateway: Gateway::start(&fleet.add_client(US)?)?,
             fleet: Mutex::new(fleet),
         };
+        // "Found" as in founding: this creates the group.
         bench.found_surviving_group("us,eu,ap")?;
         Ok(bench)
     }
 
-    /// Founds the group that `--survive` uses for these regions, so that cells which run at once do not race to found
-    /// it.
+    /// Founds (creates) the group that `--survive` uses for these regions, so that cells which run at once do not race
+    /// to create it.
     pub fn found_surviving_group(&self, regions: &str) -> Checked {
         self.mount.make_directories(&format!("/{regions}"))?;
         self.operator.insist(&format!("place set /{regions} --survive {regions}"))?.expect(&[0]).map(drop)
@@ -101,7 +108,9 @@ impl Bench {
 
     /// Waits until the cluster says that a restore would bring back all that was acknowledged.
     fn await_backup(&self) -> Checked {
+        // The status gives whole seconds, so one second is added as a margin.
         let wanted = SystemTime::now() + Duration::from_secs(1);
+        // The backup is polled below and needs no pause. This one lets the mounts catch up before `us` dies.
         sleep(SETTLING);
         eventually(PATIENCE, || {
             let status = self.operator.run("backup status --json")?.json();
