@@ -1,4 +1,8 @@
 //! Measures this machine's costs, and chooses the cost table of a simulation.
+//!
+//! A *cost table* gives the time that each kind of work takes on one machine, such as executing an update or flushing
+//! the disk. A simulation charges these times. The table is computed from *samples*, each of which is one round of
+//! measurements.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -44,7 +48,8 @@ pub fn run(plan: &CalibrationPlan) -> Result<Option<String>> {
     Ok(Some(text))
 }
 
-/// Loads the `measured` runs and a cost table: the one in `file`, else one from their samples, else the built-in one.
+/// Returns a cost table, and the runs that are stored at the paths `measured`. The table is read from `file` if that is
+/// given. Otherwise it is computed from the runs' samples, or is the built-in table if they have none.
 pub fn load(file: Option<&Path>, measured: &[PathBuf]) -> Result<(Calibration, Vec<Measurements>)> {
     let given = file.map(Calibration::load).transpose().or_kind(ErrorKind::Config)?;
     let found = measured.iter().map(|path| Measurements::load(path)).collect::<Result<Vec<_>>>()?;

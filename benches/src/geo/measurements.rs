@@ -1,4 +1,7 @@
 //! The file of measurements taken on mounts, and their comparison with a simulation of the same workloads.
+//!
+//! The comparison shows how well the simulation predicts a real cluster. The same file format also stores *cost
+//! samples*: timings of basic work on one machine, from which the simulation's table of costs is computed.
 
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
@@ -14,7 +17,7 @@ use crate::report::Validation;
 use crate::spec::{Op, Point, Scope};
 use crate::sweep::{self, Settings};
 
-/// The file beside the report.
+/// The name of the file of measurements, which is written beside the benchmark's report.
 const FILE: &str = "measured.json";
 /// The version of the file's format.
 const SCHEMA: u32 = 1;
@@ -25,11 +28,12 @@ pub struct Measurements {
     schema: u32,
     /// Regions, one mount in each.
     pub regions: usize,
-    /// The distances that the cluster emulates, or has.
+    /// The round-trip times between the regions, emulated or real: a preset's name, a file, or one time such as `80ms`.
     pub rtt: String,
     /// Voters of each region's group.
     pub voters: usize,
-    /// The regions follow each other. Older versions never simulated that.
+    /// Each region has a learner (a replica without a vote) of the other regions' groups. False if the file lacks the
+    /// field, because the versions that wrote such files never simulated that.
     #[serde(default)]
     pub follow: bool,
     /// Bytes of a file.
@@ -136,6 +140,7 @@ impl Measurements {
             }
         }
         let points: Vec<Point> = cases.iter().map(|work| self.point(*work)).collect();
+        // Each case is simulated with one seed. The empty callback ignores the progress of the runs.
         let played = sweep::run(&points, Settings { costs, seed, seeds: 1, threads }, stop, &|_| ());
         let played = played.into_iter().collect::<crate::error::Result<Vec<_>>>().or_kind(ErrorKind::Other)?;
         let mut checked = Vec::new();
@@ -178,6 +183,7 @@ impl Measurements {
             clients,
             mounts: 1,
             ops: vec![op],
+            // `locality` is the share of operations in the region's own subtree; the others go to `elsewhere`.
             locality: if scope == Scope::Local { 1.0 } else { 0.0 },
             elsewhere: scope,
             size: self.size,

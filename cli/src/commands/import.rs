@@ -1,4 +1,7 @@
 //! `globalfs import`: gives the objects of an existing bucket their names in the volume, without copying them.
+//!
+//! That bucket is called a *source*. The imported files read from it until it is *adopted*, which means that their
+//! contents are copied into the cluster's own buckets.
 
 use std::path::PathBuf;
 
@@ -96,6 +99,7 @@ pub fn run(globals: &Globals, args: ImportArgs) -> Result<Exit> {
     let options = ClientOptions::tool(cluster, args.region.as_deref().or(target.region.as_deref()), args.deadline.0)?;
 
     let json = args.output.json;
+    // Steps and progress bars are shown only without `--json`.
     let progress = &args.consent.progress(!json);
     let access = BucketConfig {
         allow_http: args.endpoint.as_ref().is_some_and(|url| url.starts_with("http://")),
@@ -121,6 +125,7 @@ pub fn run(globals: &Globals, args: ImportArgs) -> Result<Exit> {
 
     let report = process::runtime()?.block_on(async {
         let (client, _) = compactor::connect(cluster, &options)?;
+        // The target may just have been created through a mount, and this new client may not see it yet.
         target.await_seen(&client).await;
         let operator = Operator { cluster, client: &client, timeout: options.deadline, progress };
         connect::finish(&client, setup::import::run(&operator, plan, &options.region).await).await

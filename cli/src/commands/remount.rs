@@ -11,7 +11,7 @@ use crate::progress;
 /// The flags that a mount has.
 pub fn flags_of(entry: &MountEntry) -> OptionList {
     let mut list = OptionList::default();
-    // The kernel shows no option with a value here, so none can be invalid.
+    // `true` skips unknown options. The kernel shows no option with a value here, so none can be invalid.
     let _ = list.add(&entry.flags, true);
     list
 }
@@ -19,6 +19,7 @@ pub fn flags_of(entry: &MountEntry) -> OptionList {
 /// Gives the mount exactly the flags of `list`. A read-only mount then commits what it has accepted.
 pub fn run(entry: &MountEntry, list: &OptionList) -> Result<Exit> {
     let OptionList { read_only, no_dev, no_suid, no_exec, no_symlinks, .. } = *list;
+    // `false`: print notices and warnings, but no steps or progress bars.
     remount::run(entry, Flags { read_only, no_dev, no_suid, no_exec, no_symlinks }, &progress::on_terminal(false))?;
     Ok(Exit::Done)
 }

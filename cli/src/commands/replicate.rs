@@ -1,4 +1,5 @@
-//! `globalfs replicate`: a replicator that hosts no replica, and so asks the groups for their backlogs.
+//! `globalfs replicate`: runs a *replicator*, which copies blobs from other regions' buckets into that of its own
+//! region. Unlike a node's replicator, this process hosts no replica, so it asks the groups which copies are pending.
 
 use clap::Args;
 use cluster::config::REPLICATE_MIN;
@@ -45,6 +46,7 @@ pub fn rate(text: &str) -> std::result::Result<ByteSize, String> {
 
 /// Copies until a signal arrives.
 pub fn run(globals: &Globals, args: &ReplicateArgs) -> Result<Exit> {
+    // If `--die-with` is given, this process ends with its parent.
     args.parent.bind()?;
     let file = find::cluster(globals.config.as_deref(), None)?;
     let plan = Plan { file, region: args.region.clone(), identity: args.identity.clone(), rate: args.rate };

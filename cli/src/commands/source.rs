@@ -1,4 +1,8 @@
 //! `globalfs source`: lists, adopts and removes the buckets from which files were imported.
+//!
+//! Such a bucket is a *source*. An imported file consists of *slices*: blobs whose content is a range of one of the
+//! source's objects. To *adopt* a source is to copy its slices into the cluster's own buckets, after which it can be
+//! removed.
 
 use admin::operator::Operator;
 use admin::source;
@@ -83,6 +87,7 @@ pub fn run(globals: &Globals, args: &SourceArgs) -> Result<Exit> {
 }
 
 async fn list(operator: &Operator<'_>, json: bool) -> Exit {
+    // `false`: the answers need not include the groups' latest commits.
     let dependence = Dependence::ask(operator.client, operator.cluster, operator.timeout, false).await;
     let sources = dependence.reports(operator.cluster);
     if json {

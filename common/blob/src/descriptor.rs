@@ -1,8 +1,15 @@
 //! The descriptor of a blob: all that is needed to find it, to verify it, and to get its content out of it.
 //!
 //! A blob's *object* is what buckets and caches hold; its *content* is what files show. Length and checksum describe
-//! the object, so whatever only stores or moves blobs treats all kinds alike. The rest matches on [`BlobKind`], without
-//! a wildcard, so that the compiler finds each such place when a kind is added.
+//! the object, so whatever only stores or moves blobs treats all kinds alike. All other code matches on [`BlobKind`]
+//! without a wildcard, so that the compiler finds each such place when a kind is added.
+//!
+//! A *slice* is a blob whose content is a range of an object in a *source*, an outside bucket from which files were
+//! imported. An import reads no content, so it chooses a slice's checksum freely. The *trailer* is the four bytes after
+//! the content that give the slice's object this checksum.
+//!
+//! The *label* in a blob's id names the file's *subvolume* (a directory tree with its own quota), and says whether the
+//! blob is encrypted.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,8 +1,10 @@
 //! The form of a [`BlobRef`] in rows and messages.
 //!
-//! Releases have stored a descriptor as id, length and checksum, with no field for its kind, and those bytes must stay.
-//! So a slice has an *escape* in the place of length and checksum, which its fields follow. The escape's second number
-//! exceeds 32 bits. A release therefore fails to decode it, and cannot mistake a slice for anything else.
+//! Earlier releases store a descriptor as id, length and checksum, with no field for its kind, and that encoding must
+//! not change. A *slice* (a blob that stands for a range of an imported object) needs more fields. It therefore has two
+//! marker numbers, `ESCAPE` and `SLICE`, in the place of length and checksum, and its real fields follow them. `SLICE`
+//! exceeds the 32 bits of a checksum, so an earlier release fails to decode a slice and cannot mistake it for anything
+//! else.
 
 use std::fmt;
 use std::sync::Arc;
@@ -58,6 +60,8 @@ impl<'de> Visitor<'de> for Fields {
                 crc32c: next(&mut fields)?,
                 kind: BlobKind::Slice(Arc::new(next(&mut fields)?)),
             }),
+            // The length merely equals `ESCAPE`, and this number is an ordinary checksum. Postcard encodes integers
+            // with variable length, so a `u32` can be read as a `u64`.
             crc32c => Ok(BlobRef::new(id, len_bytes, u32::try_from(crc32c).map_err(de::Error::custom)?)),
         }
     }

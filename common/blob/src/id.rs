@@ -1,4 +1,8 @@
 //! The name of a blob, and the path of its object in a bucket.
+//!
+//! A writer names its blobs without asking anybody: a name consists of its region, its *session* (a client's unique
+//! identity) and a counter. The name also carries the file's *label*, the number of the subvolume (a directory tree
+//! with its own quota) that the file belongs to.
 
 use std::fmt;
 use std::str::FromStr;
@@ -31,7 +35,7 @@ impl BlobId {
         BlobId { origin, writer, sequence }
     }
 
-    /// See [`BlobId::sequence`].
+    /// Packs a label and a writer's counter into a value for [`BlobId::sequence`].
     #[must_use]
     pub fn sequence_of(label: Label, counter: u64) -> u64 {
         u64::from(label.0) << COUNTER_BITS | counter
@@ -101,6 +105,7 @@ impl FromStr for BlobId {
     }
 }
 
+/// Limits the length of an invalid name that an error message repeats.
 fn shorten(name: &str) -> String {
     name.chars().take(100).collect()
 }

@@ -1,4 +1,7 @@
 //! The label that ties inodes and their blobs to a subvolume.
+//!
+//! A *subvolume* is a directory tree with its own totals and quota. A label has the subvolume's number in its low 23
+//! bits, where zero means no subvolume. The next bit is set if the blobs are encrypted.
 
 use std::fmt;
 

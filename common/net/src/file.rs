@@ -1,11 +1,11 @@
-//! Replacement of small files. It is in this crate because nodes and clients share no other that does I/O.
+//! Atomic replacement of small files. It is in this crate because nodes and clients share no other crate that does I/O.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::path::Path;
 
-/// Replaces `path` by way of `unfinished`, in the same directory. Durable on return; a crash leaves the old file or the
-/// new one. Without `permissions`, the umask decides.
+/// Writes the temporary file `unfinished`, which must be in the same directory, and renames it to `path`. Durable on
+/// return; a crash leaves the old file or the new one. Without `permissions`, the umask decides.
 pub fn replace_file(path: &Path, unfinished: &Path, bytes: &[u8], permissions: Option<Permissions>) -> io::Result<()> {
     let mut file = File::create(unfinished)?;
     file.write_all(bytes)?;

@@ -40,6 +40,7 @@ impl Decoder {
         self.len_bytes_max = self.len_bytes_max.min(len_bytes_max);
     }
 
+    /// Sets the frame length limit. Unlike `limit`, this can raise it.
     pub(crate) fn allow(&mut self, len_bytes_max: usize) {
         self.len_bytes_max = len_bytes_max;
     }
@@ -74,6 +75,7 @@ impl Decoder {
         self.header_len == 0
     }
 
+    /// Moves bytes of the header out of `chunk`. Returns true once the header is complete.
     fn read_header(&mut self, chunk: &mut Bytes) -> Result<bool> {
         let taken = (HEADER_LEN - self.header_len).min(chunk.len());
         self.header[self.header_len..][..taken].copy_from_slice(&chunk[..taken]);

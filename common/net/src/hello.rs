@@ -1,4 +1,8 @@
 //! The first bytes of a channel, in both directions: wire version, cluster and kind.
+//!
+//! A *channel* is one bidirectional stream of frames. Its *hello* lets each side refuse a peer of another version or
+//! cluster before it reads any frame. The cluster is identified by its *fingerprint*, the hash of the certificate of
+//! its first authority.
 
 use crate::{Error, Fingerprint, Result};
 
@@ -8,6 +12,7 @@ pub const WIRE_VERSION: u16 = 2;
 const MAGIC: [u8; 4] = *b"GlFS";
 /// Enough of the fingerprint to distinguish clusters. Authentication is left to TLS.
 const FINGERPRINT_LEN: usize = 16;
+/// The magic (4 bytes), the wire version (2), the channel's kind (1) and its version (1), then the fingerprint.
 pub(crate) const HELLO_LEN: usize = 4 + 2 + 1 + 1 + FINGERPRINT_LEN;
 
 /// What a channel is for, so that the acceptor can hand it to the right part.

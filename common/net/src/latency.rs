@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The upper bounds of the buckets, in microseconds. A last one takes all that is longer.
+/// The inclusive upper bounds of the histogram's buckets, in microseconds. One more bucket counts all longer requests.
 pub const BOUNDS_US: [u64; 14] =
     [10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 100_000, 300_000, 1_000_000, 3_000_000, 10_000_000, 30_000_000];
 

@@ -32,7 +32,7 @@ pub const NAME_LEN_MAX: usize = 63;
 const CA_YEARS: i32 = 30;
 /// The life of a member's certificate.
 pub const CERTIFICATE_YEARS: i32 = 20;
-/// Before the first release.
+/// Every certificate is valid from this year, which precedes the first release, whatever the issuer's clock says.
 const VALID_FROM_YEAR: i32 = 2020;
 /// Certificate and key files are a few KiB; a wrong path must not read a disk image into memory.
 const PEM_BYTES_MAX: u64 = 256 << 10;
@@ -394,6 +394,7 @@ pub(crate) fn cluster_of(certificate: &CertificateDer<'_>) -> std::result::Resul
 
 fn ca_params(cluster: &str) -> Result<CertificateParams> {
     let mut params = base_params(cluster, &format!("GlobalFS authority of {cluster}"), CA_YEARS)?;
+    // A path length of 0: the authority certifies members directly, and no intermediate authorities.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
@@ -422,6 +423,7 @@ fn base_params(cluster: &str, common_name: &str, years: i32) -> Result<Certifica
     params.subject_alt_names = vec![SanType::URI(format!("{CLUSTER_URI}{cluster}").try_into()?)];
     // This clock may be years off, and the certificate must still be valid once it has been corrected.
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+    // 31,556,952 seconds are an average Gregorian year.
     let year = 1970 + i32::try_from(seconds / 31_556_952).unwrap_or(60);
     params.not_before = rcgen::date_time_ymd(VALID_FROM_YEAR, 1, 1);
     params.not_after = rcgen::date_time_ymd(year.max(VALID_FROM_YEAR) + years, 1, 1);
@@ -444,7 +446,7 @@ pub(crate) fn read_text(path: &Path) -> Result<String> {
 fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
     let write = || -> io::Result<()> {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
-        // The umask may have taken bits off; the mode is part of the promise.
+        // The umask may have taken bits off, and the file must have exactly `mode`.
         file.set_permissions(fs::Permissions::from_mode(mode))?;
         file.write_all(bytes)?;
         file.sync_all()
@@ -452,6 +454,7 @@ fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
     write().map_err(|source| file_error(path, source))
 }
 
+/// Replaces a file atomically, by renaming a temporary file that has `mode` from the start.
 pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(format!(".{}.tmp", std::process::id()));

@@ -1,4 +1,7 @@
 //! TLS 1.3, both sides verified against the cluster's authority only.
+//!
+//! A *member* is a node or a client with a certificate of that authority. The same configurations secure QUIC, the
+//! *tunnel* that carries QUIC over TCP where UDP is blocked, and the HTTPS of a node's console.
 
 use std::sync::Arc;
 
@@ -34,7 +37,8 @@ fn dialects() -> Vec<Vec<u8>> {
     (1..=NEWEST_DIALECT).rev().map(|dialect| [ALPN, dialect.to_string().as_bytes()].concat()).collect()
 }
 
-/// The dialect of a connection, from what the handshake has agreed on.
+/// The dialect of a connection, from the ALPN name that the handshake has agreed on. Without a valid name it is the
+/// first dialect.
 pub(crate) fn dialect(agreed: Option<&[u8]>) -> u16 {
     let number = agreed.and_then(|agreed| std::str::from_utf8(agreed.strip_prefix(ALPN)?).ok()?.parse().ok());
     number.unwrap_or(1)
@@ -99,7 +103,8 @@ fn server_config(identity: &Identity, protocols: Vec<Vec<u8>>) -> Result<ServerC
     Ok(config)
 }
 
-/// Fails where a peer would: key that does not fit, issued by another authority, expired, wrong usage.
+/// Checks this process's own credentials as a peer would. Fails if the key does not fit the certificate, or if the
+/// certificate is from another authority, has expired or has the wrong key usage.
 pub(crate) fn check_identity(identity: &Identity) -> Result<()> {
     let provider = provider();
     CertifiedKey::from_der(identity.chain.clone(), identity.key.clone_key(), &provider)?.keys_match()?;
@@ -134,8 +139,9 @@ pub(crate) fn standing(trust: &Trust, chain: &[CertificateDer<'static>]) -> Resu
 
 /// Verifies the member that was dialled: a node, or a client that shares its cache.
 ///
-/// Clients' certificates lack the key usage of servers, and those that exist must stay usable. So a client that was
-/// dialled by its name is verified as if it had dialled. It never passes for a node, whose name differs.
+/// Clients' certificates lack the key usage of servers, and certificates that were already issued must stay usable. So
+/// a client that was dialled by its name is verified with the rules for TLS clients, and its name is checked
+/// separately. It never passes for a node, because the role is part of the name.
 #[derive(Debug)]
 struct MemberVerifier {
     of_nodes: Arc<WebPkiServerVerifier>,
@@ -209,7 +215,7 @@ fn roots(trust: &Trust) -> Result<RootCertStore> {
     Ok(roots)
 }
 
-/// Passed explicitly: whatever a process installed as default does not matter.
+/// The cryptography provider. It is passed to rustls explicitly, so the process's default provider does not matter.
 #[expect(deprecated, reason = "post-quantum key exchange would cost each connection another packet")]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())

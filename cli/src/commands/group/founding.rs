@@ -1,4 +1,7 @@
 //! `globalfs group create` and `globalfs group delete`.
+//!
+//! In both commands, `file` is the configuration as `cluster.toml` has it. `operator.cluster` is that configuration
+//! with the *topology* applied, which is the cluster's own list of its regions, nodes and groups.
 
 use admin::group::founding;
 use admin::operator::Operator;
@@ -35,6 +38,7 @@ pub struct DeleteArgs {
 
 pub async fn create(operator: &Operator<'_>, file: &Cluster, args: &CreateArgs) -> Result<Exit> {
     let cluster = founding::create(operator, file, &args.group, &args.on, !args.options.no_wait).await?;
+    // The given operator's configuration does not have the new group yet.
     let (group, operator) = (cluster.group(&args.group)?, &Operator { cluster: &cluster, ..*operator });
     let summary = format!(
         "group {} is running on {}; `globalfs place set` puts directories there",

@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use crate::exit::Exit;
 use crate::output::{Table, red, say, say_all, yellow};
 
-/// Shows the groups. Exits with [`Exit::Problems`] if a member is missing or quarantined.
+/// Shows all groups, or the one named `only`. Exits with [`Exit::Problems`] if a member is missing or *quarantined*,
+/// that is, out of service because its state differs from a quorum's.
 pub async fn run(operator: &Operator<'_>, only: Option<&str>, json: bool) -> Result<Exit> {
     let Listing { groups: rows, is_reachable, is_well } = list::list(operator, only).await?;
     match json {
@@ -27,6 +28,7 @@ pub async fn run(operator: &Operator<'_>, only: Option<&str>, json: bool) -> Res
 }
 
 fn table(operator: &Operator<'_>, groups: &[(&Group, Vec<Row>)]) -> String {
+    // Columns 5 and 6, `applied` and `lag`, hold numbers and are therefore aligned to the right.
     let mut table = Table::new(["group", "node", "region", "member", "state", "applied", "lag"]).right(&[5, 6]);
     let number = |value: Option<u64>| value.map_or_else(|| "-".into(), |value| value.to_string());
     for (group, rows) in groups {

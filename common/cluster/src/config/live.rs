@@ -1,4 +1,7 @@
 //! The configuration of a running process: both the file and the topology can change.
+//!
+//! The file is this machine's `cluster.toml`. The *topology* is the cluster's own list of its regions, buckets, nodes
+//! and groups, which the process learns from the cluster and applies on top of the file.
 
 use super::Cluster;
 use super::topology::Topology;
@@ -38,6 +41,7 @@ impl LiveConfig {
     pub fn learn(&mut self, topology: Topology) -> bool {
         let is_new = topology.rank() > self.topology.rank();
         if is_new {
+            // Save the nodes' addresses, so that this machine still finds the cluster once those in its file are gone.
             super::contacts::save(&self.file, &topology);
             self.topology = topology;
         }

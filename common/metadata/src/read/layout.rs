@@ -1,4 +1,8 @@
 //! A file's pieces as a compactor sees them.
+//!
+//! A *piece* is a range of a file that is stored in one place: in a blob, inline in the metadata, or as preallocated
+//! zeros. The *compactor* rewrites pieces into new blobs, to save space and requests. That includes *tails*: small
+//! writes that stay inline only until then.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +20,7 @@ pub(crate) fn layout(store: &dyn Store, row: &InodeRow, offset: u64) -> Result<L
     let ino = row.attr.ino;
     let page = if row.extents == 0 { Vec::new() } else { pieces_from(store, ino, offset, EXTENTS_MAX)? };
     let more = page.len() == EXTENTS_MAX;
+    // `known` caches each blob's reference count, because many pieces may share a blob.
     let (mut pieces, mut known) = (Vec::new(), BTreeMap::new());
     for Piece { start, end, source } in page {
         let mut references = 0;
@@ -29,6 +34,8 @@ pub(crate) fn layout(store: &dyn Store, row: &InodeRow, offset: u64) -> Result<L
         pieces.push(StoredPiece { offset: start, len: end - start, source, references });
     }
     let candidate: Option<Candidate> = rows::read(store, &keys::of_inode(keys::CANDIDATE, ino))?;
+    // The file has tails if its writes have noted any in the `Candidate` row, if it has more inline bytes than a file
+    // may keep, or if its first content went into the log instead of a blob.
     let has_tails = candidate.is_some_and(|candidate| candidate.tails > 0)
         || row.inline_bytes > crate::rows::volume(store)?.inline_bytes_max
         || rows::compaction::logged_file(store, ino)?.is_some();

@@ -22,12 +22,12 @@ pub struct Genesis {
     pub mode: u16,
     /// The root directory's times. Equal on all replicas.
     pub time: TimeNs,
-    /// All blobs are encrypted. Needs level 5.
+    /// All blobs are encrypted. Needs a feature level of at least 5.
     pub is_encrypted: bool,
 }
 
-/// Writes the first rows of `group` into an empty store: in the global group the root directory, elsewhere none but the
-/// volume's own.
+/// Writes the first rows of `group` into an empty store. Every group gets the volume's settings and its counters. The
+/// global group also gets the root directory.
 pub fn genesis(store: &mut dyn StoreMut, group: GroupId, genesis: &Genesis) -> Result<(), Error> {
     let volume = Volume { group, inline_bytes_max: genesis.inline_bytes_max };
     store.put(keys::volume(), rows::encode(&volume))?;
@@ -35,6 +35,7 @@ pub fn genesis(store: &mut dyn StoreMut, group: GroupId, genesis: &Genesis) -> R
     if group == GroupId::GLOBAL {
         let root = InodeRow::new(root(genesis).labelled(Label::NONE.with_encryption(genesis.is_encrypted)));
         store.put(keys::inode(InodeId::ROOT), rows::encode(&root))?;
+        // The root is the only inode so far, and has taken the number 1.
         counters = Counters { inode_last: 1, inodes: 1, ..counters };
     }
     store.put(keys::counters(), rows::encode(&counters))

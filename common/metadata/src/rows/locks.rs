@@ -5,9 +5,11 @@ use crate::rows::store::Store;
 use crate::rows::{self, LockRow, keys};
 use crate::wire::op::{LockKind, LockRange};
 
-/// The locks of one space on one inode; those of closed sessions that are not drained yet do not count.
+/// The locks in the row `key`, which has either the `fcntl` locks or the `flock` locks of one inode. A closed session's
+/// locks are deleted in steps, and those that still remain are left out.
 pub(crate) fn open_locks(store: &dyn Store, key: &[u8]) -> Result<Vec<LockRow>, Error> {
     let mut held: Vec<LockRow> = rows::read(store, key)?.unwrap_or_default();
+    // The `unfinished` row exists only while some deletion is under way. Without it, no session needs to be checked.
     if !held.is_empty() && store.get(&keys::unfinished())?.is_some() {
         let mut open = Vec::with_capacity(held.len());
         for lock in held {

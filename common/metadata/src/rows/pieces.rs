@@ -1,4 +1,7 @@
 //! Reads a file's pieces: extents in blobs, preallocated zeros and bytes held inline, which never overlap.
+//!
+//! Each piece is one row, whose key has the offset at which the piece *ends*. A forward scan from an offset therefore
+//! begins with the piece that contains that offset, if there is one.
 
 use crate::error::Error;
 use crate::rows::store::Store;

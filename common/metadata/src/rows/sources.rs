@@ -1,4 +1,7 @@
 //! Reads which [slices](crate::wire::sources) are not adopted, and the totals of each source.
+//!
+//! A *source* is an outside bucket whose objects were imported as files. A *slice* is a blob that stands for a range of
+//! such an object. It is *adopted* once it has been copied into the bucket of its *origin*, the region in its id.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +18,8 @@ pub struct Unadopted {
     pub source: String,
     /// The length of its content, in bytes.
     pub content_len: u32,
-    /// It counts in [`SourceUse::departed`], and not among the slices that are referred to.
+    /// This group no longer refers to the slice, but another may. The slice then counts in [`SourceUse::departed`], and
+    /// not among the slices that are referred to.
     pub has_departed: bool,
 }
 

@@ -143,10 +143,10 @@ pub struct Overlay<'a> {
     base: &'a dyn Store,
     base_digest: u128,
     cells: RefCell<BTreeMap<Vec<u8>, Cell>>,
-    /// Ranges that scans have found empty, though the base has many rows there: removal in steps always begins at the
-    /// first.
+    /// Key ranges in which the overlay has deleted all rows of the base. A deletion in steps scans from the first key
+    /// each time, and would otherwise read the deleted rows again and again.
     emptied: RefCell<Vec<Range<Vec<u8>>>>,
-    /// The base's first sessions, with the limit of their scan. Every removal of a file asks for them.
+    /// A cached scan of the base's session rows: its limit, and the rows. Every removal of a file repeats this scan.
     sessions: RefCell<Option<(usize, Vec<Row>)>>,
 }
 
@@ -342,7 +342,8 @@ impl DigestCheck {
 /// One row's share in the digest.
 #[must_use]
 pub fn row_hash(key: &[u8], value: &[u8]) -> u128 {
-    // Most rows are shorter than the state of a streaming hasher.
+    // Copying is cheaper than a streaming hasher, whose state is larger than most rows. The key's length comes first,
+    // so that the boundary between key and value affects the hash.
     xxh3_128(&[&(key.len() as u64).to_be_bytes(), key, value].concat())
 }
 

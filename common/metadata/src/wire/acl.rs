@@ -12,7 +12,9 @@ pub const DEFAULT: &[u8] = b"system.posix_acl_default";
 /// Longest value that the kernel reads back: a page.
 pub const BYTES_MAX: usize = 4096;
 
+/// An encoded ACL begins with this version of Linux's format.
 const VERSION: [u8; 4] = 2_u32.to_le_bytes();
+/// An encoded entry has a tag (2 bytes), permissions (2) and a user or group id (4), all little-endian.
 const ENTRY_BYTES: usize = 8;
 /// An entry's subject, in the order in which entries are sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,6 +27,7 @@ enum Tag {
     Other,
 }
 
+/// Each tag with its number in Linux's format.
 const TAGS: [(Tag, u16); 6] = [
     (Tag::Owner, 0x01),
     (Tag::User, 0x02),
@@ -134,6 +137,7 @@ impl Acl {
 
     /// True if the mode bits alone express this ACL.
     pub(crate) fn is_mode(&self) -> bool {
+        // Only the three required entries are there: owner, owning group and others.
         self.0.len() == 3
     }
 

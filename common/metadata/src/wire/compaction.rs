@@ -6,6 +6,10 @@
 //!
 //! Writes note in a [`Candidate`](crate::rows::compaction::Candidate) row that their file may need this. Those rows are
 //! only hints to the compactor, but writes rely on their count of tails to keep to [`TAIL_ROWS_MAX`].
+//!
+//! The *compactor* is the background task that does the rewriting. A *piece* is a range of a file that is stored in one
+//! place, and *inline* bytes are stored in the metadata. A blob's *origin* is the region whose bucket gets it first. A
+//! *policy* names the regions that must keep a copy of the blobs of a group or a file.
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -24,7 +28,7 @@ pub const GROUP_TAIL_BYTES_MAX: u64 = 256 << 20;
 pub const RANGES_MAX: usize = 1024;
 /// Most files of one [`RewriteMany`](crate::wire::op::FsOp::RewriteMany).
 pub const REWRITES_MAX: usize = 128;
-/// A piece below this length is short: a request for it takes much longer than its bytes do.
+/// A piece below this length is *short*: the latency of a request for it far exceeds the time to transfer its bytes.
 pub const SHORT_BYTES: u64 = 1 << 20;
 
 /// Changes that make a file slower to read or larger to store.

@@ -1,8 +1,13 @@
 //! Journals: a mount that holds leases on inodes executes their updates on its own copy, and commits them in batches.
 //!
+//! A *journal* is a mount's ordered updates in one group that are answered before they are committed. Only mounts with
+//! `durability=fsync` have journals.
+//!
 //! A **lease** gives one session the sole right to change an inode; for a directory, also its names. The group checks
 //! leases when it executes an update, so their safety rests on no clock. Any other update of a leased inode is refused
-//! as `Stale`, which every client retries, and counts as a recall. All leases of a journal end together.
+//! as `Stale`, which every client retries. It also counts as a *recall*, which asks the holder to commit its entries
+//! and end the journal. If the holder stays silent, the group *revokes* the leases. All leases of a journal end
+//! together.
 
 use std::ops::Range;
 
@@ -33,7 +38,7 @@ pub struct Batch {
     pub journal: u64,
     /// The batch begins the journal, and ends any earlier one of the session.
     pub begins: bool,
-    /// They execute in order, up to the first refusal, which ends the journal.
+    /// The updates. They execute in order, up to the first refusal, which ends the journal.
     pub entries: Vec<Entry>,
     /// Requests for further leases, decided after the entries.
     pub requests: Vec<LeaseRequest>,
@@ -55,18 +60,19 @@ pub struct Entry {
 pub struct LeaseRequest {
     /// The inodes.
     pub inodes: Vec<InodeId>,
-    /// If they are granted: as much of the tree below this directory as fits into the outcome.
+    /// If the inodes are granted, also lease as much of the tree below this directory as fits into the outcome.
     pub below: Option<InodeId>,
 }
 
 impl LeaseRequest {
-    /// The holder cannot commit until its bucket has room, and a revocation would lose closed files. The recalls so far
-    /// do not count against it. Below [`RENEWAL_LEVEL`](multicast::levels::RENEWAL_LEVEL) this is a request for
-    /// nothing.
+    /// A special request that postpones a revocation: the recalls so far do not count against the holder. A holder
+    /// sends it while it cannot commit because its bucket is full, since a revocation would lose closed files. Below
+    /// [`RENEWAL_LEVEL`](multicast::levels::RENEWAL_LEVEL) this is a request for nothing.
     pub const RENEWAL: LeaseRequest = LeaseRequest { inodes: Vec::new(), below: None };
 
-    /// Lets the batch's other requests have inodes of subvolumes. The copy of an older mount would accept renames across
-    /// their borders. To an older group this is a request for an inode that does not exist.
+    /// A special request that lets the batch's other requests lease inodes in subvolumes (trees with their own quota).
+    /// Older mounts do not send it and get no such leases, because they would accept renames across a subvolume's
+    /// border. To an older group this is a request for an inode that does not exist.
     pub const SUBVOLUMES: LeaseRequest = LeaseRequest { inodes: Vec::new(), below: Some(InodeId(0)) };
 }
 
@@ -105,7 +111,7 @@ pub enum JournalEnd {
 /// Inode numbers that are set aside for a session's journals. Mount and group use them in the same order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Numbers {
-    /// Ascending and not empty.
+    /// The ranges are ascending, and none of them is empty.
     ranges: Vec<Range<u64>>,
 }
 

@@ -17,7 +17,7 @@ pub const MOVED_NAMES_MAX: usize = 1024;
 pub struct NamedInode {
     /// The inode, with its present home.
     pub node: NodeRef,
-    /// Its names, each with its directory. The inode stays unless these are all.
+    /// Its names, each with its directory. The inode moves only if this list has all of its names.
     pub names: Vec<(NodeRef, Bytes)>,
 }
 
@@ -26,7 +26,8 @@ pub fn names_of(inodes: &[NamedInode]) -> impl Iterator<Item = &(NodeRef, Bytes)
     inodes.iter().flat_map(|inode| &inode.names)
 }
 
-/// True for a batch within the limits that has no inode or name twice, and no inode with its directory.
+/// True for a batch within the limits that has no inode or name twice, and does not move both an inode and a directory
+/// that holds one of its names. Each inode must have a name, and a directory exactly one.
 pub(crate) fn is_well_formed(inodes: &[NamedInode]) -> bool {
     let count = names_of(inodes).count();
     if !(1..=MOVED_INODES_MAX).contains(&inodes.len()) || count > MOVED_NAMES_MAX {

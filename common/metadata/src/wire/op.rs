@@ -5,8 +5,18 @@
 //! is out of date, the update changes nothing, and its outcome (`Stale` or `Moved`) has corrections for a retry.
 //!
 //! A directory's *placement* is the home that it gives to new children. A group's *level* is its feature version, which
-//! decides the operations that it executes. `docs/glossary.md` and `docs/internals/terms.md` define the terms of the
-//! individual operations.
+//! decides the operations that it executes. The individual operations use these further terms:
+//!
+//! - An *orphan* is an inode without a name that a session, its *holder*, may still have open.
+//! - A *tail* is a small write that stays *inline* (in the metadata) until a *compactor* moves it into a blob. A file's
+//!   *wear* counts the changes that make it worth compacting.
+//! - A blob's *origin* is the region whose bucket got it first. A *policy* names the regions that keep copies of blobs,
+//!   and *replicators* make those copies. The *collector* deletes blobs that no file refers to.
+//! - A *slice* is a blob that stands for a range of an object which was imported from an outside bucket.
+//! - A *subvolume* is a directory tree with its own quota, and its *label* is its number. Its *ledger* has the quota
+//!   and each group's *share*, the part that the group may use without asking.
+//! - A *journal* is a mount's updates that are answered before they are committed.
+//! - The *retention* says which past states history must keep.
 
 use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
@@ -67,12 +77,12 @@ pub enum NewNode {
         /// A label that [`LedgerChange::Open`] has just taken.
         label: Label,
     },
-    /// A placed directory whose number comes from another [counter](crate::wire::birth) than that of its name, which a
-    /// stalled command may hold.
+    /// A placed directory whose inode number comes from another [counter](crate::wire::birth) than the one that its
+    /// name selects. The usual counter may be blocked by a command that waits for a silent group.
     Resharded {
         /// As for a directory.
         placement: GroupId,
-        /// By how many counters to go on.
+        /// How many places after the usual counter the chosen one comes.
         offset: u8,
     },
 }
@@ -446,7 +456,7 @@ pub enum FsOp {
         to: GroupId,
         /// Names the transfer: any number, the same in all its steps.
         transfer: u64,
-        /// The last cookie that was copied; zero begins.
+        /// The cookie (the position in the directory's listing) of the last entry that was copied; zero begins.
         after: u64,
     },
     /// Cancels a directory's transfer in one group, and discards its leftovers.
@@ -536,7 +546,7 @@ pub enum FsOp {
         direction: Direction,
         /// Those that match no pending copy are skipped.
         reports: Vec<CopyReport>,
-        /// `None` if it wants no more.
+        /// The replicator's request for further copies to make; `None` if it wants no more.
         claim: Option<Claim>,
     },
     /// Replaces the policy of a file or directory. A file's pieces follow in steps, each answered by
@@ -544,12 +554,12 @@ pub enum FsOp {
     SetInodeData {
         /// The inode.
         node: NodeRef,
-        /// Without regions it has none.
+        /// The new policy. One without regions removes the inode's policy.
         policy: InodePolicy,
         /// The offset of this step; zero begins.
         from: u64,
     },
-    /// A region lacks blobs that it should have. Those that it should not have are skipped.
+    /// Reports that a region lacks blobs that it should have. Blobs that the region need not have are skipped.
     Missing {
         /// The group.
         home: GroupId,
@@ -615,11 +625,13 @@ pub enum FsOp {
         /// Their new home.
         to: GroupId,
     },
-    /// Makes an inode and its names agree after a forced membership. `Stale` if they have changed since the scan.
+    /// Makes an inode and its names agree after a failover or a restore has left a command of several groups half done.
+    /// `Stale` if they have changed since the scan that found the damage.
     Repair(Box<Repair>),
     /// Changes the [registry](crate::wire::registry), in the global group.
     Register(Box<RegistryChange>),
-    /// Changes a group's policy under a condition, or clears its records of uncovered inodes.
+    /// Changes a group's policy under a condition, or clears its records of *uncovered* inodes: those that got a name
+    /// in a directory while they lacked that directory's policy.
     Policy {
         /// The group.
         home: GroupId,

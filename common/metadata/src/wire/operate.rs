@@ -107,11 +107,11 @@ pub enum Operation {
         /// The entry.
         index: LogIndex,
     },
-    /// Asks what the node's replica has not deleted yet. Requires dialect 6, as does the next.
+    /// Asks what the node's replica has not deleted yet. Requires dialect 6, as does `Purge`.
     Leftovers {
         /// The group.
         group: GroupId,
-        /// The first page is the default.
+        /// Where the page begins. The default value asks for the first page.
         from: GarbagePosition,
     },
     /// The node rewrites its log and its states, so that its files have nothing that these entries have deleted. That
@@ -146,9 +146,9 @@ pub enum Operation {
 /// A place in a group's two lists of garbage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GarbagePosition {
-    /// It is in the second list: that of blobs which other groups may use.
+    /// The place is in the second list, whose blobs this group no longer refers to but other groups may.
     pub is_doubtful: bool,
-    /// The number of the blob before it.
+    /// The number, in that list, of the last blob before this place; zero at the beginning.
     pub after: u64,
 }
 
@@ -203,7 +203,7 @@ pub enum Operated {
     Leftovers(Box<Leftovers>),
     /// The node's files are rewritten.
     Purged,
-    /// The node's status will have reports on the buckets with this round, or a later one.
+    /// The number of a round of probes. The node's status will report on the buckets with this round, or a later one.
     Probing(u64),
 }
 

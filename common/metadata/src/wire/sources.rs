@@ -1,8 +1,9 @@
 //! Sources: buckets of others, whose objects were imported as files without being copied.
 //!
-//! An imported file has ordinary extents. Its blobs are [slices](crate::wire::types::Slice), which their origin's bucket
-//! does not have at first. To *adopt* a slice is to copy it there; from then on it needs its source no more. Each group
-//! counts the slices that it does not know to be adopted, and so can tell whether a source is still needed.
+//! An imported file has ordinary extents. Its blobs are [slices](crate::wire::types::Slice): each stands for a range of
+//! a source's object. At first a slice is not in the bucket of its *origin*, the region in its id. To *adopt* a slice
+//! is to copy it there; from then on it needs its source no more. Each group counts the slices that it does not know to
+//! be adopted, and so can tell whether a source is still needed.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,14 +25,15 @@ pub enum SourceState {
     Removed,
 }
 
-/// Tells a group a source's state, which the topology has.
+/// Tells a group a source's state. The state comes from the *topology*, the cluster's own record of its configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceChange {
     /// The source's name.
     pub source: String,
     /// Its state. A group refuses `Removed` with `EBUSY` while it counts any of the source's slices.
     pub state: SourceState,
-    /// The epoch and version of the sender's topology. A group refuses an older one than it knows with `EEXIST`.
+    /// The epoch (the number of failovers so far) and version of the sender's topology. A group refuses an older
+    /// topology than it knows with `EEXIST`.
     pub topology: (u64, u64),
 }
 
@@ -40,14 +42,14 @@ pub struct SourceChange {
 pub struct SourceUse {
     /// From the latest [`SourceChange`].
     pub state: SourceState,
-    /// Likewise.
+    /// The epoch and version of the topology in the latest `SourceChange`.
     pub topology: (u64, u64),
     /// The unadopted slices that files or their past versions refer to.
     pub slices: u64,
     /// The bytes of their contents.
     pub bytes: u64,
-    /// The unadopted slices that this group no longer refers to, but another may. They count until the collector has
-    /// settled them, because a file may be on its way between groups while those are asked.
+    /// The unadopted slices that this group no longer refers to, but another may. They count until the collector of
+    /// unused blobs has settled them. Otherwise a file that moves while the groups are asked could be counted by none.
     pub departed: u64,
 }
 

@@ -5,11 +5,11 @@
 //! region it knows. Nodes do not know clients' addresses, so a client's endpoint delays both ways
 //! ([`WanSide::both_ways`]).
 //!
-//! **Precision.** Each process has one thread that sleeps on a timer of the kernel and never spins. A datagram that
-//! is held costs two more wake-ups, 30 to 50 µs each on an idle processor, so what it adds is that much longer
-//! than the hold. Therefore `path` (default 50 µs) is taken off every one-way delay for what the real path
-//! costs, and what then remains below `min-hold` (default 60 µs) is not held at all: `lan3` (0.1 ms one way)
-//! sends directly, at the full speed and with the round trip of the real path. Both are settings of the file.
+//! **Precision.** Each process has one thread that sleeps on a timer of the kernel and never spins. Holding a datagram
+//! back costs two more wake-ups, 30 to 50 µs each on an idle processor, which add to the intended delay. Two settings
+//! of the file allow for such real costs. `path` (default 50 µs) is subtracted from every one-way delay, for the time
+//! that the real path takes. If less than `min-hold` (default 60 µs) remains, the datagram is not held at all. The
+//! preset `lan3` (0.1 ms one way) therefore sends directly, at the full speed and with the round trip of the real path.
 //!
 //! Measured with 200-byte echoes over loopback on two processors (client and node with one worker each, both
 //! ways emulated by the client and the node; wanted is the round trip without the 40 µs that it takes anyway):
@@ -96,7 +96,7 @@ impl Wan {
         self.matrix.read().clone()
     }
 
-    /// Replaces the network; regions may only be appended, because sockets keep their positions.
+    /// Replaces the network. Regions may only be appended, because sockets refer to regions by their index in the list.
     pub fn set(&self, matrix: Matrix) -> Result<()> {
         let mut current = self.matrix.write();
         if !matrix.regions().starts_with(current.regions()) {
@@ -192,7 +192,8 @@ pub fn update_file(path: &Path, change: impl FnOnce(&mut Matrix) -> Result<()>) 
     Ok(matrix)
 }
 
-/// Identifies a version of a file: every rename brings a new inode.
+/// Identifies a version of a file by its inode number, mtime (seconds and nanoseconds) and length. Every replacement by
+/// a rename brings a new inode.
 fn stamp(path: &Path) -> Option<(u64, i64, i64, u64)> {
     fs::metadata(path).ok().map(|meta| (meta.ino(), meta.mtime(), meta.mtime_nsec(), meta.len()))
 }

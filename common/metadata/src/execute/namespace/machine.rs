@@ -1,5 +1,16 @@
 //! How the log drives a [`Namespace`]: each call first takes the level and the time from its log entry, so that all
 //! replicas execute it alike.
+//!
+//! The *level* is the group's feature version, and a *moment* is a logical time that names one consistent state of all
+//! groups. For a command of several groups, each group first computes its *contribution*: its reasons to refuse, and
+//! the data that the others need. Then all groups execute the command with all contributions, and so reach the same
+//! result.
+//!
+//! A *beat* is a log record with the time of the primary's clock. The log's timestamps never go back, so they stay
+//! wrong after a clock was far ahead. During such a *correction*, file times come from the last beat instead.
+//!
+//! The methods named `*_beside` are told about the unfinished commands beside this one: `locked` has the keys that they
+//! will change, and `is_contended` says that one of them changes something that this command changes too.
 
 use bytes::Bytes;
 use multicast::command::Command;
@@ -35,8 +46,10 @@ impl Machine for Namespace<'_> {
         self.contribute_beside(context.is_contended, command)
     }
 
-    /// With this contribution the group must take over nothing that a repair could not bring back. Only a rename
-    /// qualifies, and only if it moves just the name: the loss of this group's part then leaves the inode to be found.
+    /// The contribution while none of the group's members in other regions answers. If this region were then lost, so
+    /// would be the group's part of the command. The group must therefore take over nothing that a repair could not
+    /// bring back. Only a rename qualifies, and only if it moves just the name, because the inode then survives in its
+    /// own group.
     fn contribute_alone(&mut self, context: &Context, command: &Command) -> Bytes {
         if !matches!(admit(command), Ok(FsOp::Rename { .. })) {
             return self.veto(context, command);
@@ -51,11 +64,14 @@ impl Machine for Namespace<'_> {
         codec::encode_contribution(&part)
     }
 
+    /// A contribution that makes every group refuse the command as `Stale`, so that its client tries again. It is used
+    /// for a command that would otherwise wait for a silent group or region.
     fn veto(&mut self, context: &Context, command: &Command) -> Bytes {
         self.enter(context);
         self.changes.refuses_tenant |= codec::is_from_tenant(&command.payload);
 
-        // The first rank: no group's reasons count for a command that has left its place in the order.
+        // `Malformed` is the rank with the highest precedence, so this refusal wins over those of the other groups.
+        // Their reasons do not count for a command that has left its place in the order.
         let refusals = vec![Refusal { rank: Rank::Malformed, error: OpError::Stale(Vec::new()) }];
         codec::encode_contribution(&Contribution { level: self.level, refusals, ..Contribution::default() })
     }
@@ -63,7 +79,8 @@ impl Machine for Namespace<'_> {
     fn execute(&mut self, context: &Context, command: &Command, contributions: &Contributions) -> Bytes {
         self.enter(context);
         if command.is_multi_group() {
-            // All destinations must use one time, whichever of them correct theirs.
+            // All destinations must use the same time, even if only some of them are in a correction. Those put their
+            // corrected time into their contributions, and the latest one wins.
             let corrected = contributions.iter().filter_map(|(_, part)| Some(codec::split_time(part)?.0)).max();
             (self.now, self.command.is_time_corrected) =
                 (corrected.unwrap_or(logged_time(context)), corrected.is_some());
@@ -99,6 +116,8 @@ impl Machine for Namespace<'_> {
         self.beat_at(logged_time(context));
     }
 
+    /// The group's membership was replaced without consensus, so its last log entries may be lost. The inode numbers
+    /// that those entries may have given out must not be used again.
     fn forced(&mut self, context: &Context) {
         if context.level >= LOST_NUMBERS_LEVEL {
             self.enter(context);
@@ -107,6 +126,7 @@ impl Machine for Namespace<'_> {
         }
     }
 
+    /// Applies the primary's decision on which sessions still have removed inodes open.
     fn instruct(&mut self, context: &Context, instruction: &Bytes) {
         self.enter(context);
         if let Ok(decision) = codec::decode_decision(instruction) {

@@ -1,4 +1,7 @@
 //! The [access document](crate::wire::access::Access), in the global group.
+//!
+//! The document lists the *tenants*, which are clients that may use only certain directory trees. It has each tenant's
+//! machines, and the *tokens* with which further machines can join.
 
 use crate::execute::namespace::Namespace;
 use crate::execute::verdict::{EarlyExit, OpResult};
@@ -8,9 +11,12 @@ use crate::wire::contribution::Rank;
 use crate::wire::outcome::{Done, Errno};
 
 impl Namespace<'_> {
+    /// `Replace` is a compare-and-swap on the document's version. `Restore` brings back a newer document that a
+    /// failover has lost. `Join` spends one use of a token to add a machine.
     pub(crate) fn change_access(&mut self, change: &AccessChange) -> OpResult<Done> {
         let refused = |errno| EarlyExit::errno(Rank::Limit, errno);
         let mut present: Access = self.read(&keys::access())?.unwrap_or_default();
+        // The version is at least the current time, because a plain counter would repeat itself after a failover.
         let version = present.version.saturating_add(1).max(self.now.0.try_into().unwrap_or(0));
         let next = match change {
             AccessChange::Replace { next, .. } if next.version == present.version => Access { version, ..next.clone() },
@@ -20,6 +26,7 @@ impl Namespace<'_> {
             AccessChange::Join { tenant, token, name, machine } => {
                 let tenant = present.tenants.get_mut(tenant).ok_or(refused(Errno::NotFound))?;
                 match tenant.tokens.get_mut(token) {
+                    // The machine has joined already. A repeated request succeeds, and spends no further use.
                     _ if tenant.machines.contains_key(machine) => return Ok(Done::Nothing),
                     None => return Err(refused(Errno::NotFound)),
                     Some(token) if token.expires <= self.now => return Err(refused(Errno::OutOfRange)),

@@ -1,4 +1,8 @@
 //! The counters of [births](crate::wire::birth).
+//!
+//! A *birth* is a create whose name and inode live in different groups. Both groups need the new inode's number, so it
+//! must come from a counter that no other update changes until the create has executed. Each group has several such
+//! counters, its *shards*, and the new name selects one of them.
 
 use crate::error::Error;
 use crate::execute::namespace::Namespace;

@@ -39,22 +39,27 @@ impl Namespace<'_> {
         }
         self.touch(now).changed(attr);
         if set.mtime.is_some() {
+            // This records when the mtime was set, whatever its value, so that an older update cannot replace it.
             row.modified = now;
         }
         if set.mode.is_some() {
+            // An access ACL must agree with the new mode.
             self.follow_mode(&row.attr)?;
         }
         self.put_inode(&row)?;
         Ok(Done::node(row.attr))
     }
 
-    /// Updates the `atime` of the files that have not been modified since they were read.
+    /// Updates the `atime` of the files that have not been modified since they were read. `files` has each inode with
+    /// the `mtime` that its reader saw. Files that the sender may not change are skipped.
     pub(crate) fn accessed(&mut self, now: TimeNs, files: &[(InodeId, TimeNs)]) -> OpResult<Done> {
         for (ino, modified) in files {
+            // `false` selects the full check: the change is not only one of names or locks.
             if let Some(mut row) = self
                 .inode(*ino)?
                 .filter(|row| row.attr.mtime == *modified && self.check_change_of(&row.attr, false).is_ok())
             {
+                // `false`: the time is not in the next era (see `chosen`).
                 row.attr.set_accessed(now, false);
                 self.put_inode(&row)?;
             }
@@ -62,10 +67,13 @@ impl Namespace<'_> {
         Ok(Done::Nothing)
     }
 
+    /// Sets the file's size. One update removes at most `step_rows` extents, so that it cannot hold up the log. Later
+    /// log entries delete the rest.
     fn truncate(&mut self, row: InodeRow, size: u64) -> OpResult<InodeRow> {
         let before = row.attr.size;
         let (ino, limit) = (row.attr.ino, self.step_rows);
         if size > before {
+            // The file must not grow over extents that an earlier truncation has not deleted yet.
             self.check_cut(&row, size)?;
         }
         let mut edit = FileEdit::new(self, row);
@@ -83,7 +91,8 @@ impl Namespace<'_> {
     }
 }
 
-/// A time, and whether it is of the next era.
+/// The time to store, and whether it is in the *next era*. A `TimeNs` ends in the year 2262, so a later time is stored
+/// 2^64 ns too early, together with this flag.
 fn chosen(time: SetTime, now: TimeNs) -> (TimeNs, bool) {
     match time {
         SetTime::Now => (now, false),

@@ -1,11 +1,15 @@
 //! Keeps count of the [slices](crate::wire::sources) for which a source is still needed.
 //!
+//! A *source* is an outside bucket whose objects were imported as files. A *slice* is a blob that stands for a range of
+//! such an object. It is *unadopted* until it has been copied into the bucket of its *origin*, the region in its id. A
+//! *replicator* is a task that makes such copies.
+//!
 //! A source must not be removed while any file depends on it, and a walk of the tree would miss files that move. So a
 //! group records a slice as unadopted in the very update that gives it the slice, whether by an import or by a move. The
 //! record ends only when a replicator has put the slice into its origin's bucket, or nothing can refer to it any more.
 //!
-//! An object may be deleted at any time, so any copy of its slices may be the last. A group therefore never forgets all
-//! copies of a slice that it refers to, and tells them to the group to which a file moves.
+//! A source's object may be deleted at any time, so any copy of its slices may be the last. A group therefore never
+//! forgets all copies of a slice that it refers to. When a file moves, the group tells the new group where they are.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +34,8 @@ pub(super) fn slices_of(extents: &[(u64, ExtentRow)]) -> BTreeMap<BlobId, &BlobR
 }
 
 impl Namespace<'_> {
-    /// Records a source's state. When adoption begins, ticks request the copies of all its slices.
+    /// Records a source's state, unless the sender's topology is older than the one that the state came from. When
+    /// adoption begins, the following `Tick` entries of the log request the copies of all the source's slices.
     pub(super) fn change_source(&mut self, change: &SourceChange) -> OpResult<Done> {
         let SourceChange { ref source, state, topology } = *change;
         let before = sources::source_use(self.store, source)?;
@@ -48,8 +53,9 @@ impl Namespace<'_> {
         Ok(Done::Nothing)
     }
 
-    /// Refuses the import of a slice from a closed source. Also refuses to share an unadopted slice by a descriptor that
-    /// lacks its source, as older clients and tenants have it: nobody could read the new extent.
+    /// Refuses the import of a slice from a closed source. Also refuses to share an unadopted slice by a descriptor
+    /// that lacks its source, which is the form that older clients and tenants get: nobody could read the new extent.
+    /// `is_fresh` says that the blob is new with this update, and not shared from an existing extent.
     pub(super) fn check_slice(&self, blob: &BlobRef, is_fresh: bool) -> OpResult<()> {
         match blob.slice() {
             Some(slice) if is_fresh => match sources::source_use(self.store, &slice.object.source)?.state {
@@ -63,11 +69,12 @@ impl Namespace<'_> {
         }
     }
 
-    /// Adds what the old group of arriving extents knows about their slices to what this group knows. Call it before
-    /// their references are counted.
+    /// For extents that move here from another group: takes over that group's knowledge of which regions have their
+    /// slices. Call it before the extents' references are counted.
     pub(super) fn receive_slices(&mut self, extents: &[(u64, ExtentRow)]) -> Result<(), Error> {
         for (id, slice) in slices_of(extents) {
             let regions = self.command.protection.slices.get(&id).cloned().unwrap_or_default();
+            // The origin's bucket has the slice, so it is adopted.
             if regions.contains(&id.origin) {
                 self.forget_slice(id)?;
                 continue;
@@ -97,7 +104,8 @@ impl Namespace<'_> {
         self.put_unadopted(blob.id, &row)
     }
 
-    /// A blob has lost its last reference here. `beyond`: another group may refer to it.
+    /// A blob has lost its last reference here. If `beyond` is set, another group may still refer to it, so an
+    /// unadopted slice keeps counting, as *departed*.
     pub(super) fn release_slice(&mut self, blob: BlobId, beyond: bool) -> Result<(), Error> {
         match self.forget_slice(blob)? {
             Some(row) if beyond => self.put_unadopted(blob, &Unadopted { has_departed: true, ..row }),

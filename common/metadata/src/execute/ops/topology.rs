@@ -1,4 +1,7 @@
 //! The cluster's topology: one document, stored in the global group.
+//!
+//! The *topology* is the cluster's own list of its regions, buckets, nodes and groups. This crate does not interpret
+//! it.
 
 use bytes::Bytes;
 
@@ -10,7 +13,8 @@ use crate::wire::outcome::{Done, Errno};
 use crate::wire::values::Topology;
 
 impl Namespace<'_> {
-    /// Compare-and-swap on the version: of two concurrent changes one is refused, and its client reads again.
+    /// Stores `document` if the present version is `after`, which is 0 if there is no document yet. Of two concurrent
+    /// changes one is thus refused, and its client reads again.
     pub(crate) fn set_topology(&mut self, after: u64, document: &Bytes) -> OpResult<Done> {
         let present: Option<Topology> = self.read(&keys::topology())?;
         let next = after.checked_add(1).filter(|_| present.map_or(0, |present| present.version) == after);

@@ -1,4 +1,8 @@
 //! setxattr(2), removexattr(2).
+//!
+//! Each extended attribute (xattr) is a row of its own. The inode's row keeps their number and total size, for the
+//! limits. POSIX ACLs are xattrs too, and must agree with the inode's mode, so one update changes both. A group does
+//! that only once its *level* (its feature version) has reached `ACL_LEVEL`.
 
 use bytes::Bytes;
 use multicast::levels::ACL_LEVEL;

@@ -1,7 +1,12 @@
 //! The keys of past rows: the old key, then the moment at which the row was replaced.
 //!
-//! They sort like the old keys. For that, the part after the inode's number ends with two zeros, and each zero in it is
-//! followed by 0xff.
+//! A *past row* is a row as it was before an update replaced it; history keeps it so that earlier states can be read. A
+//! *moment* is a logical time that names one consistent state of all groups. A live row's *stamp* is the moment at
+//! which it was written.
+//!
+//! Past keys must sort by the old key first and by the moment second, although old keys differ in length. The part
+//! after the inode's number is therefore terminated by two zeros, and each zero within it is escaped by a following
+//! 0xff.
 
 use multicast::Moment;
 
@@ -15,7 +20,8 @@ use crate::wire::values::{ExtentRow, Source};
 /// The length of a key's kind and inode number.
 const HEAD: usize = 9;
 
-/// True for the rows that make up what programs see of an inode, and for the origin that a copy of its tail needs.
+/// True for the rows that history keeps: those that make up what programs see of an inode, and the `LOGGED` row. That
+/// row names the region whose bucket must get a file's content, while the content is still only in the metadata.
 pub(crate) fn is_versioned(key: &[u8]) -> bool {
     matches!(key.first(), Some(&(keys::INODE..=keys::XATTR | keys::FORWARD | keys::LOGGED)))
 }
@@ -25,7 +31,7 @@ pub(crate) fn since(key: &[u8], value: &[u8]) -> Moment {
     if key.first() == Some(&keys::XATTR) { Moment::ZERO } else { rows::stamp_of(value) }
 }
 
-/// A live row's value with its stamp.
+/// A live row's value with its stamp. An xattr's value is stored as it is, and has no room for one.
 pub(crate) fn stamped(key: &[u8], value: Vec<u8>, moment: Moment) -> Vec<u8> {
     if key.first() == Some(&keys::XATTR) { value } else { rows::stamped(value, moment) }
 }
@@ -33,6 +39,7 @@ pub(crate) fn stamped(key: &[u8], value: Vec<u8>, moment: Moment) -> Vec<u8> {
 /// The common beginning of the past keys of all keys that begin with `prefix`.
 pub(crate) fn prefix(prefix: &[u8]) -> Vec<u8> {
     let (head, rest) = prefix.split_at(HEAD.min(prefix.len()));
+    // Room for escaping every byte, and for the kind (1 byte), the terminator (2) and the moment (8).
     let mut past = Vec::with_capacity(2 * prefix.len() + 11);
     past.push(keys::PAST);
     past.extend_from_slice(head);
@@ -81,6 +88,7 @@ impl Version {
             while let Some(&byte) = bytes.next() {
                 key.push(byte);
                 if byte == 0 {
+                    // Skip the 0xff that escapes the zero.
                     bytes.next()?;
                 }
             }
@@ -90,7 +98,8 @@ impl Version {
         Ok(Version { key, until, row: rows::decode(past, value)? })
     }
 
-    /// The row's value at a moment before `until`, if no earlier version covers that.
+    /// The row's value at `moment`, for which this must be the first version that was replaced later. `None` if the row
+    /// did not exist then.
     pub(crate) fn value_at(&self, moment: Moment) -> Option<Vec<u8>> {
         self.row.value.as_deref().filter(|_| self.row.since <= moment).map(<[u8]>::to_vec)
     }

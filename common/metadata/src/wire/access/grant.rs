@@ -15,7 +15,7 @@ use crate::wire::outcome::Errno;
 use crate::wire::subvolume::Label;
 use crate::wire::types::{Attr, FileKind, InodeId};
 
-/// The user and group that stand for a squashed root.
+/// The user and group that own the files which a tenant's root creates, as with `root_squash` in NFS.
 pub const NOBODY: u32 = 65_534;
 const SET_ID_BITS: u16 = 0o6000;
 
@@ -131,6 +131,7 @@ impl Owners {
                 return Err(Errno::NotPermitted);
             }
         };
+        // On a directory the set-id bits give no privileges.
         self.permit((is_directory || mode & SET_ID_BITS == 0) && self.of_creator(uid, gid) == (uid, gid))
     }
 
@@ -147,6 +148,7 @@ impl Owners {
         self.permit(name.starts_with(b"user.") || name == acl::ACCESS || name == acl::DEFAULT)
     }
 
+    /// Allows a harmless change to every tenant, and any other change only under `Owners::Any`.
     fn permit(self, is_harmless: bool) -> Result<(), Errno> {
         if is_harmless || self == Owners::Any { Ok(()) } else { Err(Errno::NotPermitted) }
     }
