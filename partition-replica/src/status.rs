@@ -6,6 +6,9 @@
 //!
 //! *Copy* has two meanings here. `CopyStatus` describes a state transfer, which sends a group's rows to a replica.
 //! `MissingCopies` counts the blobs that a region's bucket should have and lacks.
+//!
+//! Three services look after blobs. The *collector* deletes those that no file refers to any more, the *sweep* deletes
+//! those that were uploaded but never referenced, and the *scrub* compares a bucket with the metadata.
 
 mod observations;
 mod ordering;
@@ -93,11 +96,12 @@ pub struct NodeStatus {
     /// The reads of each group that clients of the node's region have reported to it, whichever replica has answered.
     #[serde(default)]
     pub group_reads: BTreeMap<u16, u64>,
-    /// The last clone of each node that this one has refused since its start.
+    /// For each other node, the last *clone* (a process on a copy of that node's disk) that this node has refused since
+    /// its start.
     #[serde(default)]
     pub refused_clones: Vec<RefusedClone>,
-    /// The [founding ids](crate::compatibility::founding_id) in its replica of `global`, in hexadecimal. Older versions
-    /// omit them.
+    /// The [founding ids](crate::compatibility::founding_id) in the node's replica of `global`, in hexadecimal. These
+    /// random numbers distinguish clusters that were founded from the same files. Older versions omit them.
     #[serde(default)]
     pub founding_ids: Option<Vec<String>>,
     /// When the disk was formatted, in Unix time. Unknown if an older version did that.
@@ -190,7 +194,7 @@ pub struct SweptBucket {
 /// A node's part in access control.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessStatus {
-    /// That of the access document which the node enforces.
+    /// The version of the access document (the cluster's record of tenants and master key ids) that the node enforces.
     pub version: u64,
     /// The ids of the master keys that blobs may need. The last one encrypts new blobs.
     pub keys_in_use: Vec<String>,
@@ -375,7 +379,7 @@ pub struct GroupStatus {
     /// On the primary: for each other member, the age in ms of the first entry that it lacks.
     #[serde(default)]
     pub lag_ms: BTreeMap<u32, u64>,
-    /// Elsewhere: the ms since this replica has heard from a primary, or since its start.
+    /// On other replicas: the ms since this replica has heard from a primary, or since its start.
     #[serde(default)]
     pub silence_ms: u64,
     /// The group's time at the applied index, in ns since 1970.
@@ -570,9 +574,9 @@ pub struct MissingCopies {
     pub bytes: u64,
     /// The blobs that wait for another attempt.
     pub failed: u64,
-    /// When the first of each queue was requested: the earliest of these times, in ns since 1970.
+    /// The earliest time at which a copy at the head of a queue of pending copies was requested, in ns since 1970.
     pub since_ns: Option<i64>,
-    /// The first failed one, and the reason.
+    /// The first blob whose copy has failed, and the reason.
     pub failure: Option<(BlobId, String)>,
     /// Copies that were ever made.
     pub copied: u64,

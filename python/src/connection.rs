@@ -1,4 +1,11 @@
-//! The calls by path, and the feed.
+//! The Python classes `Connection`, whose calls address files by path, and `Feed`, which yields a tree's changes in
+//! order.
+//!
+//! Both wrap their Rust value in `Hosted`, whose `call` runs a closure on the connection's own thread and waits for it.
+//! The path that `call` takes is also named in exceptions; calls that have no path pass `/`.
+//!
+//! A *cursor* is a position in a feed, from which it can be resumed. A *clock token* encodes what a client has seen:
+//! another client that awaits the token then sees at least as much.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -34,6 +41,7 @@ impl Info {
         let (&Attr { mode, uid, gid, nlink, .. }, ino) = (attr, client.stored_number(attr.ino).0);
         let size = if attr.kind == FileKind::Directory { 0 } else { attr.size };
         let (mtime, created) = (attr.modified_ns() as f64 / 1e9, attr.btime.0 as f64 / 1e9);
+        // The version identifies the file and its content, so that a writer can replace it only if it is unchanged.
         let version = format!("{ino}-{}", attr.data_version);
         Info { kind: type_of(attr.kind), size, mode, uid, gid, nlink, ino, mtime, created, version }
     }
@@ -48,7 +56,7 @@ fn type_of(kind: FileKind) -> &'static str {
     }
 }
 
-/// Python decodes it as it does the names of local files.
+/// Converts a name to the type that Python decodes as it does the names of local files, even if it is not UTF-8.
 fn text(name: &[u8]) -> OsString {
     OsString::from_vec(name.into())
 }
@@ -97,6 +105,7 @@ impl Connection {
 
     fn page(&self, py: Python<'_>, path: &str, after: OsString) -> PyResult<Vec<(OsString, Info)>> {
         self.0.call(py, path, async move |client, path| {
+            // A page has the next names after `after`, in byte order. It is empty at the end of the directory.
             let page = client.list(&path, &after.into_vec()).await?;
             Ok(page.iter().map(|(name, attr)| (text(name), Info::new(&client, attr))).collect())
         })
@@ -136,7 +145,7 @@ impl Connection {
 
     fn watch(&self, py: Python<'_>, path: &str, cursor: Option<&str>) -> PyResult<(Feed, String)> {
         let cursor = cursor.map(str::parse).transpose().map_err(invalid)?;
-        // As for `globalfs watch`, the certificate is all that this needs.
+        // The feed is read as root: as with `globalfs watch`, the certificate is the only permission that it needs.
         let watch =
             |client: Client, path: String| async move { client.as_user(User::new(0, 0)).watch(&path, cursor).await };
         let feed = self.0.call(py, path, watch)?;

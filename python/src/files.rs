@@ -1,4 +1,7 @@
-//! Open files.
+//! The Python classes for open files: `Reader` reads an existing file, and `NewFile` writes a new one.
+//!
+//! A new file has no name until it is *published*, which makes it appear whole. `Hosted::call` runs a closure on the
+//! connection's own thread and waits for it; `path` is kept only to name the file in exceptions.
 
 use std::sync::Arc;
 
@@ -51,6 +54,8 @@ impl NewFile {
     }
 
     fn publish(&self, py: Python<'_>, exclusive: bool, version: Option<(u64, u64)>) -> PyResult<()> {
+        // With a `version`, the name must still have that inode with that content. Otherwise `exclusive` requires the
+        // name to be free, and without it any file is replaced.
         let condition = match version {
             Some((ino, data_version)) => Condition::Unchanged { ino, data_version },
             None if exclusive => Condition::Absent,

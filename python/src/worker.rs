@@ -1,4 +1,7 @@
-//! The thread that runs a connection, while Python's threads only wait.
+//! Runs each connection on a thread of its own, its *worker*.
+//!
+//! The client is asynchronous, while Python's calls block. A call therefore spawns a task on the worker's tokio
+//! runtime, and waits for the result without holding the GIL, so that other Python threads go on.
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
@@ -14,9 +17,10 @@ use tokio::sync::oneshot;
 const SIGNAL_INTERVAL: Duration = Duration::from_millis(100);
 const STACK_BYTES: usize = 8 << 20;
 
-/// Dropping it closes the client, and ends the thread.
+/// A handle to the worker's thread. Dropping the handle closes the client, and ends the thread.
 struct Worker {
     runtime: Handle,
+    /// Nothing is ever sent: the thread waits until this sender is dropped.
     _alive: oneshot::Sender<()>,
 }
 
@@ -25,7 +29,9 @@ struct Worker {
 /// After a fork the worker's thread is gone, and its sockets are still the parent's. The child therefore neither uses
 /// the value nor drops it.
 pub struct Hosted<T> {
+    /// `None` only while a forked child drops the value.
     inner: Option<(T, Arc<Worker>)>,
+    /// The process that started the worker.
     pid: u32,
 }
 
@@ -48,7 +54,7 @@ impl Hosted<Client> {
             let _ = sender.send(client.clone());
             if let Ok(client) = client {
                 let _ = dropped.await;
-                // Nothing is buffered for a file that has a name.
+                // The result can be ignored, because no data are buffered for a file that has a name.
                 let _ = client.close().await;
             }
         };
@@ -72,7 +78,7 @@ impl<T: Clone> Hosted<T> {
         Ok(&self.parts()?.0)
     }
 
-    /// Another value of the same worker.
+    /// Wraps another value for the same worker, which then lives at least as long as that value.
     pub fn host<U>(&self, value: U) -> PyResult<Hosted<U>> {
         Ok(Hosted { inner: Some((value, self.parts()?.1.clone())), pid: self.pid })
     }
@@ -107,7 +113,7 @@ fn wait<R: Send>(py: Python<'_>, mut result: Receiver<R>) -> PyResult<R> {
     }
 }
 
-/// `OSError` chooses its subclass by the number.
+/// Converts an error to a Python exception. `OSError` chooses its subclass, such as `FileNotFoundError`, by the errno.
 fn exception(py: Python<'_>, error: &Error, path: &str) -> PyErr {
     let Errno(number) = error.into();
     let message = match error {

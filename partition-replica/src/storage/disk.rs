@@ -1,4 +1,5 @@
-//! Files as the log needs them, behind a trait so that tests can crash them between any two writes.
+//! The file operations of the write-ahead log, behind a trait so that tests can simulate a crash between any two
+//! writes.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -70,6 +71,7 @@ pub struct RealDisk {
 }
 
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
+/// The suffix of a file that is still being created. It is renamed once it is complete and durable.
 const UNFINISHED: &str = ".new";
 /// The largest buffer kept between writes.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
@@ -105,7 +107,8 @@ impl RealDisk {
         self.folder.join(format!("{name}{UNFINISHED}"))
     }
 
-    /// Zeros are written, not merely allocated: a later flush then has no extent to convert.
+    /// Creates the unfinished file, filled with zeros. The zeros are written, not merely allocated, so that a later
+    /// flush need not also update the file system's record of unwritten extents.
     fn blank(&self, name: &str, len: u64) -> io::Result<File> {
         let path = self.unfinished(name);
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)?;
@@ -237,6 +240,7 @@ impl DirectIo {
         }
         let DirectIo::Open(direct) = self else { return Ok(false) };
         match direct.write(offset, bytes, padded) {
+            // `EINVAL` means that direct I/O does not work with this alignment here, so the caller uses the page cache.
             Err(error) if error.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => {
                 *self = DirectIo::Closed;
                 Ok(false)
@@ -256,6 +260,7 @@ struct DirectFile {
 struct AlignedBuffer(Vec<u8>);
 
 impl AlignedBuffer {
+    /// Returns `len` bytes that start at an aligned address. One spare block leaves room to move the start.
     fn take(&mut self, len: usize) -> io::Result<&mut [u8]> {
         if self.0.len() < len + BLOCK {
             self.0.resize(len + BLOCK, 0);

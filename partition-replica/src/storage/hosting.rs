@@ -1,8 +1,10 @@
-//! Records where the set of hosted replicas differs from the founding configuration. A change is durable before a
-//! replica starts, and before any data of a removed one is deleted.
+//! Records where the set of hosted replicas differs from the configuration with which the cluster was first started, so
+//! that a restart runs the same replicas. A change is durable before a replica starts, and before any data of a removed
+//! one is deleted.
 //!
-//! A replica started at run time gets a new incarnation. The group therefore treats it as a stranger, even if the node
-//! had an earlier replica, whose promises the new one does not know.
+//! An *incarnation* is a number that distinguishes a replica from earlier ones on the same node; a disk has one too. A
+//! replica started at run time gets a new incarnation. The group therefore treats it as a stranger, even if the node
+//! had an earlier replica, whose Paxos promises the new one does not know.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -13,7 +13,7 @@ use super::disk::{BLOCK, Disk, DiskFile};
 /// The content of a destroyed block.
 const NOISE: u8 = 0xa5;
 
-/// A recorded disk operation.
+/// A recorded disk operation. `Lose` is a failed flush: the file's unsynced writes will never become durable.
 #[derive(Clone, Debug)]
 enum Op {
     Create { name: String, bytes: Vec<u8> },
@@ -53,6 +53,7 @@ struct DiskState {
 }
 
 impl DiskState {
+    /// True if this fault was injected. It is then removed, so that it happens only once.
     fn takes(&mut self, fault: &Fault) -> bool {
         let at = self.faults.iter().position(|other| other == fault);
         at.is_some_and(|at| self.faults.remove(at) == *fault)
@@ -220,6 +221,7 @@ impl DiskFile for SimFile {
 
     fn has_on_disk(&self, offset: u64, bytes: &[u8]) -> bool {
         let count = self.disk.op_count();
+        // The device has what survives a crash in which no unsynced write has begun.
         let durable = self.disk.crash(count, &mut || false);
         let mut found = vec![0; bytes.len()];
         let read = durable.open(&self.name).and_then(|file| file.read_at(offset, &mut found));

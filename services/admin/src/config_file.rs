@@ -1,4 +1,7 @@
 //! Edits `cluster.toml`, keeping its comments.
+//!
+//! To edit the file, a caller takes the `lock`, builds and checks the new text with `edited`, and writes it with
+//! `replace`. A `Cluster` that is named `file` is the parsed file; its field `file` is the path.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -31,7 +34,8 @@ pub(crate) fn check(cluster: &Cluster, text: &str) -> Result<Cluster> {
 
 /// Replaces the file atomically and durably. Preserves its permissions and any symbolic link to it.
 pub(crate) fn replace(file: &Path, text: &str) -> Result {
-    // Root's edit must stay readable for the server's own user.
+    // A directory with an enrolment file was made by `globalfs setup` or `join`. There, a file that root edits must
+    // stay readable for the server's own user.
     if let Some(home) = file.parent().filter(|folder| folder.join(home::ENROLMENT).exists()) {
         return home::Home(home.into()).write(file, text);
     }
@@ -46,6 +50,7 @@ pub(crate) fn replace(file: &Path, text: &str) -> Result {
 
 /// The file's text after `change`, if that is a valid configuration. Writes nothing.
 pub(crate) fn edited(file: &Cluster, change: impl FnOnce(&mut DocumentMut)) -> Result<String> {
+    // U+FEFF is the byte order mark that some editors put first.
     let document = read(&file.file)?.trim_start_matches('\u{feff}').parse::<DocumentMut>();
     let mut document = document.or_kind_with(ErrorKind::Config, || file.file.display().to_string())?;
     change(&mut document);
@@ -53,7 +58,7 @@ pub(crate) fn edited(file: &Cluster, change: impl FnOnce(&mut DocumentMut)) -> R
     check(file, &text).map(|_| text)
 }
 
-/// The region, node or group of that name, however its table is written.
+/// The table of the region, node or group (`kind`) of that name, whether it is written as `[[kind]]` or inline.
 pub(crate) fn entry<'d>(document: &'d mut DocumentMut, kind: &str, name: &str) -> Option<&'d mut dyn TableLike> {
     let tables: Vec<&mut dyn TableLike> = match document.get_mut(kind)? {
         Item::ArrayOfTables(tables) => tables.iter_mut().map(|table| table as _).collect(),

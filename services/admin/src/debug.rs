@@ -1,4 +1,7 @@
-//! Writes one archive for a bug report. It takes named things only, so that no key can get in.
+//! Writes one archive for a bug report: the configuration, the output of status commands, and logs.
+//!
+//! The archive is meant for others, so it must contain no key. It therefore takes only listed files, logs and command
+//! outputs, and each text passes through `without_secrets`.
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
@@ -76,15 +79,16 @@ pub fn write(cluster: &Cluster, plan: Plan, progress: &Progress) -> Result<Archi
     Ok(Archive { path, parts: parts.into_iter().map(|(name, _)| name).collect() })
 }
 
+/// Collects the archive's files, each as its name and its text.
 fn gather(cluster: &Cluster, plan: Plan, progress: &Progress) -> Vec<(String, String)> {
-    // People keep old secrets in comments.
+    // The file is parsed and printed again to drop its comments, in which people keep old secrets.
     let settings = fs::read_to_string(&cluster.file)
         .ok()
         .and_then(|text| text.trim_start_matches('\u{feff}').parse::<toml::Table>().ok());
     let mut parts = vec![("cluster.toml".to_owned(), settings.unwrap_or_default().to_string())];
     let counter = progress.count("commands");
     counter.set_total(COMMANDS.len() as u64);
-    // Each waits for nodes that are down, so they run at once.
+    // Each command waits for nodes that are down, so the commands run concurrently.
     std::thread::scope(|scope| {
         let run = |words: &str| {
             let text =
@@ -109,6 +113,7 @@ fn gather(cluster: &Cluster, plan: Plan, progress: &Progress) -> Vec<(String, St
     ));
     let journal = ["--unit", "globalfs-*", "--lines", "20000", "--no-pager", "--output", "short-iso-precise"];
     parts.push(("journal.txt".into(), output_of(Command::new("journalctl").args(journal))));
+    // `globalfs up` keeps its logs in the directory `log` beside the configuration.
     let of_up =
         fs::read_dir(cluster.file.with_file_name("log")).into_iter().flatten().flatten().map(|entry| entry.path());
     let logs =

@@ -1,4 +1,5 @@
-//! Repeats the surveys of groups into which files have moved.
+//! Repeats the surveys of groups into which files have moved. A *survey* reads what all files of one group refer to,
+//! such as their blobs.
 //!
 //! The groups are surveyed one after the other. A file that moves from a later group to an earlier one is then in no
 //! survey, and a command could give up the last copy of its contents. Each group keeps checksums of the files that have
@@ -17,7 +18,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::operator::Operator;
 
-/// Where files move all the time, no pass is without moves. One is then missed only if it moves during each of them.
+/// Where files move all the time, no pass is without moves, so the passes are limited. A file is then missed only if it
+/// moves during each of them.
 const PASSES_MAX: usize = 5;
 /// The time for a file that has left one group to arrive in the other.
 const ARRIVAL_TIME: Duration = Duration::from_secs(1);
@@ -31,7 +33,7 @@ pub(crate) struct Passes<'a> {
     operator: &'a Operator<'a>,
     /// The groups that are left of this pass, the next one last.
     waiting: Vec<&'a Group>,
-    /// As before this pass; `None` if moves are ignored.
+    /// The checksums that were read before this pass; `None` if moves are ignored.
     checksums: Option<Checksums>,
     passes: usize,
     has_given_up: bool,
@@ -48,7 +50,7 @@ impl<'a> Passes<'a> {
         Passes { operator, waiting, checksums: None, passes: 1, has_given_up: false }
     }
 
-    /// Call it when the survey of the previous group has ended.
+    /// The next group to survey, or `None` at the end. Call this only when the survey of the previous group has ended.
     pub async fn next(&mut self) -> Option<&'a Group> {
         let groups = &self.operator.cluster.groups;
         while self.waiting.is_empty() {
@@ -78,6 +80,7 @@ impl<'a> Passes<'a> {
     }
 }
 
+/// True if a file has arrived in the group between the two readings, or if the group did not answer one of them.
 fn may_have_arrival(group: GroupId, before: &Checksums, now: &Checksums) -> bool {
     before.get(&group).zip(now.get(&group)).is_none_or(|(before, now)| before.arrived != now.arrived)
 }
@@ -85,6 +88,7 @@ fn may_have_arrival(group: GroupId, before: &Checksums, now: &Checksums) -> bool
 async fn read_checksums(operator: &Operator<'_>) -> Checksums {
     let read = async |group: GroupId| {
         operator.client.catch_up_with(group).await.ok()?;
+        // The question names no blobs, because only the checksums that come with its answer are needed.
         match operator.client.query(group, ReadOp::BlobsInUse { blobs: Vec::new() }).await {
             Ok(Ok(ReadAnswer::BlobsInUse { moves, .. })) => Some((group, moves)),
             _ => None,

@@ -1,4 +1,5 @@
-//! Tests with corrupted state files.
+//! Tests that damage to the RocksDB files of a replica's state is reported as an error, and never returns a wrong
+//! value.
 
 #![allow(clippy::unwrap_used)]
 
@@ -9,6 +10,8 @@ use crate::storage::rocks::is_unreadable;
 
 const GROUP: GroupId = GroupId(1);
 
+/// Writes 2,000 rows and flushes them to a table file. The database is opened for at most 1 group, with 16 MiB of
+/// memory.
 fn fill(folder: &Path) {
     let db = StateDb::open(folder, &[GROUP], 1, 16 << 20).unwrap();
     let state = db.group(GROUP).unwrap();
@@ -59,7 +62,7 @@ fn flipped_bit_in_a_table_is_an_error_with_advice() {
     assert_eq!(rows(folder.path()).unwrap(), 2000);
 }
 
-/// Reads the rows as a state copy does.
+/// Reads the rows as a state transfer to another replica does: from a read view, not through the replica's own reads.
 #[test]
 fn damage_that_a_reader_meets_is_known_to_the_replica() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,11 +1,15 @@
-//! Column families: their names, and each group's live one.
+//! Names the RocksDB column families that hold the groups' rows, and finds each group's *live* one, which is in use.
+//!
+//! A group starts in the family `group-N`. A state transfer from another replica fills a separate family, and then
+//! makes it live by changing one setting of the database, so the switch is atomic even across a crash.
 
 use multicast::ids::GroupId;
 
 use crate::error::Result;
 use crate::storage::row_store::RowStore;
 
-/// The key of the setting with the name of a group's live family. Absent until a copy is installed.
+/// The key of the setting with the name of a group's live family. The setting is absent until a transferred state is
+/// installed.
 pub(super) fn pointer(group: GroupId) -> String {
     format!("state of group {}", group.0)
 }

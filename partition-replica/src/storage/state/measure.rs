@@ -17,6 +17,7 @@ use super::*;
 
 fn resident_bytes() -> usize {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
+    // The second field is the resident size in pages, which are taken to have 4 KiB.
     statm.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096
 }
 
@@ -74,7 +75,8 @@ fn measure_memory_of_many_inodes() {
             );
         }
     }
-    // Besides the setting: the allocator's slack, compactions' buffers, tables' handles.
+    // The margin above the configured memory is for the allocator's slack, the buffers of RocksDB's compactions, and
+    // its open tables.
     assert!(most < memory * 3 / 2 + (48 << 20), "{} MiB for a setting of {}", most >> 20, memory >> 20);
 }
 

@@ -1,4 +1,11 @@
-//! Master keys, and the generations of subvolumes' keys. Nothing here removes a key or rewrites a blob.
+//! Adds and activates master keys, and gives subvolumes new keys. Nothing here removes a key or rewrites a blob.
+//!
+//! The *master keys* are in a key file on each node. An encrypted subvolume's key is derived from a master key and the
+//! subvolume's *generation*, a number that `rekey` replaces. The *access document* in the global group lists the
+//! generations and the ids of the master keys in use.
+//!
+//! Losing a master key loses the files that depend on it. So a key is activated only if all nodes have it, and the
+//! operator has declared with `--key-saved` (`is_key_saved`) that it is in a safe place.
 
 use std::fs;
 
@@ -15,6 +22,7 @@ use crate::init;
 
 /// What every command says before contents depend on a key.
 pub fn warning(cluster: &Cluster) -> String {
+    // A machine of `globalfs setup` or `join` has an enrolment. Such a cluster's keys are saved in its recovery file.
     if cluster.enrolment.is_some() {
         return "encrypted files are lost for good without the current recovery file. Keep it away from the servers and buckets".into();
     }
@@ -48,10 +56,12 @@ pub async fn ensure_active(client: &Client, cluster: &Cluster, is_key_saved: boo
     if is_new {
         init::create_key_file(&cluster.tls)?;
     }
+    // The operator cannot have saved a key file that was created just now.
     activate(client, cluster, is_key_saved && !is_new).await.map(drop)
 }
 
-/// Has new blobs use the file's newest key, if all nodes have it. Also returns the nodes that have not confirmed that.
+/// Makes new blobs use the key file's newest key, if all nodes have it. Returns that key's id, and the nodes that have
+/// not confirmed the change.
 pub async fn activate(client: &Client, cluster: &Cluster, is_key_saved: bool) -> Result<(KeyId, Vec<String>)> {
     let (file, mut needed) = (cluster.key_file(), in_use(client, cluster).await?);
     let keys = config::load_keys(&file)?;
@@ -84,6 +94,7 @@ pub async fn activate(client: &Client, cluster: &Cluster, is_key_saved: bool) ->
         return Err(Failure::new(ErrorKind::Config, problem));
     }
     let late = change(client, cluster, &format!("activate master key {newest}"), &mut |access| {
+        // The last key of the list encrypts new blobs.
         access.masters.retain(|id| *id != newest.0);
         access.masters.push(newest.0);
         Ok(())

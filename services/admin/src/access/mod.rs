@@ -1,4 +1,7 @@
 //! Changes the access document, and waits until nodes and cache nodes enforce the change.
+//!
+//! The *access document* is stored in the global group. It lists the tenants (teams whose machines may use only certain
+//! subvolumes), their rights, and the ids of the master keys in use. A subvolume is named by its number, its *label*.
 
 pub mod keys;
 
@@ -26,11 +29,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The present document.
 pub(crate) async fn read(client: &Client) -> Result<Access> {
-    // This also brings the client up to date.
+    // Only the side effects of this read matter: it shows whether the cluster's level is high enough, and it brings the
+    // client up to date.
     if client.history(GroupId::GLOBAL).await.map_err(client_failure)?.is_none() {
         let problem = format!("tenants and encryption need level {ACCESS_LEVEL}: run `globalfs upgrade finish` first");
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
+    // The argument is the version that the caller has already. No stored document has version 0.
     Ok(client.access(0).await.map_err(client_failure)?.unwrap_or_default())
 }
 
@@ -48,6 +53,7 @@ pub(crate) async fn change(
 ) -> Result<Vec<String>> {
     loop {
         let mut next = read(client).await?;
+        // The first change creates the document, with the secret from which tenants' sessions are derived.
         if next.version == 0 {
             next.secret = Secret(rand::random());
         }
@@ -55,6 +61,7 @@ pub(crate) async fn change(
         let op = FsOp::Access(Box::new(AccessChange::Replace { next, summary: summary.into() }));
         let (kind, problem) = match client.update(op).await.map_err(client_failure)? {
             Ok(_) => break,
+            // Another command has changed the document since it was read.
             Err(OpError::Errno(Errno::Exists)) => continue,
             Err(OpError::Errno(Errno::TooBig)) => (
                 ErrorKind::Conflict,
@@ -70,7 +77,7 @@ pub(crate) async fn change(
     Ok([nodes, caches?].concat())
 }
 
-/// `name`, unless `check` soon holds.
+/// Polls `check`. Returns `name` if the check has not succeeded within `NOTICE_TIMEOUT`.
 async fn unless_soon(name: &str, check: impl AsyncFn() -> bool) -> Option<String> {
     let wait = async {
         while !check().await {
@@ -80,7 +87,8 @@ async fn unless_soon(name: &str, check: impl AsyncFn() -> bool) -> Option<String
     timeout(NOTICE_TIMEOUT, wait).await.is_err().then(|| name.to_owned())
 }
 
-/// The nodes of regions in use that do not soon report such a status.
+/// The names of the nodes, in regions that are in use, whose status does not satisfy `is_ready` within
+/// `NOTICE_TIMEOUT`.
 pub(crate) async fn late_nodes(
     client: &Client,
     cluster: &Cluster,
@@ -97,6 +105,7 @@ pub(crate) async fn late_nodes(
     join_all(nodes.map(ask)).await.into_iter().flatten().collect()
 }
 
+/// The names of the cache nodes that do not report at least this version of the document within `NOTICE_TIMEOUT`.
 async fn late_caches(cluster: &Cluster, version: u64) -> Result<Vec<String>> {
     let options = ClientOptions { emulated: false, ..ClientOptions::tool(cluster, None, NOTICE_TIMEOUT)? };
     let (endpoint, _) = connect::endpoint(cluster, &options)?;

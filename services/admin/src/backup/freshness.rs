@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{POLL_INTERVAL, STATUS_TIMEOUT};
 
-/// The longest wait for a fresh backup. An older one is not waited for.
+/// The longest wait for a fresh backup. If the backup is already further behind than this, the check does not wait.
 const PATIENCE: Duration = Duration::from_secs(2 * LOSS_MAX_S);
 
 /// What the global group says about the backup.
@@ -26,7 +26,7 @@ enum Answer {
     /// The buckets may still have a backup, for example after an interrupted `backup off`.
     Off,
     On(BackupAge),
-    /// It has no primary to say so, while another group takes updates.
+    /// The global group has no primary that could answer, while another group still takes updates.
     Unknown,
 }
 
@@ -61,7 +61,8 @@ async fn poll(client: &Client, running: &Cluster, progress: &Progress) -> Option
     while may_catch_up(last) && began.elapsed() < PATIENCE {
         sleep(POLL_INTERVAL).await;
 
-        // The answer is from after this instant, and its age is rounded down.
+        // The answer is from after this instant, and its age is rounded down. So an age below `asked_after_s` proves
+        // that the backup has reached the time at which the check began.
         let asked_after_s = began.elapsed().as_secs();
         match ask(client, running).await {
             Some(Answer::On(age)) if age.is_restorable && age.seconds < asked_after_s.min(LOSS_MAX_S) => return None,

@@ -1,4 +1,8 @@
-//! The check's report.
+//! The report of `globalfs fsck`.
+//!
+//! A *scan* reads the metadata of all groups and the buckets once. In a running cluster, an update in progress can look
+//! like an inconsistency, so the report separates confirmed problems from uncertain ones. An *orphan* here is a blob
+//! that no group refers to, not a removed file that is still open.
 
 use std::collections::BTreeSet;
 

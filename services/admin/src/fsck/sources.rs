@@ -1,4 +1,8 @@
 //! Reports the imported files whose objects have changed or are gone.
+//!
+//! A *source* is a foreign bucket whose objects were imported as files without being copied. The blobs of such a file
+//! are *slices*: byte ranges of the source's object. To *adopt* a slice is to copy it into the bucket of its *origin*
+//! region, after which it needs the source no more. Until then, the slice is lost if its object changes or is deleted.
 
 use std::collections::BTreeSet;
 
@@ -13,6 +17,7 @@ use crate::usage;
 
 /// Adds a problem for each such file, and notes the sources that cannot be listed.
 pub(super) async fn check(operator: &Operator<'_>, client_options: &ClientOptions, report: &mut Report) -> Result {
+    // `None` checks the slices of all origins.
     let checked = source::check(operator, client_options, None).await?;
     let blobs = BTreeSet::from_iter(checked.named.iter().map(|lost| lost.blob));
     let files = usage::files_of(operator, client_options, &blobs).await;
@@ -24,7 +29,7 @@ pub(super) async fn check(operator: &Operator<'_>, client_options: &ClientOption
         );
         let path = files.get(blob).and_then(|paths| paths.first().cloned());
         let problem = Problem { path, ..Problem::new(what) };
-        // A large object has many slices.
+        // A large object has many slices, but is reported only once.
         if !report.problems.contains(&problem) {
             report.problems.push(problem);
         }

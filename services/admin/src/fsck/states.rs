@@ -1,4 +1,7 @@
 //! Checks states that belong to no node, such as those that a restore has built.
+//!
+//! A *state* is all rows of one group. The checks are the same as in `globalfs fsck`: within each group, between
+//! groups, and against the blobs that are stored.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +23,8 @@ const SOURCE: &str = "the backup";
 
 type See<'a> = &'a mut dyn FnMut(ScanFact) -> std::result::Result<(), Error>;
 
-/// The inconsistencies of the states of all groups, and the blobs that they refer to but `stored` does not report.
+/// Describes the inconsistencies of the states of all groups, including references to blobs that are not stored.
+/// `stored` must pass each stored blob to the callback that it gets.
 pub(crate) fn check_states(
     cluster: &Cluster,
     states: &BTreeMap<GroupId, impl Store>,
@@ -29,15 +33,18 @@ pub(crate) fn check_states(
 ) -> Result<Vec<String>> {
     let (mut scan, mut problems) = (Scan::new(cluster), Vec::new());
     stored(&mut |blob| scan.add_blob(blob)).map_err(failed)?;
+    // The blobs of every region are now known, so any other blob counts as missing.
     cluster.regions.iter().chain(&cluster.removed_regions).for_each(|region| scan.finish_origin(region.number));
     for (&group, state) in states {
         let mut see = |seen| {
             if let ScanFact::Rows(rows) = seen {
                 counter.advance(rows);
             }
+            // `true`: this is the group's only state, so it supplies the facts for the checks between groups.
             scan.see(group, SOURCE, true, seen)
         };
         check_group(group, state, &mut see).map_err(failed)?;
+        // These states belong to no running replica, so their log position is a placeholder.
         let (index, dependencies) = (LogIndex::ZERO, VectorClock::new());
         scan.finish_group(group, SOURCE, StatePosition { index, settled: index, dependencies, digest: 0, rows: 0 });
     }

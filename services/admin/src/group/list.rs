@@ -1,4 +1,8 @@
 //! Lists the members of groups with their states.
+//!
+//! A member is a replica on a node with a certain *incarnation*, a number that distinguishes it from earlier replicas
+//! on that node. A replica with another incarnation, as after a change of disk, is not that member. A *quarantined*
+//! replica is out of service because its state differs from its group's.
 
 use std::collections::BTreeMap;
 
@@ -72,6 +76,7 @@ fn rows(cluster: &Cluster, group: &Group, nodes: &BTreeMap<ReplicaId, NodeStatus
         .iter()
         .map(|member| {
             let own = replicas.get(&ReplicaId(member.node)).filter(|own| own.incarnation == member.incarnation);
+            // The second value says whether the member's node has answered.
             let state = match (own, nodes.contains_key(&ReplicaId(member.node))) {
                 (Some(own), _) => own.role.to_string(),
                 (None, true) if is_late(member.node) => "late".into(),
@@ -89,6 +94,7 @@ fn rows(cluster: &Cluster, group: &Group, nodes: &BTreeMap<ReplicaId, NodeStatus
             }
         })
         .collect();
+    // Add the leftover replicas, whose nodes are not members.
     for (&node, own) in &replicas {
         if !is_late(node.0) && best.members.iter().all(|member| member.node != node.0) {
             let known = cluster.nodes.iter().find(|known| known.id == node);

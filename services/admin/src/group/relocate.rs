@@ -78,7 +78,8 @@ pub async fn run(
         return Ok(report);
     }
     operator.progress.confirm(losses).await?;
-    // The planner keeps any other group where its voters are.
+    // In a cluster of `globalfs setup`, the planner chooses the members of groups, and could undo this move. Pinning
+    // `global` prevents that. The planner keeps any other group where its voters are.
     if group.id == GroupId::GLOBAL {
         operator.pin(group).await;
     }
@@ -87,7 +88,8 @@ pub async fn run(
 
 async fn move_voters(operator: &Operator<'_>, file: &Cluster, group: &Group, new: &[&Node]) -> Result {
     if !group.survives.is_empty() {
-        // This is one of the ways to end the survival of the group's trees.
+        // The move ends `--survive` for the group's trees. Remove it from their intents (the stored form of the
+        // protection that was asked for a tree), and then from the topology.
         let registry = operator.client.registry().await.map_err(client_failure)?;
         for intent in registry
             .all_intents()
@@ -108,13 +110,15 @@ async fn move_voters(operator: &Operator<'_>, file: &Cluster, group: &Group, new
     operator.primary(group).await.map(drop)
 }
 
-/// An odd number that is the same at each step of a move, during which a group has the voters of both regions.
+/// The number of voters that the group should have afterwards. It is odd, and the same at each step of a move, during
+/// which a group has the voters of both regions.
 fn voters_wanted(voters: &[&Node]) -> usize {
     let in_region = |node: &&Node| voters.iter().filter(|voter| voter.region == node.region).count();
     let most = voters.iter().map(in_region).max().unwrap_or(1);
     (most | 1).max(if voters.len() > 2 { 3 } else { 1 }).min(VOTERS_MAX)
 }
 
+/// One sentence for each way in which a move to `count` voters in `region` weakens the group or its placement.
 fn losses(cluster: &Cluster, group: &Group, old: &[&Node], (region, count): (&str, usize)) -> Vec<String> {
     let (name, mut losses) = (&group.name, Vec::new());
     if vital_region(old).is_none() {

@@ -27,7 +27,7 @@ use serde::Serialize;
 
 use super::{briefly, change, ensure_on, of_group, refused, send};
 
-/// Most months of a schedule. Their weeks are within the limit of a period.
+/// The largest count of `monthly`. Months are kept as weeks, and this many stay within the limit of 1,000 per period.
 const MONTHS_MAX: u16 = 216;
 
 /// The snapshot to take.
@@ -98,7 +98,8 @@ pub async fn create(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progres
     Ok(silent)
 }
 
-/// A moment that has all that the groups have acknowledged, and the groups that did not answer.
+/// Returns a moment that includes every update that the groups have acknowledged, and the names of the groups that did
+/// not answer.
 pub(super) async fn present(client: &Client, cluster: &Cluster, progress: &Progress) -> Result<(Moment, Vec<String>)> {
     let HistoryStatus { retention, .. } = ensure_on(client, cluster, progress).await?;
     let catch_up = async |group: &Group| {
@@ -111,6 +112,7 @@ pub(super) async fn present(client: &Client, cluster: &Cluster, progress: &Progr
     Ok((client.clock().moment().max(retention.horizon.next()), silent))
 }
 
+/// The moment of a Unix second. Fails if history does not keep that time.
 pub(super) async fn resolve(client: &Client, second: u32) -> Result<Moment> {
     resolve_unless_older(client, second).await?.ok_or_else(|| {
         let time = format_time(i64::from(second) * 1_000_000_000);
@@ -177,6 +179,7 @@ impl ScheduleChange {
     /// Ends all periods.
     pub const OFF: ScheduleChange = ScheduleChange { named: [Some(0); Period::ALL.len()], weeks_min: 0 };
 
+    /// The number of snapshots that `period` keeps after this change, if it kept `was` before.
     fn count(self, period: Period, was: u16) -> u16 {
         self.named[period as usize].unwrap_or(was).max(if period == Period::Weekly { self.weeks_min } else { 0 })
     }
@@ -189,6 +192,7 @@ pub fn parse_schedule(text: &str) -> std::result::Result<ScheduleChange, String>
         if let Some(("monthly", count)) = part.split_once('=').map(|(name, count)| (name.trim(), count.trim())) {
             let months = count.parse::<u16>().ok().filter(|months| *months <= MONTHS_MAX);
             let months = months.ok_or_else(|| format!("{part:?} is not monthly=N with N up to {MONTHS_MAX}"))?;
+            // A year spans at most 53 weeks.
             schedule.weeks_min = (months * 53).div_ceil(12);
             continue;
         }

@@ -1,4 +1,7 @@
-//! The snapshots that keep for a day what `--replace` has replaced.
+//! Lets the user undo a `--replace`: before a clone or restore replaces a tree, a snapshot keeps the old state for a
+//! day.
+//!
+//! Such an *undo snapshot* is named `undo-` and 16 random hexadecimal digits.
 
 use std::time::Duration;
 
@@ -12,7 +15,7 @@ use super::snapshots::{self, Listed};
 
 const PREFIX: &str = "undo-";
 const LIFETIME: Duration = Duration::from_secs(86_400);
-/// A script that replaces all day must leave room for other snapshots.
+/// The largest number of undo snapshots, so that a script that replaces all day leaves room for other snapshots.
 const UNDO_MAX: usize = SNAPSHOTS_MAX / 4;
 
 /// True for a snapshot that [`keep`] has taken.
@@ -21,7 +24,7 @@ pub(super) fn is_undo(snapshot: &Listed) -> bool {
     snapshot.expires_in_seconds.is_some() && snapshot.name.strip_prefix(PREFIX).is_some_and(is_drawn)
 }
 
-/// Takes such a snapshot, and returns its name. `None` if there is no room for it.
+/// Takes an undo snapshot, and returns its name. `None` if there is no room for it.
 pub(super) async fn keep(client: &Client, cluster: &Cluster, progress: &Progress) -> Result<Option<String>> {
     let all = snapshots::list(client).await?;
     if all.len() >= SNAPSHOTS_MAX || all.iter().filter(|snapshot| is_undo(snapshot)).count() >= UNDO_MAX {

@@ -1,4 +1,5 @@
-//! Finds or creates the directories for the objects of a listing.
+//! Finds or creates the directories for the objects that `globalfs import` lists in a bucket. The *target* is the
+//! directory that is imported into, and a `Run` is one pass over the listing.
 //!
 //! Stores list keys in order, so the objects of one directory come together, and only the directories on the way to the
 //! latest one are remembered. Each is a shared future: the listing goes on while directories are being created.
@@ -34,7 +35,7 @@ pub(super) struct Directories<'a> {
     target: PendingDirectory<'a>,
     /// The names below the target, each with its directory.
     open: Vec<(String, PendingDirectory<'a>)>,
-    /// The run sees all that was acknowledged before this time.
+    /// The run must see every update that was acknowledged before this time.
     began: Instant,
 }
 
@@ -70,6 +71,7 @@ pub(super) fn new_entry(node: NewNode) -> NewEntry {
     NewEntry { node, mode, umask: 0o022, uid: geteuid().as_raw(), gid: getegid().as_raw() }
 }
 
+/// Finds or creates the directory `name` in `parent`. A parent that this run has created needs no lookup first.
 fn child<'a>(run: &'a Run<'a>, parent: PendingDirectory<'a>, name: &str, began: Instant) -> PendingDirectory<'a> {
     let name = Bytes::copy_from_slice(name.as_bytes());
     let names = run.client.fs().names();
@@ -88,6 +90,7 @@ fn child<'a>(run: &'a Run<'a>, parent: PendingDirectory<'a>, name: &str, began: 
 
         match names.create(parent.node(), &name, &new_entry(NewNode::Directory { placement: None })).await? {
             CreateOutcome::New(attr) => Ok(Directory::New(attr)),
+            // Another client has created the name meanwhile.
             CreateOutcome::Taken(_) => {
                 caught_up(run, Attr::clone(&*names.lookup(parent.node(), &name).await?), began).await
             }
@@ -96,7 +99,8 @@ fn child<'a>(run: &'a Run<'a>, parent: PendingDirectory<'a>, name: &str, began: 
     open.boxed_local().shared()
 }
 
-/// An existing directory, whose entries this client may now read without missing any that is older than the run.
+/// Waits until this client's reads in an existing directory include all updates from before `began`. A lagging replica
+/// could otherwise hide entries. Fails if `attr` is not a directory.
 async fn caught_up(run: &Run<'_>, attr: Attr, began: Instant) -> FsResult<Directory> {
     if attr.kind != FileKind::Directory {
         return Err(Errno::ENOTDIR);

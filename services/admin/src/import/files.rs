@@ -1,7 +1,8 @@
-//! Compares one object with the file of its name, and creates or replaces that file.
+//! Compares one object of the *source*, the bucket that is imported, with the file of its name, and creates or replaces
+//! that file. A file that was made or changed in the volume is never replaced: it is a *conflict*.
 //!
-//! A file's extents show whether it is still an imported object. An empty file has none, so it gets an extended attribute
-//! instead, which any write outdates.
+//! A file's extents show whether it is still an imported object. An empty file has none, so it gets an extended
+//! attribute instead. That attribute is *stamped* with the file's identity and version, so any write outdates it.
 
 use std::time::UNIX_EPOCH;
 
@@ -104,6 +105,7 @@ impl Run<'_> {
         Ok(Outcome::Conflict)
     }
 
+    /// Replaces the file `old` by `file`, if `old` is an unchanged import of another version of the same object.
     async fn replace(&self, parent: &Attr, old: &Named, mut file: ImportedFile) -> FsResult<Outcome> {
         let is_empty = |size| size == 0 && old.attr.kind == FileKind::File;
         let old_etag = match self.provenance(old, &file.object.key).await? {
@@ -116,8 +118,8 @@ impl Run<'_> {
             Provenance::ImportedEmpty => None,
         };
 
-        // The listing may be older than the file, which another import may have made. That was read before this request,
-        // and is replaced only if it is still the same.
+        // The listing may be older than the file, which another import may have made from a newer object. So ask the
+        // source again. The file was read before this request, and is replaced only if it is still the same.
         match self.present_etag(&file.object.key).await {
             Ok(present) if present.as_deref().unwrap_or_default() == file.object.etag => {}
             Ok(present) if present.is_some() && present == old_etag => return Ok(Outcome::Unchanged),
@@ -137,8 +139,8 @@ impl Run<'_> {
         }
     }
 
-    /// True if a file has a data policy that a new file in its directory would lack. The group's condition does not
-    /// cover that, so ask right before the update.
+    /// True if a file has a data policy (the regions that keep copies of its blobs) that a new file in its directory
+    /// would lack. The condition that the file is unchanged does not cover its policy, so ask right before the update.
     pub(super) async fn has_own_policy(&self, parent: NodeRef, file: &Attr) -> FsResult<bool> {
         let writes = self.client.fs().writes();
         let own = writes.inode_policy(file.node()).await?;
@@ -182,6 +184,7 @@ impl Run<'_> {
         Ok(())
     }
 
+    /// Creates the whole file at `place`, a directory and a name in it, if `condition` holds for that name.
     async fn publish(&self, place: (&Attr, &Bytes), condition: Condition, file: &ImportedFile) -> FsResult<()> {
         if self.is_dry_run { Ok(()) } else { self.client.fs().writes().import(place, condition, file).await }
     }

@@ -1,5 +1,9 @@
 //! `globalfs import`: gives the objects of a bucket their names in the volume, without reading them.
 //!
+//! A *source* is a foreign bucket whose objects were imported as files without being copied. The blobs of such a file
+//! are *slices*: byte ranges of the source's object. To *adopt* a slice is to copy it into the bucket of its *origin*
+//! region, after which it needs the source no more. The *target* is the directory that is imported into.
+//!
 //! The bucket is listed once, and each object is handled as it arrives, so memory does not grow with their number.
 //! Nothing records progress: a file appears whole, and a repetition finds what is left.
 //!
@@ -87,7 +91,7 @@ pub struct Report {
     pub created: u64,
     /// Files that show a new version of their object.
     pub replaced: u64,
-    /// The size of all those.
+    /// The total size of the created and the replaced files.
     pub bytes: u64,
     /// Files that showed their object already.
     pub unchanged: u64,
@@ -114,6 +118,7 @@ pub struct Problem {
 
 /// What has become of one object or file.
 enum Outcome {
+    /// The change, and the size of the imported object; 0 for a deletion.
     Changed(Action, u64),
     Unchanged,
     /// The object only marks a folder.
@@ -144,6 +149,7 @@ pub async fn run(operator: &Operator<'_>, plan: &Plan, prepared: &Prepared) -> R
 
     let copied_to = regions_that_get_copies(operator, prepared).await?;
     if !copied_to.is_empty() {
+        // A silent dry run adds up the bytes, so that the user can confirm the copying first.
         let estimate = pass(true, None);
         estimate.import_objects(progress, None).await?;
         let bytes = estimate.report.into_inner().bytes;
@@ -172,8 +178,9 @@ pub async fn run(operator: &Operator<'_>, plan: &Plan, prepared: &Prepared) -> R
     Ok(run.report.into_inner())
 }
 
-/// Replicators copy only into a bucket that has its region's stamp, which the region's first writer leaves there. The
-/// import may be that writer. It needs no bucket itself, so it goes on after a failure.
+/// Opens the origin's bucket, which gives it a *stamp*, the object that names its owner. Replicators copy only into a
+/// bucket that has its region's stamp, which the region's first writer leaves there. The import may be that writer. The
+/// import needs no bucket itself, so it goes on after a failure.
 async fn stamp_origin(operator: &Operator<'_>, origin: u16) {
     let Some(region) = operator.cluster.numbered_region(origin) else { return };
     if let Err(failure) = fs_client::connect::open_bucket(operator.cluster, region).await {
@@ -191,6 +198,7 @@ async fn regions_that_get_copies(operator: &Operator<'_>, prepared: &Prepared) -
     let mut regions = BTreeSet::from_iter(own.regions);
     regions.extend(of_group.and_then(|status| status.policy).into_iter().flat_map(|policy| policy.regions));
     let state = operator.cluster.sources.get(&prepared.name).map(|source| source.state);
+    // The origin gets the bytes too if writers wait for copies (`sync`), or if the source's adoption has begun.
     if own.sync > 0 || state.is_some_and(|state| state != SourceState::Open) {
         regions.insert(prepared.origin);
     }

@@ -67,7 +67,7 @@ impl Prepared {
     }
 
     /// Fails unless the credentials may read, and a read would find the ETag of the listing. Otherwise the import would
-    /// succeed, and none of its files could be read.
+    /// succeed, and none of its files could be read. An empty listing fails too, unless `may_be_empty`.
     async fn try_access(&self, may_be_empty: bool) -> Result {
         let objects = self.listing.objects(&self.folder).map_err(|error| self.listing_failure(error))?;
         let first = objects.take(TRIED_OBJECTS_MAX).try_collect().await;
@@ -174,7 +174,8 @@ fn choose_access(cluster: &Cluster, name: &str, given: BucketConfig) -> Result<B
     }
 }
 
-/// The collector deletes from the regions' buckets, and their objects are of no use as files.
+/// Fails if the imported folder overlaps a region's own bucket. The collector deletes blobs from those buckets, and
+/// their objects are of no use as files.
 fn refuse_own_buckets(cluster: &Cluster, bucket: &BucketConfig, folder: &str) -> Result {
     let imported = Path::new(&bucket.url).join(folder);
     for region in cluster.regions.iter().filter(|region| region.bucket.may_share_server(bucket)) {
@@ -216,7 +217,8 @@ async fn find_target(operator: &Operator<'_>, target: &str) -> Result<(Attr, Vec
     Ok((found, missing_names))
 }
 
-/// The region of the target's group, where its files are used. If that group spans regions, the command's own.
+/// Chooses the origin of the slices: the region of the target's group, where its files are used. If that group spans
+/// regions, the origin is the command's own region.
 async fn choose_origin(operator: &Operator<'_>, target: &Attr, own_region: &str) -> Result<u16> {
     let members = Members::ask(operator.client, operator.cluster).await;
     let voters = members.voters(target.placement);

@@ -1,8 +1,12 @@
-//! `--delete`: removes the imported files whose objects are gone, the *surplus*.
+//! `globalfs import --delete`: removes the imported files whose objects are gone, the *surplus*. The *source* is the
+//! bucket that is imported, and the *target* is the directory that it is imported into.
 //!
 //! The listing and the tree may both be too large for memory, and not every store lists in order. So the paths of both
 //! are spread over the parts of temporary files by their hashes, and compared one part at a time. This begins only after
 //! the listing has ended without an error.
+//!
+//! To *adopt* a source is to copy its contents into the cluster's own buckets. Its owner may then delete the objects,
+//! so a missing object no longer means that its file should go, and `--delete` is refused.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -112,7 +116,7 @@ impl Run<'_> {
         self.remove_if_empty(directories).await
     }
 
-    /// Spills all names below the target.
+    /// Writes an `Entry` for each name below the target to a `Spill`, a temporary file that is divided into parts.
     async fn walk_target(&self, progress: &Progress) -> Result<Spill> {
         let counter = progress.count("names");
         counter.set_subject("comparing");
@@ -144,8 +148,8 @@ impl Run<'_> {
     /// Deletes the files that the source lacks, and records the outcomes. Returns the paths of the deleted ones.
     async fn delete_batch(&self, operator: &Operator<'_>, batch: &[Entry]) -> Result<Vec<Vec<u8>>> {
         let verdicts = join_all(batch.iter().map(|entry| self.judge(entry))).await;
-        // Objects may be deleted once they are adopted. If no adoption has begun by now, none is the reason for which
-        // the source has lacked these.
+        // Objects may be deleted once they are adopted. This check follows the requests above: if no adoption has begun
+        // by now, none can be the reason why the source lacked these objects.
         refuse_deletion_after_adoption(&source::newest_cluster(operator).await?, &self.prepared.name)?;
 
         let carry_out = async |(entry, verdict): (&Entry, FsResult<Verdict>)| match verdict? {
@@ -219,6 +223,7 @@ impl Run<'_> {
         for directory in directories {
             let remove = async {
                 match self.is_plain(&directory).await? {
+                    // The argument `true` makes this an rmdir, which fails unless the directory is empty.
                     true => self.client.fs().names().remove(directory.parent, &directory.name(), true).await,
                     false => Ok(()),
                 }

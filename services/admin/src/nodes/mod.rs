@@ -124,8 +124,9 @@ pub fn add(file: &Cluster, known: &Cluster, new: &NewNode<'_>) -> Result<Added> 
     Ok(Added { number, certificate, key })
 }
 
-/// A file numbers its regions by position, so it names the bucket only if that gives the right number. It never names
-/// `access`, which would override `region set` on every machine that has a copy.
+/// The text of a `[[region]]` table to append to the file. A file numbers its regions by position, so the table names
+/// the bucket only if that gives the right number. It never names `access`, which would override `region set` on every
+/// machine that has a copy.
 fn region_entry(file: &Cluster, region: &Region) -> String {
     let bucket = match usize::from(region.number) == file.regions.len() {
         true => portable(file.file.parent().unwrap_or(Path::new("/")), &region.bucket),
@@ -166,8 +167,8 @@ pub async fn set_address(
     }
 
     match publish_address(operator, file, node, address, listen).await {
-        // An interrupted run has published it, so the node is looked for where it does not listen yet. If the quorum
-        // needs that node, nothing succeeds before it has moved.
+        // An interrupted run has published the address, so the node is looked for where it does not listen yet. If the
+        // quorum needs that node, nothing succeeds before the node has moved.
         Err(failure) if failure.kind == ErrorKind::Unavailable && node.address == address => {
             if file.node(&node.name).is_ok_and(|own| own.address != address) {
                 write_address(file, node, address, listen)?;
@@ -241,6 +242,8 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
 
     // A stolen server must be locked out at once. The planner gives its replicas to others.
     if is_lost && operator.cluster.roster.is_some() {
+        // Each group must keep a quorum without the node. `false`: a pinned group is no obstacle, and only gets the
+        // warning below.
         let checked = roster::check_dispensable(operator.client, operator.cluster, node, false);
         let (quorums, sole_replicas) = tokio::join!(checked, departure::sole_replicas(operator, node));
         let quorums = quorums?;
@@ -261,7 +264,8 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
         return mark_removed(operator, file, node, pending?, &quorums).await;
     }
 
-    // A following region's learners came without an operator's command, so they need none to go.
+    // A region that *follows* groups gets their learners without an operator's command, so these learners need no drain
+    // either.
     let follows = operator.cluster.region(&node.region).is_ok_and(Region::gets_learners);
     let mut followed = Vec::new();
     for group in &operator.cluster.groups {
@@ -301,6 +305,8 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
     mark_removed(operator, file, node, pending, &roster::Quorums::default()).await
 }
 
+/// Commits the announced removal to the topology, if the `quorums` that the checks relied on still hold, and marks the
+/// node in the file. `pending` is `None` in a cluster that is too old to have a topology.
 async fn mark_removed(
     operator: &Operator<'_>,
     file: &Cluster,
@@ -308,7 +314,7 @@ async fn mark_removed(
     pending: Option<PendingRemoval>,
     quorums: &roster::Quorums,
 ) -> Result {
-    // No refusal, because a stolen server must be locked out.
+    // The node's region was given up in a failover. This is only a warning, because a stolen server must be locked out.
     if operator.cluster.region(&node.region).is_ok_and(|region| region.lost.is_some()) {
         operator.progress.warn(format!(
             "`globalfs region return {}` cannot save the updates that only {} has, once that node is removed",

@@ -1,4 +1,7 @@
 //! Adds a region to a running cluster.
+//!
+//! The region is added to the *topology*, the cluster's own list of regions and nodes, and gets the next unused number.
+//! A region *follows* a group if it has a learner of it.
 
 use cluster::config::topology::{BucketHistory, RegionEntry, Topology, portable};
 use cluster::config::{Access, Cluster, Follow, Region};
@@ -15,11 +18,11 @@ pub struct NewRegion<'a> {
     pub name: &'a str,
     /// The region's bucket.
     pub bucket: BucketConfig,
-    /// The groups of which it is to have replicas; by default as the other regions.
+    /// The groups of which the region is to have replicas; by default it follows as the other regions do.
     pub follow: Option<Follow>,
     /// The access that the region's mounts have.
     pub access: Access,
-    /// Check that the bucket works, and stamp it.
+    /// Check that the bucket works, and stamp it: write the object that names this region as its owner.
     pub is_checked: bool,
 }
 
@@ -40,7 +43,8 @@ pub async fn run(client: &Client, file: &Cluster, cluster: &Cluster, new: NewReg
     }
     let of_others = cluster.regions.iter().filter(|region| region.is_in_use()).filter_map(|region| region.follow);
     let usual = match of_others.max().unwrap_or(Follow::Nothing) {
-        // Promises make single regions follow everything.
+        // In a cluster of `globalfs setup`, a region may follow everything only because writers wait for it. The new
+        // region does not inherit that, and lets the planner choose its groups.
         Follow::All if cluster.roster.is_some() => Follow::Auto,
         usual => usual,
     };
@@ -75,7 +79,8 @@ pub async fn run(client: &Client, file: &Cluster, cluster: &Cluster, new: NewReg
     };
     let add = |next: &mut Topology, level| {
         check_access(access, level)?;
-        // The bucket is already marked with this region number.
+        // A region's number is its position in this list. The bucket may be stamped with `number` already, so the
+        // region cannot take another.
         if next.regions.len() != usize::from(number) {
             return Err(Failure::new(ErrorKind::Conflict, "other regions were added meanwhile: try again"));
         }
@@ -83,6 +88,7 @@ pub async fn run(client: &Client, file: &Cluster, cluster: &Cluster, new: NewReg
         Ok(())
     };
     topology::change(client, file, add).await?;
+    // If distances are emulated, their matrix needs the new region too.
     if let Some(emulated) = cluster.wan.as_deref().filter(|emulated| emulated.exists()) {
         net::wan::update_file(emulated, |matrix| matrix.include(&[name.to_owned()])).or_kind(ErrorKind::Incomplete)?;
     }

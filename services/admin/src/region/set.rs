@@ -2,6 +2,11 @@
 //!
 //! A change of bucket first copies the blobs that only the old one has, so that every file stays readable. Once running
 //! processes have switched, it copies what they wrote meanwhile. A scrub then requests all other copies again.
+//!
+//! The settings are in the *topology*, the cluster's own list of regions and nodes. `file` is this machine's
+//! `cluster.toml`, whose keys can override them. A *scrub* compares a bucket with the metadata, and *replicators* make
+//! the copies that it requests. Regions can share a bucket: its *host* is the region that had it first, and the others
+//! have *borrowed* it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -69,6 +74,7 @@ pub async fn follow(operator: &Operator<'_>, file: &Cluster, region: &Region, fo
     Ok(())
 }
 
+/// Warns if a tree's data policy has `sync` and names this region, so that `close` and `fsync` there wait for it.
 async fn warn_of_waiting_writers(operator: &Operator<'_>, region: &Region) -> Result {
     let registry = operator.client.registry().await.map_err(connect::client_failure)?;
     let mut synced = registry.intents().filter(|intent| intent.policy.sync > 0);
@@ -98,7 +104,8 @@ pub async fn cloud(client: &Client, file: &Cluster, region: &Region, name: &str)
     change(client, file, region, ("cloud", is_overridden), set).await
 }
 
-/// Changes a region in the topology, unless a key of the file would undo that.
+/// Changes a region in the topology, unless a key of the file would undo that. `is_overridden` tells from the file's
+/// entry whether it would, and `key` names that key in the error.
 async fn change(
     client: &Client,
     file: &Cluster,
@@ -176,6 +183,8 @@ pub async fn bucket(
         .iter()
         .find(|other| place_of(&other.bucket) == place_of(&bucket))
         .map(|other| cluster.host_of_bucket(other).number);
+    // Predict where the regions' bucket will be hosted, so that the operator can confirm the loss of any promised
+    // protection.
     let share = |facts: &mut Facts| {
         moving.iter().for_each(|moved| {
             _ = facts.regions.entry(moved.number).and_modify(|known| known.bucket_host = host.unwrap_or(region.number))
@@ -183,7 +192,7 @@ pub async fn bucket(
     };
     operator.progress.confirm(operator.assess().await.breaches(share)).await?;
 
-    // This also stamps a new bucket.
+    // This also stamps a new bucket with the region as its owner.
     connect::open_bucket(&planned, planned.region(name)?).await?;
     let store = with_old_buckets(&planned, client_options, region)?;
     let mut copied = BTreeSet::new();
@@ -231,7 +240,8 @@ pub async fn bucket(
     let command =
         operator.unfinished(CommandKind::Bucket, &format!("bucket {}", region.number), &["region", "set", name]).await;
     let command = command.option(true, &choice).option(new.is_forced, &["--force"]);
-    // What mounts write until they switch is only in the old bucket.
+    // What mounts write until they switch is only in the old bucket, so the record of this command says that data lack
+    // protection until it has finished.
     command.record.borrow_mut().is_protecting = true;
     let requested = command.run(switching).await?;
 
@@ -240,8 +250,9 @@ pub async fn bucket(
     Ok(Switched { regions, bucket, copied: copied.len(), requested, fate })
 }
 
-/// A replicator reports its copies when its whole claim has ended, which may be long after it has put some into the old
-/// bucket. After this, such reports do not count.
+/// Tells all groups that the regions' bucket was replaced. A replicator reports its copies only when its whole *claim*,
+/// the batch that it has taken on, has ended. That may be long after it has put some into the old bucket. After this
+/// call, such reports do not count.
 async fn void_claims(operator: &Operator<'_>, regions: &[&Region]) -> Result {
     let client = operator.client;
     for group in &operator.cluster.groups {
@@ -260,7 +271,8 @@ async fn void_claims(operator: &Operator<'_>, regions: &[&Region]) -> Result {
     Ok(())
 }
 
-/// Once the old bucket is deleted, only the file can lead a restore to the new one.
+/// Writes the new bucket into the file. Once the old bucket is deleted, only the file can lead a restore to the new
+/// one.
 fn name_in_file(file: &Cluster, regions: &[&Region], bucket: &BucketConfig) -> Result {
     let is_outdated = |own: &Region| own.bucket.url != BucketConfig::UNCHOSEN && own.bucket != *bucket;
     let outdated: Vec<_> = regions.iter().filter(|region| file.region(&region.name).is_ok_and(is_outdated)).collect();

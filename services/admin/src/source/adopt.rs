@@ -1,5 +1,9 @@
 //! Has all slices of a source copied into the cluster's buckets, and waits for that.
 //!
+//! A *source* is a foreign bucket whose objects were imported as files without being copied. The blobs of such a file
+//! are *slices*: byte ranges of the source's object. To *adopt* a slice is to copy it into the bucket of its *origin*
+//! region, after which it needs the source no more.
+//!
 //! The groups request the copies and the replicators make them, so an interrupted command loses nothing, and files stay
 //! in use. No extent changes: snapshots, clones and the backup refer to the same slices, and are adopted with them.
 
@@ -28,7 +32,8 @@ use crate::operator::Operator;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Without failures, the command waits this long for progress: a replicator of another region stands in after a minute.
 const SILENCE_MAX: Duration = Duration::from_secs(150);
-/// The claim for the copies that this command makes itself.
+/// The *claim* for the copies that this command makes itself: how many bytes of pending copies it takes on at once, and
+/// for how long no replicator gets them.
 const CLAIM: Claim = Claim { bytes_max: 64 << 20, lasts_ms: 60_000, is_in_target: false };
 const COPIES_AT_ONCE: usize = 8;
 
@@ -44,9 +49,9 @@ pub struct Adopted {
 /// The state of the groups' copies of one source's slices.
 #[derive(Default)]
 struct Backlog {
-    /// Some group has not requested all of them yet.
+    /// Some group has not yet requested the copies of all its slices.
     is_scanning: bool,
-    /// The reason for which one has failed.
+    /// The reason for which one of the copies has failed.
     failure: Option<String>,
 }
 
@@ -71,6 +76,8 @@ pub async fn adopt(operator: &Operator<'_>, client_options: &ClientOptions, name
         counter.set_subject(if left.slices > 0 { "copying" } else { "waiting for the collector" });
 
         let backlog = tend_copies(operator, cluster, store, name).await?;
+        // *Departed* slices belong to files that have moved to another group. Their old group counts them until the
+        // collector has dealt with them.
         let counts = (left.slices, left.departed_slices);
         if left.slices == 0 && !std::mem::replace(&mut has_explained_wait, true) {
             let wait = TimeSpan(cluster.timeouts.collect);
@@ -102,6 +109,7 @@ async fn replace_lost_copy(cluster: &Cluster, store: &BlobStore, name: &str, blo
     refuse_lost_region(cluster, target.0, name)?;
 
     let doing = || format!("source {name} is still needed, because a copy was lost and cannot be made again");
+    // `true`: the target may have the blob by now, so look there before fetching it.
     store.copy(blob, target, true).await.or_kind_with(ErrorKind::Incomplete, doing)
 }
 
@@ -134,7 +142,8 @@ fn check_progress(operator: &Operator<'_>, left: &SourceReport, backlog: Backlog
     Err(Failure::new(ErrorKind::Incomplete, problem))
 }
 
-/// Reads the state of all groups' adoptions, and makes those that no replicator would.
+/// Reads the state of all groups' adoptions, and makes the copies that no replicator would: those whose origin was
+/// removed.
 async fn tend_copies(operator: &Operator<'_>, cluster: &Cluster, store: &BlobStore, name: &str) -> Result<Backlog> {
     let mut backlog = Backlog::default();
     for group in &cluster.groups {
@@ -186,6 +195,7 @@ async fn adopt_for_removed_region(
     let Ok(Done::Claimed(tasks)) = replicate(Vec::new(), Some(CLAIM)).await? else { return Ok(()) };
 
     let copy = async |task: CopyTask| {
+        // `true`: an earlier attempt may have made the copy, so look for it before fetching.
         let mut failure = store.copy(&task.blob, store.local(), true).await.err().map(|error| error.to_string());
         if let Some(reason) = &mut failure {
             reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));

@@ -1,5 +1,9 @@
 //! Finds the slices that are lost, because their objects have changed or are gone and no bucket has a copy.
 //!
+//! A *source* is a foreign bucket whose objects were imported as files without being copied. The blobs of such a file
+//! are *slices*: byte ranges of the source's object. To *adopt* a slice is to copy it into the bucket of its *origin*
+//! region, after which it needs the source no more. To *survey* a group is to read all blobs that its files refer to.
+//!
 //! The groups are surveyed first and the sources are listed later, while imports and adoptions go on. So a difference is
 //! only a suspicion, and its group is asked again before it is reported. Both sides may be too large for memory, so they
 //! are spread over the parts of temporary files by the hashes of their objects, and compared one part at a time.
@@ -24,7 +28,7 @@ use super::walk::Walk;
 use crate::operator::Operator;
 
 const PARTS: usize = 64;
-/// Lost slices that are kept by name.
+/// The largest number of lost slices that the result names. Further ones are only counted.
 const NAMED_MAX: usize = 1000;
 
 /// The result of [`check`].
@@ -49,7 +53,7 @@ pub struct LostSlice {
 /// The slices that only their sources have.
 #[derive(Default)]
 struct Needed {
-    /// Each with its group.
+    /// Pairs of a group and a slice, in a temporary file.
     slices: Spill,
     folders: Folders,
 }
@@ -130,6 +134,7 @@ async fn survey_groups(
     unchecked: &mut Vec<String>,
 ) -> Result<Needed> {
     let Operator { cluster, client, .. } = *operator;
+    // Ask each group how many slices it needs from each source. `false`: the answers may be slightly out of date.
     let dependence = Dependence::ask(client, cluster, operator.timeout, false).await;
     unchecked.extend(dependence.silent_groups.iter().map(|group| format!("the imported files of group {group}")));
     let needs_source = |group: &&Group| {
@@ -180,7 +185,7 @@ async fn confirm(
         let lost =
             batch.iter().zip(answers).filter(|(_, places)| places.as_ref().is_some_and(|it| it.stored.is_empty()));
         for (&blob, _) in lost {
-            // A failover or a restore may have lost the report of a copy.
+            // A failover or a restore may have lost the report of a copy, so look in the buckets themselves.
             let descriptor = suspects[&blob];
             let regions = operator.cluster.regions.iter().filter(|region| region.lost.is_none());
             let copies = join_all(regions.map(|region| store.verify(descriptor, Region(region.number)))).await;

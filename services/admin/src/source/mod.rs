@@ -1,7 +1,12 @@
-//! Registers, adopts and removes *sources*: buckets of others from which files were imported.
+//! Registers, adopts and removes *sources*: foreign buckets whose objects were imported as files without being copied.
 //!
-//! A source's state is in the topology, and each group has a copy by which it copies slices or refuses imports. Commands
-//! and the steward both pass the state on, each with the version of its topology, so that a late sender undoes nothing.
+//! The blobs of such a file are *slices*: byte ranges of the source's object. To *adopt* a slice is to copy it into one
+//! of the cluster's buckets. A source has four states, in this order: `Open`, `Adopting` (all its slices are copied),
+//! `Closed` (imports are refused too) and `Removed`.
+//!
+//! The state is in the *topology*, the cluster's configuration in the global group. Each group has a copy of the state,
+//! by which it copies slices or refuses imports. Commands and the *steward*, a node's background task for repairs, both
+//! pass the state on, each with the version of its topology, so that a late sender undoes nothing.
 
 mod adopt;
 mod check;
@@ -38,7 +43,7 @@ pub fn find<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a SourceEntry> {
 /// Adds a source, brings a removed one back, or gives one other settings. Returns the cluster with that change.
 pub async fn register(operator: &Operator<'_>, name: &str, bucket: &BucketConfig) -> Result<Cluster> {
     let cluster = operator.cluster;
-    // A file may move to any group, so all must know slices.
+    // A file may move to any group, so all groups must be at a level that supports slices.
     operator.require_level(GroupId::GLOBAL, IMPORT_LEVEL, "an import").await?;
     if !cluster.sources.contains_key(name) {
         for group in &cluster.groups {
@@ -62,7 +67,8 @@ pub async fn register(operator: &Operator<'_>, name: &str, bucket: &BucketConfig
             Some(known) if known.bucket != wanted && Some(&known.bucket) != checked.as_ref() => {
                 return Err(changed_meanwhile(name));
             }
-            // Its earlier files may have lost their objects, so it must never count as their holder again.
+            // The objects of its earlier files may have been deleted, so the source must never be `Open` again, in
+            // which state it counts as holding them.
             Some(SourceEntry { state: SourceState::Removed, .. }) => SourceState::Adopting,
             Some(SourceEntry { state: SourceState::Closed, .. }) => return Err(being_removed(name)),
             Some(known) => known.state,
@@ -154,6 +160,7 @@ async fn tell_groups(client: &Client, cluster: &Cluster, name: &str, state: Sour
 }
 
 async fn tell_group(client: &Client, cluster: &Cluster, home: GroupId, (name, state): (&str, SourceState)) -> Result {
+    // The epoch comes first in this version: it is raised by each failover.
     let topology = (cluster.epoch, cluster.topology_version);
     let change = PolicyChange::Source(SourceChange { source: name.to_owned(), state, topology });
     let refusal = match client.update(FsOp::Policy { home, change }).await.map_err(client_failure)? {
@@ -173,6 +180,7 @@ pub(crate) async fn outdated(client: &Client, cluster: &Cluster) -> Vec<(GroupId
         return outdated;
     }
 
+    // `false`: the answers may be slightly out of date.
     for (group, sources) in Dependence::ask(client, cluster, STATUS_TIMEOUT, false).await.by_group {
         for (name, entry) in &cluster.sources {
             let known = sources.get(name).copied().unwrap_or_default();

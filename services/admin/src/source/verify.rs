@@ -1,5 +1,9 @@
 //! Looks in the buckets for a source's slices, before a command says that the source can be deleted.
 //!
+//! A *source* is a foreign bucket whose objects were imported as files without being copied. The blobs of such a file
+//! are *slices*: byte ranges of the source's object. To *adopt* a slice is to copy it into the bucket of its *origin*
+//! region, after which it needs the source no more.
+//!
 //! The groups count a slice as adopted once its copy was made. That copy may have been lost since, with its region or its
 //! bucket. Nobody notices, because readers then get the slice from the source. So the counts are not enough.
 //!
@@ -27,8 +31,9 @@ use crate::passes::Passes;
 
 const PARTS: usize = 64;
 
-/// Passes on, in batches, the source's slices that are in none of the cluster's present buckets, with that cluster and
-/// a store for it. Starts again if a region has changed or lost its bucket meanwhile.
+/// Calls `handle` with batches of the source's slices that are in none of the cluster's present buckets. `handle` also
+/// gets the cluster as it was checked, and a store for its buckets. Starts again if a region has changed or lost its
+/// bucket meanwhile.
 pub(super) async fn for_missing_slices(
     operator: &Operator<'_>,
     client_options: &ClientOptions,
@@ -83,6 +88,7 @@ impl Inventory {
         let mut slices = Spill::default();
         let mut expected_in = BTreeSet::new();
         let walk = Walk::begin(operator, client_options).await?;
+        // `Passes` yields each group, and again those into which files have moved meanwhile.
         let mut passes = Passes::begin(operator).await;
         while let Some(group) = passes.next().await {
             walk.blobs_of(group, |blob, places| {

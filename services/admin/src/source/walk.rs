@@ -1,4 +1,7 @@
 //! Reads the blobs that the groups' files and their past versions refer to.
+//!
+//! A *survey* asks one voter of a group to scan its rows, and to send each blob with its `Places`: the regions that
+//! have it or are to get it. A `Walk` surveys several groups through one network endpoint.
 
 use cluster::config::Group;
 use cluster::error::{ErrorKind, Failure, Result};

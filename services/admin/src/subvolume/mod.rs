@@ -36,7 +36,7 @@ use tokio::time::timeout;
 
 use crate::access;
 
-/// A listing goes without a group that takes longer for one answer.
+/// A listing leaves out a group that takes longer than this for one answer.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Attempts to draw a free label.
@@ -159,7 +159,8 @@ pub async fn create(client: &Client, path: &str, quota: Quota, is_encrypted: boo
     })
 }
 
-/// Opens a ledger. The label is random, so that one which a failover has lost hardly comes again.
+/// Draws a free label and opens its ledger. The label is random, so that a label whose ledger was lost in a failover is
+/// unlikely to be given out again.
 pub(crate) async fn take_label(client: &Client, quota: Quota, is_encrypted: bool) -> fs_client::Result<Label> {
     for draw in 0..DRAWS_MAX {
         let label = Label(1 + RandomState::new().hash_one(draw) as u32 % Label::MAX.0).with_encryption(is_encrypted);
@@ -197,7 +198,8 @@ pub async fn delete(client: &Client, path: &str, is_recursive: bool, progress: &
     })
 }
 
-/// What goes with a subvolume, as far as the global group tells: deleting it needs only its own groups.
+/// Describes what is lost with a subvolume, for the user to confirm. The reads are limited in time and may fail,
+/// because deleting a subvolume needs only its own groups, not the global one.
 async fn losses(client: &Client, path: &str, label: Label, has_files: bool) -> Vec<String> {
     let (shares, history, access) = tokio::join!(
         timeout(PATIENCE, client.shares(label)),
@@ -239,6 +241,7 @@ pub(crate) async fn remove_tree(
             directories.borrow_mut().push((visit.above, if visit.depth == 0 { name.clone() } else { visit.name }));
             return Ok(Some(visit.node));
         }
+        // `false` makes this an unlink, not an rmdir.
         names.remove(visit.above, &visit.name, false).await?;
         counter.advance(1);
         Ok(None)
@@ -292,13 +295,14 @@ async fn in_use(
 }
 
 async fn accounts_of(client: &Client, group: &Group) -> Option<Vec<(Label, Account)>> {
-    // This also brings the client up to date, and tells whether the group knows the next read.
+    // This read brings the client up to date, and tells whether the group's level supports the read of accounts below.
     let is_upgraded = timeout(PATIENCE, client.history(group.id)).await.ok()?.ok()?.is_some();
     let (mut all, mut next) = (Vec::new(), is_upgraded.then_some(Label::NONE));
     while let Some(from) = next {
         let ReadAnswer::Accounts(page) = client.query(group.id, ReadOp::Accounts { from }).await.ok()?.ok()? else {
             return None;
         };
+        // Only a full page can be followed by another.
         next = page.get(ACCOUNTS_MAX - 1).map(|(last, _)| Label(last.0 + 1));
         all.extend(page);
     }

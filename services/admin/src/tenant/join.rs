@@ -1,5 +1,9 @@
 //! Makes this machine one of a tenant's.
 //!
+//! A *tenant* is a team whose machines may use only certain subvolumes. The operator gives it a *token* (`Invitation`)
+//! with a configuration, a certificate and a secret. The machine draws a secret of its own, and uses the token's secret
+//! to register the hash of its own secret with the cluster.
+//!
 //! The new files wait in a directory of their own until the cluster has accepted the machine. A refused token therefore
 //! leaves an earlier membership alone, and an interrupted command finds its secret again.
 
@@ -44,6 +48,7 @@ pub async fn join(
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     let hash = token.secret.hash().0;
+    // The name follows from the token, so a repeated command finds the same directory.
     let pending = directory.join(format!(".joining-{:08x}", u32::from_be_bytes(std::array::from_fn(|at| hash[at]))));
     let secret =
         load_secret(&pending.join("tls").join(SECRET_FILE)).map_or_else(|_| rand::random(), |earlier| earlier.0);
@@ -51,6 +56,7 @@ pub async fn join(
     let joined = match verdict {
         Ok(()) => Ok(write_files(token, &secret, &directory)?),
         Err(failure) if matches!(failure.kind, ErrorKind::NotPermitted | ErrorKind::Conflict) => Err(failure),
+        // The cluster may have accepted the machine, so its secret stays for the next attempt.
         Err(failure) => return Err(failure),
     };
     fs::remove_dir_all(&pending).with_context(|| pending.display().to_string())?;
@@ -69,6 +75,7 @@ fn write_files(token: &Invitation, secret: &[u8; 32], directory: &Path) -> Resul
     Cluster::load(&directory.join(FILE_NAME))
 }
 
+/// Asks the cluster to accept the machine, whose files `cluster` was loaded from, under `name`.
 async fn register(token: &Invitation, name: &str, cluster: &Cluster, deadline: Duration) -> Result {
     let options = ClientOptions::tool(cluster, None, deadline)?;
     let (endpoint, _) = connect::endpoint(cluster, &options)?;

@@ -1,5 +1,8 @@
-//! Tokens: one line with all that a machine needs to join. Its certificate only opens a connection, so a
-//! used token is worthless, and no node needs the authority's key.
+//! Tokens: one line with all that a machine needs to join a *tenant*, a team that may use only certain subvolumes.
+//!
+//! A token has a configuration, a certificate and a secret. The certificate only opens a connection; the secret lets a
+//! limited number of machines join. So a used token is worthless, and no node needs the key of the certificate
+//! authority.
 
 use std::fs;
 use std::time::Duration;
@@ -40,7 +43,8 @@ impl Invitation {
     }
 }
 
-/// A `cluster.toml` that finds the cluster. The topology supplies the rest.
+/// A `cluster.toml` that is just enough to reach the nodes. Its buckets and its group are placeholders: the topology,
+/// which the machine fetches from the cluster, supplies the rest.
 fn config_for(cluster: &Cluster, tenant: &str) -> Result<String> {
     let regions = cluster
         .regions
@@ -72,7 +76,7 @@ pub async fn issue(client: &Client, cluster: &Cluster, tenant: &str, valid: Dura
     let (config, authority) = (config_for(cluster, tenant)?, fs::read_to_string(cluster.authority_file())?);
     access::change(client, cluster, &format!("issue a token of tenant {tenant} for {uses} machines"), &mut |access| {
         let tokens = &mut find(access, tenant)?.tokens;
-        // A day later, so that its holder hears that it has expired.
+        // An expired token is forgotten only a day (in ns) later, so that its holder hears that it has expired.
         tokens.retain(|_, token| now().0.saturating_sub(token.expires.0) < 86_400_000_000_000);
         tokens.insert(secret.hash(), Token { expires: TimeNs(now().0.saturating_add(valid.as_nanos() as i64)), uses });
         Ok(())

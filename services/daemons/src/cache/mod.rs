@@ -1,4 +1,8 @@
 //! The caches that the mounts of a region share: cache nodes, and the mounts' own disk caches.
+//!
+//! A *cache node* is a process that keeps blobs on its disk for the mounts of its region. Cache nodes are listed in the
+//! *topology*, the cluster's configuration in the global group. Mounts that share their caches are not: the nodes list
+//! them only while they are connected. This file adds and removes cache nodes, and asks both kinds for their usage.
 
 pub(crate) mod peer_lists;
 mod peer_server;
@@ -120,7 +124,7 @@ pub struct SharingMount {
 
 /// The state of all shared caches.
 pub struct Survey {
-    /// One for each node in `cluster.caches`.
+    /// One answer for each cache node in `cluster.caches`.
     pub nodes: Vec<Answer>,
     /// The mounts that share their caches, by region and address.
     pub mounts: Vec<SharingMount>,
@@ -173,6 +177,7 @@ pub async fn survey(cluster: &Cluster, client_options: &ClientOptions) -> Result
 
 /// The mounts that share their caches in a region, by address. `None` if no node lists them.
 async fn listed_peers(cluster: &Cluster, region: &config::Region, endpoint: &Endpoint) -> Option<Vec<Peer>> {
+    // Without an offer of a cache, this process reads the list but is not added to it.
     let subscription = Subscription { region: datastore::Region(region.number), offer: None };
     let ask = async |node: &config::Node| {
         let first_list = async { Subscribed::at(node, endpoint, subscription).await.ok()?.next().await.ok()? };

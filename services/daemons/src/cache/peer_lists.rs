@@ -24,7 +24,7 @@ const NODES_MAX: usize = 3;
 const SUBSCRIPTIONS_MAX: usize = 256;
 /// The least time between two lists to one subscriber. When many mounts start together, one list covers several.
 const UPDATE_PAUSE: Duration = Duration::from_millis(100);
-/// An entry has at most 100 bytes.
+/// The largest encoded list. It has room for `SUBSCRIPTIONS_MAX` entries of at most 100 bytes.
 const LIST_BYTES_MAX: usize = 64 << 10;
 
 /// The peers of one region, by the sequence numbers of their subscriptions.
@@ -34,7 +34,7 @@ type Listed = watch::Sender<BTreeMap<u64, Peer>>;
 pub(super) fn listing_nodes(cluster: &Cluster, region: &str) -> Vec<Node> {
     let mut nodes = Vec::from_iter(cluster.nodes.iter().filter(|node| node.region == region));
     if nodes.is_empty() {
-        // A mirror's node must not be able to choose where other regions get their data.
+        // A node of a read-only region must not be able to choose where other regions get their data.
         let is_trusted =
             |name: &str| cluster.region(name).is_ok_and(|other| other.is_in_use() && !other.is_read_only());
         nodes.extend(cluster.nodes.iter().filter(|node| is_trusted(&node.region)));
@@ -106,14 +106,18 @@ impl Lists {
 
         let listed = self.regions.lock().entry(subscription.region).or_default().clone();
         let Ok(_room) = self.room.try_acquire() else {
-            // This mount can still read from the listed ones.
+            // There is no room to list this mount. It gets the list once, so that it can still read from the listed
+            // peers.
             let _ = send(&sender, &mut listed.subscribe()).await;
             return;
         };
 
+        // Only a subscriber that offers its own cache is listed.
         if let Some(offer) = subscription.offer {
             listed.send_modify(|peers| _ = peers.insert(sequence, Peer { client: peer.name, offer }));
         }
+        // The subscription ends when a list cannot be sent, or the subscriber closes the channel or sends anything
+        // more.
         tokio::select! {
             _ = send_updates(&sender, listed.subscribe()) => {}
             _ = receiver.recv() => {}

@@ -1,11 +1,12 @@
-//! Restores a path whose directory is gone too, together with the directories that lead to it.
+//! Helps to restore a path whose parent directory is gone too: finds the directories that must be restored with it.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use fs_client::{Bytes, Client, Errno, Error};
 
-/// The first directory on the way to `path` that does not exist, and the names from there to `path`.
+/// The topmost missing directory above `path`, and the names from there to `path`. `None` if the parent is not known to
+/// be missing.
 pub(super) async fn first_missing<'a>(client: &Client, path: &'a Path) -> Option<(&'a Path, Vec<Bytes>)> {
     let mut missing = None;
     for dir in path.ancestors().skip(1) {
