@@ -6,7 +6,9 @@ use multicast::ids::GroupId;
 
 use crate::planted::Bug;
 
-/// The cached answer and the question that it answers: of a file's content only the attributes are checked.
+/// Returns the read that the cache can answer and its answer, or `None` on a miss. The checker verifies that pair, so
+/// the read may differ from `op`: of a file's content only the attributes are checked. `bug` is the run's deliberate
+/// defect, if it has one.
 pub fn answer(cache: &Cache, group: GroupId, op: &ReadOp, bug: Option<Bug>) -> Option<(ReadOp, ReadAnswer)> {
     match op {
         ReadOp::Lookup { parent, name } => {
@@ -21,7 +23,8 @@ pub fn answer(cache: &Cache, group: GroupId, op: &ReadOp, bug: Option<Bug>) -> O
             let map = cache.map(group, *ino)?;
             Some((ReadOp::GetAttr { ino: *ino }, ReadAnswer::Attr(Box::new(map.attr.clone()))))
         }
-        // The planted bug is to show in names that are not there.
+        // With this bug the client takes a listing's first page for all of it. That is to show in lookups that miss
+        // existing names, so listings bypass the cache.
         ReadOp::ReadDir { .. } if bug == Some(Bug::PieceForWhole) => None,
         ReadOp::ReadDir { dir, after, limit, .. } => {
             let page = cache.page(group, *dir, *after)?;

@@ -1,4 +1,9 @@
 //! Plants bugs in a client by altering the messages of its session, so that the shipped core needs no switches.
+//!
+//! A *planted bug* is a deliberate defect that the simulator's checks must find. Most of these falsify a vector clock,
+//! such as a reply's *dependencies*. A clock has three parts: per group the log index that was seen; per group its
+//! *effects*, the index up to which its commands may have been seen executed in other groups; and a *moment*, the
+//! logical time of history.
 
 use client_core::session::{ConnectionId, Expect, Session};
 use metadata::wire::outcome::{Errno, OpError};
@@ -27,6 +32,7 @@ impl ClientBugs {
             Request::Read { clock, .. } if self.bug == Some(Bug::SkipClock) => *clock = VectorClock::new(),
             Request::Read { clock, .. } => clock.merge(&self.withheld),
             Request::Update { command, .. } if self.bug == Some(Bug::DropMoment) => {
+                // Rebuilding the clock group by group leaves out the moment.
                 let all = std::mem::take(&mut command.clock);
                 all.iter().for_each(|(group, _)| command.clock.merge(&all.only(group)));
             }
@@ -35,6 +41,9 @@ impl ClientBugs {
         }
     }
 
+    /// Hides a part of the dependencies from the session, so that it trusts its cache for too long. `CacheBehindClock`
+    /// hides the seen indexes, `CachePastEffects` the effects, and `OwnHidesOthers` those effects of other sessions
+    /// that precede one of this session.
     pub fn alter_dependencies(&mut self, dependencies: &mut VectorClock) {
         let Some(bug @ (Bug::CacheBehindClock | Bug::CachePastEffects | Bug::OwnHidesOthers)) = self.bug else {
             return;
@@ -77,6 +86,7 @@ impl ClientBugs {
                 Expect::Read { group, .. } | Expect::Update { group, .. },
                 Reply::Read { position, .. } | Reply::Updated { position, .. },
             ) => {
+                // The reply is ahead if the stream of invalidations from its group has not reached its index.
                 let is_ahead = session.progress().stream(*group).is_none_or(|(_, at)| at < position.index);
                 if bug == Bug::CacheBehindClock && is_ahead {
                     self.withheld.advance(*group, std::mem::take(&mut position.index));
@@ -100,7 +110,8 @@ mod tests {
 
     use super::*;
 
-    /// It takes two updates of the same two groups and a cached read within one round trip: seeds show it too seldom.
+    /// This bug needs two updates of the same two groups and a cached read within one round trip. Random runs show that
+    /// too seldom, so this test builds the case by hand.
     #[test]
     fn planted_bug_lets_an_own_update_hide_what_others_have_done_before_it() {
         let (id, group, connection) = (SessionId(5), GroupId(1), ConnectionId { node: ReplicaId(1), generation: 1 });

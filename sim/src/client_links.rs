@@ -2,6 +2,10 @@
 //!
 //! This stands in for a mount's transport. A message may arrive after its connection has broken, so each carries the
 //! connection's *generation*, and is dropped unless that is the present one. A `number` is a client's index.
+//!
+//! An *ask* is a request of the simulated application, which may take several attempts. A group's *stream* is the
+//! sequence of cache invalidations that one of its replicas sends to a subscribed client; the client then *follows* the
+//! group.
 
 use client_core::route::Member;
 use client_core::session::{ConnectionId, Expect};
@@ -39,7 +43,8 @@ impl World {
         self.request(number, connection, None, request, expect);
     }
 
-    /// Sends a request, and keeps its context for the reply.
+    /// Sends a request, and keeps its context for the reply. `ask` is `None` for requests that the session makes for
+    /// itself.
     pub(crate) fn request(
         &mut self,
         number: usize,
@@ -66,7 +71,8 @@ impl World {
         self.after(delay, Event::ToNode { client, node, connection: generation, bytes });
     }
 
-    /// Something has arrived on a connection.
+    /// Notes that something has arrived on a connection. The first arrival establishes it, and the client then
+    /// subscribes to the streams that its session wants from there.
     pub(crate) fn connected(&mut self, number: usize, node: ReplicaId, generation: u64) {
         let client = &mut self.clients[number];
         let Some(found) = client.connections.get_mut(&node).filter(|found| found.generation == generation) else {
@@ -134,6 +140,7 @@ impl World {
             ToClient::Event(mut event) => {
                 client.bugs.alter_dependencies(&mut event.dependencies);
                 client.application.hear_orphans(event.group, &event.orphans);
+                // True means that the replica may have forgotten its subscribers.
                 if client.session.handle_event(connection, &event) {
                     self.subscribe(number, connection, event.group);
                 }
@@ -157,6 +164,7 @@ impl World {
             let core = &self.clients[number].session;
             let Some(known) = core.groups().get(&group).filter(|known| known.is_registered()) else { continue };
             let voters = known.route().voters();
+            // While faults are on, a session that may have expired is registered again in half of the rounds.
             let renews = self.faulty && core.may_have_expired(group, self.now / MS) && self.rnd.chance(500);
             for node in voters {
                 let connection = self.connection(number, node);
@@ -203,6 +211,7 @@ impl World {
         if known.route().voters().is_empty() {
             let founders =
                 self.options.groups[&group].iter().map(|&id| Member { id, local: self.seems_near(number, id) });
+            // The founding membership has version 0 and no learners.
             known.route().learn_members(0, founders.collect(), Vec::new());
         }
         if let Some(members) = self.primary_of(group).and_then(|(_, primary)| primary.order().membership()) {

@@ -1,5 +1,8 @@
-//! A node's knowledge of group memberships, as in the real router: its replicas share it, and requests for a replica
-//! that has left are redirected.
+//! A simulated node's *directory*: the newest membership of each group that it knows. Replicas move between nodes, so
+//! groups must find each other's present members. As in a real node, all its replicas share the directory, and messages
+//! for a replica that has left are answered with the group's membership.
+//!
+//! An `Address` is a group and a node, which together name one replica. A replica is `live` while it runs.
 
 use std::collections::BTreeMap;
 
@@ -48,7 +51,7 @@ impl World {
         }
     }
 
-    /// A node has news of a group's members.
+    /// Records the members of the group `of` on the node `id`, if they are news, and tells its replicas.
     pub(crate) fn learn_members(&mut self, id: ReplicaId, of: GroupId, members: &Membership) {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.directory.is_news(of, members)) else { return };

@@ -1,5 +1,5 @@
-//! Whole clusters in virtual time: the shipped cores, one thread, one seed, faults of every kind, checkers from
-//! outside.
+//! The fault simulator. It runs whole clusters of the shipped cores in virtual time on one thread, and injects faults
+//! of every kind. Checkers outside the cores judge the results.
 //!
 //! A run is a function of its seed. [`run::run`] plays one.
 

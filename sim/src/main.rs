@@ -92,7 +92,8 @@ fn main() -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Plays the simulation of the option `name`, and stops at the first failure.
+/// Plays one of the smaller simulations, which the option `--name` selects, and stops at the first failure. `Coverage`
+/// counts what the runs have exercised.
 fn smaller<Coverage: Default + AddAssign + Serialize>(
     arguments: &Arguments,
     name: &str,
@@ -106,6 +107,7 @@ fn smaller<Coverage: Default + AddAssign + Serialize>(
             Ok(coverage) => all += coverage,
             Err(what) => {
                 eprintln!("seed {seed} with --{name}: {what}");
+                // The exit code of a safety violation.
                 return Ok(ExitCode::from(10));
             }
         }
@@ -121,7 +123,9 @@ fn smaller<Coverage: Default + AddAssign + Serialize>(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Plays one seed, and writes its trace.
 fn one(arguments: &Arguments, seed: u64) -> anyhow::Result<ExitCode> {
+    // `true` asks for a readable trace.
     let outcome = run(seed, arguments.bug, true);
     let path = write_trace(&arguments.traces, seed, &outcome.lines)?;
     let summary = Summary::of(&outcome);
@@ -144,7 +148,7 @@ fn one(arguments: &Arguments, seed: u64) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(summary.exit_code()))
 }
 
-/// Bits of a fresh seed: JSON readers may hold numbers as doubles.
+/// The bits of a fresh seed. JSON readers may hold numbers as doubles, which are exact only up to 53 bits.
 const FRESH_BITS: u32 = 53;
 
 /// A random seed, from a range so large that campaigns practically never overlap.
@@ -152,6 +156,7 @@ fn fresh_seed() -> u64 {
     RandomState::new().hash_one(SystemTime::now()) >> (u64::BITS - FRESH_BITS)
 }
 
+/// Plays a *campaign*: many seeds in parallel.
 fn many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let endless = arguments.minutes.is_some();
     let first = if arguments.fresh { fresh_seed() } else { arguments.first };
@@ -210,7 +215,7 @@ fn many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(summary.exit_code()))
 }
 
-/// One line that reproduces a failure; the run is played again for its trace.
+/// Prints a command that reproduces a failure. The seed is played again, this time with a readable trace.
 fn tell(arguments: &Arguments, failed: &FailedRun) -> anyhow::Result<()> {
     let bug = arguments.bug.map(|bug| format!(" --bug {}", bug.name())).unwrap_or_default();
     let outcome = run(failed.seed, arguments.bug, true);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use metadata::rows::store::Row;
 use metadata::{Error, MemStore, Store, WriteSet};
 
-/// Rows, some of them bad.
+/// A replica's rows. A *bad* row is corrupted, so that reading it fails.
 #[derive(Clone, Debug, Default)]
 pub struct RowStore {
     /// The rows as they should be.

@@ -1,4 +1,6 @@
 //! A run's trace: always a hash of its events, and readable lines on request.
+//!
+//! Two runs with the same hash had the same events, which shows that a seed is deterministic.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -32,7 +34,8 @@ impl Trace {
         Trace { hash: 0, events: 0, lines: readable.then(Vec::new) }
     }
 
-    /// Mixes an event into the hash.
+    /// Mixes an event into the hash. `number` says whom it concerns, such as a client, and `bytes` is its message, if
+    /// any.
     pub(crate) fn event(&mut self, at_ns: u64, kind: EventKind, number: u64, bytes: &[u8]) {
         self.events += 1;
         let mut head = [0_u8; 24];

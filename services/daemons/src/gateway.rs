@@ -17,9 +17,9 @@ use crate::program::Program;
 pub struct Plan {
     /// The cluster's configuration file.
     pub config: PathBuf,
-    /// Its region, certificate and caches.
+    /// The region, certificate and caches of the gateway's client of the cluster.
     pub client: ConnectOptions,
-    /// What it serves.
+    /// What the gateway serves.
     pub settings: Settings,
     /// Where to serve `/metrics`.
     pub metrics: Option<Address>,
@@ -47,6 +47,7 @@ pub fn run(plan: Plan, program: &Program) -> Result {
     })
 }
 
+/// The gateway's metrics in the text format of Prometheus.
 fn render(report: &Report) -> String {
     let mut all = String::new();
     let (text, plain) = (&mut all, |value: u64| [Sample::new(&[], value as f64)]);

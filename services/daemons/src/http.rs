@@ -1,4 +1,6 @@
 //! A small HTTP server that only answers `GET`, on a thread of its own so that it never delays a file system call.
+//!
+//! It serves the metrics of a process, and a node's web console.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -26,8 +28,9 @@ use tokio::time::timeout;
 const CONNECTIONS_MAX: usize = 64;
 /// The timeout for a handshake, and for a request's headers.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Also the maximum time for which a revoked certificate keeps working.
+/// A connection is closed after this time. That also limits how long a revoked certificate keeps working.
 const CONNECTION_LASTS: Duration = Duration::from_secs(60);
+/// The `Content-Security-Policy` of all responses.
 const POLICY: &str = "default-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// Where to listen: a port on loopback, or an address with its port.
@@ -87,8 +90,8 @@ impl Server {
         self.serve(None, pages)
     }
 
-    /// Serves until the process ends. `make` runs on the server's thread, and gives the function that finds a path's
-    /// page.
+    /// Serves until the process ends: HTTPS with `identities`, and plain HTTP without. `make` runs on the server's
+    /// thread, and gives the function that finds a path's page.
     pub(crate) fn serve<P>(self, identities: Option<Identities>, make: impl FnOnce() -> P + Send + 'static) -> Result
     where
         P: AsyncFn(&str) -> Option<Page> + 'static,
@@ -126,6 +129,7 @@ impl Server {
 struct Site<P> {
     pages: P,
     identities: Option<Identities>,
+    /// The server listens on a loopback address.
     is_local: bool,
 }
 
@@ -148,7 +152,8 @@ impl<P: AsyncFn(&str) -> Option<Page>> Site<P> {
         let refusal = |status, text: &'static str| (status, ("text/plain; charset=utf-8", Bytes::from(text)));
         let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
         let (status, (kind, body)) = if self.is_local && !is_loopback(host) {
-            // Any site could point its own name at loopback, and then read the answers in a visitor's browser.
+            // This prevents DNS rebinding: any site could point its own name at loopback, and then read the answers in
+            // a visitor's browser.
             refusal(StatusCode::FORBIDDEN, "invalid Host header: use localhost or a loopback address\n")
         } else if ![Method::GET, Method::HEAD].contains(request.method()) {
             refusal(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: this server is read-only\n")

@@ -1,4 +1,7 @@
 //! A daemon's relation to its process: the ready line, exit codes, systemd, and ending with a parent.
+//!
+//! The *ready line* is the word `ready` and a JSON object with details. A daemon prints it when it can be used, and a
+//! parent process waits for it.
 
 use std::ffi::OsStr;
 use std::fs::OpenOptions;
@@ -38,7 +41,8 @@ impl Program {
         (self.on_ready)(&format!("{READY} {details}"));
     }
 
-    /// Exits the process after `timeout`, so that a stuck shutdown cannot block its caller forever.
+    /// Exits the process after `timeout`, so that a stuck shutdown cannot block its caller forever. The exit code is
+    /// that of `failure`, or zero for `None`.
     pub(crate) fn end_within(&self, timeout: Duration, failure: Option<ErrorKind>) {
         let code = failure.map_or(0, self.exit_code);
         let ended = std::thread::Builder::new().name("end-within".into()).spawn(move || {

@@ -1,6 +1,8 @@
 //! Reports what still depends on each *source*, a bucket of others from which files were imported.
 //!
-//! The topology lists the sources, and each group counts the slices that only a source is known to have.
+//! Imported files refer to *slices*: ranges of up to 4 MiB of the source's objects. To *adopt* a slice is to copy it
+//! into one of the cluster's own buckets, after which it needs the source no more. The topology lists the sources, and
+//! each group counts the slices that only a source is known to have.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,7 +29,8 @@ pub struct SourceReport {
     pub slices: u64,
     /// The bytes of those slices.
     pub bytes: u64,
-    /// The unadopted slices of files that have changed their group, which count until the collector has settled them.
+    /// The unadopted slices that a group no longer refers to, but another may, because files move between groups. They
+    /// count until the garbage collector has decided on them.
     pub departed_slices: u64,
     /// The names of the groups that have any of these slices.
     pub groups: Vec<String>,
@@ -40,7 +43,7 @@ impl SourceReport {
         !self.groups.is_empty()
     }
 
-    /// How much depends on it, for people.
+    /// How much depends on the source, as a text for people.
     #[must_use]
     pub fn describe_need(&self) -> String {
         format!("{} in {}", ByteSize(self.bytes), counted(self.slices + self.departed_slices, "slice"))
@@ -57,7 +60,8 @@ pub struct Dependence {
 }
 
 impl Dependence {
-    /// Asks all groups at once. With `is_strict`, an answer includes all that its group has committed.
+    /// Asks all groups at once, and waits up to `patience` for each. With `is_strict`, an answer includes all that its
+    /// group has committed.
     pub async fn ask(client: &Client, cluster: &Cluster, patience: Duration, is_strict: bool) -> Dependence {
         let ask = async |group| {
             if is_strict {

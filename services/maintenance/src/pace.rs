@@ -22,7 +22,7 @@ impl Pace {
         self.bytes_per_second
     }
 
-    /// How long to wait until the rate allows so many more bytes.
+    /// Reserves `bytes` of the rate, and returns how long the caller must wait before it transfers them.
     pub fn reserve(&self, bytes: u64) -> Duration {
         let (mut used_until, now) = (self.used_until.lock(), Instant::now());
         let start = now.max(*used_until);

@@ -1,4 +1,6 @@
 //! Reads a [survey](metadata::check::survey) of a replica from its node.
+//!
+//! A survey lists a group's names and file contents, as a stream of *facts*.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +19,8 @@ const BUSY: &str = "too many inspections";
 const BUSY_PAUSE: Duration = Duration::from_millis(250);
 const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Passes the facts of a node's replica to `see`. `counter` counts rows.
+/// Passes the facts of a node's replica to `see`. `asked` selects the kinds of fact, and `counter` shows the progress
+/// in rows. A busy node is asked again for up to `BUSY_TIMEOUT`.
 pub async fn ask(
     endpoint: &Endpoint,
     group: &Group,

@@ -1,7 +1,9 @@
-//! Runs an import, and makes its source's keys available to every machine that reads the imported files.
+//! Runs an import, and makes its source's keys available to every machine that reads the imported files. The *source*
+//! is the foreign bucket whose objects become files, and its *keys* are the credentials for it.
 //!
-//! In a cluster of `setup` they become a secret, which travels like the keys of a region's bucket. In any other cluster
-//! the topology only names their file, and the operator must put that on each machine.
+//! A cluster that was made by `globalfs setup` has a *roster*, the list of its machines. There the keys become a
+//! *secret*, a file that the cluster hands to its machines like the keys of a region's bucket. In any other cluster the
+//! topology only names their file, and the operator must put that on each machine.
 
 use std::path::PathBuf;
 
@@ -17,7 +19,7 @@ use metadata::wire::sources::SourceState;
 use crate::candidate::Candidate;
 use crate::secrets;
 
-/// Imports. `own_region` is that of the operator's client.
+/// Runs the import of `plan`. `own_region` is the region of the operator's client.
 pub async fn run(operator: &Operator<'_>, mut plan: Plan, own_region: &str) -> Result<Report> {
     let Operator { client, cluster, progress, .. } = *operator;
     let Some(file) = plan.access.credentials_file.clone() else {
@@ -30,7 +32,8 @@ pub async fn run(operator: &Operator<'_>, mut plan: Plan, own_region: &str) -> R
         return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
 
-    // The keys may come from a pipe, so they are read only once.
+    // The keys may come from a pipe, so they are read only once, into `candidate`. Its URL is cut down to
+    // `scheme://bucket`.
     plan.access.url = plan.url.splitn(4, '/').take(3).collect::<Vec<_>>().join("/");
     let candidate = Candidate::read(plan.access)?;
     plan.access = candidate.config.clone();
@@ -50,12 +53,14 @@ pub async fn run(operator: &Operator<'_>, mut plan: Plan, own_region: &str) -> R
     } else if let (bucket, Some(secret)) = candidate.shared(home::source_keys(&prepared.name))
         && !plan.is_dry_run
     {
-        // Unchanged keys must not outdate the saved recovery file at each repetition.
+        // Publishing a secret outdates the operator's saved recovery file, which has the keys for a restore. So a
+        // repeated import does not publish unchanged keys.
         let is_known = std::fs::read(cluster.home().0.join(&secret.path)).is_ok_and(|known| known == secret.bytes)
             && cluster.roster.iter().any(|roster| roster.secrets.contains_key(&secret.path));
         check_replacement(cluster, &plan, &prepared, |known| is_known && known.credentials_file.is_some())?;
         if !is_known {
-            // Keys replace those of their path at once, before the source is registered.
+            // Published keys replace those of their path at once, before the source is registered. So first check that
+            // no other command has changed them meanwhile.
             let version = |cluster: &Cluster| cluster.roster.as_ref()?.secrets.get(&secret.path).copied();
             if version(&source::newest_cluster(operator).await?) != version(cluster) {
                 return Err(source::changed_meanwhile(&prepared.name));

@@ -1,7 +1,11 @@
-//! Fixed scenarios for races that the search meets too rarely.
+//! Fixed scenarios for races that the search, which plays random faults from a seed, meets too rarely.
 //!
 //! A seed that has hit a short window of time misses it after the next change of any timing. A scenario waits for the
 //! event that opens the window, so it keeps testing the race.
+//!
+//! A backup's *writer* uploads a group's log as *segments* into the bucket's folder `meta`. While the cluster is idle
+//! it *rests*, and uploads only rarely. A failover's *substitute* is the region that keeps copies in place of the lost
+//! one.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -44,6 +48,7 @@ pub fn play(scenario: Scenario) -> Checked {
 
 /// The groups whose writers still rest have lost nothing, so the backup must not count as stalled.
 fn new_primary_during_rest() -> Checked {
+    // Two regions with one server each. The text has the timeouts for `cluster.toml`.
     let fleet = Fleet::init(2, "election = '1s'\nlag = '1m'\n")?;
     let us_bucket = &fleet.buckets[0];
     let eu_bucket = &fleet.buckets[1];
@@ -71,12 +76,14 @@ fn new_primary_during_rest() -> Checked {
 /// The removal does not wait for a successor, so it must warn, but only if no neighbour has the group's log.
 fn removal_of_sole_replica() -> Checked {
     const WARNING: &str = "has the only replica of group global";
+    // Two regions with three servers each, default timeouts, and copies between the regions.
     let fleet = Fleet::set_up(&[3, 3], "", true)?;
 
     let of_voter = fleet.operator().must("node remove us-3 --lost")?;
     require(!of_voter.said().contains(WARNING), "a warning of a replica that has neighbours", of_voter.said())?;
 
     note("eu-2", "becomes a learner, but gets no log entry");
+    // The line from `us` to `eu`.
     network::line(0, 1, |line| line.is_bulk_stalled = true);
     fleet.operator().start("group add-learner global eu-2", "");
     sleep(Duration::from_secs(3));
@@ -88,6 +95,7 @@ fn removal_of_sole_replica() -> Checked {
 /// A repetition may report that the tree takes writes only if it has given the substitute the learners that it lacked.
 fn late_substitute() -> Checked {
     const FAILOVER: &str = "region failover ap --yes --list ~/failover.json --substitute sa";
+    // Four regions with one server each and default timeouts. The further regions join with `--no-copies`.
     let mut fleet = Fleet::set_up(&[1, 1, 1, 1], "", false)?;
     let mount = Mount::start(&fleet.add_client(0)?, Durability::Call)?;
     let operator = fleet.operator();
@@ -104,6 +112,7 @@ fn late_substitute() -> Checked {
     ap_server.machine.halt();
     sa_server.machine.halt();
     sleep(Duration::from_secs(5));
+    // Exit code 6 means that only a part of the work was done.
     operator.run(FAILOVER)?.expect(&[0, 6])?;
 
     note("", "sa answers for the plan, and is down again before it gets its learners");
@@ -139,6 +148,7 @@ fn verify_without_global() -> Checked {
     note("us-1", "dies with the only replica of global");
     fleet.servers[0].machine.halt();
     sleep(Duration::from_secs(30));
+    // Exit code 5 means that the command has worked and found problems.
     fleet.operator().run("backup verify")?.expect(&[5]).map(drop)
 }
 

@@ -24,6 +24,7 @@ impl Rnd {
 
     /// A number below `end`; zero if `end` is zero.
     pub fn below(&mut self, end: u64) -> u64 {
+        // The high half of the product scales the draw to `0..end` without a division.
         let wide = u128::from(self.next()) * u128::from(end);
         (wide >> 64) as u64
     }
@@ -45,6 +46,7 @@ impl Rnd {
 
     /// A uniform number in `[0, 1)`.
     pub fn unit(&mut self) -> f64 {
+        // An `f64` has 53 bits of precision, so the top 53 bits convert exactly.
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }
 

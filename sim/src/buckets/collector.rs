@@ -39,7 +39,8 @@ impl Default for Collector {
 }
 
 impl World {
-    /// One round of the collector in one group, with no other event in between.
+    /// One round of the collector in the group `home`, with no other event in between. `lag_ns` is how far its replicas
+    /// lag, which lengthens the grace period.
     pub(super) fn collect(&mut self, home: GroupId, lag_ns: u64, view: &ClusterView) -> Checked {
         let (now, number) = (Duration::from_nanos(self.now), usize::from(home.0));
         self.collector.last_used.extend(held(self.groups.store(home))?.into_iter().map(|(_, blob, _)| (blob.id, now)));
@@ -61,8 +62,10 @@ impl World {
     }
 
     fn delete_free(&mut self, home: GroupId, blobs: &[BlobId], view: &ClusterView) -> Checked<Deleted> {
-        // No group is deleted here, and a failover loses both halves of a move or neither.
+        // `imbalance` is the permanent difference between the files that have left groups and those that have arrived.
+        // It is zero: no group is deleted here, and a failover loses both halves of a move or neither.
         let imbalance = AtomicU64::new(0);
+        // No decision is made while a region is lost, so the blobs are tried again later.
         let Some(mut decision) = Decision::new(view.clone(), Some(home), blobs, &imbalance) else {
             return Ok(Deleted { again: true, ..Deleted::default() });
         };

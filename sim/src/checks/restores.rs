@@ -1,4 +1,8 @@
-//! The final states can be rewound to kept moments, and must keep what a backup has been promised.
+//! Checks that the groups' final states can be rewound to past moments, and that they keep the moments which the backup
+//! needs.
+//!
+//! A *moment* is a logical time that names one consistent state of all groups. History *keeps* those of snapshots, and
+//! all in a recent *window*. A `Model` is the tree that a sequential execution gives.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +22,8 @@ const RESTORES: usize = 4;
 /// `models` has the tree of each kept moment, in order.
 pub fn check(stores: &BTreeMap<GroupId, MemStore>, models: &[(Moment, Model)]) -> Result<(), String> {
     let progress = stores.get(&GroupId::GLOBAL).and_then(|global| backup::status(global).ok()?);
+    // `point` is the moment that the backups of all groups have reached. A restore to it also needs the snapshots that
+    // were deleted after it.
     if let Some(progress) = progress.filter(|progress| progress.point > Moment::ZERO) {
         let deleted = progress.deleted.iter().map(|(moment, _)| *moment);
         for moment in deleted.chain([progress.point]) {
@@ -36,7 +42,7 @@ pub fn check(stores: &BTreeMap<GroupId, MemStore>, models: &[(Moment, Model)]) -
 fn restore(stores: &BTreeMap<GroupId, MemStore>, models: &[(Moment, Model)]) -> Result<(), String> {
     let Some((moment, model)) = models.last() else { return Ok(()) };
     let states = stores.iter().map(|(group, store)| (*group, (store, *moment))).collect();
-    // A snapshot's moment may lie before the window.
+    // A snapshot's moment may lie before the window. There is no target then, and nothing to check.
     let Some(target) = Target::choose(&states).map_err(|error| error.to_string())? else { return Ok(()) };
     let mut restored = stores.clone();
     for (group, store) in &mut restored {
@@ -46,6 +52,7 @@ fn restore(stores: &BTreeMap<GroupId, MemStore>, models: &[(Moment, Model)]) -> 
         return Err(violation.to_string());
     }
     tree::compare(&restored, model)?;
+    // The restored groups must still show their own past. Every third moment is compared.
     for (earlier, model) in models.iter().rev().step_by(3).filter(|(earlier, _)| target.retention.keeps(*earlier)) {
         let past = restored.iter().map(|(group, store)| (*group, AsOf::new(store, *earlier))).collect();
         tree::compare(&past, model).map_err(|why| format!("at moment {earlier}: {why}"))?;

@@ -1,4 +1,6 @@
 //! Checks the final state: a tree with exact counts and nothing dangling, equal to the sequential model.
+//!
+//! The *model* is a simple file system in memory that has executed the run's commands one after the other.
 
 use std::collections::BTreeMap;
 
@@ -85,6 +87,7 @@ fn check_orphans(stores: &BTreeMap<GroupId, MemStore>, model: &Model) -> Result<
 
 /// Every blob that a file refers to is in the bucket.
 fn check_blobs(world: &World, stores: &BTreeMap<GroupId, MemStore>, model: &Model) -> Result<(), String> {
+    // The ledger, the simulator's record of the run, says for each uploaded blob whether it is still in the bucket.
     let there = |blob: BlobId| world.ledger.blobs.get(&blob) == Some(&true);
     for (&ino, node) in model.nodes.iter().filter(|(_, node)| node.names > 0 && node.kind == FileKind::File) {
         let question = ReadOp::Content { ino, offset: 0, len: u64::MAX };

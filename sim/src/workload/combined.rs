@@ -1,5 +1,9 @@
-//! The updates with which a mount saves round trips: deferred creates, whole files, writes with attributes, and
-//! journals.
+//! Makes the simulated application submit the updates with which a mount saves round trips: deferred creates, whole
+//! files, writes with attributes, and journals.
+//!
+//! A *journal* is a mount's sequence of updates that are answered before they are committed, and sent in *batches*. It
+//! needs a *lease* on each inode, the sole right to change it, which others can *recall*. `below(n)` draws a number
+//! below `n`, and `chance` takes thousandths.
 
 use bytes::Bytes;
 use metadata::wire::codec::encode_op;
@@ -29,7 +33,7 @@ impl Application {
         }
     }
 
-    /// Enough changes that a file may outgrow one step of a deferred delete.
+    /// Enough changes that deleting the file may take several steps, because a group removes only so many rows in one.
     async fn some_changes(&self) -> Vec<Change> {
         let mut changes = Vec::new();
         for _ in 0..=self.below(4) {
@@ -38,6 +42,7 @@ impl Application {
         changes
     }
 
+    /// Creates a file and writes it in one update, under an inode number that it has reserved before.
     pub(super) async fn create_written(&self) {
         let (parent, name) = (self.at_home(self.some_dir()), self.name());
         let Some(Ok(Done::Reserved { first, count })) = self.submit(FsOp::ReserveNumbers { home: parent.home }).await
@@ -49,7 +54,8 @@ impl Application {
         self.update(&mut Default::default(), op).await;
     }
 
-    /// Gives a name to this file or to new content, or removes the name. Often the old file must be as it was read.
+    /// Gives a name to the file `nameless` or, without one, to new content; or removes the name. Often the update
+    /// requires that the file which it replaces has not changed since it was read.
     pub(super) async fn publish(&self, nameless: Option<NodeRef>) {
         let (dir, name) = (self.some_dir(), self.name());
         let Some(target) = self.lookup(dir, &name).await else { return };
@@ -58,6 +64,7 @@ impl Application {
             && let Ok(ReadAnswer::Attr(attr)) = self.read(node, ReadOp::GetAttr { ino: node.ino }).await
         {
             data_version = Some(attr.data_version);
+            // This write outdates the version, so that the refusal is tested too.
             if node.kind == FileKind::File && self.chance(300) {
                 self.write_to(node).await;
             }
@@ -79,6 +86,7 @@ impl Application {
     }
 
     pub(super) async fn write_and_set(&self) {
+        // `true` selects only regular files.
         let Some(node) = self.some_node(true) else { return };
         let changes = self.some_changes().await;
         let set = SetAttr { mode: Some(self.below(0o1000) as u16), ..SetAttr::default() };
@@ -101,6 +109,7 @@ impl Application {
         let requests = vec![LeaseRequest { inodes: vec![parent.ino, target.ino], below: None }];
         let leased = self.submit(FsOp::Batch(Batch { begins: true, requests, ..batch.clone() })).await;
         let Some(Ok(Done::Batch(leased))) = leased else { return };
+        // The group has ended the journal already.
         if leased.end.is_some() {
             return;
         }

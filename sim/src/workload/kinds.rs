@@ -138,6 +138,7 @@ impl Application {
             OpKind::Catalog | OpKind::Retain => self.use_history().await,
             OpKind::Ledger | OpKind::Share => self.use_subvolumes().await,
             OpKind::Unprotect => self.unprotect().await,
+            // `None` publishes new content instead of an existing nameless file, or removes the name.
             OpKind::Publish => self.publish(None).await,
             OpKind::Register => self.register().await,
             OpKind::Access => self.change_access().await,

@@ -1,7 +1,10 @@
 //! Answers the requests of other mounts from a mount's cache.
 //!
 //! Replies have a memory budget of their own. Mounts that load one file ask for the same blobs at about the same time,
-//! so concurrent requests for a blob share one read of it, and count once.
+//! so concurrent requests for a blob share one read of it, which counts once against the budget.
+//!
+//! The mounts of a region that share their disk caches are *peers*. They are ranked for each blob, and the best one
+//! fetches it for all. So a request that misses this cache is passed on to a better peer, if there is one.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -49,6 +52,7 @@ pub struct PeerServer {
 }
 
 impl PeerServer {
+    /// `memory` is the budget in bytes. It is raised to one blob of the largest size, and limited to 2 GiB.
     pub fn new(store: BlobStore, peers: Arc<Peers>, cluster: watch::Receiver<Cluster>, memory: usize) -> PeerServer {
         PeerServer {
             counted: CountedStore::new(store.clone()),
@@ -77,11 +81,13 @@ impl PeerServer {
 
         let began = Instant::now();
         deliver(reply, &connection, &sender, &mut receiver).await;
+        // The delivery has freed budget, so its duration counts as progress for the requests that wait for that.
         self.progress.record(async { progress::credit(began) }).await;
     }
 
     async fn answer(&self, peer: &PeerName, request: Request) -> Result<(Reply, Held), String> {
-        // A request for a slice names the object whose bytes then enter this cache.
+        // Even a read needs the right to put data into this cache: a request for a slice (a range of an imported
+        // object) names the object whose bytes then enter the cache.
         let is_allowed = may_share(&self.cluster.borrow(), peer, self.store.local());
         match request {
             Request::Status => Ok((Reply::Status(self.counted.usage()), Held::Nothing)),
@@ -102,7 +108,7 @@ impl PeerServer {
     }
 
     async fn get_blocks(&self, blob: &BlobRef, blocks: Range<u32>) -> Result<(Reply, Held), String> {
-        // Encoding the reply copies the bytes.
+        // `blocks` is a range of bytes. They count twice, because encoding the reply copies them.
         let bytes = blocks.end.saturating_sub(blocks.start).saturating_mul(2);
         let (reply, permit) = self.within_budget(blob, bytes, self.counted.get_blocks(blob, blocks)).await?;
         Ok((reply, Held::Blocks { _permit: permit }))

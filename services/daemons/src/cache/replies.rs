@@ -1,4 +1,7 @@
 //! What cache nodes and mounts that share their caches have in common: counting and sending their replies.
+//!
+//! The *asker* is the client that has sent the request. A connection's *dialect* is its protocol version; an asker with
+//! an older one does not get the newer kinds of reply.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -51,7 +54,8 @@ impl CountedStore {
     }
 }
 
-/// Tells the asker while the transfers of `work` move, so that its deadline waits for them.
+/// Runs `work`, and sends `Reply::Moving` at intervals while its transfers make progress, so that the asker does not
+/// time out.
 pub async fn report_progress<T>(connection: &Connection, sender: &FrameSender, work: impl Future<Output = T>) -> T {
     let progress = Progress::default();
     let mut work = std::pin::pin!(progress.record(work));
@@ -74,6 +78,7 @@ pub async fn report_progress<T>(connection: &Connection, sender: &FrameSender, w
 pub async fn deliver(reply: Reply, connection: &Connection, sender: &FrameSender, receiver: &mut FrameReceiver) {
     let delivered = async {
         match reply {
+            // The blob goes in a frame of its own, because encoding it would copy its bytes.
             Reply::Blob(data) if connection.dialect() >= DIALECT_OF_PEERS => {
                 sender.send(codec::encode(VERSION, &Reply::BlobFollows)?).await?;
                 sender.send(data).await?;

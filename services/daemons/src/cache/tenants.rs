@@ -1,4 +1,7 @@
 //! Decides on tenants' requests to a cache node, and keeps one tenant from taking all of its memory.
+//!
+//! A *tenant* is a team whose machines may use only certain directory trees. Each of its requests holds a *turn*, a
+//! permit of the tenant's semaphore, while it is served.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,11 +12,12 @@ use metadata::wire::access::Access;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Blobs in memory for one tenant.
+/// The most requests of one tenant that are served at once. Each may hold a blob in memory.
 const REQUESTS_MAX: usize = 32;
 
 #[derive(Default)]
 pub struct Tenants {
+    /// The cluster's record of the tenants, their machines and their rights.
     pub access: RwLock<Access>,
     /// The node's region, while that may be written to.
     pub writable: Mutex<Option<Region>>,

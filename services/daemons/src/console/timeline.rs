@@ -8,13 +8,14 @@ use partition_replica::NodeStatus;
 use serde::Serialize;
 
 pub const INTERVAL: Duration = Duration::from_secs(10);
+/// One hour, at one sample per `INTERVAL`.
 const SAMPLES_MAX: usize = 360;
 
 /// The document `timeline.json`.
 #[derive(Default, Serialize)]
 pub struct Timeline {
     samples: VecDeque<Sample>,
-    /// By node.
+    /// Each node's counters at the previous sample, by the node's name.
     #[serde(skip)]
     previous: BTreeMap<String, Totals>,
 }
@@ -22,11 +23,11 @@ pub struct Timeline {
 #[derive(Serialize)]
 struct Sample {
     unix_s: u64,
-    /// Only those with a node that has answered twice in a row.
+    /// By name. A region is left out unless one of its nodes has answered for both this sample and the previous one.
     regions: BTreeMap<String, Rates>,
 }
 
-/// Amounts per second. A time divided by its requests is their mean latency.
+/// Amounts per second. `read_time / reads` and `update_time / updates` are the mean latencies in seconds.
 #[derive(Debug, Default, PartialEq, Serialize)]
 struct Rates {
     read_bytes: f32,
@@ -85,6 +86,7 @@ mod tests {
     #[test]
     fn nodes_are_summed_by_region_and_a_restart_or_silence_leaves_a_gap() {
         let mut timeline = Timeline::default();
+        // Each node is (name, uptime in seconds, value of all counters). Returns the updates per second in `eu`.
         let mut add = |nodes: &[(&str, u64, f64)]| {
             let totals = |&(name, uptime, count): &(&str, u64, f64)| {
                 (

@@ -1,5 +1,8 @@
 //! The messages of the Container Storage Interface, version 1, with only the fields that the driver uses. They are
 //! declared here because generated ones would need `protoc` in every build.
+//!
+//! The tags are the field numbers in the specification's `csi.proto`. A *volume* here is a Kubernetes volume, which is
+//! a directory of the file system.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +33,7 @@ pub struct Capabilities {
 pub struct Capability {
     #[prost(message, optional, tag = 1)]
     pub service: Option<Enumerated>,
-    /// Only of the plugin.
+    /// Set only in the plugin's capabilities, not in the controller's or the node's.
     #[prost(message, optional, tag = 2)]
     pub volume_expansion: Option<Enumerated>,
 }
@@ -58,7 +61,7 @@ pub struct VolumeCapability {
 }
 
 impl VolumeCapability {
-    /// `SINGLE_NODE_READER_ONLY` or `MULTI_NODE_READER_ONLY`.
+    /// True for the access modes `SINGLE_NODE_READER_ONLY` (2) and `MULTI_NODE_READER_ONLY` (3).
     pub fn only_reads(&self) -> bool {
         self.access_mode.as_ref().is_some_and(|mode| matches!(mode.value, 2 | 3))
     }
@@ -90,6 +93,7 @@ pub struct CreateVolume {
 pub struct CapacityRange {
     #[prost(int64, tag = 1)]
     pub required_bytes: i64,
+    /// Zero means that there is no upper limit.
     #[prost(int64, tag = 2)]
     pub limit_bytes: i64,
 }
@@ -243,6 +247,7 @@ pub struct Usage {
     pub total: i64,
     #[prost(int64, tag = 3)]
     pub used: i64,
+    /// `Usage::BYTES` or `Usage::INODES`.
     #[prost(int32, tag = 4)]
     pub unit: i32,
 }

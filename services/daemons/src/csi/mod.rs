@@ -1,5 +1,5 @@
-//! The CSI driver for Kubernetes. It has no state, and serves no file itself: volumes are bind mounts of
-//! directories in a mount that another process serves. So the driver can restart at any time.
+//! The Container Storage Interface (CSI) driver for Kubernetes. It has no state, and serves no file itself: volumes are
+//! bind mounts of directories in a mount that another process serves. So the driver can restart at any time.
 
 mod controller;
 mod messages;
@@ -82,7 +82,7 @@ pub fn run(plan: &Plan, program: &Program) -> Result {
             );
         }
     });
-    // A call may hang in the mount. Kubernetes repeats it.
+    // A call may hang in the mount, so the shutdown waits for none. Kubernetes repeats unanswered calls.
     runtime.shutdown_background();
     served
 }
@@ -138,6 +138,7 @@ async fn route(driver: Arc<Driver>, request: Request<Incoming>) -> std::result::
     })
 }
 
+/// Builds a list of capabilities from the numbers of the specification's enumerations, which the callers name.
 fn capabilities(services: &[i32], expansion: Option<i32>) -> Capabilities {
     let services =
         services.iter().map(|&value| Capability { service: Some(Enumerated { value }), volume_expansion: None });

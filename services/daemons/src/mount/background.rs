@@ -1,4 +1,7 @@
 //! Starts a mount as a background process.
+//!
+//! The command must not return before the mount works, and must report why it does not. So the parent waits for the
+//! child's *ready line*: the word `ready` and a JSON object, on its stdout.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
@@ -9,10 +12,11 @@ use cluster::error::{ErrorKind, Failure, Result};
 
 use crate::program::{INSTALLED_VARIABLE, Program, READY, installed_path};
 
-/// How long beyond the deadline the parent waits for a background mount.
+/// How long the parent waits for a background mount beyond the `deadline` that `start` is given.
 const START_GRACE: Duration = Duration::from_secs(15);
 
-/// Starts the background process and waits for its ready line. If it fails, returns its exit code and last message.
+/// Starts the background process and waits for its ready line. If the process exits instead, the error has its last
+/// message, and the kind that its exit code stands for.
 pub fn start(mut command: Command, deadline: Duration, program: &Program) -> Result {
     let timeout = deadline + START_GRACE;
     let mut child = command
@@ -24,6 +28,7 @@ pub fn start(mut command: Command, deadline: Duration, program: &Program) -> Res
         .context("starting the mount's process")?;
     let stdout = child.stdout.take().context("no pipe to the mount's process")?;
     let (sender, line) = std::sync::mpsc::sync_channel(1);
+    // A read from a pipe has no timeout, so another thread does it.
     std::thread::spawn(move || {
         let mut line = String::new();
         let read = BufReader::new(stdout.take(64 << 10)).read_line(&mut line);

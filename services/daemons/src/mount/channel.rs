@@ -1,4 +1,8 @@
 //! The socket between a mount's keeper and its worker. A keeper outlives upgrades, so messages may only be added.
+//!
+//! A mount has two processes. The *keeper* holds the connection to the kernel. The *worker* answers the file system
+//! calls, and the keeper replaces it in a reload or after a crash. File descriptors that must outlive a worker are
+//! passed to the keeper over this socket.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -24,11 +28,12 @@ pub const NEXT_PROGRAM: &str = "next program";
 pub enum Message {
     /// Comes with a descriptor. The keeper holds the latest of each name, and sends all to each new worker.
     Descriptor(String),
-    /// The keeper's last message.
+    /// The last message that the keeper sends to a new worker, after all descriptors.
     Start(Start),
-    /// The mount answers. With the details of the ready line.
+    /// The worker reports that the mount answers calls. The value has the details for the line that announces this on
+    /// stdout.
     Ready(serde_json::Value),
-    /// Sent every second under a watchdog.
+    /// The worker sends this every second while systemd's watchdog is on.
     Alive,
     /// The mount is ending, so this worker needs no successor.
     Ending,
@@ -49,6 +54,7 @@ pub struct Start {
 pub struct Channel(pub OwnedFd);
 
 impl Channel {
+    /// Returns this process's end of a new socket, and the end for the other process.
     pub fn pair() -> io::Result<(Channel, OwnedFd)> {
         let (ours, theirs) =
             rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
@@ -72,7 +78,8 @@ impl Channel {
         Ok(())
     }
 
-    /// Skips messages of later releases. Fails when the other process has ended.
+    /// Returns the next message, and the descriptor that came with it. Skips messages that only later releases know.
+    /// Fails when the other process has ended.
     pub fn receive(&self, flags: RecvFlags) -> io::Result<(Message, Option<OwnedFd>)> {
         let (mut text, mut space) =
             (vec![0; MESSAGE_BYTES_MAX], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);

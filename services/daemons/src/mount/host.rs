@@ -1,4 +1,5 @@
-//! A mount's host: the log file's location, access by other users, umount(8), and indexers that would crawl the volume.
+//! Fits a mount into its machine: the log file's location, access by other users, umount(8), and indexers that would
+//! crawl the volume.
 
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -51,7 +52,8 @@ impl Drop for UtabEntry {
     }
 }
 
-/// Runs mount(8) or umount(8) without its system call and helpers.
+/// Runs mount(8) or umount(8) without its system call and helpers, so that it only updates the table. Returns whether
+/// the program succeeded.
 fn update_utab(program: &str, arguments: &[&str], point: &Path) -> bool {
     let mut command = Command::new(program);
     let output = command.args(["--fake", "--internal-only", "--no-canonicalize"]).args(arguments).arg(point).output();

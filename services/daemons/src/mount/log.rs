@@ -16,7 +16,8 @@ pub struct Log {
 }
 
 impl Log {
-    /// Fails if the `named` file cannot be written.
+    /// Chooses the log file: `named`, or else the region's default. `detached` says that the mount runs in the
+    /// background; only then is there a file. Fails if such a mount cannot write the `named` file.
     pub fn of(named: Option<&Path>, region: &str, detached: bool) -> Result<Log> {
         if let Some(path) = named.filter(|_| detached) {
             open_log(path).with_context(|| path.display().to_string())?;
@@ -37,6 +38,7 @@ impl Log {
         self.is_used.get()
     }
 
+    /// Opens the file and redirects stderr to it: at the start, and again after the log has been rotated.
     pub fn reopen(&self) {
         let Some(path) = &self.path else { return };
         match open_log(path).and_then(|file| Ok(rustix::stdio::dup2_stderr(&file)?)) {

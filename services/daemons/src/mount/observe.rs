@@ -1,4 +1,6 @@
 //! A mount's metrics and access log, and the queries with which tools read its reports.
+//!
+//! A tool asks a running mount by reading a special extended attribute of its mount point.
 
 use std::fs::File;
 use std::io::Write;
@@ -21,7 +23,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A mount answers from memory, so one that takes longer hangs.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A mount's metrics.
+/// A mount's metrics in the text format of Prometheus.
 pub(super) fn metrics(report: &MountReport) -> String {
     let mut all = String::new();
     let (text, plain) = (&mut all, |value: u64| Sample::new(&[], value as f64));
@@ -104,8 +106,11 @@ impl AccessFile {
     /// The file is opened for each batch, so it can be rotated by a rename.
     pub fn start(path: PathBuf, observer: Observer) -> Result<AccessFile> {
         observer.accesses().record_always();
+        // Lines are numbered, and `after` is the last one handled. `read(None)` gives the present number, so the file
+        // begins with the next access.
         let ((stop, stopped), (_, mut after)) = (mpsc::channel(), observer.accesses().read(None));
         let write = move || {
+            // A stop is followed by one last batch. `has_failed` limits a series of failures to one warning.
             let (mut goes_on, mut has_failed) = (true, false);
             while goes_on {
                 goes_on = stopped.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout);
@@ -137,7 +142,8 @@ impl Drop for AccessFile {
     }
 }
 
-/// Reads one of a mount's own attributes.
+/// Reads one of a mount's special extended attributes. Another thread makes the call, because a mount that hangs would
+/// block it for ever.
 pub fn attribute(point: &Path, name: &str) -> anyhow::Result<Vec<u8>> {
     let (path, name, (answer, answered)) = (point.to_owned(), name.to_owned(), mpsc::channel());
     std::thread::spawn(move || {
@@ -159,6 +165,7 @@ pub fn attribute(point: &Path, name: &str) -> anyhow::Result<Vec<u8>> {
 pub fn local_mounts(config: &Path) -> anyhow::Result<Vec<(MountEntry, anyhow::Result<MountReport>)>> {
     let (mut all, config) = (mounts::table()?, std::fs::canonicalize(config).ok());
     let mut seen = std::collections::BTreeSet::new();
+    // Bind mounts of one mount have the same minor device number.
     all.retain(|entry| {
         entry.origin().is_some_and(|(_, own)| std::fs::canonicalize(own).ok() == config) && seen.insert(entry.minor)
     });

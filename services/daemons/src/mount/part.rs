@@ -1,4 +1,7 @@
 //! The options that mount only a part of the volume.
+//!
+//! `subvolume=` names a directory tree that has its own totals and quota, and `subdir=` names any directory. The chosen
+//! directory becomes the mount's *top*, which appears at the mount point.
 
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::text::plain;
@@ -21,7 +24,8 @@ impl Part {
         for (option, value) in [("subvolume", &self.subvolume), ("subdir", &self.subdir)] {
             let Some(value) = value else { continue };
             path = format!("{}/{}", path.trim_end_matches('/'), value.trim_matches('/'));
-            // The directory may have moved since.
+            // A process that takes over a running mount inherits the top. It must not look up the path, because the
+            // directory may have moved since the mount began.
             if client.fs().handover().is_successor() {
                 continue;
             }

@@ -42,12 +42,15 @@ impl Flags {
 pub fn run(entry: &MountEntry, wanted: Flags, progress: &Progress) -> Result {
     let shown = entry.point.display();
     set_flags(entry, wanted)?;
+    // A kernel that does not know `nosymfollow` ignores it silently. `entry` still has the old flags, which a failure
+    // restores.
     if wanted.no_symlinks
         && let Err(failure) = fs_fuse::check_nosymfollow(&entry.point)
     {
         set_flags(entry, Flags::of(entry))?;
         return Err(failure);
     }
+    // The kernel does not tell the mount's process of a remount, so this request does.
     if entry.ask(Control::Remounted { is_read_only: wanted.read_only }, Wait::Fully.grace()) == Err(Errno::ROFS) {
         set_flags(entry, Flags::of(entry))?;
         let problem = format!("{shown} cannot be made writable: its region is read-only; see `globalfs region set`");

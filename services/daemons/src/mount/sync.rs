@@ -1,4 +1,8 @@
 //! Barriers between consecutive jobs on different machines. Each reads a special extended attribute of a path in a mount.
+//!
+//! A mount may answer from a cache or a replica that lags, so a job may not see what the job before it wrote elsewhere.
+//! Either the later job catches up with all groups, or the earlier one hands it a *token*: the vector clock of its
+//! mount, which says how far that has seen each group's log.
 
 use std::path::Path;
 
@@ -22,13 +26,14 @@ pub fn clock_token(path: &Path) -> Result<ClockToken> {
     String::from_utf8_lossy(&ask(path, CLOCK_ATTRIBUTE, silent)?).parse().or_kind(ErrorKind::Other)
 }
 
-/// Waits until the mount shows all that the token does.
+/// Waits until the mount shows all changes that the token covers.
 pub fn await_token(path: &Path, token: &ClockToken) -> Result {
     let silent = "the changes in the token have not reached this mount in time; `globalfs status` shows which groups lag or are unreachable";
+    // The token travels in the attribute's name, whose length is limited, so it is sent in one part per group.
     token.parts().iter().try_for_each(|part| ask(path, &format!("{CLOCK_ATTRIBUTE}.{part}"), silent).map(drop))
 }
 
-/// `silent` is the message for groups that do not answer.
+/// Reads `attribute` of `path`, and explains the errors. `silent` is the message for groups that do not answer.
 fn ask(path: &Path, attribute: &str, silent: &str) -> Result<Vec<u8>> {
     let shown = path.display();
     if mounts::holding(path)?.is_none() {

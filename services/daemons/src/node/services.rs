@@ -1,4 +1,8 @@
 //! What a node does for clients with its process's key file and client.
+//!
+//! The node's server has no key file and no client of its own, so it asks through `NodeServices` for the encryption key
+//! of a subvolume, and for more of a subvolume's quota. A *subvolume* is a directory tree with its own quota, and its
+//! *label* is its number.
 
 use std::path::PathBuf;
 
@@ -12,6 +16,7 @@ use partition_replica::NodeServices;
 
 pub struct Services {
     pub key_file: PathBuf,
+    /// The master key with which the cluster was founded, if it is encrypted as a whole.
     pub founding_key: Option<KeyId>,
     pub client: Client,
 }
@@ -21,12 +26,13 @@ impl NodeServices for Services {
         self.founding_key.map(|id| id.0)
     }
 
-    /// The file is read each time, so that a restored one counts at once.
+    /// Derives a subvolume's key. The key file is read each time, so that a restored one counts at once.
     fn key(&self, label: Label, KeyVersion { master, generation }: KeyVersion) -> Result<Secret, String> {
         let key = subvolume_key(&self.key_file, label, KeyId(master), generation);
         key.map(Secret).map_err(|failure| format!("{}; restore it from its saved copy", failure.message()))
     }
 
+    /// Moves unused quota to a group. `wanting` is that group and the amount that its update adds.
     fn make_room(&self, label: Label, wanting: (GroupId, Amount)) -> BoxFuture<'static, Result<Room, String>> {
         let client = self.client.clone();
         Box::pin(async move { client.make_room(label, wanting).await.map_err(|error| error.to_string()) })

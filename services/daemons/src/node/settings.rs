@@ -20,6 +20,8 @@ pub fn config_of(cluster: &Cluster, node: &cluster::config::Node) -> Result<Node
         nodes: node_infos(cluster),
         groups: group_infos(cluster),
         genesis: genesis(cluster),
+        // The next three fields matter only after a restore or a failover: the restored rows, a reason to refuse all
+        // updates, and the groups that were taken from this region.
         seed: None,
         superseded: None,
         fenced_groups: Default::default(),
@@ -59,10 +61,11 @@ pub fn group_infos(cluster: &Cluster) -> Vec<GroupInfo> {
     cluster.groups.iter().map(info).collect()
 }
 
+/// The volume's initial settings, which a group uses only at its first start.
 fn genesis(cluster: &Cluster) -> Genesis {
     let volume = cluster.volume;
     Genesis {
-        // Both are bounded by the configuration's check.
+        // The configuration's check bounds the inline limit and the time, so neither cast overflows.
         inline_bytes_max: cluster.limits.inline.0 as u32,
         uid: volume.uid,
         gid: volume.gid,
@@ -89,7 +92,7 @@ pub fn limits(memory: ByteSize, groups: usize) -> Limits {
         state_memory_bytes: (bytes / 2).max(8 << 20),
         log_cache_bytes: log_cache,
         client_queue_bytes_max: client_queue,
-        // The network thread and a replica's need a processor each.
+        // The network thread and a group's thread need a processor each.
         client_threads: datastore::workers::count().saturating_sub(2),
         ..default
     }

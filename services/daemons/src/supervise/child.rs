@@ -1,4 +1,7 @@
 //! Runs one child process and restarts it with backoff.
+//!
+//! The *supervisor*, the process of `globalfs up`, runs one such task for each child. A child says that it can be used
+//! by printing its *ready line*, which begins with `ready`.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -101,7 +104,8 @@ pub(crate) enum EventKind {
     },
 }
 
-/// Keeps a child running until a stop is requested. Returns its log if it then fails or has to be killed.
+/// Keeps a child running until a stop is requested. Returns the path of its log if it then fails or has to be killed.
+/// `child` is its index in the supervisor, which the events carry.
 pub(crate) async fn keep(
     child: usize,
     spec: Spec,
@@ -113,6 +117,7 @@ pub(crate) async fn keep(
     let mut again = false;
     while *stop.borrow_and_update() == Stop::Run {
         let born = Instant::now();
+        // Before a restart, remove the dead mount that the previous process may have left.
         if let (true, Kind::Mount { point }) = (again, &spec.kind) {
             super::leftovers::detach(point, &program.progress);
         }
@@ -158,7 +163,8 @@ fn spawn(spec: &Spec) -> io::Result<Child> {
     let mut command = this_program();
     command.args(&spec.args).args(program::child_options());
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(open_log(&spec.log)?);
-    // A group of its own: a terminal's Ctrl-C reaches the supervisor alone, which ends children in order.
+    // In a process group of its own, the child gets no Ctrl-C from the terminal. Only the supervisor does, and it ends
+    // the children in order.
     command.process_group(0);
     // The allocator's default of eight arenas per CPU costs memory and does not speed these processes up.
     if std::env::var_os("MALLOC_ARENA_MAX").is_none() {

@@ -1,4 +1,4 @@
-//! The directory layout of an embedded cluster.
+//! The directory layout of an embedded cluster, which `globalfs up` runs on one machine.
 
 use std::fs;
 use std::path::{Path, PathBuf};

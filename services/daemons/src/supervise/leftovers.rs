@@ -1,4 +1,6 @@
 //! Cleans up the processes and dead mounts left by a killed supervisor.
+//!
+//! The *supervisor* is the process of `globalfs up`, which runs a cluster's nodes and mounts as its children.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,7 +20,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
 
 /// Stops this configuration's processes and removes its mounts: those at `points`, and dead ones elsewhere. The caller
-/// must hold the data directory's lock, so that no other supervisor owns them.
+/// must hold the data directory's lock, so that no other supervisor owns them. `run` is the directory of pid files.
 pub fn clear(run: &Path, points: &[PathBuf], config: &Path, progress: &Progress) {
     let left: Vec<Pid> = fs::read_dir(run)
         .into_iter()
@@ -26,6 +28,7 @@ pub fn clear(run: &Path, points: &[PathBuf], config: &Path, progress: &Progress)
         .filter_map(|entry| {
             let path = entry.ok()?.path();
             let is_pid_file = path.extension().is_some_and(|extension| extension == "pid");
+            // `up.pid` is the lock file, which has the present supervisor's own pid.
             if !is_pid_file || path.file_stem().is_some_and(|stem| stem == "up") {
                 return None;
             }
@@ -65,6 +68,7 @@ fn is_dead(point: &Path) -> bool {
     answer.recv_timeout(SIGN_OF_LIFE).unwrap_or(false)
 }
 
+/// Sends SIGTERM, and SIGKILL after `EXIT_TIMEOUT`. SIGCONT lets a stopped process act on the SIGTERM.
 fn end(left: &[Pid], config: &Path) {
     for pid in left {
         let _ = kill_process(*pid, Signal::TERM).and_then(|()| kill_process(*pid, Signal::CONT));

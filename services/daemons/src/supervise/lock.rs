@@ -1,4 +1,4 @@
-//! One supervisor per data directory.
+//! Allows only one `globalfs up` (the *supervisor*) per data directory, by an flock(2) on its pid file.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -9,17 +9,19 @@ use cluster::error::{ErrorKind, Failure, Result};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-/// Held while the supervisor lives, however it ends.
+/// Held while the supervisor lives. The kernel releases it however the process ends.
 #[derive(Debug)]
 pub struct DataLock {
     _file: File,
 }
 
 impl DataLock {
-    /// Takes the lock, or fails with the holder's pid.
+    /// Takes the lock in `run`, the directory of pid files, or fails with the holder's pid. `data` is only for the
+    /// message.
     pub fn take(run: &Path, data: &Path) -> Result<DataLock> {
         let path = run.join("up.pid");
         let mut options = OpenOptions::new();
+        // The file is emptied only under the lock, because it may have a running holder's pid.
         let file = options.read(true).write(true).create(true).truncate(false).open(&path);
         let mut file = file.with_context(|| path.display().to_string())?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {

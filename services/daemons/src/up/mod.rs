@@ -1,4 +1,8 @@
 //! An embedded cluster on this machine: nodes and mounts as child processes that are kept running.
+//!
+//! `globalfs up` starts the nodes, then one mount per region, and last the gateway. It also *places* the directories
+//! that the configuration lists: it creates each so that its contents live in the chosen group. The same step adds the
+//! *learners*, replicas without a vote from which a region reads the groups of other regions.
 
 mod prepare;
 
@@ -26,6 +30,7 @@ const NODES_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the children that are not ready yet are reported.
 const REMINDER: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// The pause between two checks whether a mount shows a placed directory.
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
 /// At exit, a thread stuck in a hanging mount is abandoned after this time.
 const RUNTIME_END: Duration = Duration::from_millis(100);
@@ -42,7 +47,8 @@ pub struct UpPlan {
     pub nodes_per_region: Option<u16>,
     /// Regions have no learners of other regions' groups.
     pub no_follow: bool,
-    /// A directory that a new cluster gets, with a rule of `place auto`.
+    /// A directory that a new cluster gets with a rule of `place auto`, which places directories made in it in their
+    /// creators' regions.
     pub place_auto: Option<String>,
     /// The emulated network: a preset, a file or `none`. By default it stays as it was.
     pub wan: Option<String>,
@@ -140,7 +146,8 @@ async fn supervise(
     let ended = ended.and_then(|()| on_stage(Stage::Stopping));
     let failed = supervisor.stop(next_signal).await;
     ended?;
-    // Without journals, whatever was closed is committed.
+    // `failed` has the logs of the mounts that did not end cleanly. Without journals (`durability=fsync`) they have
+    // lost no closed file, because `close` commits.
     if plan.has_journals && !failed.is_empty() {
         let logs = failed.iter().map(|log| log.display().to_string()).collect::<Vec<_>>().join(" and ");
         let problem = format!("some mounts did not commit their changes: repeat the changes that are listed in {logs}");
@@ -158,6 +165,7 @@ async fn bring_up_and_keep(
     on_stage: OnStage<'_>,
 ) -> Result {
     let config = cluster.file.clone();
+    // A node deletes this marker at its first start.
     let is_new = cluster.nodes.iter().all(|node| node.data.join(partition_replica::INITIALISE_MARKER).exists());
     for node in &cluster.nodes {
         let mut spec = node_spec(plan, layout, &config, &node.name, &node.region);
@@ -319,7 +327,7 @@ fn mount_spec(plan: &UpPlan, layout: &Layout, cluster: &Cluster, region: &str) -
     args.push("--cache-dir".into());
     args.push(layout.cache(region).into());
     if cluster.limits.cache.is_none() && std::env::var_os("GLOBALFS_CACHE_SIZE").is_none() {
-        // The buckets are on the same disk.
+        // The buckets are on the same disk, so a large cache would gain nothing.
         args.extend(["--cache-size".into(), cluster::config::SMALL_CACHE.to_string().into()]);
     }
     args.extend(plan.mount_options.iter().flat_map(|options| ["-o", options]).map(OsString::from));

@@ -1,6 +1,6 @@
 //! The content type of an object that has none stored.
 
-/// By the key's extension.
+/// Guesses the type from the extension of the object's key. A key that ends in `/` stands for a directory.
 pub fn of_key(key: &str) -> &'static str {
     if key.ends_with('/') {
         return "application/x-directory";

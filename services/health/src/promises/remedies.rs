@@ -3,6 +3,12 @@
 //! A *finding* is one reason why a promise is not kept, and a *remedy* is the advice and the commands that mend it. The
 //! commands must work when they are run as printed, so a remedy also deals with whatever would make them fail. One
 //! remedy covers all findings of a promise that need an operator, so that `doctor` need not be asked again after each.
+//!
+//! A *promise* is the protection that an operator has asked for. Its *holder* is a directory tree or a group, and an
+//! *intent* is the stored form of a tree's promise. A *policy* names the regions that keep copies of the contents; its
+//! `sync` is the number of other regions for which writers wait. A *surviving* tree, made by `place set --survive`, has
+//! a group of its own that outlives the loss of a region. A *suspended* region was given up in a failover, and writers
+//! do not wait for it. A `u16` is a region's number.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -140,6 +146,8 @@ fn remedy_for_one(
     let region = |number: &u16| region_name(cluster, *number);
     let is_own_group =
         |intent: &Intent, id: &GroupId| intent.survival.as_ref().is_some_and(|survival| survival.group == *id);
+    // `VitalRegion` means that a group has no quorum without that region, `Uncovered` that an entry of the tree lacks
+    // the protection, and `BucketUnstamped` that a bucket may have been emptied.
     match (finding, holder) {
         (Finding::RegionGone(_), _) => remedy_for_unusable(cluster, facts, holder, findings),
         (Finding::NoReplica(_, of), _) if !has_nodes(cluster, *of) => {
@@ -178,6 +186,7 @@ fn remedy_for_one(
             Remedy::advice("Give the group voters in three regions with `globalfs group add-voter`.")
         }
         (Finding::NoReplica(id, of), _) => {
+            // `|_| false` assumes no further loss, so this asks whether the running members have a quorum.
             let lacks_quorum = facts.groups.get(id).is_some_and(|group| group.fate(|_| false) != Fate::Continues);
             let needs_nodes = lacks_quorum || facts.silent_regions.contains(of);
             let advice = if needs_nodes { "Start the nodes that are down, and run" } else { "" };
@@ -258,6 +267,7 @@ fn without_regions(cluster: &Cluster, facts: &Facts, holder: &Holder, findings: 
     let names = |regions: &[u16]| region_names(cluster, regions).join(",");
     let gone = |finding: &Finding| if let Finding::RegionGone(region) = finding { Some(*region) } else { None };
     let mut gone = Vec::from_iter(findings.iter().filter_map(gone));
+    // A safeguard is always on, except when the simulator turns it off to prove that it finds the resulting bug.
     if !Safeguard::WholeRemedies.is_on() {
         gone.truncate(1);
     }
@@ -265,7 +275,7 @@ fn without_regions(cluster: &Cluster, facts: &Facts, holder: &Holder, findings: 
         return remedy.then(&["data", "set", "/", "--remove", &names(&gone)]);
     };
 
-    // A suspended region is no finding for as long as the others suffice.
+    // A suspended region is no finding for as long as the others suffice, so `gone` may lack it.
     let is_suspended = |region: u16| cluster.suspensions().affect(&[region]) && Safeguard::WholeRemedies.is_on();
     let can_confirm = |region: u16| has_nodes(cluster, region) && !is_suspended(region);
     let is_usable = |region: &u16| !gone.contains(region) && (policy.sync == 0 || can_confirm(*region));

@@ -42,7 +42,8 @@ pub enum Content {
     Part {
         /// The index of the checkpoint's manifest.
         index: u64,
-        /// A random number: replicas store the same state in different rows.
+        /// A random number that tells attempts at one checkpoint apart. Their parts must not be mixed, because replicas
+        /// store the same state in different rows.
         attempt: u64,
         /// Counts from zero.
         number: u64,
@@ -66,7 +67,7 @@ pub enum Content {
 pub struct Name {
     /// The group.
     pub group: GroupId,
-    /// Its log.
+    /// The lineage of the log to which the object belongs.
     pub lineage: Lineage,
     /// What the object holds.
     pub content: Content,
@@ -146,7 +147,8 @@ impl Name {
 }
 
 /// The fewest of a lineage's segments that continue its log after an index, as far as it has no gap. They may overlap,
-/// because a deposed primary writes the same entries as its successor.
+/// because a deposed primary writes the same entries as its successor. `T` is any data that the caller keeps with a
+/// name.
 pub fn cover<T: Copy>(objects: impl IntoIterator<Item = (Name, T)>, mut after: u64) -> Vec<(Name, T)> {
     let mut segments: Vec<_> = objects.into_iter().filter_map(|object| Some((object.0.entries()?, object))).collect();
     // Among equal segments `max_by_key` chooses the last. After the reversal, that is the first in `objects`.
@@ -172,7 +174,7 @@ pub struct Chain {
     pub end: u64,
     /// The bytes of the checkpoint from which segments lead there; `None` while there is none.
     pub checkpoint_bytes: Option<u64>,
-    /// The cost of the segments since the last checkpoint began.
+    /// The cost of the segments since the last checkpoint began: their bytes, but at least `REQUEST_COST` for each.
     log_cost: u64,
 }
 
@@ -196,7 +198,7 @@ impl Chain {
         Chain { end, ..Chain::default() }
     }
 
-    /// Notes a segment.
+    /// Notes a segment that ends with the entry `last`.
     pub fn extend(&mut self, last: u64, bytes: u64) {
         (self.end, self.log_cost) = (last, self.log_cost.saturating_add(bytes.max(REQUEST_COST)));
     }
@@ -220,6 +222,7 @@ pub fn obsolete(names: &[Name], own: Lineage) -> Vec<Name> {
     let checkpoints = names.iter().filter_map(|name| Some((name.lineage, name.checkpoint()?)));
     let mut checkpoints: Vec<_> = checkpoints.filter(|(lineage, _)| *lineage <= own).collect();
     checkpoints.sort_unstable();
+    // The second newest checkpoint, as (lineage, index).
     let Some(&oldest_kept) = checkpoints.iter().nth_back(1) else { return Vec::new() };
     let is_obsolete = |name: &Name| match name.content {
         Content::Manifest { index } | Content::Part { index, .. } => (name.lineage, index) < oldest_kept,
@@ -227,6 +230,7 @@ pub fn obsolete(names: &[Name], own: Lineage) -> Vec<Name> {
         Content::Fork { .. } => name.lineage < oldest_kept.0,
     };
     let mut found: Vec<Name> = names.iter().copied().filter(is_obsolete).collect();
+    // Manifests go first, so that an interrupted deletion leaves no checkpoint that counts but lacks parts.
     found.sort_by_key(|name| name.checkpoint().is_none());
     found
 }

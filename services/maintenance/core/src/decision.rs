@@ -1,4 +1,5 @@
-//! The decision on one batch of blobs.
+//! The garbage collector's decision on which blobs of one batch may be deleted. It is a state machine without I/O: a
+//! *driver* makes its requests and passes in the answers.
 //!
 //! Each group counts only its own references to a blob. A file can move between groups, and a client can refer to an
 //! uploaded blob late, so one read of all groups does not prove a blob unused. A decision therefore has three steps:
@@ -26,7 +27,8 @@ pub struct ClusterView {
     pub groups: BTreeSet<GroupId>,
     /// Groups that have been deleted; nodes and clocks may still name them.
     pub deleted_groups: BTreeSet<GroupId>,
-    /// The epoch of the last failover.
+    /// The *epoch*, a number that each failover raises and writes into the buckets. A collector that knows only an
+    /// earlier one must delete nothing.
     pub epoch: u64,
     /// True from a failover until the region has returned or is removed.
     pub has_lost_region: bool,
@@ -139,7 +141,8 @@ struct Answers {
 }
 
 impl Answers {
-    /// Another group's garbage is left to that group, which observes its own grace period.
+    /// Another group's garbage is left to that group, which observes its own grace period: the time for which readers
+    /// may still fetch a blob after its last reference has gone.
     fn is_free(&self, blob: &BlobId) -> bool {
         !self.used.contains(blob) && !self.garbage.contains_key(blob)
     }
@@ -305,7 +308,8 @@ impl<'a> Decision<'a> {
         Verdict::Delete { free, handed_over, epoch: self.cluster.epoch }
     }
 
-    /// Reads the sums of all groups, after each has logged something.
+    /// Reads the sums of all groups. An empty update in each group comes first, so that no read is answered from an
+    /// older state.
     fn read_moves(&mut self) {
         self.log_in_all_but(None, &[]);
         self.read_all(&[]);
@@ -315,6 +319,7 @@ impl<'a> Decision<'a> {
         self.requests.extend(self.cluster.groups.iter().map(|&group| Request::Usage { group, blobs: blobs.to_vec() }));
     }
 
+    /// Queues an update that retires `blobs` in every group other than `except`.
     fn log_in_all_but(&mut self, except: Option<GroupId>, blobs: &[BlobId]) {
         let groups = self.cluster.groups.iter().filter(|group| Some(**group) != except);
         self.requests.extend(groups.map(|&group| Request::Log { group, blobs: blobs.to_vec() }));

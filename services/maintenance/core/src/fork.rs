@@ -1,10 +1,14 @@
-//! Decides whether a bucket's log is the past of a replica's log.
+//! Decides whether the log that a group's backup has in a bucket is a prefix of a replica's log.
 //!
 //! It is not if the nodes were put back from an old image of their disks: they then give the same indexes to other
 //! entries. The bucket has what they have lost, so its objects and their blobs must stay until an operator decides.
 //!
 //! Such a divergence is a *fork*. A *lineage* is a log within which an index must always have the same entry; a restore
 //! or a forced change of members begins a new one.
+//!
+//! The backup consists of *checkpoints*, which have all rows as of one index, and *segments* of consecutive log
+//! entries. Its *writer* is the task that uploads them. A *moment* is a logical time, and a *beat* is the log record
+//! that begins a new one each second.
 
 use multicast::Moment;
 

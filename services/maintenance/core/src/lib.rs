@@ -1,5 +1,5 @@
-//! The collector's decision on which blobs may be deleted, as a state machine without I/O, clock or randomness. Nodes
-//! and tools drive it over the network; the simulator drives it, too.
+//! The garbage collector's decision on which blobs may be deleted, as a state machine without I/O, clock or randomness.
+//! Nodes and tools drive it over the network; the simulator drives it, too.
 //!
 //! The proof that the decision is safe is in `metadata`, where `Collected` is executed: all groups first promise never
 //! to add a first reference to a blob, and are then queried twice. When a blob is due is decided earlier, by

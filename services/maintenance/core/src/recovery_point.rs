@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use multicast::Moment;
 use multicast::ids::GroupId;
 
-/// The seconds that a restore may lose without naming them.
+/// A restore may lose the updates of this many seconds without reporting a loss.
 pub const LOSS_MAX_S: u64 = 10;
 
 /// Where a group's backup ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct End {
-    /// The latest moment at which nothing more can execute.
+    /// The latest *closed* moment: no further command of the group can execute at it.
     pub closed: Moment,
     /// The moment of its last entry.
     pub last: Moment,
@@ -26,7 +26,8 @@ pub struct End {
 pub enum Fate {
     /// It has all commands up to the common moment.
     Whole,
-    /// A command with another group has been waiting for long. It is dropped, so that the later ones can stay.
+    /// A command that involves another group has long been unfinished, which keeps `closed` back. The restore drops
+    /// that command, so that the later ones can stay.
     Stuck,
     /// Its backup ends long before the newest. It comes back as it was then, and holds no other group back.
     Stalled,

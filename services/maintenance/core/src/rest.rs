@@ -1,8 +1,10 @@
-//! Decides when the backup's writers may rest, so that an idle cluster does not pay for a segment every few seconds.
+//! Decides when the backup's writers may *rest*, that is, upload rarely, so that an idle cluster does not pay for a
+//! segment every few seconds. A *writer* uploads one group's log to a bucket, in objects called *segments*.
 //!
-//! A group's log grows even then, by beats and reports. Each primary tells the global group since when its log has had
-//! nothing else. A writer rests only while that holds for all groups, and its segments record that [`Quiet`] span. A
-//! restore can so tell a group that has rested from one whose backup has stalled.
+//! Even an idle group's log grows: by reports, and by *beats*, which begin a new *moment* of logical time each second.
+//! Each primary tells the global group since when its log has had nothing else. A writer rests only while all groups
+//! are idle, and its segments record that [`Quiet`] span. A restore can so tell a group that has rested from one whose
+//! backup has stalled.
 
 use metadata::wire::backup::{Activity, Quiet};
 use metadata::wire::codec::decode_op;
@@ -35,7 +37,8 @@ pub fn is_change(record: &Record) -> bool {
     }
 }
 
-/// Whether a writer may rest once its bucket has the moment `closed`.
+/// Whether a writer may rest once its bucket has all commands up to the moment `closed`. All groups must have been idle
+/// for a span, with their earlier changes in the backup and no change since.
 #[must_use]
 pub fn may_rest(activity: &Activity, closed: Moment) -> bool {
     let Quiet { since, until } = activity.backed_up;
@@ -80,7 +83,8 @@ mod tests {
         puts: u64,
     }
 
-    /// Plays a cluster until all is lost. The bucket of group 1 fails from a second on.
+    /// Plays a cluster until all its nodes are lost at the second `loss`. The bucket of group 1 fails from the second
+    /// `failure` on. Each of `changes` is (second, group).
     fn play(changes: &[(u64, usize)], failure: u64, loss: u64) -> Vec<Model> {
         let (mut groups, mut activity) = (vec![Model::default(); GROUPS.len()], Activity::default());
         for now in 1..=loss {

@@ -1,4 +1,7 @@
 //! Keeps the [`BucketRecord`] in every bucket up to date.
+//!
+//! The record says where its bucket is, and holds the topology: the cluster's list of regions, buckets and nodes. With
+//! it, a restore finds the present buckets from any one bucket, even from one that a region has since replaced.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -23,6 +26,7 @@ const INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Writes the record into the present and the replaced buckets of all regions. Returns the buckets that have failed.
 pub async fn write(cluster: &Cluster, topology: &Topology) -> Result<Vec<(BucketConfig, Failure)>> {
+    // Without a key there is no backup, and so no need for records.
     let Some(key) = &topology.backup_key else { return Ok(Vec::new()) };
     let (keys, base) = (config::load_keys(&cluster.key_file())?, cluster.file.parent().unwrap_or(Path::new("/")));
     let topology = Topology { revoked: BTreeSet::new(), ..topology.clone() };
@@ -30,6 +34,7 @@ pub async fn write(cluster: &Cluster, topology: &Topology) -> Result<Vec<(Bucket
     let replaced = regions().flat_map(|region| {
         region.history.replaced.iter().filter_map(move |old| Some((region, located(base, old.clone()).ok()?)))
     });
+    // Regions may share a bucket, which then gets only one record.
     let mut places = BTreeSet::new();
     let buckets = regions().map(|region| (region, region.bucket.clone())).chain(replaced);
     let buckets: Vec<_> = buckets.filter(|(_, config)| places.insert(place_of(config))).collect();
@@ -61,7 +66,7 @@ pub(super) async fn run(client: Client, present: watch::Receiver<Cluster>) {
             Ok(topology) => write(&cluster, &topology).await,
             Err(failure) => Err(failure),
         };
-        // A replaced bucket that was deleted fails for ever.
+        // A replaced bucket that was deleted fails for ever, so the pause after a failure grows up to `INTERVAL`.
         pause = match failed {
             Ok(failed) if failed.is_empty() => INTERVAL,
             Ok(failed) => {

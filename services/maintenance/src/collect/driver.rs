@@ -1,4 +1,7 @@
 //! Makes the requests of a [`Decision`] through a client, one at a time.
+//!
+//! A decision is the garbage collector's state machine that finds out which blobs no group refers to. It does no I/O
+//! itself, and its *verdict* says what may be deleted.
 
 use std::collections::BTreeSet;
 
@@ -57,12 +60,15 @@ async fn serve(request: Request, client: &Client, cluster: &Cluster) -> Result<A
     }
 }
 
+/// The groups that any node knows. Nodes that fail or do not answer in time are skipped.
 async fn reported_groups(client: &Client, cluster: &Cluster) -> BTreeSet<GroupId> {
     let asked = cluster.nodes.iter().map(|node| timeout(STATUS_TIMEOUT, client.node_directory(node.id)));
     let reported = futures::future::join_all(asked).await.into_iter().flatten().flatten();
     reported.flat_map(|directory| directory.groups).map(|known| known.group).collect()
 }
 
+/// The groups whose primary has applied all that this client has seen, and has no unfinished update. No move of a file
+/// is under way in such a group.
 async fn quiet_groups(client: &Client, cluster: &Cluster) -> BTreeSet<GroupId> {
     let clock = client.clock();
     let statuses = crate::ownership::statuses(client, cluster).await.into_iter();

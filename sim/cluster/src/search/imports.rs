@@ -1,4 +1,6 @@
-//! Imports from two sources, beside all other steps.
+//! Imports from two sources, beside all other steps of a simulated run with random faults. A *source* is a foreign
+//! bucket whose objects become files; to *adopt* it is to copy them into the cluster's own buckets. The *model* is the
+//! run's record of what each file should contain. `chance` takes thousandths.
 //!
 //! The owner of `archive` only adds objects. Their files join the model, so applications rename, link and overwrite them
 //! like any others. Once `source adopt` has succeeded, the owner deletes all objects, and the files must still read.
@@ -43,7 +45,7 @@ impl Imports {
         Imports { archive, live: Bucket::create("live", ELSEWHERE), versions: BTreeMap::new() }
     }
 
-    /// Follows each step of a run that has imports.
+    /// Makes one random import or adoption. It is called after each step of a run that has imports.
     pub fn go_on(&mut self, world: &mut World, random: &mut Rnd) -> Checked {
         if world.is_over {
             return Ok(());
@@ -93,6 +95,7 @@ impl Imports {
     fn import_live(&mut self, world: &World, random: &mut Rnd) -> Checked {
         let line = format!("s3://live {LIVE_TARGET} --delete --yes");
         let is_disturbed = random.chance(500);
+        // The world is calm when all faults have ended and the cluster has had the time to recover.
         let was_calm = world.is_calm();
         let owner_random = &mut Rnd::new(random.next(), 0);
         self.change_live(owner_random);

@@ -1,4 +1,4 @@
-//! Jobs whose mounts share their caches, beside all other steps.
+//! Jobs whose mounts share their caches, beside all other steps of a simulated run with random faults.
 //!
 //! A job starts a few mounts in one region, which read the same files while one of them is killed. Faults may make a
 //! read fail, but it must end, and must never return another file's bytes.
@@ -15,7 +15,8 @@ use crate::report::{self, Checked, Failure, note};
 const MOUNTS: usize = 3;
 const FILES: usize = 6;
 
-/// Follows each step of a run whose mounts share their caches.
+/// Starts a job in the background, in four calls out of ten. It is called after each step of a run whose mounts share
+/// their caches.
 pub fn read_together(world: &mut World, random: &mut Rnd) -> Checked {
     if world.is_over || random.chance(600) {
         return Ok(());
@@ -23,6 +24,7 @@ pub fn read_together(world: &mut World, random: &mut Rnd) -> Checked {
 
     let template = random.pick(&world.mounts).clone();
     let files = Vec::from_iter((0..FILES).filter_map(|_| first_version(world, random)));
+    // A turn is one occasion on which the simulated scheduler runs a thread of the process.
     let turns_until_kill = random.below(400);
     note(&template.host.name, format_args!("{MOUNTS} further mounts read {} files", files.len()));
 
@@ -43,7 +45,7 @@ pub fn read_together(world: &mut World, random: &mut Rnd) -> Checked {
     Ok(())
 }
 
-/// Draws a file that still has the name and the content with which it was made.
+/// Draws a file that still has the name and the content with which it was made, and returns both.
 fn first_version(world: &World, random: &mut Rnd) -> Option<(String, Bytes)> {
     let model = world.model.lock();
     let is_first = |origin: &str| ["created", "uploaded", "imported"].contains(&origin);
