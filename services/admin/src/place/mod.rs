@@ -78,8 +78,10 @@ pub async fn set(
     if !client.fs().trees().has_registry() && group.survives.is_empty() && surviving_group(cluster, dir).is_some() {
         progress.warn(format!("{} outlives any region now, but on group {} it will not", plain(path), group.name));
     }
+    // Without a move, only the directory itself (depth 0) matters. `false`: this is no dry run.
     check_replicas(client, cluster, (path, dir), group, (!moves).then_some(0), false, progress).await?;
 
+    // Record the command line in `global`, so that `status` can show what to repeat after an interruption.
     let command = Unfinished::new(
         client,
         progress,
@@ -132,7 +134,8 @@ async fn keep_copies(enforcer: &Enforcer<'_>, path: &str, group: &Group, moves: 
     }
 
     if !moves && of_group.regions.iter().any(|region| !covered.contains(region)) {
-        // If this fails, the warning below is all that is left to do.
+        // Record in the registry of `global` that the new group holds inodes below the old group's directories. If this
+        // fails, the warning below is all that is left to do.
         let _ = client
             .fs()
             .trees()
@@ -153,7 +156,8 @@ async fn keep_copies(enforcer: &Enforcer<'_>, path: &str, group: &Group, moves: 
     Ok(kept)
 }
 
-/// Also returns the trees whose intents are yet to be settled.
+/// Changes the placement and, if `moves`, moves the inodes. Returns the report, and the roots of the trees whose
+/// intents are yet to be settled.
 async fn move_tree(
     enforcer: &Enforcer<'_>,
     path: &str,
@@ -180,7 +184,8 @@ async fn move_tree(
     give_share(client, &change.top.attr, group, progress).await;
     if moves && let Err(failure) = quota::follow_moves(client, cluster, group).await {
         let problem = format!("quotas have not followed the move yet ({}): repeat the command", failure.message());
-        // The tree's writers would be down with the old group.
+        // The new group is meant to outlive a region, but the tree's writers would still need the old group for their
+        // quota. So this is an error, not a warning.
         if !group.survives.is_empty() {
             return Err(Failure::new(ErrorKind::Incomplete, problem));
         }
@@ -189,8 +194,9 @@ async fn move_tree(
     Ok((Report { progress: done, kept_regions: region_names(cluster, &Vec::from_iter(kept)) }, change.rewritten()))
 }
 
-/// Refuses a group that a region of the tree's `sync` policies does not follow, and warns if a move there leaves the
-/// tree's names in fewer regions. With a `level` nothing moves, and the group gets new entries of the directories there.
+/// Refuses a group that has no replica in a region of the tree's `sync` policies, and warns if a move there leaves the
+/// tree's names in fewer regions. `level` is a depth below `dir`: if it is given, nothing moves, and the group only
+/// gets the new entries of the directories at that depth.
 async fn check_replicas(
     client: &Client,
     cluster: &Cluster,
@@ -232,7 +238,8 @@ async fn check_replicas(
     Ok(())
 }
 
-/// Without a share of a directory's quota, the group would need other regions for its first write.
+/// Gives the group a *share* of the directory's quota: a part that it may use without asking. Without one, the group
+/// would need other regions for its first write.
 async fn give_share(client: &Client, dir: &Attr, group: &Group, progress: &Progress) {
     if dir.label().is_subvolume()
         && let Err(error) = quota::divide(client, dir.label(), Some(group.id)).await
@@ -262,6 +269,7 @@ pub async fn apply(client: &Client, file: &Cluster, client_options: &ClientOptio
     // An emulated cut must not hide nodes from the operator.
     let direct = ClientOptions { emulated: false, ..client_options.clone() };
     connect::with_client(cluster, &direct, async |client| {
+        // Add the learners that following regions lack; `true` waits for them.
         let completion = follow::complete(&Operator { client, ..operator }, true).await;
         for (group, node) in &completion.added {
             progress.output(format!("{} is a learner of group {}", node.name, group.name));
@@ -271,7 +279,8 @@ pub async fn apply(client: &Client, file: &Cluster, client_options: &ClientOptio
     .await
 }
 
-/// A file's address may be one machine's own way to a node, so it is never published.
+/// Warns of nodes whose address in this machine's `cluster.toml` differs from the published one. The file's address may
+/// be this machine's own way to the node, so it is never published.
 async fn warn_of_local_addresses(client: &Client, cluster: &Cluster, progress: &Progress) {
     for entry in topology::fetch(client).await.unwrap_or_default().nodes {
         if let Some(own) = cluster.node(&entry.name).ok().filter(|own| own.address != entry.address) {
