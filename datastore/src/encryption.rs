@@ -1,9 +1,13 @@
-//! Encrypted blobs. The rest of this crate takes them for any other bytes, so caches, copies and scrubs need no keys.
+//! Encrypted blobs. The rest of this crate treats them like any other bytes, so caches, copies and scrubs need no keys.
 //!
 //! Such a blob is a sequence of frames, so that a range can be read alone. A frame has its key's version (16 bytes), a
-//! random nonce (12), up to 16 KiB under AES-256-GCM, and the tag (16). HKDF-SHA256 derives the blob's key from its
-//! subvolume's, its writer and its sequence; the origin is left out, because a diverted blob changes it. The version
-//! and the frame's index are authenticated, and the metadata have the blob's length.
+//! random nonce (12), up to 16 KiB under AES-256-GCM, and the tag (16). The *version* is the id of a master key and the
+//! *generation*, which numbers the keys that one subvolume derives from master keys.
+//!
+//! HKDF-SHA256 derives the blob's key from the subvolume's key and from the writer and sequence in the blob's id. The
+//! id's origin region is left out, because it changes if the upload is diverted to another region's bucket. The version
+//! and the frame's index are authenticated, so frames cannot be reordered. Truncation is detected because the metadata
+//! have the blob's length.
 
 use std::ops::Range;
 
@@ -16,6 +20,7 @@ use crate::{BlobId, BlobRef, Error, KeyId, Result};
 
 const VERSION_BYTES: usize = 16;
 const TAG_BYTES: usize = 16;
+/// The content of a full frame. `FRAME_BYTES` is the pair of that length and of the overhead per frame.
 const CONTENT_BYTES: u32 = FRAME_BYTES.0;
 const STORED_BYTES: u32 = CONTENT_BYTES + (VERSION_BYTES + NONCE_LEN + TAG_BYTES) as u32;
 const _: () = assert!(STORED_BYTES == CONTENT_BYTES + FRAME_BYTES.1);
@@ -40,7 +45,7 @@ impl Frames {
         Frames { blob, content }
     }
 
-    /// Where they are in the stored blob.
+    /// The byte range of these frames in the stored blob.
     #[must_use]
     pub fn stored(&self) -> Range<u32> {
         let offset = |frame: u32| frame.saturating_mul(STORED_BYTES).min(self.blob.len_bytes);
@@ -103,6 +108,7 @@ impl ContentKey {
     }
 }
 
+/// The data that a frame authenticates without encrypting them.
 fn associated(version: &[u8; VERSION_BYTES], index: u32) -> Aad<[u8; VERSION_BYTES + 4]> {
     let mut data = [0; VERSION_BYTES + 4];
     data[..VERSION_BYTES].copy_from_slice(version);

@@ -232,7 +232,7 @@ impl Error {
 /// A bucket that did not return a blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BucketAttempt {
-    /// The bucket's region; `None` for the source of an imported object.
+    /// The bucket's region; `None` for a bucket outside the cluster, from which the object was imported.
     pub region: Option<Region>,
     /// The bucket, or the imported object.
     pub url: String,

@@ -48,12 +48,14 @@ impl Keyring {
         format!("{PREAMBLE}\n1 {}\n", hex(&rand::random::<[u8; KEY_BYTES]>()))
     }
 
-    /// Reads a key file, also one whose lines a password field has joined. The error never repeats its text.
+    /// Parses a key file, even if its line breaks were lost, as in a password manager's field. The error never quotes
+    /// the text, which is secret.
     pub fn parse(text: &str) -> Result<Keyring, String> {
         let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim).zip(1..);
         let mut keys = Vec::new();
         for (line, number) in lines {
-            // Any other comment stays one, even if it has a key: that key may have been switched off.
+            // If the line breaks were lost, keys follow the preamble on its line. Any other comment stays a comment,
+            // even if it contains a key: that key may have been switched off on purpose.
             let joined = line.strip_prefix(PREAMBLE).filter(|rest| has_part_of_key(rest));
             let mut rest = joined.unwrap_or(line).trim_start();
             while !rest.is_empty() && !rest.starts_with('#') {
@@ -62,6 +64,7 @@ impl Keyring {
                 keys.push(key);
                 rest = after.trim_start();
             }
+            // A comment that begins within a line may have swallowed the keys of later lines when those were joined.
             if !rest.is_empty() && rest != line && has_part_of_key(rest) {
                 return Err(format!("line {number} has a key behind a `#`: give each key a line of its own"));
             }
@@ -88,7 +91,8 @@ impl Keyring {
         format!("{number} {}\n", hex(&rand::random::<[u8; KEY_BYTES]>()))
     }
 
-    /// Derives a subvolume's key, so that no failover can lose it. `None` if there is no such master key.
+    /// Derives the key of the subvolume with the number `label`; each `generation` gives another key. The key is
+    /// derived instead of stored, so that no failover can lose it. `None` if there is no master key `id`.
     #[must_use]
     pub fn subvolume_key(&self, id: KeyId, label: u32, generation: u64) -> Option<[u8; KEY_BYTES]> {
         let (_, master) = self.keys.iter().find(|(_, key)| id_of(key) == id)?;
@@ -128,7 +132,7 @@ impl Keyring {
     }
 }
 
-/// Each derived key encrypts one message.
+/// A constant nonce is safe, because each derived key encrypts only one message.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }
@@ -138,6 +142,7 @@ fn id_of(key: &[u8; KEY_BYTES]) -> KeyId {
     KeyId(u64::from_be_bytes(std::array::from_fn(|at| tag.as_ref()[at])))
 }
 
+/// True if the text has a run of hexadecimal digits that is at least half as long as a key.
 fn has_part_of_key(text: &str) -> bool {
     text.split(|char: char| !char.is_ascii_hexdigit()).any(|digits| digits.len() >= KEY_BYTES)
 }

@@ -1,4 +1,5 @@
-//! Waits for the fastest of several regions.
+//! Waits until enough regions have received a blob or a group's log entries. A `Need` names the candidate regions and
+//! how many of them must succeed. The fastest ones count, so a slow or dead region delays nothing if others suffice.
 
 use client_core::copies::{Attempt, Need, Tally};
 use futures::StreamExt;
@@ -7,8 +8,8 @@ use futures::stream::FuturesUnordered;
 use crate::errno::Errno;
 use crate::error::Result;
 
-/// Tries all regions at once, and cancels the rest when the need is met or cannot be. An attempt gives false if its
-/// region is [exempt](Attempt::Exempt).
+/// Tries all regions at once, and cancels the rest when the need is met or cannot be met. An attempt returns true on
+/// success, and false if its region is [exempt](Attempt::Exempt): it has no replica of the group, and needs none.
 pub(crate) async fn enough<R, F>(need: Need<R>, attempt: impl FnMut(R) -> F) -> Result<()>
 where
     F: Future<Output = Result<bool>>,

@@ -1,5 +1,9 @@
-//! The [`Origin`] of a calling thread: its login if the kernel's audit system knows one, which `sudo` inherits, else
-//! its session. Callers that the mount cannot see are one origin.
+//! Finds the [`Origin`] of a calling thread. An *origin* is a set of programs that may depend on each other's changes,
+//! such as a script and its commands. If a journal (`durability=fsync`) loses changes that it has already acknowledged,
+//! the mount uses origins to tell which programs are affected.
+//!
+//! A thread's origin is its login, if the kernel's audit system knows one; `sudo` inherits the login. Otherwise it is
+//! the thread's process session (`getsid`). All callers that the mount cannot see share origin 0.
 
 use client_core::journal::Origin;
 use rustix::process::{Pid, getsid};
@@ -12,7 +16,9 @@ const NO_LOGIN: u32 = u32::MAX;
 const LOGIN: u64 = 1 << 32;
 
 tokio::task_local! {
-    /// The thread whose `close` or `fsync` a flush serves. A flush has no asker, which would make it wait for drafts.
+    /// The thread whose `close` or `fsync` a flush serves. Other tasks record their calling thread as their *asker*. A
+    /// flush must not, because its updates would then wait for that thread's *drafts*, the new files that only this
+    /// mount knows so far.
     static WRITER: Option<Thread>;
 }
 

@@ -86,12 +86,17 @@ pub enum Fate {
 }
 
 struct State {
+    /// Each group's rows, and the log index of its last command.
     groups: BTreeMap<GroupId, (MemStore, u64)>,
+    /// Each client's session, its cache, its inbox for removed files that it may still have open, and its streams.
     clients: Vec<(SessionId, Arc<Cache>, Arc<OrphanBox>, Streams)>,
+    /// For each executed command: the group that answers, the command's index there, and the outcome.
     replies: BTreeMap<CommandId, (GroupId, LogIndex, Outcome)>,
+    /// The time of the last command, in nanoseconds since the Unix epoch.
     now: i64,
 }
 
+/// The id under which a client's cache takes each group's invalidations.
 type Streams = BTreeMap<GroupId, StreamId>;
 
 /// One client of a [`MemCluster`].
@@ -139,7 +144,7 @@ impl MemCluster {
         self.fates.lock().extend(fates);
     }
 
-    /// What was late arrives.
+    /// Executes the updates that `Fate::Late` has held back.
     pub fn deliver_late(&self) {
         let mut state = self.state.lock();
         for (id, op) in self.late.lock().drain(..) {
@@ -159,7 +164,7 @@ impl MemCluster {
         self.trips.lock().push(format!("{kind} {}", groups.join("+")));
     }
 
-    /// Updates and reads so far.
+    /// The numbers of updates and of reads so far, in this order.
     pub fn counts(&self) -> (u64, u64) {
         (self.updates.load(Ordering::Relaxed), self.reads.load(Ordering::Relaxed))
     }
@@ -187,6 +192,7 @@ impl MemCluster {
         let cache = Cache::new(progress.clone(), 10_000);
         let cache = Arc::new(match *self.consistency.lock() {
             Consistency::Causal | Consistency::CloseToOpen => cache,
+            // A mute cache answers nothing, so every read is sent.
             Consistency::Linearizable => cache.mute(),
         });
         let orphans = Arc::new(OrphanBox::default());
@@ -257,6 +263,7 @@ impl State {
                 if changes.revoked.contains(session) {
                     cache.invalidate_all(group, streams[&group], at);
                 }
+                // The second index says up to where all multi-group updates have executed. Zero claims nothing.
                 let position = (at, LogIndex::ZERO);
                 cache.invalidate_keeping_pages(group, streams[&group], &changes.keys, &same_content, position);
                 let held = changes.orphans.iter().filter(|(holder, _)| holder == session);
@@ -271,12 +278,13 @@ impl State {
 }
 
 impl MemVolume {
-    /// Its stream of a group is behind everything that was prepared up to there.
+    /// Tells this client's cache that the group has reached `index`, and has executed all updates that it had prepared
+    /// up to there.
     pub fn settle_stream(&self, group: GroupId, index: LogIndex) {
         self.cache.invalidate(group, self.streams[&group], &[], (index, index));
     }
 
-    /// Has seen what `clock` says.
+    /// Makes this client depend on `clock`, as if it had seen all that the clock covers.
     pub fn depend(&self, clock: &VectorClock) {
         // Its updates are answered at once.
         let _ = self.progress.depend(clock);
@@ -326,6 +334,7 @@ impl Volume for MemVolume {
             let registrations = || vec![0; groups.len()];
             let begin = || SequenceGuard::begin(&self.window, &groups);
             let sent = update.sent(self.session, VectorClock::new, registrations, begin);
+            // The id cannot be used again if the groups may have forgotten its reply.
             if !sent.resume() {
                 update.forget_id();
                 return Err(Error::Overtaken { group: groups[0] });
@@ -336,6 +345,7 @@ impl Volume for MemVolume {
                 tokio::time::sleep(std::time::Duration::from_millis(100)).await;
             }
             if result.is_err() {
+                // The update keeps its id for the next call if it may have executed.
                 update.rest();
             }
             result

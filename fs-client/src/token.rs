@@ -29,14 +29,15 @@ pub struct ClockToken {
 pub struct InvalidToken;
 
 impl ClockToken {
-    /// A token that only names its cluster. The mounts of that cluster have reached it, and all others refuse it.
+    /// A token that only names its cluster. Its clock is empty, so the mounts of that cluster accept it without
+    /// waiting, and all others refuse it.
     #[doc(hidden)]
     #[must_use]
     pub fn of_cluster(fingerprint: net::Fingerprint) -> ClockToken {
         ClockToken { cluster: std::array::from_fn(|at| fingerprint.0[at]), clock: VectorClock::new() }
     }
 
-    /// One token per group. Each is short enough for the name of an extended attribute.
+    /// Splits the token into one per group. Each part is short enough for the name of an extended attribute.
     #[doc(hidden)]
     #[must_use]
     pub fn parts(&self) -> Vec<ClockToken> {

@@ -1,5 +1,5 @@
-//! What the ordering core costs by itself: all replicas of all groups in one thread, joined in memory, no codec but the
-//! log's, no disk. `cargo bench -p multicast`.
+//! Measures the processor time of the ordering core alone. All replicas of all groups run in one thread and exchange
+//! messages in memory. Only log entries are encoded, and there is no disk. Run it with `cargo bench -p multicast`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -20,11 +20,14 @@ const MS: u64 = 1_000_000;
 const ROUNDS: usize = 9;
 const BATCHES: u64 = 100;
 
-/// All replicas of so many groups.
+/// All replicas of all groups.
 struct Cluster {
     cores: BTreeMap<(GroupId, ReplicaId), Core>,
+    /// The simulated time, in nanoseconds.
     now: u64,
+    /// The sequence number of the next command.
     next: u64,
+    /// The executions on primaries so far. A command counts once in each of its groups.
     executed: u64,
 }
 
@@ -67,7 +70,8 @@ impl Cluster {
         self.settle();
     }
 
-    /// Everybody does everything until nothing is left. What one replica wants in a turn goes out together.
+    /// Lets the replicas take turns until none has work left. In a turn, a replica's writes count as durable at once,
+    /// it applies what is committed, and its messages are delivered together.
     fn settle(&mut self) {
         let now = Time(self.now);
         let mut turns: VecDeque<(GroupId, ReplicaId)> = self.cores.keys().copied().collect();
@@ -102,7 +106,8 @@ impl Cluster {
         }
     }
 
-    /// A batch of commands for the first so many groups, none of which conflict, asked for at the first.
+    /// Submits `BATCH` commands to the first group's primary, and runs them to their end. Each is addressed to the
+    /// first `destinations` groups and has `payload` bytes. No two conflict.
     fn batch(&mut self, destinations: u16, payload: usize) {
         self.now += MS / 10;
         let first = self.primaries().next().unwrap();
@@ -122,6 +127,7 @@ impl Cluster {
             self.cores.get_mut(&first).unwrap().handle_submit(Time(self.now), command);
         }
         self.settle();
+        // Let the cores' timers fire now and then, so that their periodic work is measured too.
         if (begin / BATCH).is_multiple_of(64) {
             self.pass(50 * MS);
         }

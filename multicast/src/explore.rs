@@ -1,4 +1,8 @@
-//! For the exhaustive exploration in this crate's tests: planted mistakes, and state hashing.
+//! Supports the tests that explore every interleaving of a few commands. They hash states to recognise those that they
+//! have visited, and *plant* (switch on) deliberate mistakes to check that the exploration finds them.
+//!
+//! The *clock* here is the logical one from which a primary assigns timestamps. *Facts* are the timestamps, verdicts
+//! and refusals that groups send each other. A command is *settled* once it is executed or rejected for good.
 
 use std::hash::{Hash, Hasher};
 

@@ -1,11 +1,12 @@
-//! Hashing without ambient randomness, for look-ups: nothing may depend on the iteration order of such a map.
+//! A hasher without a random seed, because this crate must be deterministic. It is for maps that serve look-ups:
+//! nothing may depend on their iteration order.
 
 use std::hash::{BuildHasherDefault, Hasher};
 
 /// Builds [`WordHasher`]s.
 pub(crate) type BuildWordHasher = BuildHasherDefault<WordHasher>;
 
-/// Mixes words. Keys are hashes and session ids are random already, so little is needed.
+/// Mixes 64-bit words. Little mixing is needed, because footprint keys are already hashes, and session ids are random.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WordHasher(u64);
 
@@ -21,6 +22,7 @@ impl Hasher for WordHasher {
     }
 
     fn write_u64(&mut self, word: u64) {
+        // The factor is 2^64 divided by the golden ratio. The shift folds the well-mixed high bits into the low ones.
         let mixed = (self.0.rotate_left(23) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.0 = mixed ^ (mixed >> 29);
     }

@@ -1,9 +1,13 @@
-//! What each [`Level`] adds. The table is in this crate, the lowest that needs it, although most entries concern the
-//! crates above.
+//! What each [`Level`] adds. A *level* is a group's feature version. Replicas of different releases must compute the
+//! same state from one log, so a group uses a feature only once an upgrade has raised it to the feature's level.
+//!
+//! The table is in this crate, the lowest that needs it, although most entries concern the crates above. Their terms
+//! are defined in `docs/glossary.md` and `docs/internals/terms.md`. A *forced* group is one whose membership an
+//! operator has replaced without a quorum, which may lose log entries.
 //!
 //! Levels 1 to 7 are released and frozen: a change to what one of them does would make replicas diverge. All that is
-//! new until the next release shares level 8. The first entry of a level also raises [`Level::NEWEST`], and with it
-//! the newest dialect and the newest format of node data.
+//! new until the next release shares level 8. The first entry of a level also raises [`Level::NEWEST`], and with it the
+//! newest *dialect* (the protocol version of connections) and the newest format of node data.
 
 use crate::ids::Level;
 
@@ -60,13 +64,14 @@ pub const ABSENCE_LEVEL: Level = Level(5);
 pub const REVOCATION_LEVEL: Level = Level(5);
 /// A region's bucket can be replaced. Older nodes would keep using the old one.
 pub const REPLACEMENT_LEVEL: Level = Level(5);
-/// Tails, candidates for compaction, and rewrites.
+/// Tails (small writes to large files that stay in the metadata at first), candidates for compaction, and rewrites.
 pub const COMPACTION_LEVEL: Level = Level(5);
-/// Beats, and with them history, snapshots, diffs, the backup and file times that recover from a wrong clock.
+/// Beats (a log record each second), and with them history, snapshots, diffs, the backup and file times that recover
+/// from a wrong clock.
 pub const HISTORY_LEVEL: Level = Level(5);
 /// Subvolumes and quotas.
 pub const SUBVOLUME_LEVEL: Level = Level(5);
-/// Whole files under conditions, and listings in the order of their names.
+/// One update can create or replace a whole file under a condition, and listings can be in the order of their names.
 pub const PUBLISH_LEVEL: Level = Level(5);
 /// Tenants, encrypted subvolumes and the owners of sessions.
 pub const ACCESS_LEVEL: Level = Level(5);
@@ -77,7 +82,7 @@ pub const ACCESS_LEVEL: Level = Level(5);
 pub const PAST_REFERENCES_LEVEL: Level = Level(6);
 /// A forced group skips the inode numbers that its lost entries may have issued.
 pub const LOST_NUMBERS_LEVEL: Level = Level(6);
-/// The calendar is dropped after history was switched off.
+/// The calendar, which has the time of each beat, is dropped after history was switched off.
 pub const OLD_CALENDAR_LEVEL: Level = Level(6);
 /// Groups report since when they are idle, so that the backup can rest.
 pub const QUIET_LEVEL: Level = Level(6);

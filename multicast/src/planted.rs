@@ -1,5 +1,10 @@
 //! Mistakes planted on purpose, one at a time: an exploration that cannot fail is worthless. Only built for this
 //! crate's tests.
+//!
+//! The correct protocol orders a command of several groups as follows. Each group logs a `Prepare` with a proposed
+//! timestamp from its logical clock, and the largest proposal is final. Once no conflicting command with a smaller
+//! timestamp is left, the group logs a `Commit`, which computes its *contribution*: its verdict on the command. The
+//! command executes when the contributions of all its groups have arrived.
 
 /// A known way to get the protocol wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

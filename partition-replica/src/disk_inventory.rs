@@ -15,8 +15,8 @@ use crate::storage::hosting::Hosting;
 /// The replicas and memberships recorded in a data directory's small files.
 #[derive(Debug)]
 pub struct DiskInventory {
-    /// The groups with a replica on this disk; it holds no promises to other groups. On an error, any group may have
-    /// been hosted.
+    /// The groups with a replica on this disk. The disk holds no Paxos promises or votes for any other group. On an
+    /// error, any group may have been hosted.
     pub hosted: Result<BTreeSet<GroupId>>,
     /// The last known membership of each group that has changed since its founding. Only a hint.
     pub members: BTreeMap<GroupId, Membership>,
@@ -32,6 +32,8 @@ impl DiskInventory {
 }
 
 fn hosted(config: &NodeConfig) -> Result<BTreeSet<GroupId>> {
+    // The *stamp* says to which node and cluster the directory must belong. `disk` is the number that distinguishes
+    // this disk from the node's earlier ones.
     let disk = DataFolder::disk_of(&config.data_dir, &recovery::stamp(config))?;
     let hosting = Hosting::open(config.data_dir.join(HOSTING), disk)?;
     Ok(hosting.groups(config, disk).into_keys().collect())

@@ -191,7 +191,7 @@ impl Error {
         }
     }
 
-    /// This crate's error for one that has passed through the namespace.
+    /// Converts an error of the state store back from the form in which the `metadata` crate has passed it on.
     pub(crate) fn of_store(error: &metadata::Error) -> Error {
         match error {
             metadata::Error::CorruptRow { .. } => Error::CorruptState(error.to_string()),
@@ -200,6 +200,7 @@ impl Error {
         }
     }
 
+    /// Returns a function for `map_err` that adds the path to an I/O error.
     pub(crate) fn file(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Error {
         let path = path.into();
         move |source| Error::File { path, source }

@@ -45,7 +45,8 @@ pub fn parked(group: GroupId, read: &PendingRead, applied: LogIndex) {
     );
 }
 
-/// A read touches too many rows to be answered on the current thread.
+/// A read touches too many rows for the current thread. Another thread answers it from a *read view*, a snapshot of the
+/// replica's rows.
 pub fn postponed(group: GroupId, ticket: &Ticket) {
     debug!(
         connection = ticket.client().number(),

@@ -1,4 +1,5 @@
-//! A circuit breaker for one bucket. It opens after consecutive failures, and admits one probe after a pause.
+//! A circuit breaker for one bucket, so that callers do not each wait for a bucket that is down. Consecutive failures
+//! *open* the breaker, which then admits no requests. After a pause it admits one, the *probe*. Any answer closes it.
 
 use std::time::Duration;
 
@@ -77,6 +78,7 @@ impl Breaker {
 pub(crate) struct Permit<'a> {
     breaker: &'a Breaker,
     probe: bool,
+    /// When the request was admitted.
     since: Instant,
 }
 

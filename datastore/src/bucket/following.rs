@@ -1,5 +1,8 @@
 //! A cloud store that rebuilds its clients when the credentials file changes, or when the server reports that the
 //! bucket is in another region.
+//!
+//! Keys can thus be rotated without a restart. In this file, a *region* is the cloud provider's, for which requests are
+//! signed, and not one of the cluster's.
 
 use std::fmt;
 use std::os::unix::fs::MetadataExt;
@@ -58,8 +61,10 @@ type ClientFactory = Arc<dyn Fn(Option<&str>) -> crate::Result<Clients> + Send +
 
 #[derive(Clone)]
 pub(crate) struct ReloadingStore {
+    /// The bucket's name in messages.
     shown: String,
     make: ClientFactory,
+    /// The credentials file, if there is one.
     file: Option<PathBuf>,
     region_hint: RegionHint,
     state: Arc<Mutex<State>>,
@@ -150,6 +155,7 @@ impl ReloadingStore {
 
     /// The clients to retry with, if the request failed because the bucket is in another region.
     fn redirected(&self, clients: &Clients, error: &Error) -> Option<Clients> {
+        // Clients that sign for no region cannot be redirected.
         clients.region.as_ref()?;
         if let Some(region) = between(&error.to_string(), "<Region>", "</Region>") {
             self.region_hint.set(region);

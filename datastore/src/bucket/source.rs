@@ -1,8 +1,9 @@
-//! A *source*: a bucket of others, whose objects were imported as files.
+//! Reads from a *source*: a bucket outside the cluster, whose objects were imported as files without being copied. The
+//! blobs of such a file are *slices*: ranges of an object, which may later be copied into the cluster's own buckets.
 //!
-//! Its owner may replace or delete an object at any time, and a file must never show bytes of two versions. So a read
-//! names the imported ETag as its condition, and also compares the reply, because some servers ignore conditions. A
-//! source is only ever read: this type has no other requests.
+//! The source's owner may replace or delete an object at any time, and a file must never show bytes of two versions. So
+//! a read names the imported ETag as its condition, and also compares the reply, because some servers ignore
+//! conditions. A source is only ever read: this type has no other requests.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -43,7 +44,8 @@ impl Source {
         Ok(Arc::new(Source { config: config.clone(), backend, skips_left: AtomicU32::new(0) }))
     }
 
-    /// Whether the next fetch is to ask the source before the local bucket. Either miss would cost a round trip.
+    /// Whether the next fetch is to ask the source before the local bucket. Asking a bucket that lacks the slice would
+    /// waste a round trip. Each call uses up one of `skips_left`.
     pub(crate) fn goes_first(&self) -> bool {
         self.skips_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
     }
@@ -53,6 +55,7 @@ impl Source {
         self.skips_left.store(if had_slice { 0 } else { PROBE_EVERY }, Ordering::Relaxed);
     }
 
+    /// Asks the source's circuit breaker for the permit that a read needs.
     pub(crate) fn admit(&self) -> Admission<'_> {
         self.backend.breaker.admit()
     }
@@ -61,7 +64,8 @@ impl Source {
         self.backend.status()
     }
 
-    /// The object of a slice: its content from the source, and its trailer.
+    /// A slice as the cluster stores it: its content from the source, followed by its *trailer*. The import chose the
+    /// slice's checksum without reading the content, and the trailer is the four bytes that make that checksum right.
     pub(crate) async fn read_slice(
         &self,
         permit: Permit<'_>,
@@ -89,6 +93,7 @@ impl Source {
         let attempt = self.read_version(&slice.object, wanted, stall_timeout);
         let read = self.backend.request_admitted(permit, deadline, range.len(), attempt).await;
 
+        // A denial after earlier reads have succeeded is reported as revoked access.
         let content = read.map_err(|failure| failure.after(bucket.has_read()))?;
         bucket.note_read();
         traffic.lock().read_bytes += content.len() as u64;
@@ -124,6 +129,7 @@ impl Source {
     }
 }
 
+/// The kind is `Exists` because another object now has the name. Callers treat that as corrupt data.
 fn changed() -> Failure {
     Failure::new(FailureKind::Exists, "the object has changed since its import: repeat `globalfs import`")
 }

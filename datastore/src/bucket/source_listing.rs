@@ -1,4 +1,6 @@
 //! Lists the objects of a source for an import, in constant memory and without reading any of them.
+//!
+//! A *source* is a bucket outside the cluster, whose objects an import shows as files without copying them.
 
 use std::io;
 use std::time::SystemTime;
@@ -46,8 +48,11 @@ impl SourceListing {
     }
 
     async fn describe(self, meta: ObjectMeta) -> io::Result<ListedSourceObject> {
+        // `object_store` cannot represent some components of keys, such as `..`, so the HTTP transport has encoded
+        // them. `revealed` decodes them.
         let names = Vec::from_iter(meta.location.as_ref().split('/').map(odd_keys::revealed));
         let mut key = names.join("/");
+        // Azure's tools mark a folder with an empty object whose key has no final slash.
         if self.0.is_azure && meta.size == 0 && self.0.is_azure_marker(&key).await {
             key.push('/');
         }
@@ -61,6 +66,7 @@ impl SourceListing {
     }
 }
 
+/// The ETag without its quotes; `None` if it is missing, empty or weak (`W/`).
 fn strong(etag: Option<String>) -> Option<String> {
     let etag = etag.filter(|etag| !etag.starts_with("W/"))?;
     Some(bare(&etag).to_owned()).filter(|etag| !etag.is_empty())

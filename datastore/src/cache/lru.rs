@@ -10,7 +10,9 @@ const RECENT: u64 = 8;
 /// A map in approximate LRU order. The caller bounds it with [`Lru::pop_oldest`].
 #[derive(Debug)]
 pub(crate) struct Lru<K, V> {
+    /// Each value with its *tick*, a number that is higher for entries that were used more recently.
     entries: HashMap<K, (u64, V)>,
+    /// The keys by tick.
     order: BTreeMap<u64, K>,
     next_tick: u64,
 }

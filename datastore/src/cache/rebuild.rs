@@ -1,7 +1,9 @@
-//! Rebuilds the index from the files that an earlier process has left.
+//! Rebuilds the disk cache's in-memory index from the files that an earlier process has left.
 //!
 //! Listing millions of files takes minutes, and a mount must not keep its programs waiting for that. So the start lists
 //! only as many as a small cache has. A thread adds the others while the cache is in use; until then they are misses.
+//!
+//! The files are spread over 256 sub-folders, the *shards*. Each file holds a *part*: a whole blob, or one block of it.
 
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Weak};
@@ -59,16 +61,19 @@ impl Cache {
                     if index.entry(&part).is_some() {
                         continue;
                     }
-                    // A capacity that follows the disk has counted this file as somebody else's.
+                    // If the capacity adapts to the disk's free space, it has so far counted this file as another
+                    // program's. So the capacity grows by the file's size.
                     let len = u64::from(footprint(&part, index.block_bytes));
                     index.capacity = index.capacity.saturating_add(len).min(config.bytes_max);
                     index.status.bytes += len;
+                    // `Probation` is the eviction queue for parts that are not known to be reused.
                     index.add(Entry { part, checksums: None }, Queue::Probation, config, victims);
                 }
             });
         }
 
         self.with_index(|index, victims| {
+            // `torn` counts damaged files. `with_index` deletes the files of the `victims`.
             index.status.torn += listing.torn;
             victims.extend(listing.blocks.iter().filter(|block| index.entry(block).is_none()));
         });

@@ -21,10 +21,13 @@ pub(crate) struct ReadAhead(Mutex<State>);
 
 #[derive(Debug)]
 struct State {
+    /// The window: how many blobs are fetched ahead.
     blobs: usize,
     /// No reader has waited since the last blob arrived.
     may_grow: bool,
+    /// The lowest latency of a fetch so far, which ages upwards.
     best: Option<Duration>,
+    /// The latency of the latest sampled fetch.
     last: Duration,
     /// The last bytes came from another region's bucket.
     is_far: bool,
@@ -66,7 +69,7 @@ impl ReadAhead {
             return;
         }
         let mut state = self.0.lock();
-        // The best latency ages, because links change.
+        // The best latency rises by about 0.1 % per sample, so that it follows a link that has become slower.
         let best = state.best.map_or(took, |best| (best + best / 1024).min(took));
         (state.best, state.last, state.may_grow) = (Some(best), took, true);
         if took > best * CONGESTION_FACTOR {

@@ -1,5 +1,9 @@
 //! Tracks this client's multi-group updates. Each destination group executes such an update independently, so one group
 //! may show its effect before another has executed it.
+//!
+//! The client learns the outcome from one group's reply, and from *execution reports*, which the other destinations
+//! send in their *streams* of cache invalidations. Both fill the cache. An update's changes of names must be applied to
+//! a group's cached listings only once, so this module records the groups in which they are already *counted*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,9 +17,11 @@ use crate::cache::Cache;
 use crate::fill;
 use crate::progress::StreamId;
 
-/// Answered updates kept so that their groups' execution reports can fill the cache. Reports of older ones are ignored.
+/// The most answered updates that are kept so that execution reports can fill the cache. Reports of older ones are
+/// ignored.
 const ANSWERED_MAX: usize = 256;
-/// Bound on unanswered updates. More than can be in flight, so only updates that will never be answered are evicted.
+/// The most unanswered updates that are kept. This is more than can be in flight, so only updates that will never be
+/// answered are evicted.
 const OPEN_MAX: usize = 1 << 14;
 
 /// This client's multi-group updates, by sequence number.
@@ -72,6 +78,7 @@ impl MultiGroupUpdates {
         let Some(update) = self.answered.get_mut(sequence).or_else(|| self.open.get_mut(sequence)) else { return };
         let is_counted = update.counted.contains(&group);
         // The update stays tracked: a later stream may come from a replica that has yet to execute it.
+        // `fill::executed` returns true if the cache has accepted the outcome.
         if fill::executed(cache, (group, stream), (&update.op, done), index, is_counted) && !is_counted {
             update.counted.push(group);
         }

@@ -1,4 +1,4 @@
-//! Counters of the kernel's requests.
+//! The kinds of requests that the kernel sends through FUSE, their properties, and a counter for each.
 
 /// A kind of request.
 #[derive(Clone, Copy, Debug)]
@@ -25,6 +25,7 @@ pub enum RequestKind {
     Other,
 }
 
+/// The names of the kinds, in the order of `RequestKind`.
 pub const NAMES: [&str; 20] = [
     "lookup", "forget", "getattr", "setattr", "create", "make", "remove", "rename", "link", "open", "read", "write",
     "flush", "release", "fsync", "opendir", "readdir", "xattr", "lock", "other",
@@ -36,7 +37,7 @@ impl RequestKind {
         NAMES[self as usize]
     }
 
-    /// False if the kernel may send such a request in the background, while its thread goes on.
+    /// True if the calling thread waits for the answer. False if the kernel may send such a request in the background.
     pub fn is_awaited(self) -> bool {
         !matches!(self, RequestKind::Forget | RequestKind::Read | RequestKind::Write | RequestKind::Release)
     }

@@ -1,6 +1,7 @@
 //! Whether a caller may keep a set-group-id bit when it sets an ACL, according to `/proc`.
 //!
-//! The kernel would say so with `FUSE_SETXATTR_EXT`, but fuser then refuses every ACL from an owner outside the file's
+//! Linux clears that bit unless the caller is in the file's group or has `CAP_FSETID`. The kernel would pass its
+//! decision on with `FUSE_SETXATTR_EXT`, but the `fuser` crate then refuses every ACL from an owner outside the file's
 //! group, with or without that bit.
 
 use std::fs::read_to_string;
@@ -35,11 +36,13 @@ impl Credentials {
         self.status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
     }
 
+    /// Whether the thread is in the group `gid` or has `CAP_FSETID` over it; `None` if `/proc` cannot tell.
     fn is_member_or_capable(&self, gid: u32) -> Option<bool> {
         // The kernel's NFS server acts with its client's credentials, which `/proc` does not show.
         if self.field("Kthread:") == Some("1") {
             return None;
         }
+        // The line has the real, effective, saved and file system group ids, in this order.
         let file_system_gid = numbers(self.field("Gid:")?).nth(3);
         if file_system_gid.into_iter().chain(numbers(self.field("Groups:")?)).any(|group| group == gid) {
             return Some(true);
@@ -59,6 +62,7 @@ fn numbers(text: &str) -> impl Iterator<Item = u32> {
 
 /// True if this line of a `gid_map` covers a group of the mount's namespace.
 fn maps(line: &str, gid: u32) -> bool {
+    // A line has the first id inside the thread's namespace, the first id outside it, and the length of the range.
     let mut outside = numbers(line).skip(1);
     outside.next().zip(outside.next()).is_some_and(|(first, count)| gid >= first && gid - first < count)
 }

@@ -28,7 +28,9 @@ impl FuseFilesystem {
         let (fs, handles) = (self.fs.clone(), self.handles.clone());
         self.answer_anyway(req, work, move |made| match made {
             Ok(made) => {
+                // `take` leaves the file open: from here on, the kernel's release closes it.
                 let attr = made.take();
+                // The kernel counts this reply as a lookup of the inode, so the mount's inode table does too.
                 fs.table().remember(&attr);
                 if let Some(file) = fs.table().file(attr.ino) {
                     file.is_new.store(true, Ordering::Relaxed);

@@ -3,6 +3,9 @@
 //! If a lookup fails, the kernel drops the name: it detaches all mounts on or below it, and processes that work there
 //! lose their path. So the reply repeats the entry that the kernel has, without a TTL. The kernel asks for the
 //! attributes before it uses the entry, and that request fails with the right error.
+//!
+//! The kernel counts the repeated entry as a lookup, so the mount does too (`again`, `remember_again`). A *hint* is a
+//! cached value that may be out of date.
 
 use fs_client::Errno;
 use fuser::{FileAttr, INodeNo};
@@ -18,6 +21,8 @@ impl EntryReplier {
             return None;
         }
         let (cache, table) = (self.fs.cache(), self.fs.table());
+        // `aliases` records where the kernel has each directory, and under which number. That number differs from the
+        // inode's if the directory has turned up at a new location.
         if let Some((ino, number)) = self.aliases.again(self.parent.0, &self.name) {
             table.remember_again(ino);
             let node = table.directory(ino);
@@ -28,8 +33,8 @@ impl EntryReplier {
         }
         let dir = self.aliases.inode(self.parent.0);
         let known = cache.dirent_hint(table.home(dir), dir, &self.name)?;
-        // A directory that the kernel has here was found above. A file's size must not be made up: its cached pages
-        // depend on it.
+        // If the kernel had a directory under this name, `aliases` would have found it. Unlike a directory, a file gets
+        // no blank attributes: its cached pages depend on its size.
         let attr = cache.attr_hint(known.home, known.ino).filter(|attr| attr.kind != FileKind::Directory)?;
         table.remember_again(known.ino).then(|| file_attr(&self.fs, &self.fs.attrs().show(&attr)))
     }

@@ -148,6 +148,7 @@ impl Member {
         self.is_used.store(true, Ordering::Relaxed);
         let reply = self.call(request, body).await.map_err(|error| error.to_string());
 
+        // `bypass` has closed the connection on purpose, so a failure does not show that the cache is down.
         if self.is_bypassed() {
             return reply;
         }
@@ -170,8 +171,12 @@ impl Member {
         reply
     }
 
+    /// Sends a request and receives its reply. The request is first adapted to the connection's *dialect*, the newest
+    /// protocol version that both ends know.
     async fn call(&self, request: Request, body: Option<Bytes>) -> net::Result<Reply> {
         let connection = self.connect().await?;
+        // An older cache does not know *sources*, the outside buckets from which imported blobs are read. It can still
+        // find such a blob in the cluster's buckets.
         let request = if connection.dialect() < DIALECT_OF_SLICES { request.without_source() } else { request };
         let request = match request {
             Request::GetBlocks { blob, .. } if connection.dialect() < DIALECT_OF_BLOCKS => Request::Get(blob),
@@ -187,6 +192,7 @@ impl Member {
         receiver.trust_lengths();
         sender.send(self.encode(request)?).await?;
         match (receive_reply(&mut receiver).await?, body) {
+            // The cache has accepted the request, and waits for the blob.
             (Reply::Ready, Some(body)) => {
                 sender.send(body).await?;
                 receive_reply(&mut receiver).await
@@ -196,6 +202,8 @@ impl Member {
         }
     }
 
+    /// A tenant's request to a cache node also identifies the tenant. It may carry a *voucher*: a node's proof that one
+    /// of the tenant's files contains this blob of another subvolume, as the files of clones do.
     fn encode(&self, request: Request) -> net::Result<Bytes> {
         let Target::Node(_, Some(tenancy)) = &self.target else { return codec::encode(VERSION, &request) };
         let voucher = request.blob().and_then(|blob| tenancy.voucher(blob.id));
@@ -224,7 +232,8 @@ impl Member {
     }
 }
 
-/// Waits for the next reply other than `Moving`. Time in which bytes move does not count against the caller's timeout.
+/// Waits for the next reply other than `Moving`, by which the cache reports that its own transfer makes progress. Time
+/// in which bytes move does not count against the caller's timeout.
 async fn receive_reply(receiver: &mut FrameReceiver) -> net::Result<Reply> {
     loop {
         let since = Instant::now();

@@ -28,11 +28,11 @@ const ATTEMPTS_MAX: usize = 3;
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A peer is also slow if it takes this many times as long as other requests, and as this mount's own fetch would.
 const SLOW_FACTOR: u32 = 4;
-/// No request is compared with a fetch from the bucket sooner than this.
+/// A request waits at least this long before a *trial*: a fetch of the same blob from the bucket, for comparison.
 const TRIAL_DELAY_MIN: Duration = Duration::from_secs(5);
-/// If more peers than this are late at once, the cause is in this machine or in all, and no trial is made.
+/// If more peers than this are late at once, the cause is in this machine or common to all peers, and no trial is made.
 const LATE_PEERS_MAX: usize = 2;
-/// The weight of the earlier requests in the usual time, against one for the latest.
+/// In the moving average of request times, the old average has this weight, and the latest request has weight one.
 const SMOOTHING: u32 = 3;
 
 /// A mount's view of its peers.
@@ -95,7 +95,9 @@ impl Peers {
                     self.pace.note_answer(began.elapsed());
                     return Some(reply);
                 }
+                // The request has failed, which `Member` has recorded itself.
                 Some(Ok(Err(_))) => {}
+                // The request has stalled, or a trial has shown that the bucket is far faster.
                 Some(Err(_)) | None => member.bypass(),
             }
         }
@@ -130,7 +132,8 @@ impl List {
 struct Pace {
     /// The moving average of the times of answered requests.
     usual: Mutex<Option<Duration>>,
-    /// The peer's id for each running request that has taken half of `TRIAL_DELAY_MIN`.
+    /// The peer's id for each running request that has taken half of `TRIAL_DELAY_MIN`. The request holds the strong
+    /// reference, so its entry expires when it ends.
     late: Mutex<Vec<Weak<u64>>>,
     /// Held during a trial and the pause after it, so that trials take a fraction of one connection's bandwidth.
     trial_turn: tokio::sync::Mutex<()>,
@@ -151,6 +154,7 @@ impl Pace {
         }
     }
 
+    /// Returns only once a trial has fetched the blob `SLOW_FACTOR` times as fast as the request has waited so far.
     async fn await_faster_trial(&self, peer: u64, trial: &Trial<'_>) {
         let began = Instant::now();
         sleep(TRIAL_DELAY_MIN / 2).await;
@@ -242,8 +246,8 @@ mod tests {
         assert!(blobs().any(|blob| peers.would_ask(blob)));
     }
 
-    /// Whether a request of `seconds` is awaited to its end while the bucket takes `bucket_seconds`, and the trials.
-    /// Requests of different lengths go to different peers.
+    /// Returns whether a request of `seconds` is awaited to its end while the bucket takes `bucket_seconds`, and the
+    /// number of trials. Requests of different lengths go to different peers.
     async fn race(pace: &Pace, seconds: u64, bucket_seconds: u64) -> (bool, u32) {
         let trials = AtomicU32::new(0);
         let trial = || {

@@ -1,4 +1,5 @@
-//! The groups' current members. The configuration lists only the founding voters.
+//! Finds the groups' current members by asking the nodes. The configuration lists only the *founding* voters, those
+//! with which each group first started, so it is used only for groups of which no node has reported.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,6 +17,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub struct Members<'a> {
     cluster: &'a Cluster,
+    /// The memberships that nodes have reported, which override the configuration.
     changed: BTreeMap<GroupId, Membership>,
 }
 
@@ -34,6 +36,7 @@ impl<'a> Members<'a> {
         let asked: Vec<_> = cluster.nodes.iter().map(ask).collect();
         let mut members = Members::founding(cluster);
         for asked in asked {
+            // The task has finished, in time, and with the node's *directory*: the groups' members as it knows them.
             if let Ok(Ok(Ok(directory))) = asked.await {
                 members = directory
                     .groups

@@ -11,13 +11,14 @@ use super::encryption::Encoding;
 use crate::config::ClientConfig;
 use crate::handover::{Counter, Series};
 
-/// How often closed data are offered to a full bucket.
+/// How often the upload of a closed file's data is retried while the bucket is full.
 pub(super) const ROOM_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads and uploads file data.
 pub(super) struct Blobs {
     pub(super) store: BlobStore,
     pub(super) uploader: Uploader,
+    /// Numbers this session's blobs, so that no name is used twice.
     pub(super) sequence: Counter,
 }
 
@@ -33,7 +34,8 @@ impl Blobs {
         Blobs { store, uploader, sequence: Counter::new(config.handover, Series::Blob) }
     }
 
-    /// The name and the stored bytes of a new blob.
+    /// Returns the name of a new blob and the bytes to store, which are encrypted if there is a `key`. The name
+    /// includes `label`, the number of the file's subvolume.
     pub(super) async fn encode(
         &self,
         writer: SessionId,
@@ -47,7 +49,7 @@ impl Blobs {
     }
 }
 
-/// Deletes blobs of this session that no update names.
+/// Deletes blobs of this session to which no update refers.
 pub(super) fn abandon(uploader: &Uploader, unused: &[BlobId]) {
     if !unused.is_empty() {
         uploader.abandon(unused);

@@ -4,12 +4,14 @@ use super::Fs;
 use crate::activity::{BucketReport, CacheReport, MountReport};
 
 impl Fs {
-    /// All but the kernel's requests.
+    /// Reports this client's activity. The counts of the kernel's requests are left out, because only the FUSE layer
+    /// has them.
     pub fn report(&self) -> MountReport {
         let mut report = MountReport { open_files: self.table.open_keys().lock().len() as u64, ..self.volume.report() };
         let Some(blobs) = &self.blobs else { return report };
         let bucket = |status: datastore::BucketStatus| BucketReport {
             region: blobs.store.region_name(status.region).unwrap_or_else(|| status.region.0.to_string()),
+            // A bucket is `paused` while its circuit breaker is open, after consecutive failures.
             is_up: !status.paused,
             traffic: status.traffic,
         };

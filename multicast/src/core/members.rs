@@ -2,6 +2,10 @@
 //!
 //! Groups send each other messages, so each must know the others' members, which change. A membership has a version,
 //! and a replica keeps the highest that it has heard of.
+//!
+//! The *directory* is the map from each other group to that membership. An *incarnation* distinguishes a replica from
+//! earlier ones on the same node. The *sequencer* is the part of a primary that orders commands; `follow_role` creates
+//! or drops it, and so follows each call that may change this replica's role.
 
 use std::collections::BTreeMap;
 
@@ -40,8 +44,8 @@ impl Core {
         self.outputs.push_back(Output::Event(Event::PeerMembers { group, version }));
     }
 
-    /// Takes this group's membership as an operator obtained it from the primary. If it excludes this replica, the
-    /// replica goes quiet, as if another member had sent it.
+    /// Takes this group's membership as an operator obtained it from the primary. If the membership excludes this
+    /// replica, the replica stops taking part, just as if another member had sent the membership.
     pub fn hear_removal(&mut self, now: Time, members: &Membership) {
         self.see_time(now);
         if members.is_valid() {
@@ -93,7 +97,7 @@ impl Core {
     /// another primary until then.
     ///
     /// # Errors
-    /// If nothing was logged.
+    /// If the change is refused. Nothing was logged then.
     pub fn change_membership(&mut self, now: Time, change: MemberChange) -> Result<LogIndex, ChangeRefused> {
         self.see_time(now);
         let changed = self.log.change_membership(self.now, change);

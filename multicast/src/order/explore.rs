@@ -1,4 +1,9 @@
-//! Hashing of the replicated state for exhaustive exploration.
+//! Hashes the replicated state, so that the tests which explore every interleaving recognise states that they have
+//! visited. What cannot affect the future is left out, so that equivalent states have equal hashes.
+//!
+//! A multi-group command is *prepared* while it holds its locks, and *settled* once it is executed or rejected for
+//! good. A command's *binding* is a hash of its content. A session's *floor* is the sequence number below which none of
+//! its commands executes any more. The *sequencer* is the part of a primary that assigns timestamps.
 
 use std::hash::{Hash, Hasher};
 

@@ -1,4 +1,7 @@
 //! Divergence detection: members exchange digests of their states at fixed intervals of the log.
+//!
+//! A *digest* is a hash of all rows of a replica. Replicas at the same log index must have equal digests, so one that
+//! differs from a quorum has a wrong state.
 
 use std::collections::BTreeMap;
 

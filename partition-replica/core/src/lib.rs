@@ -9,6 +9,9 @@
 //!
 //! A node runs the core on a thread and puts the rest behind locks, so that reads bypass that thread; the simulator
 //! holds everything as plain values. Neither driver decides anything.
+//!
+//! A *barrier* is a log entry that a linearizable read waits for. A session's *lease* is the time for which it lives
+//! without a sign from its client. A *deferred delete* removes a deleted object's rows in steps.
 
 mod apply;
 mod cacheable;

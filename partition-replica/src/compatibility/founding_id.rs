@@ -1,8 +1,9 @@
 //! The random number that tells two clusters apart that were founded from the same files and certificates.
 //!
-//! A `cluster.toml` may found a cluster at any level, so the id cannot have a row of its own. It is stored as the
-//! number of a retired writer of blobs, in a region that cannot exist: `global` records such a writer when it is told
-//! that one of its blobs was deleted. Every level keeps these rows for ever, and shows them to no mount.
+//! A `cluster.toml` may *found* (first start) a cluster at any feature level, even one that predates this id, so the id
+//! cannot have a kind of row of its own. It borrows one that all levels have. When the group `global` is told that a
+//! blob was deleted, it records the blob's writer as *retired*. So the id is stored as the writer of a made-up deleted
+//! blob, in a region that cannot exist. Every level keeps these rows for ever, and shows them to no mount.
 //!
 //! An id has 24 bits that are all set, the low 8 bits of the number of the cluster's restore, and 32 random bits.
 
@@ -13,14 +14,16 @@ use metadata::wire::op::FsOp;
 use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
 
-/// The kind of the rows of retired writers, and the first bytes of every id.
+/// The byte that begins the keys of retired writers, and the first three bytes of every id. The whole key is that byte,
+/// the writer and the blob's origin region.
 const KEY_PREFIX: [u8; 4] = [0x13, 0xff, 0xff, 0xff];
 /// The origin of the blob whose deletion stores an id.
 const NO_REGION: u16 = u16::MAX;
 /// The most ids that are read. Each founding and each restore adds about one.
 const IDS_MAX: usize = 1024;
 
-/// A restored cluster inherits its predecessor's ids, so the number of the restore says which are its own.
+/// The upper 32 bits of an id. A cluster that is restored from a backup inherits its predecessor's ids, so the number
+/// of the restore says which ids are its own.
 fn upper_half(restore: u64) -> u64 {
     0xffff_ff00 | (restore & 0xff)
 }

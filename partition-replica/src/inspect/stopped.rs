@@ -1,4 +1,8 @@
 //! Offline inspection of a stopped node's data directory.
+//!
+//! A replica's state has two parts, which must be at the same log index: the rows of the namespace, and the *order
+//! state*, which has the sessions, locks and unfinished commands of the ordering protocol. An *incarnation* is a number
+//! that distinguishes a disk or replica from earlier ones on the same node.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -34,7 +38,7 @@ pub struct StoppedReplica {
     pub standing: StatePosition,
     /// Multi-group commands that are unfinished in it.
     pub unfinished: Vec<CommandId>,
-    /// The reason for the replica's quarantine, if any.
+    /// If the replica is *quarantined* (out of service because its state differs from its group's), the reason.
     pub quarantine: Option<String>,
     state: GroupState,
 }
@@ -45,7 +49,8 @@ impl StoppedNode {
     /// # Errors
     /// If a node runs on it, or it has no data or another node's.
     pub fn open(config: NodeConfig) -> Result<StoppedNode> {
-        // A first start would write the stamp.
+        // The file `stamp` says whose data these are. `DataFolder::open` would create it if the configuration declares
+        // a first start, and an inspection must not initialise a directory.
         if !config.data_dir.join("stamp").exists() {
             return Err(Error::NotInitialised { path: config.data_dir });
         }
@@ -56,7 +61,7 @@ impl StoppedNode {
     /// Reads the whole log.
     ///
     /// # Errors
-    /// If the log is damaged. A torn tail is not damage.
+    /// If the log is damaged. A last write that a crash has left incomplete is not damage.
     pub fn check_log(&self) -> Result<()> {
         let path = self.folder.log();
         if !path.exists() {
@@ -118,6 +123,7 @@ fn replica(
         digest: metadata::rows::store::stored_digest(&state).map_err(|error| damaged(&error))?,
         rows: state.rows_estimate(),
     };
+    // A command may lock many keys. The map lists it once, by the log index at which it took its locks.
     let mut unfinished = BTreeMap::new();
     unfinished.extend(order.changing_locks().map(|(_, index, id)| (index, id)));
     let unfinished = unfinished.into_values().collect();

@@ -19,12 +19,14 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 impl NodeContext {
     pub(crate) fn status(&self) -> NodeStatus {
         let replicas = self.replicas.all();
+        // Ask all replicas before waiting for any, so that they share one timeout.
         let reports: Vec<_> = replicas.iter().map(|group| group.report()).collect();
         let deadline = Instant::now() + REPORT_TIMEOUT;
         let timely = |report: mpsc::Receiver<GroupStatus>| {
             report.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()
         };
         let mut groups: Vec<GroupStatus> = reports.into_iter().filter_map(timely).collect();
+        // Add the names of their clients to the unfinished commands, and to those that are held back behind them.
         for group in &mut groups {
             self.labels.name(&mut group.unfinished);
             self.labels.name(&mut group.held);
@@ -35,6 +37,7 @@ impl NodeContext {
         groups.extend(late);
 
         let mut observations = self.observations.lock().clone();
+        // A replica is *fenced* if a failover has continued its group without it, so that it must refuse updates.
         let fenced = replicas.iter().filter(|replica| self.is_fenced(replica.id));
         observations.fenced_groups = fenced.map(|replica| replica.id.0).collect();
 
@@ -79,6 +82,8 @@ impl NodeContext {
         }
     }
 
+    /// The random ids that tell this cluster from others that were started from the same files. `None` if this node has
+    /// no readable replica of `global`.
     fn founding_ids(&self) -> Option<Vec<String>> {
         let global = self.replicas.get(GroupId::GLOBAL).filter(|global| !global.view.is_closed())?;
         let ids = global.view.with_state(crate::compatibility::founding_id::read)?;
@@ -134,6 +139,7 @@ impl NodeContext {
 
 fn resident_bytes() -> u64 {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
+    // The second field is the resident set size, in pages.
     let pages: Option<u64> = statm.split(' ').nth(1).and_then(|pages| pages.parse().ok());
     pages.unwrap_or(0) * rustix::param::page_size() as u64
 }

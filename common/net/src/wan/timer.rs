@@ -1,4 +1,5 @@
-//! The delay queue: one thread that sleeps on a kernel timer until the earliest job is due.
+//! The delay queue, which holds back traffic to emulate the latency of a wide-area network (WAN). One thread sleeps on
+//! a kernel timer until the earliest job is due.
 
 use std::{
     cmp::Ordering,
@@ -32,6 +33,7 @@ pub(crate) trait Job: Send {
 /// Jobs by due time.
 pub(crate) struct DelayQueue {
     state: Mutex<State>,
+    /// Created with the thread when the first job arrives. Holds `None` if either could not be created.
     timer: OnceLock<Option<Arc<OwnedFd>>>,
     this: Weak<DelayQueue>,
 }
@@ -41,6 +43,7 @@ struct State {
     heap: BinaryHeap<Entry>,
     bytes: usize,
     sequence: u64,
+    /// The time for which the timer is set.
     armed: Option<Instant>,
 }
 
@@ -158,7 +161,7 @@ fn run(queue: &Weak<DelayQueue>, timer: &OwnedFd) {
 }
 
 fn arm(timer: &OwnedFd, due: Instant) {
-    // Zero would disarm.
+    // A wait of zero would disarm the timer.
     let wait = due.saturating_duration_since(Instant::now()).max(Duration::from_nanos(1));
     let value = Timespec { tv_sec: wait.as_secs() as i64, tv_nsec: i64::from(wait.subsec_nanos()) };
     let once = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: value };

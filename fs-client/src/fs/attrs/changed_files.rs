@@ -40,7 +40,7 @@ impl ChangedFiles {
     }
 }
 
-/// Starts the task that refreshes the queued files.
+/// Starts the task that refreshes the queued files. The task runs until `ended` closes.
 pub(super) fn spawn_refresher(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
     let (weak, changed_files) = (Arc::downgrade(fs), fs.attrs.changed_files.clone());
     tokio::spawn(async move {
@@ -56,7 +56,8 @@ pub(super) fn spawn_refresher(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
             for ino in changed.into_iter().filter(|ino| fs.table.is_open(*ino)) {
                 let fs = fs.clone();
                 following.spawn(async move {
-                    // Also updates the file's home. A silent group delays the next round by one deadline at most.
+                    // Reading the attributes also updates the file's *home*, the group that holds it. A group that does
+                    // not answer delays the next round by one deadline at most.
                     let found = tokio::time::timeout(fs.deadline, fs.attrs().attr(fs.node(ino))).await;
                     let Ok(Ok(attr)) = found else { return };
                     if let Some(listener) = fs.attrs.changed_files.listener.get() {

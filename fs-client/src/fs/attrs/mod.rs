@@ -1,4 +1,4 @@
-//! Attributes, symlinks, extended attributes and totals.
+//! The part of `Fs` that handles attributes, symlinks, extended attributes and totals (the inodes and bytes in use).
 
 mod accessed;
 mod acls;
@@ -27,14 +27,16 @@ pub struct Attrs<'a> {
 
 /// The state of [`Attrs`], which no other part can reach.
 pub(super) struct State {
+    /// Lets concurrent reads of one inode's attributes share a request.
     attr_flights: single_flight::SingleFlight,
-    /// Open files that others have changed: perhaps they have moved.
+    /// Open files that other clients have changed, and may have moved to another group.
     changed_files: Arc<changed_files::ChangedFiles>,
     keeps_access_times: bool,
     accessed: Arc<accessed::AccessTimes>,
     /// The last known inodes and bytes of each group.
     usage: Mutex<BTreeMap<GroupId, (u64, u64)>>,
-    /// The last known accounts of subvolumes.
+    /// The last known *accounts*: a subvolume's usage and share of its quota in one group. A `Label` is a subvolume's
+    /// number.
     accounts: Mutex<BTreeMap<(Label, GroupId), Account>>,
 }
 

@@ -25,7 +25,8 @@ pub struct Locks<'a> {
 pub(super) struct State {
     owners: owners::LockOwners,
     releases: Arc<releases::LockReleases>,
-    /// Spares a healthy mount the search for lost locks.
+    /// Set once this mount has lost a lock, as when its session expires. Until then, no call has to search for lost
+    /// locks.
     is_any_lost: AtomicBool,
 }
 

@@ -1,4 +1,5 @@
-//! Learning all names of a small directory, so that names that are not there need not be asked for one by one.
+//! Fetches the whole listing of a small directory in which lookups find nothing. The cache can then answer lookups of
+//! other missing names, each of which would otherwise take a request.
 
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 impl Names<'_> {
     /// Called after a lookup has missed: may fetch the listing, so that the cache can answer the next miss.
     pub(super) fn learn_names(self, dir: NodeRef) {
+        // `miss` records the failed lookup, and returns true if the listing should be fetched now.
         if self.fs.volume.cache().miss(dir.home, dir.ino) {
             let fs = self.fs.clone();
             tokio::spawn(async move { tokio::time::timeout(PATIENCE, fs.names().ask_names(dir)).await });
@@ -21,12 +23,13 @@ impl Names<'_> {
     }
 
     async fn ask_names(self, dir: NodeRef) {
-        // The attributes say which version of the directory the names will be of.
+        // The attributes identify the version of the directory to which the names will belong.
         let Ok(attr) = self.fs.attrs().attr(dir).await else { return };
         if attr.size <= ASKED_MAX {
-            // One more than is kept: a page that is full does not say whether it is the last.
+            // Ask for one name more than the limit, because a full page does not say whether it is the last.
             let limit = u32::try_from(ASKED_MAX).unwrap_or(u32::MAX).saturating_add(1);
-            // The cache takes it from the stream.
+            // The result is not needed here: the session puts the reply into the cache. `after: 0` starts at the first
+            // name, and `plus: false` leaves out the entries' attributes.
             let _ = self.fs.volume.read(dir.home, ReadOp::ReadDir { dir: dir.ino, after: 0, limit, plus: false }).await;
         }
     }

@@ -10,6 +10,7 @@ pub(super) fn spawn(fs: &Arc<Fs>) {
     let weak = Arc::downgrade(fs);
     let after = fs.timeouts.flush_after;
     tokio::spawn(async move {
+        // With four checks per period, a flush normally starts at most a quarter of `flush_after` late.
         let mut ticks = tokio::time::interval((after / 4).max(Duration::from_millis(50)));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {

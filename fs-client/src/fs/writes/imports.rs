@@ -1,7 +1,11 @@
 //! Makes files whose extents are [slices](metadata::wire::sources) of a source's object, and recognizes such files.
 //!
+//! A *source* is a bucket outside the cluster. A *slice* is a blob whose content is a range of one of its objects. A
+//! file *shows* an object if it consists of that object's slices, in order. (The enum `Source` is unrelated: it says
+//! where a piece of a file is stored.)
+//!
 //! No content is read or written. A file appears whole, like any other that is [published](super::unpublished): one
-//! update creates it with its name, unless it has too many slices for that.
+//! update creates it with its name. If it has too many slices for that, it is filled without a name, and named last.
 
 use bytes::Bytes;
 use client_core::content::Source;
@@ -19,7 +23,8 @@ use crate::fs::{FsResult, NewEntry};
 #[derive(Debug)]
 pub struct ImportedFile {
     pub object: SourceObject,
-    /// The region whose bucket is to adopt the slices.
+    /// The region whose bucket is to *adopt* the slices: to store copies of them, so that the source is no longer
+    /// needed.
     pub origin: u16,
     /// The file's mode and owner.
     pub entry: NewEntry,
@@ -48,7 +53,8 @@ impl Writes<'_> {
 
         match outcome {
             Publication::Done(attr) if attr.home != parent.placement => {
-                // A file that cannot move works where it is.
+                // The file is not in the group that its directory prescribes, so move it there. A failure is ignored,
+                // because the file also works where it is.
                 let _ = Box::pin(names.move_inode(parent.node(), name, parent.placement)).await;
                 Ok(())
             }
@@ -84,8 +90,11 @@ impl Writes<'_> {
         self.fs.names().publish(parent.node(), name, condition, Some(Published::Nameless(node))).await
     }
 
-    /// Each attempt has new slices, because the collector may have retired the names of the last.
+    /// Commits one update with the result of `slices`. Each attempt makes new slices, because the garbage collector may
+    /// have *retired* the blob names of the previous attempt, and the group refuses retired names.
     async fn write_slices(self, node: NodeRef, slices: impl Fn() -> FsResult<Vec<Change>>) -> FsResult<()> {
+        // `facts` collects the corrections from refused attempts, such as the group to which the file has moved.
+        // `update` returns `None` if the operation must be built again with them.
         let mut facts = Facts::new(self.fs.timeouts.deadline);
         loop {
             let node = facts.at_home(node);
@@ -98,7 +107,7 @@ impl Writes<'_> {
         }
     }
 
-    /// The bytes of an object for which one update can have the slices.
+    /// How many bytes of an object the slices of one update can cover.
     fn bytes_per_update(self) -> u64 {
         self.fs.limits.changes_max.max(1) as u64 * u64::from(BLOB_BYTES_MAX)
     }
@@ -120,6 +129,7 @@ impl Writes<'_> {
     pub async fn imported_object(self, attr: &Attr) -> FsResult<Option<SourceObject>> {
         let (mut offset, mut object) = (0, None);
         while offset < attr.size {
+            // `true` bypasses the cached extent map.
             let map = self.fs.reads().map(attr.node(), offset, attr.size, true).await?;
             let end = map.known_to().min(attr.size);
             if map.attr.data_version != attr.data_version || end <= offset {

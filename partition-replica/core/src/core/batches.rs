@@ -2,6 +2,14 @@
 //!
 //! [`ReplicaCore::execute`] runs a batch on an overlay while reads continue. [`ReplicaCore::publish`] then runs with
 //! readers locked out, and queues the batch's invalidations and replies.
+//!
+//! The *overlay* buffers the batch's writes over the stored rows. The *header* is the summary of the replica's state by
+//! which readers decide whether they may answer. A session's *stream* carries *events* to it in log order: the
+//! replica's progress, and the invalidations of the keys to which the session is subscribed because it may have cached
+//! them.
+//!
+//! An entry that no replica could execute can be *skipped* by its group. A replica is *quarantined*, and executes
+//! nothing more, if it has executed such an entry, or if its *digest* (a hash of all rows) differs from a quorum's.
 
 use std::sync::Arc;
 
@@ -67,10 +75,13 @@ impl<T: Ticket> ReplicaCore<T> {
             return Ok(None);
         }
 
+        // A *tick* is a log entry that advances stepwise background work, such as deferred deletes.
         if needs_ticks(namespace.store(), self.ordering.order())? {
             self.tick_soon(now);
         }
         namespace.set_level(self.ordering.order().level());
+        // A *beat* is a log entry at each second. Beats correct file times after a wrong clock, mark the moments of
+        // history, and drop the *calendar* (the list of earlier beats) once history is off.
         self.needs_beats = namespace.corrects_time()
             || metadata::rows::history::needs_beats(namespace.store())?
             || namespace.has_old_calendar()?;
@@ -91,6 +102,7 @@ impl<T: Ticket> ReplicaCore<T> {
         subscriptions: &mut Subscriptions<T::Client>,
     ) -> Vec<Key> {
         let Batch { entries, changed, same_content, orphans, undecided, revoked, unannounced, .. } = step.batch;
+        // A primary tracks the removed inodes of which it must still decide whether a mount has them open.
         if let Some(waiting) = &mut self.undecided {
             waiting.extend(undecided);
         }
@@ -112,8 +124,8 @@ impl<T: Ticket> ReplicaCore<T> {
 
         let waiting = &mut self.waiting;
         for session in revoked {
-            // The session has lost its journal's leases. Its cache is invalidated first, so that its stream never
-            // passes a change to what it had leased.
+            // The session has lost its journal's *leases*, its sole right to change some inodes. Its whole cache is
+            // invalidated first, so that its stream never moves past a change to such an inode while that is cached.
             subscriptions.invalidate_all(session, header.applied, &mut |client, event| waiting.tell(client, event));
         }
 
@@ -160,6 +172,7 @@ impl<T: Ticket> ReplicaCore<T> {
             self.settle(applied, BatchEnd { header, subscriptions, is_changed: &is_changed });
         }
 
+        // Each linearizable read waits for its *barrier*, a log entry that was appended after the read arrived.
         while self.barriers.front().is_some_and(|&(index, _)| index <= step.applied) {
             let Some((index, read)) = self.barriers.pop_front() else { break };
             self.outputs.push_back(Output::Serve(read.not_before(index)));
@@ -167,8 +180,9 @@ impl<T: Ticket> ReplicaCore<T> {
         changed.into_all()
     }
 
-    /// Sends idle subscribers the applied index, and tells readers which commands have stalled. Readers must be locked
-    /// out, as for [`ReplicaCore::publish`], and parked reads must be tried afterwards.
+    /// Sends idle subscribers the applied index, and tells readers which commands have *stalled*, that is, wait for a
+    /// silent group. Readers must be locked out, as for [`ReplicaCore::publish`], and the reads that are waiting
+    /// (*parked*) must be tried afterwards.
     pub fn tell_progress(&mut self, header: &mut StateHeader, subscriptions: &mut Subscriptions<T::Client>) {
         header.locks.stalled_through = self.stalls.stalled_through;
         let waiting = &mut self.waiting;

@@ -1,5 +1,8 @@
-//! When a primary with history logs beats: at each whole second, so that a time names the same state in all groups.
-//! A group whose timestamps are far ahead needs them too, for its [file times](metadata::execute::file_time).
+//! Decides when a primary logs a *beat*: the record that begins a new moment, which is a state that history can show.
+//!
+//! While history is on, a beat is logged at each whole second, so that a time names the same state in all groups. A
+//! group whose timestamps have run far ahead, after a wrong clock, needs beats too: its [file
+//! times](metadata::execute::file_time) then come from them.
 
 use metadata::execute::file_time::LEAD_NS_MAX;
 use multicast::Time;
@@ -25,7 +28,8 @@ impl<T: Ticket> ReplicaCore<T> {
         self.ordering.order().level() >= HISTORY_LEVEL && self.ordering.timestamp_lead_ns(now) > LEAD_NS_MAX
     }
 
-    /// Called ahead of updates too, which would otherwise fall into the last second before an outage.
+    /// Logs a beat if one is due. This is also called before an update is logged. Otherwise, the first updates after an
+    /// outage would count as part of the last second before it.
     pub(super) fn beat_if_due(&mut self, now: Time) {
         self.needs_beats = self.needs_beats || self.has_wrong_time(now);
         if self.beat_at().is_some_and(|due| due <= now) {

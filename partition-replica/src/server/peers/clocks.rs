@@ -1,4 +1,8 @@
 //! Compares this node's clock with those of all other nodes, whichever groups they host.
+//!
+//! A node with a wrong clock would assign wrong timestamps. So if the median of all clocks contradicts its own, its
+//! replicas correct their time. Questions and answers are addressed to two group ids that no group has,
+//! `CLOCK_QUESTION` and `CLOCK_ANSWER`.
 
 use multicast::Time;
 use multicast::ids::{GroupId, ReplicaId};
@@ -10,6 +14,7 @@ use crate::group::mailbox::Input;
 
 impl Router {
     /// What this node's replicas must add to its time: see [`multicast::node_clocks::NodeClocks::correction_ns`].
+    /// `None` while too few nodes have answered to expose a wrong clock.
     pub fn clock_correction_ns(&self) -> Option<i64> {
         let other_nodes = self.links.read().len();
         self.clocks.lock().correction_ns(self.clock.now(), other_nodes)

@@ -28,7 +28,7 @@ const HELD_BYTES_MAX: usize = 256 << 10;
 /// The least time between two questions to an unregistered process.
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Registers a process that this node has not answered at its start.
+/// The messages that register a process whose request at its start this node has not answered.
 #[derive(Serialize, Deserialize)]
 enum Notice {
     /// Asks the process for the record of its disk's starts.
@@ -99,6 +99,7 @@ impl Router {
 
     fn notify(&self, to: ReplicaId, notice: &Notice) {
         if let Ok(frame) = postcard::to_allocvec(&(NOTICE, notice)) {
+            // `MARK` stands in for the sending group, and `false` says that the frame is not bulk data.
             self.send(MARK, (to, false), frame.into());
         }
     }
