@@ -12,8 +12,8 @@ use crate::wire::operate::{GarbagePosition, Leftovers};
 
 /// Most blobs of a page.
 const BLOBS_MAX: usize = 2048;
-/// Most inodes of each of the three kinds.
-const INODES_MAX: usize = 16_384;
+/// Most inodes of each of the three kinds. A listing with this many may be incomplete.
+pub const INODES_MAX: usize = 16_384;
 
 /// Reads one page.
 pub fn leftovers(store: &dyn Store, from: GarbagePosition) -> Result<Leftovers, Error> {

@@ -15,6 +15,7 @@ use cluster::error::{ErrorKind, Failure, Result};
 use cluster::units::TimeSpan;
 use fs_client::GroupId;
 use fs_client::connect::{ClientOptions, client_failure};
+use metadata::read::leftovers::INODES_MAX;
 use metadata::wire::history::{HistoryStatus, Retention};
 use metadata::wire::operate::{GarbagePosition, Leftovers, Operated, Operation, Refusal};
 use metadata::wire::protocol::Reply;
@@ -102,6 +103,26 @@ async fn run_stages(
     Ok(Report { snapshots, open_inodes })
 }
 
+/// A listing of the inodes that are removed, but not deleted yet.
+#[derive(Debug, PartialEq, Eq)]
+struct Removed {
+    inodes: BTreeSet<InodeId>,
+    /// False if a group may have more of them than it lists at once.
+    is_complete: bool,
+}
+
+impl Removed {
+    /// What a purge must still wait for, given a `later` listing. It need not wait for inodes that were removed in
+    /// between, but only two complete listings tell which those are.
+    fn remaining(self, later: Removed) -> Removed {
+        match (self.is_complete, later.is_complete) {
+            (true, true) => Removed { inodes: &self.inodes & &later.inodes, is_complete: true },
+            (true, false) => self,
+            (false, _) => later,
+        }
+    }
+}
+
 struct Purge<'a> {
     operator: &'a Operator<'a>,
     until: Instant,
@@ -142,22 +163,24 @@ impl Purge<'_> {
         let until = Instant::now() + self.operator.cluster.timeouts.session + CLOSING_TIME;
         let mut shown = String::new();
         let mut open = self.removed_inodes().await?;
-        while !open.is_empty() && Instant::now() < until {
+        while !open.inodes.is_empty() && Instant::now() < until {
             self.wait(&mut shown, "the mounts to close removed files".into()).await?;
-            open = &open & &self.removed_inodes().await?;
+            open = open.remaining(self.removed_inodes().await?);
         }
         // The last poll may have seen a deletion that is later than the read before that poll. Read again, so that the
         // client's clock covers the deletion.
         for group in &self.operator.cluster.groups {
             of_group(self.operator.client, group.id).await?;
         }
-        Ok(Vec::from_iter(open))
+        Ok(Vec::from_iter(open.inodes))
     }
 
-    async fn removed_inodes(&self) -> Result<BTreeSet<InodeId>> {
-        let mut all = BTreeSet::new();
+    async fn removed_inodes(&self) -> Result<Removed> {
+        let mut all = Removed { inodes: BTreeSet::new(), is_complete: true };
         for group in &self.operator.cluster.groups {
-            all.extend(self.leftovers(group, GarbagePosition::default()).await?.inodes);
+            let inodes = self.leftovers(group, GarbagePosition::default()).await?.inodes;
+            all.is_complete &= inodes.len() < INODES_MAX;
+            all.inodes.extend(inodes);
         }
         Ok(all)
     }
@@ -304,5 +327,26 @@ impl Purge<'_> {
             };
             self.wait(&mut shown, format!("node {}: {why}", node.name)).await?;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn listing(inodes: &[u64], is_complete: bool) -> Removed {
+        Removed { inodes: inodes.iter().copied().map(InodeId).collect(), is_complete }
+    }
+
+    #[test]
+    fn purge_waits_for_inodes_beyond_a_full_listing() {
+        let after_full = listing(&[1, 2], false).remaining(listing(&[3], true));
+        assert_eq!(after_full, listing(&[3], true));
+
+        let hidden_by_newer = listing(&[3], true).remaining(listing(&[1, 2], false));
+        assert_eq!(hidden_by_newer, listing(&[3], true));
+
+        let without_newer = listing(&[1, 2], true).remaining(listing(&[2, 3], true));
+        assert_eq!(without_newer, listing(&[2], true));
     }
 }
