@@ -109,6 +109,8 @@ impl Fs {
 
     /// Requests and caches a key: the version in `of`, for reading that blob, or else the current one, for writing.
     async fn fetch_key(&self, label: Label, of: Option<(KeyVersion, &BlobRef)>) -> Result<Arc<ContentKey>> {
+        // A clone can have blobs from outside a tenant's subvolumes. The tenant gets their keys only with a *voucher*,
+        // which a node has issued with the file's extents.
         let voucher = of.and_then(|(_, blob)| self.tenancy.as_ref()?.voucher(blob.id));
         let (version, secret) = self.volume.key(label, of.map(|(version, _)| version), voucher).await?;
         let key = Arc::new(ContentKey::new(KeyId(version.master), version.generation, &secret.0));
@@ -124,10 +126,12 @@ impl Fs {
         let Some(frames) = &span.frames else { return Ok(stored) };
         let name @ (label, version) = span.key_name(frames, &stored)?;
         let mut key = self.keys.for_reading.get(&name);
-        let _asking = if key.is_none() { Some(self.keys.asking.lock().await) } else { None };
+        let asking = if key.is_none() { Some(self.keys.asking.lock().await) } else { None };
         // Another reader may have fetched the key while this one waited for the lock.
         key = key.or_else(|| self.keys.for_reading.get(&name));
         let key = if let Some(key) = key { key } else { self.fetch_key(label, Some((version, &span.blob))).await? };
+        drop(asking);
+
         let frames = frames.clone();
         Ok(workers::run(stored.len(), async move { key.decrypt(&frames, &stored) }).await?)
     }
