@@ -1,8 +1,11 @@
 //! The store's table of sources, and the order in which they and the buckets are asked for a slice.
 //!
-//! A slice may be in its source, in buckets of the cluster, or in both, and its descriptor does not say which. The local
-//! bucket is preferred if it has the slice, because its bytes cost nothing. The source comes before far buckets, which
-//! seldom have one.
+//! A *source* is a foreign bucket whose objects `globalfs import` has given names in the tree. A *slice* is a blob that
+//! is a byte range of such an object. Data policies and `source adopt` copy slices into the cluster's own buckets.
+//!
+//! A slice may thus be in its source, in buckets of the cluster, or in both, and its descriptor does not say which. The
+//! order is: the local bucket, whose bytes cost nothing; the source; and then far buckets, which seldom have a slice.
+//! A miss costs a round trip, so after one in the local bucket, the next few fetches ask the source first.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -80,6 +83,7 @@ impl StoreInner {
     pub(super) fn note_answer(&self, blob: &BlobRef, backend: &Backend, had_blob: bool) {
         match self.usable_source(blob) {
             Some(source) if backend.region == self.local => source.note_local_answer(had_blob),
+            // Among buckets, one that has lacked a blob is no longer preferred for other blobs of the same origin.
             None if !had_blob => backend.sightings.note(Region(blob.id.origin), None),
             Some(_) | None => {}
         }

@@ -33,7 +33,8 @@ pub struct Replica<'a> {
     pub is_added: bool,
 }
 
-/// Adds a learner for each of `groups` and `global` that has no member in the region. No names mean all groups.
+/// Adds a learner for each of `groups` and `global` that has no member in the region. An empty list means all groups.
+/// With `waits`, returns only when the learners have caught up.
 pub async fn add_learners<'a>(
     operator: &Operator<'a>,
     region: &str,
@@ -65,17 +66,23 @@ pub async fn add_learners<'a>(
         learners.push((group, node));
     }
     // Only now, so that all learners catch up at the same time. Those of an interrupted run are among them.
-    for (group, node) in learners.into_iter().filter(|_| waits) {
-        operator.await_member(group, node, TargetRole::Learner).await?;
+    if waits {
+        for (group, node) in learners {
+            operator.await_member(group, node, TargetRole::Learner).await?;
+        }
     }
     Ok(replicas)
 }
 
-/// Changes `follow = "auto"` to `true` in regions for which writers are about to wait. That outlasts the promise, because
-/// files keep their policy when they leave its tree. Fails only for the learners of `groups`: the planner adds the others
-/// when their groups answer again.
+/// Makes `regions`, for which writers are about to wait, follow every group: adds the learners that they lack, and
+/// changes `follow = "auto"` to `true`. The setting stays when the promise ends, because a file that has left the tree
+/// keeps its policy.
+///
+/// `groups` hold the promise's tree, so a learner that cannot be added to one of them is an error. The planner adds
+/// other missing learners when their groups answer again.
 pub(crate) async fn prepare_promise(operator: &Operator<'_>, regions: &[&Region], groups: &[GroupId]) -> Result {
-    // This includes regions that are not selective yet: a cluster of up to three regions may grow.
+    // The setting changes in all regions with `auto`. In a cluster of up to three regions none is selective, but it
+    // would become so when the cluster grows.
     let automatic = regions.iter().filter(|region| region.is_in_use() && region.follow == Some(Follow::Auto));
     let automatic = Vec::from_iter(automatic.map(|region| &region.name));
     if automatic.is_empty() || operator.cluster.roster.is_none() {
@@ -83,6 +90,7 @@ pub(crate) async fn prepare_promise(operator: &Operator<'_>, regions: &[&Region]
     }
     let file = load_without_override(operator, &automatic)?;
 
+    // Learners are added only in the regions that are selective today.
     let mut selective = regions.to_vec();
     selective.retain(|region| region.is_selective && region.is_in_use());
     let has_node = |region: &Region| operator.cluster.nodes.iter().any(|node| node.region == region.name);
@@ -199,8 +207,12 @@ async fn complete_regions<'a>(operator: &Operator<'a>, regions: &[&Region], wait
             }
         }
     }
+    if !waits {
+        return completion;
+    }
+
     // Only now, so that all learners catch up at the same time.
-    for (position, (group, node)) in completion.added.iter().enumerate().filter(|_| waits) {
+    for (position, (group, node)) in completion.added.iter().enumerate() {
         if let Err(failure) = operator.await_member(group, node, TargetRole::Learner).await {
             completion.unfinished.extend(completion.added[position..].iter().map(|(group, _)| group.id));
             completion.problem.get_or_insert(failure.message());
@@ -272,6 +284,7 @@ async fn choose_node<'a>(operator: &Operator<'_>, nodes: &[&'a Node], group: &Gr
         let node = *nodes.iter().find(|node| node.id == id)?;
         let is_drained = operator.cluster.roster.as_ref().is_some_and(|roster| roster.drained.contains(&node.name));
         let regional = status.groups.iter().filter(|hosted| hosted.group != GroupId::GLOBAL.0);
+        // A group's first voter is its preferred primary.
         let work: usize = regional.map(|hosted| 1 + usize::from(hosted.voters.first() == Some(&id.0))).sum();
         Some((node, (is_drained, lacks_group, work, status.groups.len())))
     });

@@ -6,6 +6,10 @@
 //! A path *stands for whole groups* (`is_whole`) if it is the root, or the top of a tree that is placed on a group.
 //! Then the groups' policies change. For any other path, the policy of each inode at and below it changes. A *unit* is
 //! a directory that a *rule* of `place auto` has placed in its creator's region.
+//!
+//! Inodes change one by one, so the command can be interrupted halfway. The policy that was asked for a tree is
+//! therefore also stored in the group `global`, as the tree's *intent*, and the nodes finish applying it. The
+//! `Enforcer` is the code that applies intents, both here and in the nodes.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -68,7 +72,8 @@ impl Change {
                 format!("region {both} is given with both --add and --remove"),
             ));
         }
-        // Releases up to level 5 bring a removed region back with a restored policy, and it has no name to give.
+        // Releases up to level 5 can restore a policy with a region that was removed from the cluster. Such a region
+        // cannot be named in `--remove`, so every edit drops it.
         let removed = cluster.removed_regions.iter().map(|region| region.number);
         Ok(Change::Edit { add: numbers(plan.add)?, remove: numbers(plan.remove)?.into_iter().chain(removed).collect() })
     }
@@ -80,7 +85,7 @@ impl Change {
     }
 
     /// The regions of a policy after this change.
-    fn of_group(&self, old: &[u16]) -> Vec<u16> {
+    fn regions_after(&self, old: &[u16]) -> Vec<u16> {
         match self {
             Change::Replace { regions, .. } => regions.iter().copied().collect(),
             Change::Edit { add, remove } => {
@@ -92,8 +97,8 @@ impl Change {
 
     /// An inode's own policy after this change. Where the path stands for whole groups, inodes need a policy only to
     /// hold `sync`. Any other policy of theirs would stay in force after the group's has changed again.
-    fn of_inode(&self, old: &InodePolicy, is_whole: bool) -> InodePolicy {
-        let regions = self.of_group(&old.regions);
+    fn inode_policy_after(&self, old: &InodePolicy, is_whole: bool) -> InodePolicy {
+        let regions = self.regions_after(&old.regions);
         match self {
             Change::Replace { sync: 0, .. } if is_whole => InodePolicy::default(),
             Change::Replace { sync, .. } => InodePolicy { regions, sync: *sync },
@@ -111,7 +116,7 @@ impl Change {
 
 impl Dropped {
     fn note(&mut self, change: &Change, old: &[u16]) {
-        let kept = change.of_group(old);
+        let kept = change.regions_after(old);
         self.regions.extend(old.iter().filter(|region| !kept.contains(region)));
     }
 }
@@ -152,7 +157,8 @@ pub struct Report {
     pub dropped_sync: u8,
     /// The change names regions that are to get copies.
     pub adds_copies: bool,
-    /// Set if writers inside the policy's regions wait for fewer regions than `sync`: for this many.
+    /// A writer's own bucket does not count towards `sync`. If `sync` needs all of the policy's buckets, writers in the
+    /// policy's regions therefore wait for one fewer; this is that number.
     pub others_waited_for: Option<usize>,
     /// The regions that were to be removed from the policies of inodes.
     removed: Regions,
@@ -186,10 +192,11 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         false => cluster.clone(),
     };
     let groups = if plan.is_tree { Vec::new() } else { whole_groups(client, cluster, path, &attr).await? };
-    let (is_whole, old) = (!groups.is_empty(), client.policy(path).await.map_err(of_path)?);
-    let own = change.of_inode(&old, is_whole);
+    let is_whole = !groups.is_empty();
+    let old = client.policy(path).await.map_err(of_path)?;
+    let new = change.inode_policy_after(&old, is_whole);
     let enforcer = &Enforcer { client, cluster, progress };
-    let intent = enforcer.change(path).await?.intent();
+    let intent = enforcer.begin_change(path).await?.intent();
 
     // For whole groups, the inodes are visited only if they have policies of their own, or are to get some.
     let walks = !is_whole || !intent.policy.regions.is_empty() || plan.sync > 0 || old != InodePolicy::default();
@@ -201,44 +208,31 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         }
     }
 
-    // With `sync`, the regions that writers wait for need replicas of these groups.
-    let mut concerned: Vec<GroupId> = groups.iter().map(|group| group.id).chain([attr.home, attr.placement]).collect();
+    // An edit keeps the path's `sync`, and is refused if it leaves too few buckets for that.
     let sync = if matches!(change, Change::Edit { .. }) { old.sync } else { plan.sync };
-    if sync > 0 {
-        concerned.extend(groups_of_units(client, cluster, path).await);
-    }
-    let named: Vec<&Region> = own.regions.iter().filter_map(|number| cluster.numbered_region(*number)).collect();
-    let buckets = count_buckets(cluster, &named, sync)?;
+    let regions: Vec<&Region> = new.regions.iter().filter_map(|number| cluster.numbered_region(*number)).collect();
+    let buckets = count_buckets(cluster, &regions, sync)?;
 
-    // No writer waits for a suspended region, so an edit may leave one in the policy.
-    let is_waited_for =
-        |region: &&Region| change.targets().contains(&region.number) || !cluster.suspensions().affect(&[region.number]);
-    let waited = Vec::from_iter(named.into_iter().filter(is_waited_for));
     if sync > 0 {
-        require_replicas(cluster, &Members::ask(client, cluster).await, &waited, &concerned)?;
+        let tree_groups = groups.iter().map(|group| group.id).chain([attr.home, attr.placement]).collect();
+        prepare_sync(enforcer, plan, &change, regions, tree_groups).await?;
+    } else {
+        check_targets(cluster, plan, &change).await?;
     }
-    for region in cluster.regions.iter().filter(|region| change.targets().contains(&region.number)) {
-        if !region.is_in_use() {
-            return Err(Failure::new(ErrorKind::Conflict, format!("region {} is lost or being removed", region.name)));
-        }
-        // This also stamps a new bucket; replicators write to no other.
-        if plan.checks_buckets {
-            connect::open_bucket(cluster, region).await?;
-        }
-    }
-    if sync > 0 {
-        let operator = Operator { cluster, client, timeout: follow::CATCH_UP_TIMEOUT, progress };
-        follow::prepare_promise(&operator, &waited, &concerned).await?;
-    }
+
     let other_trees = match groups[..] {
         [group] => other_trees(client, path, group).await,
         _ => Some(Vec::new()),
     };
 
+    // After an interruption, `doctor` reads from this record whether data still lack copies that were asked for.
     let command = unfinished(client, progress, plan, &attr).await;
     command.record.borrow_mut().is_protecting = !change.targets().is_empty();
-    command.record.borrow_mut().ends_with =
-        (!is_whole && plan.remove.is_empty() && own.covers(&old)).then_some(attr.ino);
+
+    // The nodes only add to policies. If that is all that the command does, they can finish it without a repetition.
+    let only_adds = !is_whole && plan.remove.is_empty() && new.covers(&old);
+    command.record.borrow_mut().ends_with = only_adds.then_some(attr.ino);
+
     let mut dropped = Dropped::default();
     let setting = async {
         let policies = set_groups(enforcer, path, &groups, &change, &mut dropped).await?;
@@ -247,20 +241,15 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     };
     let (policies, inodes) = command.run(setting).await?;
 
-    let names = |numbers: &[u16]| region_names(cluster, numbers);
-    let gone = names(&Vec::from_iter(dropped.regions));
-    let regions = names(&own.regions);
-    let targets = change.targets();
-
     Ok(Report {
         groups: policies,
         other_trees,
         inodes,
-        regions,
-        sync: own.sync,
-        dropped: gone,
+        regions: region_names(cluster, &new.regions),
+        sync: new.sync,
+        dropped: region_names(cluster, &Vec::from_iter(dropped.regions)),
         dropped_sync: dropped.sync,
-        adds_copies: !targets.is_empty(),
+        adds_copies: !change.targets().is_empty(),
         others_waited_for: (sync > 0 && usize::from(sync) == buckets).then(|| buckets - 1),
         removed: match change {
             Change::Edit { remove, .. } if !is_whole => remove,
@@ -268,6 +257,44 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         },
         home: if attr.kind == FileKind::Directory { attr.placement } else { attr.home },
     })
+}
+
+/// Fails unless each region that is to get copies can take them.
+async fn check_targets(cluster: &Cluster, plan: &Plan<'_>, change: &Change) -> Result {
+    for region in cluster.regions.iter().filter(|region| change.targets().contains(&region.number)) {
+        if !region.is_in_use() {
+            return Err(Failure::new(ErrorKind::Conflict, format!("region {} is lost or being removed", region.name)));
+        }
+        // This also marks a new bucket as the cluster's own; no copy is written to an unmarked one.
+        if plan.checks_buckets {
+            connect::open_bucket(cluster, region).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks the targets of a policy with `sync`, and makes sure that its `regions` have replicas of the tree's `groups`,
+/// because writers also wait for their metadata to arrive there.
+async fn prepare_sync(
+    enforcer: &Enforcer<'_>,
+    plan: &Plan<'_>,
+    change: &Change,
+    mut regions: Vec<&Region>,
+    mut groups: Vec<GroupId>,
+) -> Result {
+    let Enforcer { client, cluster, progress } = *enforcer;
+    groups.extend(groups_of_units(client, cluster, plan.path).await);
+
+    // A failover *suspends* the lost region: no writer waits for it. An edit may therefore leave it in the policy.
+    let is_suspended = |region: &Region| cluster.suspensions().affect(&[region.number]);
+    regions.retain(|region| change.targets().contains(&region.number) || !is_suspended(region));
+
+    // Both checks come before any learner is added, so that a refusal changes no group.
+    require_replicas(cluster, &Members::ask(client, cluster).await, &regions, &groups)?;
+    check_targets(cluster, plan, change).await?;
+
+    let operator = Operator { cluster, client, timeout: follow::CATCH_UP_TIMEOUT, progress };
+    follow::prepare_promise(&operator, &regions, &groups).await
 }
 
 /// Prepares the registry's record of this command, with the arguments that repeat it after an interruption.
@@ -298,7 +325,7 @@ async fn set_groups(
     while let Some(group) = groups.get(policies.len()) {
         let stored = stored_regions(client, group).await?;
         let old = stored.clone().unwrap_or_default();
-        let new = change.of_group(&old);
+        let new = change.regions_after(&old);
         let lost = Vec::from_iter(old.iter().copied().filter(|region| !new.contains(region)));
         if !lost.is_empty() {
             let regions = region_names(cluster, &lost).join(", ");
@@ -314,6 +341,7 @@ async fn set_groups(
             // Another command came first, so this group starts over.
             continue;
         }
+        // *Guests* are inodes below the path whose home is another group, so this group's policy misses them.
         if groups.len() < cluster.groups.len() && !change.targets().is_empty() {
             enforcer.cover_guests(path, group.id, &old, &new).await?;
         }
@@ -323,9 +351,12 @@ async fn set_groups(
     Ok(policies)
 }
 
-/// Units live in other groups than their rule's directory, but are to have the same regions as that directory. So the
-/// directory's tree gets regions in its inodes' own policies: `new` if `group` is the directory's group, and those of
-/// its group's regions that are in `lost` if `group` holds its units. `named` is the path that the command was given.
+/// Keeps units as well protected as their rule's directory while the policy of `group` changes.
+///
+/// Say that `/work` is in group `us`, and its unit `/work/a` in group `eu`. If `us` gets the regions `new`, the unit
+/// would lack them. If `eu` loses the regions `lost`, the unit would lose them too, even those that `/work` still has.
+/// In both cases, the inodes of the whole tree get the missing regions in their own policies. The second case is left
+/// out if `named`, the path that the command was given, lies in that tree: then the user has asked for the loss.
 async fn cover_units(enforcer: &Enforcer<'_>, named: &str, group: &Group, new: &[u16], lost: &[u16]) -> Result {
     let client = enforcer.client;
     for rule in &enforcer.cluster.rules {
@@ -373,9 +404,9 @@ async fn set_tree(
                 let Some(top) = found else { return Ok(0) };
                 enforcer.client.change_tree(top, enforcer).await.map_err(connect::client_failure)?
             }
-            None => enforcer.change(path).await?,
+            None => enforcer.begin_change(path).await?,
         };
-        match tree.set_policies(&|old| change.of_inode(old, is_whole), shown(&counter)).await {
+        match tree.set_policies(&|old| change.inode_policy_after(old, is_whole), shown(&counter)).await {
             Err(Error::Posix(Errno::EBUSY)) if attempts < ATTEMPTS_MAX => attempts += 1,
             set => break (tree, set),
         }
@@ -390,6 +421,8 @@ async fn set_tree(
     let lost = tree.dropped();
     dropped.note(change, &lost.regions);
     dropped.sync = dropped.sync.max(lost.sync);
+
+    // The change has rewritten the intents of this tree and of trees inside it. Verify each, and record it as applied.
     enforcer.settle_all(tree.rewritten()).await.map(|()| inodes)
 }
 
@@ -475,13 +508,14 @@ mod tests {
     #[test]
     fn edit_keeps_sync_as_far_as_regions_are_left() {
         let edit = Change::Edit { add: [3].into(), remove: [0, 1].into() };
-        assert_eq!(edit.of_inode(&policy(&[0, 1, 2], 2), false), policy(&[2, 3], 2));
-        assert_eq!(edit.of_inode(&policy(&[0, 1], 2), false), policy(&[3], 1));
+        assert_eq!(edit.inode_policy_after(&policy(&[0, 1, 2], 2), false), policy(&[2, 3], 2));
+        assert_eq!(edit.inode_policy_after(&policy(&[0, 1], 2), false), policy(&[3], 1));
     }
 
     #[test]
     fn inodes_of_whole_groups_get_a_policy_only_for_sync() {
-        let replace = |sync| Change::Replace { regions: [0, 1].into(), sync }.of_inode(&policy(&[2], 1), true);
+        let replace =
+            |sync| Change::Replace { regions: [0, 1].into(), sync }.inode_policy_after(&policy(&[2], 1), true);
         assert_eq!([replace(0), replace(1)], [policy(&[], 0), policy(&[0, 1], 1)]);
     }
 }

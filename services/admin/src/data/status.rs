@@ -99,7 +99,7 @@ pub struct Plan {
 /// Asks every group for its missing copies.
 pub async fn report(operator: &Operator<'_>, client_options: &ClientOptions, plan: Plan) -> Report {
     let Operator { cluster, client, progress, .. } = *operator;
-    let (doubts, problems) = await_nodes(operator, plan.waits).await;
+    let (is_scanning, problems) = await_nodes(operator, plan.waits).await;
     let mut report = Report::ask(client, cluster).await;
     if plan.waits {
         let counter = progress.count("bytes");
@@ -114,7 +114,7 @@ pub async fn report(operator: &Operator<'_>, client_options: &ClientOptions, pla
             report = Report::ask(client, cluster).await;
         }
     }
-    report.rows.iter_mut().for_each(|row| row.scanning |= doubts);
+    report.rows.iter_mut().for_each(|row| row.scanning |= is_scanning);
     report.problems.extend(problems);
     if plan.names_files && !report.failures.is_empty() {
         report.name_files(operator, client_options).await;
@@ -142,7 +142,7 @@ async fn await_nodes(operator: &Operator<'_>, waits: bool) -> (bool, Vec<String>
                 .map(|(number, _)| region_name(cluster, *number))
         };
         let suspects = Vec::from_iter(having(BucketHealth::Suspect));
-        let is_busy =
+        let is_scanning =
             !suspects.is_empty() || promises.iter().any(|one| one.promise.state == Some(IntentState::Applying));
 
         let emptied = having(BucketHealth::Unstamped)
@@ -151,10 +151,14 @@ async fn await_nodes(operator: &Operator<'_>, waits: bool) -> (bool, Vec<String>
         let stuck = stuck.filter_map(|scrub| {
             Some(format!("the scrub of {} is postponed: {}", scrub.region, scrub.problem.as_ref()?))
         });
-        let problems = Vec::from_iter(emptied.chain(stuck).filter(|_| waits && !promises.is_empty()));
-        if !waits || !is_busy || !problems.is_empty() || facts.groups.values().any(|group| group.obligations.is_none())
-        {
-            return (is_busy, problems);
+
+        // These are obstacles only to a wait for copies, and without a promise no copies are due.
+        let awaits_copies = waits && !promises.is_empty();
+        let problems = Vec::from_iter(emptied.chain(stuck).filter(|_| awaits_copies));
+
+        let is_primary_silent = facts.groups.values().any(|group| group.obligations.is_none());
+        if !waits || !is_scanning || !problems.is_empty() || is_primary_silent {
+            return (is_scanning, problems);
         }
 
         if !std::mem::replace(&mut has_said, true) {
@@ -206,7 +210,8 @@ impl Report {
                     for PendingCopy { task, since, failures: attempts, reason } in first {
                         row.lag_s = row.lag_s.max(age(since).unwrap_or_default().as_secs_f64());
                         if attempts > 0 {
-                            // One that is being tried again has failed all the same.
+                            // The queue `Failed` was counted above. A copy that is being tried again is in another
+                            // queue, but has failed too.
                             row.failed += u64::from(queue != Queue::Failed);
                             let (id, group, region, files) =
                                 (task.blob.id, group.name.clone(), region.clone(), Vec::new());

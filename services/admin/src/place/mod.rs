@@ -70,7 +70,7 @@ pub async fn set(
     progress: &Progress,
 ) -> Result<Report> {
     let enforcer = Enforcer { client, cluster, progress };
-    let change = enforcer.change(path).await?;
+    let change = enforcer.begin_change(path).await?;
     let dir = &change.top.attr;
     if dir.kind != FileKind::Directory {
         return Err(connect::path_failure(path, Errno::ENOTDIR.into()));
@@ -123,7 +123,7 @@ async fn make_directory(client: &Client, path: &str, placement: Option<GroupId>)
 /// Turns the copies that only a tree's old groups make into the tree's own, and returns their regions.
 async fn keep_copies(enforcer: &Enforcer<'_>, path: &str, group: &Group, moves: bool) -> Result<BTreeSet<u16>> {
     let Enforcer { client, cluster, progress } = *enforcer;
-    let change = enforcer.change(path).await?;
+    let change = enforcer.begin_change(path).await?;
     let covered = data::group_regions(client, group.id).await?;
     let of_group = InodePolicy { regions: data::group_regions(client, change.top.attr.placement).await?, sync: 0 };
 
@@ -168,7 +168,7 @@ async fn move_tree(
     data::inherit(client, cluster, group).await?;
     let kept = keep_copies(enforcer, path, group, moves).await?;
 
-    let change = enforcer.change(path).await?;
+    let change = enforcer.begin_change(path).await?;
     let (counter, has_begun) = (progress.count("entries"), AtomicBool::new(false));
     let show = |moving: MoveProgress| {
         counter.set_total(moving.found);

@@ -142,10 +142,10 @@ async fn protect(
             &survival.regions,
         )
     };
-    let intent = declare(&enforcer.change(path).await?, survival, widen).await.map_err(failed)?;
+    let intent = declare(&enforcer.begin_change(path).await?, survival, widen).await.map_err(failed)?;
 
     let (report, _) = super::move_tree(enforcer, path, group, true).await?;
-    let change = enforcer.change(path).await?;
+    let change = enforcer.begin_change(path).await?;
     change.set_policies(&widen, shown(&progress.count("policies"))).await.map_err(failed)?;
 
     // Until mounts know the tree's border, they may rename files into the tree.

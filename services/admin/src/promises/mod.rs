@@ -118,7 +118,7 @@ impl Watcher for Enforcer<'_> {
 
 impl Enforcer<'_> {
     /// Begins a change of the tree at a path.
-    pub async fn change(&self, path: &str) -> Result<TreeChange<'_>> {
+    pub async fn begin_change(&self, path: &str) -> Result<TreeChange<'_>> {
         let top = self.client.fs().trees().resolve(path.as_bytes()).await.map_err(|error| path_failure(path, error))?;
         self.client.change_tree(top, self).await.map_err(client_failure)
     }

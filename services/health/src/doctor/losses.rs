@@ -37,6 +37,7 @@ pub(super) struct Losses<'a> {
 impl Losses<'_> {
     /// The report's lines on all kinds of failure, in the order in which they are shown.
     pub(super) fn points(&self) -> Vec<Point> {
+        // Fates are ordered from the best to the worst, so `max` is the worst outcome of losing any one.
         let by_node =
             self.fates(|group| group.members.iter().map(|lost| group.fate(|member| member.node == lost.node)).max());
         let by_region = self
@@ -92,7 +93,8 @@ impl Losses<'_> {
         let places = self.name(self.samples.keys().filter(has_lost));
         let what = format!("some contents in {places} are in no bucket");
         let remedy = Remedy::advice("`globalfs data status` names the files: write them again, or remove them.");
-        (!places.is_empty()).then(|| Point::concern("Already lost", (true, what, remedy)))
+        let is_problem = true;
+        (!places.is_empty()).then(|| Point::concern("Already lost", (is_problem, what, remedy)))
     }
 
     /// The groups that would not continue, each with its worst fate.
@@ -190,9 +192,9 @@ impl Losses<'_> {
         // A region of the group's policy has all contents if a promise of copies in that region alone would be kept.
         let policy =
             self.facts.groups[&id].obligations.iter().flat_map(|obligations| obligations.policy.iter().copied());
-        let kept =
-            Vec::from_iter(policy.filter(|region| judge(&Promise::of_group(id, &[*region]), self.facts).is_empty()));
-        if self.facts.outlives_bucket(&kept, host) {
+        let would_be_kept = |promise: Promise| judge(&promise, self.facts).is_empty();
+        let complete = Vec::from_iter(policy.filter(|region| would_be_kept(Promise::of_group(id, &[*region]))));
+        if self.facts.outlives_bucket(&complete, host) {
             return false;
         }
 
@@ -212,11 +214,12 @@ impl Losses<'_> {
         let hosts = BTreeSet::from_iter(self.facts.regions.values().map(|region| region.bucket_host));
         let pairs = self.facts.groups.keys().flat_map(|id| hosts.iter().map(|host| (*id, *host)));
         let at_risk = pairs.filter(|(id, host)| self.depends_on_bucket(*id, *host));
-        // A group without a sample is reported as unknown. `vital` has the hosts of the buckets with the only copies.
-        let (seen, unseen): (Vec<_>, Vec<_>) = at_risk.partition(|(id, _)| self.samples.contains_key(id));
-        let (groups, vital): (BTreeSet<GroupId>, BTreeSet<u16>) = seen.into_iter().unzip();
-        let silent = self.name(&BTreeSet::from_iter(unseen.iter().map(|(id, _)| *id)));
-        let caveat = (!unseen.is_empty())
+        let (sampled, unsampled): (Vec<_>, Vec<_>) = at_risk.partition(|(id, _)| self.samples.contains_key(id));
+        let (groups, sole_copy_hosts): (BTreeSet<GroupId>, BTreeSet<u16>) = sampled.into_iter().unzip();
+
+        // A group without a sample is reported as unknown.
+        let silent = self.name(&BTreeSet::from_iter(unsampled.iter().map(|(id, _)| *id)));
+        let caveat = (!unsampled.is_empty())
             .then(|| format!("the losses in {silent} are unknown: no replica has answered in time"));
         if let Some(caveat) = caveat.clone().filter(|_| groups.is_empty()) {
             return Point::warning(TOPIC, caveat, Remedy::default());
@@ -249,7 +252,7 @@ impl Losses<'_> {
             ),
             (false, _) => {
                 let which = if self.has_promises { "contents that no kept promise covers" } else { "contents" };
-                let buckets = some_of(vital.iter().map(|host| region_name(self.cluster, *host)));
+                let buckets = some_of(sole_copy_hosts.iter().map(|host| region_name(self.cluster, *host)));
                 let caveat = caveat.map(|caveat| format!("; {caveat}")).unwrap_or_default();
                 Point::warning(
                     TOPIC,
@@ -277,8 +280,11 @@ impl Losses<'_> {
         }
 
         let regions = BTreeSet::from_iter(self.live.iter().map(|node| node.region.as_str()));
-        let remedy = match (regions.len(), fates.values().any(|fate| *fate == Fate::Lost)) {
+        let loses_all_replicas = fates.values().any(|fate| *fate == Fate::Lost);
+        let remedy = match (regions.len(), loses_all_replicas) {
+            // The risk may come from the nodes that are down, which another point reports.
             _ if self.live.len() < self.cluster.nodes.len() => Remedy::default(),
+            // Two regions that follow every group leave a replica after the loss of either.
             (2.., true) => regions
                 .iter()
                 .take(2)

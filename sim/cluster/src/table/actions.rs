@@ -39,7 +39,7 @@ pub const ON_TREES: &[Action] = &[
     interrupted("place set", |cell| cell.run("place set {target} --group us")),
     interrupted("place set, without a move", |cell| cell.run("place set {target} --group us --no-move")),
     Action {
-        prepare: |bench| bench.found_surviving_group("eu,ap,us"),
+        prepare: |bench| bench.create_surviving_group("eu,ap,us"),
         ..interrupted("place set, to survive", |cell| cell.run("place set {target} --survive eu,ap,us"))
     },
     interrupted("place auto", |cell| cell.run("place auto {target}")),

@@ -58,13 +58,13 @@ impl Bench {
             fleet: Mutex::new(fleet),
         };
         // "Found" as in founding: this creates the group.
-        bench.found_surviving_group("us,eu,ap")?;
+        bench.create_surviving_group("us,eu,ap")?;
         Ok(bench)
     }
 
-    /// Founds (creates) the group that `--survive` uses for these regions, so that cells which run at once do not race
-    /// to create it.
-    pub fn found_surviving_group(&self, regions: &str) -> Checked {
+    /// Creates the group that `--survive` uses for these regions, so that cells which run at once do not race to
+    /// create it.
+    pub fn create_surviving_group(&self, regions: &str) -> Checked {
         self.mount.make_directories(&format!("/{regions}"))?;
         self.operator.insist(&format!("place set /{regions} --survive {regions}"))?.expect(&[0]).map(drop)
     }
