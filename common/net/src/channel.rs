@@ -2,6 +2,9 @@
 //!
 //! Waking a sleeping thread costs more than anything else here, so a channel wakes its writer once for a
 //! whole batch: senders append to a queue, the writer takes all of it and hands it to QUIC in one write.
+//!
+//! A *frame* is one message, sent with its length before it. Each direction of a two-way channel begins with a *hello*,
+//! which names the cluster (by its *fingerprint*) and the protocol.
 
 use std::{collections::VecDeque, mem, sync::Arc};
 

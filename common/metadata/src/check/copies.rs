@@ -3,6 +3,9 @@
 //! A *copy* is a blob in the bucket of a region other than its *origin*, where it was written. The group's *policy*
 //! names the regions that need copies. A copy that is still to be made is *pending*: it has a row in a queue, and the
 //! blob's row records its *slot* in that queue.
+//!
+//! A *slice* is a blob that stands for a range of an object in a *source*, an outside bucket that was imported. It is
+//! *unadopted* until it has been copied into its origin's bucket.
 
 use std::collections::BTreeMap;
 
@@ -36,6 +39,7 @@ fn each<T: DeserializeOwned>(
     }
 }
 
+/// Passes each contradiction to `see`. Checks nothing if a group-wide row is unreadable: the scan reports that.
 pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(), Error>) -> Result<(), Error> {
     let (status, recorder) = match copies::status(store).and_then(|status| Ok((status, history::recorder(store)?))) {
         Err(Error::CorruptRow { .. }) => return Ok(()),
@@ -82,6 +86,7 @@ pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(
     })?;
 
     // Each pending copy must be in the slot that its blob records, and the totals of each direction must be exact.
+    // A direction is a pair of origin and target region. `counted` has its copies in each queue, and their bytes.
     let backlogs: BTreeMap<_, _> = status.backlogs.into_iter().collect();
     let mut counted: BTreeMap<Direction, ([u64; 4], u64)> = backlogs.keys().map(|key| (*key, ([0; 4], 0))).collect();
     each(store, keys::PENDING, |key, PendingCopy { task, .. }| {

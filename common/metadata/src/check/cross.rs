@@ -6,6 +6,10 @@
 //!
 //! A blob that a group no longer refers to is in that group's list of *garbage*, under a number. It is in the list of
 //! *doubtful* garbage instead if other groups may still refer to it.
+//!
+//! An inode's *label* is the number of its subvolume, and must equal the label of each directory that has a name for
+//! it. A *slice* is a blob that stands for a range of an object in a *source*, an outside bucket that was imported. It
+//! is *unadopted* until it has been copied into the bucket of its *origin*, the region in its id.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +28,7 @@ use crate::wire::types::{BlobId, Dirent, FileKind, InodeId, NodeRef};
 /// Most directory levels that are followed to build a path.
 const DEPTH_MAX: usize = 128;
 
-/// A spilled fact about an inode. `At` is `ScanFact::Inode`; the others are the `ScanFact`s of their names.
+/// A spilled fact about an inode. `At` is `ScanFact::Inode`; each other variant is the `ScanFact` of the same name.
 #[derive(Serialize, Deserialize)]
 enum InodeRecord {
     At { group: GroupId, ino: InodeId, kind: FileKind, nlink: u32, parent: Option<InodeId> },
@@ -33,7 +37,8 @@ enum InodeRecord {
     LabelledName { ino: InodeId, label: Label },
 }
 
-/// A spilled fact about a blob. `Row` is `ScanFact::Blob`; the others are the `ScanFact`s of their names.
+/// A spilled fact about a blob. `Row` is `ScanFact::Blob`; each other variant is the `ScanFact` of the same name. A
+/// `(u64, bool)` is a garbage number, and whether it is in the doubtful list.
 #[derive(Serialize, Deserialize)]
 enum BlobRecord {
     Reference { group: GroupId, blob: BlobId, ino: InodeId, len: u32 },

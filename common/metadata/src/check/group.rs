@@ -6,6 +6,9 @@
 //!
 //! Some rows without their inode are legitimate: those of a *deferred delete*, which removes them in steps, and those
 //! that are copied ahead of a large file or directory that moves here in steps.
+//!
+//! A *past row* is an earlier version of a row, which history keeps. A key is one byte for the row's kind, then fields:
+//! offsets 1 and 9 are those of its first two 64-bit numbers. The table in `rows/keys.rs` lists all kinds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,7 +83,8 @@ pub(super) fn check(
 ) -> Result<(), Error> {
     let mut tally = Tally::default();
     let digest_stored = stored_digest(store)?;
-    // If the row is unreadable, the scan says so.
+    // The census tells which past extents are already included in the stored counts of past references. If its row is
+    // unreadable, the scan below reports that.
     let census = references::census(store).unwrap_or_default();
     let (mut common, mut sums) = (GroupRows { census, ..GroupRows::default() }, Sums::default());
 

@@ -162,7 +162,7 @@ pub enum ScanFact {
     Labelled {
         /// The inode.
         ino: InodeId,
-        /// Its label.
+        /// Its label: the number of its subvolume.
         label: Label,
     },
     /// A directory of a subvolume has a name for an inode.
@@ -179,7 +179,8 @@ pub enum ScanFact {
         /// The first moment after it.
         until: Moment,
     },
-    /// The blob is a slice that its origin's bucket does not need to have.
+    /// The blob stands for a range of an imported object, and is not known to be copied into the cluster yet. So the
+    /// bucket of its origin, the region in its id, does not need to have it.
     Unadopted(BlobId),
 }
 

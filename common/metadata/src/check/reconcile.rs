@@ -2,6 +2,9 @@
 //!
 //! A command of several groups may then be in only some of them, so an inode may exist in two groups or in none, or
 //! have the wrong names. Where groups disagree, the group whose backup ends later wins, and no inode is deleted.
+//!
+//! A *moment* is a logical time that names one state of all groups. A `Repair` mends one inode, and lists its names and
+//! its *copies*: its attributes in each group that has it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

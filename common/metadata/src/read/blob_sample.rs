@@ -58,13 +58,15 @@ pub(super) fn draw(store: &dyn Store, origin: u16, seed: u64) -> Result<BlobSamp
         let page = rows.scan_from(rows.start_of(0), COMPLETE_BELOW)?;
         let is_complete = page.len() < COMPLETE_BELOW;
         sample.is_complete &= is_complete;
+        // A `Safeguard` is always on, except in simulations that switch it off to plant a bug.
         drawn.extend(if is_complete || !Safeguard::WideSamples.is_on() { page } else { rows.draw(seed)? });
     }
 
     for blob in drawn {
         if rows::read(store, &keys::blob(blob))?.is_some_and(|row: BlobRow| row.references > 0) {
             let places = copies::places(store, blob)?;
-            // A slice that only its source has says nothing about a bucket, and must not look lost.
+            // An imported blob that is still only in the bucket that it was imported from says nothing about the
+            // cluster's buckets, and must not look lost.
             if !places.stored.is_empty() || rows::sources::unadopted(store, blob)?.is_none() {
                 sample.blobs.push((blob, places));
             }

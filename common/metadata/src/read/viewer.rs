@@ -3,6 +3,9 @@
 //! A *tenant* is a client that may use only the subvolumes in its *grant*. Each inode has its subvolume's number, the
 //! *label*, and a read is allowed by the label of the inode that it is about. Above its subvolumes a tenant sees only
 //! the names that lead to them (*steps*).
+//!
+//! A *slice* is a blob that stands for a range of an object in a *source*, an outside bucket that was imported. Its
+//! descriptor names that object, which only `Trusted` viewers are told.
 
 use multicast::Moment;
 use multicast::ids::GroupId;

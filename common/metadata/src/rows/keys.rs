@@ -84,7 +84,8 @@ use crate::wire::types::{BlobId, InodeId, TimeNs};
 /// The first kind byte that the namespace never uses.
 pub const FOREIGN_KIND_MIN: u8 = 0x40;
 
-/// True for a row that is usually missed only once, just before it is written.
+/// True for a row that is usually looked up in vain only once, just before it is written. Caching its absence would
+/// gain nothing.
 #[must_use]
 pub fn is_missed_once(key: &[u8]) -> bool {
     matches!(key.first(), Some(&(DIRENT | UNDECIDED | PAST | NAME)))

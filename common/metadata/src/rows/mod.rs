@@ -1,5 +1,10 @@
 //! The state of a group: the [`store`], the [`keys`] of its rows, and the functions that read them. This file has the
 //! values that never leave their group; the others are in [`wire`](crate::wire).
+//!
+//! A *journal* is a mount's sequence of updates that are answered before they are committed. A *lease* is its sole
+//! right to change an inode, and another update of that inode *recalls* the lease. A *cookie* is an entry's position in
+//! its directory's listing. A *transfer* copies a large file or directory to another group in steps, ahead of its
+//! inode.
 
 pub mod backup;
 pub mod compaction;

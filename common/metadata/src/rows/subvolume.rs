@@ -1,4 +1,8 @@
 //! Reads and rebuilds the accounts of [subvolumes](crate::wire::subvolume).
+//!
+//! A subvolume is a tree with its own quota, and its *label* is its number. Each group has an *account* with its usage
+//! and its *share* of that quota; the *ledger* in the global group issues the shares. An *undecided* inode has lost its
+//! last name, and stays until the group knows which sessions have it open.
 
 use std::collections::BTreeMap;
 

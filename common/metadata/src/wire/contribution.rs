@@ -2,6 +2,9 @@
 //!
 //! Each destination sees only its own rows. All of them compute the same verdict from all contributions, so the command
 //! executes everywhere or nowhere. A *guess* is what the client expected to find, such as the inode behind a name.
+//!
+//! A large directory or file is *copied ahead* to its new group in steps, before its inode moves. A *cookie* is an
+//! entry's position in its directory's listing. A *slice* is a blob that stands for a range of an imported object.
 
 use std::collections::BTreeMap;
 

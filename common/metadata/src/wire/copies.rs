@@ -7,6 +7,10 @@
 //!
 //! Replicators claim pending copies and report on them through the log. A claim only spares others the work: a copy
 //! that is made twice does no harm.
+//!
+//! A *replicator* is a task that makes copies, and a *tick* is a log entry that continues long work. A *slice* is a
+//! blob that stands for a range of an object in a *source*, an outside bucket that was imported. A region is
+//! *suspended* while it is given up after a failover.
 
 use serde::{Deserialize, Serialize};
 

@@ -191,10 +191,11 @@ pub enum ToClient {
     /// The levels of the groups that have replicas here. Sent first on a connection, and again before each `Alive`.
     /// Only where the connection's dialect is 2 or higher.
     Levels(Vec<(GroupId, Level)>),
-    /// Vouchers for a tenant, sent before the reply that names the blobs which they cover.
+    /// Vouchers, with which a tenant proves that its files use blobs of another subvolume, as clones do. Sent before
+    /// the reply that names these blobs.
     Vouchers(Vec<Voucher>),
-    /// The generations of this node's replicas, before anything else from them. Only where the connection's dialect is
-    /// 8 or higher.
+    /// The generations of this node's replicas, before anything else from them. A forced change of membership begins a
+    /// new generation, which may reuse log indexes. Only where the connection's dialect is 8 or higher.
     Generations(Vec<(GroupId, Generation)>),
 }
 

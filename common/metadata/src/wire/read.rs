@@ -2,6 +2,11 @@
 //!
 //! A *level* is a group's feature version; some reads need a minimum. A *moment* is a logical time that names one
 //! consistent state of all groups.
+//!
+//! A *cookie* is an entry's position in its directory's listing. A *label* is a subvolume's number, and an *account* is
+//! its usage in one group. The *registry* records the requested protection of trees, the buckets, and unfinished
+//! operator commands. A *slice* is a blob that stands for a range of an object in a *source*, an outside bucket that
+//! was imported.
 
 use bytes::Bytes;
 use multicast::Moment;
@@ -213,7 +218,7 @@ pub enum ReadOp {
     Uncovered,
     /// The regions that are suspended in the group's policies. Needs level 8.
     Suspensions,
-    /// Whether a file went to the log first, and is still to be uploaded. Needs level 8.
+    /// Whether a small new file was committed as inline bytes, and is still to be uploaded as a blob. Needs level 8.
     Logged {
         /// The file.
         ino: InodeId,
@@ -370,7 +375,8 @@ pub enum ReadAnswer {
 pub type ReadResult = Result<ReadAnswer, OpError>;
 
 impl ReadAnswer {
-    /// Gives each slice the descriptor of a blob that only the cluster's buckets can have.
+    /// Removes the source's object from each slice's descriptor, so that the reader looks only in the cluster's
+    /// buckets.
     pub(crate) fn hide_sources(&mut self) {
         let hide = |blob: &mut crate::wire::types::BlobRef| *blob = blob.without_source();
         match self {

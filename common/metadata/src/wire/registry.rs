@@ -141,7 +141,7 @@ pub enum IntentState {
 pub struct BucketIncarnation {
     /// How often `region set` has replaced the region's bucket.
     pub generation: u32,
-    /// The random id in the bucket's stamp.
+    /// The random id in the bucket's stamp, the object that names the bucket's owner.
     pub stamp: String,
 }
 

@@ -1,4 +1,8 @@
 //! The namespace's basic types: inodes, attributes, dirents, extents.
+//!
+//! An inode's *home* is the group that holds it, and its *label* is the number of its subvolume. A *cookie* is an
+//! entry's position in its directory's listing. A *tail* is a small write that stays in the metadata until it is moved
+//! into a blob.
 
 use std::fmt;
 

@@ -129,6 +129,7 @@ async fn serve(
     };
 
     let _counted = CountGuard::new(&shared.connections);
+    // A joiner holds only a token, and may only ask to join. It is limited as a tenant is.
     let tenant = matches!(peer.role, Role::Tenant | Role::Joiner).then(|| Arc::from(peer.name.as_str()));
     if tenant.as_ref().is_some_and(|name| !count_tenant(&shared, name)) {
         tracing::debug!(%address, %peer, "connection refused: tenants have too many");

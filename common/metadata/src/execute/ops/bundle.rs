@@ -133,7 +133,9 @@ impl Namespace<'_> {
             let counted: BlobRow = self.read(&key)?.unwrap_or_default();
             let left = counted.references.saturating_sub(references);
             if left == 0 && rows::sources::unadopted(self.store, blob)?.is_some() {
-                // The slice counts for its source until the collector has found it in the other group.
+                // The blob stands for a range of an imported object, and may still need the bucket that it came from.
+                // It becomes doubtful garbage, which keeps that bucket needed until the collector has found the blob in
+                // the other group.
                 self.put(key, rows::encode(&BlobRow { beyond: true, ..counted }))?;
                 self.add_references(blob, -counted.references.cast_signed(), true)?;
             } else if left == 0 {
@@ -190,6 +192,7 @@ impl Namespace<'_> {
         for (end, extent) in &bundle.extents {
             self.put(keys::extent(ino, *end), rows::encode(extent))?;
         }
+        // Takes over the old home's knowledge of which regions have the blobs that stand for imported objects.
         self.receive_slices(&bundle.extents)?;
         let blobs = blob_counts(&bundle.extents);
         for (&blob, &references) in &blobs {

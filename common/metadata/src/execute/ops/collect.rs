@@ -50,6 +50,7 @@ impl Namespace<'_> {
                     self.remove(&keys::numbered(kind, number))?;
                 }
             }
+            // If the blob stands for an imported object, it no longer keeps that object's bucket needed.
             self.forget_slice(blob)?;
             self.retire(blob)?;
         }

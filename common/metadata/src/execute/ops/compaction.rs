@@ -194,11 +194,12 @@ impl Namespace<'_> {
         // Record the copies that the compactor has made, but only the wanted ones and not all of `places`: nothing
         // watches a copy that the policies have dropped meanwhile, so it must not count.
         for &region in wanted.iter().filter(|region| **region != blob.id.origin) {
+            // `None` records the copy as made, and not as pending.
             self.set_slot(blob.id, region, None)?;
         }
         let bytes: u64 = moved.iter().map(|piece| piece.end - piece.start).sum();
         let is_whole = bytes == ranges.iter().map(|range| u64::from(range.len)).sum::<u64>();
-        // A file that consists of one tail is rewritten in history too.
+        // If the file consists of one tail, `fold` does the whole rewrite, also in history, and returns true.
         if self.fold(&row, &moved)? {
             return Ok(bytes);
         }

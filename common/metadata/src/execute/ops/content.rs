@@ -103,8 +103,8 @@ impl<'n, 's> FileEdit<'n, 's> {
 
     /// Replaces a range with one piece.
     pub(crate) fn replace(&mut self, start: u64, len: u64, source: Source) -> Result<(), Error> {
-        // Short pieces count as wear, except in a file that was empty: a small file that is written at once needs no
-        // compaction.
+        // Short pieces count as *wear*, by which compactors find their work, except in a file that was empty: a small
+        // file that is written at once needs no compaction.
         let is_short = matches!(source, Source::Blob(_)) && len < SHORT_BYTES && self.allocated_before > 0;
         self.changes.wear.short_pieces += u64::from(is_short);
         self.clear(start, start + len)?;
@@ -209,7 +209,8 @@ impl<'n, 's> FileEdit<'n, 's> {
         self.finish()
     }
 
-    /// Updates the blobs' reference counts, the file's candidate row and the group's totals.
+    /// Updates the blobs' reference counts and wanted copies, the file's candidate row (its hints for compactors), and
+    /// the group's totals. Returns the inode, which the caller must write.
     pub(crate) fn finish(mut self) -> Result<InodeRow, Error> {
         let policy =
             if self.added.is_empty() { Default::default() } else { self.namespace.inode_policy(&self.row.attr)? };
@@ -302,6 +303,7 @@ impl Namespace<'_> {
                 self.put_counters(&counters)?;
                 self.put(keys::numbered(kind, counters.garbage_last), rows::encode(&blob))?;
                 self.forget_copies(blob)?;
+                // If the blob stands for an imported object, this group may no longer need that object's bucket.
                 self.release_slice(blob, row.beyond || beyond)?;
             }
             Some(_) | None => {}

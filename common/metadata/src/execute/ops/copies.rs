@@ -8,6 +8,9 @@
 //!
 //! A copy is *pinned* if a file's own policy has asked for it; it then stays whatever the group's policy says. A region
 //! that was given up is *suspended*, and its *substitute*, if it has one, gets its copies too.
+//!
+//! A *slice* is a blob that stands for a range of an object in a *source*, an outside bucket that was imported. It is
+//! *unadopted* until it has been copied into its origin's bucket. A *tick* is a log entry that continues long work.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -182,13 +185,15 @@ impl Namespace<'_> {
         let (group, origin, known) = (group.unwrap_or_default().regions, blob.id.origin, self.copies_of(blob.id)?);
         let suspensions = copies::suspensions(self.store)?.regions;
         let named = group.iter().chain(&own.regions).copied();
-        // A past version has no policy, and only its pinned copies show where that of its file has kept it.
+        // For an extent that only history keeps, `own` is empty. Its pinned copies and its origin then show where the
+        // file's policy has wanted it.
         let pinned = known.regions.iter().filter(|copy| copy.is_pinned && own.regions.is_empty());
         let kept_in = named.clone().chain(pinned.flat_map(|copy| [copy.region, origin]));
         let mut wanted = BTreeSet::from_iter(named.chain(kept_in.filter_map(|region| suspensions.stand_in(region))));
 
-        // The origin has every blob but an unadopted slice. `sync` counts on the original, and a source cannot stand in
-        // for that: the cluster does not control it.
+        // The origin has every blob but an unadopted slice. Such a slice is copied there if its source is being
+        // adopted, or if the file's policy has `sync`: that counts on the origin having the blob, and a source cannot
+        // stand in for it, because the cluster does not control the source.
         if source_state.is_none() {
             wanted.remove(&origin);
         } else if is_adopting || own.sync > 0 {
@@ -200,6 +205,7 @@ impl Namespace<'_> {
                 self.take_over_debt(blob, target)?;
                 continue;
             }
+            // The queue with the milliseconds until the copy is due, and whether the target may have the blob already.
             let (queue, may_exist) = match how {
                 // Imports may be vast, so new blobs must not wait for them, and no promise may count them as new.
                 Reference::Written if source_state.is_some() => ((Queue::Old, 0), false),
@@ -421,6 +427,7 @@ impl Namespace<'_> {
         self.enqueue_at(direction, queue, due, copy)
     }
 
+    /// Puts a pending copy into a queue, and records its slot in the blob's row and its size in the direction's totals.
     fn enqueue_at(&mut self, direction: Direction, queue: Queue, due: TimeNs, copy: &PendingCopy) -> Result<(), Error> {
         let slot = Slot { queue, due, number: copy.task.number };
         self.put(keys::pending(direction, slot), rows::encode(copy))?;

@@ -107,6 +107,8 @@ impl Namespace<'_> {
             }
         }
 
+        // A slice is a blob that stands for a range of an imported object. That object may be deleted at any time, so
+        // the inode's new group must learn which regions have copies.
         for slice in facts.bundle.iter().flat_map(|bundle| slices_of(&bundle.extents).into_keys()) {
             let regions = copies::places(self.store, slice)?.stored;
             protection.slices.extend((!regions.is_empty()).then_some((slice, regions)));
@@ -126,6 +128,7 @@ impl Namespace<'_> {
             // A guest that only moves between this group's directories may be placed apart on purpose.
             let is_guest = attr.home != group && from.is_none_or(|from| from.home != group);
             let entry = Uncovered { node: attr.node(), parent: to, is_guest };
+            // A `Safeguard` is always on, except in simulations that switch it off to plant a bug.
             if !self.is_covered(attr, &entry)? && Safeguard::Uncovered.is_on() {
                 self.put(keys::uncovered(&entry), rows::encode(&entry))?;
             }

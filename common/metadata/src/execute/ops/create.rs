@@ -55,6 +55,7 @@ impl Namespace<'_> {
             return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
         };
         let (dir, inherited) = self.check_new_entry(*parent, name, &NewNode::File, *mode, parent.home)?;
+        // The client has taken `ino` from the numbers that are reserved for its session.
         self.use_number(session, *ino)?;
         let mut attr =
             new_attr(op, *ino, &dir, now).ok_or_else(|| EarlyExit::errno(Rank::Malformed, Errno::Malformed))?;
@@ -81,7 +82,8 @@ impl Namespace<'_> {
         }
         let dir = self.directory(*parent)?.attr;
         let inherited = self.inherited(&dir)?;
-        // The client has left out the umask because of a default ACL that is gone: it must ask again.
+        // `UNMASKED` says that the client has left out the umask because of a default ACL. That ACL is gone, so the
+        // client must ask again.
         if inherited.default_acl.is_none() && mode & UNMASKED != 0 {
             return Err(EarlyExit::again());
         }

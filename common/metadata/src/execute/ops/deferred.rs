@@ -5,7 +5,8 @@
 //! they are drained, the rows are invisible: rows of an inode count only while it is here, content only up to where it
 //! was truncated, and sessions only while they are open.
 //!
-//! This work has no footprint, so it passes over the inodes that prepared commands have locked.
+//! This work declares no keys, so it skips the inodes that are locked by *prepared* commands: commands of several
+//! groups that have checked their rows, and wait for the other groups.
 
 use multicast::LockedKeys;
 use multicast::ids::SessionId;

@@ -150,6 +150,7 @@ impl Namespace<'_> {
 
         // References are added first, so that a blob which stays never looks like garbage.
         for (blob, references) in blob_counts(&bundle.extents) {
+            // `true` records that another group, the old home, may refer to the blob too.
             self.add_references(blob, references.cast_signed(), true)?;
         }
         for (end, _) in &bundle.corrected {

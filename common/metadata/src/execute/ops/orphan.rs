@@ -4,6 +4,9 @@
 //! inode is first *undecided*. The primary gathers the sessions' reports of their open inodes, and logs a *decision*.
 //! The sessions that have the inode open, or that were silent, become its *holders*, and each must release it. The
 //! inode is deleted when it is decided and has no holder.
+//!
+//! A *prepared* command is one of several groups that has checked its rows and locked its keys, and waits for the other
+//! groups. It may be about to give an orphan a name.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 

@@ -48,7 +48,8 @@ const TRANSIENT: [u8; 15] = [
     keys::CANDIDATE,
 ];
 
-/// Rewinds a group, whose state must have closed the target's moment. Calls `progress` with numbers of rows.
+/// Rewinds a group, whose state must have *closed* the target's moment: nothing can execute at it any more. Calls
+/// `progress` with numbers of rows.
 pub fn rewind(
     store: &mut dyn BatchStore,
     group: GroupId,
@@ -75,7 +76,8 @@ pub fn rewind(
         pass.remove(kind, |_| Ok(true))?;
     }
     pass.once(|namespace| namespace.rewind_settings(target))?;
-    // The lost cluster may have pruned further than its backup shows, and deleted those blobs.
+    // Drop the saved rows that the target's retention does not keep. The lost cluster may have pruned further than its
+    // backup shows, and deleted those blobs.
     while history::recorder(pass.store)?.is_some_and(|recorder| recorder.position.is_some()) {
         pass.once(|namespace| namespace.prune())?;
     }

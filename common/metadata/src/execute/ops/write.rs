@@ -103,6 +103,7 @@ impl Namespace<'_> {
         let row = cleared?;
         for change in changes {
             if let Change::Blob { source, fresh: true, .. } = change {
+                // If the blob stands for a range of an imported object, the group now needs that object's bucket.
                 self.note_slice(&source.blob)?;
             }
         }
@@ -195,6 +196,7 @@ impl Namespace<'_> {
             }
             Change::Blob { source, fresh, .. } => {
                 self.check_reference(source.blob.id, *fresh)?;
+                // For imported objects: refuses an import from a closed bucket, and a reference that nobody could read.
                 self.check_slice(&source.blob, *fresh)?;
                 Ok(end)
             }

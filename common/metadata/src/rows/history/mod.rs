@@ -6,6 +6,9 @@
 //!
 //! The global group has the [`Catalog`] with the snapshots, and decides on the [`Retention`]. The other groups get
 //! copies of that, and drop no past row that their copy needs. A group that is cut off therefore keeps everything.
+//!
+//! A *moment* is a logical time that names one state of all groups. The retention keeps the snapshots' moments, and all
+//! moments after its *horizon*. The `Recorder` row says since when this group has kept history.
 
 mod as_of;
 pub mod index;

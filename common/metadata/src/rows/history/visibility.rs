@@ -2,6 +2,9 @@
 //!
 //! The row's own span does not tell. An xattr has no stamp, so it seems as old as the volume, and the contents of a
 //! removed file stay until every mount has reported that it is closed. Both are seen only while their inode has a name.
+//!
+//! A *past row* is a version of a row that history has saved. It was valid from its *stamp*, the moment (logical time)
+//! of its writing, until it was replaced. The kept moments are the snapshots and the *window*: all after the *horizon*.
 
 use multicast::Moment;
 
@@ -13,7 +16,8 @@ use crate::wire::history::Retention;
 use crate::wire::types::InodeId;
 use crate::wire::values::InodeRow;
 
-/// False if no kept moment needs a version that [`Retention::keeps_any`] keeps from `earliest` on.
+/// Whether a version is still needed. It was valid from `earliest` on, and the caller has checked that it spans a kept
+/// moment.
 pub(crate) fn is_seen(
     store: &dyn Store,
     retention: &Retention,

@@ -52,7 +52,8 @@ pub enum Denial {
     /// The token is too old.
     #[error("the token has expired; ask the cluster's operator for a new one")]
     Expired,
-    /// The client's session is from an earlier epoch.
+    /// The tenant has lost a right since the client's session began. That draws a new *epoch*, from which other session
+    /// ids follow.
     #[error("the tenant's rights were reduced; mount or connect again")]
     Narrowed,
     /// The tenant is at its limit of clients. Unlike the other denials, this one is temporary.
@@ -60,7 +61,8 @@ pub enum Denial {
     Busy,
 }
 
-/// Proves that a file of a session's subvolumes has a blob with another label, as the files of clones do.
+/// Proves that a file of a session's subvolumes has a blob with another label (subvolume number), as the files of
+/// clones do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Voucher {
     /// The blob.

@@ -6,6 +6,10 @@
 //! | all that needs no rows: its session, kinds of requests, owners, modes and names of blobs | [`Admission::check`] |
 //! | the labels of an update's inodes | the executing group, with the session's [`Scope`] |
 //! | the labels of a read's inodes | the answering replica, with the connection's [`Viewer`](crate::read::viewer::Viewer) |
+//!
+//! A *label* is a subvolume's number, which each of its inodes has. The *access document* lists the tenants with their
+//! rights, machines and tokens. A *voucher* lets a tenant read a blob of another subvolume that its files use, as
+//! clones do.
 
 mod admission;
 mod grant;
