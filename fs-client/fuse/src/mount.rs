@@ -1,6 +1,9 @@
 //! The life of a mount: checking the mount point, mounting, pausing for a handover, the last commit, and unmounting.
 //!
 //! Root mounts with mount(2). For other users the setuid *helper*, `fusermount3`, mounts and unmounts.
+//!
+//! A *handover* replaces the mount's process while the mount stays. The *gate* stops the kernel's requests for that,
+//! and refuses changes when the mount ends.
 
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};

@@ -17,6 +17,8 @@
 //! The kernel applies a reply in the thread that asked, whenever that runs again, and would undo an expiry that came
 //! first. So an expiry also waits until the threads that got leases in the directory have made another request, sleep
 //! or are gone. A thread that gets no processor for longer than [`MARGIN`] extends its lease by the excess.
+//!
+//! Thread 0 is an *invisible* caller, such as one outside the mount's container, whose state the mount cannot see.
 
 mod deliveries;
 
@@ -152,7 +154,7 @@ struct Lease {
     ino: Option<InodeId>,
     /// The directory's group.
     home: GroupId,
-    /// As [`client_core::cache::NotedName::is_listed`].
+    /// A change of the name is reported under its directory's inode key, and not under the name's own key.
     is_listed: bool,
     until: Instant,
 }

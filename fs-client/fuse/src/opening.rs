@@ -26,7 +26,8 @@ use crate::{FuseFilesystem, errno};
 
 impl FuseFilesystem {
     pub(super) fn open_file(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        // The kernel takes the mount for writable if the region has become a mirror only after the mount was made.
+        // The kernel takes the mount for writable if the region has become a mirror only after the mount was made. Nor
+        // does it know that the inodes of past states, as below `.snapshots`, are read-only.
         if flags.0 & libc::O_ACCMODE != libc::O_RDONLY && (self.fs.is_read_only() || is_past(InodeId(ino.0))) {
             return reply.error(errno(Errno::EROFS));
         }
@@ -54,6 +55,7 @@ impl FuseFilesystem {
         }
 
         // Answer at once if there is nothing to wait for. `asks`: close-to-open consistency needs the newest state.
+        // `caches.is_settled`: no invalidation of the kernel's names and attributes is pending.
         let asks = self.fs.names().asks_at_open();
         let is_kept = self.fs.keeps_open_files(node.home);
         if is_kept && removal.is_none() && !asks && opening.is_settled() && self.caches.is_settled() {
@@ -114,6 +116,8 @@ impl FuseFilesystem {
         }
         drop(context);
 
+        // The kernel holds the directory's lock until the reply, so the guard `request` delays the expiry of names
+        // there. It needs no thread (`None`), because this reply leases no name.
         let (request, pages) = (self.caches.begin_request(parent.0, None), self.pages.clone());
         let work = async move {
             let _request = request;

@@ -112,6 +112,7 @@ impl Kernel {
 pub(crate) fn invalidate(fs: &Arc<Fs>, device: Device, pages: Arc<Pages>) -> io::Result<()> {
     let numbers = fs.handover().inherited().filter_map(|record| match record {
         Record::Inode { node, .. } => Some(node.ino.0),
+        // The kernel may know a directory by further numbers, each with attributes of its own.
         Record::Alias { number, ino, .. } if number != ino.0 => Some(number),
         _ => None,
     });

@@ -88,6 +88,7 @@ impl FuseFilesystem {
         write_flags: WriteFlags,
         flags: OpenFlags,
     ) -> FsResult<WriteRequest> {
+        // Fails if the handle has relied on a lock that has expired.
         let fence = self.fence(ino, fh)?;
         let file = self.file(ino)?;
         self.fs.writes().note_write(file.ino, req.pid());

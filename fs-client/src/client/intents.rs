@@ -3,6 +3,9 @@
 //! An *intent* is the protection that was asked for a tree, and the *registry* in the global group stores all intents.
 //! Nodes make the inodes follow the intents, so every change of a tree rewrites its intents first, by the rules of
 //! [`client_core::intents`]. A `Watcher` is told of each loss of protection before it happens.
+//!
+//! A tree has *survival* if `place set --survive` has asked that it outlive any region. A data policy's `sync` is the
+//! number of other regions that `close` and `fsync` wait for.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

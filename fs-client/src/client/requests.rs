@@ -116,7 +116,8 @@ impl Client {
         }
     }
 
-    /// What a group knows of the sources of imports, by name; nothing below the level of imports.
+    /// What a group knows of the *sources*, the buckets from which files were imported, by name; nothing below the
+    /// level of imports.
     #[doc(hidden)]
     pub async fn sources(&self, group: GroupId) -> Result<BTreeMap<String, SourceUse>> {
         if !self.has_reached(group, IMPORT_LEVEL).await? {
@@ -180,7 +181,8 @@ impl Client {
         }
     }
 
-    /// A subvolume's ledger and accounts, with all that their groups have acknowledged.
+    /// The *ledger* of the subvolume with the number `label` (its quota, and each group's share of that) and its
+    /// *accounts* (its usage in each group), with all that their groups have acknowledged.
     #[doc(hidden)]
     pub async fn shares(&self, label: Label) -> Result<Shares> {
         self.engine.shares(label).await
@@ -198,7 +200,8 @@ impl Client {
         self.engine.make_room(label, wanting).await
     }
 
-    /// The access document, unless it has the version `known`, or the cluster's level has none.
+    /// The *access document*, which has the tenants' rights, unless it has the version `known`, or the cluster's level
+    /// has none.
     #[doc(hidden)]
     pub async fn access(&self, known: u64) -> Result<Option<Access>> {
         if !self.has_reached(GroupId::GLOBAL, ACCESS_LEVEL).await? {

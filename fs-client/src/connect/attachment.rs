@@ -60,6 +60,7 @@ impl Attachment {
         let (endpoint, wan) = super::endpoint(cluster, options)?;
         // Only this client inherits the previous process's session, not the helper clients with the same options.
         let config = ClientConfig { handover: options.handover, ..super::client_config(cluster, options) };
+        // A tenant gets its session and its rights from a node. Without a token (`None`) it shows the machine's secret.
         let config = tenant::admitted(cluster, config, &endpoint, None).await?;
         let ring = Ring::new(endpoint.clone(), config.tenancy.clone().map_or(Asker::Mount, Asker::Tenant));
         let (store, warnings) = match cluster.tenant {

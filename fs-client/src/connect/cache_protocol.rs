@@ -1,6 +1,10 @@
 //! The messages between mounts and the caches that they ask: cache nodes, and *peers*, which are mounts that share their
 //! disk caches. Each request has its own channel, so that a slow fetch holds up no other. A *dialect* is a connection's
 //! protocol version: the newest that both ends know.
+//!
+//! A *slice* is a blob whose content was imported from an object in another bucket, its *source*. A tenant reaches
+//! buckets only through cache nodes, which check its requests against the *access document*: the versioned list of all
+//! tenants' rights.
 
 use std::net::SocketAddr;
 
@@ -11,10 +15,12 @@ use metadata::wire::types::TimeNs;
 use net::{ChannelKind, codec};
 use serde::{Deserialize, Serialize};
 
+/// The channel of one request and its replies. The arguments are the protocol's number and its version.
 pub const CACHE_CHANNEL: ChannelKind = ChannelKind::new(6, 1);
 /// The channel on which a node lists a region's peers: one [`Subscription`], and then a `Vec<Peer>` after each change.
 pub const PEERS_CHANNEL: ChannelKind = ChannelKind::new(10, 1);
 pub const VERSION: u8 = 1;
+// The lowest dialect that has each feature.
 pub const DIALECT_OF_BLOCKS: u16 = 5;
 pub const DIALECT_OF_COPIES: u16 = 6;
 pub const DIALECT_OF_PROGRESS: u16 = 7;
@@ -51,6 +57,7 @@ pub enum Request {
 /// What a tenant sends instead of a bare [`Request`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct TenantRequest {
+    /// Identifies the sender, by the secret of its machine or token.
     pub introduction: Introduction,
     /// The version of the newest access document that the client has heard of.
     pub version: u64,
@@ -123,7 +130,8 @@ impl TenantRequest {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Reply {
     Blob(Bytes),
-    /// As [`datastore::BlobStore::warm`].
+    /// Answers `Request::Warm`, which loads a blob into the cache, looks for it or evicts it. True if the blob is
+    /// cached afterwards or, for an eviction, if it was before.
     Warmed(bool),
     Status(Usage),
     /// The reason, for people.

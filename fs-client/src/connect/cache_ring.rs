@@ -50,7 +50,7 @@ pub struct Ring {
     members: RwLock<Vec<(CacheEntry, Arc<Member>)>>,
     /// Empty unless this process is a mount that shares its cache.
     pub(super) peers: Arc<Peers>,
-    /// See [`Relay::describe`].
+    /// For [`Relay::describe`], and only for a tenant: each region's name, and the region whose bucket it uses.
     regions: RwLock<BTreeMap<Region, (String, Region)>>,
     /// By target region: the semaphore that limits the copies, and the progress of the running ones.
     copies: Mutex<BTreeMap<Region, (Arc<Semaphore>, Progress)>>,
@@ -202,6 +202,7 @@ impl Relay for Ring {
     async fn put_copy(&self, blob: &BlobRef, data: Option<Bytes>, target: Region) -> Result<(), RelayError> {
         let unused = || (Arc::new(Semaphore::new(COPIES_MAX)), Progress::default());
         let (turns, progress) = self.copies.lock().entry(target).or_insert_with(unused).clone();
+        // The running copies `record` their progress, and a copy that waits for its turn counts that as its own.
         let _turn = progress.follow(turns.acquire()).await;
 
         let request = Request::Copy { blob: blob.clone(), target, is_sent: data.is_some() };

@@ -239,6 +239,7 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
         voters: cluster.voters(group).map(|voter| voter.id).collect(),
     });
     let (default_limits, default_times) = (Limits::default(), Timeouts::default());
+    // The write buffer, the metadata cache and a journal's copy of its inodes each get a quarter of the memory.
     let dirty = (client_options.memory.0 / 4).clamp(8 << 20, 2 << 30);
     let entries = (client_options.memory.0 / 4 / CACHE_ENTRY_BYTES).clamp(1_000, 10_000_000);
 
@@ -271,6 +272,7 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
 
 /// Opens a region's bucket and checks that it works and belongs to that region.
 pub async fn open_bucket(cluster: &Cluster, region: &config::Region) -> Result<Bucket> {
+    // `false`: a full bucket is an error.
     let (bucket, warnings) = own_bucket::open(cluster, region, false).await?;
     for warning in &warnings {
         tracing::warn!("{warning}");

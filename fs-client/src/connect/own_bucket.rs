@@ -35,7 +35,8 @@ pub enum OwnBucket {
     Down(datastore::Error),
 }
 
-/// Checks that a region's bucket works and is the region's. Also returns warnings for the user.
+/// Checks that a region's bucket works and is the region's. Also returns warnings for the user. With `may_be_full`, a
+/// lack of room is only a warning.
 pub fn open<'a>(
     cluster: &'a Cluster,
     region: &'a config::Region,
@@ -108,8 +109,8 @@ pub fn add_when_usable(cluster: &Cluster, region: &config::Region, store: &BlobS
     Ok(spawned.map(drop).context("watching the region's bucket")?)
 }
 
-/// A mirror that shares its source's bucket must mount while that bucket is unreachable, and read what its caches have.
-/// So a temporary failure is only a warning.
+/// A *mirror*, a read-only region, may use the bucket of the region that it mirrors. It must mount while that bucket is
+/// unreachable, and read what its caches have. So a temporary failure is only a warning.
 async fn open_for_mirror(cluster: &Cluster, region: &config::Region) -> Result<OwnBucket> {
     let bucket = super::configure(cluster, region)?.or_kind_with(ErrorKind::Config, || doing(cluster, region))?;
     let warnings = match timeout(PATIENCE, bucket.check_readable()).await {
@@ -133,6 +134,7 @@ fn overridden<'a>(cluster: &'a Cluster, region: &config::Region) -> Option<&'a B
     // A command that gives the region a new bucket passes one that is in neither the file nor the topology.
     let is_of_file = cluster.region(&region.name).is_ok_and(|known| known.bucket == region.bucket);
     let recorded = cluster.recorded_buckets.get(&region.number);
+    // With equal URLs and endpoints, assume one bucket if this machine lacks the credentials that would tell.
     let recorded = recorded.filter(|recorded| {
         recorded.endpoint != region.bucket.endpoint || !config::is_sharing_in_doubt(recorded, &region.bucket)
     });

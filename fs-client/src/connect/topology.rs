@@ -89,12 +89,14 @@ pub(crate) fn fetch_newest<'a>(
     client_options: &'a ClientOptions,
 ) -> BoxFuture<'a, Result<Topology>> {
     Box::pin(async move {
+        // Also ask the nodes that the file lacks, and that `contacts::save` has stored on this machine earlier.
         let known = &contacts::with_saved(file);
         let client = super::connect_as_anybody(known, client_options).await?;
         let found = newest(&client, known, client_options.deadline).await;
         let found = super::finish(&client, found).await?;
         contacts::save(file, &found);
         let cluster = file.clone().with_topology(&found);
+        // Refuse the peers that the topology revokes or removes.
         denied::learn(&cluster, &found);
         refresh(&cluster).await;
         Ok(found)

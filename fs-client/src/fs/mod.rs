@@ -2,6 +2,9 @@
 //!
 //! [`Fs`] has five parts: [`Names`], [`Attrs`], [`Reads`], [`Writes`] and [`Locks`]. Each owns its state, and reaches
 //! the others only through their methods. They share the volume, the blobs and the table of inodes.
+//!
+//! A `Volume` is the client's session with the cluster: it sends reads and updates of the metadata, and has their
+//! cache. A *draft* is a new, open file that only this mount knows so far.
 
 pub mod file;
 pub mod losses;

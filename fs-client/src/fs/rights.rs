@@ -1,5 +1,7 @@
 //! Checks a tenant's calls against its *grant*: the subvolumes that it may use, and the owners that it may store. The
 //! nodes enforce the grant; these checks keep a call from succeeding early and failing at its commit.
+//!
+//! The grant comes in a node's *welcome*, and names each subvolume by its number, its *label*.
 
 use metadata::wire::access::{Owners, Right, is_privileged};
 use metadata::wire::op::SetAttr;
@@ -53,6 +55,7 @@ impl Fs {
         tenancy.check().map_err(|_| Errno::EACCES)?;
         let grant = &tenancy.welcome().grant;
         self.known_label(node).map_or(Ok(()), |label| grant.check_write(label))?;
+        // A device or a set-id file: whoever changes one gains rights on other machines.
         let is_privileged = self.volume.cache().attr(node.home, node.ino).is_some_and(|attr| is_privileged(&attr));
         if is_privileged && grant.owners != Owners::Any { Err(Errno::EPERM) } else { Ok(()) }
     }

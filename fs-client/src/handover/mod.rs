@@ -2,7 +2,8 @@
 //!
 //! Each part of the client keeps its [`Record`]s up to date in shared memory, and starts from its predecessor's. The
 //! successor continues the same session, so the groups keep its locks and its removed files. An upgrade commits the
-//! buffered data first. After a crash the successor repeats those that are kept, and reports the loss of the others.
+//! buffered data first. After a crash the successor repeats the writes that are *kept*, that is copied to the shared
+//! memory, and reports the loss of the others.
 
 mod kept;
 mod record;
@@ -41,6 +42,7 @@ struct Shared {
     session: u64,
     /// The previous process's records. Empty after the takeover.
     inherited: Mutex<Arc<[Record]>>,
+    /// The id of the kernel's latest request that the previous process has noted.
     inherited_request: u64,
 }
 

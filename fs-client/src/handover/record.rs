@@ -25,7 +25,7 @@ pub enum Record {
     Registered(GroupId),
     /// A group's part of the vector clock.
     Clock { group: GroupId, index: LogIndex, effects: LogIndex },
-    /// The vector clock's moment.
+    /// The vector clock's moment: the logical time by which history names one consistent state of all groups.
     Moment(Moment),
     /// The latest number of a series.
     Issued(Series, u64),
@@ -41,9 +41,12 @@ pub enum Record {
         orphan: bool,
         stands_for: Option<InodeId>,
     },
-    /// One of the kernel's numbers for a directory.
+    /// One of the kernel's numbers for a directory. A directory that turns up at a new location gets a further number,
+    /// an *alias*, because the kernel allows each only one location.
     Alias { number: u64, ino: InodeId, lookups: u64 },
-    /// The meaning of a range of numbers below `.snapshots`; without a slot, that of a mounted snapshot's root.
+    /// The past inodes that a range of numbers below `.snapshots` stands for. `slot` identifies the range, and is
+    /// `None` for a mounted snapshot's root. `view` is their entry of `.snapshots`: the real directory, a hash of the
+    /// entry's name, and the moment that it shows.
     Past { slot: Option<u64>, view: Option<(InodeId, u64, Moment)>, ino: InodeId, home: GroupId },
     /// An open file or directory. A broken one has lost data with an earlier process.
     Handle { number: u64, ino: InodeId, may_write: bool, is_broken: bool },
@@ -82,7 +85,8 @@ pub enum Record {
     JournalOwes(bool),
     /// A lock of this handle has expired. The handles below `opened_below` were opened before the expiry.
     LostLock { ino: InodeId, handle: u64, opened_below: u64 },
-    /// The generation to which a group's part of the clock belongs.
+    /// The generation to which a group's part of the clock belongs. Each forced change of the group's members begins a
+    /// new generation, in which log indexes may name other entries.
     Generation(GroupId, Generation),
     /// A failover may have discarded updates of the inodes `first..=last`, and no wait for other regions has reported
     /// that.
@@ -92,7 +96,9 @@ pub enum Record {
 /// Numbers that a mount must never issue twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Series {
+    /// The counter in the names of new blobs.
     Blob,
+    /// The further numbers of directories; see `Record::Alias`.
     Alias,
 }
 

@@ -1,4 +1,7 @@
 //! The figures of statfs(2).
+//!
+//! A *subvolume* is a tree with its own totals and quota, and its *label* is its number. Each group has an *account* of
+//! what the subvolume uses there.
 
 use std::time::Duration;
 

@@ -6,6 +6,9 @@
 //! These are the handles through which the locks were taken, and all handles that could write to the file at the time.
 //! The latter are included because a lock of fcntl(2) covers all descriptors of its process, and because a file has one
 //! write buffer, which is dropped as a whole.
+//!
+//! A *fence* stands for the locks that the session holds in one group, and expires with them. Each write under a lock
+//! carries it, so that the write is not committed after the expiry.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

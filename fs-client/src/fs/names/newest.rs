@@ -224,6 +224,7 @@ impl Names<'_> {
 
     /// Makes later reads include all that an inode's group had acknowledged at `since`. Callers share requests.
     pub async fn catch_up_with(self, node: NodeRef, since: Instant) -> FsResult<()> {
+        // An inode of a past state, as below `.snapshots`, never changes.
         if crate::is_past(node.ino) {
             return Ok(());
         }

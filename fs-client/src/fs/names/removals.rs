@@ -6,6 +6,9 @@
 //! If it is gone, the open fails with `ESTALE` and the kernel looks the name up again, but only once. Yet a name that
 //! renames keep replacing must never fail to open. So for a while after such a race, the mount itself briefly holds
 //! open each file that its renames replace.
+//!
+//! A *draft* is a new, open file that only this mount knows so far. It may end up as another inode, for which its
+//! number then *stands*.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -58,6 +58,7 @@ impl Reads<'_> {
 
         let mut streams = file.streams.lock();
         if read.start == 0 {
+            // If recent readers have wanted only their files' headers, this makes the new stream fetch less ahead.
             self.state.backoff.lock().prepare(&mut streams);
         }
         let step = streams.read(read.clone(), size, window, is_expected_whole);

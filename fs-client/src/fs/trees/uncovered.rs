@@ -5,6 +5,8 @@
 //!
 //! The outcome of that update brings the mount's view up to date. Where `fsync` would rely on the policy, the mount
 //! repairs the inode before the call returns. The *steward*, the nodes' task that repairs promises, does all others.
+//!
+//! A `Safeguard` is a check that is always on, except in simulations that must prove that they notice its absence.
 
 use std::time::{Duration, Instant};
 

@@ -46,6 +46,7 @@ impl Writes<'_> {
         if !write.append && end > FILE_BYTES_MAX || write.append && write.bytes.len() > APPENDS_MAX {
             return Err(Errno::EFBIG);
         }
+        // Set if the write is made under a file lock. Once that lock has expired, its writes must not be committed.
         let fence = fencing::current();
         let written = self.with_state(file, |state| {
             if fence.as_ref().is_some_and(Fence::has_expired) {

@@ -7,6 +7,8 @@
 //! A policy names the regions that keep copies of a file's blobs; its `sync` is the number of other regions that a
 //! writer waits for. *Replicators* are the nodes' tasks that make pending copies in the background. A region is
 //! *suspended* after a failover has given it up. `Unsynced` records what an open file still has to wait for.
+//!
+//! A `Safeguard` is a check that is always on, except in simulations that must prove that they notice its absence.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -238,6 +240,7 @@ impl Writes<'_> {
             };
             node.home = attr.home;
             let policy = self.in_effect(self.inode_policy(node).await?, node.home).await?;
+            // The other regions that the writer may wait for (`among`), and how many of them it needs (`count`).
             let further = with_buckets(store, |buckets| buckets.further(&policy));
             let late = self.late_copies(store, &policy, blobs);
 
@@ -246,7 +249,8 @@ impl Writes<'_> {
             let regions = further.among.iter().copied().chain(own.copied());
             let names = regions.filter_map(|region| store.region_name(Region(region))).collect();
             let logged = self.fs.volume.await_regions(names, further.count, node.home);
-            // The fastest regions count; replicators finish the others.
+            // `enough` tries all candidate regions at once, and returns when the fastest have met the need. Replicators
+            // finish the others.
             let home = attr.home;
             let copied = try_join_all(late.iter().map(|(need, blobs)| {
                 enough(need.clone(), move |region| self.copy_late(store, home, blobs, Region(region)))
@@ -347,6 +351,7 @@ impl Writes<'_> {
                     .map(|(blob, _)| blob.clone()),
             );
             let tasks = pending_tasks(part, places, target);
+            // `false`: copy without first looking whether the target has the blob.
             let copy = |blob: BlobRef| async move { store.copy(&blob, target, false).await };
             stream::iter(missing).map(copy).buffer_unordered(COPIES_AT_ONCE).try_collect::<()>().await?;
             crate::waiting::note_progress();

@@ -80,7 +80,8 @@ pub(super) fn need(
     holders: &Holders,
     is_new: bool,
 ) -> Need<u16> {
-    // No writer has put an imported slice anywhere, not even into its origin's bucket.
+    // A *slice* is a blob that was imported from an object in another bucket. No writer has put it anywhere, not even
+    // into its origin's bucket.
     let was_written = blob.slice().is_none();
     let holders: Vec<u16> = holders.keys().copied().chain(was_written.then_some(blob.id.origin)).collect();
     with_buckets(store, |buckets| blob_need(policy, buckets, &holders, is_new && was_written))
@@ -196,6 +197,7 @@ impl<'a> Writes<'a> {
                 holders.lock().insert(target, Some(Instant::now()));
                 Ok(true)
             };
+            // `enough` tries all candidate regions at once, and cancels the rest when enough have returned `Ok(true)`.
             match enough(need, put).await {
                 // The cache node that relays the puts cannot make them. `close` and `fsync` then wait for the
                 // replicators.

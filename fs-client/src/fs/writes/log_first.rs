@@ -7,6 +7,9 @@
 //!
 //! Files of a group whose primary is in another region wait for their puts. That adds little to their round trip, and
 //! keeps their bytes off the link between the regions.
+//!
+//! A *delivery* is the data that one flush has taken from a file's buffer. To *fold* a file is to move its tail into a
+//! blob.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -152,7 +152,8 @@ impl Writes<'_> {
             let offset = to + (piece.offset - from);
             at = piece.end();
             changes.push(match piece.source {
-                // A full slice whose source is hidden from a tenant is too long for a plain blob.
+                // A *slice* is a blob that was imported from an object in another bucket. A tenant, from whom that
+                // object is hidden, sees it as a plain blob. A full slice is too long for one, and then not valid.
                 Source::Blob(source) if may_share(source.blob.id.label()) && source.blob.is_valid() => {
                     Change::Blob { offset, len: piece.len, source, fresh: false }
                 }

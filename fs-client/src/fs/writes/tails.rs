@@ -1,6 +1,8 @@
 //! A small flush of a large file stays inline in the metadata as a [tail](metadata::wire::compaction), so it waits for
 //! the log and not for an upload. A file has room for a limited number of tails and of bytes in them. The writer
 //! *folds* its tails, that is moves them into a blob, in the background before they fill that room.
+//!
+//! A *delivery* is the data that one flush has taken from a file's buffer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};

@@ -3,6 +3,8 @@
 //! A small file stays in memory, and one update creates it with its content and name. Any other is written to a
 //! *nameless* file, as with `O_TMPFILE`, by the ordinary flushes. Those bound its memory, and commit its blobs before
 //! the collector could refuse references to them as too old.
+//!
+//! A `Safeguard` is a check that is always on, except in simulations that must prove that they notice its absence.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -57,6 +59,7 @@ pub struct SharedRange {
 impl Writes<'_> {
     /// Begins a file that will be published in `near`, or in a directory that is yet to be made below it.
     pub fn unpublished(self, near: NodeRef, entry: NewEntry) -> FsResult<Unpublished> {
+        // `is_past`: the directory belongs to a past state, as below `.snapshots`.
         if self.fs.is_read_only() || crate::is_past(near.ino) {
             return Err(Errno::EROFS);
         }
