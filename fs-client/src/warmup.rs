@@ -1,5 +1,8 @@
 //! How `globalfs warmup` talks to a mount: it reads an extended attribute of a file, whose name says what to do and
 //! whose value is the result. So the mount's own cache, certificate and credentials are used.
+//!
+//! Each read is one *step*: it loads, checks or evicts the file's next few blobs. For example,
+//! `system.globalfs.warmup.load.0` loads from offset 0, and the value says where to continue.
 
 use datastore::Warm;
 
@@ -35,7 +38,7 @@ impl Warmed {
         Some((ACTIONS.iter().find(|(_, known)| *known == name)?.0, offset.parse().ok()?))
     }
 
-    /// The value of the attribute.
+    /// The value of the attribute: the four fields, separated by spaces. A `next` of zero means that there is none.
     pub fn encode(&self) -> Vec<u8> {
         let Warmed { next, bytes, cached, problem } = self;
         let mut text =

@@ -1,4 +1,7 @@
 //! Settings of one replica's core.
+//!
+//! A client's command names the log positions that the client has seen in other groups. To verify them, a primary asks
+//! those groups `HowFar` their logs are committed, which also subscribes it to their *progress reports*.
 
 use std::collections::BTreeMap;
 
@@ -45,7 +48,7 @@ pub struct Config {
     pub group: GroupId,
     /// This replica.
     pub replica: ReplicaId,
-    /// The incarnation of the replica's disk.
+    /// The incarnation of the replica's disk: a number that tells it from the node's earlier disks.
     pub incarnation: Incarnation,
     /// The voters of every group, the preferred primary first: the founding voters for this group, the last known ones
     /// for the others. Later changes to this group's membership are in its log.
@@ -56,9 +59,9 @@ pub struct Config {
     /// Classic atomic multicast: every command conflicts with every other. For comparison and tests. Must be the same
     /// on all voters of all groups.
     pub classic: bool,
-    /// The machine lets commands overtake others in two cases: a command of one group that only reads a key does not
-    /// depend on additions to it, and every command of several groups obeys a [veto](crate::Machine::veto). Default
-    /// false.
+    /// The state machine lets commands overtake others in two cases: a command of one group that only reads a key does
+    /// not depend on additions to it, and every command of several groups obeys a [veto](crate::Machine::veto), by
+    /// which one destination ends it without effect. Default false.
     pub allows_overtaking: bool,
     /// A group's stake in a command of several groups. Default: the highest.
     pub stake: StakeOf,

@@ -5,6 +5,8 @@
 //! - The *sequencer* exists only on the primary. It orders commands with the other groups, and decides what to append.
 //!
 //! The *driver* is the caller that performs the I/O. The *machine* is the state machine that executes the commands.
+//! *Facts* are the committed timestamps, verdicts and refusals that the destinations of a command send each other. A
+//! *forced* group has lost its quorum, and an operator has made one replica its only voter.
 //!
 //! # The driver's duties
 //! 1. Give every call the time, see [`Time`]. After a restart it must not be earlier than before.
@@ -436,7 +438,8 @@ impl Core {
         }
     }
 
-    /// Logs a [`Record::Beat`], which needs level 5, unless this replica takes no commands or knows too few clocks.
+    /// Logs a [`Record::Beat`], which begins a new moment of the history and needs level 5. Does nothing if this
+    /// replica takes no commands or knows too few clocks.
     pub fn handle_beat(&mut self, now: Time) {
         self.see_time(now);
         if let Some(time) = self.log.trusted_time(self.now).filter(|_| self.is_ready()) {

@@ -14,8 +14,8 @@ pub struct GroupId(pub u16);
 impl GroupId {
     /// The group that holds the root directory.
     pub const GLOBAL: GroupId = GroupId(0);
-    /// No group has this number. A vector clock stores its [`Moment`] under it, so that clients of older releases,
-    /// which know no moments, pass the moment on like any other component.
+    /// No group has this number. A vector clock stores its [`Moment`], the logical time that all groups share, under
+    /// it. So clients of older releases, which know no moments, pass the moment on like any other component.
     pub const RESERVED: GroupId = GroupId(u16::MAX);
 }
 
@@ -99,8 +99,9 @@ impl fmt::Display for LogIndex {
     }
 }
 
-/// The part of a group's history between two forced membership changes. Each force may give log indexes to other
-/// entries, so an index identifies an entry only together with its generation.
+/// The part of a group's history between two *forces*, by which an operator continues a group without its quorum. A
+/// force may discard the last entries and give their indexes to others, so an index identifies an entry only together
+/// with its generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Generation {
     /// How often the group has been forced.

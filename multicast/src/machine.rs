@@ -3,6 +3,9 @@
 //! A command of one group is simply executed. For a command of several groups, each destination first computes its
 //! *contribution*: its verdict, and any data that the others need. All destinations then execute the command with the
 //! same contributions, so they reach the same decision.
+//!
+//! Such a command is *prepared* in a group while it holds its locks there. A *moment* is a logical time that names one
+//! consistent state of all groups.
 
 use bytes::Bytes;
 
@@ -67,8 +70,8 @@ pub trait Machine {
     /// empty. At most [`CONTRIBUTION_BYTES_MAX`].
     fn contribute(&mut self, context: &Context, command: &Command) -> Bytes;
 
-    /// The contribution of a command that has [yielded](crate::Record::Yield). With it the command must change nothing
-    /// in any destination, and its client should try again.
+    /// The contribution of a command that has [yielded](crate::Record::Yield), instead of waiting for a silent group or
+    /// region. With it the command must change nothing in any destination, and its client should try again.
     fn veto(&mut self, _context: &Context, _command: &Command) -> Bytes {
         Bytes::new()
     }

@@ -34,6 +34,10 @@
 //! | `Reached` | any voter: when asked, then for a while on commits | `committed` holds; its disk ends at `last` |
 //! | `Members` | a primary, to all, on a change; any replica, if asked or with `NotPrimary` | they are committed |
 //! | `AskMembers` | a replica that hears one which it does not know, or of a newer membership | nothing |
+//!
+//! A *fact* is a group's timestamp for a command, its *contribution* (its verdict) or its refusal. A command's
+//! *binding* is a hash of its content. A *claim* is a log position that a client says it has seen. An *incarnation*
+//! identifies a replica's disk.
 
 use std::sync::Arc;
 

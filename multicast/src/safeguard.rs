@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 /// The safeguard that is off, if any. Set before a simulation begins, for all of its processes.
 static DISABLED: OnceLock<Safeguard> = OnceLock::new();
 
-/// A check without which a promise (the protection that a user has asked for) can be broken.
+/// A check without which a promise (the protection that a user has asked for) can be broken. A *policy* names the
+/// regions that keep copies of blobs; with `sync`, writers wait for those copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Safeguard {
     /// A wait for an update fails if a forced membership change has discarded the update.

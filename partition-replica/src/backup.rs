@@ -44,7 +44,7 @@ pub struct LogPosition {
     pub has_unfinished: bool,
     /// The digest of the state's namespace.
     pub digest: u128,
-    /// See [`multicast::Membership::times_forced`].
+    /// How often an operator has continued the group without its quorum. Each time may have reused log indexes.
     pub times_forced: u64,
     /// The group's voters.
     pub voters: Vec<ReplicaId>,
@@ -118,7 +118,7 @@ impl Import {
         self.staged.put(rows)
     }
 
-    /// Verifies the rows, and makes them the state, durably.
+    /// Verifies the rows, and makes them the state, durably. `founding_record` has the group's encoded first settings.
     pub(crate) fn finish(self, state: &GroupState, founding_record: &[u8]) -> Result<OrderState> {
         if !self.digest.agrees() {
             return Err(state.damaged("the checkpoint's rows contradict their digest"));
@@ -193,6 +193,7 @@ impl ScratchState {
     /// Makes a checkpoint from the namespace's rows, with the rows of `order` in place of the stored ordering state.
     pub fn export(&self, mut order: OrderState, sink: Sink<'_>) -> std::result::Result<(), String> {
         let view = self.state.read_view().map_err(|error| error.to_string())?;
+        // A key's first byte is its kind, and the namespace uses only the kinds below `FOREIGN_KIND_MIN`.
         export(&view, |key| key[0] < FOREIGN_KIND_MIN, sink)?;
         let rows = order.drain_changes().into_iter();
         sink(rows.filter_map(|(key, value)| Some((GroupState::order_key(&key).into(), value?.into()))).collect())

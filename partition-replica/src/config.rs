@@ -1,4 +1,7 @@
 //! A node's configuration and its validation. The caller parses the files.
+//!
+//! An *incarnation* is a number that tells a replica from earlier ones on the same node. A voter's *promises* are the
+//! Paxos ballots that it has accepted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -47,9 +50,11 @@ pub struct NodeConfig {
     pub genesis: metadata::rows::genesis::Genesis,
     /// In a restored cluster, the rows with which its groups are founded instead.
     pub seed: Option<crate::backup::Seed>,
-    /// The first value of [`Node::set_superseded`](crate::Node::set_superseded).
+    /// The reason for refusing all updates, if a restore or a failover has continued the cluster without this node.
+    /// [`Node::set_superseded`](crate::Node::set_superseded) changes it later.
     pub superseded: Option<String>,
-    /// See [`crate::Node::set_fenced_groups`].
+    /// The groups that a failover has taken from this node's region, so that their old primaries acknowledge nothing.
+    /// Each has an index from before the failover's first entry; see [`crate::Node::set_fenced_groups`].
     pub fenced_groups: BTreeMap<GroupId, LogIndex>,
     /// The level at which groups are founded. Used only for the first entry of a group's log; every founding node must
     /// support it.

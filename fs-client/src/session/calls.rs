@@ -39,6 +39,8 @@ impl Engine {
         for &group in &groups {
             self.discover(group).await?;
         }
+        // `check_reach` fails at once if a group has been silent for a whole deadline. `watched`, below, detects such
+        // groups: it has them probed if the call takes long.
         self.check_reach(&groups, Purpose::Quorum)?;
 
         // An update of several groups takes its permit from a group other than the coordinator, so that such updates
@@ -66,7 +68,7 @@ impl Engine {
         }
     }
 
-    /// Reads with the mount's consistency, from a state that also includes `behind`.
+    /// Reads with the mount's consistency, from a state that also includes all that the clock `behind` has seen.
     pub(crate) async fn read_behind(
         &self,
         group: GroupId,
@@ -261,6 +263,7 @@ impl Engine {
             self.choose_stream(group);
         }
         if let Some(link) = hints.alive.and_then(|node| self.links.get(node)) {
+            // Another node says that this one works, so a link that is down tries to connect at once.
             link.vouch();
         }
         if let Some(handler) = self.on_expiry.get().filter(|_| hints.has_expired) {

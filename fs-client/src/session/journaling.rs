@@ -113,6 +113,8 @@ impl Journaling {
     pub async fn sync(&self, ino: Option<InodeId>, pass_on: impl Fn(InodeId) + Sync) -> Result<()> {
         let position = self.journals.lock().position();
         let group = ino.map_or(GroupId::GLOBAL, InodeId::birth_group);
+        // `commit` hurries the entries before `position`, and is true once none is left. `take_loss` then tells whether
+        // one was lost instead of committed.
         let take_loss = |journals: &mut Journals| {
             let is_lost = journals.take_loss(ino);
             ino.filter(|_| is_lost).into_iter().for_each(&pass_on);
@@ -138,12 +140,12 @@ impl Journaling {
         self.journals.lock().pause(now() + duration);
     }
 
-    /// See [`Journals::uncommitted_inodes`].
+    /// The inodes that uncommitted entries change.
     pub fn uncommitted_inodes(&self) -> BTreeSet<InodeId> {
         self.journals.lock().uncommitted_inodes()
     }
 
-    /// See [`Journals::lost_inodes`].
+    /// The inodes with a lost change that no `sync` has reported yet.
     pub fn lost_inodes(&self) -> BTreeSet<InodeId> {
         self.journals.lock().lost_inodes()
     }
@@ -159,7 +161,8 @@ impl Journaling {
     pub async fn append(&self, update: &Update, is_uploading: bool) -> Result<Option<(Outcome, Position)>> {
         let group = update.destinations.first().map_or(GroupId::GLOBAL, |destination| destination.group);
 
-        // A node would refuse a whole batch for one entry that the tenant may not make.
+        // A node would refuse a whole batch for one entry that the tenant may not make. An *uncertain* update was sent
+        // before and may have executed, so it must not become an entry either.
         let is_allowed =
             |tenancy: &Arc<Tenancy>| tenancy.check().is_ok() && tenancy.welcome().check_update(&update.op).is_ok();
         let may_journal = self.tenancy.iter().all(is_allowed) && !update.is_uncertain() && self.has_journals(group);
@@ -195,13 +198,14 @@ impl Journaling {
         self.until_committed(group, decide).await?
     }
 
-    /// See [`Journals::handle_upload`].
+    /// Reports that the blobs of the entry at `position` are in the bucket. After an error they never will be, and the
+    /// journal loses this entry and all later ones.
     pub fn handle_upload(&self, position: Position, result: &Result<(), String>) {
         self.with(|journals| journals.handle_upload(position, result));
         self.refusals.lock().remove(&position);
     }
 
-    /// See [`Journals::attach_blobs`].
+    /// Notes that only the entry at `position` names these blobs, so they can be deleted if it never executes.
     pub fn attach_blobs(&self, position: Position, blobs: &[BlobId]) {
         self.journals.lock().attach_blobs(position, blobs);
     }
@@ -263,6 +267,7 @@ impl Journaling {
         }
     }
 
+    /// Submits a batch as one update, gives the reply to its journal, and wakes the callers that wait.
     async fn send(self: Arc<Self>, batch: Batch) {
         let group = batch.home;
         let reply = self.inner.update(FsOp::Batch(batch)).await.map_err(|error| error.to_string());

@@ -1,8 +1,8 @@
 //! Keeps removed files readable while they are open on a read-only mirror, a region that only follows the cluster.
 //!
-//! A group keeps a removed file until every session has released it, so hundreds of mounts would each answer every
-//! removal at the source. A mirror's mounts therefore have no sessions. They tell their region's nodes which files they
-//! have open, and a node's [`OrphanHolder`] holds removed files for all of them.
+//! A group keeps a removed file (an *orphan*) until every session has released it, so a mirror's hundreds of mounts
+//! would each have to answer every removal in the writing region. They therefore have no sessions. They tell their
+//! region's nodes which files they have open, and a node's [`OrphanHolder`] holds removed files for all of them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -4,6 +4,8 @@
 //! `Engine` implements `Volume`, the interface through which the file system reads and updates metadata. `calls` runs
 //! each request with its retries, `link` keeps the connection to one node, and `dispatch` hands replies and events to
 //! the session. Most other modules add one task or one kind of request to the engine.
+//!
+//! A *handover* passes a mount to its next process, which continues the same session from records in shared memory.
 
 mod any_node;
 mod calls;
@@ -188,6 +190,7 @@ impl Engine {
         let named = clock.iter().chain(clock.iter_effects()).map(|(group, _)| group);
         let groups: BTreeSet<GroupId> = named.filter(|group| self.core().groups().contains_key(group)).collect();
         for group in groups {
+            // Any cheap read would do: what counts is that a replica answers at this clock.
             let _ = self.read_behind(group, ReadOp::Usage, Some(clock)).await?;
         }
         self.core().depend(clock);
@@ -242,6 +245,7 @@ impl Engine {
         self.links.get(id).is_some_and(|link| link.may_be_up())
     }
 
+    /// Fails the calls that wait for a permit, asks the connected primaries to close the session, and ends the links.
     async fn close_all(&self) {
         tracing::info!(answers = %self.dispatcher.replies, "closing the session");
         for permits in self.permits.values() {
@@ -353,6 +357,7 @@ impl Volume for Engine {
     }
 
     fn outlives_any_region(&self, group: GroupId) -> bool {
+        // `vital` finds a region without which the voters would have no majority.
         self.voter_regions(group).is_ok_and(|voters| multicast::membership::vital(&voters).is_none())
     }
 

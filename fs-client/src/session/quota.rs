@@ -4,6 +4,8 @@
 //! A subvolume spans groups, so its quota is divided into *shares*, which each group uses without asking. A group's
 //! *account* has its usage and share; the *ledger*, in the global group, has the quota and all shares. In a *round*,
 //! the client reads these rows and moves unused room to the refusing group. It then sends its update again.
+//!
+//! A `Label` is a subvolume's number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -205,7 +207,8 @@ impl Engine {
         (group, tokio::time::timeout(patience, self.subvolume_status(group, label)).await.ok().and_then(Result::ok))
     }
 
-    /// Runs a [`Rebalance`].
+    /// Sends the updates that a [`Rebalance`] plans, step by step, and returns it with their outcomes. `wanting` is as
+    /// in `make_room`.
     pub(crate) async fn rebalance(
         &self,
         label: Label,

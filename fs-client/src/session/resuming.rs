@@ -107,8 +107,9 @@ impl SessionRecords {
     }
 }
 
-/// The positions of single updates are not recorded, so each inode with `sync` counts as updated at the inherited
-/// clock.
+/// Tells the session which inodes have updates that a failover could still discard: those whose policy has `sync`, and
+/// so waits for other regions. The log positions of single updates are not recorded, so each such inode counts as
+/// updated at the inherited clock.
 fn inherit_updates(handover: Handover, session: &Session, clock: &VectorClock) {
     let unsynced = BTreeSet::from_iter(handover.inherited().filter_map(|record| match record {
         Record::Unsynced(ino) => Some(ino),
@@ -125,8 +126,9 @@ fn inherit_updates(handover: Handover, session: &Session, clock: &VectorClock) {
 }
 
 impl Engine {
-    /// The previous process's locks may have expired unnoticed. With a fence in a group, even the first registration
-    /// there begins with a probe that detects such an expiry.
+    /// The previous process's locks may have expired unnoticed. A *fence* marks the writes under a lock, so that none
+    /// is committed after the lock has expired. With a fence in a group, even the first registration there begins with
+    /// a probe that detects such an expiry.
     pub(super) fn inherit_fences(&self) {
         let has_locks = self.config.handover.inherited().any(|record| matches!(record, Record::Lock { .. }));
         let Some(fences) = self.fences().filter(|_| has_locks) else { return };

@@ -62,7 +62,8 @@ pub trait Volume: Send + Sync + 'static {
     /// The `.snapshots` directory of a directory, if history is on.
     fn snapshots_of(&self, dir: NodeRef) -> BoxFuture<'_, Result<Option<Attr>>>;
 
-    /// A key of an encrypted subvolume; without a version, the one for new blobs.
+    /// A key of the encrypted subvolume with the number `label`; without a version, the one for new blobs. A *voucher*
+    /// proves that a tenant may read a blob of another subvolume.
     fn key(
         &self,
         label: Label,
@@ -148,7 +149,8 @@ pub trait Volume: Send + Sync + 'static {
     fn is_read_only(&self) -> bool;
 
     /// Returns when all that this client has seen would outlive the loss of `losses` regions, as far as the replicas in
-    /// the regions of `policy` can ensure that. Each of those regions must have a replica of `home`.
+    /// the regions of `policy` (those that keep copies of a file) can ensure that. Each of those regions must have a
+    /// replica of `home`, the file's group.
     fn await_regions(&self, policy: Vec<String>, losses: usize, home: GroupId) -> BoxFuture<'_, Result<()>>;
 
     /// Returns when each region with a replica of the group has all of its log that this client has seen.

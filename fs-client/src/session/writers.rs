@@ -1,4 +1,6 @@
 //! Counts a client's updates by directory, for its reports on [who updates what](metadata::wire::writers).
+//!
+//! The reports show which directories are placed far from their writers.
 
 use std::collections::{BTreeMap, HashMap};
 use std::iter::successors;
@@ -49,6 +51,7 @@ impl UpdateCounts {
         if let Some((_, updates)) = pending.updates.get_mut(&key) {
             *updates += 1;
         } else if pending.updates.len() < DIRECTORIES_MAX {
+            // The cached attributes, however old. Without them, the table of the inodes in use is asked.
             let hint = |ino| fs.cache().attr_hint(fs.table.home(ino), ino);
             pending.updates.insert(key, (hint(dir).map(|attr| attr.label()).or_else(|| fs.table.label(dir)), 1));
             let mut next = dir;
@@ -68,8 +71,10 @@ impl UpdateCounts {
         for ((dir, group), (label, count)) in updates {
             let ancestors = successors(Some(dir), |dir| parents.get(dir).copied());
             let mut directories = Vec::from_iter(ancestors.take_while(|dir| *dir != InodeId::ROOT).take(ANCESTORS_MAX));
+            // A row names the path from the top down. A deep directory counts for its ancestor at `LEVELS_MAX`.
             directories.reverse();
             directories.truncate(LEVELS_MAX);
+            // A tenant's row must name its subvolume.
             if label.is_some() || !is_tenant {
                 let confined_to = label.filter(|_| is_tenant);
                 report.add(Site { directories, region: region.to_owned(), group, confined_to }, count);

@@ -1,4 +1,7 @@
 //! What a replica reports about itself.
+//!
+//! An *incarnation* identifies a replica's disk. The destinations of a multi-group command exchange first their
+//! proposed timestamps, and then their *contributions*: their verdicts on the command.
 
 use crate::ids::{Ballot, CommandId, GroupId, Incarnation, LogIndex, ReplicaId};
 use crate::membership::{MemberRole, Membership};

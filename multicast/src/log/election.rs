@@ -8,6 +8,9 @@
 //!    committed entry. A candidate whose log is behind *fetches* that log from its owner, who has promised and so does
 //!    not change it.
 //! 4. The candidate is then primary, and starts the ballot with a `Noop`.
+//!
+//! A voter is identified by its node and its *incarnation*, which changes with its disk. A *forced* membership is one
+//! that an operator has imposed on a group without a quorum. An *expelled* replica has heard that it was removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

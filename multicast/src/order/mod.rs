@@ -14,6 +14,9 @@
 //! The primary appends records before earlier ones are applied, and clients retry. So each record is checked against
 //! this state when it is applied, and has no effect if it does not fit. A command is recognised by its id and its
 //! *binding*, a hash of its content.
+//!
+//! A *moment* is a logical time that names one consistent state of all groups. A session's *floor* is the sequence
+//! number below which its commands are refused.
 
 #[cfg(feature = "explore")]
 mod explore;

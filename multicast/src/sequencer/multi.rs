@@ -11,6 +11,8 @@
 //!    it too, it logs `Forget`.
 //!
 //! A destination that cannot prepare the command logs `Refuse`, and the others log `Abort`.
+//!
+//! A *forced* group is one that an operator has continued without its quorum, so it may have lost committed entries.
 
 use std::sync::Arc;
 
@@ -53,7 +55,8 @@ pub(super) struct MultiCommand {
     pub(super) restamped_by: Option<GroupId>,
     /// An index at or after the entry that has executed the command; zero if none has.
     pub(super) executed_by: LogIndex,
-    /// What a failover of this group could lose of the command. The highest stake is assumed until it is known.
+    /// What a failover of this group could lose of the command, which decides whether its facts wait until a second
+    /// region has their entries. The highest stake is assumed until it is known.
     pub(super) stake: Stake,
     /// A forced membership may have lost a contribution on which the others have acted. A new contribution might differ
     /// from the lost one, and give away what no other group has taken. So the command yields.
@@ -285,6 +288,7 @@ impl Sequencer {
         self.rearm(id, now, self.timing.resend_ms);
     }
 
+    /// Stores the command's content, counts it as load, and queues it among the conflicting commands at `bound`.
     fn attach_command(&mut self, command: &Arc<Command>, bound: Timestamp) {
         let Some(multi) = self.multis.get_mut(command.id) else { return };
         multi.command = Some(Arc::clone(command));

@@ -15,6 +15,9 @@
 //!
 //! A group whose far members are all silent goes on without them: a dead region must not stop the groups of others. But
 //! it [takes nothing over](Stake::Takeover) from another group meanwhile, as it would have the only copy.
+//!
+//! A command's *stake* is what the loss of its entries would cost: nothing, the groups' agreement until a repair, or,
+//! in a *takeover*, data that have left another group.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -27,7 +27,7 @@ impl Apply for Plain {}
 pub struct AppliedBatch {
     /// Changed rows of the namespace.
     pub writes: WriteSet,
-    /// Changed rows of the ordering state.
+    /// Changed rows of the ordering state: each key with its new value, or `None` if the row is deleted.
     pub order_rows: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     /// The index of the batch's last entry.
     pub applied: LogIndex,
@@ -40,34 +40,36 @@ impl AppliedBatch {
         self.batch.entries.iter().map(|(applied, _)| applied)
     }
 
-    /// See [`metadata::Changes::emptied`].
+    /// Files that got a name after their contents had been deleted, which operators must hear of.
     #[must_use]
     pub fn emptied(&self) -> &[InodeId] {
         &self.batch.emptied
     }
 
-    /// See [`metadata::Changes::opened`].
+    /// Sessions that were opened, with their owners' identities.
     #[must_use]
     pub fn opened(&self) -> &[(SessionId, String)] {
         &self.batch.opened
     }
 }
 
-/// The entries of one batch, and the sum of their `metadata::Changes`, which explains the fields.
+/// The entries of one batch, and the sum of their `metadata::Changes`.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     /// Each entry with the end offset of its keys in `changed`.
     pub entries: Vec<(Applied, usize)>,
     pub changed: BatchKeys,
-    /// See [`metadata::Changes::same_content`].
+    /// Those occurrences in `changed` that have left a file's content, size and home as they were.
     pub same_content: Vec<Key>,
+    /// Sessions that have become *holders* of removed inodes: they may have them open, and must release them.
     pub orphans: Vec<(SessionId, InodeId)>,
     /// Removed inodes that await a decision on their holders, each with the index of its removal.
     pub undecided: Vec<(LogIndex, InodeId)>,
+    /// Sessions that have lost the leases of a journal without knowing it.
     pub revoked: Vec<SessionId>,
     pub emptied: Vec<InodeId>,
     pub opened: Vec<(SessionId, String)>,
-    /// The entries whose keys must not be announced to their session; see [`metadata::Changes::refuses_tenant`].
+    /// The entries that refuse a tenant's command, whose session must therefore not be subscribed to its keys.
     pub unannounced: Vec<LogIndex>,
 }
 
@@ -86,7 +88,7 @@ impl Batch {
     }
 }
 
-/// True if the group has contributed to a command in these entries.
+/// True if these entries hold the group's *contribution*, its verdict, to a command of several groups.
 pub(crate) fn contributes(entries: &[(Applied, usize)]) -> bool {
     entries.iter().any(|(applied, _)| matches!(applied.change, Change::Committed(_)))
 }

@@ -47,7 +47,8 @@ pub fn announced(group: GroupId, command: &Command) -> Vec<Key> {
     keys
 }
 
-/// The keys of the names that `op` creates, changes or removes in `group`.
+/// The keys of the names that `op` creates, changes or removes in `group`. Each comes with the key for its directory's
+/// existence and home.
 fn names(group: GroupId, op: &FsOp) -> Vec<Key> {
     let outline = op.outline();
     let names = outline.names_in(group);

@@ -3,6 +3,8 @@
 //! The reply to an update also says whether the client may cache its outcome (`is_noted`). Entries are published in
 //! batches, so a later entry of the same batch may have changed the same keys already. An outcome is therefore
 //! cacheable only if it still holds at the batch's end, and the session is then subscribed to its keys.
+//!
+//! A *ticket* is the right to answer one request. A *position* tells the client which state a reply reflects.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -124,12 +124,14 @@ impl Audit {
     /// Notes a read that is about to be answered: always if it is forbidden, and with `has_reads` if it delivers
     /// contents or a listing.
     pub fn note_read(&self, client: &Client, group: GroupId, op: &ReadOp, reply: &Reply) {
+        // A read of a past state is recorded as the read that it wraps.
         let past = op.past();
         let op = past.as_ref().map_or(op, |(_, op)| op);
         if matches!(reply, Reply::Read { result: Err(OpError::Errno(Errno::Forbidden)), .. }) {
             let name = if let ReadOp::Lookup { name, .. } = op { Some(String::from_utf8_lossy(name)) } else { None };
             let (why, inodes) =
                 ("it is outside the tenant's subvolumes", Vec::from_iter(op.subject().map(|ino| ino.0)));
+            // Each refusal adds a line, so it counts heavily against the tenant's rate of requests.
             client.spend(EXPENSIVE_REQUEST);
             return self.note(|| {
                 json!({

@@ -60,7 +60,7 @@ pub struct DriverParts {
     pub state: GroupState,
     /// The readers' view of the state.
     pub view: Arc<View>,
-    /// Tells clients the generation of that view.
+    /// Tells clients the *generation* of that view, which changes when a failover may have discarded log entries.
     pub generations: Arc<Generations>,
     /// The thread's input queue.
     pub mailbox: Arc<Mailbox>,
@@ -425,7 +425,7 @@ impl Driver {
         }
     }
 
-    /// Replaces the state with a received copy.
+    /// Replaces the state with a received copy. The inner error refuses the copy; the outer one stops the node.
     fn install(&mut self, now: Time, prepared: ReceivedCopy) -> Result<std::result::Result<(), InstallRefused>> {
         let DriverParts { group, core, state, view, generations, .. } = &mut self.parts;
         let ReceivedCopy { staged, order } = prepared;

@@ -5,6 +5,9 @@
 //! Changes during the read are tracked. If none affects the answer's keys, the answer is current and its keys are
 //! subscribed. Otherwise it carries the read view's index, and the client does not cache it, having already received an
 //! event with a later index.
+//!
+//! A read that cannot be answered yet is *parked* until the state advances. An *orphan* is a removed inode, which a
+//! session *holds* while it may have the inode open.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -278,6 +281,7 @@ impl View {
         };
         let watch = watch.lock();
         let keys = read.op.keys();
+        // `conclude` decides whether the answer may be sent and cached. `settle` sends it, or returns the read.
         let verdict = read.conclude(self.group(), &before, &now, |key| watch.is_changed(key), keys, result);
         if let Some(read) = self.settle(read, &now, verdict) {
             self.park_again(read, &now);

@@ -5,6 +5,8 @@
 //! - An input that enables no progress, such as an acknowledgement of entries that a quorum has already, does not wake
 //!   the consumer. The consumer names these inputs when it goes to sleep (`unhurried`).
 //! - An update waits up to `BATCH_DELAY` for others if recent batches were larger, so that they share one flush.
+//!
+//! A request comes with a *ticket*, through which it is answered. A *copy* is a state transfer.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -240,6 +242,7 @@ impl UpdateBatch {
     }
 
     fn take(&mut self, inputs: &mut Vec<Input>) {
+        // A moving average that gives this batch a weight of one quarter, but is never below this batch.
         let count = 4 * self.inputs.len();
         self.expected = count.max((3 * self.expected + count) / 4);
         self.since = None;

@@ -37,7 +37,7 @@ impl AtRisk {
             }
         }
 
-        // Format 2 has no `JournalOwes` record.
+        // An older release, with format 2 of the records, writes no `JournalOwes`. Any inode then means a loss.
         let owes_loss = owes_loss.unwrap_or(!inodes.is_empty());
         journals.resume(handover.first_number(), inodes, origins, owes_loss);
         let at_risk = AtRisk(Mutex::new(RecordList::new(handover)));
