@@ -191,7 +191,7 @@ impl BlobStore {
     }
 
     /// As [`BlobStore::new`]. With an `outage`, the local bucket is left out: puts fail with that error, or are
-    /// diverted, until the bucket is [added](BlobStore::add).
+    /// diverted to another region's bucket, until the bucket is [added](BlobStore::add).
     pub fn with_outage(
         (local, outage): (Region, Option<Error>),
         buckets: impl IntoIterator<Item = (Region, Bucket)>,
@@ -348,8 +348,10 @@ impl BlobStore {
         }
 
         if self.shared.is_fetching(blob) {
+            // The prefetch has not arrived in time, so the read-ahead window may grow.
             self.shared.with_ahead(Region(blob.id.origin), |ahead| ahead.waited());
         }
+        // `Later`: this reader gets the blob from memory, and the file in the disk cache is for later readers.
         let whole = self.shared.fetch(blob, Purpose::Later).wait().await?;
         // The read that reaches the blob's end releases its memory.
         let kept = self.shared.memory.lock().get(&blob.into(), range.clone());

@@ -41,7 +41,8 @@ const ONLY_PATH_STYLE: [&str; 1] = ["privatelink.aliyuncs.com"];
 pub(crate) enum Contents {
     /// The cluster's blobs. The blob store repeats failed requests.
     Blobs,
-    /// Imported objects, of which the blob store reads slices in the same way.
+    /// Objects that were imported as files. The blob store reads ranges of them (*slices*), and repeats failed
+    /// requests.
     Slices,
     /// Objects that are listed or copied. The client library repeats failed requests.
     Foreign,
@@ -105,7 +106,7 @@ impl CloudBucket {
     }
 
     /// Requires keys for a custom endpoint. Such a server knows no machine roles, and looking for a role is slow on a
-    /// machine that has none.
+    /// machine that has none. `own` has the domains of the cloud itself, and `how` names the variables to suggest.
     fn require_keys(&self, endpoint: Option<&str>, own: &[&str], has_keys: bool, how: &str) -> Result<()> {
         let is_own_server = endpoint.is_some_and(|endpoint| !is_of(endpoint, own));
         if has_keys || !is_own_server || self.config.anonymous || self.config.credentials == Some(Credentials::Machine)
@@ -240,6 +241,7 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
 
     // The variants of the client share the first one's credentials and connections.
     let builder = builder.with_credentials(Arc::clone(store.credentials())).with_http_connector(connector.reusing());
+    // `single` deletes one object per request. `by_crc` puts with a CRC in place of the much slower SHA-256.
     let variant = |builder: AmazonS3Builder| Ok(Arc::new(cloud.built(builder.build())?) as Arc<dyn ObjectStore>);
     let by_crc = builder.clone().with_unsigned_payload(true).with_checksum_algorithm(Checksum::CRC64NVME);
     Ok(Clients {

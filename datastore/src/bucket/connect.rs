@@ -40,13 +40,13 @@ pub(crate) fn connect(config: &BucketConfig) -> Result<Bucket> {
     Ok(Bucket::from_store(&shown, store, traits).with_new_allowed(config.create))
 }
 
-/// The store behind a [`crate::ForeignBucket`].
+/// The store behind a [`crate::ForeignBucket`]: a bucket outside the cluster, such as one that `globalfs copy` reads.
 pub(super) fn foreign(config: &BucketConfig) -> Result<Arc<dyn ObjectStore>> {
     let (url, shown) = parse(config)?;
     Ok(cloud(config, &url, shown, Contents::Foreign)?.0)
 }
 
-/// The bucket from which a blob store reads slices.
+/// A *source*: an outside bucket whose objects were imported as files. A blob store reads ranges of them (*slices*).
 pub(super) fn source(config: &BucketConfig) -> Result<Bucket> {
     let (url, shown) = parse(config)?;
     let (store, traits) = cloud(config, &url, shown.clone(), Contents::Slices)?;
@@ -106,6 +106,8 @@ fn cloud(
     };
     let traits = cloud.traits();
     let file = config.credentials_file.as_deref();
+    // The store calls the closure again when the credentials file changes, or the server reports another cloud region.
+    // `simulated::CLOUDS` is set only in a simulation.
     let store = ReloadingStore::new(&shown, file, region_hint, move |region| match simulated::CLOUDS.get() {
         None => make(&cloud, region),
         Some(open) => Ok(Clients::only(open(&cloud.name))),

@@ -44,7 +44,8 @@ impl MemoryCache {
         let (used, data) = self.blobs.get(part)?;
         *used = Instant::now();
         let found = slice(data);
-        // Nobody reads a slice's trailer.
+        // An imported blob ends with a few bytes that only fix its checksum (the *trailer*), and that nobody reads. So
+        // a read that gets this near to the end counts as the last.
         if range.end + blob::TRAILER_BYTES >= part.len_bytes() {
             self.mark_read(part);
         }
@@ -66,7 +67,7 @@ impl MemoryCache {
         self.bytes - self.read_bytes
     }
 
-    /// Caches a blob. `is_wanted`: a reader needs it now or soon.
+    /// Caches a blob, and then calls `trim` with `spare_bytes`. `is_wanted`: a reader needs the blob now or soon.
     pub(crate) fn insert(&mut self, part: Part, data: Bytes, spare_bytes: usize, is_wanted: bool) {
         if self.contains(&part) {
             return;

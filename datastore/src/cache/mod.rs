@@ -150,6 +150,8 @@ struct Index {
     blobs: HashMap<PartId, Entry>,
     /// The bytes that the files may take at present.
     capacity: u64,
+    /// Keeps the parts in three LRU queues: `Probation` for new ones, `Protected` for those that are reused, and
+    /// `Overflow` for those of a repeatedly read data set that does not fit.
     policy: Policy,
     opened_at: Instant,
     block_bytes: u32,

@@ -64,7 +64,8 @@ pub trait SharedCache: Send + Sync + 'static {
 }
 
 impl StoreInner {
-    /// The shared cache's reply, if it is right. It gets half of the deadline, so that the buckets have the rest.
+    /// The shared cache's reply, if its checksums match. The shared cache gets half of the time until the deadline, so
+    /// that the buckets have the rest.
     pub(crate) async fn fetch_shared(&self, blob: &BlobRef, blocks: Option<Range<u32>>) -> Option<SharedData> {
         let trial = || {
             let deadline = Instant::now() + self.limits.deadline;
@@ -147,7 +148,7 @@ impl BlobStore {
                 flight.wait_until_stored().await;
                 self.shared.usage.lock().read(blob, &(0..blob.len_bytes));
 
-                // It may have come from memory, or from another cache node.
+                // The fetch does not write a blob to the disk if it has come from memory, or from another cache node.
                 if !cache.contains(blob) {
                     self.shared.cache_blob(blob, &data, Purpose::Warmup).await;
                 }

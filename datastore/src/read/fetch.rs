@@ -1,9 +1,12 @@
 //! Fetches of whole blobs. All concurrent readers of a blob share one fetch, its *flight* (singleflight).
 //!
-//! A fetch first takes the blob's length from the *fetch budget*, a semaphore that bounds the memory of all fetches. It
-//! then asks the relay if this process has one, and otherwise the shared cache and then its *holders*: the buckets
-//! and, for a slice, its source. The readers get
-//! the verified bytes before the blob is written to the disk cache.
+//! A fetch first takes the blob's length from the *fetch budget*, a semaphore that bounds the memory of all fetches. A
+//! process without keys for the buckets then asks its *relay*, which reads them on its behalf. Any other asks the cache
+//! that is shared between machines, and then the blob's *holders*. The readers get the verified bytes before the blob
+//! is written to the disk cache.
+//!
+//! The holders are the regions' buckets. A *slice*, a blob that stands for a range of an imported object, has one more:
+//! its *source*, the outside bucket with that object. A holder's circuit *breaker* pauses requests after failures.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -67,6 +70,7 @@ impl StoreInner {
     /// False if prefetching this many bytes would evict an unread blob from memory.
     pub(crate) fn has_room(&self, bytes: usize) -> bool {
         let unread = self.memory.lock().unread_bytes();
+        // Beside a disk cache, the memory cache may borrow up to half of the fetch budget.
         let borrowed = if self.cache.is_some() { self.limits.fetch_bytes_max / 2 } else { 0 };
         unread + self.bytes_in_flight() + self.preloading_bytes() + bytes <= self.limits.memory_bytes_max + borrowed
     }
@@ -147,6 +151,7 @@ impl StoreInner {
             Some(data) => data,
             None => self.fetches.record(self.fetch_from_buckets(blob, deadline + progress.time())).await?,
         };
+        // The latency adapts the read-ahead window, and the share of unread bytes limits speculative prefetches.
         self.with_ahead(Region(blob.id.origin), |ahead| ahead.arrived(blob.len_bytes, started.elapsed()));
         self.usage.lock().fetched(blob, &(0..blob.len_bytes));
         Ok((data, (!is_kept_by_peer).then_some(budget)))
@@ -179,7 +184,7 @@ impl StoreInner {
     }
 
     /// Tries the blob's holders in order, and repeats until the deadline while one of them may still succeed. Also
-    /// returns the region whose bucket had the blob, or `None` for its source.
+    /// returns the region whose bucket had the blob, or `None` for its source. The bucket of `except` is not asked.
     pub(crate) async fn fetch_verified(
         &self,
         blob: &BlobRef,
@@ -249,6 +254,7 @@ impl StoreInner {
 
                 self.note_answer(blob, backend, fetched.is_ok());
                 backend.traffic.lock().read_bytes += fetched.as_ref().map_or(0, |data| data.len() as u64);
+                // A denial after earlier successful reads becomes `Revoked`, which is retried.
                 fetched.map_err(|failure| failure.after(backend.bucket.has_read()))
             }
         })

@@ -96,8 +96,8 @@ impl StoreInner {
         region != self.local || self.locality.lock().is_bucket_borrowed
     }
 
-    /// Bytes of a blob have come from this region's bucket, as the next ones of its origin probably will. `None` stands
-    /// for a source, which is taken to be near the region into which it was imported.
+    /// Records that bytes of a blob have come from this region's bucket, as the next ones of its origin probably will.
+    /// `None` stands for an outside bucket whose objects were imported, which is taken to be near the blob's origin.
     pub(crate) fn note_sender(&self, id: BlobId, region: Option<Region>) {
         let origin = Region(id.origin);
         self.with_ahead(origin, |ahead| ahead.set_far(self.is_far(region.unwrap_or(origin))));

@@ -5,6 +5,10 @@
 //!
 //! Each bucket gets at most one ranged request, and the next is asked if the object is missing. Any other problem, from
 //! a missing table to a wrong byte, is left to the fetch of the whole blob, which has the retries and the diagnosis.
+//!
+//! A *slice* is a blob that stands for a range of an object in a *source*, an outside bucket whose objects were
+//! imported as files. A source has no table. A slice ends with a *trailer*: four computed bytes that give the blob its
+//! checksum, and that the source does not have.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -151,6 +155,7 @@ impl BlobStore {
         // of the blob. So it does not count as a miss.
         let around = widen(blob, &(range.start.saturating_sub(BLOCK_BYTES)..range.end));
         let is_new_place = missing(&around).iter().map(Range::len).sum::<usize>() == around.len();
+        // Fetching the rest is speculative, so it is allowed only if it is cheap or most fetched bytes get read.
         let may_guess = self.may_guess(blob);
         self.shared.history.with(blob, |history| {
             history.misses = history.misses.saturating_add(is_new_place.into());

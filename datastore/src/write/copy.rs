@@ -27,6 +27,7 @@ impl BlobStore {
             store.check_range(blob, &(0..blob.len_bytes))?;
             loop {
                 let backend = shared.backends.get(target).ok_or(Error::NoBucket { region: target })?;
+                // Repeated if the region has got another bucket meanwhile, which `is_present` detects.
                 shared.copy_into(&backend, blob, may_exist).await?;
                 if shared.backends.is_present(&backend) {
                     return Ok(());
@@ -129,7 +130,7 @@ impl StoreInner {
         }
         let data = match self.bytes_to_copy(blob, backend.region).await {
             Ok(data) => data,
-            // An earlier attempt may have made the copy before the source was lost.
+            // An earlier attempt may have made the copy before the original was lost.
             Err(_) if !may_exist && self.has(backend, blob).await.unwrap_or(false) => return Ok(()),
             Err(error) => return Err(error),
         };
@@ -160,6 +161,7 @@ impl StoreInner {
         let deadline = Instant::now() + self.limits.deadline;
         let fetch = || self.fetch_verified(blob, Some(target), deadline);
         let (data, _holder) = match (fetch().await, blob.slice()) {
+            // An imported blob (a *slice*) may be only in an outside bucket that this process has yet to learn of.
             (Err(_), Some(slice)) if self.await_new_source(slice, deadline).await => fetch().await?,
             (fetched, _) => fetched?,
         };
@@ -182,7 +184,8 @@ impl StoreInner {
         self.ask_once(backend, "read", len_bytes as usize, read).await
     }
 
-    /// A request without retries, for work that is repeated later anyway.
+    /// A request without retries, for work that is repeated later anyway. `doing` names it in the error. `bytes` is the
+    /// length of a read, and zero for other requests.
     pub(crate) async fn ask_once<T>(
         &self,
         backend: &Backend,

@@ -50,7 +50,8 @@ impl BlobStore {
 }
 
 impl StoreInner {
-    /// Each batch has its own deadline, so a slow bucket gets through all. Returns those that failed.
+    /// Deletes from one bucket, and returns the blobs that failed. Each batch has its own deadline, so that a slow
+    /// bucket still gets through all batches.
     async fn delete_from(&self, backend: &Backend, mut ids: &[BlobId]) -> Vec<(BlobId, Error)> {
         let mut failed = Vec::new();
         while !ids.is_empty() {
@@ -79,6 +80,7 @@ impl StoreInner {
         let paths: Vec<Path> = ids.iter().map(|id| Path::from(id.object_path())).collect();
         let deadline = Instant::now() + self.limits.deadline;
         let all = || async {
+            // Fails with `Foreign` if the bucket is marked as another region's or another cluster's.
             backend.bucket.verify().await?;
             backend.bucket.delete_all(paths.clone()).await
         };

@@ -135,6 +135,7 @@ impl BlobStore {
         for backend in backends {
             let renamed = BlobRef { id: BlobId { origin: backend.region.0, ..blob.id }, ..blob.clone() };
             let put = async {
+                // Fails unless the bucket is marked as that region's. In the put, `false` forbids replacing an object.
                 shared.confirm(&backend).await?;
                 targets.record(backend.region, shared.put(&backend, &renamed, data.clone(), false)).await
             };
@@ -146,7 +147,7 @@ impl BlobStore {
                         bucket,
                         "the local bucket is failing, so a blob was stored in another region's bucket"
                     );
-                    // Whatever the settings for writes say: reading it back would cross regions.
+                    // Cached even if written blobs usually are not, because reading it back would cross regions.
                     shared.cache_blob(&renamed, data, Purpose::Soon).await;
                     return Some(region);
                 }

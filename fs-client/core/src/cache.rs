@@ -15,6 +15,10 @@
 //!
 //! An entry is *subscribed*, or *noted*, if the replica will invalidate its key when it changes. Only such entries may
 //! be *lent* to a downstream cache, which in a mount is the kernel's.
+//!
+//! A group's *epoch* is a counter that is raised to invalidate all its entries at once, as when its stream ends. With
+//! `durability=fsync`, a *journal* changes the inodes that it has *leased* in a local copy and commits later; lookups
+//! of such inodes are answered from that copy (`leased`, `lend_leased`), never from the entries here.
 
 mod leased;
 pub mod pages;

@@ -9,6 +9,8 @@
 //! - *remnants*: the pieces of a blob that is mostly unused.
 //!
 //! A blob's *origin* is the region whose bucket it was written to.
+//!
+//! A *data policy* names the regions that keep copies of a file's blobs. Regions are given by their numbers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -60,6 +62,7 @@ pub fn is_due(file: &Listed, now: TimeNs) -> bool {
     let is_urgent = candidate.wear.wasted_bytes >= file.bytes.max(WASTED_BYTES_MIN)
         || candidate.wear.short_pieces >= SHORT_PIECES_MAX
         || candidate.tails >= TAIL_ROWS_MAX * 3 / 4;
+    // `wear` counts the short pieces and the wasted bytes that the file has gained since a compactor's last look.
     let is_quiet = candidate.wear != Wear::default() && age(candidate.changed, now) >= QUIET;
     (is_urgent || is_quiet || waited >= WAIT_MAX)
         && waited >= PAUSE_PER_PIECE.saturating_mul(u32::try_from(file.pieces).unwrap_or(u32::MAX))

@@ -35,7 +35,9 @@ pub struct Question<'a> {
     pub group: GroupId,
     /// The read operation.
     pub op: &'a ReadOp,
-    /// The group's [`Cache::effects`] when the request was sent.
+    /// The group's [`Cache::effects`] when the request was sent: the log index up to which the client may have seen
+    /// this group's multi-group updates executed in other groups. A reply is not cached if it may predate such an
+    /// *effect*.
     pub asked: LogIndex,
 }
 
@@ -140,9 +142,9 @@ pub fn executed(
 /// the cache accepted it.
 ///
 /// The update has yet to execute there, but its names and inodes are locked. So their future state is valid until the
-/// group's stream invalidates their keys, which have been subscribed since the `Commit`. `elsewhere` has the update's
-/// position in those groups; `asked` has the effects seen when the update was sent; `counted` lists the groups for
-/// which the outcome has already been applied.
+/// group's stream invalidates their keys, which have been subscribed since the group logged the update. `elsewhere` has
+/// the update's position in those groups; `asked` has the effects seen when the update was sent; `counted` lists the
+/// groups for which the outcome has already been applied.
 pub fn elsewhere(
     cache: &Cache,
     destinations: &[Destination],
@@ -185,6 +187,7 @@ pub fn changed(destinations: &[Destination], group: GroupId) -> impl Iterator<It
 fn apply_outcome(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_counted: bool) {
     let there = |attr: &Attr| Some(Dirent { ino: attr.ino, kind: attr.kind, home: attr.home });
     match (op, done) {
+        // `fill.attr` updates only the attributes. `fill.replace` also drops the cached content map and xattrs.
         (FsOp::Create { parent, name, node, .. }, Done::Node { attr, .. }) => {
             if parent.home == group {
                 fill.dirent(parent.ino, name, there(attr));

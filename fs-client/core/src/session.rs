@@ -61,7 +61,8 @@ pub enum Expect {
         group: GroupId,
         /// The question.
         op: ReadOp,
-        /// The newest effect of the group that the request's clock named.
+        /// The `effects` of the group in the request's clock: the log index up to which the client may have seen this
+        /// group's multi-group updates executed in other groups.
         effects: LogIndex,
     },
     /// The outcome of an update.
@@ -189,7 +190,7 @@ impl Session {
         &self.progress
     }
 
-    /// The fences of the session's locks.
+    /// The fences of the session's locks, which keep a write from being sent once its lock has expired.
     pub fn fences(&self) -> &Fences {
         &self.fences
     }
@@ -230,7 +231,8 @@ impl Session {
         self.groups.get(&group).is_some_and(|group| group.is_registered() && !group.is_confirmed_since(since_ms))
     }
 
-    /// The positions for a [`metadata::wire::protocol::Holding`]. Read them before listing the open inodes.
+    /// The positions for a [`metadata::wire::protocol::Holding`], the session's promise that of the inodes removed up
+    /// to there it needs only those that it lists as open. Read them before listing the open inodes.
     pub fn holding_positions(&self) -> Vec<(GroupId, LogIndex)> {
         let registered = self.groups.iter().filter(|(_, group)| group.is_registered());
         registered.filter_map(|(&id, _)| Some((id, self.progress.stream(id)?.1))).collect()
@@ -239,6 +241,7 @@ impl Session {
     /// Adds `dependencies` to the client's causal past.
     pub fn depend(&self, dependencies: &VectorClock) {
         let shown = self.progress.depend(dependencies);
+        // In these groups the client may now see its own unanswered updates, so the keys that those change are dropped.
         if !shown.is_empty() {
             self.multi_group.lock().forget_open(&self.cache, &shown);
         }

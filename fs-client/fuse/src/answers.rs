@@ -3,6 +3,9 @@
 //! The kernel answers from its own caches, so a program must not get a reply while those hold something older that
 //! contradicts it. Each reply is therefore computed first, and sent only when the caches have *settled*: the pending
 //! invalidations are done. A reply with a TTL is a *lease*, which `kernel_cache` records so that it can revoke it.
+//!
+//! A *number* is the id by which the kernel knows an inode. A directory that another mount has moved gets a further
+//! number, an *alias*. The mount's inode table counts the kernel's references to each inode (`remember`, `forget`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -164,6 +167,7 @@ impl EntryReplier {
             Ok(attr) => {
                 self.fs.writes().note_look(attr.ino, self.asker);
                 let dir = self.aliases.inode(self.parent.0);
+                // Records the path that the thread walks, which a close-to-open mount checks again at the open.
                 self.fs.names().note_name(self.asker, dir, &self.name, &attr);
                 let was_known = self.fs.table().remember(&attr);
                 if !matches!(&self.name[..], b"." | b"..") {
@@ -205,6 +209,7 @@ impl EntryReplier {
     /// The attributes for the reply. For a directory this counts one lookup of its number.
     pub(super) fn attr(&self, attr: &Attr) -> FileAttr {
         let shown = self.fs.attrs().show(attr);
+        // This reply cannot wait for page invalidations. If the size needs one, the kernel must ignore the attributes.
         self.pages.withhold_size(&self.fs, &shown);
         let mut shown = file_attr(&self.fs, &shown);
         if attr.kind == FileKind::Directory {

@@ -69,6 +69,7 @@ impl FuseFilesystem {
         let (asker, leases, pages) = (fs.clone(), caches.clone(), self.pages.clone());
         let work = async move {
             if exact {
+                // Flushes the buffered writes, so that size and times are final.
                 asker.attrs().settle_size(ino).await;
             }
             // A draft (a new file that only this mount knows) has its own attributes. If it has become another file,
@@ -77,6 +78,7 @@ impl FuseFilesystem {
             let node = if is_other { asker.writes().settled_node(ino).await? } else { asker.node(ino) };
             let seen = asker.attrs().seen_attr(node).await;
             if matches!(seen, Err(Errno::ESTALE)) {
+                // After `ESTALE` the kernel looks the name up again. That lookup should find a file that stays.
                 asker.names().prepare_second_lookup(ino).await;
             }
 
@@ -100,7 +102,8 @@ impl FuseFilesystem {
         is_directory.then(|| self.caches.begin_request(number.0, None))?
     }
 
-    /// `set.kill_privileges` arrives as the kernel's flag, which older kernels never set.
+    /// `set.kill_privileges` asks to clear the set-id bits. It arrives as the kernel's flag, which older kernels never
+    /// set. `fence` keeps a change of the size from being sent once the file's lock has expired.
     pub(super) fn set_attr(
         &self,
         req: &Request,
@@ -172,6 +175,7 @@ impl FuseFilesystem {
         if let Some(control) = Control::parse(name) {
             return self.control(req, ino, control, size, reply);
         }
+        // Answers a request for the mount's activity, and gives the reply back for any other name.
         let Some(reply) = self.tell_activity(req, name, size, reply) else { return };
         if let Some((action, offset)) = Warmed::parse_attribute(name.as_bytes()) {
             let fs = self.fs.clone();

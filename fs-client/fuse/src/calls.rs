@@ -5,6 +5,9 @@
 //! `number`. A directory can have several numbers, and `ino` gives the inode behind one. `check_handle` fails for a
 //! handle that has lost its lock, or data in a crash. `fence` makes the same check for a change of contents, and
 //! returns the *fence* that keeps the change from being sent once the lock has expired.
+//!
+//! `settled_node` names an inode for a request to its group. If the inode is a new file that only this mount knows so
+//! far, it commits that file first.
 
 use std::ffi::OsStr;
 use std::io;
@@ -47,7 +50,8 @@ macro_rules! refuse_if_ending {
 
 impl Filesystem for FuseFilesystem {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // On a mirror, or with a read-only top, the kernel keeps the locks by itself.
+        // The flag asks the kernel to pass lock requests on. In a read-only mirror region, or if a tenant may only read
+        // the mounted directory, the kernel keeps the locks by itself.
         let missing = configure(config, !self.fs.is_mirror() && !self.fs.is_top_read_only());
         let kernel =
             Kernel { minor: config.kernel_abi().1, capabilities: config.capabilities().bits(), can_resend: false };

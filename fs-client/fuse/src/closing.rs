@@ -101,6 +101,7 @@ impl FuseFilesystem {
         }
 
         let ino = InodeId(ino.0);
+        // The handle no longer counts as one through which the file may be mapped.
         note_closed(&self.fs, ino, fh);
         let file = self.fs.table().file(ino).filter(|file| file.is_unsaved());
         let locked = self.fs.node(ino).ino;
@@ -130,6 +131,7 @@ impl FuseFilesystem {
                 fs.locks().unlock_closed(fs.node(ino), owner, fh.0).await;
             }
             drop(closing);
+            // If the bucket is full and no close(2) has reported that, `await_room` waits until the data are sent.
             if let Some((file, error)) = failure
                 && let Err(error) = fs.writes().await_room(&file, error).await
             {

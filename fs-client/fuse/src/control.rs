@@ -38,14 +38,16 @@ pub enum Control {
         /// The mount's new state.
         is_read_only: bool,
     },
-    /// The path in the volume of the directory that is mounted. Fails with `ESTALE` if that was moved.
+    /// The path in the volume of the mount's *top*, the directory that is mounted. Fails with `ESTALE` if that was
+    /// moved.
     Top,
     /// The attribute's value is a [`ProcessReport`] in JSON.
     Process,
     /// As [`Control::Process`], and the process then hands the mount over to the installed program. Only for the
     /// mount's top.
     Reload,
-    /// Catches up with the groups of the directory that is asked, and needs no others.
+    /// Makes later reads include all that the asked directory's group, and the group of its new entries, have
+    /// acknowledged. Needs no other group.
     CatchUp,
     /// Commits the changes of programs that have ended. Reports of lost data are left for other callers.
     Flush,

@@ -19,10 +19,12 @@
 //!
 //! The kernel ignores the invalidation of an inode that it does not know, even if a reply that introduces the inode is
 //! on its way. So that reply leases the attributes only together with a name, and the worker first waits for its
-//! [`Delivery`]. In case the kernel has forgotten an inode in between, ignored invalidations are retried.
+//! [`Delivery`]: until the thread that asked has applied the reply. In case the kernel has forgotten an inode in
+//! between, ignored invalidations are retried.
 //!
 //! Names follow the same three rules. Revoking a short lease on one invalidates its directory's attributes, and
-//! [`crate::name_leases`] does the rest.
+//! [`crate::name_leases`] does the rest. A *short* (or *brief*) lease on a name can be expired alone. *Long* leases are
+//! optional, and can only be ended all at once. A directory is *closed* while the kernel may have stale names in it.
 
 mod names;
 mod own_changes;

@@ -43,6 +43,7 @@ pub(crate) struct Shape {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Matrix {
     regions: Vec<String>,
+    /// One row for each sending region, with one column for each receiving region.
     shapes: Vec<Shape>,
     path: Duration,
     min_hold: Duration,
@@ -250,6 +251,7 @@ impl Matrix {
         if hold < self.min_hold { Duration::ZERO } else { hold }
     }
 
+    /// Gives the first regions of the matrix the names in `regions`, in order, and drops the others.
     fn laid_over(mut self, regions: &[String]) -> Result<Self> {
         if regions.len() > self.regions.len() {
             let (has, wanted) = (self.regions.len(), regions.len());
@@ -268,6 +270,7 @@ impl Matrix {
         self.rebuild(known, &kept, regions)
     }
 
+    /// A matrix of `regions` from the rows and columns `kept`. `known` is the length of a row in `self.shapes`.
     fn rebuild(self, known: usize, kept: &[usize], regions: &[String]) -> Result<Self> {
         let mut matrix = Matrix::flat(regions)?;
         matrix.path = self.path;

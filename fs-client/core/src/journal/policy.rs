@@ -39,6 +39,7 @@ impl Policy {
             return None;
         }
         let is_within = |since: Option<Duration>, span| since.is_some_and(|since| now < since + span);
+        // During what looks like `rm -r`, also request the leases of the tree `below` the directory.
         let wants_tree = is_within(self.removed_at, REMOVAL_RUN) && !is_within(self.recalled_at, SHARED);
         Some(LeaseRequest { inodes: missing, below: removes_from(op).filter(|_| wants_tree) })
     }

@@ -55,7 +55,8 @@ pub(super) struct Journal {
     leases: Option<Leases>,
     uncommitted: VecDeque<Uncommitted>,
     uncommitted_bytes: usize,
-    /// The most bytes that the uncommitted entries add to subvolumes.
+    /// The most bytes that the uncommitted entries add to subvolumes, the trees with quotas. The group cannot refuse an
+    /// entry that was answered, so it leases only while the quota has `JOURNAL_ROOM` to spare.
     uncommitted_growth: i128,
     /// The requests for the next batch.
     requests: Vec<LeaseRequest>,
@@ -69,7 +70,8 @@ pub(super) struct Journal {
     accepted: u64,
     /// An upper bound of the copy's memory.
     bytes: usize,
-    /// The origins of all entries so far, committed or not.
+    /// The origins of all entries so far, committed or not. An *origin* is a set of programs, such as a login, whose
+    /// next update fails if this journal loses entries.
     origins: BTreeSet<Origin>,
     /// The keys under which the kernel may have answers of the copy.
     lent: BTreeSet<Key>,

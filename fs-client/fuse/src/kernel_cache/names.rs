@@ -28,12 +28,14 @@ impl KernelCaches {
         }
     }
 
-    /// See [`NameLeases::begin_request`].
+    /// Holds back the expiry of names in the directory `number` until the result is dropped, because the request may
+    /// hold the directory's lock. See [`NameLeases::begin_request`].
     pub fn begin_request(&self, number: u64, asker: Option<Thread>) -> Option<DirectoryRequest> {
         self.names.get().map(|names| names.begin_request(number, asker))
     }
 
-    /// See [`NameLeases::heard_from`].
+    /// The thread has sent a new request, so it has applied all earlier replies. Repeats the invalidations that may
+    /// have overtaken those replies.
     pub fn heard_from(&self, thread: Thread) {
         if let Some(names) = self.names.get() {
             let overtaken = names.heard_from(thread).into_iter();
@@ -62,13 +64,13 @@ impl KernelCaches {
         delivery.map_or(InKernel::Untracked, |delivery| InKernel::Introduced { delivery, ttl })
     }
 
-    /// See [`NameLeases::is_closed`].
+    /// True while the directory is *closed*: the kernel may have stale names in it, and must not get its attributes.
     pub fn is_closed(&self, number: u64) -> bool {
         self.names.get().is_some_and(|names| names.is_closed(number))
     }
 
-    /// Returns when attributes computed before this call may be sent: the kernel takes a directory's as permission to
-    /// use its names.
+    /// Returns when attributes computed before this call may be sent. The kernel takes a directory's attributes as
+    /// permission to use its cached names, so the stale names must be gone first.
     pub async fn settle_names(self: &Arc<Self>, number: u64) {
         if let Some(names) = self.names.get() {
             // Settling may revoke leases, and so close the directory.
@@ -176,7 +178,7 @@ impl KernelCaches {
     /// Records a long lease, which takes two keys: the name's and its directory's. False if it must not be granted.
     pub(super) fn lease_name(&self, home: GroupId, usable: Usable, parent: InodeId, name: &[u8]) -> bool {
         let leases = self.leases_of(home);
-        // Long leases can only be ended all at once.
+        // Long leases can only be ended all at once, so at the bound all names are invalidated (`true`).
         if leases.table.lock().names.len() + 2 > NAMES_MAX {
             self.finish_invalidation(&self.begin_invalidation(Vec::new(), true));
         }
