@@ -200,8 +200,8 @@ pub enum Record {
     },
     /// Begins a new [moment](crate::moment). From level 5 on.
     Beat {
-        /// The primary's time in nanoseconds, as far as a quorum confirms it. Unlike timestamps, it goes back when wrong
-        /// clocks are corrected.
+        /// The primary's time in nanoseconds, as far as a quorum confirms it. Unlike timestamps, it goes back when
+        /// wrong clocks are corrected.
         time_ns: u64,
     },
     /// As [`Record::SessionOpen`], for a client that its node has identified. From level 5.

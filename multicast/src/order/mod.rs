@@ -107,7 +107,7 @@ pub(crate) struct CommitState {
     pub(crate) contribution: Contribution,
 }
 
-/// A command between its `Commit` and its `Finish`. Only such a command can have executed in another group and not here.
+/// A command between its `Commit` and its `Finish`. Only such a command can have executed in another group, not here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Contributed {
     /// The index of its `Commit`.
