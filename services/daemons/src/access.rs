@@ -1,5 +1,8 @@
 //! Keeps the access document of a node or cache node up to date. The saved copy serves tenants after a restart while
 //! the global group is out of reach.
+//!
+//! The *access document* is kept in the global group. It has the rights of all *tenants*: clients that may use only
+//! certain subvolumes (directory trees with their own quota).
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -16,7 +19,8 @@ use tokio::time::{sleep, timeout};
 
 const FILE_NAME: &str = "access";
 const FILE_VERSION: u8 = 1;
-/// The interval while there are tenants, whose revocation must hold within 2 s, and while there are none.
+/// The polling intervals: the first while there are tenants, whose revocation must hold within 2 s, and the second
+/// while there are none.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,7 +28,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The newest document that this process has seen.
 pub struct Follower {
     folder: PathBuf,
-    /// A directory may outlive its cluster.
+    /// Identifies the cluster. The saved copy begins with it, so a copy that another cluster has left is ignored.
     fingerprint: [u8; 32],
     known: Access,
 }

@@ -27,7 +27,8 @@ pub struct Piece {
     pub stored_in: Vec<String>,
     /// The regions that wait for a copy.
     pub pending_in: Vec<String>,
-    /// For a slice of an imported object: the name of its source, a slash, and its key.
+    /// If the blob stands for a range of an object that `globalfs import` has made a file of: the name of the outside
+    /// bucket (its *source*), a slash, and the object's key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub imported_from: Option<String>,
     #[serde(skip)]

@@ -1,5 +1,9 @@
-//! A group's primary compacts the files that writes have marked, and once those that are older than such marks. It
-//! also uploads the files that went to the log first, if their mounts have not.
+//! The compactor moves the pieces of files into new blobs, to save space and requests. For each group that the node
+//! leads, it works on three kinds of files:
+//!
+//! - *logged* files, whose first content was committed inline, and whose mounts have not uploaded it since;
+//! - *marked* files, the candidates that writes have noted as perhaps needing compaction;
+//! - *old* files, which may be from before such marks, and are found by a single pass over all inodes.
 //!
 //! `client_core::compaction` decides what to rewrite and `fs-client` does it. A compactor keeps nothing that matters, so
 //! it may be killed at any point, and two may work on one file.
@@ -165,6 +169,7 @@ impl Compactor {
                 return self.postpone(cluster, home, &Vec::from_iter(files.iter().map(|node| node.ino)), &failure);
             }
         };
+        // The safeguard is always on, except where the simulator tests itself.
         let is_in_use = |region| is_in_use(cluster, region) && (region != origin || Safeguard::LoggedOrigins.is_on());
         let substitute = cluster.suspensions().0.get(&origin).copied().flatten();
         let folded = client.fold_files(home, files, Origin { region: origin, substitute }, &is_in_use).await;

@@ -1,11 +1,11 @@
-//! Makes the copies that groups lack. `metadata::wire::copies` has the groups' side.
+//! Copies blobs to the regions whose buckets should have them. `metadata::wire::copies` has the groups' side.
 //!
 //! One worker per group and direction claims tasks, copies them, and reports with its next claim. A worker that dies
 //! leaves nothing behind but claims, which expire.
 //!
 //! A *task* is one blob that a region's bucket lacks, and a *claim* reserves some tasks for one worker for a limited
 //! time. The replicators of the target region normally make the copies. Another region's replicator *stands in* while
-//! those are absent.
+//! those are absent. A *direction* is a pair of regions: the *origin*, in which a blob was written, and the target.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -194,6 +194,8 @@ impl Replicator {
                 return Ok(());
             }
 
+            // For up to a quarter of the claim, `await_blob` waits for another region of this cloud to fetch a blob
+            // from another cloud first, because copying it from there is cheaper.
             let until = Instant::now() + Duration::from_millis(u64::from(lasts_ms) / 4);
             let copies = futures::stream::iter(tasks).map(|task| async move {
                 if !task.may_exist {

@@ -1,5 +1,6 @@
-//! The primary of `global` tells the other groups which moments they must keep. Until a group hears of it, that group
-//! only keeps too much, so any copy may be lost or late.
+//! The primary of `global` tells the other groups their *retention*: which past *moments* (logical times) they must
+//! keep for history and snapshots. Until a group hears of a change it only keeps too much, so a message may be lost or
+//! late.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use multicast::ids::GroupId;
 use partition_replica::LedGroup;
 use tokio::sync::watch;
 
-/// The pause between two copies to a group.
+/// The pause between two rounds of sending.
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Sends a retention to a group. The update also brings the group to this client's moment.

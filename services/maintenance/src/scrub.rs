@@ -176,7 +176,9 @@ impl Scrub<'_> {
         places.stored.contains(&own) || (places.stored.is_empty() && places.wanted().any(|region| region == own))
     }
 
-    /// The blobs that the region counts as having. A replica that lags only puts some off until the next scrub.
+    /// The blobs that the region counts as having, by shard, in a store that overflows to a temporary file. Imported
+    /// blobs that are in no bucket of the cluster yet are left out. A replica that lags only puts some blobs off until
+    /// the next scrub.
     async fn expected(&self) -> Result<Spill> {
         let (endpoint, _) = connect::endpoint(self.cluster, self.client_options)?;
         let (members, mut spill) = (Members::ask(self.client, self.cluster).await, Spill::default());
@@ -324,7 +326,7 @@ impl Scrub<'_> {
         Ok(())
     }
 
-    /// Deletes a copy, provided that a region which is meant to have the blob has the same bytes.
+    /// Deletes a copy, provided that a region which is meant to have the blob has the same bytes. True if it did.
     async fn trim(&self, id: BlobId, len: u64, known: &BTreeMap<GroupId, Places>) -> Result<bool> {
         let Ok(len) = u32::try_from(len) else { return Ok(false) };
         let Some(here) = self.store.describe_stored(id, len, self.bucket()).await.or_kind(ErrorKind::Unavailable)?
@@ -333,7 +335,8 @@ impl Scrub<'_> {
         };
         let mut is_elsewhere = false;
         for region in known.values().flat_map(|places| &places.stored).copied().map(datastore::Region) {
-            // Unless the other bucket has its own stamp, it may be this very bucket under another spelling.
+            // Unless the other bucket has its own stamp (the object that names its owner), it may be this very bucket
+            // under another spelling.
             is_elsewhere = is_elsewhere
                 || (self.store.confirm(region).await.is_ok()
                     && self.store.are_separate(region, self.bucket()).await

@@ -1,4 +1,5 @@
-//! Storage for the facts of a check: each part's latest in memory, the others in a temporary file.
+//! Holds the records that a scan such as a scrub collects, which may not fit into memory. The newest records of each
+//! part stay in memory, and the others go to a temporary file.
 //!
 //! A *part* is a numbered list of records that is read back as a whole.
 

@@ -66,6 +66,7 @@ format!("{} records that the cluster has continued without this node, and cannot
     /// Why the node must refuse updates, if it must.
     pub fn refusal(&self, cluster: &Cluster) -> Option<String> {
         let Node { name, region, .. } = &self.node;
+        // The safeguard is always on, except where the simulator tests itself.
         match self.known.filter(|_| Safeguard::Successors.is_on())? {
             // The node's topology includes the failover, and so says which groups were taken from it. The node may
             // still be needed as a voter of the other groups.
@@ -85,7 +86,8 @@ format!("{} records that the cluster has continued without this node, and cannot
     /// The groups that a failover has forced to continue outside the node's region. Each comes with a log index before
     /// the point at which its old and new logs fork.
     pub fn forced_groups(&self, cluster: &Cluster) -> BTreeMap<GroupId, LogIndex> {
-        // Below the level of suspensions, replicas do not know where their generation began.
+        // A failover without `is_suspended` is of an older release or level, whose replicas do not know where their
+        // log forks. It yields no groups.
         let lost = cluster
             .region(&self.node.region)
             .ok()

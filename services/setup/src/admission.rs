@@ -6,6 +6,9 @@
 //! A server first runs `admit` on a copy of the topology, and sends the result to the joining machine (the *applicant*)
 //! as an *offer*. When the applicant accepts, the server runs `admit` again, and commits only if the result is the
 //! same.
+//!
+//! The *topology* is the cluster's own list of regions, nodes and groups. It includes the *roster*: the accepted
+//! machines and join tokens, and the *chores*, work that the servers do later.
 
 use cluster::config::home::{Enrolment, Secret};
 use cluster::config::roster::{Chore, Kind, MACHINES_MAX, Machine, Token, short};

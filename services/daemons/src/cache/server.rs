@@ -76,6 +76,7 @@ struct Server {
 pub fn run(plan: Plan<'_>, program: &Program) -> Result {
     let Plan { file, name, directory, size, listen, accepts_tcp } = plan;
     let folder = directory.as_path();
+    // Loads the list of revoked peers from this directory, and saves it there from now on.
     denied::keep_in(&file, folder);
     let identity = file.identity(Role::Node, name)?;
     let tool = ClientOptions::tool(&file, None, file.timeouts.deadline)?;
@@ -86,7 +87,7 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
         emulated: false,
         ..tool
     };
-    // A cache is needed most while the source is unreachable.
+    // A cache is needed most while the rest of the cluster is unreachable, so it must start without an answer.
     let starting = ClientOptions { deadline: START_TIMEOUT, ..asking.clone() };
     let known = topology::fetch_blocking(&file, &starting).unwrap_or_else(|_| Topology::load(folder));
     let cluster = file.clone().with_topology(&known);
@@ -113,6 +114,7 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
         for endpoint in [&endpoint, &dialling] {
             CertificateWatcher::watch(&cluster, Role::Node, name).follow(endpoint.clone())?;
         }
+        // The ring ranks the region's cache nodes for each blob. This node asks those above it before a bucket.
         let ring = Ring::new(dialling.clone(), Asker::Node(name.into()));
         store.share_cache(ring.clone());
         let tenants = Arc::<Tenants>::default();
@@ -144,6 +146,7 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
             blobs: CountedStore::new(store.clone()),
         });
         let enforced = tenants.clone();
+        // Keeps the access document current. `false`: a cache node does not restore changes that a failover has lost.
         tokio::spawn(Follower::load(&cluster, folder)?.follow(
             client.clone(),
             false,

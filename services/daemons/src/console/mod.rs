@@ -185,7 +185,8 @@ impl Console {
     }
 }
 
-/// An open page must cause no requests to the buckets, so this rests on the nodes' last probes.
+/// An open page must cause no requests to the buckets, so this uses the nodes' last probes: `false` asks for no new
+/// ones.
 async fn doctor(client: &Client, cluster: &Cluster) -> Result<Value> {
     Ok(json!(health::doctor::examine(client, cluster, false).await?))
 }

@@ -1,7 +1,9 @@
-//! Creates, expands, snapshots and deletes volumes. What a mount cannot do, a client of the same cluster does.
+//! The controller of the CSI driver: creates, expands, snapshots and deletes Kubernetes volumes. It works through a
+//! mount, and connects a client to the same cluster for what a mount cannot do.
 //!
-//! A volume is a subvolume with a quota or, where there can be none, a plain directory. Its ID is its path. Kubernetes
-//! repeats calls, so each call must accept what an earlier attempt has left.
+//! A volume is a *subvolume* (a directory tree with its own quota) or, where there can be none, a plain directory. Its
+//! ID is its path. Kubernetes repeats calls, so each call must accept what an earlier attempt has left. A `turn` is a
+//! lock that makes concurrent calls on the same volume or snapshot fail.
 
 use std::os::fd::OwnedFd;
 use std::process::Command;
@@ -35,7 +37,7 @@ use crate::mount::sync;
 
 /// Holds the requested size, and marks a directory as made by the driver. Pods cannot set it.
 const CAPACITY: &str = "trusted.globalfs.capacity";
-/// Tenants cannot set trusted attributes.
+/// Replaces `CAPACITY` on the mount of a *tenant*, which may use only certain subvolumes and sets no trusted xattrs.
 const TENANT_CAPACITY: &str = "user.globalfs.capacity";
 const PARENT_DEFAULT: &str = "/kubernetes";
 /// The longest volume ID that the Container Storage Interface allows.
@@ -135,7 +137,8 @@ impl Volumes {
             // These reads are linearizable, so the client then sees all that any mount has committed.
             join_all(cluster.groups.iter().map(|group| tokio::time::timeout(PATIENCE, client.history(group.id)))).await;
             let done = work(client, &cluster).await?;
-            // A mount of an older release takes no token, and catches up when it misses a name.
+            // The mount waits until it shows all that this client has done. A failure is ignored: a mount of an older
+            // release takes no token, and catches up when it misses a name.
             let _ = client.clock_token().await.map(|token| sync::await_token(&self.mount, &token));
             Ok(done)
         }))
@@ -195,6 +198,7 @@ impl Volumes {
     fn make_empty(&self, id: &str, size: i64) -> Result<()> {
         let made = self.with_client(async |client, _| match subvolume::obstacle(client, id).await? {
             None => {
+                // `false`: not encrypted.
                 subvolume::create(client, id, Quota { bytes: limit(size), inodes: None }, false).await.map(|_| None)
             }
             obstacle => Ok(obstacle),
@@ -244,7 +248,8 @@ impl Volumes {
         renamed.and_then(|()| rustix::fs::fsync(&parent)).map_err(failed(id))
     }
 
-    /// Opens a volume that is about to be copied. Another volume's write error must not prevent that.
+    /// Opens a volume that is about to be copied, and has the mount commit its writes, which asking for a clock token
+    /// does. An error of that commit is ignored, because it may concern another volume.
     fn commit_writes(&self, id: &str) -> Result<OwnedFd> {
         self.find(id).inspect(|_| _ = sync::clock_token(&self.mount))
     }
@@ -296,6 +301,7 @@ impl Volumes {
             // Only a subvolume's root is left.
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => self
                 .with_client(async |client, _| {
+                    // `true`: with any entries that it still has.
                     subvolume::delete(client, &absolute(id), true, &Progress::default()).await
                 })
                 .map_err(status),
@@ -356,7 +362,7 @@ impl Volumes {
     }
 }
 
-/// Limits a volume if it is a subvolume. False if it holds more than that.
+/// Sets the volume's quota to `size` bytes, if it is a subvolume. False if it already holds more than that.
 async fn set_quota(client: &Client, cluster: &Cluster, path: &str, size: i64) -> cluster::error::Result<bool> {
     if !client.stat(path).await.map_err(|error| connect::path_failure(path, error))?.is_subvolume_root() {
         return Ok(true);

@@ -32,9 +32,12 @@ impl Volumes {
         if !flags.contains(MountFlags::RDONLY) {
             self.check_writable()?;
         }
+        // `turn` locks the target against concurrent calls. `live_mount` is the driver's own mount of GlobalFS.
         let (_turn, mount, is_read_only) = (self.turn(target)?, self.live_mount()?, flags.contains(MountFlags::RDONLY));
         let present = mounts::mounted_at(target.as_ref()).map_err(failed(target))?;
-        // Not stat(2): the kernel answers that from its cache for a dead mount, and asks a group for a live one.
+        // If a live mount is at the target already, this call is a repetition, and only compares volume and options.
+        // `is_served` asks the mount's process. stat(2) would not do: the kernel answers that from its cache for a dead
+        // mount, and asks a group for a live one.
         if let Some(present) = present.as_ref().filter(|present| present.is_same_mount(&mount) || is_served(present)) {
             let identity = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).map_err(failed(id));
             let has_path = present.is_same_mount(&mount)
@@ -69,7 +72,7 @@ impl Volumes {
         require(!volume_id.is_empty(), "the volume ID")?;
         require(!target.is_empty(), "the target path")?;
         let _turn = self.turn(target)?;
-        // The pod's successor may start on another machine.
+        // The pod's successor may start on another machine, so the mount must commit the pod's writes first.
         if let Some(present) = mounts::ours_at(target.as_ref()).ok().filter(|present| !present.is_read_only)
             && let Err(errno @ (Errno::TIMEDOUT | Errno::HOSTUNREACH | Errno::NOSPC | Errno::DQUOT)) =
                 present.ask(Control::Flush, ANSWER_TIMEOUT)

@@ -1,5 +1,6 @@
-//! Volumes are directories. An id is a path in the file system, and is resolved without symbolic links, which pods
-//! could plant.
+//! What the calls of the CSI driver share: opening and locking Kubernetes volumes, and checking the driver's mount.
+//!
+//! A volume is a directory. Its id is its path, and is resolved without symbolic links, which pods could plant.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -41,7 +42,8 @@ impl Drop for Turn<'_> {
     }
 }
 
-/// After `Unavailable`, unlike `Internal`, Kubernetes assumes that the call may still take effect.
+/// Returns a conversion of errors about `what` into a gRPC status. A timeout becomes `Unavailable`: after that, unlike
+/// after `Internal`, Kubernetes assumes that the call may still take effect.
 pub(super) fn failed<E: Display + Any>(what: &str) -> impl Fn(E) -> Status {
     move |error| {
         let any: &dyn Any = &error;

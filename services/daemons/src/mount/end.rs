@@ -65,7 +65,8 @@ pub fn ask_commit(entry: &MountEntry, how_long: Wait, progress: &Progress) -> An
     }
 }
 
-/// Commits in the mount's own process, and tries again until `give_up` completes.
+/// Commits in the mount's own process, and tries again until `give_up` completes. Returns the changes that are still
+/// uncommitted or were lost; `None` if there are none.
 pub async fn commit(mount: &Mount, give_up: impl Future<Output = ()>) -> Option<Uncommitted> {
     // Changes that the mount still has are worth another attempt; lost ones are not.
     let is_kept = |left: &&Uncommitted| left.cause != Cause::Lost;

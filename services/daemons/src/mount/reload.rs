@@ -1,4 +1,7 @@
-//! Has running mounts continue with the installed program.
+//! A *reload* makes a running mount continue with the installed program, as after an upgrade, without unmounting.
+//!
+//! The mount's parent process, its *keeper*, replaces the *worker* process that serves the kernel. The new worker
+//! inherits the mount's state as *records* in shared memory, whose layout has a version number, the *format*.
 
 use std::time::Duration;
 
@@ -38,7 +41,7 @@ pub fn process(entry: &MountEntry) -> Option<ProcessReport> {
     serde_json::from_slice(&entry.ask(Control::Process, REPORT_TIMEOUT).ok()?).ok()
 }
 
-/// Returns the mount's new process.
+/// Reloads a mount, and returns its new process.
 pub fn run(entry: &MountEntry) -> Result<ProcessReport> {
     let refuse =
         |kind, why: &str| Failure::new(kind, format!("{} was not reloaded: {}", entry.point.display(), plain(why)));
@@ -55,6 +58,7 @@ pub fn run(entry: &MountEntry) -> Result<ProcessReport> {
         })?;
         Ok(serde_json::from_slice(&answer).context("reading the mount's answer")?)
     };
+    // Sends a request, and polls until the process is neither starting nor reloading.
     let settled = |control| -> Result<ProcessReport> {
         let mut report = ask(control)?;
         while !report.is_settled {
@@ -77,12 +81,14 @@ pub fn check(plan: &Plan, format: u32) -> Result {
     if format > FORMAT {
         return Err(Failure::new(ErrorKind::Conflict, "it is an older release; unmount and mount again instead"));
     }
-    // Earlier releases have ignored the variable, and the new worker would inherit it.
+    // Earlier releases have ignored `GLOBALFS_SNAPSHOT`, which sets `root`. The new worker would inherit the variable,
+    // and so turn a live mount into one of a snapshot.
     if plan.client_options.settings.root.is_some() && !may_show_snapshot(&mounts::ours_at(&plan.point)?, format) {
         let problem = "it shows the live volume, but was started with GLOBALFS_SNAPSHOT; unmount and mount again";
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
-    // The running worker is asked, because the records of format 2 do not name their cluster.
+    // The running worker is asked, because the records of format 2 do not name their cluster. It refuses a clock token
+    // of another cluster with `EINVAL`.
     let attribute = format!("{CLOCK_ATTRIBUTE}.{}", ClockToken::of_cluster(plan.fingerprint()?));
     match rustix::fs::getxattr(&plan.point, attribute, &mut [0_u8; 0][..]) {
         Err(Errno::INVAL) => Err(Failure::new(ErrorKind::Conflict, OTHER_CLUSTER)),

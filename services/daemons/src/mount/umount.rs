@@ -67,7 +67,8 @@ pub fn run(entry: &MountEntry, name: &Path, mode: Mode, progress: &Progress) -> 
         return Ok(());
     }
 
-    // For `UNMOUNT_WINDOW` after its commit the mount answers no change early, so the report is still true.
+    // For `UNMOUNT_WINDOW` after its commit, the mount acknowledges no change before it has committed that too, even
+    // with `durability=fsync`. Within that time the report is thus still true.
     let is_committed = report.is_some() && answered.elapsed() < UNMOUNT_WINDOW;
     let timeout = if is_committed || mode == Mode::Forced { CLOSE_TIMEOUT } else { FINISH_TIMEOUT };
     if mounts::wait_finished(&entry.point, timeout) || is_committed {

@@ -96,6 +96,7 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
         return Err(Failure::new(ErrorKind::Conflict, refusal));
     }
 
+    // Refuse revoked and removed peers: those that are saved in the data directory, and those of the topology.
     denied::keep_in(&cluster, &config.data_dir);
     denied::learn(&cluster, live.topology());
     let listen = config.listen;
@@ -158,7 +159,8 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     }
 }
 
-/// The file plus the node's saved topology. A new node that these do not fully describe asks the cluster.
+/// The file plus the node's saved topology. A new node that these do not fully describe asks the cluster. The seed is
+/// returned only at the first start in a restored cluster.
 fn configuration(file: Cluster, plan: &Plan, runtime: &Runtime) -> Result<(LiveConfig, Option<Seed>)> {
     let name = plan.name.as_str();
     let data = plan.data.clone().or_else(|| Some(file.node(name).ok()?.data.clone()));
@@ -185,7 +187,8 @@ fn configuration(file: Cluster, plan: &Plan, runtime: &Runtime) -> Result<(LiveC
     let known = file.clone().with_topology(&kept);
     let region = known.node(name).and_then(|node| known.region(&node.region));
     let is_described = region.is_ok_and(|region| region.bucket.url != BucketConfig::UNCHOSEN);
-    // A new disk gets its data from other nodes, and a cluster's first file may name none.
+    // A new disk gets its data from other nodes, and a cluster's first file may name none. If this machine has saved
+    // the addresses of others (`contacts::with_saved`), those are asked for the topology.
     let is_alone = plan.first_start == FirstStart::NewDisk && known.nodes.len() == 1 && kept.version == 0;
     if is_alone && contacts::with_saved(&file).nodes.len() == 1 {
         tracing::warn!(

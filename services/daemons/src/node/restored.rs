@@ -55,6 +55,8 @@ async fn load(
     restore: u64,
     import: &mut Import,
 ) -> std::result::Result<(), String> {
+    // Every restored group begins at the same log index, whatever its level and moment. That index and the restore's
+    // number name the *manifest*, the object that leads to the checkpoint (all rows of the group).
     let index = OrderState::restored(group, Level::NEWEST, Moment::ZERO).applied().0;
     let manifest = Name { group, lineage: Lineage { restore, times_forced: 0 }, content: Content::Manifest { index } };
     let mut failures = Vec::new();

@@ -3,6 +3,9 @@
 //! The report is a list of *points*, each with a severity and a remedy. They cover, in this order: whether the promises
 //! (the protection that was asked for trees and groups) are kept, what each kind of failure would cost, whether the
 //! backup and the history could undo a disaster or a mistake, and what is wrong with the machines now.
+//!
+//! A *source* is an outside bucket whose objects were imported as files. Only a cluster that `setup` has made has a
+//! *roster*, the list of its machines. That also has the *chores*, work that the servers have yet to do.
 
 mod losses;
 
@@ -96,6 +99,7 @@ pub struct Report {
 pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result<Report> {
     let asking = async {
         match probes {
+            // `true`: also look for a sample of the blobs.
             true => promises::probe_buckets(client, cluster, true).await,
             false => status::ask(client, cluster, READ_TIMEOUT).await,
         }
@@ -109,6 +113,7 @@ pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result
         backup::lost_checkpoints(cluster, progress.as_ref()).await.into_iter().next()
     };
 
+    // Which groups still need which sources. `false` accepts answers from replicas that lag.
     let importing = Dependence::ask(client, cluster, READ_TIMEOUT, false);
 
     let (nodes, samples, places, history, gap, dependence) =

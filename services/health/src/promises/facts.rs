@@ -117,8 +117,10 @@ pub fn fate_without(members: &Members<'_>, group: GroupId, lost: &str) -> Fate {
         .fate(|_| false)
 }
 
-/// The promises of the groups' own data policies. Older releases recorded no intents for trees. Until the upgrade has
-/// derived them, a group's `survives` list stands in for the promises of its surviving trees.
+/// The promises of the groups' own data policies.
+///
+/// A tree's promise is stored as an *intent* in the registry, but older releases recorded none. Until the upgrade has
+/// derived them, the regions of a group's `place set --survive` stand in for the promises of its trees.
 pub(super) fn group_promises(
     cluster: &Cluster,
     nodes: &[NodeReport<'_>],
@@ -134,6 +136,7 @@ pub(super) fn group_promises(
         // The registry repeats a group's policy for the time when the group is down.
         let policy = policy_of(view).or_else(|| Some(recorded?.regions.clone())).unwrap_or_default();
         let mut promise = Promise::of_group(id, &policy);
+        // *Guests* are other groups that have had inodes below this group's directories, as after a rename.
         promise.groups.extend(recorded.iter().flat_map(|intent| &intent.guests));
         all.push((Holder::Group(id), promise));
 

@@ -1,8 +1,12 @@
-//! Tells the global group since when a group is idle, and its writers whether all are: see [`maintenance_core::rest`].
+//! Tells the global group since when a group is idle, and tells the group's backup writers whether all groups are.
+//! [`maintenance_core::rest`] has the rules.
 //!
 //! The backup's writers *rest*, that is, write segments only rarely, while all groups are idle. Each primary reports
 //! its group's *quiet span*: the moments between which its log has had no change. It then fetches the state of all
 //! groups, and passes that to its writers as `News`.
+//!
+//! A *moment* is a logical time, and a *beat* is the log record that begins a new one each second. A moment is *closed*
+//! once nothing can execute at it any more.
 
 use std::time::Duration;
 
@@ -45,7 +49,8 @@ pub(super) struct News {
 }
 
 impl News {
-    /// A group that is cut off, or whose reports fail, may have changes of which nobody hears.
+    /// Whether a writer whose group has reached `closed` may rest. That needs recent news, because a group that is cut
+    /// off, or whose reports fail, may have changes of which nobody hears.
     pub fn may_rest(&self, closed: Moment) -> bool {
         self.advanced.is_some_and(|at| at.elapsed() < SEGMENT_INTERVAL) && rest::may_rest(&self.activity, closed)
     }
@@ -62,8 +67,9 @@ pub(crate) async fn fetch(client: &Client) -> Result<Option<Activity>> {
     }
 }
 
-/// Runs until the replica ends. A group does not count as idle while a writer fails or has found a fork, because the
-/// backup's age must then grow, and the sweep pause.
+/// Reports the group's quiet span and publishes the news, until the replica ends. A group does not count as idle while
+/// a writer fails or has found that the bucket's log differs from the group's (`is_current` is false). The backup's age
+/// must then grow, which pauses the sweep of unreferenced blobs.
 pub(super) async fn watch(
     group: LedGroup,
     client: Client,

@@ -41,7 +41,7 @@ pub struct Segment {
     pub records: Vec<Bytes>,
     /// The digest of the namespace after the last one, where the writer knew it.
     pub digest: Option<u128>,
-    /// Release 6f4ab90 wrote none.
+    /// Whether the cluster is idle, so that the next segment may be late. Older releases wrote none.
     #[serde(deserialize_with = "if_present")]
     pub rest: Rest,
 }
@@ -66,8 +66,8 @@ struct Manifest {
     parts: u64,
 }
 
-/// What a cluster notes in each of its buckets, and in those that they have replaced. It leads a restore from any of
-/// them to the present ones, and tells a copy of a bucket from the original.
+/// What a cluster notes in each of its buckets, present and former. With it, a restore that is given any of them finds
+/// the present ones, and can tell a copy of a bucket from the original.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketRecord {
     /// Where the cluster has reached this bucket.
@@ -240,7 +240,7 @@ impl Archive {
         self.put(backup::BUCKET_RECORD.to_owned(), document).await.map(drop)
     }
 
-    /// Completes a restore. Its nodes find the groups that they are to found in this topology.
+    /// Completes restore `number` by writing its topology, from which the restored nodes learn their groups.
     pub async fn put_restore(&self, number: u64, topology: &Topology) -> Result {
         let document = serde_json::to_vec(topology).map_err(anyhow::Error::from)?;
         self.put(backup::restore_name(number), document).await.map(drop)

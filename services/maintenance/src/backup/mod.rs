@@ -1,8 +1,8 @@
-//! The continuous backup. The node of each primary writes its group's log, and now and then a checkpoint, into the buckets
-//! of the group's voters, of its data policy, and of the policies of the trees that need it.
-//! Each bucket has a writer of its own, so a slow one holds up no other.
+//! The continuous backup. The node of each primary writes its group's log, and now and then a *checkpoint* of all rows,
+//! into the buckets of several regions: those of the group's voters, of its data policy, and of the policies of the
+//! trees that need the group. Each bucket has a writer of its own, so a slow one holds up no other.
 //!
-//! `metadata::rows::backup` says how a restore uses them, and `maintenance_core::backup` what the objects are called.
+//! `metadata::rows::backup` says how a restore uses the objects, and `maintenance_core::backup` what they are called.
 
 pub(crate) mod activity;
 pub mod archive;
@@ -56,7 +56,7 @@ impl Drop for Running {
 #[derive(Default)]
 struct Watcher {
     news: watch::Sender<News>,
-    /// All writers of the group are current.
+    /// Each of the group's buckets can be restored to the group's present state.
     is_current: watch::Sender<bool>,
     task: JoinSet<()>,
 }
@@ -151,6 +151,7 @@ pub async fn run(
 
 /// The backup's progress, with all that the global group has acknowledged; `None` if it is off.
 pub async fn progress(client: &Client) -> Result<Option<Backup>> {
+    // This read is linearizable, so the query after it sees all that the group has acknowledged.
     client.history(GroupId::GLOBAL).await.map_err(client_failure)?;
     match client.query(GroupId::GLOBAL, ReadOp::Backup).await.map_err(client_failure)? {
         Ok(ReadAnswer::Backup(backup)) => Ok(backup.map(|backup| *backup)),
@@ -158,12 +159,14 @@ pub async fn progress(client: &Client) -> Result<Option<Backup>> {
     }
 }
 
-/// Writers rest only to save the cost of requests, so without a cloud bucket none does, and no group is watched.
+/// Writers *rest*, that is, upload rarely while the cluster is idle, only to save the cost of requests. So without a
+/// cloud bucket none does, and no group is watched.
 fn writers_can_rest(cluster: &Cluster) -> bool {
     cluster.regions.iter().any(|region| region.is_in_use() && !region.bucket.is_folder())
 }
 
-/// The version of a bucket's record, while that says that the bucket has lost contents.
+/// The version of a bucket's record in the registry (rows of `global`), while that says that the bucket has lost
+/// contents. A further loss gives another version.
 fn loss_of(region: &Region, registry: &Feed) -> Option<u64> {
     let registry = registry.borrow().clone()?;
     registry.bucket(region.number)?.needs_scrub.then(|| registry.version_of(Subject::Bucket(region.number)))
@@ -176,6 +179,7 @@ async fn targets<'c>(cluster: &'c Cluster, group: &LedGroup, registry: &Feed) ->
         group.read(|store| metadata::rows::copies::status(store)).and_then(|status| status.policy).unwrap_or_default();
     let voters = cluster.nodes.iter().filter(|node| position.voters.contains(&node.id));
     let named = registry.borrow().clone().unwrap_or_default().regions_needing(group.id);
+    // A region that a failover has given up is replaced by its substitute, or left out if it has none.
     let suspensions = cluster.suspensions();
     let of_policies = policy.regions.into_iter().chain(named).filter_map(|region| suspensions.stand_in(region));
     let numbers = BTreeSet::from_iter(voters.map(|node| cluster.region_number(&node.region)).chain(of_policies));

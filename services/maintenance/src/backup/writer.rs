@@ -9,6 +9,9 @@
 //! then all stop writing and reporting. A *lineage* is the log since the last restore or forced change of members.
 //!
 //! While the whole cluster is idle, the writer of a cloud bucket *rests*: it writes segments only rarely.
+//!
+//! A *moment* is a logical time, and a *beat* is the log record that begins a new one each second. The cluster's *quiet
+//! span* is the latest range of moments in which no group has changed; it arrives as `News`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -36,7 +39,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::activity::News;
 use super::archive::{Archive, Rest, Segment, blocking};
 
-/// The time between two segments. With the second of a moment and an upload, a restore loses less than 10 s.
+/// The time between two segments. Even with one more second for a moment to end, and the time of an upload, a restore
+/// loses less than 10 s.
 pub const SEGMENT_INTERVAL: Duration = Duration::from_secs(4);
 /// An idle cluster's writers rest for one and a half times `timeouts.lag`, but no longer than this: the replicas must
 /// still have the entries.
@@ -126,7 +130,7 @@ pub(super) struct Writer {
     news: watch::Receiver<News>,
     /// The region whose bucket this is.
     region: Region,
-    /// When the last segment has announced a rest, and the change that it follows.
+    /// If the last segment has announced a rest: when it did, and the moment at which the quiet span began.
     rest: Option<(Instant, Moment)>,
 }
 
@@ -294,6 +298,8 @@ impl Writer {
             Some(own) if own.first() == stored.last() => Comparison::Same,
             Some(_) => Comparison::Different,
             None => {
+                // The replica's log no longer has the entry. So the segment's last beat is compared with the moment
+                // that this cluster has reported as backed up.
                 let beat = |bytes: &Bytes| match Record::decode(bytes) {
                     Ok(Record::Beat { time_ns }) => Some(Moment::of_second(Time(time_ns))),
                     _ => None,
@@ -392,7 +398,7 @@ impl Writer {
                 (self.client.clone(), CatalogChange::BackedUp { group: self.group.id, moment, groups });
             let (siblings, group) = (self.siblings.clone(), self.group.id);
             self.report.spawn(async move {
-                // A report lets the sweep go on, and another bucket may show that it must not.
+                // A report lets the deletion of unreferenced blobs go on, which a fork in any bucket must prevent.
                 while siblings.has(group, Standing::Unchecked) {
                     sleep(SHORT_PAUSE / 10).await;
                 }

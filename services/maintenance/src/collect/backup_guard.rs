@@ -1,8 +1,9 @@
 //! Keeps a cluster from deleting blobs that only a backup knows.
 //!
-//! Nodes that were founded anew, or put back from old disks, know less than the backup in their buckets. Its writers
-//! then [stop](maintenance_core::fork), which holds the window of history, and with it all blobs that these nodes do
-//! know. What remains are strays, and a cluster that does not know of the backup at all.
+//! Nodes that were founded anew, or put back from old disks, know less than the backup in their buckets. The backup's
+//! writers then [stop](maintenance_core::fork). History is kept from the backup's last point on, so the blobs that
+//! these nodes do know are safe. This file covers the other two dangers: strays, and a cluster that does not know of
+//! the backup at all.
 //!
 //! A *stray* is a blob in a bucket that no group knows. Strays are deleted only while the cluster's own backup
 //! advances. A cluster whose backup is off deletes no blob at all if it finds a backup in its buckets.
@@ -37,7 +38,8 @@ fn is_valid(passed: &Mutex<Option<Instant>>) -> bool {
 }
 
 impl BackupGuard {
-    /// The reason to delete nothing, if the buckets hold a backup although the cluster's is off.
+    /// The reason to delete nothing, if the buckets hold a backup although the cluster's is off. `are_strays` is false
+    /// if the blobs to delete are garbage, which this cluster's own files have used.
     pub(super) async fn foreign_backup(
         &self,
         cluster: &Cluster,
@@ -68,6 +70,7 @@ impl BackupGuard {
         }
         let (deadline, mut present) = (Instant::now() + PATIENCE, None);
         while let Some(progress) = backup::progress(client).await? {
+            // An idle cluster's backup is written rarely, but is complete up to the end of the idle time.
             let unchanged_until = backup::activity::fetch(client).await?.unwrap_or_default().backed_up.until;
             if progress.point.max(unchanged_until) >= *present.get_or_insert_with(|| client.clock().moment()) {
                 *self.own_advances.lock() = Some(Instant::now());

@@ -63,7 +63,8 @@ pub struct Deleter {
     runtime: Handle,
     /// The number of strays that the sweep has deleted.
     strays: AtomicU64,
-    /// See [`Decision::new`].
+    /// The lasting difference between the files that have left groups and those that have arrived in others, as last
+    /// measured. See [`Decision::new`].
     imbalance: AtomicU64,
     /// The sessions of previous clients, while no client uses them.
     past: Mutex<Vec<SessionResume>>,
@@ -216,6 +217,7 @@ async fn delete(store: &BlobStore, free: &[BlobId], epoch: u64, removed: &[confi
     let is_known =
         |blob: &&BlobId| store.knows(Region(blob.origin)) || removed.iter().any(|region| region.number == blob.origin);
     let (known, unknown): (Vec<BlobId>, Vec<BlobId>) = free.iter().partition(is_known);
+    // `None`: from all buckets. Nothing is deleted if one of them has a later epoch than `epoch`.
     let failed = store.delete_fenced(&known, None, epoch).await;
     let left: BTreeSet<_> = failed.iter().map(|(id, _)| *id).collect();
     // A refusal is permanent; only transient errors are retried.

@@ -20,8 +20,8 @@ use super::MARKER;
 
 /// Name of the phase file.
 const NAME: &str = "anew";
-/// The files to move, the stamp first: any version refuses data without a stamp, whereas an empty log under the old
-/// stamp would be mistaken for a voter that has promised nothing.
+/// The files to move. The *stamp*, which marks the directory as formatted, goes first: any version refuses data without
+/// a stamp, whereas an empty log under the old stamp would be mistaken for a voter that has made no Paxos promise.
 const MOVED: [&str; 6] = ["stamp", "log", "state", "replicas", "starts", MARKER];
 const ASIDE: &str = "damaged-";
 

@@ -2,8 +2,8 @@
 //! aside and rejoins as a new member, as on a new disk.
 //!
 //! No acknowledged update is lost: each of the node's groups has a primary elsewhere with a quorum that excludes this
-//! node, and that primary's log holds everything committed. The node's promises no longer matter, because its old
-//! incarnation never answers again.
+//! node, and that primary's log holds everything committed. The node's Paxos promises no longer matter: its new
+//! replicas have another *incarnation* number, so the groups do not take them for the old ones.
 //!
 //! Members change, so the configuration does not tell which groups those are. They are taken from the node's directory,
 //! as far as it is readable, and from the other nodes. Each group's primary reports the current members.
@@ -67,6 +67,7 @@ pub fn start(
         folder::prepare(data)?;
         phase = Some(Phase::NewDisk);
     }
+    // Starts the node: with `is_new` as on a new disk, and otherwise as configured.
     let open = |is_new: bool| {
         let first_start = if is_new { FirstStart::NewDisk } else { config.first_start };
         partition_replica::Node::start(NodeConfig { first_start, ..config.clone() })

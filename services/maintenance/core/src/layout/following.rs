@@ -30,6 +30,7 @@ use super::{Demand, Planner, REDUNDANT, Step, View};
 /// the region's demand for all groups as steady.
 #[must_use]
 pub fn awaited_regions(registry: &Registry) -> BTreeSet<u16> {
+    // An *intent* is the stored form of the protection that was asked for a tree.
     let waiting = registry.intents().filter(|intent| intent.policy.sync > 0);
     waiting.flat_map(|intent| intent.policy.regions.iter().copied()).collect()
 }

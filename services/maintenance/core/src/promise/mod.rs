@@ -11,6 +11,9 @@
 //! The judge returns *findings*, the reasons why a promise is not kept, and the worst finding gives the *verdict*. Only
 //! observations count: if something that a promise rests on was not observed, the verdict is unknown, and never kept.
 //! The judge does no I/O, so a command can also give it the facts as they would be after a change.
+//!
+//! A tree's promise is stored as an *intent*. A region that a failover has given up is *suspended*: it stays in the
+//! policies, but no writer waits for it, and a *substitute* region may get its copies.
 
 pub mod bucket;
 mod facts;
@@ -292,7 +295,8 @@ fn of_replicas(promise: &Promise, id: GroupId, group: &GroupFacts) -> Vec<Findin
 }
 
 /// The findings on a group's pending copies, its *debts*. A group does not know which tree a blob belongs to, so its
-/// debts to a region count against all its trees whose policies name that region.
+/// debts to a region count against all its trees whose policies name that region. A *backfill* is a debt of blobs that
+/// are older than their policy, or were lost.
 fn of_copies(promise: &Promise, id: GroupId, facts: &Facts) -> Vec<Finding> {
     if !promise.groups.contains(&id) {
         return Vec::new();
