@@ -59,8 +59,9 @@ impl Nodes {
         self.known.write().retain(|node| node.number != number);
     }
 
-    /// Adds a node or changes its address, and returns the node whose link is outdated. Returns `None` and changes
-    /// nothing if its number or name is taken, or if its address belongs to a node that is newer or still `listed`.
+    /// Adds a node or changes its address. Returns `None` and changes nothing if its number or name is taken, or if its
+    /// address belongs to a node that is newer or still `listed` in the cluster. Otherwise returns `Some` with the
+    /// node, if any, whose link is now outdated: the one that has moved, or the former holder of the address.
     pub fn add(&self, node: NodeInfo, listed: &[ReplicaId]) -> Option<Option<ReplicaId>> {
         let mut nodes = self.known.write();
         let has_moved = |known: &&mut NodeInfo| {

@@ -3,6 +3,9 @@
 //! A replica's stored rows reflect its log up to some applied index; the later entries are read from the log again. On
 //! a group's first start the replica writes the initial rows and a *founding record*: the first voters and the volume's
 //! settings, with which the configuration is compared at every later start.
+//!
+//! An *incarnation* distinguishes a replica from earlier ones on the same node. The replicas with which a group was
+//! founded normally have `Incarnation::GENESIS`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -227,8 +230,8 @@ fn durable(group: GroupId, applied: LogIndex, wal: &Wal) -> Result<Durable> {
     Ok(Durable { promised: log.promised, first, entries: entries.collect() })
 }
 
-/// How long spare voters of a single-region group may lag. Clients in that region read from the primary, so the others
-/// do not need new entries at once.
+/// How long the spare voters (those beyond the quorum) of a single-region group may lag. Clients in that region read
+/// from the primary, so the others do not need new entries at once.
 pub const SPARE_NEAR_MS: u64 = 20;
 
 /// True if all voters with which the group was founded are in one region.

@@ -1,7 +1,8 @@
 //! The last day of clients' reports on [who updates what](metadata::wire::writers). They are only in memory.
 //!
-//! Reports are summed in time *slots*. A slot with too many rows adds its smallest rows to those of their parent
-//! directories, which bounds the memory.
+//! A report has *rows*, each with the number of updates for one directory, writing region and group. Reports are summed
+//! in time *slots*. A slot with too many rows adds its smallest rows to those of their parent directories, which bounds
+//! the memory.
 
 use std::collections::VecDeque;
 

@@ -112,7 +112,8 @@ impl Identities {
         Mark { process: self.starts().process(), batches: self.batches.load(Ordering::Acquire) }
     }
 
-    /// See [`Witness::hear`].
+    /// Records the mark of a message from `node`. False if the sender is not that node's registered process, so that
+    /// the message must not be delivered.
     pub fn hear(&self, node: ReplicaId, mark: Mark) -> bool {
         self.witness.lock().hear(node, mark)
     }

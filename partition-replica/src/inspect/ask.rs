@@ -1,4 +1,5 @@
-//! The client side of an inspection.
+//! The client side of an *inspection*: a node scans all rows of one replica as of one log index, for `fsck`, and
+//! streams its findings.
 
 use std::time::Duration;
 

@@ -33,7 +33,7 @@ const FRAME_BYTES_MAX: usize = 1 << 20;
 pub struct StatePosition {
     /// The log index that the rows reflect.
     pub index: LogIndex,
-    /// Every command prepared up to this index has executed.
+    /// Every multi-group command that the group has logged up to this index has executed.
     pub settled: LogIndex,
     /// The state's dependencies on other groups.
     pub dependencies: VectorClock,
@@ -51,6 +51,7 @@ impl StatePosition {
         let mut all = states.clone().into_iter();
         all.all(|(group, state)| {
             let mut others = states.clone().into_iter().filter(|(other, _)| *other != group);
+            // `effects` is how far into the log of `group` the other state may have executed shared commands.
             others.all(|(_, other)| other.dependencies.effects(group) <= state.settled)
         })
     }
@@ -62,7 +63,7 @@ enum ToNode {
     /// Inspect the node's replica of a group.
     Inspect {
         group: GroupId,
-        /// Report facts as well as problems.
+        /// Besides problems, also report *facts*: what the checks across groups need to know of the rows.
         facts: bool,
     },
     /// List the replica's names and file contents without checking them. A survey of changes is also answered by a

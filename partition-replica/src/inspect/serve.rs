@@ -101,7 +101,8 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
         rows: replica.state.rows_estimate(),
     }))?;
 
-    // An older client would fail in the middle of the facts, or take unadopted slices for lost blobs.
+    // An older client would fail in the middle of the facts, or would report as lost the contents of imported files
+    // that are still only in the bucket from which they were imported.
     let has_imports = metadata::rows::sources::all(&read_view).is_ok_and(|sources| !sources.is_empty());
     if has_imports && responder.connection.dialect() < multicast::levels::IMPORT_LEVEL.0 {
         return Err(Failed::new(

@@ -22,12 +22,12 @@ const FRAME_BYTES_MAX: usize = multicast::message::MESSAGE_BYTES_MAX + (1 << 20)
 const KNOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Node {
-    /// See [`Endpoint::listen_tcp`].
+    /// Also accepts peers by TCP on the same port, for networks that block UDP.
     pub fn listen_tcp(&self) -> Result<()> {
         Ok(self.endpoint.listen_tcp()?)
     }
 
-    /// See [`Endpoint::tunnelled`].
+    /// The names of the nodes that this one reaches only by TCP.
     #[must_use]
     pub fn tunnelled(&self) -> Vec<String> {
         self.endpoint.tunnelled()

@@ -61,7 +61,8 @@ impl LedGroup {
             return Ok(Records::NotYet);
         }
         let entries = wal.read(self.id, from, through.applied, bytes_max)?.into_iter();
-        // An entry that the replica has skipped is returned as a no-op, so that a replay gives the same state.
+        // An entry that the group has skipped, because it could not be executed, is returned as a no-op, so that a
+        // replay gives the same state.
         let applied = |index, record| if through.skipped.contains(&index) { Record::Noop.encode() } else { record };
         let records: Vec<Bytes> = entries.map(|entry| applied(entry.index, entry.bytes)).collect();
         Ok(if records.is_empty() { Records::Trimmed } else { Records::Some(records) })

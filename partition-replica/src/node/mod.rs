@@ -324,7 +324,8 @@ impl Node {
         *self.shared.backup.lock() = status;
     }
 
-    /// Takes the access document and the keys from the node's process.
+    /// The handle through which the node's process passes in the access document (the tenants and their rights) and the
+    /// service that derives keys.
     #[must_use]
     pub fn access_control(&self) -> Arc<AccessControl> {
         self.shared.access.clone()
@@ -390,7 +391,7 @@ impl Node {
         self.shared.replicas.all().iter().map(|group| group.id).collect()
     }
 
-    /// The copies that each hosted group lacks, and whether this node is its primary.
+    /// For each hosted group: the copies of blobs that other regions still lack, and whether this node is its primary.
     #[must_use]
     pub fn copies(&self) -> Vec<(GroupId, metadata::wire::copies::CopyStatus, bool)> {
         let own = Some(self.shared.config.number);
@@ -525,8 +526,9 @@ impl std::fmt::Debug for Node {
 }
 
 impl NodeContext {
-    /// Whether a failover has taken the group from this region, and the replica here is still in a generation from
-    /// before that. It must then acknowledge nothing, even if it believes that it is the primary.
+    /// Whether a failover has taken the group from this region, and the replica here is still in a *generation* (the
+    /// part of a log between two forced changes of members) from before that. The replica must then acknowledge
+    /// nothing, even if it believes that it is the primary.
     pub fn is_fenced(&self, group: GroupId) -> bool {
         self.fenced_groups
             .read()

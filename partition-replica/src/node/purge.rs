@@ -19,8 +19,8 @@ const PATIENCE: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(50);
 
 impl NodeContext {
-    /// See [`Operation::Purge`](metadata::wire::operate::Operation::Purge). Blocks while the states are rewritten. The
-    /// error is for the operator.
+    /// Carries out a purge. `through` has, for each group, the first log index that need not be trimmed. Blocks while
+    /// the states are rewritten. The error is a message for the operator.
     pub(crate) fn purge(&self, through: Vec<(GroupId, LogIndex)>) -> Result<(), String> {
         let mut purged = self.purged.try_lock().ok_or("it is rewriting its files")?;
         if *purged == through {

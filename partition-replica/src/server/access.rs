@@ -36,7 +36,8 @@ const FRAME_BYTES_MAX: usize = codec::OP_BYTES_MAX + (256 << 10);
 /// The limit for the send queues of one tenant's clients together. Beyond it, the clients with the longest queues are
 /// disconnected.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
-/// A moment (logical time) in a tenant's request counts up to this many seconds after this node's time.
+/// A moment (logical time) in a tenant's update is cut to this many seconds after this node's time, or to the latest
+/// moment of a replica here if that is later.
 const MOMENT_LEAD_SECONDS: u64 = 60;
 /// A request that scans rows or writes to the audit trail counts as this many against a tenant's rate.
 pub const EXPENSIVE_REQUEST: u32 = 50;
@@ -46,10 +47,11 @@ pub trait NodeServices: Send + Sync {
     /// The id of the master key with which the cluster was founded, if it is encrypted as a whole.
     fn founding_key(&self) -> Option<u64>;
 
-    /// Derives a subvolume's key.
+    /// Derives the key of the subvolume whose number is `label`.
     fn key(&self, label: Label, version: KeyVersion) -> Result<Secret, String>;
 
-    /// See [`Request::MakeRoom`].
+    /// Rebalances a subvolume's quota among its groups for a tenant, which is not trusted to do that itself. `wanting`
+    /// is the group that has refused an update, and what that update adds.
     fn make_room(
         &self,
         label: Label,
@@ -195,7 +197,8 @@ fn admit(shared: &NodeContext, incoming: &Incoming, introduction: Introduction) 
     (access.version, admitted)
 }
 
-/// The reply to a request that a tenant may not send.
+/// The reply to a request that a tenant may not send, or `None` if the request may proceed. An accepted update of a
+/// tenant is marked as such in `request`.
 pub(super) fn refusal(shared: &NodeContext, client: &Client, request: &mut Request) -> Option<Reply> {
     let admission = client.admission()?;
     let latest = || {
@@ -222,7 +225,7 @@ fn not_yet(why: impl Into<String>) -> Reply {
     Reply::Unavailable { group: GroupId::GLOBAL, why: why.into() }
 }
 
-/// Answers [`Request::Key`].
+/// Answers a request for a subvolume's key. Without a `version`, it is the current one.
 pub(super) fn key(shared: &NodeContext, client: &Client, label: Label, version: Option<KeyVersion>) -> Reply {
     if client.peer().role == Role::Node && !is_member(shared, client) {
         let why = "cache nodes get no keys";

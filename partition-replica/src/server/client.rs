@@ -3,6 +3,9 @@
 //! Replies and cache invalidations share one queue, so the client receives them in the order in which they were queued.
 //! A client whose queue overflows is disconnected, because it could not recover from a gap. Each admitted request has a
 //! `Ticket`, which counts against the client's limits until it is answered or dropped.
+//!
+//! A *tenant* is a team or partner whose machines may use only certain subvolumes. A connection's *dialect* is the
+//! newest level that both of its ends know.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -130,7 +133,7 @@ impl Client {
         self.admission().map_or_else(|| format!("{}.{}", self.peer.role, self.peer.name), Admission::identity)
     }
 
-    /// What the client may read.
+    /// What the client may read. That also depends on whether its release knows imported files and encryption.
     pub fn viewer(&self) -> Viewer<'_> {
         match &self.admission {
             Some(admission) => Viewer::Tenant(&admission.welcome.grant),
@@ -189,6 +192,7 @@ impl Client {
     fn push_after<T>(&self, message: &ToClient, first: impl FnOnce() -> T) {
         if let ToClient::Reply { request, body } = message {
             request_log::replied(self, *request, body);
+            // A cloned file may have blobs of a subvolume that the tenant cannot read. *Vouchers* let it read those.
             if let Some(vouchers) =
                 self.admission().map(|tenant| tenant.vouchers_for(body)).filter(|all| !all.is_empty())
             {

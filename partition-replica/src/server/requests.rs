@@ -235,6 +235,7 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
             if let Some(why) = shared.superseded.read().as_deref() {
                 return ticket.reply(unavailable(group, why));
             }
+            // A failover has moved this group elsewhere, although the replica here may still count itself primary.
             if shared.is_fenced(group) {
                 return ticket.reply(Reply::NotPrimary { group, primary: None });
             }
@@ -287,10 +288,12 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
                 drop(permit);
             });
         }
+        // The files that a read-only mount without a session has open.
         Request::Open(inodes) => {
             shared.mirrors.note_open(&inodes);
             ticket.reply(Reply::Alive);
         }
+        // The removed files that a session may still need.
         Request::Holding(holding) => {
             shared.leases.lock().note_holding(shared.clock.now(), holding);
             ticket.reply(Reply::Alive);
@@ -346,7 +349,7 @@ fn objection(shared: &NodeContext, client: &Client, command: &Command) -> Option
     if !client.is_operator() && (touches(command, key_topology()) || !shared.mirrors.allows(client.peer(), command)) {
         return Some("the client's certificate does not allow this update");
     }
-    // A tenant's command that gets here is a join.
+    // A tenant's command has passed `access::refusal`, so if it touches this key, it is the join of a machine.
     if touches(command, key_access())
         && !(client.is_operator() || access::is_member(shared, client) || client.admission().is_some())
     {

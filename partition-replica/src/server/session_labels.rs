@@ -1,4 +1,6 @@
 //! The owners of sessions, as reported by their clients, so that the status can show whose commands are waiting.
+//!
+//! A session's *label* is the text with which its client describes itself.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -50,7 +52,7 @@ impl SessionLabels {
 
     /// Records the client of a session that is unknown here; another node may have its label.
     pub fn on_keep_alive(&self, session: SessionId, client: &Client) {
-        // A reload keeps the session, and may change the version.
+        // A mount that replaces its worker process (a reload) keeps the session, and may change its release.
         let renew =
             |owner: &mut SessionOwner| (owner.heard, owner.is_older) = (Instant::now(), !client.knows(SURVIVAL_LEVEL));
         let is_known = self.sessions.lock().get_mut(&session).map(renew).is_some();

@@ -12,7 +12,8 @@ use super::BucketStatus;
 pub struct Observations {
     /// The last probe of each bucket.
     pub buckets: Vec<BucketReport>,
-    /// The number of promises with each verdict, if the node leads the global group.
+    /// The number of promises (protections that users have asked for) with each verdict, if the node leads the global
+    /// group.
     pub promises: BTreeMap<String, u64>,
     /// When the node's certificate expires.
     pub certificate_expires_unix_s: Option<u64>,
@@ -53,7 +54,7 @@ pub struct BucketReport {
     pub is_warden: bool,
     /// How often `region set` had replaced the bucket.
     pub generation: u32,
-    /// The id in the bucket's stamp, if the bucket has one.
+    /// The id in the bucket's *stamp*, the object that names its owner, if the bucket has one.
     pub stamp: Option<String>,
     /// Why the node cannot use the bucket.
     pub problem: Option<String>,

@@ -29,7 +29,8 @@ use crate::error::{Error, ErrorClass, Result};
 
 /// The row cache gets the memory budget divided by this. With it, executing a command seldom asks RocksDB.
 const ROWS_SHARE: usize = 4;
-/// The least number of log entries between two searches for kinds of rows of which the state has none.
+/// The least number of log entries between two searches for the kinds of rows of which the state has none. A row's
+/// *kind* is the first byte of its key; a read of such a kind needs no lookup.
 const SURVEY_ENTRIES: u64 = 50_000;
 
 /// Key prefix of the ordering state.
@@ -185,6 +186,7 @@ impl GroupState {
             return Ok(value);
         }
         let value = self.family()?.get(key)?;
+        // Do not cache the absence of a row, such as a new name, that is usually missed only just before it is written.
         if value.is_some() || !is_missed_once(key) {
             self.rows.insert(key.into(), value.clone());
         }
@@ -219,8 +221,8 @@ impl GroupState {
         self.family()?.scan(prefix, start, limit)
     }
 
-    /// Writes a batch's changes atomically with its applied index. They are not durable before a flush. The caller
-    /// excludes readers during the call.
+    /// Writes a batch's changes, to the namespace and to the ordering state, atomically with its applied index. They
+    /// are not durable before a flush. The caller excludes readers during the call.
     pub fn write(&self, namespace: WriteSet, order: &[(Vec<u8>, Option<Vec<u8>>)], applied: LogIndex) -> Result<()> {
         let mut pending = self.pending.write();
         pending.put_all(namespace, order, applied);

@@ -4,6 +4,9 @@
 //! `.key`, and `replaced/`, which keeps old certificates because they stay valid until revoked. Running nodes and
 //! mounts reload their files when these change. Revocations also travel in the topology; see
 //! [`cluster::config::denied`].
+//!
+//! A cluster of `globalfs setup` (whose machines have an `enrolment`) also has a *roster* in its topology: the list of
+//! the machines that it accepts. It refuses any certificate that is not on that list.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -391,7 +394,8 @@ pub fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, progress:
     for token in open_tokens(&known, &revoked) {
         let problem =
             format!("the machine's token still admits whoever has it: `globalfs token revoke {token}` ends that");
-        // Nothing tells such a machine from an expired one, so its next boot would bring it back.
+        // A machine that is only off the roster looks like an expired one, so it would join again with its token at its
+        // next boot.
         if is_only_unlisted {
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }

@@ -131,8 +131,9 @@ impl Steward {
         tokio::join!(judging, repairing);
     }
 
-    /// Updates the groups' outdated suspensions, and gives their policy to the inodes that a group has recorded as
-    /// having entered a directory without it.
+    /// Updates the groups whose *suspensions* (the lost regions for which writers do not wait) are outdated. Also
+    /// repairs the inodes that a group has recorded as *uncovered*: they have entered a directory without getting its
+    /// policy.
     async fn mend_groups(&self, facts: Facts) {
         let cluster = &self.present.borrow().clone();
         if facts.outdated_suspensions().next().is_some() {
@@ -146,7 +147,7 @@ impl Steward {
         }
     }
 
-    /// Gives each group the states of the sources of imports, which a new group lacks.
+    /// Gives each group the states of the *sources*, the buckets whose objects were imported. A new group lacks them.
     async fn update_sources(&self) {
         let cluster = &self.present.borrow().clone();
         let outdated = source::outdated(&self.client, cluster).await;
@@ -174,6 +175,7 @@ impl Steward {
     /// walk.
     async fn round(&self, registry: &Registry, audits_due: &mut BTreeMap<InodeId, Instant>) {
         let cluster = &self.present.borrow().clone();
+        // Releases without a registry recorded no intents, so first infer those from the trees' policies.
         if !is_derived(cluster, registry) {
             return self.attempt(cluster, async |enforcer, _| enforcer.derive().await).await;
         }

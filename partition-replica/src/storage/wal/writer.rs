@@ -3,6 +3,9 @@
 //! Segments are removed oldest first, and only when they have no *live* (untrimmed) entry. All groups share them, so a
 //! few *quiet* entries of an idle group could retain every later segment. The writer therefore appends such entries
 //! again, with their old indexes and ballots, which frees their old segment.
+//!
+//! A *batch* is the records of one write, and a *segment* is one file of the log. A *mark* is a batch header without
+//! records, which proves to recovery that the batch before it was durable.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -297,6 +300,7 @@ impl Writer {
         // This replaces any empty segment that an older version created in advance.
         let made = Segment::create(&*self.disk, &self.config, number, (self.batch_number, &states));
         let (segment, offset) = made.map_err(|source| failed(number, source))?;
+        // `rest` releases what the old segment's file needed only for writing.
         std::mem::replace(&mut self.current, segment).file.rest();
         self.offset = offset;
         self.batch_number += 1;

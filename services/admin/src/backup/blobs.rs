@@ -97,8 +97,9 @@ impl Inventory {
         }
     }
 
-    /// Queues what the `wanted` regions lack, and passes each blob's best object to `see`. Returns for each region the
-    /// number of copies that another bucket can supply.
+    /// Records in `states` a request for each copy that a `wanted` region lacks. Reports each stored blob to `see`,
+    /// with the length of a sound object if there is one. Returns for each region the number of copies that another
+    /// bucket can supply.
     pub fn compare(
         mut self,
         states: &BTreeMap<GroupId, ScratchState>,

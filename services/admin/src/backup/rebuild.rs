@@ -78,7 +78,8 @@ pub struct Findings {
     pub common_snapshot: Option<String>,
     /// For each region, the number of blobs that its bucket lacks and that the restored cluster copies from others.
     pub queued_copies: BTreeMap<String, u64>,
-    /// For each source that the restored files still need, the bytes that were not adopted. No backup has those.
+    /// For each *source* (a bucket whose objects were imported as files) that the restored files still need, the bytes
+    /// that were not copied into the cluster's buckets. No backup has those.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub needed_sources: BTreeMap<String, u64>,
 }
@@ -110,8 +111,9 @@ pub(super) struct Rebuilt {
     pub cluster: Cluster,
     pub topology: Topology,
     pub configuration: String,
-    /// The lost cluster's access document, if it had one.
+    /// The lost cluster's access document (its tenants and keys), if it had one.
     pub access: Option<Access>,
+    /// The buckets in which the backup was looked for. They are unrelated to the sources of imports.
     pub sources: Sources,
     /// For how long the lost cluster, if it still runs, may write no backup segment because it is idle.
     pub pause: Duration,
@@ -183,7 +185,8 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     let cluster = file.clone().with_topology(&topology);
     let configuration = successor::configuration(file, &cluster, number)?;
 
-    // The new epoch is above that of every bucket, which keeps the lost cluster from deleting there.
+    // A bucket stores an *epoch*, a fencing number. The new one is above that of every bucket, which keeps the lost
+    // cluster from deleting there.
     for (region, source) in buckets(&cluster, &sources) {
         let epoch = source.archive.bucket().epoch_for(&cluster.owner_under(region, String::new())).await;
         topology.epoch = topology.epoch.max(epoch.map_err(bucket_failure)?);

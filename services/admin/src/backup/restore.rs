@@ -1,5 +1,6 @@
-//! Turns a rebuilt state into a new cluster: new certificates, the buckets' ownership, and checkpoints that its nodes
-//! found their groups with.
+//! Turns a *rebuilt* state (the backup, replayed in a temporary directory) into a new cluster: new certificates, the
+//! buckets' ownership, and the checkpoints from which its nodes start their groups. `file` is the operator's
+//! `cluster.toml`, and the *lost* cluster is the one that wrote the backup.
 //!
 //! Log indexes begin anew, so no process of the lost cluster may ever join. The last step writes the object from which
 //! nodes learn of the restore. Until then they refuse to start, and the backup is untouched, so it can be repeated.
@@ -126,7 +127,8 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
             return Err(overtaken(&region.name, "it has begun after this one"));
         }
 
-        // To the old handle, a directory with a new stamp looks like another disk.
+        // The hand-over has changed the bucket's *stamp*, which names its owner. To the old handle, a directory with a
+        // new stamp looks like another disk, so open a new one.
         let bucket = Bucket::configure(&region.bucket).map_err(bucket_failure)?.owned_by(successor);
         archives.push((region.name.as_str(), Archive::new(bucket, sources.keys.clone()).sealed_with(&key)?));
     }

@@ -69,7 +69,8 @@ impl Groups<'_> {
         UNIX_EPOCH + Duration::from_nanos(self.time(newest).0.unsigned_abs())
     }
 
-    /// Names the logs that should go further than they do, and those that nodes on old disks have left behind.
+    /// Adds a loss for each group whose log breaks off early in the backup, and for each whose backup has a *fork*: a
+    /// marker that the group has since run with another log, on old or empty disks.
     pub fn check_logs(&self, sources: &Sources, losses: &mut Vec<String>) -> Result {
         let reported =
             backup::status(&self.states[&GroupId::GLOBAL]).map_err(scratch_failure)?.unwrap_or_default().groups;

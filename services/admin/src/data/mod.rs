@@ -15,7 +15,7 @@ use multicast::ids::GroupId;
 use multicast::levels::ENFORCEMENT_LEVEL;
 use serde::Serialize;
 
-/// A group's policy and backlogs; below the level of copies it has none.
+/// A group's policy and its backlogs of copies to make. Both are empty if its level is too low for copies.
 async fn copies(client: &Client, group: &Group) -> Result<CopyStatus> {
     Ok(client.copies(group.id).await.map_err(connect::client_failure)?.unwrap_or_default())
 }

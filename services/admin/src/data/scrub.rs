@@ -1,4 +1,8 @@
 //! Scrubs and trims buckets on request.
+//!
+//! A *scrub* compares a bucket with the metadata, one *shard* (one of its 256 sub-folders) at a time. To *trim* is to
+//! delete the copies that no policy wants there. A *slice* is a blob of an imported file: a byte range of an object in
+//! another bucket, its *source*.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +31,7 @@ pub struct Scrubbed<'a> {
 
 /// The buckets to scrub, and how.
 pub struct Plan<'a> {
-    /// The names of their regions. None means all that are in use.
+    /// The names of their regions. An empty list means all that are in use.
     pub regions: &'a [String],
     /// Also read every blob and compare its checksum.
     pub reads_content: bool,

@@ -1,4 +1,5 @@
-//! Lists the buckets for the check.
+//! Lists the buckets for `fsck`, which compares their blobs with those that files refer to. A blob's *origin* is the
+//! region to whose bucket it was written.
 
 use cluster::config::{self, Cluster};
 use cluster::error::Result;
@@ -51,6 +52,7 @@ async fn list_one(
         } else if !cluster.is_removed(id.origin) {
             continue;
         }
+        // A writer uploads before it commits, so a blob this young may still get its reference.
         let is_new = !modified.elapsed().is_ok_and(|age| age >= cluster.timeouts.stray);
         scan.add_blob(ScanFact::Stored { blob: id, len: len_bytes, is_new }).map_err(|error| error.to_string())?;
     }

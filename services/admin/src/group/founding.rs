@@ -67,6 +67,7 @@ pub async fn found(
         let problem = format!("node {} does not answer, and the group must be founded there", founder.name);
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     };
+    // The incarnation of the founder's disk. "0" is that of a disk which the cluster was founded with.
     let disk = status.disk.filter(|disk| disk != "0");
     let add = |next: &mut Topology, level: multicast::Level| match next
         .groups

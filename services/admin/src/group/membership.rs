@@ -2,6 +2,9 @@
 //!
 //! The *planner* is the servers' task that chooses the members of groups. `Operator::pin` takes a group from it, so
 //! that it does not undo the operator's change.
+//!
+//! `Operator::check_old_replica` fails if the node has a replica from before a failover, which may hold updates that no
+//! other node has. A *promise* is the protection that a user has asked for a tree.
 
 use cluster::config::{Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};

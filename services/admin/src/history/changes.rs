@@ -113,6 +113,7 @@ pub async fn trash(
 
     // `ESTALE` means that `from` has left the window during the read.
     for margin in MARGINS_SECONDS {
+        // The horizon is the last moment before the window.
         let horizon = of_group(client, GroupId::GLOBAL).await?.retention.horizon;
         let from = horizon.next().after_seconds(margin).max(wanted).min(to);
         let removals = match client.removals(path, (from, to), &without, &|| counter.advance(1)).await {

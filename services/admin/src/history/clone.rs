@@ -176,7 +176,7 @@ struct Job<'a> {
     client: &'a Client,
     cluster: &'a Cluster,
     plan: &'a Plan<'a>,
-    /// See [`TreeCopy::along`].
+    /// The names that lead from the source to the only entry that is wanted; none if all are.
     way: &'a [Bytes],
     progress: &'a Progress,
     /// The target's directory.
@@ -249,7 +249,8 @@ impl Job<'_> {
         format!("clone-{:016x}", self.hash)
     }
 
-    /// Locks or unlocks the target's byte of its directory, where no program can. False if another command has it.
+    /// Takes the target's lock, or releases it with `None`. That is a lock on the byte at offset `hash` of the target's
+    /// directory, which no program can lock. False if another command has it.
     async fn lock(&self, kind: Option<LockKind>) -> Result<bool> {
         let (range, pid) = (LockRange { start: self.hash, end: self.hash }, std::process::id());
         let op = FsOp::Lock { node: self.dir, owner: 0, flock: false, range, kind, pid };
@@ -311,8 +312,8 @@ impl Job<'_> {
         copied
     }
 
-    /// For clusters whose level has no registry yet: moves a copy that is to outlive any region to its surviving group,
-    /// after the copy has got its name.
+    /// For clusters whose level has no *registry* yet (the rows of `global` that record each tree's protection): moves
+    /// a copy that is to outlive any region to its surviving group, after the copy has got its name.
     async fn keep_surviving(&self, replaced: &Replaced) -> Result {
         let Job { client, cluster, .. } = *self;
         let around = self.surviving_group.map(|group| (self.plan.target.to_owned(), group));

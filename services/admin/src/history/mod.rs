@@ -2,6 +2,10 @@
 //!
 //! While history is on, the groups keep the rows that updates replace. The *window* is the recent time of which every
 //! moment can be read; a snapshot keeps one moment beyond that.
+//!
+//! A *moment* is a logical time that names one consistent state of all groups. The *catalog*, in `global`, has the
+//! settings and snapshots; it is *complete* once all groups have begun to keep history. The *retention* tells each
+//! group which moments to keep.
 
 pub mod changes;
 pub mod clone;
@@ -34,7 +38,7 @@ use serde::Serialize;
 
 /// The shortest window, which a snapshot's moment must not leave while its command runs.
 pub const WINDOW_MIN: Duration = Duration::from_secs(60);
-/// The longest window. The calendar has a row for each of its seconds.
+/// The longest window. The *calendar*, which maps times to moments, has a row for each of its seconds.
 pub const WINDOW_MAX: Duration = Duration::from_secs(90 * 86_400);
 /// The window of `history on`, unless that names one or finds a longer one.
 const WINDOW_DEFAULT: Duration = Duration::from_secs(86_400);
@@ -85,7 +89,7 @@ pub async fn status(client: &Client, cluster: &Cluster) -> Result<Report> {
     Ok(Report {
         on: catalog.is_complete,
         window_seconds: catalog.window_s,
-        // The oldest beat's own second is at the horizon.
+        // The calendar's oldest second is the last one before the window, so the next is the first to read.
         oldest: oldest.filter(|_| catalog.is_complete).map(|time| format_time(time.0.saturating_add(1_000_000_000))),
         snapshots: snapshots::list(client).await?.len(),
         schedule: Period::ALL.map(Period::name).into_iter().zip(catalog.schedule).collect(),
@@ -153,7 +157,7 @@ pub async fn switch_off(client: &Client, cluster: &Cluster, progress: &Progress)
         return Ok(());
     };
     let all = snapshots::list(client).await?;
-    // Otherwise the catalog refuses, and nothing must be gone then.
+    // With other snapshots, a schedule or a backup, `SwitchOff` is refused below, so delete nothing in that case.
     if all.iter().all(undo::is_undo) && catalog.schedule == Schedule::default() && !has_backup(client).await? {
         let past =
             format!("the past of the whole volume {} is deleted: up to {window} in all directories", cluster.name);

@@ -1,4 +1,4 @@
-//! Reads the volume as it was at one moment that history keeps.
+//! Reads the volume as it was at one *moment*: a consistent state of all groups that history keeps.
 
 use fs_client::{Attr, Bytes, Client, Errno, FileKind, GroupId, Result};
 use metadata::wire::outcome::{self, OpError};
@@ -61,7 +61,7 @@ impl Past<'_> {
         }
     }
 
-    /// The writer's region of a file that was only in the log.
+    /// If the file's contents were still only in the log, waiting to become a blob, returns the region that wrote them.
     pub(super) async fn logged_origin(self, file: &Attr) -> Result<Option<u16>> {
         if !self.client.has_reached(file.home, LOG_FIRST_LEVEL).await? {
             return Ok(None);

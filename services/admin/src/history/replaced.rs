@@ -180,11 +180,12 @@ impl Replaced {
             // Whether the present directory can keep its inode and take the entries of `source`.
             let fits = |source: &Attr| match node.parent {
                 _ if [source.kind, node.attr.kind] != [FileKind::Directory; 2] => false,
-                // An inode never changes its label.
+                // An inode never changes its *label*, the number of its subvolume, which also says whether it is
+                // encrypted.
                 _ if source.label().is_encrypted() != label.is_encrypted() => false,
                 None => label.is_subvolume() || !(as_subvolume || source.is_subvolume_root()),
                 Some(_) if !label.is_subvolume() => !source.is_subvolume_root(),
-                // Nobody has named this subvolume, so its tenants must not get another one's files.
+                // The command has not named this inner subvolume, so its tenants must not get another one's files.
                 Some(_) => !node.attr.is_subvolume_root() || strangers(access, &node.attr, source).is_empty(),
             };
             can_stay[index] = node.parent.is_none_or(|parent| can_stay[parent]) && found.as_ref().is_some_and(fits);

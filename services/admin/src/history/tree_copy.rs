@@ -330,7 +330,8 @@ impl<'a> TreeCopy<'a> {
         {
             return self.copy_xattrs(source, copy, spot).await.map(|()| copy);
         }
-        // No mode keeps a tenant from writing, but set-id bits do.
+        // The file is incomplete for a while. No mode keeps a tenant from writing to it, but set-id bits do, so it gets
+        // those at once.
         let copy = create_with(self.client, parent, name, NewNode::File, source.mode & SET_ID_BITS).await?;
         if changes.iter().any(is_inline) {
             (changes, next) = self.copy_logged_tail(source, copy).await?;
@@ -350,8 +351,9 @@ impl<'a> TreeCopy<'a> {
         }
     }
 
-    /// The copy of a file that was only in the log goes there too, and so is uploaded to the same regions. Returns the
-    /// rest of the file's first pieces, as [`Self::content`] does.
+    /// A new small file may be only in the log, as a tail that has yet to become a blob. This writes the copy of such a
+    /// file in the same way, so that it is uploaded to the same regions. Returns the rest of the file's first pieces,
+    /// as [`Self::content`] does.
     async fn copy_logged_tail(&self, source: &Attr, copy: NodeRef) -> Result<(Vec<Change>, Option<u64>)> {
         let origin = self.past.logged_origin(source).await?;
         // Read the pieces after the origin, because an upload ends the origin's record and changes the past pieces in

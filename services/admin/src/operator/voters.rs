@@ -75,6 +75,7 @@ impl<'a> Operator<'a> {
         let mut live = Vec::new();
         for (id, status) in self.statuses().await {
             let place = members.and_then(|members| members.members.iter().zip(0..).find(|(one, _)| one.replica == id));
+            // Voters rank first (0), then learners (1), each in their order of preference; then other nodes (2).
             let rank =
                 place.map_or((2, status.groups.len()), |(one, at)| (u8::from(one.role == MemberRole::Learner), at));
             live.extend(

@@ -11,7 +11,8 @@ use metadata::wire::types::{Attr, FileKind};
 use serde::Serialize;
 
 const INODES_PER_SECOND: f64 = 3000.0;
-/// The updates that the move of an empty directory takes, one after the other, and those for each further level.
+/// The number of updates, one after the other, that the move of an empty directory takes. Each further level of the
+/// tree adds `STEPS_PER_LEVEL`.
 const FIRST_STEPS: u32 = 7;
 const STEPS_PER_LEVEL: u32 = 2;
 /// The count ends after this many entries.
@@ -52,6 +53,8 @@ pub(super) async fn of_tree(
     group: Option<&Group>,
 ) -> fs_client::Result<Estimate> {
     let size = client.tree_size(dir.node(), group.map(|group| group.id), ENTRIES_MAX).await?;
+    // One step is priced as an update of the tree's present group from the region of the new one, for which `global`
+    // stands in if it does not exist yet.
     let far = distances.members.regions(group.map_or(multicast::ids::GroupId::GLOBAL, |group| group.id));
     let step_ms = far.first().and_then(|far| distances.update(&[dir.home], far)).map_or(0.0, |cost| cost.ms);
     let steps = FIRST_STEPS + STEPS_PER_LEVEL * size.levels.saturating_sub(1);

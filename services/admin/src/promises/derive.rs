@@ -91,6 +91,8 @@ impl Enforcer<'_> {
         }
         for intent in found {
             let Some(top) = trees.find(intent.top, &intent.path).await.map_err(client_failure)? else { continue };
+            // With `false`, the audit changes nothing. It lists the *strays*: the entries that do not follow the
+            // intent.
             let audit = self.audit(&future, &top, &intent, false).await?;
             let state = audit.strays.into_iter().next().map_or(IntentState::Applied, IntentState::Disputed);
             trees

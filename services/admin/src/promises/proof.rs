@@ -1,4 +1,5 @@
-//! Checks that all of a surviving tree (`--survive`) is in its group and has its policy.
+//! Checks that all of a *surviving* tree (one that `--survive` makes outlive any region) is in its group and has the
+//! policy of its *intent*, the stored form of the protection that was asked for.
 //!
 //! A walk by names can miss entries that are renamed meanwhile, so this check scans the rows of one consistent state of
 //! the group. An inode is *covered* if it is in the group and has the policy. The tree's top is covered, so if anything

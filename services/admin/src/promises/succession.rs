@@ -53,6 +53,7 @@ impl Enforcer<'_> {
         // own policy, not this intent's.
         let policy = self.client.policy(&successor.path).await.map_err(client_failure)?;
         let next = Intent { policy, state: IntentState::Applying, ..relocated(intent, &successor) };
+        // `Some(0)` writes only if the successor has no intent yet. `settle` then makes its tree follow the intent.
         self.client.fs().trees().record(Record::Tree(next), Some(0)).await.map_err(client_failure)?;
         self.settle(successor.attr.ino, None).await.map(drop)
     }

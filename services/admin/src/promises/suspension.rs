@@ -34,8 +34,9 @@ impl Enforcer<'_> {
             return Ok(());
         }
 
-        // A substitute or a returning region now begins to count, but nobody has waited for the logs to reach it. Its
-        // trees with `sync` go back to `Applying`, so that they are settled again.
+        // A substitute or a returning region now begins to count, but nobody has waited for the logs to reach it. So
+        // the *intents* (stored promises) of its trees with `sync` go back to `Applying`, which makes the steward wait
+        // for those logs before they count as applied again.
         let gains_region = |intent: &&Intent| {
             let next = facts.suspensions.apply(&intent.policy);
             facts.outdated_suspensions().any(|(_, old)| !old.regions.apply(&intent.policy).covers(&next))

@@ -273,7 +273,8 @@ async fn replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<(Vec<S
         let members = operator.members(group).await?;
         inside.retain(|(node, _)| members.member(node.id).is_none());
 
-        // No peer deposes an old primary that has removed all its members elsewhere, so its node's fence must suffice.
+        // No peer deposes an old primary that has removed all its members elsewhere. It must then suffice that its node
+        // has *fenced* the group: the node knows of the failover, and refuses the group's updates.
         let is_fenced = |node: &Node| {
             statuses
                 .iter()
@@ -360,7 +361,8 @@ fn had_reached_cluster(old: &Attr, present: Option<&Attr>, fork_ns: Option<u64>)
         return true;
     }
 
-    // Only a journal logs an update after its time, and under `sync` it has promised nothing until others have that.
+    // An update with a time before the fork was also logged before it, unless a journal (`durability=fsync`) has
+    // answered it early. Under `sync`, a journal has promised nothing until other regions have the update.
     let is_before_fork = |attr: &Attr| fork_ns.is_some_and(|fork| attr.ctime.0.unsigned_abs() <= fork);
     old.waits_for_copies() && is_before_fork(old) && !is_before_fork(present) && present.data_version > old.data_version
 }
@@ -435,8 +437,8 @@ async fn rejoin<'a>(
     Ok(completion.problem)
 }
 
-/// Checks the bucket, and stamps an empty one. An empty directory may be the mount point of a missing disk, so that is
-/// left to the operator.
+/// Checks the bucket, and *stamps* an empty one: writes the object that names its owner. An empty directory may be the
+/// mount point of a missing disk, so that is left to the operator.
 async fn prepare_bucket(cluster: &Cluster, region: &Region) -> Result {
     let may_stamp = !region.bucket.is_folder() || region.bucket.create;
     if !may_stamp && Bucket::configure(&region.bucket)?.stamp().await?.is_none() {

@@ -241,6 +241,7 @@ async fn assess_with<'a>(
     let (mut inodes, mut policies) = (BTreeSet::new(), BTreeSet::new());
     // The files that depend on copies which are recorded elsewhere. Those copies are looked for after the survey.
     let mut reliances = Reliances::default();
+    // For a departure, `Passes` yields a group again if files have moved into it during the surveys.
     let mut passes = if departs { Passes::begin(operator).await } else { Passes::single(operator) };
     while let Some(group) = passes.next().await {
         let Some(Standing { outside, inside, .. }) = standings.iter().find(|one| one.group.id == group.id) else {

@@ -99,8 +99,8 @@ pub(crate) async fn divide(client: &Client, label: Label, newcomer: Option<Group
     client.rebalance(label, &shares, newcomer).await.map(|()| shares)
 }
 
-/// Lets the free shares follow the subvolumes that have moved to `group`. Their writers would otherwise need the old
-/// groups.
+/// Divides anew the quotas of the subvolumes that have moved to `group`, if it has not heard from their ledger yet, or
+/// if a group without inodes still holds a share. Their writers would otherwise need the old groups.
 pub(crate) async fn follow_moves(client: &Client, cluster: &Cluster, group: &Group) -> Result {
     let accounts = accounts_of(client, group).await;
     if accounts.is_some_and(|accounts| accounts.iter().all(|(_, account)| account.used.inodes == 0)) {
@@ -152,6 +152,8 @@ async fn correct(client: &Client, cluster: &Cluster, label: Label) -> fs_client:
     let exists = |id: &GroupId| cluster.is_topology_unknown || cluster.groups.iter().any(|group| group.id == *id);
     let is_gone = |id: &GroupId| !exists(id) && !shares.accounts.contains_key(id);
     let gone: Vec<GroupId> = shares.ledger.groups.keys().copied().filter(is_gone).collect();
+    // `carried` is the usage that has moved into a group, less what has moved out. Over all groups that sums to zero,
+    // unless a group was deleted or has lost its half of a move; the ledger records that difference.
     let each_carried = |shares: &Shares| Vec::from_iter(shares.accounts.values().map(|account| account.carried));
     let carried: Amount = each_carried(&shares).into_iter().sum();
     if shares.silent.iter().any(exists) || (gone.is_empty() && carried == shares.ledger.carried) {

@@ -1,4 +1,6 @@
 //! Passes the rights in a deleted subvolume on to the one that takes its place.
+//!
+//! A *tenant* is a team or partner whose machines may use only certain subvolumes. A `Label` is a subvolume's number.
 
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
@@ -31,7 +33,8 @@ pub(crate) async fn pass_rights(
     for (old, new) in successors.filter(|(old, _)| !paths.contains_key(old)) {
         let Some(path) = paths.get(new) else { continue };
         let steps = steps_to(client, path).await?;
-        // The epoch stays, and with it the tenant's running mounts: the old right leads to nothing but history.
+        // The tenant's `epoch` stays, because a new one would end its running mounts. That is not needed: the old right
+        // leads to nothing but history.
         let mut pass = |access: &mut Access| {
             for grant in access.tenants.values_mut().map(|tenant| &mut tenant.grant) {
                 let Some(right) = grant.rights.remove(old) else { continue };
