@@ -1,4 +1,7 @@
 //! Planted membership bugs: messages are forged so that the core behaves as if it lacked a rule.
+//!
+//! A *planted bug* is a deliberate defect that the checkers must find. An `Address` is a replica's group (`.0`) and
+//! node (`.1`). Functions return messages as (sender, receiver, message).
 
 use multicast::{MemberRole, Membership, Message, Record, Writes};
 
@@ -66,7 +69,8 @@ impl World {
         vec![(from, to, Message::Appended { ballot: *ballot, matched, incarnation: *incarnation })]
     }
 
-    /// A change of members counts as committed as soon as its primary has logged it.
+    /// The planted bug `ChangeUncommitted`: forges the voters' acknowledgements, so that a change of members counts as
+    /// committed as soon as its primary has logged it.
     pub(crate) fn believe_change(&mut self, address: Address, writes: &Writes) {
         let now = self.now;
         let is_change = |record: &[u8]| matches!(Record::decode(record), Ok(Record::Config { .. }));

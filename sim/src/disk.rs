@@ -1,5 +1,5 @@
-//! A node's log on disk: one file for all its groups, flushed in batches. A crash loses what was not flushed, but for a
-//! random prefix of records; a record that was torn fails its checksum and ends the log there.
+//! A node's simulated log on disk: one file for all its groups, flushed in batches. Of the records that were not
+//! flushed, a crash keeps only a random prefix, as if a torn record had failed its checksum and ended the log there.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -63,7 +63,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Writes, without a flush.
+    /// Writes, without a flush. `end_flush` returns the `token`, by which the group's core learns that this is durable.
     pub fn write(&mut self, group: GroupId, token: u64, writes: Writes) {
         let mut records = Vec::with_capacity(writes.append.len() + 2);
         records.extend(writes.promised.map(|ballot| LogRecord::Promise(group, ballot)));

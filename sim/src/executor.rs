@@ -70,7 +70,8 @@ impl Apply for RecordingApplier<'_> {
             self.ledger.has_lost_entries = true;
             return Some(applied);
         }
-        // Backups and feeds take a closed moment for final.
+        // A *moment* is a logical time of all groups, and is *closed* once nothing can execute at it. Backups and feeds
+        // rely on that, so no entry may execute at a closed moment or open it again.
         let stays_closed = closed(core) >= closed_before && (moment == Moment::ZERO || moment > closed_before);
         self.ledger.expect(stays_closed, || format!("entry {index} of {group} reopens the moment {closed_before}"));
         let entry = Entry {
@@ -99,7 +100,7 @@ struct Executor<'a, 's> {
     sessions: Vec<SessionId>,
     /// The moment of the command that has executed.
     moment: Moment,
-    /// The command that has yielded.
+    /// The command that this group has refused because it would have had to wait for a silent group or region.
     vetoed: Option<CommandId>,
 }
 
@@ -154,6 +155,7 @@ impl Machine for Executor<'_, '_> {
 
     fn contribute_alone(&mut self, context: &Context, command: &Command) -> Bytes {
         let is_rename = matches!(metadata::wire::codec::decode_op(&command.payload), Ok(FsOp::Rename { .. }));
+        // This is called while no member in another region answers. The namespace then refuses all but renames.
         self.vetoed = (!is_rename).then_some(command.id);
         self.namespace.contribute_alone(context, &self.restored(command))
     }

@@ -1,5 +1,5 @@
-//! Sessions that end without their clients' knowledge. A lease takes seconds to run out, which few runs last, so the
-//! primary is made to log the record that it would log then.
+//! The fault "a session expires without its client's knowledge". A real timeout takes seconds, longer than most runs
+//! last, so the primary is told to close the session, which logs the same record as the timeout would.
 
 use metadata::wire::protocol::Request;
 use multicast::ids::{GroupId, SessionId};

@@ -13,8 +13,8 @@ use crate::world::World;
 
 const REGIONS: usize = 3;
 
-/// The time from the region's death to the failover. It is long enough for several calls in a row to run into
-/// [`crate::checks::availability`].
+/// The time from the region's death to the failover. It is long enough for several calls in a row to exceed the time
+/// limit of [`crate::checks::availability`].
 const DEAD_MS: u64 = 16_000;
 
 /// The region's outgoing links become congested this long before it dies.

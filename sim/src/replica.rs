@@ -178,7 +178,9 @@ impl Replica {
         !self.is_quarantined() && self.diverges_at.is_none() && !self.saved.store.is_bad()
     }
 
-    /// Corrupts a row on disk. The running replica is not affected if it has an unflushed version.
+    /// Corrupts the row that the random number `place` selects on disk, and returns its key. Reads of the row then fail
+    /// or, if `is_served`, return the altered bytes. The running replica is not affected if it has an unflushed
+    /// version.
     pub fn flip_row(&mut self, place: u64, is_served: bool) -> Option<Vec<u8>> {
         let key = self.saved.store.key_at(place)?;
         self.saved.store.flip(&key, is_served);
@@ -224,6 +226,7 @@ impl Replica {
             let damaged = store.is_bad().then(|| StartError::Damaged(error.to_string()));
             return Err(damaged.unwrap_or_else(|| senseless(&error)));
         }
+        // Planted bugs drop the ordering state's rows of prepared commands (`p`) or of saved replies (`r`).
         let lost = |key: &[u8]| match self.bug {
             Some(Bug::LosePrepared) => key.first() == Some(&b'p'),
             Some(Bug::LoseReplies) => key.first() == Some(&b'r'),
@@ -393,6 +396,7 @@ impl Replica {
         let live = self.live.as_mut()?;
         live.core.handle_housekeeping(time, &live.leases);
         live.view.serve_parked(time, &live.store, &mut live.actions);
+        // `false`: space is not scarce, so the log also keeps the entries that absent voters need.
         let keep = match bug {
             Some(Bug::TrimTooEarly) => live.flushed,
             Some(Bug::TrimUnflushed) => live.core.log_needed_from(live.ordering().order().applied(), false),

@@ -77,7 +77,8 @@ pub struct Outcome {
     pub lines: Vec<String>,
 }
 
-/// Runs one seed.
+/// Runs one seed. `bug` is a deliberate defect that the checks must find. With `readable`, the outcome has the trace as
+/// lines of text.
 #[must_use]
 pub fn run(seed: u64, bug: Option<Bug>, readable: bool) -> Outcome {
     run_with(seed, Options::draw(seed), bug, readable)

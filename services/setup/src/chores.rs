@@ -3,6 +3,9 @@
 //! Chores apply the defaults of `setup`, bring a new or returned region into service, and repair quotas after a
 //! restore. The autopilot runs each one when it is due. A chore leaves the roster only after it has succeeded, so each
 //! must be safe to repeat.
+//!
+//! The *roster* is the cluster's stored list of its machines and tokens. `View` is what the planner, which chooses the
+//! members of groups, has observed. A group is *pinned* if an operator has chosen its members instead.
 
 use admin::group::{founding, relocate};
 use admin::operator::Operator;
@@ -66,7 +69,8 @@ pub fn is_due(chore: &Chore, cluster: &Cluster, view: &View) -> bool {
             let group = planned.and_then(|group| view.groups.get(&group.id));
             ready_in(cluster, view, region).len() >= group.map_or(1, |group| group.members.voters().count())
         }
-        // Copies must wait for the new region's first server, which stamps its bucket.
+        // Copies must wait for the new region's first server, which writes the *stamp* that marks the bucket as this
+        // cluster's.
         Chore::Copy(regions) => regions.iter().all(|region| !ready_in(cluster, view, region).is_empty()),
         Chore::MoveBack { region, .. } => {
             let may_vote = |node: &&Node| {
@@ -87,6 +91,7 @@ pub async fn run(operator: &Operator<'_>, chore: &Chore, view: &View) -> Result 
             let rule = place::auto::Plan { path: "/", regions: &[], depth: Some(1), creates: false, is_dry_run: false };
             place::auto::set(client, cluster, &rule, progress).await?;
             history::switch_on(client, cluster, None, progress).await?;
+            // `true`: do not ask the operator to confirm that the backup's key is saved.
             backup::switch_on(client, cluster, true, progress).await?;
         }
         Chore::CreateRegionGroup(region) => create_region_group(operator, cluster.region(region)?, view).await?,
@@ -138,8 +143,9 @@ async fn create_region_group(operator: &Operator<'_>, Region { name, .. }: &Regi
     };
     let group = founding::found(operator, file, name, &founder, false).await?.group(name)?.id;
 
-    // Record the group in the root's intent, for the backup and the judge. The group has the root's policy, so unlike
-    // `place auto` this need not walk the tree.
+    // Record the group in the root's *intent*, the stored form of the protection that was asked for the tree. The
+    // backup and the checks of that protection read it. The group has the root's policy, so unlike `place auto` this
+    // need not walk the tree.
     let root = client.fs().table().directory(InodeId::ROOT);
     client.fs().trees().note_groups(root, &[group].into()).await.map_err(client_failure)?;
     let extend = |next: &mut Topology, _| {

@@ -2,6 +2,10 @@
 //! buckets.
 //!
 //! The server is not started here. At its first start it founds the groups, and its autopilot then writes the roster.
+//!
+//! The configuration is a *draft*, under another file name, until the directory is complete. A bucket's *stamp* is the
+//! object that says which cluster and region it belongs to. In a *rehearsal* (`rehearsal::ask`), the node's systemd
+//! unit tries the bucket once, because it has another user and environment than this command.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -63,6 +67,7 @@ pub async fn found(site: &Site, tuning: Option<&Path>, encrypts: bool) -> Result
 
     let home = &site.home;
     let _lock = lock_incomplete(site)?;
+    // Split the bucket into the settings that all machines will share and the file of its keys, in generation 0.
     let (bucket, keys) = candidate.shared(bucket_keys(region, 0));
     let mut topology = Topology { regions: vec![files::new_region(region, &bucket)], ..Topology::default() };
     let name = files::add_node(&mut topology, region, &address, &listen);
@@ -82,7 +87,8 @@ pub async fn found(site: &Site, tuning: Option<&Path>, encrypts: bool) -> Result
     complete(&draft)
 }
 
-/// Founds the successor of a lost cluster, with all groups on this server.
+/// Founds the successor of a lost cluster, with all groups on this server. Unless it `accepts_loss`, fails if a bucket
+/// lacks working keys.
 pub async fn restore(
     site: &Site,
     recovery: &Recovery,

@@ -9,6 +9,10 @@
 //! The command may be interrupted, or lose the reply, after the token is spent. So the new files wait in a *pending*
 //! directory until the cluster has accepted the machine. The certificates are there before the token is spent, so a
 //! repeated command can try them to find out whether that has happened.
+//!
+//! The *roster* is the cluster's stored list of its machines and tokens. A *secret* is a versioned file of keys. A
+//! *draft* is the configuration of a directory that is not complete yet. A bucket's *stamp* is the object that says
+//! which cluster and region it belongs to.
 
 use std::fs;
 use std::net::Ipv6Addr;
@@ -261,6 +265,7 @@ async fn apply(plan: &Plan<'_>, pending: &Home) -> Result {
         let draft = files::draft(pending, &offer.settings, &offer.topology)?;
         let draft = files::enrol(&draft, &offer.admission.own, &key, &offer.files)?.with_topology(&offer.topology);
         offer.topology.save(&pending.0)?;
+        // Make the connections below refuse the peers that the cluster has revoked or removed.
         denied::learn(&draft, &offer.topology);
         denied::save(&draft);
 
@@ -272,6 +277,7 @@ async fn apply(plan: &Plan<'_>, pending: &Home) -> Result {
         }
 
         pending.write(ACCEPTING, offer.admission.new_region.is_some().to_string())?;
+        // The reply is false if the offer is outdated.
         if enrolment::ask(&server, &(Stage::Accept(offer.admission), &application)).await? {
             return Ok(());
         }

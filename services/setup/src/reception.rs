@@ -6,6 +6,8 @@
 //!   heartbeats. Servers also pass on new secrets and addresses, and have each other try buckets.
 //!
 //! A member's rights follow from the roster's entry for its key, and not from the name in its certificate.
+//!
+//! The *roster* is the cluster's stored list of its machines and tokens. A *secret* is a versioned file of keys.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -185,10 +187,12 @@ impl Applicant<'_> {
 
         let cluster = &self.file.clone().with_topology(&topology);
         let admission = self.admit(&mut topology)?;
+        // Update this server's own secrets before passing them on. An applicant gets only those of a client.
         enrolment::refresh(cluster).await?;
         let mut files = files::certify(&identity::authority(cluster)?, &admission.own.machine, &self.application.key)?;
         files.secrets = cluster.home().secrets(Kind::Client, &Versions::new())?;
 
+        // Ask each node about its groups, only to learn which nodes answer.
         let answers = directories(self.client, cluster).await;
         Ok(Offer {
             live: cluster
@@ -220,6 +224,7 @@ impl Applicant<'_> {
 
         let policy = self.client.copies(GroupId::GLOBAL).await.map_err(client_failure)?.unwrap_or_default().policy;
         let targets = region_names(cluster, &policy.unwrap_or_default().regions).join(" and ");
+        // `copies` has two regions if the join starts copies between the existing region and the new one.
         if let ([first, _], Some((bucket, _))) = (&copies[..], &self.application.bucket) {
             let sizes = join_all(
                 cluster.groups.iter().map(|group| timeout(SHORT_TIMEOUT, self.client.query(group.id, ReadOp::Usage))),
@@ -275,7 +280,8 @@ impl Applicant<'_> {
             return Ok(false);
         }
 
-        // Each group must keep a quorum without the server that is replaced.
+        // Each group must keep a quorum without the server that is replaced. `true` also refuses if the server votes in
+        // a group whose members an operator has chosen, because the planner could not replace it there.
         let quorums = match replaced.and_then(|name| cluster.node(&name).ok()) {
             Some(old) => roster::check_dispensable(self.client, cluster, old, true).await?,
             None => roster::Quorums::default(),

@@ -3,6 +3,8 @@
 //! After the loss of all servers, nothing else could find the buckets or decrypt the backup. So each server keeps a
 //! current file, and the operator saves a copy elsewhere. The file's *edition* is a number that changes with each
 //! secret and bucket that a restore needs, and so shows whether a saved copy is outdated.
+//!
+//! A *secret* is a versioned file of keys. The *roster* is the cluster's stored list of its machines and tokens.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -61,6 +63,7 @@ pub async fn update(cluster: &Cluster) -> Result {
 
     let topology = as_operator(cluster, async |client| topology::newest(client, cluster, DEADLINE).await).await?;
     let cluster = &cluster.clone().with_topology(&topology);
+    // Fetch the secrets that this server lacks. Against no known versions, `secrets` then returns all of them.
     enrolment::refresh(cluster).await?;
     let mut secrets = cluster.home().secrets(Kind::Server, &Versions::new())?;
     secrets.retain(|secret| secret.path != AUTHORITY_KEY);
@@ -87,6 +90,7 @@ pub async fn verify(
 ) -> Result<Findings> {
     let recovery = Recovery::load(saved)?;
     let scratch = tempfile::tempdir()?;
+    // No server starts from this configuration, so its address is a placeholder.
     let draft = recovery.unpack(&Home(scratch.path().into()), None, ["127.0.0.1:1"; 2])?;
     crate::recovery_keys::warn_of_lacking(&draft, progress).await;
 

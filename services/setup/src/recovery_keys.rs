@@ -5,6 +5,9 @@
 //!
 //! So a restore first follows these records, and gives each bucket of a region the supplied keys that open it. A bucket
 //! that only lacks keys does not count as lost: the restore refuses to start, and asks for them.
+//!
+//! `draft` is the unfinished configuration that was unpacked from the recovery file. A *secret* is a versioned file of
+//! keys in the machine's directory. A *stamp* is the object that says which cluster and region a bucket belongs to.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -5,6 +5,11 @@
 //!
 //! The operator must also learn when the old keys can be deleted. Several regions may use the same keys, so old keys
 //! count as unused only when no region has them. The roster remembers replaced (*retired*) keys by their checksums.
+//!
+//! The *roster* is the cluster's stored list of its machines, which also has the version of each *secret*, a file of
+//! keys that machines pass to each other. `enrolment::refresh` fetches the secrets of which this machine has an older
+//! version. A *candidate* is a bucket's settings with the keys to try. A *stamp* is the object that says which cluster
+//! and region a bucket belongs to.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,7 +1,8 @@
 //! Issues and revokes tokens. A token is one line of text that lets machines join the cluster.
 //!
-//! It contains a private key with a certificate, and the addresses of some servers. The key is its only secret. The
-//! roster, not the token, says what that key may do, for how long and how often.
+//! A token contains a private key with a certificate, and the addresses of some servers. The key is its only secret.
+//! What that key may do, for how long and how often is not in the token but in the *roster*, the cluster's stored list
+//! of its machines and tokens.
 
 use std::fs;
 use std::time::Duration;
@@ -97,6 +98,8 @@ pub async fn issue(client: &Client, cluster: &Cluster, plan: &Plan<'_>) -> Resul
     let own = cluster.enrolment.as_ref().map_or(&cluster.regions[0].name, |own| &own.region);
     let mut region = &cluster.region(plan.region.unwrap_or(own))?.name;
     if let Some(old) = plan.replaces.map(|name| cluster.node(name)).transpose()? {
+        // Fails unless each group in which the old server votes has a quorum without it, and (`true`) has its members
+        // chosen by the planner, which is to replace the server there.
         roster::check_dispensable(client, cluster, old, true).await?;
         region = &old.region;
     }

@@ -1,4 +1,7 @@
 //! Runs many jobs in parallel, one process for each, and sums up their failures. Also shrinks a failing seed.
+//!
+//! A *job* is one simulated cluster. Its *timeline* is the text that says what happened at which virtual time. A *seed*
+//! is the number from which a job draws its *steps*: commands, faults and disasters.
 
 use std::collections::BTreeMap;
 use std::num::NonZero;

@@ -1,5 +1,8 @@
 //! Tests that no command of `globalfs` escapes the simulation: each must be drawn by the search and have cells in the
 //! table of promises, or be listed here with the reason why not.
+//!
+//! The *search* plays random commands and faults. The *table of promises* plays each command against each kind of
+//! protection of a tree, and a *cell* is one such pair.
 
 use crate::host::command_of;
 use crate::search::commands::{ON_DATA, ON_MEMBERS, ON_NODES, OTHERS};

@@ -2,6 +2,10 @@
 //!
 //! A cluster is made in one of two ways, and most methods handle both. With `setup`, machines join by tokens. With
 //! `init`, an operator's machine holds the certificate authority, and the files are copied from there to each machine.
+//!
+//! A `Host` runs `globalfs` command lines: `start` does not wait, and takes the standard input as its second argument.
+//! `must` requires success, and `insist` repeats a command while it fails transiently. `expect` takes the allowed exit
+//! codes.
 
 use std::fs;
 
@@ -92,7 +96,8 @@ impl Fleet {
         let nodes: Checked<Vec<_>> = self.servers.iter().map(|host| self.install_node(host, "--found")).collect();
         nodes?.iter().try_for_each(Running::await_ready)?;
 
-        // After a restore the file still names the nodes of a lost region, which can get no learners.
+        // After a restore the file still names the nodes of a lost region, which can get no learners. `place apply`
+        // then ends with 6, partly done.
         let is_whole = (0..self.buckets.len()).all(|region| self.servers.iter().any(|host| host.region == region));
         self.operator().insist("place apply")?.expect(if is_whole { &[0] } else { &[0, 6] }).map(drop)
     }

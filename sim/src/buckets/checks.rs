@@ -1,5 +1,9 @@
 //! The invariants on copies of blobs: every referenced blob is in some bucket, every region that a policy names has a
 //! stored or pending copy, and in the end all copies are made and all garbage is collected.
+//!
+//! `held` lists the blobs that a group refers to now or in its history, each with the regions that have it or are to
+//! get it. `live` lists only those that files refer to now. `objects` is what the buckets really have. The *mirror* is
+//! a lagging copy of all groups. `has` tests for a planted bug, which the checks must find.
 
 use metadata::MemStore;
 use metadata::rows::compaction;
@@ -16,6 +20,8 @@ impl World {
     /// Checks the invariants that must hold after each event.
     pub(super) fn check(&self) -> Checked {
         for group in GROUPS {
+            // A group's policy is owed only once the group has applied it to all extents. Blobs that only history
+            // refers to get it in a later pass (`applies_policy`).
             let policy =
                 self.groups.status(group)?.policy.filter(|policy| policy.unscanned.is_none()).unwrap_or_default();
             let present = live([self.groups.store(group)])?;

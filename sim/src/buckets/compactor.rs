@@ -3,6 +3,9 @@
 //! A *compactor* copies pieces of a file into a new blob, and later submits a *rewrite*, the update that makes the file
 //! refer to that blob. The file may have changed in between. The run fails if a rewrite changes the file's content or
 //! attributes, or if the file refers to the new blob while copies of it are pending.
+//!
+//! `is_busy` holds in the first part of a run, while new updates and faults begin. `has` tests for a planted bug, a
+//! deliberate defect that the checks must find. The argument of `chance` is in thousandths.
 
 use client_core::compaction::{Batch, Regions, Scope, is_due, plan};
 use metadata::rows::compaction;

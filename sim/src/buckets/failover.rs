@@ -4,6 +4,9 @@
 //!
 //! To prevent that, a failover first *fences* the buckets by raising their epoch: a collector that knows only an
 //! earlier epoch deletes nothing. The new side's collector pauses until the region returns.
+//!
+//! The *mirror* is a lagging copy of all groups in another region. An *epoch* is a number, stored in each bucket and in
+//! the topology, that counts failovers. `has` tests for a planted bug, a deliberate defect that the checks must find.
 
 use std::mem::swap;
 
@@ -107,7 +110,8 @@ impl World {
         self.failover.given_up = Some(GivenUp { groups, files, collector, view });
         self.failover.is_cut = false;
         self.groups.stores.clone_from(&self.mirror.stores);
-        // The lost updates may have noticed that a bucket lacks an object.
+        // The lost updates may have recorded that a bucket lacks an object. The mirror's states do not know of that, so
+        // the checks must count such losses as unnoticed again.
         for group in GROUPS {
             for (_, blob, places) in held(self.groups.store(group))? {
                 let lacking = places.stored.iter().filter(|region| !self.objects.contains(&(**region, blob.id)));

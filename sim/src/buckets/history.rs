@@ -3,6 +3,11 @@
 //!
 //! A *moment* names one consistent state of all groups, and a *beat* begins the next moment. The *retention* says which
 //! moments are kept. A *tail* is a small write that stays inline until it is *folded* into a blob.
+//!
+//! The *catalog* in `global` holds the settings of history and the snapshots. `live` lists the blobs that files refer
+//! to now, and `held` adds those of past moments. `is_busy` holds in the first part of a run, while new updates and
+//! faults begin. `has` tests for a planted bug, a deliberate defect that the checks must find. The argument of `chance`
+//! is in thousandths.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,7 +99,8 @@ impl World {
         self.groups.submit(&FsOp::Retain { home: GROUPS[1], retention }).map(drop)
     }
 
-    /// Rounds are rare, so the pruner gets further ticks here.
+    /// Begins the next moment in all groups. Each also gets some ticks, on which it prunes expired history, because the
+    /// simulation's rounds alone would give it too few.
     fn beat(&mut self) -> Checked {
         self.groups.moment = self.groups.moment.next();
         for group in GROUPS {
@@ -149,6 +155,7 @@ impl World {
             return Err(format!("after a restore: {violation}"));
         }
         let mut blobs = live(restored.values())?;
+        // Ignore the blobs that stand for a tail which was still inline at the restored moment.
         blobs.retain(|blob| past.folds.get(blob).is_none_or(|folded| *folded <= target.moment));
         if blobs != past.states[&target.moment] {
             return Err(format!("a restore does not have the contents of moment {}", target.moment));

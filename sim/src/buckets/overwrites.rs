@@ -4,6 +4,10 @@
 //! A policy with `sync` promises to survive the loss of that many regions: no entry that `fsync` has acknowledged is
 //! lost, and the surviving log refers only to surviving blobs. After each event, every such loss is tried out. A log is
 //! modelled by its length and by the prefix that each region has.
+//!
+//! `blob_need` and `log_need` say how many of which regions must have a blob or a log entry, and a `Tally` counts the
+//! successes and failures against such a need. A *tail* is a small inline write, which is later *folded* into a blob. A
+//! `BucketBug` is a deliberate defect that the checks must find. The argument of `chance` is in thousandths.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -103,6 +107,7 @@ impl World {
         let (regions, sync) = *rnd.pick(&[(&[0, 1][..], 1), (&[0, 1, 2], 1), (&[1], 1), (&[0, 1, 2, 3], 2)]);
         let (regions, sync) = if survives { (&REGIONS[..3], 1) } else { (regions, sync) };
         let policy = InodePolicy { regions: regions.to_vec(), sync };
+        // The possible regions of the voters: `layouts` for the file's group, and `others` for the other group.
         let mut layouts = vec![vec![LOCAL], vec![LOCAL, LOCAL, 3], vec![0, 1, 2]];
         // A policy of one region cannot keep a log from being only in that one.
         layouts.extend(regions.contains(&LOCAL).then(|| vec![1]));
@@ -234,6 +239,7 @@ impl World {
         let is_stored = !self.dead.contains(&region) && !self.rnd.chance(100);
         tally.note(if is_stored { Attempt::Done } else { Attempt::Failed });
         self.objects.entry(blob).or_default().extend(is_stored.then_some(region));
+        // True: enough regions have the blob. False: too many puts have failed. `None`: it depends on the open puts.
         match tally.verdict() {
             Some(true) => {
                 if self.bug != Some(BucketBug::CommitBeforeCopies) {

@@ -1,5 +1,10 @@
 //! Simulated replicators, scrubs and a mirror's replicas. A replicator *claims* pending copies from a group for a
 //! limited time, makes them, and reports the results. A scrub reports the objects that a bucket has lost.
+//!
+//! `held` lists the blobs that a group refers to, and `objects` is what the buckets really have. `within` schedules an
+//! event after a random delay of at most the given time. `is_busy` holds in the first part of a run, while new updates
+//! and faults begin. `has` tests for a planted bug, a deliberate defect that the checks must find. The argument of
+//! `chance` is in thousandths.
 
 use metadata::wire::copies::{Claim, CopyReport};
 use metadata::wire::op::FsOp;
@@ -116,7 +121,8 @@ impl World {
 
     pub(super) fn report_missing(&mut self, home: GroupId, region: u16, blobs: Vec<BlobRef>) -> Checked {
         self.coverage.repairs += blobs.len() as u64;
-        // A file that moves takes no note of its lost originals along; the next scrub finds them again.
+        // A lost original stays `unnoticed`: the group's record of that loss does not follow a file into another group,
+        // where only the next scrub finds the loss again.
         for blob in blobs.iter().filter(|blob| blob.id.origin != region) {
             self.unnoticed.remove(&(home, region, blob.id));
         }

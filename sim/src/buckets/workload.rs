@@ -1,4 +1,7 @@
 //! The random updates and faults of the bucket simulation.
+//!
+//! The simulation tests the copies of blobs: a few files move between two groups, and *policies* name the regions that
+//! must have their blobs. `objects` is what the buckets really have. The argument of `chance` is in thousandths.
 
 use metadata::wire::copies::InodePolicy;
 use metadata::wire::op::{Change, FsOp, NewNode, SetAttr, WriteAt};
@@ -49,6 +52,7 @@ impl World {
                 write(Change::Tail { offset, bytes: vec![self.rnd.below(256) as u8; 1 + len as usize / 11].into() })
             }
             9..12 => {
+                // Refer once more to a blob that the group already has, as a clone does.
                 let known = held(self.groups.store(node.home))?;
                 let Some((_, blob, _)) = known.get(self.rnd.index(known.len().max(1))) else { return Ok(()) };
                 let source = BlobRange::from(BlobRef::new(blob.id, blob.len_bytes, 1));
@@ -90,6 +94,7 @@ impl World {
         self.within(4 * SECOND, Event::Fault);
         let (region, until) = (*self.rnd.pick(&REGIONS), self.now + self.rnd.range(SECOND, 30 * SECOND));
         match self.rnd.below(10) {
+            // Until then, a bucket is unreachable, or the mirror (a lagging copy of the groups) stops following.
             0 => self.away_until[usize::from(region)] = until,
             1 => self.mirror_cut_until = until,
             _ => {

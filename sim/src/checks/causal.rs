@@ -5,6 +5,10 @@
 //! A cached answer names none, so it passes if it was correct in some *span* of indexes that misses nothing in the
 //! client's past. A *stream* carries a group's invalidations to a client, and its *position* is the index that it has
 //! reached. Commands are identified by their numbers in the `History`.
+//!
+//! The *ledger* is the run's record of what replicas executed and clients saw. A command accesses a key in one of three
+//! modes: it reads it, writes it, or *adds* to it, as a create adds to its directory. Adds commute. A command of
+//! several groups is decided from each group's *contribution*, which precedes its execution there.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -259,7 +263,9 @@ impl<'a> Causes<'a> {
         self.closed.get(&number).cloned().unwrap_or_default()
     }
 
-    /// True for a directory's provisional attributes, and a command of several groups that only adds to them.
+    /// Whether `result` may lack the command although that is in the reader's past. This holds for a command of several
+    /// groups that only adds to a directory, if the directory's attributes are *provisional*: marked as possibly
+    /// incomplete, because a change of its entries waits for a silent group.
     fn may_lack(&self, result: &ReadResult, number: usize) -> bool {
         let Ok(ReadAnswer::Attr(attr)) = result else { return false };
         let executions = &self.history.executions[number];

@@ -92,16 +92,17 @@ pub fn check(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that the failover of a followed region has left no command half done whose [`Stake`] forbids that, and that
-/// the groups form one tree.
+/// After an *outage*, the loss of a region whose groups have learners elsewhere, checks that the failover has left no
+/// command half done whose [`Stake`] forbids that. In any run, checks that the groups form one tree.
 ///
 /// # Errors
 /// The first command that is half done, or else the first inconsistency.
 pub fn check_tree(world: &World) -> Result<(), String> {
     let Some(outage) = world.options.faults.outage else { return check_repaired(world) };
 
-    // A group's stake is what the loss of its part of a command costs. With the learners cut off, commands do not wait
-    // for mere agreement, so only the parts on which a departed inode depends must have survived.
+    // A group's stake is what the loss of its part of a command costs: with `Agreement` the groups disagree until a
+    // repair, and with `Takeover` an inode that left another group is lost. While the learners are cut off, a command
+    // waits for a second region only for `Takeover`, so only those parts must have survived.
     let kept = if outage.are_learners_cut { Stake::Takeover } else { Stake::Agreement };
     let succeeded = || world.ledger.executed.values().flatten().filter(|execution| execution.outcome.is_ok());
     let done = BTreeSet::from_iter(succeeded().map(|execution| (execution.command.id, execution.group)));
@@ -148,7 +149,8 @@ fn check_repaired(world: &World) -> Result<(), String> {
             _ => true,
         },
         Subject::Group => true,
-        // A stale copy of a file makes garbage of blobs that the other has. Collectors ask all groups.
+        // If two groups have a copy of a file, the stale one may list blobs as garbage that the other still uses. That
+        // needs no repair, because a collector asks all groups before it deletes.
         Subject::Blob(_) => !violation.what.ends_with("but is still referenced"),
     };
 

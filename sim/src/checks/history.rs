@@ -1,6 +1,9 @@
 //! Checks that each command executes exactly once, in all of its groups or in none, and that one serial order explains
 //! all groups. That order is a topological sort of a graph of commands. Its edges come from conflicting accesses to a
 //! key within a group, and from real time as clients saw it. A cycle is a violation.
+//!
+//! The *ledger* is the run's record of what replicas executed and clients saw. A *footprint* is the keys that a command
+//! touches in one group, each with a mode: read, write, or *add*, as a create adds to its directory.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap};

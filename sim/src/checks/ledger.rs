@@ -57,7 +57,8 @@ pub struct Execution {
     pub index: LogIndex,
     /// The command as the group received it; a planted bug may have altered its footprint.
     pub command: Arc<Command>,
-    /// The operation; of a batch that has executed its entry, that entry.
+    /// The operation. For a *batch*, the command that commits a mount's journal, this is its only entry, if that has
+    /// executed.
     pub op: Arc<FsOp>,
     /// The outcome.
     pub outcome: Outcome,
@@ -153,7 +154,8 @@ pub struct Ledger {
     last: BTreeMap<GroupId, LogIndex>,
     /// The index at which a group contributed to a multi-group command: the state that the other groups know.
     pub contributed: HashMap<(GroupId, CommandId), LogIndex>,
-    /// The commands that have yielded in some group. They have no place in the order.
+    /// The commands that some group has refused because they would have had to wait for a silent group. Their clients
+    /// retry, and the refused attempts have no place in the order.
     pub vetoed: std::collections::BTreeSet<CommandId>,
     /// Each group's executions, in log order.
     pub executed: BTreeMap<GroupId, Vec<Execution>>,
@@ -183,7 +185,7 @@ pub struct Ledger {
     pub violations: Vec<String>,
 }
 
-/// The key of a question.
+/// The key of a *question*: a read of one group, whoever asks it.
 #[must_use]
 pub fn query_key(group: GroupId, op: &ReadOp) -> QueryKey {
     let question = metadata::wire::protocol::Request::Read {

@@ -223,7 +223,8 @@ impl Model {
         }
     }
 
-    /// Plays the ordinary updates that have the same effect.
+    /// Plays a `Publish`, which gives a name to a finished file or removes the name, as the ordinary updates that have
+    /// the same effect: unlink, create, write and link.
     fn publish(&mut self, publish: &Publish, done: &Done) -> CheckResult {
         let (parent, name, mut inodes) = (publish.parent, publish.name.clone(), done.inodes().cloned().map(Box::new));
         let mut next_inode = || inodes.next().ok_or("a publication did not return its inodes");
@@ -350,7 +351,8 @@ impl Model {
 
     /// Checks that the model's state justifies a refusal. Refusals for reasons that are not modelled pass.
     fn play_refused(&self, op: &FsOp, error: &OpError) -> CheckResult {
-        // The catalog changes with beats too, which are no commands. Its rules have direct tests.
+        // The catalog, which has the settings of history and the snapshots, is not modelled: it also changes with time,
+        // by log records that are no commands. Its rules have direct tests.
         if let (FsOp::Catalog(_), OpError::Errno(errno)) = (op, error) {
             let is_rule = matches!(errno, Errno::Exists | Errno::NotFound | Errno::StaleHandle | Errno::OutOfRange);
             return expect(is_rule, "the catalog has no such refusal");
@@ -372,7 +374,7 @@ impl Model {
             }
             OpError::Errno(Errno::NotEmpty) => nodes.iter().any(|node| !self.is_empty(node.ino)),
             OpError::Errno(Errno::StaleHandle) => refs().any(|node| is_wrong(&node) || !self.is_alive(node.ino)),
-            // Reserved numbers end with their session.
+            // `CreateWritten` uses an inode number that its session has reserved, and is invalid once that has ended.
             OpError::Errno(Errno::Invalid) => self.would_loop(op) || matches!(op, FsOp::CreateWritten { .. }),
             OpError::Errno(Errno::Exists) => {
                 matches!(op, FsOp::SetTopology { after, .. } if *after != self.topology)

@@ -42,6 +42,7 @@ pub fn check(
     }
     restores::check(stores, &models)?;
     feed::check(stores, &models)?;
+    // Repeat the clients' reads of past moments on the final states. A read that was refused proves nothing.
     let is_answer = |result: &ReadResult| !matches!(result, Err(OpError::Errno(Errno::OutOfRange | Errno::Busy)));
     for (group, op, told) in ledger.past_reads.iter().filter(|(.., told)| is_answer(told)) {
         let now = stores.get(group).and_then(|store| answer::read(store, *group, op).ok());
@@ -52,7 +53,8 @@ pub fn check(
     Ok(())
 }
 
-/// A tail that was its file's only piece becomes a blob in history too. Nothing else of that file may differ.
+/// Whether the answers differ only because inline bytes have since been moved into a blob. If those were the file's
+/// only piece, that changes past moments too. The file's attributes must be the same.
 fn is_folded(told: &ReadResult, now: &ReadResult) -> bool {
     match (told, now) {
         (

@@ -21,8 +21,10 @@ pub struct Quotas {
 }
 
 impl Quotas {
-    /// A group has executed an update, which has left `state`.
+    /// Checks the `state` that an update has left in a group. In the amounts below, `room` is an account's unused
+    /// share, `unissued` is the part of the quota that no group holds, and `deficit` is how far either is below zero.
     pub fn follow(&mut self, group: GroupId, op: &FsOp, outcome: &Outcome, state: &dyn Store) -> Result<(), String> {
+        // The ledger may exceed its quota further only to cover what the groups already use beyond their shares.
         if let (FsOp::Ledger { label, change }, Ok(Done::Ledger(after))) = (op, outcome)
             && let Some(before) = self.ledgers.insert(*label, Ledger::clone(after))
             && let LedgerChange::Issue(reports) = change
@@ -35,6 +37,7 @@ impl Quotas {
         let before = self.accounts.remove(&group).unwrap_or_default();
         // A fault may have corrupted a row.
         let Ok(accounts) = subvolume::accounts(state, Label::NONE) else { return Ok(()) };
+        // An ordinary update of one group may grow an account only by the room that it had.
         let is_exempt = matches!(op, FsOp::Batch(_) | FsOp::Create { node: NewNode::Subvolume { .. }, .. });
         for (label, account) in accounts.iter().filter(|_| !is_exempt && op.destinations().len() == 1) {
             let growth = before.get(label).map_or(Amount::ZERO, |before| account.used - before.used);
@@ -43,6 +46,7 @@ impl Quotas {
             }
         }
         self.accounts.insert(group, accounts.into_iter().collect());
+        // No group may hold a larger share than the ledger has issued to it.
         for (label, ledger) in &self.ledgers {
             for (group, account) in self.accounts.iter().filter_map(|(group, all)| Some((group, all.get(label)?))) {
                 let issued = ledger.groups.get(group).copied().unwrap_or_default().held();

@@ -156,7 +156,8 @@ fn shows(told: &ReadResult, was: &ReadResult) -> bool {
             told.as_ref().map(|(dirent, _)| dirent) == was.as_ref().map(|(dirent, _)| dirent)
         }
         (Err(OpError::Errno(Errno::StaleHandle)), _) | (_, Err(OpError::Errno(Errno::StaleHandle))) => true,
-        // The blocks of a file that was cut go in steps, after the command.
+        // A truncated file loses its blocks in steps after the command, so it may show fewer than were recorded. A
+        // directory's *provisional* attributes, which are marked as possibly incomplete, have a version of their own.
         (Ok(ReadAnswer::Attr(told)), Ok(ReadAnswer::Attr(was))) => {
             let Attr { allocated, .. } = **was;
             let data_version = if told.is_provisional() { was.data_version } else { told.data_version };

@@ -2,6 +2,10 @@
 //!
 //! Each request goes to two volumes that differ only in what the tenant may not read, so different replies are a leak.
 //! The rows outside its writable subvolume must not change, and it must not get a privileged file.
+//!
+//! A *tenant* is an untrusted client that may use only certain *subvolumes*, directory trees with their own quota. This
+//! one may write the first of three and read the second. An `Edge` is a directory entry. The argument of `chance` is in
+//! thousandths.
 
 mod arbitrary;
 mod volume;
@@ -94,7 +98,9 @@ pub fn run(seed: u64, bug: Option<TenantBug>) -> Result<Coverage, String> {
             world.reopen_session()?;
         }
         let own = [&all[..1], &world.volumes[0].edges(all[0].child)?].concat();
-        // Few arbitrary batches would have the leases for their entries, so two steps in eight agree on one name.
+        // A *batch* commits the entries of a journal, and may change only inodes that the journal has leased. Few
+        // arbitrary batches would have those leases, so two steps in eight agree on one name, the `focus`: turn 0
+        // leases its inodes, and turn 1 sends entries on it.
         let (journal, turn) = (step as u64 / 8 + 1, step % 8);
         if turn != 1 {
             focus = rnd.pick(if step % 3 == 0 { &all } else { &own }).clone();
@@ -152,6 +158,7 @@ impl World {
     /// The state before the tenant's first request.
     pub fn new(bug: Option<TenantBug>) -> Checked<World> {
         let volumes = [Volume::new(0)?, Volume::new(1)?];
+        // The listing is breadth first, so it begins with the roots of `OWN` and `READABLE`.
         let all = volumes[0].edges(ROOT)?;
         let own = volumes[0].edges(all[0].child)?;
         let others = all[1..].iter().map(|edge| edge.child).filter(|node| own.iter().all(|edge| edge.child != *node));
@@ -164,7 +171,8 @@ impl World {
     /// Sends any bytes, as a request and as the payload of an update.
     pub fn send(&mut self, bytes: &[u8]) -> Checked {
         if let Ok(ToNode { mut body, .. }) = codec::decode_to_node(bytes) {
-            // A read with a wrong session could as well have the right one.
+            // Run the read even if the admission check refuses it: the tenant could have sent it with the right
+            // session.
             let _refused = self.tenant.check(&mut body, || Moment::ZERO);
             if let Request::Read { op, .. } = body {
                 self.read(&op).map_err(|what| format!("{op:?}: {what}"))?;

@@ -2,6 +2,10 @@
 //!
 //! A *moment* is a logical time that names one consistent state of all groups. A group has *closed* a moment once
 //! nothing can execute at it. While history is on, a log record, the *beat*, begins a new moment each second.
+//!
+//! The *catalog* in `global` holds the settings of history and the snapshots, and is *complete* once all groups keep
+//! history. The *retention* says which moments are kept, and clients pass it from `global` to the other groups. The
+//! argument of `chance` is in thousandths.
 
 use metadata::wire::backup::Quiet;
 use metadata::wire::history::{CatalogChange, HistoryStatus};
@@ -61,7 +65,8 @@ impl Application {
         true
     }
 
-    /// Reports a moment for some of the groups. The answer about its names shows that a group has closed it.
+    /// Reports that some of the groups are backed up to a moment, and that they were *quiet*, without changes, for a
+    /// span before it. A successful `Names` read at that moment first shows that the group has closed it.
     async fn back_up(&self) {
         // The updates below carry this moment to all groups. After a wrong clock, no beat would get there.
         let (moment, groups) = (self.context.moment().await.previous(), Vec::from_iter((0..self.groups).map(GroupId)));

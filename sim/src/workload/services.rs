@@ -1,4 +1,8 @@
 //! The updates of operators' tools and of background services.
+//!
+//! A *policy* names the regions that keep copies of the blobs of a group or a file. `Done::Staged` is the outcome of
+//! one step of a long operation. The last argument of `context.read` makes the read linearizable. The argument of
+//! `chance` is in thousandths.
 
 use bytes::Bytes;
 use client_core::compaction::{Regions, Scope, plan};
@@ -25,9 +29,10 @@ impl Application {
     pub async fn collect(self, group: GroupId) {
         let read = self.context.read(group, ReadOp::Garbage { limit: 16 }, false).await;
         let Ok(ReadAnswer::Garbage(mut blobs)) = read else { return };
-        // History leaves garbage in the old home of a file that has moved. `buckets` runs the shipped proof.
-        // The groups are asked one after the other, so a moving file could escape one pass. Blobs are deleted only if
-        // as many moves had arrived in the first pass as have departed in the second.
+        // A file that has moved may leave blobs in its old group's garbage that it still uses, so all groups are asked.
+        // They are asked one after the other, so a moving file could escape one pass. Blobs are therefore deleted only
+        // if the checksum of the moves that had arrived in the first pass equals that of the moves that have departed
+        // in the second. The simulation in `buckets` tests the shipped form of this check.
         let Some(Moves { arrived, .. }) = self.keep_unused(&mut blobs).await else { return };
         if self.keep_unused(&mut blobs).await.is_none_or(|moves| moves.departed != arrived) {
             return;

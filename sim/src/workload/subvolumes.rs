@@ -18,8 +18,9 @@ use super::Application;
 
 /// The labels that a run's clients have given to subvolumes.
 ///
-/// A failover can lose a ledger, whose label is then free again. Real clients draw among millions, so they do not meet
-/// it. Simulated ones share four, to work on the same subvolumes.
+/// A failover can lose a ledger, whose label is then free again although inodes may still have it. Real clients draw
+/// among millions of labels, so they do not reuse one. Simulated clients share four, to work on the same subvolumes,
+/// and avoid reuse by this set.
 #[derive(Clone, Debug, Default)]
 pub struct UsedLabels(Rc<RefCell<BTreeSet<Label>>>);
 
@@ -57,6 +58,7 @@ impl Application {
         self.rebalance(attr.label(), Some((attr.home, growth))).await.is_some_and(|round| round.has_room_for(growth))
     }
 
+    /// Plays a round, which may break off. `wanting` is a group and the room that it needs.
     async fn rebalance(&self, label: Label, wanting: Option<(GroupId, Amount)>) -> Option<Rebalance> {
         let (mut ledger, mut accounts) = (None, BTreeMap::new());
         for group in (0..self.groups).map(GroupId) {

@@ -2,6 +2,9 @@
 //!
 //! `doctor` gives a verdict on each promise, which is *kept* if its protection exists now. Its findings (`points` in
 //! its JSON) may have a *remedy*: commands to run, or advice for a person. `model` says which files are expected.
+//!
+//! A *loss* is the destruction of a region, of a bucket's contents, or of all servers. Of the operator's ways to run a
+//! command, `run` accepts any exit code, and `insist` repeats the command while it fails transiently.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::sleep;
@@ -250,8 +253,8 @@ async fn symptom(client: &Client, path: String, contents: Vec<Bytes>) -> Option<
     }
 }
 
-/// Checks that each file that went to the log first has its blob in its writer's region, as after a direct upload,
-/// whether the mount or a node has uploaded it.
+/// Checks the files whose bytes were committed to the log first and uploaded afterwards. Each must have its blob in its
+/// writer's region, as after a direct upload, whether the mount or a node has uploaded it.
 pub fn origins(world: &World) -> Checked {
     let expected = world.model.lock().expected_origins();
     if expected.is_empty() {

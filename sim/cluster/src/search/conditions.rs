@@ -2,6 +2,9 @@
 //!
 //! A step switches a condition on and returns. A thread switches it off after 3 to 120 s, or earlier if the scenario
 //! ends it, so a condition overlaps the steps that follow.
+//!
+//! A *step* is one random action of a simulated run. The *model* says which files must be readable. The argument of
+//! `chance` is in thousandths.
 
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle, sleep};

@@ -2,6 +2,10 @@
 //!
 //! They often run `doctor` just before the loss, so that the loss tests its verdict: the files of a promise that it has
 //! called kept must survive. A *failover* makes the cluster continue without a region, which may later *return*.
+//!
+//! The *model* says which files must be readable. A *condition* is a temporary fault, and `world.heal()` ends all of
+//! them. `fleet.authority` is set in a cluster of `init`, and `None` in one of `setup`. The argument of `chance` is in
+//! thousandths. `expect` takes the allowed exit codes, of which 6 means partly done.
 
 use std::collections::BTreeSet;
 use std::thread::sleep;
@@ -219,6 +223,7 @@ pub fn damage_bucket(world: &mut World, random: &mut Rnd) -> Checked {
     if random.chance(600) {
         world.heal();
         world.await_calls();
+        // Create many files, and save the buckets partway through, so that a rollback has blobs to lose.
         work::import(world, random);
     }
 

@@ -36,11 +36,13 @@ const PLAN_STREAM: u64 = 0;
 const WORLD_STREAM: u64 = 1;
 /// The stream of step 0. The later steps take the following numbers.
 const FIRST_STEP_STREAM: u64 = 2;
-/// The stream that decides whether mounts use `log_first`. Its number is beyond those of all steps.
+/// The stream that decides whether mounts use `log_first`: they commit small new files to the log, and upload them
+/// afterwards. Its number is beyond those of all steps.
 const LOG_FIRST_STREAM: u64 = 1000;
 /// The stream that decides whether a run has imports.
 const IMPORTS_STREAM: u64 = 1001;
-/// The number by which the imports are chosen or left out like a step, although they follow each of the others.
+/// Imports from a foreign bucket go on after every step, and so have no number of their own. This one lets `--steps`
+/// and `--shrink` include them or leave them out like a step.
 const IMPORTS_STEP: usize = 100;
 /// The stream that decides whether the mounts of a run share their caches.
 const SHARING_STREAM: u64 = 1002;
@@ -113,7 +115,7 @@ pub fn all_steps(seed: u64) -> Vec<usize> {
     (0..plan(seed).len()).chain([IMPORTS_STEP, SHARING_STEP]).collect()
 }
 
-/// Plays all steps of a seed, or only the `chosen` ones.
+/// Plays all steps of a seed, or only the `chosen` ones. The argument of `chance` is in thousandths.
 pub fn play(seed: u64, chosen: Option<&[usize]>) -> Checked {
     let log_first = Rnd::new(seed, LOG_FIRST_STREAM).chance(350);
     let is_chosen = |number| chosen.is_none_or(|chosen| chosen.contains(&number));

@@ -3,6 +3,11 @@
 //! A command may be killed wherever it waits, and is then repeated or not. Most commands may also be refused. A command
 //! that ends with 0, however, must have the effects that `commands` lists for it. Those are checked only on a *calm*
 //! cluster, one without a current or recent condition, because a command may otherwise read a replica that lags.
+//!
+//! A *condition* is a temporary fault. A *promise* is the protection that was asked for a tree, and the *model* says
+//! which files must therefore survive a loss. `fleet.authority` is set in a cluster of `init`, and `None` in one of
+//! `setup`. `insist` repeats a command while it fails transiently. The exit codes here are 4 (unavailable), 5 (problems
+//! found) and 6 (partly done). The argument of `chance` is in thousandths.
 
 use std::thread::{self, sleep};
 use std::time::Duration;

@@ -2,6 +2,9 @@
 //!
 //! A restore beside a running cluster must be refused, even on a machine with a wrong clock. A restore after all
 //! servers have died must bring back every file of the verified backup, even if the old servers boot again later.
+//!
+//! `fleet.authority` is set in a cluster of `init`, and `None` in one of `setup`. `world.heal()` ends all *conditions*,
+//! the temporary faults. The *model* says which files must be readable. The argument of `chance` is in thousandths.
 
 use std::fs;
 use std::thread::sleep;

@@ -3,6 +3,9 @@
 //! A step starts its calls on threads of their own and returns, so the calls are still under way during the faults and
 //! commands that follow. A call that succeeds is recorded in the model, which then expects its file. A call that fails
 //! is no failure of the run, unless a function here says otherwise.
+//!
+//! A tree's *promise* is the protection that was asked for it, and its *policy* names the regions that get copies. The
+//! *focus* is the region and the tree that a run chooses most often. The argument of `chance` is in thousandths.
 
 use std::sync::Arc;
 use std::thread::{self, sleep};

@@ -70,10 +70,12 @@ impl World {
             "election = '1500ms'\ndeadline = '{deadline}'\ncollect = '{collect}'\nlag = '{}s'\n",
             LAG.as_secs()
         );
+        // Found the cluster either with `setup`, where `sizes` has the number of servers in each region, or with
+        // `init`.
         let mut fleet = if random.chance(if count < 4 { 550 } else { 150 }) {
             let mut sizes = vec![1; count];
             sizes[focus] = *random.pick(&[1, 1, 2, 3, 3, 4]);
-            // Only then is the loss of any one disk harmless.
+            // With two regions, the loss of any one disk is harmless only if each has three servers.
             if count == 2 && random.chance(200) {
                 sizes.fill(3);
             }
@@ -100,6 +102,7 @@ impl World {
             format!("/{home}/b"),
             format!("/{}/c", REGIONS[(focus + 1) % count]),
         ];
+        // In a quarter of the runs, the focus is `/top`, which lies in no region's directory.
         trees.swap(0, random.chance(250).into());
         mounts[focus].catch_up()?;
         for path in trees.iter().map(String::as_str).chain(["/scratch"]) {

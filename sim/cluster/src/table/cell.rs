@@ -3,6 +3,10 @@
 //! A cell named `c001` has the promised tree `/c001/tree`, with the parent `/c001` and the child `/c001/tree/child`. A
 //! command may end the promise only if its output says so and names the path or the cell's group. The path is then
 //! *released*, and the checks skip it.
+//!
+//! A *promise* is a protection of the tree, such as copies in a second region. The *action* is the command, or the
+//! calls, that the cell tests against it. A command's *steps* are the points at which it can be interrupted. The
+//! *bench* is the simulated cluster, which in the end loses the region `us`.
 
 use std::fmt;
 
@@ -21,7 +25,8 @@ const QUOTA_BYTES: u64 = 1 << 20;
 const FILE_BYTES: usize = 8000;
 /// The words by which a message says that a promise ends.
 const WARNINGS: [&str; 6] = ["ends", "breaks", "will not", "leaves group", "inherit their", "deleted"];
-/// The exit codes of a command that declines, as opposed to one that finds the cluster unwell.
+/// The exit codes of a command that declines, as opposed to one that finds the cluster unwell: failed, wrong usage,
+/// partly done, not permitted, and in conflict.
 const REFUSALS: [u8; 5] = [1, 2, 6, 7, 9];
 
 /// The kinds of promise.
@@ -355,6 +360,7 @@ impl<'b> Cell<'b> {
         if self.promised.is_empty() {
             return Ok(());
         }
+        // Exit code 5 says that problems were found. They may concern other cells.
         require(matches!(verified.code, 0 | 5), &verified.outcome, &verified.stderr)?;
         let mut paths = self.promised.iter().map(|(path, _)| path.clone()).chain([self.tree.clone(), self.parent()]);
         paths.try_for_each(|path| {
