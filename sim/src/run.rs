@@ -175,7 +175,7 @@ fn settle(world: &mut World, is_futile: impl Fn(&World) -> bool) -> Result<(), F
             return Err(Failure::Liveness(world.describe()));
         }
         if world.are_clients_done() {
-            // On the slowest lines the clients' work takes nearly all of the time, and the groups settle only afterwards.
+            // On the slowest links the clients' work takes nearly all the time, and the groups settle only afterwards.
             if !std::mem::replace(&mut were_clients_done, true) {
                 limit = limit.max(world.now + LIVENESS_MS * MS);
             }
