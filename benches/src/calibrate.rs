@@ -1,4 +1,5 @@
-//! Measures a handful of costs on this machine: the cores, the codecs, messages over QUIC, flushes, waking a thread.
+//! Measures the costs that the simulation of `bench geo` charges, as far as one process can: the cores (the state
+//! machines that order and execute commands), the codecs, messages over QUIC, log flushes, and waking a thread.
 //!
 //! The other costs (kernel, mount, store) show only in a whole cluster. They come from the built-in table, with CPU
 //! times scaled by the speed of the cores on this machine.
@@ -146,6 +147,8 @@ fn cores() -> Result<Cores> {
     )?;
     let mut found = Cores::default();
     // Runs the replica until it has nothing left to do. Log writes count as durable at once.
+    // `Member` is the simulation's replica: `take` gives it an input, `outputs` runs the ordering core, and `apply`
+    // executes committed entries.
     let settle = |member: &mut Member, now: Time, found: &mut Cores| -> Result<()> {
         loop {
             let begun = cpu_us();

@@ -1,4 +1,8 @@
-//! The cost table: the time that each kind of work takes on one machine.
+//! The cost table: the time that each kind of work takes on one machine. The simulation of `bench geo` charges these
+//! times to its virtual CPUs, disks and links.
+//!
+//! An *application* is a simulated program that uses a mount. The *WAN emulation* delays packets, so that a real
+//! cluster on one machine behaves as if its regions were far apart.
 
 use std::collections::BTreeMap;
 use std::path::Path;

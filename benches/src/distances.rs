@@ -1,4 +1,7 @@
-//! Distances between regions.
+//! Distances between regions, as the one-way delays of the simulated links. A region is named by its index in `names`.
+//!
+//! The *WAN emulation* gives a real cluster on one machine the same distances: it holds each packet back for the delay,
+//! less the time that the real path takes.
 
 use std::time::Duration;
 

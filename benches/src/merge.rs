@@ -22,7 +22,7 @@ const DRAWS: usize = 20_000;
 /// Nanoseconds per millisecond.
 const MS: f64 = 1_000_000.0;
 
-/// Draws the latencies of a point.
+/// Draws the latencies of a point, which is one combination of an experiment's settings.
 ///
 /// # Errors
 /// If the point or its distances are invalid.
@@ -47,6 +47,7 @@ pub fn play(point: &Point, costs: &Calibration, seed: u64) -> Result<Outcome> {
     let local_ms = |region: usize| rtt(region, region) * 2.0 + flush_ms + work_ms;
 
     let mut random = Rnd::new(seed, 7);
+    // A recorder without a timeline. Setting `since` ends its warm-up, so that every draw counts.
     let mut recorder = Recorder::new(point.regions, false);
     recorder.since = Some(0);
     for draw in 0..DRAWS {
@@ -63,6 +64,7 @@ pub fn play(point: &Point, costs: &Calibration, seed: u64) -> Result<Outcome> {
         recorder.done(0, (region, region), op, scope, (latency_ms * MS) as u64);
     }
 
+    // One second and zero events are placeholders: the rates that follow from them are replaced below.
     let mut outcome = recorder.outcome(point, 1_000_000_000, 0);
     // The rates follow from the latencies, because the loop is closed: each application waits for its command.
     let mean = |outcome: &Outcome| {

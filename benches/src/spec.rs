@@ -1,4 +1,7 @@
 //! Experiments: a question, base settings, and the settings to sweep. Each combination of settings is a *point*.
+//!
+//! An *application* is a simulated program that uses a mount. A region *follows* a group if it has a learner (a
+//! non-voting replica) of it. *The talk* is the one that presented the research prototype of GlobalFS.
 
 pub use cluster::config::Follow;
 use serde::{Deserialize, Serialize};
@@ -8,7 +11,8 @@ use crate::world::FAULT_AT_MS;
 
 /// The regions of the talk's first figure.
 pub const TALK_REGIONS: usize = 3;
-/// The most regions that all follow each other in the scaling figure. The time of such a run grows with their square.
+/// In the scaling figure, runs in which every region follows every group have at most this many regions, because the
+/// time to simulate them grows with the square of that number.
 const FOLLOWING_REGIONS_MAX: usize = 9;
 const SEEDS_MAX: usize = 100;
 
@@ -171,7 +175,8 @@ pub struct Point {
     pub rtt: String,
     /// Voters of each region's group, all in that region, on as many machines.
     pub voters: usize,
-    /// The regions' `follow` setting: `true` as `globalfs init` has it, or `"auto"` as `globalfs setup` has it.
+    /// The groups that each region follows: all (`true`, as after `globalfs init`), those that the servers choose
+    /// (`"auto"`, as after `globalfs setup`), or none (`false`).
     pub follow: Follow,
     /// Applications in each region, each with one operation under way.
     pub clients: usize,

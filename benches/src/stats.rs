@@ -1,4 +1,8 @@
-//! Statistics of one run.
+//! Statistics of one simulated run of a *point*, which is one combination of an experiment's settings.
+//!
+//! An *application* is a simulated program that does one operation at a time. An operation's *scope* is its subtree,
+//! relative to the application's region. *Far readers* are applications in the last region (the *far region*) that read
+//! the first region's subtree from a learner nearby, the *far replica*.
 
 use std::collections::BTreeMap;
 
@@ -352,7 +356,8 @@ impl Recorder {
         total.checked_div(applications as u64)
     }
 
-    /// Excludes an application's preparation from the measured time.
+    /// Excludes from the measured time what an application has spent since `since` on preparing an operation, such as
+    /// creating the file that it will remove.
     pub fn prepared(&mut self, since: u64, now: u64) {
         if let Some(begun) = self.since {
             self.prepared_ns += now - since.max(begun);

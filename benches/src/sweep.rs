@@ -1,4 +1,5 @@
-//! Simulates the points of an experiment in parallel. Each run uses one thread; results are in the points' order.
+//! Simulates the *points* of an experiment (its combinations of settings) in parallel. Each run uses one thread;
+//! results are in the points' order.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

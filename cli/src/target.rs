@@ -59,6 +59,7 @@ impl Target {
 
     /// As [`Target::find`], also for a path that is not UTF-8. Then only `as_meant` is exact.
     pub fn find_any(globals: &Globals, path: &Path) -> Result<Target> {
+        // `false`: a symbolic link as the last component is not followed, unless the path ends in `/` or `/.`.
         let real = paths::resolve(path, false).or_kind_with(ErrorKind::InvalidInput, || path.display().to_string())?;
         if let Some(entry) = mounts::holding_resolved(&real)? {
             let (region, config) = entry.origin().ok_or_else(|| {

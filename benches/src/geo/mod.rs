@@ -1,4 +1,5 @@
-//! Runs experiments of the lab and writes their report. Ctrl-C keeps the finished results.
+//! Runs experiments of the *lab*, which simulates clusters in virtual time, and writes their report. An experiment is a
+//! list of *points*, each one combination of settings. Ctrl-C keeps the finished results.
 
 pub mod calibration;
 pub mod measurements;
@@ -104,7 +105,7 @@ fn save(report: &Report, out: &Path) -> Result<()> {
     report.save(out).or_kind(ErrorKind::Other)
 }
 
-/// A report without results.
+/// A report without results. `simulated` is false if the results will come from real mounts.
 fn empty(calibration: Calibration, seed: u64, simulated: bool) -> Report {
     let conditions = Conditions {
         simulated,

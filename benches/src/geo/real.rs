@@ -1,8 +1,11 @@
-//! `bench geo --real`: checks the lab's accuracy. It runs the lab's workloads on the mounts of a cluster, then
-//! simulates them, and reports both results side by side.
+//! `bench geo --real`: checks the accuracy of the *lab*, which simulates clusters in virtual time. It runs the lab's
+//! workloads on the mounts of a real cluster, then simulates them, and reports both results side by side.
 //!
 //! A *case* is one workload: an operation, a scope and a number of applications per region. A *round* measures every
 //! case once, in all regions at the same time. Each application is a thread, a `Worker`.
+//!
+//! Each region has a subtree in a group of its own. The *scope* says where an application works: in its own region's
+//! subtree (local), in those of the others (remote), in the root's group (global), or between two subtrees (cross).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -60,7 +63,7 @@ pub struct RealPlan {
     pub ops: Vec<Op>,
     /// Voters of each region's group.
     pub voters: usize,
-    /// The cluster's regions follow each other.
+    /// Each region of the cluster has a replica of the other regions' groups.
     pub follow: bool,
     /// The time limit per workload.
     pub time: Duration,
@@ -411,7 +414,8 @@ impl Worker {
         let mut worker =
             Worker { region, op, size, folders, name, files, other, random, done: 0, latencies, took: Duration::ZERO };
 
-        // `author` is the region whose mount creates the files.
+        // `author` is the region whose mount creates the files. For reads and `stat` it is another one, so that this
+        // worker's mount has not cached them.
         let author = if needs_another_author(op) { (region + 1) % regions } else { region };
         let count = match scope {
             _ if !is_once(op) => groups.len(),

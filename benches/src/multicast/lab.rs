@@ -18,8 +18,8 @@ use crate::error::{Error, Result};
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const END_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Measures one point. `program` and `arguments` start a process that calls [`super::run_member`]. `dir` is created,
-/// and removed at the end.
+/// Measures one point, which is one combination of settings. `program` and `arguments` start a process that calls
+/// [`super::run_member`]. `dir` is created, and removed at the end.
 ///
 /// # Errors
 /// If the point is invalid, or a member fails.

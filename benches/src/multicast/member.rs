@@ -1,4 +1,5 @@
-//! One replica's process.
+//! One replica's process in `bench multicast`, a *member*. It only orders commands, which its own `Load` generates. The
+//! parent process controls it by lines on stdin, and reads `ready` and the report from its stdout.
 
 use std::io::{BufRead, Write};
 use std::net::SocketAddr;
@@ -60,6 +61,7 @@ pub(super) fn name_of(number: u32) -> String {
     format!("member-{number:02}")
 }
 
+/// Members are numbered from 1, group by group: with three voters, members 1 to 3 form group 0.
 fn group_of(point: &Point, number: u32) -> u16 {
     ((number - 1) / point.voters) as u16
 }

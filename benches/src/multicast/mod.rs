@@ -33,7 +33,8 @@ pub struct Point {
     pub payload: usize,
     /// Each command writes a random one of this many keys. With `None` each has its own key, so that none conflict.
     pub keys: Option<u64>,
-    /// Whether destinations wait for each other's contributions, or need the order alone.
+    /// Whether the destinations of a command exchange their verdicts on it (*contributions*) before they execute it, as
+    /// file system commands do. Otherwise they only agree on its place in the order.
     pub contributions: bool,
     /// Whether the log is flushed to the disk.
     pub flush: bool,

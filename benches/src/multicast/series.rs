@@ -1,4 +1,5 @@
-//! Measures several points repeatedly, in turns, so that a noisy moment does not spoil all runs of one point.
+//! Measures several *points*, each one combination of settings for `bench multicast`. It repeats them in turns, so that
+//! a noisy moment does not spoil all runs of one point.
 
 use std::path::Path;
 

@@ -1,4 +1,9 @@
 //! Turns an experiment's outcomes into plots, and judges whether they meet its expectations.
+//!
+//! An *outcome* is the result of one simulated run, and its `point` has the run's settings. An operation's *scope* is
+//! the subtree in which it works: its own region's (local), another region's (remote), the root's group (global), or
+//! two regions' (cross). `locality` is the share of local operations, and `follow` says of which other groups a region
+//! has a replica.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

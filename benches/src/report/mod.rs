@@ -1,4 +1,5 @@
-//! A run's results as JSON, CSV and one HTML page, and the comparison of two reports.
+//! The results of `bench geo` as JSON, CSV and one HTML page, and the comparison of two reports. An experiment runs
+//! several *points*, each one combination of settings, and an *outcome* is the result of one point.
 
 mod figures;
 mod page;

@@ -1,7 +1,7 @@
 //! The scaling figure: how much throughput each region keeps as regions are added.
 //!
-//! A *share* is a region's rate divided by the rate of a cluster with a single region and the same `follow` setting. A
-//! share of 1 is linear scaling.
+//! A *share* is a region's rate divided by the rate of a cluster with a single region and the same `follow` setting,
+//! which says how many regions have a replica of each group. A share of 1 is linear scaling.
 
 use super::figures::{Plot, distinct, drawn};
 use super::svg::{Axis, Scale, bars, standalone_bars};

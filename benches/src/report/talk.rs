@@ -1,5 +1,8 @@
 //! Redraws two figures of the talk that presented the research prototype of GlobalFS, for each `follow` setting. The
 //! captions quote the talk's own numbers.
+//!
+//! The `follow` setting says of which other groups a region has a replica. An `Outcome` is the result of one simulated
+//! run, and `main_op` gives its operation and its scope, the subtree in which that works.
 
 use super::figures::{Plot, distinct, drawn, main_op};
 use super::svg::{Axis, Scale, bars};

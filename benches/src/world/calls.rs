@@ -1,5 +1,5 @@
-//! Drives the mounts' [`Session`](client_core::session::Session)s and their [`Call`]s over the lab's links. All
-//! decisions are those of `client-core`.
+//! Drives the simulated mounts' [`Session`](client_core::session::Session)s and their [`Call`]s over the simulated
+//! links. All decisions are those of `client-core`.
 //!
 //! A *call* is one read or update with all its attempts. It may first have to register the session in a group, which is
 //! a call of its own. A *stream* carries a group's invalidations and progress from one replica to a mount. `at` is an
@@ -142,6 +142,7 @@ impl World<'_> {
         match message {
             ToClient::Reply { request, body } => self.replied(mount, request, body),
             ToClient::Event(event) => {
+                // True if the replica may have forgotten its subscribers.
                 if self.mounts[mount].session.handle_event(self.connection(mount, node), &event) {
                     self.subscribe(mount, event.group, node);
                 }
@@ -162,6 +163,7 @@ impl World<'_> {
 
         let Some((at, calling)) = client.and_then(|at| Some((at, self.clients[at].calling.as_mut()?))) else { return };
         let group = calling.current().group();
+        // `Ok(None)` means that the reply is the final answer, which needs no retry.
         match calling.current().handle_reply(session, connection.node, &reply, Duration::from_nanos(self.now - sent_at))
         {
             Ok(Some(retry)) => self.retry(at, &retry),
@@ -203,7 +205,8 @@ impl World<'_> {
         }
     }
 
-    /// A mount's periodic work: it looks for the nearest replicas, and tells the voters that it has no file open.
+    /// A mount's periodic work: it looks for the nearest replicas, and tells the voters that it has no file open
+    /// (`Holding`), which lets them delete removed files.
     pub(super) fn tick(&mut self, mount: usize) {
         if self.stopped[self.mounts[mount].region] {
             return;

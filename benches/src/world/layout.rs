@@ -1,5 +1,8 @@
-//! Which replicas the lab's nodes have: the voters of the file that `globalfs init` writes, and the learners that its
-//! first start or the planner adds.
+//! Which replicas the nodes of a simulated cluster have: the voters of the file that `globalfs init` writes, and the
+//! learners (non-voting replicas) that a real cluster would add.
+//!
+//! The `Point`, which has the settings of the run, decides on the learners. With `Follow::All` each region gets a
+//! replica of every group. With `Follow::Auto` the *planner* chooses them, as on the servers of `globalfs setup`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -55,7 +58,8 @@ impl Layout {
         if point.follow == Follow::Auto {
             layout.plan_learners(point);
         }
-        // A region that follows gets a replica of every group. Far readers need one of the first region's group.
+        // A region that follows gets a replica of every group. *Far readers* are applications in the last region that
+        // read the first region's subtree, so they need a replica of its group.
         for (number, region) in cluster.regions.iter().enumerate() {
             let has_far_readers = point.far_readers > 0 && number + 1 == point.regions;
             for group in
@@ -86,6 +90,7 @@ impl Layout {
             replicas: BTreeMap::new(),
             survives: Vec::new(),
         };
+        // The planner chooses the learners of `selective` regions, and leaves the voters of `pinned` groups alone.
         let mut view = View {
             servers: self.nodes.iter().map(|(id, region)| (*id, server(*region))).collect(),
             groups: self.voters.iter().map(|(id, voters)| (*id, group(voters))).collect(),
@@ -100,6 +105,7 @@ impl Layout {
             view.demand = pairs.map(|pair| (pair, Demand::Steady)).collect();
         }
 
+        // Applies the planner's steps to `view` until it proposes no more.
         settle(&mut view);
         for (id, group) in view.groups {
             let members = group.members.members.iter().map(|member| member.replica);

@@ -1,7 +1,9 @@
-//! One replica: the shipped [`ReplicaCore`] on an in-memory store, with a model of the node's driver and mailbox.
+//! One simulated replica: the shipped [`ReplicaCore`] on an in-memory store, with a model of the node's driver and
+//! mailbox.
 //!
 //! Nothing here takes virtual time. The caller (`nodes.rs`) decides when the replica runs, and charges for its work. A
-//! turn calls `take` for each input, then `begin_turn`, then `outputs` and `apply` alternately.
+//! *turn*, one pass over the inputs, calls `take` for each input, then `begin_turn`, then `outputs` and `apply`
+//! alternately.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -70,7 +72,7 @@ impl replica::Ticket for Ticket {
 pub enum Input {
     /// A message from the given replica.
     Message((GroupId, ReplicaId), Message),
-    /// The log is durable up to this token.
+    /// The log is durable up to the write with this *token*, a number that the core gives to each log write.
     Persisted(u64),
     /// A read was parked because the replica lacks entries.
     ReaderWaits,
@@ -83,7 +85,8 @@ impl Input {
         matches!(self, Input::Request(_, Request::Update { .. }))
     }
 
-    /// True if handling the input now would make no progress.
+    /// True if handling the input now would make no progress. `unhurried` is the core's statement of which inputs
+    /// cannot commit anything at present.
     fn can_wait(&self, unhurried: DeferrableInputs) -> bool {
         match self {
             Input::Persisted(_) => unhurried.persisted,
@@ -511,6 +514,7 @@ impl Member {
         } else {
             let result = metadata::read::answer::read(&self.store, self.group, &read.op);
             let result = result.map_err(|error| Error::Broken(error.to_string()))?;
+            // The state cannot change during a read here: the header is the same before and after, and no key changed.
             read.conclude(self.group, &self.header, &self.header, |_| false, keys, result)
         };
         let Verdict::Answer(body, noted) = verdict else {
@@ -537,13 +541,14 @@ impl Member {
         self.leases.note_holding(now, holding);
     }
 
-    /// Decides who holds removed inodes.
+    /// Runs the core's periodic work, which decides from the mounts' reports which removed inodes are still open.
     pub fn decide(&mut self, now: Time) {
         self.core.handle_housekeeping(now, &self.leases);
     }
 
     /// Trims the log entries that no member needs.
     pub fn housekeep(&mut self) {
+        // `false`: space is not scarce, so entries are kept for absent voters too.
         let keep = self.core.log_needed_from(self.header.applied, false);
         let holds = |entry: Option<&Entry>| entry.map(|entry| entry.index);
         let (first, last) = (holds(self.log.front()), holds(self.log.back()));

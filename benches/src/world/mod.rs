@@ -1,5 +1,6 @@
-//! The lab's cluster: a discrete-event simulation on [`sim_engine`], in which CPUs, disks and links take the times of
-//! the cost table ([`crate::costs`]).
+//! The cluster that the *lab* (`bench geo`) measures: a discrete-event simulation on [`sim_engine`], in which CPUs,
+//! disks and links take the times of the cost table ([`crate::costs`]). A run simulates one *point*, a combination of
+//! settings.
 //!
 //! Replicas and mounts run the shipped cores, and every message travels in its wire encoding. All CPU work is a *job*,
 //! which queues for its thread and for a CPU of that thread's machine. `World::start` computes a job's cost, and
@@ -186,7 +187,7 @@ pub(crate) struct Node {
     backup: ThreadId,
     /// The node's replicas, as indexes into `World::members`.
     members: Vec<usize>,
-    /// The log writes that wait for the next flush, each as: member, token, bytes.
+    /// The log writes that wait for the next flush, each as: member, token (the core's number for the write), bytes.
     unflushed: Vec<(usize, u64, usize)>,
     /// The writes in the log thread's current flush, each as: member, token.
     flushing: Vec<(usize, u64)>,
@@ -272,8 +273,9 @@ pub struct World<'a> {
     recorder: Recorder,
     /// The first error, which ends the run.
     failure: Option<Error>,
-    /// The log indexes of acknowledged updates in the first region's group, on their way to the far readers, who learn
-    /// of them out of band. Each is: arrival time, index. These are unrelated to the tokens of log writes.
+    /// The log indexes of acknowledged updates in the first region's group, on their way to the *far readers*: the
+    /// applications in the last region that read that group, and learn of its updates out of band. Each is: arrival
+    /// time, index. These are unrelated to the tokens of log writes.
     tokens: VecDeque<(u64, u64)>,
     /// The highest index that has been taken from `tokens`.
     token: u64,
@@ -596,7 +598,8 @@ impl World<'_> {
         }
     }
 
-    /// See [`Outcome::followed`]. Groups that have committed fewer than 1,000 entries meanwhile are ignored.
+    /// The share of its group's entries that the slowest learner has applied during the measurement. Groups that have
+    /// committed fewer than 1,000 entries meanwhile are ignored.
     fn followed(&self) -> Option<f64> {
         let progress = |at: usize| (self.members[at].applied().0 - self.applied_before[at]) as f64;
         let share = |(&(group, id), &at): (&(GroupId, ReplicaId), &usize)| {

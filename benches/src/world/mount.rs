@@ -1,8 +1,8 @@
 //! A model of the kernel and of `Fs`: the steps that each operation of an application takes.
 //!
-//! The lab runs neither FUSE nor the mount's file layer. Instead each operation is planned as a list of `OpStep`s: FUSE
-//! requests that only cost CPU time, kernel locks, and the reads and updates that go to the nodes. `traffic.rs`
-//! executes the steps. A `Client` is one application.
+//! The simulation runs neither FUSE nor the mount's file layer. Instead each operation is planned as a list of
+//! `OpStep`s: FUSE requests that only cost CPU time, kernel locks, and the reads and updates that go to the nodes.
+//! `traffic.rs` executes the steps. A `Client` is one application, a simulated program that uses a mount.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -228,7 +228,7 @@ pub struct Client {
     pub calling: Option<Calling>,
     /// The index among the region's applications.
     pub in_region: usize,
-    /// The application only reads, from the learner in the far region.
+    /// The application is in the last region, and only reads the first region's subtree, from a learner nearby.
     pub far_reader: bool,
     /// The application shares its directories with others, and so contends for their kernel locks.
     pub in_one_folder: bool,
@@ -278,6 +278,7 @@ impl Client {
     pub fn plan(&mut self, now: u64, size: usize, own: NodeRef, dir: NodeRef, warms_up: bool) -> Option<Operation> {
         let (op, scope, group) = self.wants?;
         let in_one_folder = self.in_one_folder;
+        // The last argument, `prepares`, is true for an unmeasured create whose file a later operation needs.
         let operation = |op, steps: Vec<OpStep>, effect, prepares| {
             let locks = locks(steps.first(), in_one_folder);
             let (steps, late) = through_the_kernel(op, group, steps, &locks);

@@ -433,8 +433,9 @@ impl World<'_> {
         }
     }
 
-    /// Measures how far the last region's replica of the first region's group lags behind the primary, if the point has
-    /// far readers. Called after each applied batch, which is stored `cost` nanoseconds into the turn.
+    /// Measures how far the last region's replica of the first region's group lags behind the primary, if the run has
+    /// applications that read there (*far readers*). Called after each applied batch, which is stored `cost`
+    /// nanoseconds into the turn.
     fn note_progress(&mut self, at: usize, cost: u64) {
         if self.point.far_readers == 0 || self.members[at].group != GroupId(1) || self.recorder.since.is_none() {
             return;

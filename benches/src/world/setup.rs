@@ -1,7 +1,10 @@
-//! Builds the cluster: machines, nodes, groups, mounts, and the directories in which applications work.
+//! Builds the simulated cluster: machines, nodes, groups, mounts, and the directories in which applications work.
 //!
 //! The setup itself runs in virtual time. The groups elect their primaries and add their learners, and client 0 creates
 //! the directories one by one. Then the applications start, and the measurement begins after the warm-up.
+//!
+//! The `Point` has the settings of the run. A *member* is a replica, and a *client* is an application that uses a
+//! mount. *Far readers* are applications in the last region that read the first region's subtree.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -43,7 +46,8 @@ pub struct Script {
     now: Option<(Option<usize>, usize, GroupId)>,
 }
 
-/// The incarnation of a learner, which joins its group after the founding.
+/// The incarnation of a learner, which joins its group after the founding. An incarnation distinguishes a replica from
+/// earlier ones on the same node.
 const ADDED: Incarnation = Incarnation(1);
 
 impl<'a> World<'a> {
@@ -123,6 +127,7 @@ impl<'a> World<'a> {
                 config.classic = self.point.ordering == Ordering::Classic;
                 config.founding_level = Level::NEWEST;
                 config.regions = layout.nodes.iter().map(|(id, region)| (*id, region.to_string())).collect();
+                // The flag says whether all voters of the group are in this node's region.
                 apply_node_defaults(&mut config, voters.iter().all(|voter| layout.nodes.contains(&(*voter, region))));
                 // The preferred primary takes over quickly, so that results do not depend on the first election.
                 config.timing.return_ms = 500;

@@ -1,4 +1,5 @@
-//! The applications' side: chooses their operations, and executes the steps that `mount.rs` plans for them.
+//! The simulated programs that use the mounts (*applications*): chooses their operations, and executes the steps that
+//! `mount.rs` plans for them.
 //!
 //! The load is a closed loop: an application begins an operation only when its last one has ended. Each step ends by
 //! removing itself from the operation and calling `next_step`.
@@ -206,6 +207,7 @@ impl World<'_> {
             Some(OpStep::Make { .. } | OpStep::Fill) => self.fail(Error::Broken("there is no file to fill".into())),
             Some(OpStep::Read(group, op)) => {
                 let behind = self.far_clock(at);
+                // `false`: a causal read, not a linearizable one.
                 self.begin_call(at, Call::read(group, op, false, behind));
             }
             Some(OpStep::Update(op)) => {
@@ -222,6 +224,8 @@ impl World<'_> {
         if !self.clients[at].far_reader || !at.is_multiple_of(2) {
             return None;
         }
+        // `tokens` has the arrival time and log index of each such message, and `token` the highest index that has
+        // arrived.
         while let Some(&(_, index)) = self.tokens.front().filter(|(arrives, _)| *arrives <= self.now) {
             self.token = self.token.max(index);
             self.tokens.pop_front();
@@ -284,6 +288,7 @@ impl World<'_> {
         let group = client.wants.take().map_or(GroupId::GLOBAL, |(_, _, group)| group);
         let latency = self.now - operation.since;
         if far {
+            // The flag says whether the read carried the clock of `far_clock`.
             self.recorder.far_read(latency, at.is_multiple_of(2));
         } else {
             self.recorder.done(self.now, (region, group.0.into()), operation.op, operation.scope, latency);

@@ -180,7 +180,8 @@ impl Source {
     }
 }
 
-/// A signal ends the work by a return, so that its temporary files are removed.
+/// Runs `work` until it ends or a signal arrives. A signal makes this return an error instead of ending the process, so
+/// that the work's temporary files are removed.
 pub(super) fn until_signal<T>(plan: &Plan, work: impl Future<Output = Result<T>>) -> Result<T> {
     let interrupted = || Failure::new(ErrorKind::Interrupted, "interrupted: run the command again");
     let done = process::runtime()?.block_on(async {
@@ -233,6 +234,7 @@ pub(super) fn table(findings: &Findings, verb: &str) -> String {
             "the bucket of {region} lacks {count} blobs, which a restored cluster copies from others\n"
         ));
     }
+    // A source is a bucket outside the cluster whose objects were imported as files, without copying them.
     for (source, bytes) in &findings.needed_sources {
         let size = cluster::units::ByteSize(*bytes);
         text += &yellow(&format!("{size} of imported files still need source {source}: see `globalfs source list`\n"));

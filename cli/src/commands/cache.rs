@@ -114,6 +114,7 @@ impl CacheArgs {
 pub fn run(globals: &Globals, args: &CacheArgs) -> Result<Exit> {
     let file = find::cluster(globals.config.as_deref(), None)?;
     let Some(action) = &args.action else {
+        // With the hidden `--die-with`, this process ends when its parent does.
         args.parent.bind()?;
         let name = args
             .name
@@ -130,11 +131,14 @@ pub fn run(globals: &Globals, args: &CacheArgs) -> Result<Exit> {
         return Ok(Exit::Done);
     };
 
+    // `file` is the configuration file alone. `cluster` adds the cluster's own list of regions and nodes (its
+    // *topology*).
     let cluster = topology::current(file.clone());
     let client_options = match action {
         Action::List { .. } => ClientOptions::read_only(&cluster, None, ANSWER_TIMEOUT)?,
         Action::Add { .. } | Action::Remove { .. } => ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)?,
     };
+    // `emulated: false` exempts this client from the delays and cuts of `globalfs wan`, so that it reaches all nodes.
     let client_options = ClientOptions { emulated: false, ..client_options };
 
     let work = async |client: &Client| match action {

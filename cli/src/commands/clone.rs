@@ -96,6 +96,7 @@ fn copy(
     as_subvolume: bool,
     verb: &str,
 ) -> Result<Exit> {
+    // A `Target` is a resolved argument: its cluster, and in `as_meant` its exact path in the volume.
     let (from, to) = (Target::find_any(globals, source)?, Target::find_any(globals, target)?);
     if from.cluster.file != to.cluster.file {
         let problem = format!("{} and {} are in different clusters: use cp", source.display(), target.display());
@@ -105,6 +106,7 @@ fn copy(
     let state = options.at.map(Bookmark::Second).or(options.from.clone().map(Bookmark::Snapshot));
     let existing = if options.replace { Existing::Replace } else { Existing::Refuse };
     let plan = Plan { source: &from.as_meant, state, target: &to.as_meant, existing, as_subvolume };
+    // `run_on` connects, and prints either the JSON or the text that the closure returns.
     run_on(&options.common, &to, async |client, cluster, _| {
         refuse_tenant(cluster)?;
         let report = clone::run(client, cluster, &plan, &options.consent.progress(!options.common.json)).await?;

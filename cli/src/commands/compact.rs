@@ -1,4 +1,5 @@
-//! `globalfs compact`: rewrites fragmented files into new blobs, in this process instead of on a node.
+//! `globalfs compact`: rewrites fragmented files into new blobs, in this process instead of on a node. A *piece* is a
+//! range of a file that is stored in one place.
 
 use std::path::PathBuf;
 
@@ -53,6 +54,7 @@ pub fn run(globals: &Globals, args: &CompactArgs) -> Result<Exit> {
 
     let Report { files, compacted_files, pieces, blobs, bytes, problems } = process::runtime()?.block_on(async {
         let (client, _) = compactor::connect(cluster, &options)?;
+        // Waits until this client's replica has the path, which the mount may just have created.
         target.await_seen(&client).await;
         connect::finish(&client, compact::run(&client, cluster, &plan, &on_terminal(!args.output.json)).await).await
     })?;

@@ -185,7 +185,7 @@ impl TypedValueParser for WithSource {
     }
 }
 
-/// The mount would only be a slower way to the same files.
+/// Fails if a local path is in a mount of this cluster, which would only be a slower way to the same files.
 fn refuse_own_mount(cluster: &Cluster, path: &OsStr) -> Result {
     if mounts::holding(Path::new(path))?.is_some_and(|mount| mount.is_of(&cluster.file)) {
         let problem = format!(

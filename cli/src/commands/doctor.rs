@@ -52,6 +52,7 @@ pub fn run(globals: &Globals, args: &DoctorArgs) -> Result<Exit> {
             return admin::unfinished::forget(client, what).await.map(|()| Exit::Done);
         }
 
+        // `true`: the nodes first probe and sample the buckets anew.
         let report = doctor::examine(client, &cluster, true).await?;
         if args.json {
             say!("{}", serde_json::json!(report))

@@ -41,6 +41,7 @@ pub fn run(globals: &Globals, args: &ExplainArgs) -> Result<Exit> {
     let client_options = ClientOptions::read_only(&target.cluster, target.region.as_deref(), args.deadline.0)?;
     let runtime = process::runtime()?;
     runtime.block_on(tool::with_client(&target.cluster, &client_options, async |client| {
+        // Waits until this client's replica has the path, which the mount may just have created.
         target.await_seen(client).await;
         let facts = client.explain(&target.path).await.map_err(|error| connect::path_failure(&target.path, error))?;
         let members = Members::ask(client, &target.cluster).await;

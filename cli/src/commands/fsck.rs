@@ -94,6 +94,7 @@ fn show(report: &Report, as_json: bool) {
         return say!("{}", report.json());
     }
 
+    // Each group's rows were read from one node, as of one log index.
     for (group, node, index, rows) in &report.groups {
         say!("group {group}: {rows} rows of {node} at index {index}");
     }

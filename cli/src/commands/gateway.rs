@@ -195,6 +195,7 @@ pub fn run(globals: &Globals, args: GatewayArgs) -> Result<Exit> {
         return manage(&keys, action).map(|()| Exit::Done);
     }
 
+    // With the hidden `--die-with`, this process ends when its parent does.
     args.parent.bind()?;
     let (Address(address), named) = (args.listen, BTreeMap::from_iter(args.bucket.clone()));
     if !address.ip().is_loopback() && args.cert.is_none() && !args.allow_http {

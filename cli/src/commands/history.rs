@@ -114,7 +114,8 @@ impl Common {
     }
 }
 
-/// If `path` is in a mount, commits that mount's writes and returns its token.
+/// If `path` is in a mount, commits that mount's writes and returns its clock token, with which another client can wait
+/// until it sees them. If the commit fails, this warns and returns `None`.
 pub fn commit_mount(path: &Path) -> Result<Option<ClockToken>> {
     let Some(mount) = fs_fuse::mounts::holding(path)? else { return Ok(None) };
     let warn = |failure: &Failure| {

@@ -1,4 +1,5 @@
-//! `globalfs info`: where a path's metadata and blobs are.
+//! `globalfs info`: where a path's metadata and blobs are. A *piece* is a range of a file that is stored in one place:
+//! in a blob, inline in the metadata, or in a *source*, the bucket from which the file was imported.
 
 use std::path::PathBuf;
 
@@ -41,6 +42,7 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
     let (cluster, path) = (&target.cluster, &target.path);
     let options = ClientOptions::read_only(cluster, target.region.as_deref(), args.deadline.0)?;
     process::runtime()?.block_on(tool::with_client(cluster, &options, async |client| {
+        // Waits until this client's replica has the path, which the mount may just have created.
         target.await_seen(client).await;
         let Info { attr, kind, group, voters, learners, policy, pieces, used_bytes, stored_bytes } =
             info::of(client, cluster, path).await?;

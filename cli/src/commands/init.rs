@@ -66,6 +66,7 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
         port: args.port,
         follow: !args.no_follow,
     })?;
+    // `false`: the nodes are not marked for their first start, so each needs `--found` then.
     let cluster =
         if args.encrypt { init::create_encrypted(&args.dir, &plan)? } else { init::create(&args.dir, &plan, false)? };
 

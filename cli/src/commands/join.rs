@@ -62,6 +62,7 @@ pub fn run(args: JoinArgs) -> Result<Exit> {
     }
     let text = packed::read(io::stdin())?;
     let name = &args.name.clone().unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
+    // The *site* describes this machine: its directory, region, address and bucket.
     let site = &args.site.site();
     // Only a command without a token may move an existing server to a new `--address`.
     setup::new_address::learn(site, text.is_empty())?;
@@ -76,6 +77,8 @@ pub fn run(args: JoinArgs) -> Result<Exit> {
         None => None,
     };
     if let Some(cluster) = earlier {
+        // `launch` checks that a server or client can be started here, and `start` does it. `false`: the machine is not
+        // new, so a mount that it has stays.
         return args.site.start(&args.site.launch(cluster.is_server())?, cluster, false);
     }
     let Some(token) = &token else { return join_tenant(&args, &Invitation::parse(&text)?, name) };

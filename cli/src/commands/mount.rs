@@ -125,6 +125,7 @@ pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
         return mount::serve(plan(globals, args)?, &worker, args.detached, &service::program()).map(|()| Exit::Done);
     }
 
+    // With the hidden `--die-with`, this process ends when its parent does.
     args.parent.bind()?;
     if args.detached {
         program::leave_terminal()?;
@@ -152,6 +153,7 @@ fn all_options(args: &MountArgs, flags: OptionList) -> Result<OptionList> {
     // `flags` supplies the initial values of the flags: in a remount, those of the running mount.
     let mut list = OptionList { settings: args.settings.parsed.clone(), ..flags };
     for options in &args.options {
+        // `false`: an unknown option is an error.
         list.add(options, false).map_err(|problem| Failure::new(ErrorKind::InvalidInput, problem))?;
     }
     Ok(list)
@@ -175,7 +177,7 @@ fn warn_of_fixed_options(entry: &MountEntry, options: impl Iterator<Item = Strin
     let running = running_options(entry).unwrap_or_default();
     let mut wanted = running.clone();
     for list in options {
-        // The remount itself refuses what is invalid.
+        // `true` skips unknown options. The remount itself refuses what is invalid.
         let _ = wanted.add(&list, true);
     }
     if fixed(&wanted) != fixed(&running) {
@@ -207,6 +209,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         return Err(Failure::new(ErrorKind::InvalidInput, format!("--region is missing; the regions are {regions}")));
     };
     telemetry::set_region(&region);
+    // `is_mirror` is set in a region whose mounts may only read.
     let Location { cluster, is_mirror } = mount::locate(&file, &region, args.is_service())?;
 
     let read_only = list.read_only || is_mirror || settings.snapshot.is_some();
@@ -255,7 +258,8 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         handover: Handover::default(),
         memory: share_cache.client_memory(settings.memory.unwrap_or(cluster.limits.client_memory)),
         cache: settings.cache_dir.map(|folder| (folder, cache_size)),
-        // There is none if its size is 0, or if it would be inside this mount.
+        // The disk cache to use without `cache_dir`. There is none if its size is 0, or if it would be inside this
+        // mount.
         default_cache: fs_client::connect::default_cache::place(&cluster.name, &region)
             .filter(|place| cache_size.is_none_or(|size| size.0 > 0) && !place.starts_with(&point))
             .map(|place| (place, cache_size)),

@@ -96,6 +96,7 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
         return node_admin::run(globals, action);
     }
     let name = args.name()?;
+    // With the hidden `--die-with`, this process ends when its parent does.
     args.parent.bind()?;
 
     // `setup` and `join` start the systemd unit once as a test (a *rehearsal*), before it has a configuration.

@@ -1,4 +1,8 @@
-//! `globalfs node add|set|drain|remove`.
+//! `globalfs node add|set|drain|remove`: changes the nodes of a running cluster. To *drain* a node is to move all its
+//! replicas elsewhere.
+//!
+//! `file` is the cluster as the configuration file describes it. `cluster` adds the *topology*, the cluster's own list
+//! of regions, nodes and groups.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -155,6 +159,7 @@ fn with_operator(
     shows_progress: bool,
     work: impl AsyncFnOnce(&Operator<'_>) -> Result<Exit>,
 ) -> Result<Exit> {
+    // `emulated: false` exempts this client from the delays and cuts of `globalfs wan`, so that it reaches all nodes.
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(cluster, None, ANSWER_TIMEOUT)? };
     let runtime = process::runtime()?;
     runtime.block_on(tool::with_client(cluster, &client_options, async |client| {

@@ -51,6 +51,7 @@ pub struct PurgeArgs {
 /// Purges, and says what is left.
 pub fn run(globals: &Globals, args: &PurgeArgs) -> Result<Exit> {
     let cluster = find::current(globals)?.0;
+    // `emulated: false` exempts this client from the delays and cuts of `globalfs wan`, so that it reaches all nodes.
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)? };
     let work = async |client: &Client| {
         let progress = &on_terminal(!args.output.json);

@@ -1,4 +1,4 @@
-//! `globalfs quota`: limits the bytes and inodes of a subvolume.
+//! `globalfs quota`: limits the bytes and inodes of a subvolume, which is a directory tree with its own totals.
 
 use std::path::PathBuf;
 
@@ -53,6 +53,7 @@ It changes no limit and no file, and is safe at any time.")]
 /// Runs a subcommand, and prints its result.
 pub fn run(globals: &Globals, args: &QuotaArgs) -> Result<Exit> {
     let (Action::Set { path, .. } | Action::Repair { path }) = &args.action;
+    // `run_at` connects, passes on the path in the volume, and prints either the JSON or the text that it gets back.
     run_at(globals, &args.common, path, async |client, cluster, path| match &args.action {
         Action::Set { limits, .. } => {
             let set = quota::set(client, cluster, path, limits.change()).await?;

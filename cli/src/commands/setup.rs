@@ -53,16 +53,21 @@ fn region_and_file(text: &str) -> std::result::Result<(String, PathBuf), &'stati
 
 /// Sets the first server up unless that is done, and starts it.
 pub fn run(args: &SetupArgs) -> Result<Exit> {
+    // Checks that a server (`true`) can be started here. The *site* describes this machine: its directory, region,
+    // address and bucket.
     let launch = args.site.launch(true)?;
     let site = args.site.site();
+    // Handles an `--address` that differs from the saved one. A restore may not move an existing server.
     setup::new_address::learn(&site, args.restore.is_none())?;
 
     let progress = on_terminal(!args.site.output.json);
+    // `repeated` returns the cluster if this machine is set up already, and `found` founds a new one.
     let cluster = match (found::repeated(&site, args.restore.is_some(), &progress)?, &args.restore) {
         (Some(cluster), _) => cluster,
         (None, Some(file)) => restore(args, file, &progress)?,
         (None, None) => process::runtime()?.block_on(found::found(&site, args.settings.as_deref(), args.encrypt))?,
     };
+    // `false`: a mount that this machine has already is not replaced.
     args.site.start(&launch, cluster, false)
 }
 

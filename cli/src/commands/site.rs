@@ -71,7 +71,8 @@ impl SiteArgs {
         }
     }
 
-    /// Whether any option is given that a tenant's machine has no use for.
+    /// Whether any option is given that a tenant's machine has no use for: `join` only gives such a machine its files,
+    /// and starts nothing.
     pub fn is_beyond_tenants(&self) -> bool {
         self.region.is_some()
             || self.address.is_some()
@@ -91,6 +92,7 @@ impl SiteArgs {
 
     /// How the machine will be started. Fails if that cannot work, so call this before anything is committed.
     pub fn launch(&self, is_server: bool) -> Result<Launch> {
+        // With the hidden `--die-with`, this process ends when its parent does.
         self.parent.bind()?;
         let mount = self.mount.as_deref().map(absolute);
         let mut launch = Launch { mode: self.mode(), mount, share_cache: self.share_cache };

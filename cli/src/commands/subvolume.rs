@@ -27,7 +27,8 @@ use crate::output::{Table, say, say_all, tell};
 use crate::progress::Consent;
 use crate::target::Target;
 
-/// The mount may have seen a region that is now cut off, and that the command does not need.
+/// How long a command waits until its client sees all that the mount has seen. The wait is limited, because the mount
+/// may have seen a region that is now cut off, and that the command does not need.
 const CATCH_UP: Duration = Duration::from_secs(5);
 
 /// Command-line arguments.
@@ -123,6 +124,7 @@ pub fn run(globals: &Globals, args: &SubvolumeArgs) -> Result<Exit> {
     let path = if matches!(args.action, Action::Delete { .. }) { path.components().as_path() } else { path };
     run_at(globals, &args.common, path, async |client, cluster, path| match &args.action {
         Action::Rekey { .. } => {
+            // `rekey` returns the nodes that have not confirmed the new key, and `confirmed` fails if there are any.
             super::tenant::confirmed(&keys::rekey(client, cluster, path).await?)?;
             Ok((json!({ "path": path }), format!("{} has a new key\n", plain(path))))
         }

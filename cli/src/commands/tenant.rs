@@ -182,6 +182,7 @@ pub fn run(globals: &Globals, TenantArgs { action, common }: &TenantArgs) -> Res
             Action::Set { name, .. } => (name, "changed", tenant::set(client, cluster, name, &change).await?),
             Action::Revoke { name, machine, all, tokens } => {
                 let verb = if *tokens { "revoked the tokens of" } else { "revoked those machines and all tokens of" };
+                // `None` locks out all machines. With `--tokens` the list is empty, so only the tokens go.
                 (name, verb, tenant::revoke(client, cluster, name, (!all).then_some(machine)).await?)
             }
             Action::Delete { name } => (name, "deleted", tenant::delete(client, cluster, name).await?),

@@ -62,6 +62,7 @@ pub fn run(globals: &Globals, args: &TopArgs) -> Result<Exit> {
     }
 
     let (cluster, region) = find::current(globals)?;
+    // `emulated: false` exempts this client from the delays and cuts of `globalfs wan`, so that it reaches all nodes.
     let options =
         ClientOptions { emulated: false, ..ClientOptions::read_only(&cluster, region.as_deref(), NODE_TIMEOUT)? };
     process::runtime()?.block_on(tool::with_client(&cluster, &options, async |client| {

@@ -1,4 +1,5 @@
-//! `globalfs trash`: lists what was removed or replaced within the window of history, and can therefore be restored.
+//! `globalfs trash`: lists what was removed or replaced within the *window* of history, the recent time of which every
+//! second is kept. All of that can be restored.
 
 use std::path::PathBuf;
 
@@ -50,6 +51,7 @@ enum Action {
 /// Prints the trash.
 pub fn run(globals: &Globals, args: &TrashArgs) -> Result<Exit> {
     let Action::List { path, since } = &args.action;
+    // Connects, also as a tenant, and prints either the JSON or the text that the closure returns.
     run_as_anybody_at(globals, &args.common, path, async |client, cluster, path| {
         let (all, silent) = changes::trash(client, cluster, path, *since, &on_terminal(!args.common.json)).await?;
         for group in &silent {

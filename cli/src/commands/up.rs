@@ -75,6 +75,7 @@ pub struct UpArgs {
 
 /// Runs until a signal.
 pub fn run(globals: &Globals, args: UpArgs) -> Result<Exit> {
+    // With the hidden `--die-with`, this process ends when its parent does.
     args.parent.bind()?;
     let has_journals = check_options(&args.options)?.settings.durability == Some(Durability::Fsync);
     let plan = UpPlan {
@@ -108,6 +109,7 @@ pub fn run(globals: &Globals, args: UpArgs) -> Result<Exit> {
 fn check_options(options: &[String]) -> Result<OptionList> {
     let mut list = OptionList::default();
     for options in options {
+        // `false`: an unknown option is an error.
         list.add(options, false).map_err(|problem| Failure::new(ErrorKind::InvalidInput, problem))?;
     }
     if list.remount {

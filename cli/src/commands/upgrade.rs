@@ -55,6 +55,7 @@ enum Action {
 /// Runs the subcommand.
 pub fn run(globals: &Globals, args: &UpgradeArgs) -> Result<Exit> {
     let cluster = find::current(globals)?.0;
+    // `emulated: false` exempts this client from the delays and cuts of `globalfs wan`, so that it reaches all nodes.
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)? };
     let runtime = process::runtime()?;
     let work = async |client: &fs_client::Client| {

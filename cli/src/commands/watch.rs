@@ -55,6 +55,7 @@ pub fn run(globals: &Globals, args: &WatchArgs) -> Result<Exit> {
     let options = ClientOptions::read_only(&target.cluster, target.region.as_deref(), args.deadline.0)?;
     process::runtime()?.block_on(tool::with_any_client(&target.cluster, &options, async |client| {
         let mut signals = process::signals()?;
+        // Waits until this client's replica has the path, which the mount may just have created.
         target.await_seen(client).await;
         // Refuses `link/`, because symbolic links are not followed in a path of the volume.
         if let Ok(found) = client.stat(&target.path).await {

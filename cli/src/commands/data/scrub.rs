@@ -2,6 +2,9 @@
 //! that also deletes the *unwanted* copies: those that no policy requires.
 //!
 //! A bucket is compared in parts (*shards*), so that an interrupted scrub can resume.
+//!
+//! A blob is *lost* if the bucket should have it and does not, *damaged* if its bytes are wrong, and *unknown* if no
+//! file refers to it although it is older than `timeouts.stray`.
 
 use admin::data::scrub::{self, Plan, Scrubbed};
 use admin::operator::Operator;

@@ -1,7 +1,8 @@
 //! `globalfs data set`: changes a data policy, which names the regions that keep copies of file contents.
 //!
-//! The root and placed directories stand for whole groups. Any other path, and any path with `--tree`, gets the policy
-//! only on its inodes. `Report::groups` is then empty.
+//! The root and the directories that are placed on a group stand for whole groups: the policy is set on the group, and
+//! covers all its files. Any other path, and any path with `--tree`, gets the policy only on its inodes.
+//! `Report::groups` is then empty.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! `globalfs data status`: shows the copies of blobs that data policies require and that are still missing.
+//! `globalfs data status`: shows the copies of blobs that are still missing. A *data policy* names the regions whose
+//! buckets must have a copy.
 
 use admin::data::status::{self, FailedCopy, Plan, Report};
 use admin::operator::Operator;

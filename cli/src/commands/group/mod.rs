@@ -154,10 +154,12 @@ struct ChangeOptions {
 
 /// Runs the subcommand.
 pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
+    // `file` is the configuration file alone. `cluster` adds the cluster's own list of nodes and groups (its
+    // *topology*).
     let file = find::cluster(globals.config.as_deref(), None)?;
     let cluster = topology::current(file.clone());
 
-    // An emulated cut must not hide nodes from the operator.
+    // A network partition of the WAN emulation must not hide nodes from the operator, hence `emulated: false`.
     let client_options = match args.action {
         Action::List { .. } => ClientOptions::read_only(&cluster, None, ANSWER_TIMEOUT)?,
         _ => ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)?,
@@ -207,6 +209,7 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
 
 async fn add(operator: &Operator<'_>, change: &Change, wanted: TargetRole) -> Result<Exit> {
     let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
+    // `explaining_delays` runs the change, and meanwhile names the silent nodes that slow it down.
     operator.explaining_delays(membership::add(operator, group, node, wanted, !change.options.no_wait)).await?;
     conclude(operator, group, &change.options, &added(change, wanted)).await
 }

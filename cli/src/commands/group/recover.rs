@@ -50,7 +50,8 @@ pub async fn run(operator: &Operator<'_>, client_options: &ClientOptions, args: 
     confirm(group, args.yes)?;
 
     recover::force(operator, group, from, &survivor, &keep).await?;
-    // The group may have lost updates that involved other groups, so names and inodes may disagree.
+    // The group may have lost its half of updates that involved other groups, so names and inodes may disagree. This
+    // finds and repairs such cases.
     let tree = tree::reconcile(operator, client_options).await;
 
     let kept: Vec<&String> = keep.iter().map(|node| &node.name).collect();

@@ -38,7 +38,7 @@ pub struct AdviseArgs {
 
 pub fn run(runtime: &Runtime, globals: &Globals, args: &AdviseArgs, deadline: Duration) -> Result<Exit> {
     let (cluster, region) = find::current(globals)?;
-    // An emulated cut must not hide nodes from the operator.
+    // A network partition of the WAN emulation must not hide nodes from the operator.
     let options = ClientOptions { emulated: false, ..ClientOptions::read_only(&cluster, region.as_deref(), deadline)? };
     let plan = advise::Plan { period: args.last.0, saving_min: Duration::from_secs(1), estimates: true };
     runtime.block_on(tool::with_client(&cluster, &options, async |client| {

@@ -119,10 +119,12 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
         Action::Set(set) => set::run(&runtime, globals, set, args.deadline.0),
         Action::Advise(advise) => advise::run(&runtime, globals, advise, args.deadline.0),
         Action::Auto(rule) => {
+            // With the hidden `--die-with`, this process ends when its parent does.
             rule.parent.bind()?;
             let target = Target::find(globals, &rule.path)?;
             let client_options = ClientOptions::tool(&target.cluster, target.region.as_deref(), args.deadline.0)?;
             runtime.block_on(tool::with_client(&target.cluster, &client_options, async |client| {
+                // Waits until this client's replica has the path, which the mount may just have created.
                 target.await_seen(client).await;
                 set_rule(client, &target, rule).await
             }))

@@ -1,4 +1,5 @@
-//! `globalfs place set`: places a directory on a group. With `--survive`, that group gets voters in three regions.
+//! `globalfs place set`: places a directory on a group, so that the inodes below it live there. With `--survive`, that
+//! group gets voters in three regions, so that the tree outlives any one of them.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -69,6 +70,7 @@ pub fn run(runtime: &Runtime, globals: &Globals, args: &SetArgs, deadline: Durat
 
     let options = ClientOptions::tool(&target.cluster, target.region.as_deref(), deadline)?;
     runtime.block_on(tool::with_client(&target.cluster, &options, async |client| {
+        // Waits until this client's replica has the path, which the mount may just have created.
         target.await_seen(client).await;
         match group {
             Some(group) if args.dry_run => try_out(client, &target, group, args).await?,

@@ -49,6 +49,7 @@ pub async fn run(
     let choices =
         Choices { rescue_region: args.to.as_deref(), substitute: args.substitute.as_deref(), given_up: &args.give_up };
     let plan = failover::plan(operator, client_options, region, &choices).await?;
+    // A *promise* is protection that an operator has asked for, such as copies in certain regions.
     for promise in &plan.suspension.promises {
         tell!("after the failover, {promise}");
     }
@@ -71,6 +72,8 @@ pub async fn run(
     }
 
     let list = args.list.clone().unwrap_or_else(|| format!("failover-{}.json", region.name).into());
+    // `after` is what still exists only in the lost region. `unfenced` has an error for each bucket that could not be
+    // closed to that region's nodes, and `tree` the repairs of updates that were left half done.
     let Outcome { region, risk: after, rescued, unfenced, tree, document } =
         failover::run(operator, file, client_options, &plan, &list).await?;
     let names = plan.forced_names();
@@ -79,7 +82,8 @@ pub async fn run(
     } else {
         risk::show(&after, &region);
         tree.lines().for_each(|line| say!("{line}"));
-        // A surviving replica lacks log entries of the lost region, or may lack some because that does not answer.
+        // The old disks matter if a forced group's replica lacks log entries that the lost region has, or if that is
+        // unknown because the region does not answer.
         if plan.forced().any(|one| one.behind() != Some(0)) {
             tell!(
                 "keep the disks of {0}: `globalfs region return {0}` can save the files of later updates",
@@ -87,6 +91,7 @@ pub async fn run(
             );
         }
         if !names.is_empty() {
+            // Only a cluster of `globalfs setup` has a roster, and its servers choose the members themselves.
             let remedy = match operator.cluster.roster {
                 Some(_) => "the servers add more where they can, which `globalfs status` shows",
                 None => "give them more in the remaining regions with `globalfs group add-voter`",

@@ -31,7 +31,7 @@ pub struct FollowArgs {
 pub async fn run(operator: &Operator<'_>, args: &FollowArgs) -> Result<Exit> {
     let region = &args.region;
     let replicas = follow::add_learners(operator, region, &args.groups, !args.no_wait).await?;
-    // In a selective region, the planner keeps only the learners that are read.
+    // In a *selective* region (`follow = "auto"`), the servers choose the learners, and drop those that are not read.
     if operator.cluster.region(region)?.is_selective {
         operator.progress.warn(format!(
             "learners that {region} does not read are dropped after {}; `globalfs region set {region} --follow true` keeps them",

@@ -11,7 +11,8 @@ pub fn show(risk: &Risk<'_>, region: &Region) {
         say!("{path}");
     }
 
-    // What becomes of each group. `outside` has its replicas in other regions, the most advanced first.
+    // What becomes of each group. `outside` has its replicas in other regions, the most advanced first. `has_quorum`
+    // says that a quorum of its voters is in other regions, and `has_live_quorum` that such a quorum answers.
     let mut table =
         Table::new(["group", "without the region", "best replica elsewhere", "log index", "log entries behind"])
             .right(&[3, 4]);
@@ -37,6 +38,7 @@ pub fn show(risk: &Risk<'_>, region: &Region) {
     let (name, (horizons, is_complete)) = (&region.name, risk.horizons(region));
     let verb = if is_complete { "are" } else { "are known to be" };
     tell!("{}{count} files and directories {verb} only in {name}, with {bytes} in its bucket", table.render());
+    // `past` counts the blobs that only past versions of files need.
     if risk.past.blobs > 0 {
         tell!("only {name} has {}", risk.past.describe());
     }

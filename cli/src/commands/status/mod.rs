@@ -1,4 +1,7 @@
 //! `globalfs status`: the health of nodes and groups.
+//!
+//! It also shows whether the *promises* are kept: the protection that `data set` or `place set --survive` has asked
+//! for.
 
 mod remarks;
 
@@ -26,7 +29,7 @@ use crate::output::{Table, bold, green, red, say, say_all, yellow};
 use crate::progress::on_terminal;
 use crate::{find, tool};
 
-/// Rows of the table of links: all of four regions.
+/// The most rows in the table of links: enough for both directions between all pairs of four regions.
 const LINES_MAX: usize = 12;
 
 /// Command-line arguments.
@@ -54,7 +57,7 @@ pub struct StatusArgs {
 /// Asks all nodes at once.
 pub fn run(globals: &Globals, args: &StatusArgs) -> Result<Exit> {
     let (cluster, region) = find::current(globals)?;
-    // An emulated cut must not hide nodes from the operator.
+    // A network partition of the WAN emulation must not hide nodes from the operator.
     let client_options =
         ClientOptions { emulated: false, ..ClientOptions::read_only(&cluster, region.as_deref(), args.timeout.0)? };
 

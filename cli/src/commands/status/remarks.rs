@@ -1,5 +1,9 @@
 //! The lines that `globalfs status` prints below its tables: details that are no alarms, and then the alarms of
 //! `health`.
+//!
+//! A `GroupView`'s `best` is the status of the replica that speaks for the group. A *sweep* deletes the blobs of a
+//! bucket that were never referenced, and a *scrub* compares a bucket with the metadata. A *promise* is the protection
+//! that `data set` or `place set --survive` has asked for.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

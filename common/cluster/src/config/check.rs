@@ -1,7 +1,7 @@
 //! Validates the parsed file, also across keys, and builds a [`Cluster`].
 //!
-//! Values keep their *span*, their range of bytes in the file, so that an error can name the line and column. Relative
-//! paths are resolved against `base`, the file's directory.
+//! Values keep their *span*, their range of bytes in the file. `source` has the file's path and text, and turns a span
+//! into an error that names the line and column. Relative paths are resolved against `base`, the file's directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
@@ -54,7 +54,8 @@ const LAG: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_se
 const REPLACE: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(365 * 86_400);
 const SESSION: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(86_400);
 
-/// Parses and validates a file. The fields that only the topology or the enrolment supplies are left empty.
+/// Parses and validates a file. Some fields are left empty, because they come from elsewhere: from the *topology* (the
+/// cluster's own list of regions, nodes and groups), or from the *enrolment* that `setup` or `join` has saved.
 pub(super) fn checked(source: &Source<'_>) -> Checked<Cluster> {
     let raw: file::File = toml::from_str(source.text).map_err(|error| source.syntax(&error))?;
     let base = source.file.parent().unwrap_or(Path::new("/"));

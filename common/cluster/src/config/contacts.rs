@@ -1,5 +1,6 @@
 //! A machine finds its cluster through the nodes in its `cluster.toml`, but in time all of those may be removed or get
-//! new addresses. So the machine saves the nodes that it learns from the topology, and contacts them too.
+//! new addresses. So the machine saves the nodes that it learns from the *topology*, the cluster's own list of regions,
+//! nodes and groups, and contacts them too.
 
 use net::Trust;
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,8 @@ const FILE_NAME: &str = "nodes.json";
 struct Saved {
     /// The fingerprint of the cluster's certificate authority. A restore replaces the authority, and so voids the file.
     authority: String,
-    /// The rank (epoch and version) of the topology that `nodes` came from. Only a newer topology replaces them.
+    /// The rank of the topology that `nodes` came from: the number of failovers, then the version. Only a topology with
+    /// a higher rank replaces them.
     rank: (u64, u64),
     nodes: Vec<NodeEntry>,
 }

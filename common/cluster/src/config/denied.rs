@@ -1,4 +1,5 @@
-//! The revoked certificates and removed nodes that this process has learnt from the topology, and refuses as peers.
+//! The revoked certificates and removed nodes that this process refuses as peers. It learns them from the *topology*,
+//! the record of its configuration that the cluster itself stores.
 //!
 //! There is one list per process and cluster, so that it holds for every connection, whichever component has made it.
 //! Services save it in a file: after a restart they must refuse these peers before they can fetch the topology.
@@ -33,7 +34,8 @@ struct Learnt {
     removed_nodes: BTreeSet<String>,
     /// The names of removed cache nodes, each with the latest version of the topology in which it was seen as removed.
     removed_caches: BTreeMap<String, u64>,
-    /// The newest roster, with the rank (epoch and version) of the topology that it came from.
+    /// The newest *roster*: the keys that a cluster of `globalfs setup` accepts, to the exclusion of all others. With
+    /// it comes the rank of its topology: the number of failovers, then the version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     roster: Option<((u64, u64), Roster)>,
 }

@@ -1,4 +1,5 @@
-//! The `follow` setting of a region.
+//! The `follow` setting of a region. A region *follows* a group if it has a learner (a non-voting replica) of it, from
+//! which its mounts read.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -10,7 +11,8 @@ pub enum Follow {
     Nothing,
     /// Every group.
     All,
-    /// The groups that the planner chooses.
+    /// The groups that the servers of `globalfs setup` choose, by what the region reads. In a cluster that is not of
+    /// `setup` or has at most three regions, and in a read-only region, this means every group.
     Auto,
 }
 

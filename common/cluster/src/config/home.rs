@@ -24,8 +24,8 @@ pub const ENROLMENT: &str = "machine.json";
 pub const AUTHORITY_KEY: &str = "tls/ca.key";
 /// The master keys for the encryption of file contents, one per line. Only servers get this secret.
 pub const MASTER_KEYS: &str = "tls/content.keys";
-/// Maps a node's name to an address in `cluster.toml` that is newer than the topology. Without this record, an address
-/// that the node has had before would be taken for outdated.
+/// The file that maps a node's name to its address in `cluster.toml`, if that is newer than the address that the
+/// cluster has stored. Without this record, a node that returns to a former address would take it for outdated.
 pub const NEW_ADDRESSES: &str = "new-addresses.json";
 /// The prefix of the paths of the buckets' keys.
 const BUCKET_KEYS: &str = "keys/";
@@ -35,7 +35,7 @@ const VERSIONS: &str = "secrets.json";
 /// A machine's identity and place in its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Enrolment {
-    /// Its entry in the roster.
+    /// Its entry in the roster, the list of the machines that the cluster accepts.
     pub machine: Machine,
     /// Its region.
     pub region: String,
@@ -57,7 +57,8 @@ pub fn bucket_keys(region: &str, generation: usize) -> String {
     format!("{BUCKET_KEYS}{region}.{generation}")
 }
 
-/// The path of the keys for the source of imports with this name. No region's path has three parts.
+/// The path of the keys for a *source*, a bucket from which files were imported. The file name has three parts and a
+/// region's has two, so they cannot collide.
 pub fn source_keys(source: &str) -> String {
     format!("{BUCKET_KEYS}source.{source}.0")
 }

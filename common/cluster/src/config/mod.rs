@@ -52,8 +52,8 @@ pub use follow::Follow;
 
 /// Longest `cluster.toml` that is read: a wrong path must not read a disk image.
 const FILE_BYTES_MAX: u64 = 4 << 20;
-/// The lowest rate of a replicator, in bytes per second. At a lower rate, its claim on a pending copy would expire
-/// before the rate allows it to send that one blob.
+/// The lowest rate, in bytes per second, of a *replicator*, which copies blobs between buckets. It claims each copy for
+/// a limited time, and at a lower rate the claim would expire before that one blob may be sent.
 pub const REPLICATE_MIN: ByteSize = ByteSize(64 << 10);
 /// The client certificate that `status` and other tools use.
 pub const TOOL_CLIENT: &str = "admin";
@@ -93,7 +93,7 @@ pub struct Cluster {
     pub epoch: u64,
     /// The version of the topology that has been applied; 0 if none has.
     pub topology_version: u64,
-    /// See [`topology::Topology::backup_key`].
+    /// The id of the master key that encrypts the backup; `None` if the backup is off.
     pub backup_key: Option<String>,
     /// The cluster did not return its topology, so all of the above may be out of date.
     pub is_topology_unknown: bool,
@@ -137,10 +137,11 @@ pub struct Region {
     pub number: u16,
     /// The region's bucket; directories are absolute.
     pub bucket: BucketConfig,
-    /// The `follow` setting; `None` if the file leaves it to the topology.
+    /// The `follow` setting: the groups of which it has a replica. `None` if the file leaves it to the topology.
     pub follow: Option<Follow>,
-    /// The region gets only the learners that the planner chooses. That needs [`Follow::Auto`], a cluster of `setup`
-    /// with more than three regions, and a region that is not read-only.
+    /// The region gets only the learners that the *planner* chooses, the task with which the servers of `setup` decide
+    /// on the members of groups. That needs [`Follow::Auto`], a cluster of `setup` with more than three regions, and a
+    /// region that is not read-only.
     pub is_selective: bool,
     /// The name of its cloud. Traffic between the regions of one cloud costs less.
     pub cloud: Option<String>,
@@ -206,7 +207,8 @@ pub struct Group {
     pub name: String,
     /// Names of the founding voters, the preferred primary first.
     pub voters: Vec<String>,
-    /// The founding disk and level, if the group is in the topology.
+    /// The level at which the group was founded, and the founding node's disk if that is newer than the cluster. `None`
+    /// unless the group is in the topology.
     pub founded: Option<Founded>,
     /// The regions over which `place set --survive` has spread the voters, the leading one first; usually none.
     pub survives: Vec<String>,
@@ -301,6 +303,7 @@ impl Default for Volume {
 impl Default for Limits {
     fn default() -> Self {
         Limits {
+            // `memory_share` takes a divisor of the machine's memory, then the least and the most bytes.
             node_memory: memory_share(32, 256 << 20, 8 << 30),
             node_log: ByteSize(1 << 30),
             client_memory: memory_share(64, 256 << 20, 4 << 30),

@@ -1,10 +1,11 @@
-//! The roster: the machines and join tokens that a cluster accepts. It is a part of the topology, and only clusters of
-//! `globalfs setup` have it.
+//! The roster: the machines and join tokens that a cluster accepts. It is a part of the *topology*, the record of its
+//! configuration that the cluster itself stores. Only clusters of `globalfs setup` have a roster.
 //!
 //! Every server of such a cluster can issue certificates, and a removed server keeps that ability. A valid certificate
 //! therefore proves too little: a peer is accepted only if its key is listed here.
 //!
-//! Tenants can read the topology, so the roster has no secret, and nothing that could prove one.
+//! A *secret* is a file of keys that machines pass to each other directly. Tenants can read the topology, so the roster
+//! contains no secret, and nothing with which a machine could prove that it has one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,7 +23,8 @@ pub const TOKENS_MAX: usize = 200;
 /// The version of each secret, by its path in a machine's directory.
 pub type Versions = BTreeMap<String, u64>;
 
-/// The machines and tokens of a cluster, and what its planner must know.
+/// The machines and tokens of a cluster, and the settings of its *planner*, the task with which the servers choose the
+/// members of groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Roster {
@@ -84,7 +86,7 @@ pub struct Machine {
     /// The [short id](short) of the token with which it has joined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
-    /// The region in which the machine has joined. While that region is a mirror, the machine may only read.
+    /// The region in which the machine has joined. While that region is read-only, the machine may only read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
     /// A client that has been absent for more than this many seconds is taken off the roster. `None`: it never expires.

@@ -31,8 +31,8 @@ const FILE_NAME: &str = "topology";
 /// Room for 6,000 serial numbers. The rest of the document must stay changeable however many are revoked.
 const REVOKED_BYTES_MAX: usize = TOPOLOGY_BYTES_MAX / 2;
 
-/// The planner keeps each group in at least this many regions. In a cluster with no more, `follow = "auto"` therefore
-/// means a replica of every group.
+/// The *planner*, with which the servers of `setup` choose the members of groups, keeps each group in at least this
+/// many regions. In a cluster with no more, `follow = "auto"` therefore means a replica of every group.
 const FULLY_FOLLOWING_MAX: usize = 3;
 
 /// The document in the state of the global group. Removed regions, nodes and groups stay in it with a mark, because
@@ -50,7 +50,8 @@ pub struct Topology {
     /// The cache nodes. Unlike the others they have no numbers, so a removed one is taken out.
     #[serde(default)]
     pub caches: Vec<CacheEntry>,
-    /// The number of failovers so far. A process that finds a higher one in a bucket must not delete.
+    /// The number of failovers so far. It is also written to the buckets. A process that finds a higher number in a
+    /// bucket has missed a failover, and must delete nothing there.
     #[serde(default)]
     pub epoch: u64,
     /// The serial numbers of revoked certificates.
@@ -68,23 +69,25 @@ pub struct Topology {
     /// The rules of `place auto`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<RuleEntry>,
-    /// Only clusters of `setup` have one.
+    /// The machines and join tokens that the cluster accepts. Only clusters of `setup` have this list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roster: Option<Roster>,
     /// The nodes that `node remove` is checking, each with the version at which that began.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub pending_removals: BTreeMap<String, u64>,
-    /// The buckets from which files were imported, by name. A removed one stays, because slices still name it.
+    /// The buckets from which files were imported, by name. A removed one stays, because the metadata of imported files
+    /// still name it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sources: BTreeMap<String, SourceEntry>,
 }
 
-/// A bucket of others from which files were imported.
+/// A *source*: a bucket outside the cluster whose objects were imported as files, without copying them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceEntry {
     /// The whole bucket. In the topology, a relative path of its keys starts at the directory of `cluster.toml`.
     pub bucket: BucketConfig,
-    /// How far it is on its way out. The groups are told of each change.
+    /// How far the source is from its removal, before which its objects are copied into the cluster's own buckets. The
+    /// groups are told of each change.
     pub state: SourceState,
 }
 
@@ -445,6 +448,7 @@ impl Cluster {
         let base = self.file.parent().unwrap_or(Path::new("/")).to_owned();
 
         let region_count = topology.regions.iter().filter(|entry| !entry.removed).count();
+        // Only a cluster of `setup`, which has a roster, runs the planner.
         let has_choice = topology.roster.is_some() && region_count > FULLY_FOLLOWING_MAX;
         let region = |(number, entry): (u16, &RegionEntry)| {
             let own = self.regions.iter().find(|region| region.name == entry.name);
