@@ -8,6 +8,9 @@
 //! A *moment* names one consistent state of all groups. Unless the user names a snapshot, a temporary one *pins* the
 //! source's moment while the copy is built. A *site* is a directory of the target that stays, and whose contents are
 //! replaced in place.
+//!
+//! `checks` refuses a wrong command before anything is built, `parents` finds the missing directories above a target,
+//! and `protection` gives the copy the data policy and placement that were promised for its path.
 
 mod checks;
 mod parents;
@@ -99,7 +102,8 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     {
         let whole = Plan { source: top, target: top, state: plan.state.clone(), existing: Existing::Refuse, ..*plan };
         match run_along(client, cluster, &whole, &way, progress).await {
-            // Another command may have brought that directory back meanwhile.
+            // Another command may have brought that directory back meanwhile, so look again, but only once for each
+            // missing directory.
             Err(failure) if failure.kind == ErrorKind::Conflict && tried.replace(top) != Some(top) => {}
             done => return done,
         }
@@ -203,6 +207,7 @@ impl Job<'_> {
             {
                 self.clean_up().await;
             }
+            // Running the command without any work removes the record that the killed run has left.
             if command.is_resumed() {
                 command.run(async { Ok(()) }).await?;
             }
@@ -305,6 +310,7 @@ impl Job<'_> {
             if !self.client.fs().trees().has_registry() {
                 self.keep_surviving(&replaced).await?;
             }
+            // This waits until the new name is as durable as `fsync` would make it.
             self.conclude(totals).await?;
         } else if !sites.is_empty() && !is_unavailable(&copied) && self.check_lock().await.is_ok() {
             self.clear(&sites).await;
@@ -361,9 +367,10 @@ impl Job<'_> {
             Ok((staging_dir, tree.take_totals()))
         };
         let (staging_dir, totals) = built.await.map_err(|error| self.failure(error))?;
-        // A directory that is restored, or that replaces one, brings its own placement.
-        let is_newcomer = source.kind != FileKind::Directory || (old.is_none() && plan.source != plan.target);
-        self.protect(&[(staging_dir, is_newcomer.then_some(staging_dir.home))], &totals).await?;
+        // A directory that is restored, or that replaces one, brings its own placement. Any other copy must get the
+        // data policy of the group in which it appears.
+        let takes_group_policy = source.kind != FileKind::Directory || (old.is_none() && plan.source != plan.target);
+        self.protect(&[(staging_dir, takes_group_policy.then_some(staging_dir.home))], &totals).await?;
         self.check_lock().await?;
         let publish = |mode| client.fs().names().rename((staging_dir, &COPY), (dir, &self.name), mode);
         let (undo, published) = match publish(RenameMode::NoReplace).await {
@@ -398,6 +405,7 @@ impl Job<'_> {
             }
             fs_client::Result::Ok((tree, copies))
         };
+        // The copy may first take one more quota beside the old contents. A source that is over the quota needs more.
         let (tree, copies) = match build(Room::Quota).await {
             Err(fs_client::Error::Posix(Errno::EDQUOT)) if !self.is_in_subvolume => build(Room::Any).await,
             built => built,
@@ -429,7 +437,7 @@ impl Job<'_> {
         }
         self.clear(sites).await;
         for site in sites {
-            // All that is missing if this fails is the modification time.
+            // The exchange and the removal have changed the site's modification time. Only that is wrong if this fails.
             let _ = tree.adopt_attributes(site).await;
         }
         Ok((totals, undo))

@@ -171,11 +171,14 @@ impl Writer {
             let began = Instant::now();
             let written = self.write(&position).await;
 
-            // A round that has found a fork (`Conflict`) is not retried sooner than one that has succeeded.
-            let is_settled =
-                written.as_ref().map_or_else(|failure| failure.kind == ErrorKind::Conflict, |whole| *whole);
-            let pause = if is_settled && self.rest.is_none() { SEGMENT_INTERVAL } else { SHORT_PAUSE };
             let is_current = matches!(written, Ok(true));
+            let has_found_fork = written.as_ref().is_err_and(|failure| failure.kind == ErrorKind::Conflict);
+
+            // An incomplete round is repeated soon, unless a fork has stopped it. A resting writer also looks often,
+            // so that it notices the end of the rest at once.
+            let can_wait = (is_current || has_found_fork) && self.rest.is_none();
+            let pause = if can_wait { SEGMENT_INTERVAL } else { SHORT_PAUSE };
+
             let of_checkpoint = self.checkpoint_failure.as_ref().map(|(_, why)| why.clone());
             let found = written.err().map(|failure| failure.message()).or(of_checkpoint);
             if let Some(why) = found.as_ref().filter(|_| state.borrow().problem.is_none()) {
@@ -186,16 +189,21 @@ impl Writer {
         }
     }
 
-    /// Waits for the cluster's quiet span, which a new primary does not know yet. Beside a segment without that span,
-    /// a restore would take the groups that rest for stalled. If no news come, this group's reports do not reach the
-    /// global group either, and that ends the others' rest.
+    /// Waits for the cluster's quiet span, which a new primary does not know yet.
+    ///
+    /// Each segment records that span, which tells a restore why other groups have no recent segments. Without it, the
+    /// restore would conclude that their backups had stalled.
+    ///
+    /// The wait may time out. This node then cannot reach the global group, so its reports are missing there, and that
+    /// makes the other writers end their rest.
     async fn await_news(&mut self) {
         if super::writers_can_rest(&self.present.borrow()) {
             let _ = timeout(SEGMENT_INTERVAL, self.news.wait_for(|news| news.is_known)).await;
         }
     }
 
-    /// Brings the bucket up to a position. True if it can be restored from there.
+    /// Brings the bucket up to a position. True if it can be restored from there; false if this replica is behind the
+    /// bucket, or the chain has no checkpoint yet.
     async fn write(&mut self, position: &LogPosition) -> Result<bool> {
         let restore = self.present.borrow().volume.restored.unwrap_or_default();
         let lineage = Lineage { restore, times_forced: position.times_forced };
@@ -207,28 +215,37 @@ impl Writer {
         if self.siblings.has(self.group.id, Standing::Forked) {
             return Err(forked());
         }
-        let is_whole = |this: &Self| this.chain.is_some_and(|(_, chain)| chain.checkpoint_bytes.is_some());
-        let (news, pause) = (self.news.borrow().clone(), REST_MAX.min(self.present.borrow().timeouts.lag * 3 / 2));
+
+        let has_checkpoint = |this: &Self| this.chain.is_some_and(|(_, chain)| chain.checkpoint_bytes.is_some());
+        let news = self.news.borrow().clone();
+        let span = news.activity.backed_up;
+        let rest_length = REST_MAX.min(self.present.borrow().timeouts.lag * 3 / 2);
         let costs_money = !self.region.bucket.is_folder();
-        let (span, rests) = (news.activity.backed_up, costs_money && is_whole(self) && news.may_rest(position.closed));
+        // `closed` is the latest moment at which nothing more can execute in this group.
+        let rests = costs_money && has_checkpoint(self) && news.may_rest(position.closed);
 
         // The rest that the last segment has announced still lasts, so no segment is due.
         if rests
-            && self.rest.is_some_and(|(at, since)| since == span.since && at.elapsed() < pause.max(SEGMENT_INTERVAL))
+            && self
+                .rest
+                .is_some_and(|(at, since)| since == span.since && at.elapsed() < rest_length.max(SEGMENT_INTERVAL))
         {
             self.renew_checkpoint();
             return Ok(true);
         }
         self.rest = None;
+
+        // The segment announces the rest in whole seconds, rounded up.
+        let pause_s = if rests { rest_length.as_secs() + 1 } else { 0 };
         // A bucket that is full gets room from the deletions after a checkpoint, so that is looked after in any case.
-        let extended = self.extend(position, Rest { span, pause_s: if rests { pause.as_secs() + 1 } else { 0 } }).await;
+        let extended = self.extend(position, Rest { span, pause_s }).await;
         self.renew_checkpoint();
         extended?;
-        if is_whole(self) {
+        if has_checkpoint(self) {
             self.rest = rests.then(|| (Instant::now(), span.since));
             self.report(position.closed);
         }
-        Ok(is_whole(self))
+        Ok(has_checkpoint(self))
     }
 
     /// Finds out where the bucket's log ends. False if that must be tried again, because the replica is behind.
@@ -244,6 +261,7 @@ impl Writer {
         // Only entries after those that this writer already knows in the bucket need a comparison.
         let written = self.chain.filter(|(known, _)| *known == lineage).map_or(0, |(_, chain)| chain.end);
         let mut is_intact = true;
+        // `mark` is the object to write if there is a fork. A listing that shows the fork by itself needs none.
         let (is_fork, mark) = loop {
             match Listing::of(&Vec::from_iter(listing.iter().map(|(name, _)| *name)), lineage) {
                 Listing::Contradicts => break (true, None),
@@ -308,7 +326,8 @@ impl Writer {
                 let closed = reported.get(&self.group.id).copied().unwrap_or_default();
                 Comparison::Trimmed {
                     stored: stored.iter().rev().find_map(beat).unwrap_or_default(),
-                    // One report is missing for minutes if the writer has rested before it.
+                    // A resting writer reports nothing for minutes, so the reported moment is extended through the
+                    // quiet span.
                     reported: End { closed, last: closed }.extended([span]).closed,
                 }
             }
@@ -332,7 +351,10 @@ impl Writer {
 
     /// Continues with `chain`. Aborts a checkpoint under way, which is of no use to another chain.
     fn begin(&mut self, lineage: Lineage, chain: Chain) {
-        self.rest.take_if(|_| self.chain.is_none_or(|(known, old)| (known, old.end) != (lineage, chain.end)));
+        // A rest was announced by the old chain's last segment, so it holds only if the new chain ends there too.
+        if self.chain.is_none_or(|(known, old)| (known, old.end) != (lineage, chain.end)) {
+            self.rest = None;
+        }
         (self.chain, self.checkpoint) = (Some((lineage, chain)), JoinSet::new());
     }
 
