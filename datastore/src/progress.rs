@@ -4,6 +4,13 @@
 //! and [`Progress`] that encloses the call in the same task, and postpones those timeouts. A task that waits for
 //! another task's transfers gets their credit if it [follows](Progress::follow) their `Progress`.
 //!
+//! For example, task A downloads a blob, and task B waits for that download:
+//!
+//! 1. A runs `progress.record(download)`. As bytes arrive, the download calls `credit`, which calls `add` on
+//!    `progress`. So `record` carries credit from a task into a `Progress`.
+//! 2. B runs `timeout(limit, progress.follow(wait))`. Through `watch`, it sees the total of `progress` rise and calls
+//!    `credit` in B, which postpones B's timeout. So `follow` carries credit from a `Progress` into a task.
+//!
 //! A timeout's clock stops, but is never reset: a server that takes each body and then fails still uses up the
 //! deadline.
 
@@ -16,7 +23,8 @@ use tokio::time::error::Elapsed;
 
 /// How often progress is looked for. Shorter transfers get no credit.
 pub const INTERVAL: Duration = Duration::from_millis(250);
-/// A slower transfer, below 1 kB/s, counts as stalled. That rate is half of what each of 64 transfers gets of 1 Mbit/s.
+/// A slower transfer, below 1 kB/s, counts as stalled. If 64 transfers share a line of 1 Mbit/s, each
+/// gets about 2 kB/s, so they still count as moving.
 const TIME_PER_BYTE_MAX: Duration = Duration::from_millis(1);
 
 tokio::task_local! {

@@ -1,4 +1,5 @@
-//! The node's clock: the wall clock at start, advanced by the machine's boot time.
+//! The node's clock: the wall clock at start, plus the time that has passed since, as measured by the machine's
+//! time since boot.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

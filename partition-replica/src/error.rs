@@ -1,4 +1,5 @@
-//! The crate's one error type, sorted by what the caller should do.
+//! The crate's errors. Its functions return `Error`, which `ErrorClass` sorts by what the caller should do.
+//! `NodeFailure` says why a running node has stopped.
 
 use std::io;
 use std::path::PathBuf;
@@ -183,6 +184,8 @@ impl Error {
             | Error::Cloned { .. }
             | Error::Config(_)
             | Error::Net(_) => ErrorClass::Caller,
+            // `NotInitialised` belongs here because an empty data directory may mean a missing or lost disk, and only
+            // an operator can tell that from a new node.
             Error::Corrupt { .. }
             | Error::CorruptState(_)
             | Error::DamagedState { .. }

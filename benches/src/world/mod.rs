@@ -8,6 +8,17 @@
 //!
 //! A node has a network thread, a log thread, a backup thread and a thread per replica. It runs one flush at a time;
 //! writes that arrive meanwhile join the next. A *turn* is one pass of a replica's thread over its inputs.
+//! A turn may produce several sets of `Outputs`: log writes and messages.
+//!
+//! On its way through a node, an update alternates between events and jobs:
+//!
+//! 1. `Event::Arrive`: its frame reaches the node. `Job::Arrived`: the network thread decodes it.
+//! 2. `Job::Turn`: the replica handles it. `Event::Leave`: the outputs leave the replica's thread.
+//! 3. `Job::Post`: the network thread sends the messages. `Job::Log`: meanwhile the log thread writes the entry.
+//! 4. `Event::Flushed`: the disk is done. `Job::Logged`: the log thread tells the replica, which takes another turn.
+//!
+//! A replica that is not primary writes and flushes on its own thread if the node's log is idle. `Event::FlushedHere`
+//! then takes the place of `Job::Log` and step 4.
 //!
 //! In the code a *member* is a replica, and a *client* is an application that uses a mount. Nodes, members, mounts and
 //! clients are named by their indexes in the lists of `World`. Times are virtual nanoseconds since the start, unless a
@@ -195,7 +206,7 @@ pub(crate) struct Node {
     is_logging: bool,
     /// The index into `World::disks`.
     disk: usize,
-    /// When its last flush began.
+    /// The time at which the node's last flush began, whether or not that flush has ended.
     flushed: u64,
     /// Members that have received mail. They are woken when the network thread has no more jobs.
     burst: BTreeSet<usize>,
@@ -212,7 +223,7 @@ struct MemberThread {
     more: bool,
     /// The time for which the timer is set.
     timer: u64,
-    /// A flush that this thread does itself: token and bytes.
+    /// The one write that this thread is flushing itself, if any: its token (the core's number for it) and its bytes.
     flushes: Option<(u64, usize)>,
     /// The next turn continues after such a flush.
     resumed: bool,
@@ -273,11 +284,11 @@ pub struct World<'a> {
     recorder: Recorder,
     /// The first error, which ends the run.
     failure: Option<Error>,
-    /// The log indexes of acknowledged updates in the first region's group, on their way to the *far readers*: the
-    /// applications in the last region that read that group, and learn of its updates out of band. Each is: arrival
-    /// time, index. These are unrelated to the tokens of log writes.
+    /// Notices on their way to the *far readers*, the applications in the last region that read the first region's
+    /// group. A notice travels outside the file system, and says that an update of that group was acknowledged. Each
+    /// is: its arrival time, the update's log index. Despite the name, these are not the tokens of log writes.
     tokens: VecDeque<(u64, u64)>,
-    /// The highest index that has been taken from `tokens`.
+    /// The highest log index among the notices that have arrived. A far reader's reads must reflect it.
     token: u64,
     finished: bool,
 }
@@ -352,7 +363,7 @@ impl World<'_> {
                 self.dispatch(thread);
             }
             Event::Arrive(frame) => self.arrive(frame),
-            Event::Leave(node, round) => self.leave(node, round),
+            Event::Leave(node, outputs) => self.leave(node, outputs),
             Event::Flushed(node) => self.end_flush(node),
             Event::FlushedHere(member) => self.flushed_here(member),
             Event::Timer(member) => self.wake_for_timer(member),
@@ -401,10 +412,11 @@ impl World<'_> {
                 self.recorder.woke(job.thread_kind());
             }
 
-            // The result is available before the thread is free: the share `ahead` of the cost comes after it.
+            // The result is available before the thread is free: the share `ahead` of the cost is spent after
+            // the result has been handed on.
             let stays = job.is_alone();
-            let after = if stays { self.costs.machine.ahead } else { 0.0 };
-            self.after(ns(cost_us * (1.0 - after)), Event::Done(thread, job));
+            let share_after_result = if stays { self.costs.machine.ahead } else { 0.0 };
+            self.after(ns(cost_us * (1.0 - share_after_result)), Event::Done(thread, job));
             self.after(ns(cost_us), Event::Finished { thread, stays });
         }
     }
@@ -431,12 +443,12 @@ impl World<'_> {
                         Payload::ToClient(messages) => messages.len() as f64 * (cpu.frame + cpu.request),
                     }
             }
-            Job::Post(_, round) => {
-                let peers: BTreeSet<_> = round.sends.iter().map(|((_, id), _)| id).collect();
-                let mounts: BTreeSet<_> = round.to_clients.iter().map(|(mount, _)| mount).collect();
-                let to_clients = round.to_clients.len() as f64;
+            Job::Post(_, outputs) => {
+                let peers: BTreeSet<_> = outputs.sends.iter().map(|((_, id), _)| id).collect();
+                let mounts: BTreeSet<_> = outputs.to_clients.iter().map(|(mount, _)| mount).collect();
+                let to_clients = outputs.to_clients.len() as f64;
                 (peers.len() + mounts.len()) as f64 * cpu.packet
-                    + (round.sends.len() as f64 + to_clients) * cpu.frame
+                    + (outputs.sends.len() as f64 + to_clients) * cpu.frame
                     + to_clients * cpu.request / 2.0
             }
             Job::Turn(member) => {
@@ -460,11 +472,13 @@ impl World<'_> {
                 return (self.fuse_cost(*client, waking, is_idle, is_cold), job);
             }
             Job::Late(requests, invalidates) => {
+                // `lent` is the cost of one invalidation of the kernel's cache.
                 f64::from(*requests) * cpu.fuse + if *invalidates { cpu.lent } else { 0.0 }
             }
             // Requests made while the thread is awake share a packet.
             Job::Call(client) => {
                 let packet = if wake == Wake::Awake { 0.0 } else { cpu.packet };
+                // `weight` is the cost table's factor for the kind of operation that the client is doing.
                 self.weight(*client) * (cpu.mount_call + cpu.frame + packet)
             }
             // Packets that are due together are released together.
@@ -477,10 +491,11 @@ impl World<'_> {
     fn complete(&mut self, job: Job) {
         match job {
             Job::Arrived(frame) => self.take_in(*frame),
-            Job::Post(node, round) => self.post(node, *round),
+            Job::Post(node, outputs) => self.post(node, *outputs),
             Job::Turn(member) | Job::Slice(member) if self.threads[member].turn.is_over() => self.after_turn(member),
             Job::Turn(member) | Job::Slice(member) => self.submit(self.member_at[member].1, Job::Slice(member)),
             Job::Log(node) => self.begin_flush(node),
+            // Tells the replicas that their writes are durable.
             Job::Logged(node) => self.flushed(node),
             Job::Fuse(client) => self.served(client),
             Job::Call(client) => self.call(client),

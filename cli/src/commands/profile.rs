@@ -105,7 +105,8 @@ async fn watch(profile: &mut Profile, path: &Path, args: &ProfileArgs) -> Result
         let is_last = signals.try_recv().is_ok() || args.time.is_some_and(|time| began.elapsed() >= time.0);
         let value = observe::attribute(&point, &format!("{ACCESSES_ATTRIBUTE}{after}"))
             .with_context(|| point.display().to_string())?;
-        after = profile.add_batch(&value, std::mem::replace(&mut asked, Instant::now()).elapsed(), args.depth)?;
+        let since_last_poll = std::mem::replace(&mut asked, Instant::now()).elapsed();
+        after = profile.add_batch(&value, since_last_poll, args.depth)?;
 
         if is_live && (is_last || drawn.elapsed() >= REDRAW_INTERVAL) {
             say_all(&format!("{CLEAR}{}", if is_last { String::new() } else { render(profile, args.rows) }));

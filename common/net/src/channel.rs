@@ -41,6 +41,7 @@ pub enum TrySendError {
     Closed,
 }
 
+/// Why `FrameSender::offer` has not queued a frame. As `TrySendError`, but `Closed` also hands the frame back.
 pub(crate) enum OfferError {
     Full(Bytes),
     TooLong,
@@ -116,6 +117,7 @@ impl FrameSender {
                 Err(TrySendError::TooLong) => return Err(self.too_long()),
                 Err(TrySendError::Closed) => return Err(self.lost()),
             };
+            // Created before the check under the lock, so a wake-up between that check and the wait is not missed.
             let space = self.shared.space.notified();
             {
                 let mut queue = self.shared.queue.lock();
@@ -124,7 +126,6 @@ impl FrameSender {
                 }
                 queue.waiting += 1;
             }
-            // Created before the check under the lock, so a wake-up in between is not missed.
             space.await;
         }
     }

@@ -7,7 +7,9 @@ pub enum RequestKind {
     Forget,
     GetAttr,
     SetAttr,
+    /// Creates a file and opens it: `create` and `tmpfile`.
     Create,
+    /// Creates an inode without opening it: `mknod`, `mkdir` and `symlink`.
     Make,
     Remove,
     Rename,

@@ -76,7 +76,8 @@ pub struct TreeChange<'a> {
     has_quorum: bool,
     /// The tops of the intents that this change has written.
     rewritten: Mutex<BTreeSet<InodeId>>,
-    /// The regions that some inode's policy has lost, and the highest `sync` that was lowered.
+    /// A tally of what this change has taken away, not a policy of any inode: the regions that some inode's policy has
+    /// lost, and the highest `sync` that was lowered.
     pub(super) dropped: Mutex<crate::InodePolicy>,
 }
 
@@ -142,7 +143,7 @@ impl Client {
 }
 
 impl TreeChange<'_> {
-    /// The intent that holds at the top.
+    /// The intent that holds at the top: its own, or else one inherited from the `outer` intent, the nearest above it.
     pub fn intent(&self) -> Intent {
         let Located { attr, path, .. } = &self.top;
         let own = self.registry.intent(attr.ino).cloned();
@@ -182,13 +183,17 @@ impl TreeChange<'_> {
     async fn replace(&self, new: &Intent) -> Result<()> {
         let trees = self.client.fs.trees();
         let top = new.top.ino;
-        // An empty intent is only good for exempting a part of another tree.
-        let is_exemption = self.top.outer(&self.registry).is_some() || top != self.top.attr.ino;
-        let is_needed = !new.policy.regions.is_empty() || is_exemption;
+        // An intent without regions protects nothing. It is stored only if its tree may lie inside another, to exempt
+        // it from that tree's intent: if there is an intent above this change's top, or `new` is for a different top.
+        let may_be_nested = self.top.outer(&self.registry).is_some() || top != self.top.attr.ino;
+        let is_needed = !new.policy.regions.is_empty() || may_be_nested;
 
         // A concurrent write is no conflict if it leaves the policy and survival as they were, or as they are to be.
         let protection = |intent: &Intent| (intent.policy.clone(), intent.survival.clone());
-        let harmless = [self.registry.intent(top).map(protection), is_needed.then(|| protection(new))];
+        // Either is `None` if the tree has no intent then.
+        let as_it_was = self.registry.intent(top).map(protection);
+        let as_it_will_be = is_needed.then(|| protection(new));
+        let harmless = [as_it_was, as_it_will_be];
 
         let mut present = self.registry.clone();
         while harmless.contains(&present.intent(top).map(protection)) {
@@ -213,11 +218,14 @@ impl TreeChange<'_> {
             self.watcher.weakening(old, &new);
         }
 
-        self.record_if_possible(if new.survival.is_some() { &new } else { old }, self.replace(&new)).await?;
+        // The write must succeed if the tree has survival before or after it, so pass an intent that has it, if any.
+        let stricter = if new.survival.is_some() { &new } else { old };
+        self.record_if_possible(stricter, self.replace(&new)).await?;
 
         // A node may still be applying the old intent, and would put back the protection that the caller removes next.
-        let applied = self.registry.intent(old.top.ino).or(self.top.governing(&self.registry));
-        if is_weakened && applied.is_some_and(|intent| intent.state != IntentState::Applied) {
+        // That is the tree's own, or else the one `governing` this change's top: the top's own or the nearest above it.
+        let in_force = self.registry.intent(old.top.ino).or(self.top.governing(&self.registry));
+        if is_weakened && in_force.is_some_and(|intent| intent.state != IntentState::Applied) {
             tokio::time::sleep(REPAIR_NOTICE).await;
         }
         Ok(())

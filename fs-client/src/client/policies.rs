@@ -47,11 +47,13 @@ impl Client {
     pub async fn policies(&self, depth: usize) -> Result<Vec<(String, InodePolicy)>> {
         let found = &Mutex::new(Vec::new());
         let compare = |visit: Visit<Arc<(String, InodePolicy)>>| async move {
-            let own = (visit.path_in(&visit.above.0), self.fs.writes().inode_policy(visit.node).await?);
-            if own.1 != visit.above.1 {
-                found.lock().push(own.clone());
+            let (parent_path, parent_policy) = &*visit.above;
+            let path = visit.path_in(parent_path);
+            let policy = self.fs.writes().inode_policy(visit.node).await?;
+            if policy != *parent_policy {
+                found.lock().push((path.clone(), policy.clone()));
             }
-            Ok((visit.depth < depth).then(|| Arc::new(own)))
+            Ok((visit.depth < depth).then(|| Arc::new((path, policy))))
         };
         let above = Arc::new(("/".to_owned(), InodePolicy::default()));
         self.fs.trees().walk(Walk::DIRECTORIES, (root(), above), compare, |_, _| {}).await?;
@@ -78,19 +80,28 @@ impl TreeChange<'_> {
         // then shows that inodes below it may still have theirs.
         let is_cleared =
             top.kind == FileKind::Directory && change(&fs.writes().inode_policy(top).await?).regions.is_empty();
-        // The top's entries that a walk has visited already.
-        let children = &Mutex::new(BTreeSet::new());
+        // A second walk then finds the entries that were created in the top meanwhile. It skips those in this set.
+        let visited_children = &Mutex::new(BTreeSet::new());
         let has_weakened_links = &AtomicBool::new(false);
-        // A visit's context is its directory's path, and whether that directory is in a shielded tree.
+        // A visit's context is its directory's path, and whether that directory is in a shielded tree. A visit returns
+        // the context for the inode's entries, or `None` to skip them.
         let set = |visit: Visit<(Arc<str>, bool)>| async move {
             let Visit { node, depth, .. } = visit;
-            let path = visit.path_in(&visit.above.0);
-            if is_cleared && (depth == 0 || (depth == 1 && !children.lock().insert(node.ino))) {
-                return Ok((depth == 0).then_some(visit.above));
+            let (parent_path, is_parent_shielded) = &visit.above;
+            let path = visit.path_in(parent_path);
+            if is_cleared && depth == 0 {
+                // Both walks only pass through the top, which is cleared between them.
+                return Ok(Some(visit.above));
+            }
+            if is_cleared && depth == 1 {
+                let is_first_visit = visited_children.lock().insert(node.ino);
+                if !is_first_visit {
+                    return Ok(None);
+                }
             }
 
             let nested = self.registry.intent(node.ino).filter(|_| depth > 0);
-            let is_shielded = visit.above.1 || nested.is_some_and(intents::is_shielded);
+            let is_shielded = *is_parent_shielded || nested.is_some_and(intents::is_shielded);
             let next = |old: &InodePolicy| match is_shielded {
                 true => intents::shielded_policy(old, &change(old), |region| self.watcher.is_in_use(region)),
                 false => change(old),
@@ -107,10 +118,12 @@ impl TreeChange<'_> {
             let mut policy = next(&present);
             if node.kind == FileKind::File && !policy.covers(&present) && fs.attrs().attr(node).await?.nlink > 1 {
                 has_weakened_links.store(true, Ordering::Relaxed);
-                // Another name of the file may lie below a directory of another group, whose policy no audit would
-                // restore. So the file keeps the regions of such groups.
-                let hosts = self.registry.regions_of_hosts(node.home);
-                policy = policy.union(&InodePolicy { sync: 0, ..present.filtered(|region| hosts.contains(&region)) });
+                // Another name of the file may lie below a directory of a *host*: another group, below whose
+                // directories the file's group has had inodes. An *audit*, the walk that makes a tree follow its
+                // intent, would not restore a host's group policy. So the file keeps the regions of those policies.
+                let host_regions = self.registry.regions_of_hosts(node.home);
+                let kept = InodePolicy { sync: 0, ..present.filtered(|region| host_regions.contains(&region)) };
+                policy = policy.union(&kept);
             }
             self.note_dropped(&present, &policy);
             fs.writes().set_inode_policy(node, &policy).await?;

@@ -1,5 +1,13 @@
 //! The sequencer's support for the tests that explore every order of events: a hash by which they recognise a state
 //! that they have visited, and *planted mistakes*, deliberate defects that they must find.
+//!
+//! Conflicting commands execute in the order of their timestamps. A *single* is a command of this group alone; it is
+//! *held*, unlogged, while an earlier conflicting command is unfinished. A *multi* is a command of several groups. Each
+//! of them proposes a timestamp (in the stage `Preparing`), and the largest is final, so the largest known so far is
+//! the multi's lower `bound`. Each group then sends the others its *contribution*, its verdict on the command.
+//!
+//! In three stages a multi no longer waits for its place in the order: `Settled` (executed or refused, and applied),
+//! `Refusing` (this group has logged that it cannot prepare it) and `Aborting` (it has logged that it gives it up).
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
@@ -37,6 +45,7 @@ impl Sequencer {
         self.conflicts.planted = planted;
     }
 
+    /// True if `planted` is the mistake that is planted in this sequencer.
     pub(super) fn has(&self, planted: Planted) -> bool {
         self.mistake.planted == Some(planted)
     }
@@ -51,6 +60,7 @@ impl Sequencer {
         waits
     }
 
+    /// Tries again to prepare the commands that `waits_before_prepare` has delayed.
     pub(super) fn prepare_waiting(&mut self, cx: &mut CallContext<'_>) {
         for command in std::mem::take(&mut self.mistake.waiting) {
             self.prepare(cx, &command);
@@ -87,11 +97,13 @@ impl Sequencer {
         }
         self.multis.len().hash(state);
         for (id, multi) in self.multis.sorted() {
+            // `needs_order_alone`: the command is known to execute without the other groups' contributions.
             (id, multi.stage as u8, multi.needs_order_alone).hash(state);
             if !matches!(multi.stage, Stage::Settled | Stage::Refusing | Stage::Aborting) {
                 multi.bound.hash(state);
             }
             for (group, remote) in multi.others.iter() {
+                // `closed`: that group needs nothing more about the command.
                 (group, remote.closed).hash(state);
                 if multi.stage == Stage::Preparing {
                     remote.timestamp.is_some().hash(state);
@@ -100,11 +112,15 @@ impl Sequencer {
             }
         }
 
-        // The timestamps that came before their commands.
+        // The timestamps that came before their commands. A `binding` is a hash of a command's contents.
         self.early.len().hash(state);
         for (id, early) in &self.early {
             (id, early.binding, &early.timestamps).hash(state);
         }
+        // `unproven` has the commands whose clients claim to have seen more of another group than is known here, and
+        // `closing` the answers that wait for proof that this replica is still primary. Both are only counted, so
+        // states that differ in nothing but their contents are taken for one. `awake`, the commands that may be able
+        // to advance, is drained by `run`.
         (self.unproven.len(), self.closing.len(), self.awake.len()).hash(state);
         self.mistake.waiting.iter().for_each(|command| command.id.hash(state));
     }

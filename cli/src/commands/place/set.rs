@@ -33,8 +33,9 @@ pub const HELP: &str = "Examples:
   globalfs --config cluster.toml place set /projects --group eu       a path in the volume
   globalfs place set /mnt/globalfs/orders --survive us,eu,ap          outlives any region; us leads
 
-The directory stays usable while it moves. After an interruption, run the command again. Regions that only the \
-data policy of its old group has become part of its own policy. A tree of --survive below it stays where it is. \
+The directory stays usable while it moves. After an interruption, run the command again. If the old group's \
+data policy has regions that the new group's lacks, they are added to the directory's own policy. \
+A tree of --survive below it stays where it is. \
 The directory /GROUP is created if it is missing.
 
 With --survive, every update waits for the nearest other region, and renames and links across the tree's border fail \

@@ -205,7 +205,8 @@ impl Attr {
     }
 
     /// The cookie that a directory last gave to a new name. Each insertion takes one; the version is the sum of
-    /// insertions and removals, and the size is their difference.
+    /// insertions and removals, and the size is their difference. So insertions = (version + size) / 2, which is added
+    /// to the highest reserved cookie.
     #[must_use]
     pub fn last_cookie(&self) -> u64 {
         self.data_version.midpoint(self.size).saturating_add(crate::wire::values::COOKIE_RESERVED_MAX)

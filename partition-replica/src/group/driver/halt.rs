@@ -33,13 +33,20 @@ impl Driver {
     /// Executes the next batch. Fails only if the fault is not one entry's, such as an unreadable disk.
     pub(super) fn execute(&mut self) -> Result<Execution> {
         let DriverParts { core, state, clock, .. } = &mut self.parts;
+        // `Plain` executes the entries as they are, without a hook.
         let executed = catch_unwind(AssertUnwindSafe(|| core.execute(clock.now(), state, &mut Plain)));
+        // The outer `Result` says whether it panicked. `failed_entry` is `Some` if it failed within one entry.
         match (executed, core.failed_entry()) {
+            // Success.
             (Ok(Ok(batch)), _) => Ok(batch.map_or(Execution::Idle, Execution::Batch)),
+            // The store has failed, in whichever entry, or the error belongs to no entry: halting cannot confine it.
             (Ok(Err(error @ (metadata::Error::StoreFailed(_) | metadata::Error::StoreCorrupt(_)))), _)
             | (Ok(Err(error)), None) => Err(damaged(error)),
+            // One entry has returned an error.
             (Ok(Err(error)), Some(index)) => Ok(Execution::Failed(index, error.to_string())),
+            // One entry has panicked.
             (Err(panic), Some(index)) => Ok(Execution::Failed(index, format!("panic: {}", message(&*panic)))),
+            // A panic outside any entry is passed on.
             (Err(panic), None) => std::panic::resume_unwind(panic),
         }
     }
@@ -63,6 +70,7 @@ impl Driver {
         self.halt = Some(HaltStatus { index: index.0, problem, ..HaltStatus::default() });
         // Execute the entries before the failed one again. They were in the same batch, so one batch is enough.
         self.apply()?;
+        // If one of those has failed this time, `apply` has halted at that earlier index, and has reported it already.
         if let Some(halt) = self.halt.as_mut().filter(|halt| halt.index == index.0) {
             // The fault may lie in decoding the operation.
             let _ = catch_unwind(AssertUnwindSafe(|| describe(self.parts.core.ordering(), halt)));
@@ -79,8 +87,10 @@ impl Driver {
         let DriverParts { group, core, view, .. } = &self.parts;
         let Some(halt) = self.halt.take_if(|_| core.halted().is_none()) else { return };
         tracing::warn!(%group, index = halt.index, "this replica has continued past the entry at which it was halted");
-        let is_closed = self.is_outsider || core.quarantine().is_some();
-        view.advance(|header, _| header.is_quarantined = is_closed);
+        // The header's `is_quarantined` refuses reads for either of two reasons: the replica is an *outsider*, which
+        // its group has not added yet or has removed, or it is in *quarantine*, because its state has diverged.
+        let refuses_reads = self.is_outsider || core.quarantine().is_some();
+        view.advance(|header, _| header.is_quarantined = refuses_reads);
     }
 }
 
@@ -119,6 +129,7 @@ fn message(panic: &(dyn Any + Send)) -> &str {
 fn describe(core: &Core, halt: &mut HaltStatus) {
     let Some(record) = core.next_record() else { return };
     halt.operation = variant_name(record);
+    // `Finish` means that the command's groups have decided on it: the others execute their parts regardless.
     halt.is_decided = matches!(record, Record::Finish { .. });
     let command = match record {
         Record::Single { command, .. } => Some(command),

@@ -9,6 +9,9 @@
 //! therefore added to the tree's own policy. An *intent* is the stored form of the protection that was asked for a
 //! tree. A change that rewrites intents ends by *settling* them, which makes the trees follow them. With `sync` in a
 //! policy, `close` and `fsync` wait for other regions, so those need a replica of the new group.
+//!
+//! `begin_change` locks and writes nothing: it reads a tree's top and the intents as they are now. Each step of `set`
+//! calls it anew, because the step before may have taken long or rewritten an intent.
 
 pub mod advise;
 pub mod auto;
@@ -78,8 +81,10 @@ pub async fn set(
     if !client.fs().trees().has_registry() && group.survives.is_empty() && surviving_group(cluster, dir).is_some() {
         progress.warn(format!("{} outlives any region now, but on group {} it will not", plain(path), group.name));
     }
-    // Without a move, only the directory itself (depth 0) matters. `false`: this is no dry run.
-    check_replicas(client, cluster, (path, dir), group, (!moves).then_some(0), false, progress).await?;
+    // Without a move, the group gets only the new entries of the directory itself, which is at depth 0.
+    let new_entries_depth = (!moves).then_some(0);
+    let is_dry_run = false;
+    check_replicas(client, cluster, (path, dir), group, new_entries_depth, is_dry_run, progress).await?;
 
     // Record the command line in `global`, so that `status` can show what to repeat after an interruption.
     let command = Unfinished::new(
@@ -124,36 +129,39 @@ async fn make_directory(client: &Client, path: &str, placement: Option<GroupId>)
 async fn keep_copies(enforcer: &Enforcer<'_>, path: &str, group: &Group, moves: bool) -> Result<BTreeSet<u16>> {
     let Enforcer { client, cluster, progress } = *enforcer;
     let change = enforcer.begin_change(path).await?;
-    let covered = data::group_regions(client, group.id).await?;
-    let of_group = InodePolicy { regions: data::group_regions(client, change.top.attr.placement).await?, sync: 0 };
+    let new_group_regions = data::group_regions(client, group.id).await?;
+    let old_group_regions = data::group_regions(client, change.top.attr.placement).await?;
+    let old_group_policy = InodePolicy { regions: old_group_regions, sync: 0 };
 
     let old = change.intent();
-    let policy = old.policy.union(&of_group.filtered(|region| moves && !covered.contains(&region)));
-    if policy != old.policy {
-        change.rewrite(&old, intents::with_policy(&old, policy.clone())).await.map_err(connect::client_failure)?;
+    let lost_by_move = old_group_policy.filtered(|region| moves && !new_group_regions.contains(&region));
+    let tree_policy = old.policy.union(&lost_by_move);
+    if tree_policy != old.policy {
+        change.rewrite(&old, intents::with_policy(&old, tree_policy.clone())).await.map_err(connect::client_failure)?;
     }
 
-    if !moves && of_group.regions.iter().any(|region| !covered.contains(region)) {
+    if !moves && old_group_policy.regions.iter().any(|region| !new_group_regions.contains(region)) {
         // Record in the registry of `global` that the new group holds inodes below the old group's directories. If this
         // fails, the warning below is all that is left to do.
         let _ = client
             .fs()
             .trees()
-            .note_group_policy(change.top.attr.placement, &of_group.regions, &[group.id].into())
+            .note_group_policy(change.top.attr.placement, &old_group_policy.regions, &[group.id].into())
             .await;
     }
 
-    let kept =
+    // Each inode's own policy gains the regions that its present group copies to and the new group does not.
+    let kept_regions =
         client.keep_group_policies(path, group.id, moves).await.map_err(|error| connect::path_failure(path, error))?;
-    let recorded = client.fs().trees().registry().await.unwrap_or_default().regions_needing(group.id);
-    let unrecorded = Vec::from_iter(
-        kept.iter().copied().filter(|region| !recorded.contains(region) && !policy.regions.contains(region)),
-    );
+    // The new group's backup may miss a kept region that neither the registry nor the tree's intent names.
+    let registry_regions = client.fs().trees().registry().await.unwrap_or_default().regions_needing(group.id);
+    let is_recorded = |region: &u16| registry_regions.contains(region) || tree_policy.regions.contains(region);
+    let unrecorded = Vec::from_iter(kept_regions.iter().copied().filter(|region| !is_recorded(region)));
     if cluster.backup_key.is_some() && !unrecorded.is_empty() {
         let regions = region_names(cluster, &unrecorded).join(",");
         progress.warn(format!("the backup of group {} may not reach {regions}; `globalfs data set {} --tree --add {regions}` sends it there", group.name, plain(path)));
     }
-    Ok(kept)
+    Ok(kept_regions)
 }
 
 /// Changes the placement and, if `moves`, moves the inodes. Returns the report, and the roots of the trees whose
@@ -165,11 +173,14 @@ async fn move_tree(
     moves: bool,
 ) -> Result<(Report, BTreeSet<InodeId>)> {
     let Enforcer { client, cluster, progress } = *enforcer;
+    // A group that has never had a data policy gets that of the root's group.
     data::inherit(client, cluster, group).await?;
     let kept = keep_copies(enforcer, path, group, moves).await?;
 
+    // Read the intents again: `keep_copies` may have rewritten the tree's.
     let change = enforcer.begin_change(path).await?;
-    let (counter, has_begun) = (progress.count("entries"), AtomicBool::new(false));
+    let counter = progress.count("entries");
+    let has_begun = AtomicBool::new(false);
     let show = |moving: MoveProgress| {
         counter.set_total(moving.found);
         counter.set_done(moving.done);
@@ -195,14 +206,19 @@ async fn move_tree(
 }
 
 /// Refuses a group that has no replica in a region of the tree's `sync` policies, and warns if a move there leaves the
-/// tree's names in fewer regions. `level` is a depth below `dir`: if it is given, nothing moves, and the group only
-/// gets the new entries of the directories at that depth.
+/// tree's names in fewer regions.
+///
+/// Unless `is_dry_run`, it also changes the cluster. A `sync` region that lacks a replica and has `follow = "auto"` is
+/// not left to the planner: `prepare_promise` sets it to follow every group, and adds the learners that it lacks.
+///
+/// `new_entries_depth` is `None` if the whole tree moves to the group. With `Some(depth)` nothing moves: the group gets
+/// only the new entries of the directories at that depth below `dir`.
 async fn check_replicas(
     client: &Client,
     cluster: &Cluster,
     (path, dir): (&str, &Attr),
     group: &Group,
-    level: Option<u8>,
+    new_entries_depth: Option<u8>,
     is_dry_run: bool,
     progress: &Progress,
 ) -> Result {
@@ -216,8 +232,10 @@ async fn check_replicas(
         return Ok(());
     }
 
-    let awaited =
-        client.awaited_regions(dir.node(), level).await.map_err(|error| connect::path_failure(path, error))?;
+    let awaited = client
+        .awaited_regions(dir.node(), new_entries_depth)
+        .await
+        .map_err(|error| connect::path_failure(path, error))?;
     let needed = Vec::from_iter(lacking.iter().copied().filter(|region| awaited.contains(&region.number)));
     data::set::require_replicas(cluster, &members, &needed, &[group.id])?;
     if !is_dry_run {
@@ -227,7 +245,8 @@ async fn check_replicas(
 
     // Where the planner chooses, the readers' replicas follow the tree.
     let chosen_by_hand = |regions: Vec<&Region>| regions.iter().filter(|region| !region.is_selective).count();
-    if level.is_none() && chosen_by_hand(lacking) > chosen_by_hand(without_replica(dir.home)) {
+    let moves = new_entries_depth.is_none();
+    if moves && chosen_by_hand(lacking) > chosen_by_hand(without_replica(dir.home)) {
         progress.warn(format!(
             "the names and small files of {} will be in fewer regions, because fewer have a replica of group {}: \
              `globalfs region follow REGION` adds one",
@@ -251,6 +270,7 @@ async fn give_share(client: &Client, dir: &Attr, group: &Group, progress: &Progr
 /// Publishes the file's additions, then creates the placed directories and the learners that are missing. Outputs a
 /// line for each.
 pub async fn apply(client: &Client, file: &Cluster, client_options: &ClientOptions, progress: &Progress) -> Result {
+    // `topology::change` itself publishes what the file adds. Its closure is for further edits, and there are none.
     let cluster = &match topology::is_supported(client).await? {
         true => file.clone().with_topology(&topology::change(client, file, |_, _| Ok(())).await?),
         false => file.clone(),

@@ -48,7 +48,10 @@ pub(crate) struct Supervisor {
     sender: mpsc::Sender<Event>,
     stop_nodes: watch::Sender<Stop>,
     stop_mounts: watch::Sender<Stop>,
+    /// A task per node, which keeps it running until it is told to stop. The task returns the path of the child's log
+    /// if the child then fails or has to be killed.
     nodes: JoinSet<Option<PathBuf>>,
+    /// The same for mounts and for gateways, which `stop_mounts` stops together.
     mounts: JoinSet<Option<PathBuf>>,
 }
 

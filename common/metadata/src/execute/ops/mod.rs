@@ -1,6 +1,13 @@
 //! The operations, one file per family. An operation that may involve several groups has two halves. Its `check_`
 //! function gives each group's refusals and facts, and writes nothing. If no group has refused, its `apply_` function
 //! writes each group's own part.
+//!
+//! Four files have names that need a word:
+//!
+//! - `birth`: the counters that number a new inode whose name lives in another group.
+//! - `census`: counts the references to blobs that only history keeps.
+//! - `folding`: moves the content of a small new file from the metadata into a blob.
+//! - `numbers`: reserves inode numbers, which clients assign to files before the group knows of them.
 
 mod access;
 mod batch;

@@ -158,6 +158,7 @@ impl Rejoin {
         let is_settled = self.has_all_answers && self.unknown.is_empty();
         // A replica that failed stays missing, as if its node were down; the next start tries again.
         if is_settled && !self.has_failed {
+            // Ends the reset of the data directory: removes the file that makes the next start resume it.
             folder::finish(&self.data)?;
         }
         Ok(is_settled)
