@@ -7,8 +7,10 @@ import re
 import shutil
 import socket
 import subprocess
+import threading
 import time
 from collections import Counter
+from contextlib import contextmanager
 
 import pytest
 from clouds import BUCKET, error, three_clouds
@@ -98,15 +100,31 @@ def await_rest(clouds):
     eventually("the backup to rest", is_resting)
 
 
+@contextmanager
+def unanswered_heads(front):
+    """Tells a writer's HEAD of a blob from those of the nodes' samples: only the writer then reads the blob back."""
+    ended = threading.Event()
+
+    def hold(request):
+        if request.method == "HEAD" and "/blobs/" in request.key:
+            ended.wait()
+
+    front.fault = hold
+    try:
+        yield
+    finally:
+        ended.set()
+
+
 def test_each_store_refuses_a_damaged_upload_and_gets_it_again(cluster, clouds):
     for region, scheme in SCHEMES.items():
         front = clouds.fronts[scheme]
         front.damages = lambda request, front=front: "/blobs/" in request.key and request.key not in front.refused
-        with cluster.mounting("cache_size=0", region=region) as mount:
+        with unanswered_heads(front), cluster.mounting("cache_size=0", region=region) as mount:
             for path in (path for path in FILES if path.startswith(f"/{region}/")):
                 (mount / path[1:]).write_bytes(FILES[path])
         assert {region + blob for blob in blobs(clouds, region)} == {key for key in front.refused if "/blobs/" in key}
-        assert not [one for one in front.requests if one.method == "HEAD" and "/blobs/" in one.key]
+        assert not [one for one in front.requests if one.method == "GET" and "/blobs/" in one.key]
     assert {put.headers["x-amz-content-sha256"] for put in clouds.fronts["s3"].puts("/blobs/")} == {"UNSIGNED-PAYLOAD"}
     cluster.check_files()
 
