@@ -180,6 +180,8 @@ impl OrderingNode {
             for command in commands.drain(..) {
                 self.core.handle_submit(now, command);
             }
+            // Outputs and applied entries can cause each other, so repeat until a round has neither. `said` is true if
+            // the core had any output.
             self.more = true;
             for _ in 0..ROUNDS_MAX {
                 let said = self.do_outputs()?;
@@ -190,6 +192,7 @@ impl OrderingNode {
             }
             self.trim();
             let timeout = self.timeout().min(wait);
+            // Wait for inputs. `unhurried` names those that would cause no progress, and so need not end the wait.
             self.mailbox.take_in_task(&mut inputs, timeout, self.core.unhurried()).await;
         }
     }
@@ -244,6 +247,7 @@ impl OrderingNode {
     /// As in a real node, a follower writes inline to save thread switches, and a primary keeps working during the
     /// flush.
     fn persist(&mut self, token: u64, records: Vec<WalRecord>) {
+        // `waits`: this is the primary and writes are flushed, so an inline write would make it wait for the disk.
         let waits = self.config.flush && self.core.primary() == Some(self.config.node.number);
         if !waits && self.wal.try_write_inline(&records) {
             return self.core.handle_persisted(self.clock.now(), token);
@@ -255,6 +259,7 @@ impl OrderingNode {
     /// Applies the committed entries. True if there were any.
     fn apply(&mut self, now: Time) -> bool {
         let mut any = false;
+        // Only a primary that takes commands tells the clients the results.
         let tells = self.core.is_ready();
         let mut machine = Inert { ordered_only: !self.config.contributions };
         while let Some(applied) = self.core.apply_next(now, &mut machine) {

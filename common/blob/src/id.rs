@@ -64,7 +64,7 @@ impl BlobId {
         (crc32c::crc32c(&name) >> 24) as u8
     }
 
-    /// The object's path in every bucket, for example `blobs/7f/0001-000000000000002a-0000000000000007`.
+    /// The object's path in every bucket, for example `blobs/fd/0001-000000000000002a-0000000000000007`.
     #[must_use]
     pub fn object_path(&self) -> String {
         format!("{}/{:02x}/{self}", Self::FOLDER, self.shard())

@@ -78,8 +78,8 @@ impl Mount {
     /// Mounts the tree. Must be called inside a multi-threaded tokio runtime. Waits for no node; to know that the tree
     /// answers, await [`Client::ready`].
     ///
-    /// With `inherited` it continues an existing mount instead. `store` gets the device for a successor, before the
-    /// first request is read.
+    /// With `inherited` it continues an existing mount instead. `store` is a callback, called before the first request
+    /// is read. It gets the descriptor of the mount's FUSE device, to keep it for the next process in a handover.
     pub async fn start(
         client: Client,
         options: &MountOptions,
@@ -109,7 +109,9 @@ impl Mount {
                 .unwrap_or(Err(fs_client::Errno::ETIMEDOUT))
                 .map_err(|errno| anyhow::anyhow!("its changes cannot be committed ({errno}); see `globalfs status`"))
         };
-        // A request may wait for one that the pause holds up, so a first attempt is given up soon.
+        // Closing the gate waits for the requests under way. One of them may depend on a request that the closed gate
+        // holds up, and would never finish. So an attempt has a time limit, after which the gate opens again. The limit
+        // starts short and grows.
         for patience in [250, 250, 500, 1000, 2000, 4000].map(Duration::from_millis) {
             // Commit most changes while programs still run, so that the commit during the pause is short.
             commit().await?;
@@ -185,7 +187,8 @@ impl Mount {
         self.client.fs().writes().commit_patience()
     }
 
-    /// Sleeps for `limit`, and for as long as uploads move.
+    /// Returns once `limit` has passed, not counting the time in which uploads make progress. The future that it passes
+    /// on never finishes, so only that time limit ends the wait.
     pub async fn exhaust_patience(&self, limit: Duration) {
         self.client.fs().writes().unless_stalled(limit, std::future::pending::<()>()).await;
     }

@@ -89,9 +89,12 @@ impl Client {
         Ok(self.registry_and_quorum().await?.0)
     }
 
-    /// Returns the registry, and whether the global group has a quorum.
+    /// Returns the registry, and `false` if the global group was found to have no quorum.
     async fn registry_and_quorum(&self) -> Result<(Arc<Registry>, bool)> {
         let trees = self.fs.trees();
+        // `has_reached` refreshes the level that this client knows. `has_registry` relies on that level, and is also
+        // false for a tenant, who may not use the registry. Without a registry the quorum is not tested: `true` keeps a
+        // change from warning that its intent went unrecorded.
         if !self.has_reached(GroupId::GLOBAL, REGISTRY_LEVEL).await? || !trees.has_registry() {
             return Ok((Arc::default(), true));
         }
@@ -184,7 +187,8 @@ impl TreeChange<'_> {
         let trees = self.client.fs.trees();
         let top = new.top.ino;
         // An intent without regions protects nothing. It is stored only if its tree may lie inside another, to exempt
-        // it from that tree's intent: if there is an intent above this change's top, or `new` is for a different top.
+        // it from that tree's intent. For this change's own top, `outer` tells: it is the nearest intent above. Any
+        // other top is usually below this change's, and the intents above it are not looked up, so it counts as nested.
         let may_be_nested = self.top.outer(&self.registry).is_some() || top != self.top.attr.ino;
         let is_needed = !new.policy.regions.is_empty() || may_be_nested;
 
@@ -223,7 +227,8 @@ impl TreeChange<'_> {
         self.record_if_possible(stricter, self.replace(&new)).await?;
 
         // A node may still be applying the old intent, and would put back the protection that the caller removes next.
-        // That is the tree's own, or else the one `governing` this change's top: the top's own or the nearest above it.
+        // So wait until it has noticed the change. `in_force` is the intent that it would be applying: the one recorded
+        // for `old.top`, or else the one for this change's top, or else the nearest above that top.
         let in_force = self.registry.intent(old.top.ino).or(self.top.governing(&self.registry));
         if is_weakened && in_force.is_some_and(|intent| intent.state != IntentState::Applied) {
             tokio::time::sleep(REPAIR_NOTICE).await;

@@ -9,7 +9,7 @@
 //!
 //! - The first lists the tree, and tries each inode with the first name that it finds.
 //! - The second tries the kept files again, now with all their names in the tree.
-//! - The third moves files with too many extents for one command, in steps.
+//! - The third moves *large files*, which have too many extents for one command, in *steps* of one command each.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -36,7 +36,8 @@ const BATCH_INODES: usize = MOVED_INODES_MAX / 2;
 /// groups fails, the inodes in flight stay locked.
 const BATCHES_MAX: usize = 32;
 const SINGLES_MAX: usize = 128;
-/// Total weight of the listings in flight. A directory that has fitted into a batch is small, and weighs 1.
+/// No further listing starts once those in flight have this total *weight*. A directory's size is unknown before it is
+/// listed, so the weight is a guess: 1 if the directory has moved in a batch, which only a small one can.
 const LISTINGS_MAX: usize = 128;
 /// The weight of the listing of any other directory, which may be of any size.
 const LARGE_LISTING: usize = 8;
@@ -68,7 +69,7 @@ pub struct MoveProgress {
 pub(crate) struct Spared {
     /// These inodes, with all below them.
     pub trees: BTreeSet<InodeId>,
-    /// These directories are placed, and their contents move.
+    /// The inodes of these directories stay in their groups. Their placement is still set, and their contents move.
     pub directories: BTreeSet<InodeId>,
 }
 
@@ -80,7 +81,7 @@ fn unless_gone<T: Default>(result: FsResult<T>) -> FsResult<T> {
     }
 }
 
-/// The result of one task.
+/// The result of one task: a listing, a single move or a batch. Unrelated to the steps of a large file.
 enum Step {
     Listed { dir: NodeRef, weight: usize, entries: Vec<ListEntry> },
     Single(NamedInode, Fate),
@@ -99,7 +100,7 @@ enum Fate {
     Gone,
     /// Its batch was full.
     Postponed,
-    /// It needs a move of its own.
+    /// It must move singly, so it goes to the queue `Mover::apart`.
     Apart,
 }
 
@@ -113,12 +114,13 @@ struct Mover<'a> {
     unlisted: Vec<(NodeRef, usize)>,
     /// The inodes that wait for a batch, by the groups that their move involves, the inodes' home first.
     waiting: BTreeMap<Vec<GroupId>, VecDeque<NamedInode>>,
-    /// The inodes that wait for a single move.
+    /// The inodes that wait to move singly. `move_single` moves each, and returns a `Step::Single`.
     apart: VecDeque<NamedInode>,
     /// The inodes that are waiting, in flight or kept, each with its further names.
     further_names: BTreeMap<InodeId, Vec<(NodeRef, Bytes)>>,
     /// The kept inodes other than directories, for the next pass.
     kept: Vec<NamedInode>,
+    /// The tasks in flight.
     steps: JoinSet<FsResult<Step>>,
     /// The number of batches in flight.
     batches: usize,
@@ -147,6 +149,7 @@ pub(crate) async fn move_below(
         // A listing may have seen an entry twice.
         file.names.sort_by(|(dir, name), (other_dir, other)| (dir.ino, name).cmp(&(other_dir.ino, other)));
         file.names.dedup();
+        // The first pass has counted the file as kept and as done. Undo both, because this pass counts it again.
         (mover.progress.kept, mover.progress.done) = (mover.progress.kept - 1, mover.progress.done - 1);
         mover.add(file);
     }
@@ -301,6 +304,7 @@ impl<'a> Mover<'a> {
         let mut others = BTreeSet::from_iter(inode.names.iter().map(|(dir, _)| dir.home).chain([self.to]));
         others.remove(&inode.node.home);
         if inode.names.len() > MOVED_NAMES_MAX || others.len() >= DESTINATIONS_MAX {
+            // The weight is unused: only a file can have that many names, and files are not listed.
             return self.note(inode, Fate::Kept, 0);
         }
         // A directory that does not move must still be placed and listed, which happens by way of `move_single`.
@@ -312,7 +316,8 @@ impl<'a> Mover<'a> {
         if inode.node.kind == FileKind::Directory { queue.push_front(inode) } else { queue.push_back(inode) }
     }
 
-    /// Records an inode's fate: queues the inode again, or counts it as done. A directory then awaits its listing.
+    /// Records an inode's fate: queues the inode again, or counts it as done. A directory then awaits its listing,
+    /// which will have `listing_weight`.
     fn note(&mut self, inode: NamedInode, fate: Fate, listing_weight: usize) {
         let node = match fate {
             Fate::Postponed => return self.add(inode),
@@ -352,6 +357,7 @@ async fn move_batch(fs: Arc<Fs>, groups: Vec<GroupId>, mut inodes: Vec<NamedInod
             Ok(Done::Moved(moved)) => {
                 // `moved` is in the batch's order. Inodes after the last moved one may only have exceeded the batch's
                 // size, and are tried again. Any other inode that is missing cannot move in a batch.
+                // `left` is the part of `moved` that is not matched yet. It is empty after the last moved inode.
                 let (mut left, is_any) = (moved.iter().peekable(), !moved.is_empty());
                 for inode in inodes.drain(..) {
                     let fate = match left.next_if_eq(&&inode.node.ino) {

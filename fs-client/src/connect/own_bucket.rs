@@ -43,6 +43,8 @@ pub fn open<'a>(
     may_be_full: bool,
 ) -> BoxFuture<'a, Result<(Bucket, Vec<String>)>> {
     Box::pin(async move {
+        // `configure` returns nested results. Outer error: the bucket's owner (cluster and region) cannot be
+        // determined. Inner error: the bucket cannot be configured.
         let bucket = super::configure(cluster, region)?.or_kind_with(ErrorKind::Config, || doing(cluster, region))?;
         let mut warnings = Vec::from_iter(compare_with_topology(cluster, region, &bucket).await?);
         warnings.extend(bucket.inspect(may_be_full).await.or_kind_with(ErrorKind::Config, || doing(cluster, region))?);
@@ -86,6 +88,7 @@ pub fn add_when_usable(cluster: &Cluster, region: &config::Region, store: &BlobS
                     store.add(Region(region.number), bucket);
                 }
                 Err(failure) if outage(&cluster, &region, &failure).is_some() => {}
+                // Any other failure is logged only the first time: `replace` returns the flag's old value.
                 Err(_) if std::mem::replace(&mut has_logged, true) => {}
                 Err(failure) => tracing::error!("{}", failure.message()),
             }
@@ -94,7 +97,8 @@ pub fn add_when_usable(cluster: &Cluster, region: &config::Region, store: &BlobS
     };
     // A thread, because opening a folder blocks for as long as its server is away.
     let runtime = tokio::runtime::Handle::current();
-    // A timer panics once its runtime has ended. The runtime cancels this idle task first, which stops the thread.
+    // `sentinel` stops the thread when the runtime shuts down, because the thread's timers would panic after that. Its
+    // one task never finishes by itself, so `join_next` returns only when the shutdown cancels the task.
     let mut sentinel = tokio::task::JoinSet::new();
     sentinel.spawn(std::future::pending::<()>());
     let until_the_end = async move || {
@@ -112,6 +116,7 @@ pub fn add_when_usable(cluster: &Cluster, region: &config::Region, store: &BlobS
 /// A *mirror*, a read-only region, may use the bucket of the region that it mirrors. It must mount while that bucket is
 /// unreachable, and read what its caches have. So a temporary failure is only a warning.
 async fn open_for_mirror(cluster: &Cluster, region: &config::Region) -> Result<OwnBucket> {
+    // The results are nested as in `open`.
     let bucket = super::configure(cluster, region)?.or_kind_with(ErrorKind::Config, || doing(cluster, region))?;
     let warnings = match timeout(PATIENCE, bucket.check_readable()).await {
         Ok(Ok(())) => Vec::new(),
@@ -129,7 +134,11 @@ fn doing(cluster: &Cluster, region: &config::Region) -> String {
     format!("bucket of region {:?} in {}", region.name, cluster.file.display())
 }
 
-/// The topology's bucket of the region, if this machine's file names another place.
+/// The topology's bucket of the region, if this machine's file names another place. That takes three conditions:
+///
+/// - `region` has the file's bucket (`is_of_file`).
+/// - This machine can tell the two buckets apart (the first filter).
+/// - Their places differ: the URL or canonical path, or the server.
 fn overridden<'a>(cluster: &'a Cluster, region: &config::Region) -> Option<&'a BucketConfig> {
     // A command that gives the region a new bucket passes one that is in neither the file nor the topology.
     let is_of_file = cluster.region(&region.name).is_ok_and(|known| known.bucket == region.bucket);
@@ -149,6 +158,7 @@ async fn compare_with_topology(cluster: &Cluster, region: &config::Region, bucke
     let examine = async {
         let theirs = Bucket::configure(recorded)?.owned_by(owner);
         if theirs.stamp().await?.is_none() {
+            // `check` writes a stamp if the bucket may get one: if it is new, or from a release without stamps.
             theirs.check().await?;
         }
         Ok::<_, datastore::Error>((theirs.stamp().await?, theirs.has_blobs().await?))
@@ -162,7 +172,8 @@ async fn compare_with_topology(cluster: &Cluster, region: &config::Region, bucke
     let remedy = format!("correct the file, or the cluster with `globalfs region set {name} --bucket`");
     match (ours, theirs) {
         (Some(ours), Some((Some(theirs), _))) if ours == theirs => Ok(None),
-        // This machine's bucket is stamped and readable, and the topology's is unreachable, unstamped or empty.
+        // This machine's bucket is stamped and readable, and the topology's is unreachable (`None`), unstamped
+        // (`(None, _)`) or without blobs (`(_, false)`).
         (Some(_), None | Some((None, _) | (_, false))) if bucket.check_readable().await.is_ok() => Ok(Some(format!(
             "{difference}. If these are two buckets, other machines miss what is written here: {remedy}"
         ))),

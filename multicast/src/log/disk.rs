@@ -88,7 +88,9 @@ impl<W> Disk<W> {
         self.append(entry);
     }
 
-    /// Queues a rewrite of the retained entries. False if that is not possible now.
+    /// Queues the promise and `kept`, all entries that the log retains, to be written again where new entries go, so
+    /// that the driver can free their old file. False, and nothing is queued, if the pending batch already truncates,
+    /// restarts or rewrites the log.
     pub(crate) fn rewrite(&mut self, promised: Ballot, mut kept: Vec<Entry>) -> bool {
         if self.pending.truncate_from.is_some() || self.pending.begin_at.is_some() || !self.pending.rewrite.is_empty() {
             return false;

@@ -24,6 +24,7 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Serves one inspection on its own thread, or refuses it if too many are running.
 pub(crate) fn accept(incoming: Incoming, shared: &Arc<NodeContext>) {
     let Incoming { sender, mut receiver, connection, peer, .. } = incoming;
+    // `copies` runs the node's state transfers. Inspections use it too: for their permits, threads and cancellation.
     let Some(permit) = shared.copies.inspection() else {
         return connection.close("too many inspections are running on this node");
     };
@@ -80,7 +81,10 @@ impl Responder<'_> {
     }
 }
 
+/// Scans the replica that `asked` names, and sends the position and the findings.
 fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> Result<(), Failed> {
+    // Problems are always reported. With `facts`, so is what the checks across groups need to know of the rows.
+    // `survey` has a survey's parameters, and is `None` for a check.
     let (group, facts, survey) = match *asked {
         ToNode::Inspect { group, facts } => (group, facts, None),
         ToNode::Survey { group, asked } => (group, true, Some(asked)),
@@ -104,6 +108,7 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
     // An older client would fail in the middle of the facts, or would report as lost the contents of imported files
     // that are still only in the bucket from which they were imported.
     let has_imports = metadata::rows::sources::all(&read_view).is_ok_and(|sources| !sources.is_empty());
+    // The dialect is compared with a feature level: imports came with the same number in both.
     if has_imports && responder.connection.dialect() < multicast::levels::IMPORT_LEVEL.0 {
         return Err(Failed::new(
             "the cluster has imported files, which this version of globalfs cannot check: upgrade it",

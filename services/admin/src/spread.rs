@@ -8,7 +8,9 @@ pub(crate) fn vital_region<'a>(voters: &[&'a Node]) -> Option<&'a str> {
     multicast::membership::vital(&Vec::from_iter(voters.iter().map(|voter| voter.region.as_str()))).copied()
 }
 
-/// The group of a directory, if that is in a tree of `place set --survive`.
+/// The home group of a directory, if the directory is in a tree of `place set --survive`. That shows in two marks: the
+/// group's voters are spread over regions (`survives` lists them), and the directory's policy makes writers wait for
+/// copies in other regions. The first alone is not enough, because the group may also hold other trees.
 pub(crate) fn surviving_group<'a>(cluster: &'a Cluster, dir: &Attr) -> Option<&'a Group> {
     cluster.groups.iter().find(|group| group.id == dir.home && !group.survives.is_empty() && dir.waits_for_copies())
 }

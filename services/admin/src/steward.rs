@@ -8,8 +8,9 @@
 //! - The other checks the top inode of each intent in every round. Where needed it *audits* the tree (walks it without
 //!   a change) or *settles* it (makes it follow the intent, and records the result).
 //!
-//! The steward starts no round while a command is running. It weakens a policy only by passing on a failover's
-//! suspension of a region, so a deposed or outdated steward does little harm.
+//! The steward starts no round while a *command* is running: an operator's run of `globalfs`, such as `place set`, that
+//! is recorded in the registry. It weakens a policy only by passing on a failover's suspension of a region, so a
+//! deposed or outdated steward does little harm.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -42,11 +43,13 @@ const JUDGEMENT_PAUSE: Duration = Duration::from_secs(15);
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a walk checks that the intents are unchanged, and that this node still leads.
 const WATCH_PAUSE: Duration = Duration::from_millis(200);
-/// The shortest pause after a walk that found the tree to follow its intent.
+/// The shortest pause before the next audit, after a walk that found the tree to follow its intent.
 const AUDIT_PAUSE: Duration = Duration::from_secs(3600);
-/// The shortest pause after any other walk.
+/// The shortest pause after any other walk. No pause between walks holds for an intent in the state `Applying`: its
+/// tree can be settled in every round.
 const RETRY_PAUSE: Duration = Duration::from_secs(20);
-/// The pause after a walk is at least this many times the walk's duration, which bounds the load from large trees.
+/// The pause after a walk is at least this many times the walk's duration, which bounds the load from large trees. It
+/// does not bound the load from a tree whose intent is `Applying`.
 const PAUSE_FACTOR: u32 = 50;
 /// The most intents of removed trees that are kept for restores. The oldest are erased first.
 const REMOVED_MAX: usize = 1024;
@@ -83,8 +86,15 @@ enum Step {
     PassOnIntent,
 }
 
-/// Decides what to do about an intent. `seen` is `None` if its top was removed. Otherwise it has the intent with the
-/// top's present location, and whether the top follows the intent.
+/// Decides what to do about an intent. `seen` is `None` if its top was removed. Otherwise it is a pair: the intent with
+/// the top's present location, and `true` if the top inode follows the intent. The states are:
+///
+/// - `Applying`: some inodes may not follow the intent yet.
+/// - `Applied`: all were seen to follow it.
+/// - `Blocked`: an entry could not be made to follow it. Settling is tried again after a pause.
+/// - `Disputed`: an entry did not follow it at the upgrade from a release without a registry. That may be deliberate,
+///   so the tree is only audited.
+/// - `Removed`: the top is gone. The intent stays for a restore.
 fn next_step(intent: &Intent, seen: Option<(Intent, bool)>, is_audit_due: bool) -> Option<Step> {
     let with_state = |state| Some(Step::Revise(Intent { state, ..intent.clone() }));
     match (&intent.state, seen) {
@@ -196,6 +206,7 @@ impl Steward {
         for intent in registry.all_intents() {
             let subject = Subject::Tree(intent.top.ino);
             let idle = age(registry.changed(subject)).unwrap_or(Duration::MAX);
+            // In a cluster that was restored from a backup, `Applied` may date from the old cluster, so audit soon.
             let pause = if intent.state == IntentState::Applied && cluster.volume.restored.is_none() {
                 AUDIT_PAUSE
             } else {
@@ -205,11 +216,14 @@ impl Steward {
             let due = audits_due.entry(intent.top.ino).or_insert_with(|| Instant::now() + pause.saturating_sub(idle));
 
             let step = match self.inspect_top(cluster, intent).await {
+                // Beyond the newest `REMOVED_MAX` intents of removed trees.
                 _ if surplus.contains(&subject) => Some(Step::Erase),
+                // The top is gone, and another tree has taken its path.
                 Ok(None) if matches!(successor_of(&self.client, cluster, registry, intent).await, Ok(Some(_))) => {
                     Some(Step::PassOnIntent)
                 }
                 Ok(seen) => next_step(intent, seen, Instant::now() >= *due),
+                // The top cannot be read now. The next round tries again.
                 Err(_) => None,
             };
             match step {
@@ -247,8 +261,8 @@ impl Steward {
         }
     }
 
-    /// Returns the intent with its top's present location, and whether the top follows it. `None` if the top was
-    /// removed.
+    /// Returns a pair: the intent with its top's present location, and `true` if the top inode follows the intent.
+    /// `None` if the top was removed.
     async fn inspect_top(&self, cluster: &Cluster, intent: &Intent) -> fs_client::Result<Option<(Intent, bool)>> {
         let fs = self.client.fs();
         let Some(found) = fs.trees().find(intent.top, &intent.path).await? else { return Ok(None) };
@@ -290,7 +304,8 @@ async fn revise_all(client: &Client, known: &Registry, revisions: Vec<(Subject, 
     stream::iter(revisions).map(write).buffer_unordered(REVISIONS_AT_ONCE).try_collect().await.map_err(client_failure)
 }
 
-/// Carries out a step that walks a tree. Returns whether the tree was seen to follow its intent.
+/// Carries out a step that walks a tree. Returns whether the tree was seen to follow its intent. Here `strays` are the
+/// paths of entries that do not follow it, not blobs.
 async fn take_step(
     enforcer: &Enforcer<'_>,
     options: &ClientOptions,
@@ -308,6 +323,7 @@ async fn take_step(
             let Some(top) = trees.find(intent.top, &intent.path).await.map_err(client_failure)? else {
                 return Ok(true);
             };
+            // `false`: only look, and mend no inode's policy.
             let audit = enforcer.audit(&registry, &top, intent, false).await?;
             let state = match (audit.strays.first(), &intent.state) {
                 (None, _) => IntentState::Applied,
@@ -319,6 +335,8 @@ async fn take_step(
         }
         Step::Settle => {
             tracing::info!(tree = intent.path, "applying a promise");
+            // With `options`, a tree of `place set --survive` is also checked on one consistent state of its group,
+            // where no concurrent rename can hide a stray.
             let audit = enforcer.settle(intent.top.ino, Some(options)).await?;
             // Erase the records of interrupted commands that had nothing left to do but apply this intent.
             let finished = known.commands().filter(|command| command.record.ends_with == Some(intent.top.ino));

@@ -110,14 +110,15 @@ pub enum ScanFact {
         blob: BlobId,
         /// The recorded number of extents that reference it.
         references: u64,
-        /// Its garbage number, and whether it is in the doubtful list.
+        /// If the row marks the blob as garbage, the same pair as `number` in `Garbage` below.
         garbage: Option<(u64, bool)>,
     },
     /// A blob in the group's list of garbage, or in its doubtful list: garbage that other groups may refer to.
     Garbage {
         /// The blob's id.
         blob: BlobId,
-        /// Its garbage number, and whether it is in the doubtful list.
+        /// Its *garbage number*, the serial number that the group gave it when it became garbage; and `true` if it is
+        /// in the doubtful list.
         number: (u64, bool),
     },
     /// A blob found in a bucket.

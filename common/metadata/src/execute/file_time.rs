@@ -22,11 +22,17 @@ impl Namespace<'_> {
         self.correction.is_some()
     }
 
-    /// Begins, continues or ends the correction at a beat.
+    /// Begins, continues or ends the correction at a beat. Four times are involved:
+    ///
+    /// - `beat.timestamp`: the log's timestamp, which a wrong clock may have pushed ahead.
+    /// - `beat.time_ns`: the primary's clock when it logged the beat.
+    /// - `time`: the same clock reading, as a `TimeNs`.
+    /// - `self.now`: the file time that the previous beat gives to this log entry; outside a correction, `time`.
     pub(crate) fn correct_time(&mut self, beat: &Context, time: TimeNs) -> Result<(), Error> {
         // A correction lasts until the clocks have caught up with the timestamps, or file times would jump ahead.
         let tolerated = if self.corrects_time() { 0 } else { LEAD_NS_MAX };
         if beat.timestamp.0 <= beat.time_ns.saturating_add(tolerated) {
+            // The timestamps are right. End the correction, if there is one, and delete its row.
             return self.correction.take().map_or(Ok(()), |_| self.remove(&keys::correction()));
         }
         // A new primary's clock may be slightly behind its predecessor's. Such a small step back is ignored.
@@ -36,12 +42,13 @@ impl Namespace<'_> {
         self.put(keys::correction(), rows::encode(&correction))
     }
 
-    /// True for a stored time that the wrong clock has given.
+    /// True for a stored time that the wrong clock has given: during a correction, one that is more than `LEAD_NS_MAX`
+    /// ahead of the last beat. `self.correction` holds that beat's time and log index.
     pub(crate) fn is_wrong_time(&self, time: TimeNs) -> bool {
         self.correction.is_some_and(|beat| time.0 > beat.time.0.saturating_add_unsigned(LEAD_NS_MAX))
     }
 
-    /// How the executing command sets times.
+    /// Returns the `Touch` with which the executing command sets an inode's times to `now`.
     pub(crate) fn touch(&self, now: TimeNs) -> Touch {
         Touch { now, is_corrected: self.command.is_time_corrected }
     }
@@ -50,7 +57,9 @@ impl Namespace<'_> {
 /// Sets an inode's times. The result depends only on the row and the command, so that all destinations agree on it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Touch {
+    /// The command's time.
     now: TimeNs,
+    /// `now` comes from a beat: one of the command's groups is in a correction.
     is_corrected: bool,
 }
 
@@ -64,7 +73,9 @@ impl Touch {
 
     /// Advances `mtime` and `ctime`.
     pub(crate) fn modified(self, row: &mut InodeRow) {
+        // Programs can set `mtime` to any value, so compare with `row.modified`: when an update last set it.
         if self.replaces(row.modified) {
+            // `false`: the time is not in the *next era*, which is how times after the year 2262 are stored.
             row.attr.set_modified(self.now, false);
             row.modified = self.now;
         }

@@ -52,6 +52,7 @@ pub(crate) fn pieces_from(store: &dyn Store, ino: InodeId, offset: u64, limit: u
 /// this way is the only one.
 pub(crate) fn pieces_of(store: &dyn Store, row: &InodeRow, offset: u64, limit: usize) -> Result<Vec<Piece>, Error> {
     let Attr { ino, size, allocated, .. } = row.attr;
+    // `allocated` counts the bytes in pieces, so it equals `size` if one piece covers the file without a hole.
     if row.extents == 1 && allocated == size {
         let key = keys::extent(ino, size);
         if let Some(value) = store.get(&key)? {

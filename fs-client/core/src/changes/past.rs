@@ -27,8 +27,8 @@ use super::{Failure, Result, Source};
 /// Reads that are under way at once.
 const READS_AT_ONCE: usize = 256;
 
-/// The position of the first page, with which the group reads its touches if it has them. `SCAN` is the position that
-/// makes it scan in any case.
+/// The position of the first page, with which the group reads its touches if it has them, and scans otherwise. `SCAN`
+/// is the position that makes it scan in any case.
 const START: &[u8] = b"";
 
 /// An inode at a moment.
@@ -80,6 +80,8 @@ impl<'s, E> Past<'s, E> {
                 found.iter().filter(|one| !one.is_scanned).map(|one| ask(one.group, SCAN.into())).collect();
             found.extend(try_join_all(rest).await?);
         }
+        // A group that was asked again is in `found` twice. The `since` of its scan comes later, and wins in the map.
+        // The candidates of both answers are kept, so one may be returned twice.
         let groups = found.iter().map(|one| (one.group, one.since)).collect();
         let candidates = found.into_iter().flat_map(|one| one.candidates).collect();
         Ok((Past { source, groups, roots: BTreeMap::new(), names: BTreeMap::new() }, candidates))
@@ -122,7 +124,8 @@ impl<'s, E> Past<'s, E> {
                 continue;
             }
             if !self.groups.contains_key(&group) {
-                // The forwarding rows of a deleted group are gone, so any group may have the inode.
+                // `groups` has all groups that exist, so this one was deleted. Its forwarding rows are gone with it, so
+                // any group may have the inode.
                 to_ask.extend(self.groups.keys());
             }
             if !self.had_inodes(group, moment) {
@@ -182,6 +185,7 @@ impl<'s, E> Past<'s, E> {
             }
             let found =
                 all(wanted.iter().map(|(version, likely)| self.find_names(*version, *likely)).collect()).await?;
+            // Empty `wanted`, and refill it with the directories of the names just found. Each round climbs one level.
             for (version, names) in std::mem::take(&mut wanted).into_keys().zip(found) {
                 wanted.extend(names.iter().map(|(group, dir, _)| ((*dir, version.1), *group)));
                 self.names.insert(version, names.into_iter().map(|(_, dir, name)| (dir, name)).collect());
@@ -265,6 +269,8 @@ async fn touched<E>(
             Ok(_) => return Err(Failure::WrongAnswer),
             Err(error) => return Err(Failure::of(error)),
         };
+        // Only the position of the next page reveals a scan. That is enough, because a scan never fits one page: it
+        // reads several kinds of rows, and each kind begins a new page.
         is_scanned |= page.continues_scan();
         let wanted = page.items.into_iter().filter(|(_, item)| is_wanted(item));
         candidates.extend(wanted.map(|(moment, item)| (group, moment, item)));

@@ -31,6 +31,8 @@ impl<T: Ticket> ReplicaCore<T> {
     /// Logs a beat if one is due. This is also called before an update is logged. Otherwise, the first updates after an
     /// outage would count as part of the last second before it.
     pub(super) fn beat_if_due(&mut self, now: Time) {
+        // A wrong time only switches beats on. The flag is otherwise computed from the group's state, which shows a
+        // correction of file times only after a first beat has begun it.
         self.needs_beats = self.needs_beats || self.has_wrong_time(now);
         if self.beat_at().is_some_and(|due| due <= now) {
             self.ordering.handle_beat(now);

@@ -33,7 +33,8 @@ const ENTRY_HEADER_BYTES: u64 = 40;
 /// The log's settings.
 #[derive(Clone, Debug)]
 pub struct WalConfig {
-    /// Bytes of one segment file.
+    /// Bytes of one segment file. A record never spans segments: the node's configuration demands a size with room for
+    /// the longest one.
     pub segment_bytes: u64,
     /// Bytes of entries kept in memory, per group.
     pub cache_bytes: usize,
@@ -151,7 +152,8 @@ pub(super) struct Writer {
     offset: u64,
     /// The number of the next batch.
     batch_number: u64,
-    /// The value of `batch_number` when the last mark was written.
+    /// The value of `batch_number` when the last mark was written. While the two are equal, no batch has been written
+    /// since, so the log ends with that mark.
     marked: u64,
     /// The thread that preallocates the next segment.
     spare: Option<JoinHandle<io::Result<()>>>,
@@ -242,7 +244,8 @@ impl Writer {
     }
 
     fn write_batch(&mut self, records: &[WalRecord]) -> Result<()> {
-        // The padding is the same at every block boundary, so offset 0 will do.
+        // Encode as if at offset 0, since the real offset is not known yet. The padding is the same at every block
+        // boundary, and the batch will start at one: if `has_own_block` is false below, it goes to a new segment.
         format::encode_batch(0, records, &mut self.buffer, &mut self.starts);
         // Leave room for a mark after the batch.
         let end = format::align(self.offset + self.buffer.len() as u64) + BLOCK as u64;
@@ -263,7 +266,7 @@ impl Writer {
         file.write_durably(self.offset, &self.buffer).map_err(|source| failed(self.current.header.number, source))
     }
 
-    /// Indexes the records that were just flushed.
+    /// Enters the records that were just flushed into the index (`tables`), and advances to the next batch's position.
     fn enter(&mut self, records: &[WalRecord]) -> Result<()> {
         let segment = u32::try_from(self.current.header.number).expect("fewer than 2^32 segments");
         let mut tables = self.tables.lock();
@@ -287,7 +290,8 @@ impl Writer {
     fn rotate_segment(&mut self) -> Result<()> {
         let number = self.current.header.number + 1;
         if self.marked == self.batch_number {
-            // The mark is not flushed yet. Losing its block once later segments exist would look like damage.
+            // The segment ends with a mark, which is not flushed yet. Losing its block once later segments exist would
+            // look like damage.
             self.current.file.sync().map_err(|source| failed(self.current.header.number, source))?;
         }
         // Ignore a failed preallocation: there may be space again by now.
@@ -300,7 +304,7 @@ impl Writer {
         // This replaces any empty segment that an older version created in advance.
         let made = Segment::create(&*self.disk, &self.config, number, (self.batch_number, &states));
         let (segment, offset) = made.map_err(|source| failed(number, source))?;
-        // `rest` releases what the old segment's file needed only for writing.
+        // Switch segments, and let the old file `rest`: it closes its handle for direct writes, and stays readable.
         std::mem::replace(&mut self.current, segment).file.rest();
         self.offset = offset;
         self.batch_number += 1;
@@ -326,8 +330,9 @@ impl Writer {
         self.move_entries(QUIET_SEGMENTS_MIN)
     }
 
-    /// Begins a segment, and removes the earlier ones as far as their entries are few enough to be rewritten. An error
-    /// is fatal, as in [`Writer::write`].
+    /// Begins a segment, and removes the earlier ones as far as their entries are few enough to be rewritten. This
+    /// serves a *purge*, an operator's request that trimmed entries leave the disk now. An error is fatal, as in
+    /// [`Writer::write`].
     pub fn renew(&mut self) -> Result<()> {
         let earlier = self.tables.lock().segments.len();
         self.rotate_segment()?;
@@ -348,6 +353,7 @@ impl Writer {
         if again.is_empty() { Ok(()) } else { self.write_batch(&again) }
     }
 
+    /// Reads the entries that `find_quiet` picks, and returns them as records to append again.
     fn quiet_entries(&self, segments_min: u64) -> Result<Vec<WalRecord>> {
         // Only the writer removes segments, so the entries stay readable after the lock is released.
         let read = |(group, index, found): (GroupId, LogIndex, EntryRef)| {
@@ -365,6 +371,7 @@ impl Writer {
             return Vec::new();
         }
 
+        // The groups that keep the oldest segment from being removed, because they have live entries in it.
         let keepers = || tables.logs.iter().filter(|(_, log)| log.oldest_segment().map(u64::from) == Some(oldest));
         let cost = |log: &GroupLog| {
             let count = log.live().map_or(0, |(first, last)| last.0 - first.0 + 1);
@@ -375,6 +382,7 @@ impl Writer {
             return Vec::new();
         }
 
+        // The entries to append again.
         let mut again = Vec::new();
         for (&group, log) in keepers() {
             let Some((first, last)) = log.live() else { continue };

@@ -5,7 +5,9 @@
 //!
 //! *Garbage* is a blob whose last reference in a group has gone; a *stray* is a blob that no group knows. A decision to
 //! delete is not enough: the buckets must also be proven to be this cluster's, no backup may need the blobs, and no
-//! bucket may have a later *epoch*, which would show a failover that this node has missed.
+//! bucket may have a later *epoch*, which would show a failover that this node has missed. Before it deletes strays, a
+//! cluster's only node must also rule out a *clone*: a node that runs on a copy of its disk and uses the same bucket.
+//! The clone's new blobs would look like strays.
 
 mod backup_guard;
 mod clone_detection;
@@ -63,10 +65,12 @@ pub struct Deleter {
     runtime: Handle,
     /// The number of strays that the sweep has deleted.
     strays: AtomicU64,
-    /// The lasting difference between the files that have left groups and those that have arrived in others, as last
-    /// measured. See [`Decision::new`].
+    /// The number of files that have left groups minus those that have arrived in others, as last measured while no
+    /// move was under way. If a decision measures another difference, files were moving. It may then have missed
+    /// their references, and must not delete. See [`Decision::new`].
     imbalance: AtomicU64,
-    /// The sessions of previous clients, while no client uses them.
+    /// The closed sessions of earlier clients. Each deletion has a client of its own, which resumes one of them,
+    /// because groups remember only a bounded number of ended sessions.
     past: Mutex<Vec<SessionResume>>,
     /// All buckets, with their connections.
     store: Mutex<Option<BlobStore>>,
@@ -103,7 +107,8 @@ impl Deleter {
     /// The blob store, including added regions. Unusable buckets are tried again on the next call.
     fn store(&self, cluster: &Cluster, wan: Option<Arc<Wan>>) -> Result<BlobStore> {
         let kept = self.store.lock().ok().and_then(|store| store.clone());
-        // A removed region's bucket may be gone, and would hold up every deletion.
+        // `is_present`: the store is up to date, in that it has no removed region. Such a region's bucket may be gone,
+        // and would hold up every deletion.
         let is_present =
             |store: &BlobStore| cluster.removed_regions.iter().all(|region| !store.knows(Region(region.number)));
         if let Some(store) = kept.filter(is_present) {
@@ -117,7 +122,7 @@ impl Deleter {
         Ok(store)
     }
 
-    /// The current configuration: regions and groups may have changed since the process started.
+    /// The configuration at present: regions and groups may have changed since the process started.
     fn present(&self) -> Cluster {
         let Some(data) = &self.data else { return self.cluster.clone() };
         Cluster::load(&self.cluster.file)
@@ -148,6 +153,8 @@ impl Deleter {
             let mut config = connect::client_config(cluster, &self.client_options);
             config.past = self.past.lock().ok().and_then(|mut past| past.pop());
             let client = Client::connect(config, endpoint, None).map_err(connect::client_failure)?;
+            // `verdict`, `objection` and `proven` may be errors. They are held until the client is closed, so that
+            // no early return leaves its sessions open.
             let verdict = driver::decide(decision, &client, cluster).await;
             let has_free = matches!(&verdict, Ok(Verdict::Delete { free, .. }) if !free.is_empty());
             let has_strays = has_free && garbage_of.is_none();
@@ -159,6 +166,7 @@ impl Deleter {
             // covers the nodes that have answered.
             let proven = match has_free {
                 true => self.claims.prove(&client, cluster, &store).await,
+                // No blob is to be deleted, so there is nothing to prove.
                 false => Ok(Proven::Everywhere),
             };
             // Every open session delays the end of unlinked files.
@@ -168,6 +176,7 @@ impl Deleter {
             if let Ok(mut past) = self.past.lock() {
                 past.push(client.past());
             }
+            // Delete no strays if a backup has stalled (`objection`), or a clone is not ruled out (`doubt_of_strays`).
             if let Some(problem) = objection?.or_else(|| self.doubt_of_strays(cluster).filter(|_| has_strays)) {
                 return Ok(Deleted { gone: Vec::new(), problem: Some(problem), again: true });
             }

@@ -3,6 +3,23 @@
 //! An inode's *home* is the group that has its rows, and a directory's *placement* is the home of the inodes that are
 //! created in it. A move involves the old home, the new home and the groups of the inode's names. The old home
 //! contributes all rows as a *bundle*. What is too large for one bundle is *copied ahead* in the steps of a *transfer*.
+//!
+//! A move has two phases. First each group runs `check_*`, which changes no row and fills `part`, its *contribution*:
+//! its refusals, and the facts that the others need. If no group refuses, each runs `apply_*` with the facts of all
+//! (the `agreement`), and changes its own rows. `note` adds a failed check's refusal to `part` and returns `Ok(None)`,
+//! so that checking goes on. It returns `Ok(Some(value))` for a passed check, and `Err` only if this replica has
+//! failed.
+//!
+//! There are two operations:
+//!
+//! - `MoveInode` (`*_move`) moves one inode that has one name, or is refused. Only it can finish a directory's
+//!   transfer.
+//! - `MoveInodes` (`*_moves`) moves a batch, and leaves out what cannot move. It also takes files with several names,
+//!   and carries out a large file's transfer. Groups at an old feature level lack it.
+//!
+//! `facts.ahead` is the new home's view of a transfer, if it has one: the transfer's id, and how far it has come. That
+//! is the cookie (listing position) of a directory's last copied entry, or the byte offset where a file's last copied
+//! extent ends.
 
 use multicast::ids::{GroupId, SessionId};
 
@@ -31,6 +48,8 @@ impl Namespace<'_> {
         Ok(Done::node(row.attr))
     }
 
+    /// Checks this group's part in moving `node`, which is `name` in `parent`, to the group `to`. One group may have
+    /// several of the roles: the parent's home, the new home and the old home.
     pub(crate) fn check_move(
         &self,
         parent: NodeRef,
@@ -52,6 +71,7 @@ impl Namespace<'_> {
         if node.home != self.group {
             return Ok(());
         }
+        // This is the old home. `subject` reads the inode's row, and refuses if it is not here or of another kind.
         let checked = self.subject(node);
         let Some(row) = note(&mut part.refusals, checked)? else { return Ok(()) };
         if !part.refusals.is_empty() {
@@ -59,7 +79,7 @@ impl Namespace<'_> {
         }
         match self.bundle(node.ino, to)? {
             Some(bundle) => part.facts.bundle.push(bundle),
-            // The inode has other names or locks, or is too big to move at once.
+            // The inode has other names or file locks, or is too big to move at once.
             None => {
                 note(&mut part.refusals, Err::<(), _>(EarlyExit::stale(Fact::Attr(Box::new(row.attr)))))?;
             }
@@ -67,6 +87,7 @@ impl Namespace<'_> {
         Ok(())
     }
 
+    /// Does this group's part of a checked move: repoints the name, removes the inode's rows, or stores them.
     pub(crate) fn apply_move(
         &mut self,
         parent: NodeRef,
@@ -76,12 +97,14 @@ impl Namespace<'_> {
         agreement: &Agreement,
     ) -> Result<Outcome, Error> {
         let Some(bundle) = agreement.facts.bundle(node.ino) else { return Ok(Err(OpError::Errno(Errno::Malformed))) };
+        // For a directory, the old home's view of the transfer (in the bundle) must equal the new home's.
         if !is_copied_alike(bundle, agreement.facts.ahead) {
             // The groups are in different transfers, or one of them has cancelled it.
             return Ok(Err(OpError::Errno(Errno::Busy)));
         }
         let mut attr = bundle.row.attr.clone();
         attr.home = to;
+        // A directory keeps its placement, which `set_placement` changes. Any other inode's placement is its home.
         if attr.kind != FileKind::Directory {
             attr.placement = to;
         }
@@ -130,6 +153,7 @@ impl Namespace<'_> {
                 return self.offer_step(row, names.len(), to, part);
             }
             let bundle = self.bundle_with_names(row, names.len(), to)?;
+            // `None` stands for no transfer, so this leaves out a directory whose entries are being copied ahead.
             let Some(bundle) = bundle.filter(|bundle| is_copied_alike(bundle, None)) else { continue };
             bytes += rows::encode(&bundle).len();
             if bytes > BATCH_BYTES_MAX && !part.facts.bundle.is_empty() {
@@ -140,6 +164,8 @@ impl Namespace<'_> {
         Ok(())
     }
 
+    /// Does this group's part of a checked batch: moves the inodes that have a bundle, and returns their numbers. For a
+    /// large file it executes one step of the transfer instead.
     pub(crate) fn apply_moves(
         &mut self,
         inodes: &[NamedInode],
@@ -156,10 +182,11 @@ impl Namespace<'_> {
             let Some(bundle) = bundles.next_if(|bundle| bundle.row.attr.ino == node.ino) else { continue };
             self.repoint_names(inode, to)?;
             if node.home == self.group {
-                // The inode has been locked since its bundle was made.
+                // The bundle is still current: no other command may change the inode between check and apply.
                 self.depart_with(&bundle.row, &bundle.extents, to, agreement.time)?;
             }
             if to == self.group {
+                // Unlike `apply_move`, this also places a directory on its new home, which saves a `set_placement`.
                 self.arrive(bundle, Attr { home: to, placement: to, ..bundle.row.attr.clone() }, agreement.time)?;
             }
             moved.push(node.ino);
