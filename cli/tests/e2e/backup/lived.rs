@@ -188,6 +188,34 @@ fn nodes_on_old_disks_leave_the_newer_backup_and_its_blobs_alone() {
 }
 
 #[test]
+fn last_segment_with_an_unknown_key_stops_the_writer_and_a_damaged_one_does_not() {
+    // The key's id follows the five bytes that mark an encrypted object.
+    const KEY_ID_OFFSET: usize = 5;
+    let cluster = Cluster::up(in_regions(&["us"]));
+    let bucket = cluster.bucket("us");
+    switch_on(&cluster);
+    create(&cluster.path("us", "us/file"), &content(1)).unwrap();
+    await_backup(&cluster);
+    cluster.terminate(&Part::Node("us-1".into()));
+
+    let before = objects(&bucket, 1, "");
+    let last = objects(&bucket, 1, ".log").pop().unwrap();
+    let mut segment = fs::read(&last).unwrap();
+    segment[KEY_ID_OFFSET] ^= 1;
+    fs::write(&last, &segment).unwrap();
+    cluster.start_node("us-1");
+    eventually("the status to name the key", || {
+        let (code, said) = outcome(&cluster, &["backup", "status"]);
+        assert_eq!(objects(&bucket, 1, ""), before, "the writer has continued a log that it could not compare");
+        (code == 5 && said.contains("group us") && said.contains("which the key file does not have")).then_some(())
+    });
+
+    fs::write(&last, "damaged").unwrap();
+    await_backup(&cluster);
+    cluster.globalfs_ok(&["backup", "verify"]);
+}
+
+#[test]
 fn backup_that_was_deleted_is_reported_and_written_again() {
     let cluster = Cluster::with(in_regions(&["us"]), &[("lag", "\"2s\"")]);
     switch_on(&cluster);

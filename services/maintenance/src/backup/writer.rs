@@ -269,11 +269,12 @@ impl Writer {
                     match self.compare(index, segment, position).await {
                         Ok(Some(comparison)) => break (comparison.is_fork(), Some(Content::Fork { index })),
                         Ok(None) => return Ok(false),
-                        // The last segment is unreadable, so the one before it is compared instead.
+                        // The last segment is damaged or missing, so the one before it is compared instead.
                         Err(failure) if failure.kind == ErrorKind::Damaged => {
                             listing.retain(|(name, _)| Some(*name) != segment);
                             is_intact = false;
                         }
+                        // With other credentials, keys or a newer version it may be readable, and show a fork.
                         Err(failure) => return Err(failure),
                     }
                 }
@@ -298,7 +299,7 @@ impl Writer {
     }
 
     /// Compares the bucket's last entry with the group's. `None` if this replica has not applied that yet, and
-    /// [`ErrorKind::Damaged`] if the segment is unreadable.
+    /// [`ErrorKind::Damaged`] if the segment is damaged or missing.
     async fn compare(&self, index: u64, segment: Option<Name>, position: &LogPosition) -> Result<Option<Comparison>> {
         if index > position.applied.0 {
             // This replica may be deposed, or not have caught up with its predecessor. The read is linearizable, and
@@ -307,11 +308,8 @@ impl Writer {
             return Ok((index > self.client.clock().index(self.group.id).0).then_some(Comparison::Beyond));
         }
         let Some(name) = segment else { return Ok(Some(Comparison::Same)) };
-        let (stored, span) = match self.archive.segment(name).await {
-            Ok(stored) => (stored.records, stored.rest.span),
-            Err(failure) if failure.kind == ErrorKind::Unavailable => return Err(failure),
-            Err(failure) => return Err(Failure { kind: ErrorKind::Damaged, ..failure }),
-        };
+        let segment = self.archive.segment(name).await?;
+        let (stored, span) = (segment.records, segment.rest.span);
         Ok(Some(match self.records(index, position, 1).await? {
             Some(own) if own.first() == stored.last() => Comparison::Same,
             Some(_) => Comparison::Different,
