@@ -309,7 +309,8 @@ impl Writer {
         }
         let Some(name) = segment else { return Ok(Some(Comparison::Same)) };
         let segment = self.archive.segment(name).await?;
-        let (stored, span) = (segment.records, segment.rest.span);
+        let stored = segment.records;
+        let span = segment.rest.span;
         Ok(Some(match self.records(index, position, 1).await? {
             Some(own) if own.first() == stored.last() => Comparison::Same,
             Some(_) => Comparison::Different,
