@@ -97,7 +97,12 @@ impl Sample {
     /// # Errors
     /// If the cores do not work, there is no loopback, or nothing can be written to the folder.
     pub fn take(folder: &Path) -> Result<Sample> {
-        Ok(Sample { cores: cores()?, messages: messages()?, wake: wake()?, flushes: flushes(folder)? })
+        Ok(Sample {
+            cores: cores()?,
+            messages: messages()?,
+            wake: wake()?,
+            flushes: flushes(folder)?,
+        })
     }
 
     /// Builds a cost table from the medians of the samples. The caller fills in the machine.
@@ -143,7 +148,10 @@ fn cores() -> Result<Cores> {
     let mut now = Time(sim_engine::EPOCH_NS);
     let mut member = Member::new(
         now,
-        Config { founding_level: multicast::Level::NEWEST, ..Config::new(group, ReplicaId(1), groups) },
+        Config {
+            founding_level: multicast::Level::NEWEST,
+            ..Config::new(group, ReplicaId(1), groups)
+        },
     )?;
     let mut found = Cores::default();
     // Runs the replica until it has nothing left to do. Log writes count as durable at once.
@@ -173,8 +181,21 @@ fn cores() -> Result<Cores> {
         settle(&mut member, now, &mut found)?;
     }
     let session = SessionId(7);
-    let open = Request::OpenSession { group, session, label: String::new() };
-    member.take(now, Input::Request(Ticket { mount: Link(0), request: 0 }, open));
+    let open = Request::OpenSession {
+        group,
+        session,
+        label: String::new(),
+    };
+    member.take(
+        now,
+        Input::Request(
+            Ticket {
+                mount: Link(0),
+                request: 0,
+            },
+            open,
+        ),
+    );
     settle(&mut member, now, &mut found)?;
     found = Cores::default();
 
@@ -198,11 +219,23 @@ fn cores() -> Result<Cores> {
             payload: codec::encode_op(&op),
         };
         let begun = cpu_us();
-        let bytes = codec::encode_to_node(&ToNode { request: sequence, body: Request::Update { group, command } });
+        let bytes = codec::encode_to_node(&ToNode {
+            request: sequence,
+            body: Request::Update { group, command },
+        });
         let request = codec::decode_to_node(&bytes).map_err(failed)?;
         let decoded = cpu_us();
         codecs += decoded - begun;
-        member.take(now, Input::Request(Ticket { mount: Link(0), request: sequence }, request.body));
+        member.take(
+            now,
+            Input::Request(
+                Ticket {
+                    mount: Link(0),
+                    request: sequence,
+                },
+                request.body,
+            ),
+        );
         found.order += cpu_us() - decoded;
         if sequence.is_multiple_of(BATCH) {
             now = now.after_ms(1);
@@ -217,8 +250,14 @@ fn cores() -> Result<Cores> {
     // Reads, of the names just created.
     let begun = cpu_us();
     for number in 1..=COMMANDS {
-        let op = ReadOp::Lookup { parent: root().ino, name: format!("file-{number}").into() };
-        let ticket = Ticket { mount: Link(0), request: number };
+        let op = ReadOp::Lookup {
+            parent: root().ino,
+            name: format!("file-{number}").into(),
+        };
+        let ticket = Ticket {
+            mount: Link(0),
+            request: number,
+        };
         let answer = member.read(now, ticket, session, &VectorClock::new(), op)?;
         let [message] = answer.as_slice() else {
             return Err(Error::Broken("a read was not answered immediately".into()));
@@ -245,7 +284,8 @@ fn wake() -> Result<(f64, f64)> {
             }
             ping_pong()
         });
-        both.join().map_err(|_| Error::Broken("a calibration thread panicked".into()))?
+        both.join()
+            .map_err(|_| Error::Broken("a calibration thread panicked".into()))?
     };
     Ok((on(false)?, on(true)?))
 }
@@ -268,7 +308,9 @@ fn ping_pong() -> Result<f64> {
         each.push(begun.elapsed().as_secs_f64() * 1e6 / 2.0);
     }
     drop(there.0);
-    other.join().map_err(|_| Error::Broken("a calibration thread panicked".into()))?;
+    other
+        .join()
+        .map_err(|_| Error::Broken("a calibration thread panicked".into()))?;
     Ok(median(each))
 }
 
@@ -283,7 +325,9 @@ fn messages() -> Result<Messages> {
     let server = server.map_err(failed)?;
     let address = server.local_addr();
     serving.spawn(async move {
-        let Some(mut incoming) = server.accept().await else { return };
+        let Some(mut incoming) = server.accept().await else {
+            return;
+        };
         while let Ok(Some(frame)) = incoming.receiver.recv().await {
             if incoming.sender.send(frame).await.is_err() {
                 return;
@@ -317,7 +361,11 @@ fn messages() -> Result<Messages> {
             }
         }
         let frame_us = (cpu_us() - begun) / (batches * PIPELINE) as f64 / 4.0;
-        Ok(Messages { lone_us, frame_us, one_way_us: median(each) / 2.0 })
+        Ok(Messages {
+            lone_us,
+            frame_us,
+            one_way_us: median(each) / 2.0,
+        })
     });
 
     asking.shutdown_timeout(Duration::from_millis(200));
@@ -331,7 +379,10 @@ fn flushes(folder: &Path) -> Result<Flushes> {
     let measured = measure_flushes(&path);
     // The directory may not exist.
     let _ = std::fs::remove_dir_all(&path);
-    measured.map_err(|error| Error::File { path, problem: error.to_string() })
+    measured.map_err(|error| Error::File {
+        path,
+        problem: error.to_string(),
+    })
 }
 
 fn measure_flushes(path: &Path) -> io::Result<Flushes> {
@@ -349,7 +400,10 @@ fn measure_flushes(path: &Path) -> io::Result<Flushes> {
     // percentiles excludes the stalls of a shared disk.
     let (tenth, middle) = (each[FLUSHES / 10], each[FLUSHES / 2]);
     let tail_us = (middle - tenth) / (0.9 / 0.5_f64).ln();
-    Ok(Flushes { least_us: (tenth + tail_us * 0.9_f64.ln()).max(0.0), tail_us })
+    Ok(Flushes {
+        least_us: (tenth + tail_us * 0.9_f64.ln()).max(0.0),
+        tail_us,
+    })
 }
 
 #[cfg(test)]
@@ -364,11 +418,23 @@ mod tests {
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
         let costs = Sample::costs(&samples).unwrap();
         let cpu = &costs.cpu_us;
-        let measured = [cpu.order, cpu.execute, cpu.read, cpu.request, cpu.wake, cpu.switch, cpu.frame, cpu.packet];
+        let measured = [
+            cpu.order,
+            cpu.execute,
+            cpu.read,
+            cpu.request,
+            cpu.wake,
+            cpu.switch,
+            cpu.frame,
+            cpu.packet,
+        ];
         assert!(measured.iter().all(|&cost| cost > 0.0), "{cpu:?}");
         let (here, there) = (cpu.execute + cpu.order + cpu.read, Calibration::checked_in().cpu_us);
         let ratio = here / (there.execute + there.order + there.read);
-        assert!((cpu.fuse / there.fuse - ratio).abs() < 0.05 * ratio, "unmeasured costs are scaled");
+        assert!(
+            (cpu.fuse / there.fuse - ratio).abs() < 0.05 * ratio,
+            "unmeasured costs are scaled"
+        );
         let file = folder.path().join("costs.toml");
         std::fs::write(&file, costs.to_text().unwrap()).unwrap();
         assert_eq!(Calibration::load(&file).unwrap(), costs);

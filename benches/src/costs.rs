@@ -67,15 +67,44 @@ struct MachineSection {
 }
 
 impl From<Machine> for MachineSection {
-    fn from(Machine { name, date, cpus, ahead }: Machine) -> MachineSection {
+    fn from(
+        Machine {
+            name,
+            date,
+            cpus,
+            ahead,
+        }: Machine,
+    ) -> MachineSection {
         let one = Some(Weight { alone: 1.0, among: 1.0 });
-        MachineSection { name, date, cpus, ahead, packs: 0.0, pace: 0.0, beside: one, beside_replicas: one }
+        MachineSection {
+            name,
+            date,
+            cpus,
+            ahead,
+            packs: 0.0,
+            pace: 0.0,
+            beside: one,
+            beside_replicas: one,
+        }
     }
 }
 
 impl From<MachineSection> for Machine {
-    fn from(MachineSection { name, date, cpus, ahead, .. }: MachineSection) -> Machine {
-        Machine { name, date, cpus, ahead }
+    fn from(
+        MachineSection {
+            name,
+            date,
+            cpus,
+            ahead,
+            ..
+        }: MachineSection,
+    ) -> Machine {
+        Machine {
+            name,
+            date,
+            cpus,
+            ahead,
+        }
     }
 }
 
@@ -247,7 +276,10 @@ impl Calibration {
     /// # Errors
     /// If the file is unreadable or malformed, or a value is out of range.
     pub fn load(path: &Path) -> Result<Calibration> {
-        let bad = |problem: String| Error::File { path: path.into(), problem };
+        let bad = |problem: String| Error::File {
+            path: path.into(),
+            problem,
+        };
         let text = std::fs::read_to_string(path).map_err(|error| bad(error.to_string()))?;
         let costs: Calibration = toml::from_str(&text).map_err(|error| bad(error.to_string()))?;
         costs.check().map_err(bad)?;
@@ -332,16 +364,31 @@ mod tests {
     #[test]
     fn weight_goes_from_alone_to_among_with_each_doubling() {
         let weight = Weight { alone: 1.0, among: 2.0 };
-        assert_eq!([1, 4, 16, 64].map(|applications| weight.of(applications)), [1.0, 1.5, 2.0, 2.0]);
-        assert_eq!(Cpu { weights: BTreeMap::new(), ..Calibration::checked_in().cpu_us }.weight_of(Op::Stat, 3), 1.0);
+        assert_eq!(
+            [1, 4, 16, 64].map(|applications| weight.of(applications)),
+            [1.0, 1.5, 2.0, 2.0]
+        );
+        assert_eq!(
+            Cpu {
+                weights: BTreeMap::new(),
+                ..Calibration::checked_in().cpu_us
+            }
+            .weight_of(Op::Stat, 3),
+            1.0
+        );
     }
 
     #[test]
     fn file_of_an_older_version_is_read() {
         let text = Calibration::checked_in().to_text().unwrap();
-        let older = text.replace("packs = 0.0", "packs = 0.9").replace("pace = 0.0", "pace = 136.42");
+        let older = text
+            .replace("packs = 0.0", "packs = 0.9")
+            .replace("pace = 0.0", "pace = 136.42");
         assert_ne!(older, text);
         assert!(toml::from_str::<Calibration>(&text.replace("ahead", "ahed")).is_err());
-        assert_eq!(toml::from_str::<Calibration>(&older).unwrap(), Calibration::checked_in());
+        assert_eq!(
+            toml::from_str::<Calibration>(&older).unwrap(),
+            Calibration::checked_in()
+        );
     }
 }

@@ -36,7 +36,10 @@ impl Distances {
     /// If the description is unreadable or invalid, or has too few regions.
     pub fn load(rtt: &str, regions: usize) -> Result<Distances> {
         let invalid = |error: net::Error| Error::Invalid(error.to_string());
-        if let Some(rtt_ms) = rtt.strip_suffix("ms").and_then(|number| number.trim().parse::<f64>().ok()) {
+        if let Some(rtt_ms) = rtt
+            .strip_suffix("ms")
+            .and_then(|number| number.trim().parse::<f64>().ok())
+        {
             return Distances::uniform(rtt_ms, regions);
         }
         let text = match rtt {
@@ -56,7 +59,10 @@ impl Distances {
             None => preset(rtt).map_err(invalid)?,
         };
         if names.len() < regions {
-            return Err(Error::Invalid(format!("{rtt} has {} regions, not {regions}", names.len())));
+            return Err(Error::Invalid(format!(
+                "{rtt} has {} regions, not {regions}",
+                names.len()
+            )));
         }
         let names: Vec<String> = names.into_iter().take(regions).collect();
         let shape = |a: &String, b: &String| {
@@ -67,7 +73,10 @@ impl Distances {
                 hold_ns: matrix.hold(delay).as_nanos() as u64,
             }
         };
-        let one_way = names.iter().map(|a| names.iter().map(|b| shape(a, b)).collect()).collect();
+        let one_way = names
+            .iter()
+            .map(|a| names.iter().map(|b| shape(a, b)).collect())
+            .collect();
         Ok(Distances { names, one_way })
     }
 
@@ -78,10 +87,19 @@ impl Distances {
         let half = |rtt_ms: f64| (rtt_ms * 500_000.0) as u64;
         let delay = |a: usize, b: usize| {
             let delay_ns = if a == b { half(LOCAL_RTT_MS) } else { half(rtt_ms) };
-            LinkDelay { delay_ns, jitter_ns: 0, hold_ns: if a == b { 0 } else { delay_ns } }
+            LinkDelay {
+                delay_ns,
+                jitter_ns: 0,
+                hold_ns: if a == b { 0 } else { delay_ns },
+            }
         };
-        let one_way = (0..regions).map(|a| (0..regions).map(|b| delay(a, b)).collect()).collect();
-        Ok(Distances { names: (1..=regions).map(|region| format!("region-{region}")).collect(), one_way })
+        let one_way = (0..regions)
+            .map(|a| (0..regions).map(|b| delay(a, b)).collect())
+            .collect();
+        Ok(Distances {
+            names: (1..=regions).map(|region| format!("region-{region}")).collect(),
+            one_way,
+        })
     }
 
     /// The regions.
@@ -130,6 +148,10 @@ fn preset(name: &str) -> net::Result<(Matrix, Vec<String>)> {
     let own = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect::<Vec<_>>();
     let names = if name == "ec2-9" { own(&NINE) } else { own(&THREE) };
     let matrix = Matrix::preset(name, &names)?;
-    let added = if name == "ec2-9" { NINE_ADDED.iter().map(|&at| names[at].clone()).collect() } else { names };
+    let added = if name == "ec2-9" {
+        NINE_ADDED.iter().map(|&at| names[at].clone()).collect()
+    } else {
+        names
+    };
     Ok((matrix, added))
 }

@@ -39,5 +39,8 @@ pub fn find(name: &str) -> Result<Experiment> {
         path: path.into(),
         problem: format!("not an experiment (a to h, scaling, talk, small) or a readable file: {error}"),
     })?;
-    Experiment::parse(&text).map_err(|error| Error::File { path: path.into(), problem: error.to_string() })
+    Experiment::parse(&text).map_err(|error| Error::File {
+        path: path.into(),
+        problem: error.to_string(),
+    })
 }

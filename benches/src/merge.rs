@@ -57,7 +57,11 @@ pub fn play(point: &Point, costs: &Calibration, seed: u64) -> Result<Outcome> {
         let merged_ms = wait_ms + decided_ms(region);
         let op = point.ops.first().copied().unwrap_or(Op::Write);
         let (op, scope, latency_ms) = if random.bernoulli(point.multi_group) {
-            (Op::Move, Scope::Cross, (one_way(region, 0) + decided_ms(region)).max(merged_ms))
+            (
+                Op::Move,
+                Scope::Cross,
+                (one_way(region, 0) + decided_ms(region)).max(merged_ms),
+            )
         } else {
             (op, Scope::Local, local_ms(region).max(merged_ms))
         };
@@ -69,7 +73,12 @@ pub fn play(point: &Point, costs: &Calibration, seed: u64) -> Result<Outcome> {
     // The rates follow from the latencies, because the loop is closed: each application waits for its command.
     let mean = |outcome: &Outcome| {
         let total: u64 = outcome.ops.iter().map(|op| op.latency.count).sum();
-        outcome.ops.iter().map(|op| op.latency.mean_ms * op.latency.count as f64).sum::<f64>() / total.max(1) as f64
+        outcome
+            .ops
+            .iter()
+            .map(|op| op.latency.mean_ms * op.latency.count as f64)
+            .sum::<f64>()
+            / total.max(1) as f64
     };
     let per_region = point.clients as f64 * 1_000.0 / (mean(&outcome) + point.think_ms).max(0.001);
     outcome.regions = vec![per_region.round(); point.regions];

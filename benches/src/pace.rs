@@ -52,17 +52,27 @@ impl NoiseMonitor {
         let processors = (0..CpuSet::MAX_CPU).filter(|&at| allowed.is_set(at)).take(WATCHED_MAX);
         let watch = |processor| {
             let over = over.clone();
-            std::thread::Builder::new().name("pace".into()).spawn(move || watch(processor, &over)).ok()
+            std::thread::Builder::new()
+                .name("pace".into())
+                .spawn(move || watch(processor, &over))
+                .ok()
         };
         let threads = processors.filter_map(watch).collect();
-        NoiseMonitor { over, threads, times_before: cpu_times_us() }
+        NoiseMonitor {
+            over,
+            threads,
+            times_before: cpu_times_us(),
+        }
     }
 
     /// Stops probing and returns the result.
     #[must_use]
     pub fn end(mut self) -> HostNoise {
-        let passed: Vec<f64> =
-            cpu_times_us().iter().zip(&self.times_before).map(|(now, before)| now - before).collect();
+        let passed: Vec<f64> = cpu_times_us()
+            .iter()
+            .zip(&self.times_before)
+            .map(|(now, before)| now - before)
+            .collect();
         // Field 7 is the steal time.
         let taken = passed.get(7).copied().unwrap_or(0.0) / passed.iter().sum::<f64>().max(1.0);
         self.over.store(true, Ordering::Relaxed);
@@ -105,7 +115,10 @@ fn cpu_times_us() -> Vec<f64> {
     let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     let fields = stat.lines().next().unwrap_or_default().split_whitespace().skip(1);
     let each_us = 1e6 / rustix::param::clock_ticks_per_second() as f64;
-    fields.take(8).map(|field| field.parse().unwrap_or(0.0) * each_us).collect()
+    fields
+        .take(8)
+        .map(|field| field.parse().unwrap_or(0.0) * each_us)
+        .collect()
 }
 
 /// Runs one probe and returns its CPU time in microseconds. It has system calls, and arithmetic that keeps a whole core
@@ -157,7 +170,10 @@ mod tests {
             let watch = NoiseMonitor::start();
             std::thread::sleep(lasts * INTERVAL);
             let noise = watch.end();
-            assert!(noise.pace_us.is_some_and(|pace| (1.0..100_000.0).contains(&pace)), "{noise:?}");
+            assert!(
+                noise.pace_us.is_some_and(|pace| (1.0..100_000.0).contains(&pace)),
+                "{noise:?}"
+            );
             assert!((0.0..=1.0).contains(&noise.taken), "{noise:?}");
         }
     }

@@ -53,8 +53,18 @@ pub enum Op {
 
 impl Op {
     /// All operations.
-    pub const ALL: [Op; 10] =
-        [Op::Read, Op::Reread, Op::Stat, Op::Create, Op::Write, Op::Mkdir, Op::Chmod, Op::Rename, Op::Unlink, Op::Move];
+    pub const ALL: [Op; 10] = [
+        Op::Read,
+        Op::Reread,
+        Op::Stat,
+        Op::Create,
+        Op::Write,
+        Op::Mkdir,
+        Op::Chmod,
+        Op::Rename,
+        Op::Unlink,
+        Op::Move,
+    ];
 
     /// Its name on the command line and in files.
     #[must_use]
@@ -109,7 +119,9 @@ impl Scope {
     /// The inverse of [`Scope::name`].
     #[must_use]
     pub fn by_name(name: &str) -> Option<Scope> {
-        [Scope::Local, Scope::Remote, Scope::Global, Scope::Cross].into_iter().find(|scope| scope.name() == name)
+        [Scope::Local, Scope::Remote, Scope::Global, Scope::Cross]
+            .into_iter()
+            .find(|scope| scope.name() == name)
     }
 }
 
@@ -253,7 +265,10 @@ impl Point {
         if self.clients > 100_000 || self.mounts == 0 || self.mounts > 1_000 {
             return fail("a region must have at most 100000 applications, and 1 to 1000 mounts".into());
         }
-        if ![self.locality, self.multi_group].iter().all(|share| (0.0..=1.0).contains(share)) {
+        if ![self.locality, self.multi_group]
+            .iter()
+            .all(|share| (0.0..=1.0).contains(share))
+        {
             return fail("shares must be from 0 to 1".into());
         }
         if self.ops.is_empty() || self.size == 0 || self.size > 4096 {
@@ -266,7 +281,9 @@ impl Point {
             return fail("durations must be above zero and at most one hour".into());
         }
         if self.fault != Fault::None && self.duration_ms <= FAULT_AT_MS {
-            return fail(format!("a fault is injected after {FAULT_AT_MS} ms, so duration_ms must be above that"));
+            return fail(format!(
+                "a fault is injected after {FAULT_AT_MS} ms, so duration_ms must be above that"
+            ));
         }
         if !self.think_ms.is_finite() || self.think_ms < 0.0 {
             return fail("pauses must not be negative".into());
@@ -283,7 +300,11 @@ impl Point {
         let ops: Vec<&str> = self.ops.iter().map(|op| op.name()).collect();
         let mut words = vec![format!("{} regions", self.regions), self.rtt.clone(), ops.join("+")];
         if self.locality < 1.0 {
-            words.push(format!("{} % local, else {}", percent(self.locality), self.elsewhere.name()));
+            words.push(format!(
+                "{} % local, else {}",
+                percent(self.locality),
+                self.elsewhere.name()
+            ));
         }
         if self.follow != Follow::All {
             words.push(following(self.follow).into());
@@ -407,7 +428,10 @@ impl Experiment {
     /// If the number of seeds or a point's setting is out of range.
     pub fn points(&self) -> Result<Vec<Point>> {
         if !(1..=SEEDS_MAX).contains(&self.seeds) {
-            return Err(Error::Invalid(format!("{} seeds: the number must be 1 to {SEEDS_MAX}", self.seeds)));
+            return Err(Error::Invalid(format!(
+                "{} seeds: the number must be 1 to {SEEDS_MAX}",
+                self.seeds
+            )));
         }
 
         let sweep = &self.sweep;

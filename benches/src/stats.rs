@@ -14,8 +14,9 @@ use crate::spec::{Op, Point, Scope};
 /// The largest latency that a histogram records. Values have three significant digits.
 const LATENCY_NS_MAX: u64 = 600_000_000_000;
 /// The quantiles that a report draws of a distribution.
-const QUANTILES: [f64; 19] =
-    [0.0, 0.01, 0.05, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 0.95, 0.97, 0.98, 0.99, 0.995, 0.999, 1.0];
+const QUANTILES: [f64; 19] = [
+    0.0, 0.01, 0.05, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 0.95, 0.97, 0.98, 0.99, 0.995, 0.999, 1.0,
+];
 /// One step of a timeline.
 pub const TIMELINE_STEP_MS: u64 = 500;
 
@@ -77,7 +78,10 @@ impl Latencies {
             p95_ms: self.quantile_ms(0.95),
             p99_ms: self.quantile_ms(0.99),
             max_ms: to_ms(self.0.max()),
-            quantiles_ms: QUANTILES.iter().map(|&quantile| (quantile, self.quantile_ms(quantile))).collect(),
+            quantiles_ms: QUANTILES
+                .iter()
+                .map(|&quantile| (quantile, self.quantile_ms(quantile)))
+                .collect(),
         }
     }
 }
@@ -310,7 +314,11 @@ impl Recorder {
     /// An empty recorder, still in the warm-up.
     #[must_use]
     pub fn new(regions: usize, with_timeline: bool) -> Recorder {
-        Recorder { regions: vec![0; regions], with_timeline, ..Recorder::default() }
+        Recorder {
+            regions: vec![0; regions],
+            with_timeline,
+            ..Recorder::default()
+        }
     }
 
     /// Also records latencies by route.
@@ -351,8 +359,13 @@ impl Recorder {
     /// gain or lose a whole batch at its ends.
     #[must_use]
     pub fn cycles_ns(&self, applications: usize) -> Option<u64> {
-        let spans = self.cycles.values().map(|(before, during)| Some((*during)? - (*before)?));
-        let total = spans.sum::<Option<u64>>().filter(|_| self.cycles.len() == applications)?;
+        let spans = self
+            .cycles
+            .values()
+            .map(|(before, during)| Some((*during)? - (*before)?));
+        let total = spans
+            .sum::<Option<u64>>()
+            .filter(|_| self.cycles.len() == applications)?;
         total.checked_div(applications as u64)
     }
 
@@ -382,7 +395,11 @@ impl Recorder {
     pub fn far_read(&mut self, latency_ns: u64, causal: bool) {
         if self.since.is_some() {
             self.far_reads += 1;
-            let kind = if causal { &mut self.causal_reads } else { &mut self.plain_reads };
+            let kind = if causal {
+                &mut self.causal_reads
+            } else {
+                &mut self.plain_reads
+            };
             kind.record(latency_ns);
         }
     }
@@ -441,7 +458,11 @@ impl Recorder {
                     wait.record(waited);
                 }
             }
-            Lag { applied: self.lag.summary(), causal_wait: wait.summary(), reads_per_second: rate(self.far_reads) }
+            Lag {
+                applied: self.lag.summary(),
+                causal_wait: wait.summary(),
+                reads_per_second: rate(self.far_reads),
+            }
         });
 
         Outcome {
@@ -449,11 +470,18 @@ impl Recorder {
             ops: ops.collect(),
             regions: self.regions.iter().map(|&count| rate(count)).collect(),
             timeline,
-            wide: WanTraffic { messages_per_op: each(self.wide_messages), bytes_per_op: each(self.wide_bytes) },
+            wide: WanTraffic {
+                messages_per_op: each(self.wide_messages),
+                bytes_per_op: each(self.wide_bytes),
+            },
             lag,
             followed: None,
             other_seeds: Vec::new(),
-            cpu_us_per_op: self.used_us.iter().map(|(&part, &used)| (part, each_us(used))).collect(),
+            cpu_us_per_op: self
+                .used_us
+                .iter()
+                .map(|(&part, &used)| (part, each_us(used)))
+                .collect(),
             wakes_per_op: self.woken.iter().map(|(&part, &woken)| (part, each(woken))).collect(),
             events,
         }

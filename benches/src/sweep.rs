@@ -41,7 +41,9 @@ pub fn run(
     let found = Mutex::new(BTreeMap::new());
     let work = || {
         while !stop.load(Atomic::Relaxed) {
-            let Some(&(at, nth)) = order.get(next.fetch_add(1, Atomic::Relaxed)) else { return };
+            let Some(&(at, nth)) = order.get(next.fetch_add(1, Atomic::Relaxed)) else {
+                return;
+            };
             let seed = settings.seed.wrapping_add(nth as u64);
             let outcome = one(&points[at], settings.costs, seed, &|| stop.load(Atomic::Relaxed));
             if let Ok(mut found) = found.lock() {
@@ -64,8 +66,15 @@ pub fn run(
 /// The outcome of the first seed, with the rates of the others.
 fn merge_seeds(runs: impl Iterator<Item = Result<Option<Outcome>>>) -> Result<Option<Outcome>> {
     let runs = runs.collect::<Result<Vec<_>>>()?;
-    let mut runs = runs.into_iter().collect::<Option<Vec<_>>>().unwrap_or_default().into_iter();
-    Ok(runs.next().map(|first| Outcome { other_seeds: runs.map(|run| run.per_region()).collect(), ..first }))
+    let mut runs = runs
+        .into_iter()
+        .collect::<Option<Vec<_>>>()
+        .unwrap_or_default()
+        .into_iter();
+    Ok(runs.next().map(|first| Outcome {
+        other_seeds: runs.map(|run| run.per_region()).collect(),
+        ..first
+    }))
 }
 
 fn one(point: &Point, costs: &Calibration, seed: u64, stop: &dyn Fn() -> bool) -> Result<Option<Outcome>> {

@@ -50,7 +50,11 @@ unsafe impl GlobalAlloc for Allocator {
             unsafe {
                 let page = libc::sysconf(libc::_SC_PAGESIZE) as usize;
                 let skipped = start.addr().next_multiple_of(page) - start.addr();
-                libc::madvise(start.add(skipped).cast(), (layout.size() - skipped) / page * page, libc::MADV_DONTNEED);
+                libc::madvise(
+                    start.add(skipped).cast(),
+                    (layout.size() - skipped) / page * page,
+                    libc::MADV_DONTNEED,
+                );
             }
         }
         start
@@ -71,9 +75,14 @@ mod tests {
         let buffer = std::hint::black_box(vec![0_u8; bytes]);
         // Eight bytes per page, whose highest bit says that it is resident: `proc_pid_pagemap(5)`.
         let (mut pages, first) = (vec![0; bytes / page * 8], buffer.as_ptr().addr() / page);
-        std::fs::File::open("/proc/self/pagemap").unwrap().read_exact_at(&mut pages, first as u64 * 8).unwrap();
-        let resident =
-            pages.chunks(8).filter(|page| u64::from_ne_bytes((*page).try_into().unwrap()) >> 63 == 1).count();
+        std::fs::File::open("/proc/self/pagemap")
+            .unwrap()
+            .read_exact_at(&mut pages, first as u64 * 8)
+            .unwrap();
+        let resident = pages
+            .chunks(8)
+            .filter(|page| u64::from_ne_bytes((*page).try_into().unwrap()) >> 63 == 1)
+            .count();
         // Each end may share a huge page with other allocations.
         assert!(resident * page <= 4 << 20, "{resident} pages");
         assert!(buffer.iter().all(|byte| *byte == 0));

@@ -244,7 +244,9 @@ mod tests {
     fn help_lists_every_command_in_one_group() {
         let help = parse(&["globalfs".into(), "--help".into()]).unwrap_err().to_string();
         let groups = &help[help.find("\nStart:\n").unwrap()..help.find("\nOptions:\n").unwrap()];
-        let rows = groups.lines().filter_map(|line| line.strip_prefix("  ")?.split_once(' '));
+        let rows = groups
+            .lines()
+            .filter_map(|line| line.strip_prefix("  ")?.split_once(' '));
         let mut listed: Vec<_> = rows.map(|(name, about)| format!("{name}: {}", about.trim())).collect();
         let row = |command: &clap::Command| format!("{}: {}", command.get_name(), command.get_about().unwrap());
         let mut all: Vec<_> = Cli::command().get_subcommands().map(row).collect();
@@ -262,20 +264,29 @@ mod tests {
             let words: Vec<&str> = line.split(' ').collect();
             let is_name = |word: &&str| word.starts_with(|first: char| first.is_ascii_lowercase());
             let (path, fact) = words.split_at(words.iter().copied().take_while(is_name).count());
-            let command = path.iter().try_fold(&cli, |command, name| command.find_subcommand(name));
+            let command = path
+                .iter()
+                .try_fold(&cli, |command, name| command.find_subcommand(name));
             let command = command.unwrap_or_else(|| panic!("there is no command for {line:?}"));
             match fact {
                 ["COMMAND"] => check_required_options(command, &path.join(" ")),
                 ["ARGUMENTS", least, most] => {
                     let required = command.get_positionals().filter(|arg| arg.is_required_set()).count();
                     assert!(required <= least.parse().unwrap(), "{line:?} needs {required} now");
-                    let takes_many = command.get_positionals().any(|arg| arg.get_num_args().unwrap().max_values() > 1);
-                    let has_room = most.parse().is_ok_and(|most: usize| command.get_positionals().count() >= most);
+                    let takes_many = command
+                        .get_positionals()
+                        .any(|arg| arg.get_num_args().unwrap().max_values() > 1);
+                    let has_room = most
+                        .parse()
+                        .is_ok_and(|most: usize| command.get_positionals().count() >= most);
                     assert!(takes_many || has_room, "{line:?} takes fewer now");
                 }
                 [name, fact @ ..] => {
                     let option = command.get_arguments().find(|arg| is_spelled(arg, name));
-                    assert!(option.is_some_and(|option| holds(option, fact)), "{line:?} is no longer true");
+                    assert!(
+                        option.is_some_and(|option| holds(option, fact)),
+                        "{line:?} is no longer true"
+                    );
                 }
                 [] => panic!("{line:?}"),
             }
@@ -283,9 +294,16 @@ mod tests {
     }
 
     fn check_required_options(command: &clap::Command, path: &str) {
-        for long in command.get_arguments().filter(|arg| arg.is_required_set()).filter_map(Arg::get_long) {
+        for long in command
+            .get_arguments()
+            .filter(|arg| arg.is_required_set())
+            .filter_map(Arg::get_long)
+        {
             let line = format!("{path} --{long} REQUIRED");
-            assert!(RELEASED.lines().any(|known| known == line), "`{path}` has worked without --{long}");
+            assert!(
+                RELEASED.lines().any(|known| known == line),
+                "`{path}` has worked without --{long}"
+            );
         }
     }
 
@@ -304,7 +322,10 @@ mod tests {
             [] if option.is_require_equals_set() => option.get_num_args().is_some_and(|count| count.min_values() == 0),
             [] => !option.get_action().takes_values(),
             ["VALUE"] => option.get_action().takes_values(),
-            ["=", value] => option.get_possible_values().iter().any(|known| known.matches(value, false)),
+            ["=", value] => option
+                .get_possible_values()
+                .iter()
+                .any(|known| known.matches(value, false)),
             ["ENV", variable] => option.get_env().is_some_and(|known| known == variable),
             // It may become optional.
             ["REQUIRED"] => true,

@@ -34,7 +34,10 @@ pub fn cluster_and_region(config: Option<&Path>, path: Option<&Path>) -> Result<
         }
     }
     let default = Path::new(DATA_DEFAULT).join(FILE_NAME);
-    if let Some(found) = [&default, Path::new(SYSTEM_FILE)].into_iter().find(|file| file.exists()) {
+    if let Some(found) = [&default, Path::new(SYSTEM_FILE)]
+        .into_iter()
+        .find(|file| file.exists())
+    {
         return Ok((Cluster::load(found)?, None));
     }
     Err(Failure::new(

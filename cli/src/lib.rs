@@ -72,7 +72,10 @@ pub fn command_tree() -> clap::Command {
 /// Prints the failure and its causes as one line on stderr.
 fn report(failure: &Failure) {
     // A reader that has gone away (`globalfs status | head`) is not worth a message.
-    let io_error = failure.error.chain().find_map(|cause| cause.downcast_ref::<std::io::Error>());
+    let io_error = failure
+        .error
+        .chain()
+        .find_map(|cause| cause.downcast_ref::<std::io::Error>());
     if io_error.is_some_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe) {
         return;
     }

@@ -106,7 +106,11 @@ pub fn bold(text: &str) -> String {
 
 /// Wraps `text` in the ANSI style with the SGR parameter `code`, if output is coloured.
 fn paint(code: &str, text: &str) -> String {
-    if colored() { format!("\x1b[{code}m{text}\x1b[0m") } else { text.into() }
+    if colored() {
+        format!("\x1b[{code}m{text}\x1b[0m")
+    } else {
+        text.into()
+    }
 }
 
 /// A table; the first row is its heading.
@@ -120,12 +124,18 @@ pub struct Table {
 impl Table {
     /// A table with this heading.
     pub fn new<const N: usize>(heading: [&str; N]) -> Self {
-        Table { rows: vec![heading.map(bold).to_vec()], right: Vec::new() }
+        Table {
+            rows: vec![heading.map(bold).to_vec()],
+            right: Vec::new(),
+        }
     }
 
     /// As [`Table::new`], for a number of columns that is not known beforehand.
     pub fn with_heading(heading: Vec<String>) -> Self {
-        Table { rows: vec![heading.iter().map(|cell| bold(cell)).collect()], right: Vec::new() }
+        Table {
+            rows: vec![heading.iter().map(|cell| bold(cell)).collect()],
+            right: Vec::new(),
+        }
     }
 
     /// Aligns these columns to the right, as numbers need.
@@ -144,7 +154,14 @@ impl Table {
     pub fn render(&self) -> String {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let widths: Vec<usize> = (0..columns)
-            .map(|at| self.rows.iter().filter_map(|row| row.get(at)).map(|cell| width(cell)).max().unwrap_or(0))
+            .map(|at| {
+                self.rows
+                    .iter()
+                    .filter_map(|row| row.get(at))
+                    .map(|cell| width(cell))
+                    .max()
+                    .unwrap_or(0)
+            })
             .collect();
 
         let mut lines = String::new();

@@ -32,7 +32,9 @@ impl Consent {
         }
         progress.asking(|| {
             let mut answer = String::new();
-            write!(io::stderr(), "Go on? [y/N] ").and_then(|()| io::stdin().read_line(&mut answer)).is_ok()
+            write!(io::stderr(), "Go on? [y/N] ")
+                .and_then(|()| io::stdin().read_line(&mut answer))
+                .is_ok()
                 && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
         })
     }

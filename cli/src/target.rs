@@ -63,7 +63,10 @@ impl Target {
         let real = paths::resolve(path, false).or_kind_with(ErrorKind::InvalidInput, || path.display().to_string())?;
         if let Some(entry) = mounts::holding_resolved(&real)? {
             let (region, config) = entry.origin().ok_or_else(|| {
-                Failure::new(ErrorKind::Config, "the mount that holds this path does not record its configuration file")
+                Failure::new(
+                    ErrorKind::Config,
+                    "the mount that holds this path does not record its configuration file",
+                )
             })?;
 
             // `GLOBALFS_CONFIG` may name another cluster in which the same path exists.
@@ -88,13 +91,20 @@ impl Target {
                 region: Some(region),
                 path: inside.to_string_lossy().into(),
                 mount: Some(entry.point),
-                as_meant: if paths::names_directory(path) { inside.join("") } else { inside },
+                as_meant: if paths::names_directory(path) {
+                    inside.join("")
+                } else {
+                    inside
+                },
                 seen_in_mount,
             });
         }
 
         if !path.is_absolute() {
-            let problem = format!("{} is neither in a mount nor an absolute path in the volume", path.display());
+            let problem = format!(
+                "{} is neither in a mount nor an absolute path in the volume",
+                path.display()
+            );
             return Err(Failure::new(ErrorKind::InvalidInput, problem));
         }
         let (cluster, region) = find::current(globals)?;

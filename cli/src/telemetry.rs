@@ -29,18 +29,24 @@ static REGION: OnceLock<String> = OnceLock::new();
 
 /// Starts logging with the filter of `RUST_LOG`, or else `default`.
 pub fn init(format: LogFormat, default: &str) {
-    let chosen = std::env::var(EnvFilter::DEFAULT_ENV).ok().filter(|chosen| EnvFilter::try_new(chosen).is_ok());
+    let chosen = std::env::var(EnvFilter::DEFAULT_ENV)
+        .ok()
+        .filter(|chosen| EnvFilter::try_new(chosen).is_ok());
     // The chosen filter comes last, so it can override two defaults. `cluster=warn` shows warnings about the
     // configuration, such as a key that others can read. `s3s=off` silences the S3 library, which would log every 404
     // as an error, and signatures at lower levels.
     let filter = EnvFilter::new(format!("cluster=warn,s3s=off,{}", chosen.as_deref().unwrap_or(default)));
 
     // An unwritable log (a full disk) must not stop a node, and the library panics when it reports such an error.
-    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).log_internal_errors(false);
+    let lines = tracing_subscriber::fmt::layer()
+        .with_writer(std::io::stderr)
+        .log_internal_errors(false);
     // Log each enabled span's duration when it closes.
     let lines = lines.with_span_events(FmtSpan::CLOSE);
     let lines = match format {
-        LogFormat::Text => lines.with_ansi(output::colored() && std::io::stderr().is_terminal()).boxed(),
+        LogFormat::Text => lines
+            .with_ansi(output::colored() && std::io::stderr().is_terminal())
+            .boxed(),
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
     };
 
@@ -50,18 +56,23 @@ pub fn init(format: LogFormat, default: &str) {
         None => registry.try_init(),
         Some(tracer) => {
             let ours = filter_fn(|what| what.is_span() && what.target().starts_with("fs_client"));
-            registry.with(tracing_opentelemetry::layer().with_tracer(tracer).with_filter(ours)).try_init()
+            registry
+                .with(tracing_opentelemetry::layer().with_tracer(tracer).with_filter(ours))
+                .try_init()
         }
     };
 }
 
 /// Starts the export of traces. `None` if no endpoint is configured, or if the exporter cannot be built.
 fn tracer() -> Option<SdkTracer> {
-    ENDPOINTS.into_iter().find(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()))?;
+    ENDPOINTS
+        .into_iter()
+        .find(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()))?;
     datastore::install_tls_provider();
     let exporter = opentelemetry_otlp::SpanExporter::builder().with_http().build();
-    let exporter =
-        exporter.inspect_err(|error| tell!("globalfs: cannot export traces; check {}: {error}", ENDPOINTS[0])).ok()?;
+    let exporter = exporter
+        .inspect_err(|error| tell!("globalfs: cannot export traces; check {}: {error}", ENDPOINTS[0]))
+        .ok()?;
     let provider = SdkTracerProvider::builder()
         .with_span_processor(AddRegion)
         .with_batch_exporter(exporter)
@@ -74,7 +85,10 @@ fn resource() -> Resource {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let instance = format!("{host}:{}", std::process::id());
     Resource::builder()
-        .with_attributes([KeyValue::new("host.name", host), KeyValue::new("service.instance.id", instance)])
+        .with_attributes([
+            KeyValue::new("host.name", host),
+            KeyValue::new("service.instance.id", instance),
+        ])
         .with_detector(Box::new(EnvResourceDetector::new()))
         .with_service_name(std::env::var("OTEL_SERVICE_NAME").unwrap_or_else(|_| "globalfs".into()))
         .build()

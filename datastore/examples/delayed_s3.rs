@@ -50,7 +50,11 @@ impl Server {
             let json = serde_json::json!({ "requests": totals.requests, "bytes": totals.bytes });
             return Ok(Response::new(json.to_string().into()));
         }
-        let (began, method, uploaded) = (Instant::now(), request.method().clone(), content_length(request.headers()));
+        let (began, method, uploaded) = (
+            Instant::now(),
+            request.method().clone(),
+            content_length(request.headers()),
+        );
         let object = self.directory.join(request.uri().path().trim_start_matches('/'));
         let is_get = method == Method::GET && request.uri().query().is_none_or(|query| query == "x-id=GetObject");
         let mut response = Service::call(&self.s3, request).await?;
@@ -65,7 +69,12 @@ impl Server {
         {
             *response.body_mut() = body.into();
         }
-        let bytes = uploaded + if method == Method::HEAD { 0 } else { content_length(response.headers()) };
+        let bytes = uploaded
+            + if method == Method::HEAD {
+                0
+            } else {
+                content_length(response.headers())
+            };
         // Clouds do not charge for deletions.
         if method != Method::DELETE {
             let mut totals = self.totals.lock();
@@ -79,23 +88,38 @@ impl Server {
 
 /// The part of an object that a response's headers announce.
 fn read_body(object: &Path, headers: &HeaderMap) -> io::Result<Vec<u8>> {
-    let range = headers.get(CONTENT_RANGE).and_then(|value| value.to_str().ok()?.strip_prefix("bytes "));
-    let start = range.and_then(|range| range.split_once('-')?.0.parse().ok()).unwrap_or(0);
+    let range = headers
+        .get(CONTENT_RANGE)
+        .and_then(|value| value.to_str().ok()?.strip_prefix("bytes "));
+    let start = range
+        .and_then(|range| range.split_once('-')?.0.parse().ok())
+        .unwrap_or(0);
     let mut body = vec![0; content_length(headers) as usize];
     File::open(object)?.read_exact_at(&mut body, start)?;
     Ok(body)
 }
 
 fn content_length(headers: &HeaderMap) -> u64 {
-    headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0)
+    headers
+        .get(CONTENT_LENGTH)
+        .and_then(|value| value.to_str().ok()?.parse().ok())
+        .unwrap_or(0)
 }
 
 fn acceptor(certificate: &str, key: &str) -> Result<TlsAcceptor, Box<dyn Error>> {
     #[expect(deprecated, reason = "the provider of the product, whose cost is measured")]
     let builder = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
-    let (chain, key) = (vec![CertificateDer::from_pem_file(certificate)?], PrivateKeyDer::from_pem_file(key)?);
-    Ok(Arc::new(builder.with_safe_default_protocol_versions()?.with_no_client_auth().with_single_cert(chain, key)?)
-        .into())
+    let (chain, key) = (
+        vec![CertificateDer::from_pem_file(certificate)?],
+        PrivateKeyDer::from_pem_file(key)?,
+    );
+    Ok(Arc::new(
+        builder
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_single_cert(chain, key)?,
+    )
+    .into())
 }
 
 #[tokio::main]
@@ -109,8 +133,15 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let variable = |name| std::env::var(name).map_err(|_| format!("set {name}"));
     let buckets = s3s_fs::FileSystem::new(directory).map_err(|error| format!("cannot open {directory}: {error:?}"))?;
     let mut s3 = S3ServiceBuilder::new(buckets);
-    s3.set_auth(SimpleAuth::from_single(variable("AWS_ACCESS_KEY_ID")?, variable("AWS_SECRET_ACCESS_KEY")?));
-    let server = Arc::new(Server { s3: s3.build(), directory: directory.into(), totals: Mutex::default() });
+    s3.set_auth(SimpleAuth::from_single(
+        variable("AWS_ACCESS_KEY_ID")?,
+        variable("AWS_SECRET_ACCESS_KEY")?,
+    ));
+    let server = Arc::new(Server {
+        s3: s3.build(),
+        directory: directory.into(),
+        totals: Mutex::default(),
+    });
     let listener = TcpListener::bind(address).await?;
     loop {
         let (stream, _) = listener.accept().await?;
@@ -120,7 +151,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let (http, tls) = (http1::Builder::new(), tls.clone());
         tokio::spawn(async move {
             match tls {
-                Some(tls) => http.serve_connection(TokioIo::new(tls.accept(stream).await.ok()?), service).await.ok(),
+                Some(tls) => http
+                    .serve_connection(TokioIo::new(tls.accept(stream).await.ok()?), service)
+                    .await
+                    .ok(),
                 None => http.serve_connection(TokioIo::new(stream), service).await.ok(),
             }
         });

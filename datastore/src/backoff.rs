@@ -38,7 +38,10 @@ mod tests {
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(50));
         for step in [10, 20, 40, 50, 50] {
             let pause = backoff.next_pause();
-            assert!(pause >= Duration::from_millis(step / 2) && pause <= Duration::from_millis(step), "{pause:?}");
+            assert!(
+                pause >= Duration::from_millis(step / 2) && pause <= Duration::from_millis(step),
+                "{pause:?}"
+            );
         }
     }
 }

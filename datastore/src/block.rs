@@ -45,23 +45,37 @@ impl BlockTable {
     }
 
     pub(crate) fn encode(&self) -> String {
-        self.0.iter().map(|sum| format!("{sum:08x}")).collect::<Vec<_>>().concat()
+        self.0
+            .iter()
+            .map(|sum| format!("{sum:08x}"))
+            .collect::<Vec<_>>()
+            .concat()
     }
 
     pub(crate) fn decode(text: &str) -> Option<BlockTable> {
         let sum = |digits| u32::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();
-        text.as_bytes().chunks(DIGITS).map(sum).collect::<Option<_>>().map(BlockTable)
+        text.as_bytes()
+            .chunks(DIGITS)
+            .map(sum)
+            .collect::<Option<_>>()
+            .map(BlockTable)
     }
 
     /// True if this is the table of `blob`. It then detects damage as well as the blob's own checksum does.
     pub(crate) fn describes(&self, blob: &BlobRef) -> bool {
-        let Some((last, full)) = self.0.split_last() else { return false };
+        let Some((last, full)) = self.0.split_last() else {
+            return false;
+        };
         if self.0.len() != blob.len_bytes.div_ceil(BLOCK_BYTES) as usize {
             return false;
         }
 
         // Combine the blocks' checksums into that of the whole blob. Only the last block may be short.
-        let shift = |sum: u32| (0..32).filter(|bit| sum >> bit & 1 == 1).fold(0, |shifted, bit| shifted ^ SHIFT[bit]);
+        let shift = |sum: u32| {
+            (0..32)
+                .filter(|bit| sum >> bit & 1 == 1)
+                .fold(0, |shifted, bit| shifted ^ SHIFT[bit])
+        };
         let before = full.iter().fold(0, |sum, block| shift(sum) ^ block);
         let whole = match blob.len_bytes % BLOCK_BYTES {
             0 => shift(before) ^ last,
@@ -72,7 +86,9 @@ impl BlockTable {
 
     /// True if `data` are the blocks in `range`, as [`widen`] gives it.
     pub(crate) fn matches(&self, range: &Range<u32>, data: &[u8]) -> bool {
-        let mut blocks = data.chunks(BLOCK_BYTES as usize).zip((range.start / BLOCK_BYTES) as usize..);
+        let mut blocks = data
+            .chunks(BLOCK_BYTES as usize)
+            .zip((range.start / BLOCK_BYTES) as usize..);
         data.len() == range.len() && blocks.all(|(block, at)| self.0.get(at) == Some(&crc32c::crc32c(block)))
     }
 }
@@ -107,8 +123,10 @@ impl Part {
     /// The blocks that overlap a range within a blob that [has blocks](has_blocks).
     pub(crate) fn blocks(blob: &BlobRef, range: &Range<u32>) -> impl Iterator<Item = Part> + use<> {
         let whole = Part::from(blob);
-        (range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES))
-            .map(move |at| Part { block: Some(at as u8), ..whole })
+        (range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES)).map(move |at| Part {
+            block: Some(at as u8),
+            ..whole
+        })
     }
 
     /// The blob, as far as a cache knows it.
@@ -131,7 +149,9 @@ impl Part {
     }
 
     pub(crate) fn len_bytes(&self) -> u32 {
-        self.block.map_or(self.blob_len_bytes, |_| BLOCK_BYTES.min(self.blob_len_bytes - self.start()))
+        self.block.map_or(self.blob_len_bytes, |_| {
+            BLOCK_BYTES.min(self.blob_len_bytes - self.start())
+        })
     }
 
     /// The overlap with a range of the blob, as a range of this part.
@@ -142,7 +162,12 @@ impl Part {
 
 impl From<&BlobRef> for Part {
     fn from(blob: &BlobRef) -> Part {
-        Part { blob_id: blob.id, blob_len_bytes: blob.len_bytes, blob_crc32c: blob.crc32c, block: None }
+        Part {
+            blob_id: blob.id,
+            blob_len_bytes: blob.len_bytes,
+            blob_crc32c: blob.crc32c,
+            block: None,
+        }
     }
 }
 

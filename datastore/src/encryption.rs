@@ -64,12 +64,24 @@ impl ContentKey {
     #[must_use]
     pub fn new(master: KeyId, generation: u64, secret: &[u8; 32]) -> ContentKey {
         let version = (u128::from(master.0) << 64 | u128::from(generation)).to_be_bytes();
-        ContentKey { version, secret: Prk::new_less_safe(HKDF_SHA256, secret) }
+        ContentKey {
+            version,
+            secret: Prk::new_less_safe(HKDF_SHA256, secret),
+        }
     }
 
     fn of_blob(&self, id: BlobId) -> LessSafeKey {
-        let info = [&b"globalfs blob"[..], &id.writer.to_be_bytes(), &id.sequence.to_be_bytes()];
-        LessSafeKey::new(self.secret.expand(&info, &AES_256_GCM).expect("one key is within HKDF's limit").into())
+        let info = [
+            &b"globalfs blob"[..],
+            &id.writer.to_be_bytes(),
+            &id.sequence.to_be_bytes(),
+        ];
+        LessSafeKey::new(
+            self.secret
+                .expand(&info, &AES_256_GCM)
+                .expect("one key is within HKDF's limit")
+                .into(),
+        )
     }
 
     /// The bytes to store under this name.
@@ -99,11 +111,14 @@ impl ContentKey {
             let (nonce, body) = rest.split_first_chunk().ok_or_else(altered)?;
             let (start, nonce) = (content.len(), Nonce::assume_unique_for_key(*nonce));
             content.extend_from_slice(body);
-            key.open_in_place(nonce, associated(version, index), &mut content[start..]).map_err(|_| altered())?;
+            key.open_in_place(nonce, associated(version, index), &mut content[start..])
+                .map_err(|_| altered())?;
             content.truncate(content.len() - TAG_BYTES);
         }
         let start = (wanted.start % CONTENT_BYTES) as usize;
-        let end = Some(start + wanted.len()).filter(|end| *end <= content.len()).ok_or_else(altered)?;
+        let end = Some(start + wanted.len())
+            .filter(|end| *end <= content.len())
+            .ok_or_else(altered)?;
         Ok(Bytes::from(content).slice(start..end))
     }
 }
@@ -126,24 +141,37 @@ mod tests {
     use super::*;
     use crate::Keyring;
 
-    const ID: BlobId = BlobId { origin: 1, writer: 2, sequence: 3 };
+    const ID: BlobId = BlobId {
+        origin: 1,
+        writer: 2,
+        sequence: 3,
+    };
 
     fn key(label: u32, generation: u64) -> ContentKey {
         let keys = Keyring::parse(&format!("1 {}", "5a".repeat(32))).unwrap();
-        ContentKey::new(keys.newest(), generation, &keys.subvolume_key(keys.newest(), label, generation).unwrap())
+        ContentKey::new(
+            keys.newest(),
+            generation,
+            &keys.subvolume_key(keys.newest(), label, generation).unwrap(),
+        )
     }
 
     fn read(key: &ContentKey, id: BlobId, stored: &[u8], range: Range<u32>) -> Result<Bytes> {
         let frames = Frames::of(BlobRef::of(id, stored).unwrap(), range);
-        key.decrypt(&frames, &stored[frames.stored().start as usize..frames.stored().end as usize])
+        key.decrypt(
+            &frames,
+            &stored[frames.stored().start as usize..frames.stored().end as usize],
+        )
     }
 
     /// These bytes were made with Node's `crypto` module.
     #[test]
     fn stored_format_stays_readable() {
         let hex = "2567e9056a5043e7000000000000000900000000000000000000004d7eabc2701625d97037c5ac66145f8fcc6885d3c65c";
-        let stored: Vec<u8> =
-            (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
+        let stored: Vec<u8> = (0..hex.len())
+            .step_by(2)
+            .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap())
+            .collect();
         assert_eq!(read(&key(7, 9), ID, &stored, 0..5).unwrap(), "hello");
     }
 

@@ -157,7 +157,11 @@ pub fn memory_bucket(name: &str) -> (Bucket, Faults) {
         checks_crc: Some(false),
         deletes_singly: false,
     };
-    with_faults(&Bucket::from_store(&format!("memory://{name}"), Arc::new(InMemory::new()), traits))
+    with_faults(&Bucket::from_store(
+        &format!("memory://{name}"),
+        Arc::new(InMemory::new()),
+        traits,
+    ))
 }
 
 /// The same bucket with faults in front.
@@ -185,21 +189,32 @@ impl Injector {
         let fault = self.faults.draw(operation);
         match fault {
             Some(Fault::Fail) => Err(injected()),
-            Some(Fault::Deny) => {
-                Err(Error::PermissionDenied { path: "injected".to_owned(), source: "injected denial".into() })
-            }
+            Some(Fault::Deny) => Err(Error::PermissionDenied {
+                path: "injected".to_owned(),
+                source: "injected denial".into(),
+            }),
             Some(Fault::Full) => {
                 let full = std::io::Error::from(std::io::ErrorKind::StorageFull);
-                Err(Error::Generic { store: "faulty", source: full.into() })
+                Err(Error::Generic {
+                    store: "faulty",
+                    source: full.into(),
+                })
             }
             Some(Fault::Throttle) => {
                 let answer = "status code: 503 Service Unavailable: <Error><Code>SlowDown</Code></Error>";
-                Err(Error::Generic { store: "faulty", source: answer.into() })
+                Err(Error::Generic {
+                    store: "faulty",
+                    source: answer.into(),
+                })
             }
-            Some(Fault::Lose) => Err(Error::NotFound { path: "injected".to_owned(), source: "injected loss".into() }),
-            Some(Fault::Claim) => {
-                Err(Error::AlreadyExists { path: "injected".to_owned(), source: "injected claim".into() })
-            }
+            Some(Fault::Lose) => Err(Error::NotFound {
+                path: "injected".to_owned(),
+                source: "injected loss".into(),
+            }),
+            Some(Fault::Claim) => Err(Error::AlreadyExists {
+                path: "injected".to_owned(),
+                source: "injected claim".into(),
+            }),
             Some(Fault::Delay(delay)) => {
                 tokio::time::sleep(delay).await;
                 Ok(None)
@@ -220,7 +235,10 @@ impl Injector {
 }
 
 fn injected() -> Error {
-    Error::Generic { store: "faulty", source: "injected failure".into() }
+    Error::Generic {
+        store: "faulty",
+        source: "injected failure".into(),
+    }
 }
 
 /// The data as the fault changes them.
@@ -252,7 +270,11 @@ impl ObjectStore for FaultyStore {
             _ => payload,
         };
         let result = self.inner.put_opts(location, payload, options).await?;
-        if fault == Some(Fault::LoseAnswer) { Err(injected()) } else { Ok(result) }
+        if fault == Some(Fault::LoseAnswer) {
+            Err(injected())
+        } else {
+            Ok(result)
+        }
     }
 
     async fn put_multipart_opts(
@@ -273,16 +295,29 @@ impl ObjectStore for FaultyStore {
         }
         let mut found = self.inner.get_opts(location, options).await?;
         let (mut meta, attributes, range) = (found.meta.clone(), found.attributes.clone(), found.range.clone());
-        let attributes = if fault == Some(Fault::DropMetadata) { Attributes::new() } else { attributes };
+        let attributes = if fault == Some(Fault::DropMetadata) {
+            Attributes::new()
+        } else {
+            attributes
+        };
         let extensions = std::mem::take(&mut found.extensions);
         let data = spoil(&found.bytes().await?, fault);
         if fault == Some(Fault::Truncate) {
             meta.size = data.len() as u64;
         }
         let pieces = futures::stream::iter([Ok(data)]);
-        let body =
-            if fault == Some(Fault::Stall) { pieces.chain(futures::stream::pending()).boxed() } else { pieces.boxed() };
-        Ok(GetResult { payload: GetResultPayload::Stream(body), meta, range, attributes, extensions })
+        let body = if fault == Some(Fault::Stall) {
+            pieces.chain(futures::stream::pending()).boxed()
+        } else {
+            pieces.boxed()
+        };
+        Ok(GetResult {
+            payload: GetResultPayload::Stream(body),
+            meta,
+            range,
+            attributes,
+            extensions,
+        })
     }
 
     fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {

@@ -66,11 +66,17 @@ impl Keyring {
             }
             // A comment that begins within a line may have swallowed the keys of later lines when those were joined.
             if !rest.is_empty() && rest != line && has_part_of_key(rest) {
-                return Err(format!("line {number} has a key behind a `#`: give each key a line of its own"));
+                return Err(format!(
+                    "line {number} has a key behind a `#`: give each key a line of its own"
+                ));
             }
         }
         keys.sort_unstable();
-        if keys.is_empty() { Err("it has no key".into()) } else { Ok(Keyring { keys }) }
+        if keys.is_empty() {
+            Err("it has no key".into())
+        } else {
+            Ok(Keyring { keys })
+        }
     }
 
     /// The ids of all keys, the newest last.
@@ -96,9 +102,19 @@ impl Keyring {
     #[must_use]
     pub fn subvolume_key(&self, id: KeyId, label: u32, generation: u64) -> Option<[u8; KEY_BYTES]> {
         let (_, master) = self.keys.iter().find(|(_, key)| id_of(key) == id)?;
-        let (info, mut key) =
-            ([&b"globalfs subvolume"[..], &label.to_be_bytes(), &generation.to_be_bytes()], [0; KEY_BYTES]);
-        Prk::new_less_safe(HKDF_SHA256, master).expand(&info, HKDF_SHA256).ok()?.fill(&mut key).ok()?;
+        let (info, mut key) = (
+            [
+                &b"globalfs subvolume"[..],
+                &label.to_be_bytes(),
+                &generation.to_be_bytes(),
+            ],
+            [0; KEY_BYTES],
+        );
+        Prk::new_less_safe(HKDF_SHA256, master)
+            .expand(&info, HKDF_SHA256)
+            .ok()?
+            .fill(&mut key)
+            .ok()?;
         Some(key)
     }
 
@@ -108,7 +124,10 @@ impl Keyring {
         let salt = rand::random::<[u8; SALT_BYTES]>();
         let mut object = [&MAGIC[..], &id.0.to_be_bytes(), &salt, content].concat();
         let (header, body) = object.split_at_mut(HEADER_BYTES);
-        let tag = self.derive(id, &salt, name)?.seal_in_place_separate_tag(nonce(), Aad::from(header), body).ok()?;
+        let tag = self
+            .derive(id, &salt, name)?
+            .seal_in_place_separate_tag(nonce(), Aad::from(header), body)
+            .ok()?;
         object.extend_from_slice(tag.as_ref());
         Some(object)
     }
@@ -116,18 +135,27 @@ impl Keyring {
     /// The inverse of [`Keyring::seal`].
     pub fn open(&self, name: &str, object: &[u8]) -> Result<Vec<u8>, OpenError> {
         let (header, body) = object.split_at_checked(HEADER_BYTES).ok_or(OpenError::Damaged)?;
-        let (id, salt) = header.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk).ok_or(OpenError::Damaged)?;
+        let (id, salt) = header
+            .strip_prefix(MAGIC)
+            .and_then(<[u8]>::split_first_chunk)
+            .ok_or(OpenError::Damaged)?;
         let id = KeyId(u64::from_be_bytes(*id));
         let key = self.derive(id, salt, name).ok_or(OpenError::UnknownKey(id))?;
         let mut content = body.to_vec();
-        let len = key.open_in_place(nonce(), Aad::from(header), &mut content).map_err(|_| OpenError::Damaged)?.len();
+        let len = key
+            .open_in_place(nonce(), Aad::from(header), &mut content)
+            .map_err(|_| OpenError::Damaged)?
+            .len();
         content.truncate(len);
         Ok(content)
     }
 
     fn derive(&self, id: KeyId, salt: &[u8], name: &str) -> Option<LessSafeKey> {
         let (_, master) = self.keys.iter().find(|(_, key)| id_of(key) == id)?;
-        let (secret, info) = (Salt::new(HKDF_SHA256, salt).extract(master), [b"globalfs object ", name.as_bytes()]);
+        let (secret, info) = (
+            Salt::new(HKDF_SHA256, salt).extract(master),
+            [b"globalfs object ", name.as_bytes()],
+        );
         Some(LessSafeKey::new(secret.expand(&info, &AES_256_GCM).ok()?.into()))
     }
 }
@@ -144,7 +172,8 @@ fn id_of(key: &[u8; KEY_BYTES]) -> KeyId {
 
 /// True if the text has a run of hexadecimal digits that is at least half as long as a key.
 fn has_part_of_key(text: &str) -> bool {
-    text.split(|char: char| !char.is_ascii_hexdigit()).any(|digits| digits.len() >= KEY_BYTES)
+    text.split(|char: char| !char.is_ascii_hexdigit())
+        .any(|digits| digits.len() >= KEY_BYTES)
 }
 
 /// The numbered key with which a text begins, and the rest of the text.
@@ -152,8 +181,16 @@ fn first_key(text: &str) -> Option<((u32, [u8; KEY_BYTES]), &str)> {
     let (number, rest) = text.split_once(char::is_whitespace)?;
     let (digits, rest) = rest.trim_start().split_at_checked(2 * KEY_BYTES)?;
     let digits = Some(digits).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))?;
-    let bytes = (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok());
-    Some(((number.parse().ok()?, bytes.collect::<Option<Vec<u8>>>()?.try_into().ok()?), rest))
+    let bytes = (0..digits.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok());
+    Some((
+        (
+            number.parse().ok()?,
+            bytes.collect::<Option<Vec<u8>>>()?.try_into().ok()?,
+        ),
+        rest,
+    ))
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -186,11 +223,17 @@ mod tests {
         assert_ne!(object, keys.seal(id, "a", b"a secret name").unwrap());
         assert_eq!(keys.open("a", &object).unwrap(), b"a secret name");
         assert_eq!(keys.open("b", &object), Err(OpenError::Damaged));
-        assert_eq!((others.open("a", &object), others.seal(id, "a", b"")), (Err(OpenError::UnknownKey(id)), None));
+        assert_eq!(
+            (others.open("a", &object), others.seal(id, "a", b"")),
+            (Err(OpenError::UnknownKey(id)), None)
+        );
         for at in 0..object.len() {
             let mut altered = object.clone();
             altered[at] ^= 1;
-            assert!(keys.open("a", &altered).is_err() && keys.open("a", &object[..at]).is_err(), "{at}");
+            assert!(
+                keys.open("a", &altered).is_err() && keys.open("a", &object[..at]).is_err(),
+                "{at}"
+            );
         }
     }
 
@@ -210,7 +253,11 @@ mod tests {
         }
         assert_eq!(Keyring::parse(&format!("{first}# {second}")), Keyring::parse(&first));
         let (line, key) = (whole.replace('\n', ""), second.trim());
-        for text in [&line[..line.len() - 1], &format!("{line}0"), &format!("{key} # and {key}")] {
+        for text in [
+            &line[..line.len() - 1],
+            &format!("{line}0"),
+            &format!("{key} # and {key}"),
+        ] {
             assert!(Keyring::parse(text).is_err(), "{text}");
         }
     }
@@ -218,7 +265,10 @@ mod tests {
     #[test]
     fn key_file_survives_editors_and_errors_do_not_show_it() {
         let text = Keyring::generate();
-        let edited = format!("\u{feff}{}", text.to_uppercase().replace('\n', " \r\n\r\n").replace("1 ", "1\t"));
+        let edited = format!(
+            "\u{feff}{}",
+            text.to_uppercase().replace('\n', " \r\n\r\n").replace("1 ", "1\t")
+        );
         assert_eq!(Keyring::parse(&edited), Keyring::parse(&text));
         let cut = Keyring::parse(&text[..text.len() - 2]).unwrap_err();
         assert_eq!(cut, "line 2 is not a number and 64 hexadecimal digits");

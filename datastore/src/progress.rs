@@ -59,7 +59,10 @@ impl Progress {
         let mut credited = self.0.lock();
         let now = Instant::now();
         let since = credited.until.map_or(since, |until| until.max(since));
-        *credited = Credited { time: credited.time + (now - since), until: Some(now) };
+        *credited = Credited {
+            time: credited.time + (now - since),
+            until: Some(now),
+        };
     }
 
     /// Runs `work`, and adds up what it credits.
@@ -147,7 +150,10 @@ impl Meter {
         }
 
         let is_moving = now - since <= TIME_PER_BYTE_MAX * self.bytes;
-        *self = Meter { since: Some(now), bytes: 0 };
+        *self = Meter {
+            since: Some(now),
+            bytes: 0,
+        };
         is_moving.then_some(since).inspect(|since| credit(*since))
     }
 }
@@ -178,7 +184,10 @@ mod tests {
     async fn clock_stands_still_while_bytes_move() {
         assert_eq!(seconds_until_timeout(download(2000)).await, 70);
         assert_eq!(seconds_until_timeout(timeout(20 * SECOND, download(2000))).await, 70);
-        assert_eq!(seconds_until_timeout(futures::future::join(download(2000), download(2000))).await, 70);
+        assert_eq!(
+            seconds_until_timeout(futures::future::join(download(2000), download(2000))).await,
+            70
+        );
         assert_eq!(seconds_until_timeout(download(10)).await, 10);
     }
 

@@ -78,7 +78,10 @@ impl BlobStore {
             Arc::new(Direct),
             limits,
         )?;
-        store.shared.relayed.get_or_init(|| Relayed { relay, ahead: ReadAhead::new() });
+        store.shared.relayed.get_or_init(|| Relayed {
+            relay,
+            ahead: ReadAhead::new(),
+        });
         Ok(store)
     }
 }
@@ -121,7 +124,13 @@ impl StoreInner {
             reason = match result {
                 Ok(done) => return Ok(done),
                 Err(RelayError::Unavailable(reason)) => reason,
-                Err(RelayError::Failed(reason)) => return Err(Error::Relay { id, reason, class: ErrorClass::Caller }),
+                Err(RelayError::Failed(reason)) => {
+                    return Err(Error::Relay {
+                        id,
+                        reason,
+                        class: ErrorClass::Caller,
+                    });
+                }
                 Err(RelayError::Full { by_quota }) => {
                     return Err(Error::Full {
                         url: format!("of {}", id.origin),
@@ -136,6 +145,10 @@ impl StoreInner {
             }
             sleep_until(next).await;
         }
-        Err(Error::Relay { id, reason, class: ErrorClass::Retry })
+        Err(Error::Relay {
+            id,
+            reason,
+            class: ErrorClass::Retry,
+        })
     }
 }

@@ -207,7 +207,10 @@ impl BlobStore {
             return Err(Error::NoBucket { region: local });
         }
         // One blob must always fit, or it would wait for ever.
-        let fetch_budget = limits.fetch_bytes_max.max(limits.blob_len_bytes_max as usize).min(u32::MAX as usize);
+        let fetch_budget = limits
+            .fetch_bytes_max
+            .max(limits.blob_len_bytes_max as usize)
+            .min(u32::MAX as usize);
         let fetch_reserve = (fetch_budget / 4).max(limits.blob_len_bytes_max as usize);
         Ok(BlobStore {
             shared: Arc::new(StoreInner {
@@ -261,7 +264,13 @@ impl BlobStore {
 
     /// Adds a region's bucket. Returns false and changes nothing if the region already has one.
     pub fn add(&self, region: Region, bucket: Bucket) -> bool {
-        let StoreInner { backends, local, link, limits, .. } = &*self.shared;
+        let StoreInner {
+            backends,
+            local,
+            link,
+            limits,
+            ..
+        } = &*self.shared;
         backends.add(Backend::new(region, bucket, *local, link, limits))
     }
 
@@ -291,7 +300,12 @@ impl BlobStore {
     /// The health of all buckets, sorted by region.
     #[must_use]
     pub fn status(&self) -> Vec<BucketStatus> {
-        self.shared.backends.all().iter().map(|backend| backend.status()).collect()
+        self.shared
+            .backends
+            .all()
+            .iter()
+            .map(|backend| backend.status())
+            .collect()
     }
 
     /// Puts a blob into the local region's bucket; it is durable when this returns its checksum. Putting the same blob
@@ -305,8 +319,14 @@ impl BlobStore {
     /// The reference of a blob that is yet to be put; fails when it is too long.
     pub fn describe(&self, id: BlobId, data: &[u8]) -> Result<BlobRef> {
         let len_bytes_max = self.shared.limits.blob_len_bytes_max;
-        let too_long = || Error::TooLong { id, len_bytes: data.len() as u64, len_bytes_max };
-        BlobRef::of(id, data).filter(|blob| blob.len_bytes <= len_bytes_max).ok_or_else(too_long)
+        let too_long = || Error::TooLong {
+            id,
+            len_bytes: data.len() as u64,
+            len_bytes_max,
+        };
+        BlobRef::of(id, data)
+            .filter(|blob| blob.len_bytes <= len_bytes_max)
+            .ok_or_else(too_long)
     }
 
     /// Puts a blob into the local region's bucket, or through the relay. With `is_cached`, also caches it meanwhile.
@@ -320,7 +340,12 @@ impl BlobStore {
         if let Some(relay) = shared.relay() {
             return tokio::join!(shared.repeat_relayed(blob, || relay.put(blob, data.clone())), cache).0;
         }
-        let outage = || shared.outage.clone().unwrap_or(Error::NoBucket { region: shared.local });
+        let outage = || {
+            shared
+                .outage
+                .clone()
+                .unwrap_or(Error::NoBucket { region: shared.local })
+        };
         let backend = shared.backends.get(shared.local).ok_or_else(outage)?;
         let (put, ()) = tokio::join!(shared.put(&backend, blob, data.clone(), false), cache);
         put
@@ -365,7 +390,9 @@ impl BlobStore {
         if range.is_empty() {
             return Some(Bytes::new());
         }
-        self.shared.try_read_cached(blob, range.clone()).inspect(|_| self.shared.usage.lock().read(blob, &range))
+        self.shared
+            .try_read_cached(blob, range.clone())
+            .inspect(|_| self.shared.usage.lock().read(blob, &range))
     }
 
     /// As [`BlobStore::try_get`], into a buffer that is filled whole or not at all (its content is then undefined).
@@ -374,9 +401,15 @@ impl BlobStore {
     pub fn try_get_into(&self, blob: &BlobRef, offset: u32, buffer: &mut [u8]) -> bool {
         // A blob in memory has no pages in the kernel, and asking for them would start a read of the disk.
         let is_in_memory = self.shared.is_preloading(blob) || self.shared.is_in_memory(blob);
-        let is_read = !is_in_memory && self.cache().is_some_and(|cache| cache.try_read_into(blob, offset, buffer));
+        let is_read = !is_in_memory
+            && self
+                .cache()
+                .is_some_and(|cache| cache.try_read_into(blob, offset, buffer));
         if is_read {
-            self.shared.usage.lock().read(blob, &(offset..offset + buffer.len() as u32));
+            self.shared
+                .usage
+                .lock()
+                .read(blob, &(offset..offset + buffer.len() as u32));
         }
         is_read
     }
@@ -384,11 +417,20 @@ impl BlobStore {
     pub(crate) fn check_range(&self, blob: &BlobRef, range: &Range<u32>) -> Result<()> {
         let len_bytes_max = self.shared.limits.blob_len_bytes_max;
         if blob.len_bytes > len_bytes_max {
-            return Err(Error::TooLong { id: blob.id, len_bytes: u64::from(blob.len_bytes), len_bytes_max });
+            return Err(Error::TooLong {
+                id: blob.id,
+                len_bytes: u64::from(blob.len_bytes),
+                len_bytes_max,
+            });
         }
         if range.start > range.end || range.end > blob.len_bytes {
             let Range { start, end } = *range;
-            return Err(Error::OutOfRange { id: blob.id, start, end, len_bytes: blob.len_bytes });
+            return Err(Error::OutOfRange {
+                id: blob.id,
+                start,
+                end,
+                len_bytes: blob.len_bytes,
+            });
         }
         Ok(())
     }
@@ -405,7 +447,10 @@ impl StoreInner {
         let started = Instant::now();
         let path = Path::from(blob.id.object_path());
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
-        let mut state = PutState { overwrite: false, different: 0 };
+        let mut state = PutState {
+            overwrite: false,
+            different: 0,
+        };
         let (mut attempts, mut last, mut since) = (0, None, started);
         let progress = Progress::default();
         loop {
@@ -418,13 +463,19 @@ impl StoreInner {
             }
             // A closure, because the deadline moves while this put waits.
             let until = || {
-                let since = if shares { backend.puts.idle_since(started) } else { since };
+                let since = if shares {
+                    backend.puts.idle_since(started)
+                } else {
+                    since
+                };
                 since.max(started + progress.time()) + self.limits.deadline
             };
 
             // Wait for a permit of the bucket's limit on concurrent puts. Time in which other transfers move meanwhile
             // counts as this put's progress.
-            let turn = progress.record(backend.bucket.transfers().follow(backend.puts.turn(until))).await;
+            let turn = progress
+                .record(backend.bucket.transfers().follow(backend.puts.turn(until)))
+                .await;
             let deadline = until();
             let attempt = match turn {
                 Some(_) => {
@@ -470,7 +521,10 @@ impl StoreInner {
                     true
                 }
                 FailureKind::Exists => {
-                    return Err(Error::Conflict { id: blob.id, url: backend.bucket.url().to_owned() });
+                    return Err(Error::Conflict {
+                        id: blob.id,
+                        url: backend.bucket.url().to_owned(),
+                    });
                 }
                 FailureKind::Missing
                 | FailureKind::Denied
@@ -561,10 +615,18 @@ struct PutState {
 fn put_error(blob: &BlobRef, backend: &Backend, attempts: u32, started: Instant, failure: Failure) -> Error {
     if let FailureKind::Full | FailureKind::OverQuota = failure.kind {
         let by_quota = failure.kind == FailureKind::OverQuota;
-        return Error::Full { url: backend.bucket.url().to_owned(), by_quota, reason: failure.reason };
+        return Error::Full {
+            url: backend.bucket.url().to_owned(),
+            by_quota,
+            reason: failure.reason,
+        };
     }
     // A bucket that is not there is a configuration to correct, not a missing blob.
-    let class = if failure.kind == FailureKind::Missing { ErrorClass::Caller } else { failure.kind.class() };
+    let class = if failure.kind == FailureKind::Missing {
+        ErrorClass::Caller
+    } else {
+        failure.kind.class()
+    };
     Error::Put {
         id: blob.id,
         url: backend.bucket.url().to_owned(),
@@ -588,7 +650,9 @@ pub(crate) fn bucket_error(backend: &Backend, step: &'static str, failure: Failu
 
 impl fmt::Debug for BlobStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BlobStore").field("local", &self.shared.local).finish_non_exhaustive()
+        f.debug_struct("BlobStore")
+            .field("local", &self.shared.local)
+            .finish_non_exhaustive()
     }
 }
 

@@ -33,11 +33,19 @@ struct Pool {
 impl Pool {
     fn start() -> Pool {
         let mut builder = Builder::new_multi_thread();
-        builder.worker_threads(count()).thread_name("worker").thread_stack_size(STACK_BYTES).enable_all();
+        builder
+            .worker_threads(count())
+            .thread_name("worker")
+            .thread_stack_size(STACK_BYTES)
+            .enable_all();
         let runtime = builder.build().inspect_err(|error| {
             tracing::warn!(%error, "cannot start worker threads, so one thread moves all data; check `ulimit -u -n`");
         });
-        Pool { pid: std::process::id(), runtime: runtime.ok(), child: OnceLock::new() }
+        Pool {
+            pid: std::process::id(),
+            runtime: runtime.ok(),
+            child: OnceLock::new(),
+        }
     }
 }
 
@@ -50,7 +58,10 @@ pub fn count() -> usize {
                 |_: &_| tracing::warn!(text, "ignoring {VARIABLE}; set it to a number from 1 to {WORKERS_MAX}");
             text.parse::<NonZero<usize>>().inspect_err(invalid).ok()
         });
-        chosen.or_else(|| std::thread::available_parallelism().ok()).map_or(1, NonZero::get).min(WORKERS_MAX)
+        chosen
+            .or_else(|| std::thread::available_parallelism().ok())
+            .map_or(1, NonZero::get)
+            .min(WORKERS_MAX)
     });
     *COUNT
 }
@@ -63,7 +74,9 @@ pub fn enable() {
 /// The workers' runtime, if they are enabled.
 #[must_use]
 pub fn handle() -> Option<&'static Handle> {
-    let mut pool = IS_ENABLED.load(Ordering::Relaxed).then(|| FIRST.get_or_init(Pool::start))?;
+    let mut pool = IS_ENABLED
+        .load(Ordering::Relaxed)
+        .then(|| FIRST.get_or_init(Pool::start))?;
     let pid = std::process::id();
     while pool.pid != pid {
         pool = pool.child.get_or_init(|| Box::new(Pool::start()));
@@ -93,7 +106,9 @@ pub async fn run<T: Send + 'static>(bytes: usize, work: impl Future<Output = T> 
             self.0.abort();
         }
     }
-    let Some(workers) = handle_for(bytes) else { return work.await };
+    let Some(workers) = handle_for(bytes) else {
+        return work.await;
+    };
     // The workers never shut down, so only a panic ends a task early.
     (&mut AbortOnDrop(workers.spawn(work)).0)
         .await

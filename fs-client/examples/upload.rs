@@ -18,7 +18,9 @@ async fn main() -> io::Result<()> {
 pub async fn upload(config: &str, region: &str, from: &str, to: &str) -> io::Result<u64> {
     let mut source = std::fs::File::open(from)?;
     let client = Client::from_config(config, ConnectOptions::new(region)).await?;
-    let target = client.open(to, OpenOptions::write_only().create(0o644).truncate()).await?;
+    let target = client
+        .open(to, OpenOptions::write_only().create(0o644).truncate())
+        .await?;
     let (mut piece, mut offset) = (vec![0; 4 << 20], 0);
     while let length @ 1.. = source.read(&mut piece)? {
         target.write_at(offset, &piece[..length]).await?;

@@ -143,11 +143,18 @@ impl AccessLog {
         kept.last_number += 1;
         if !self.is_permanent.load(Ordering::Relaxed) && kept.asked.is_none_or(|asked| asked.elapsed() > WATCH_LASTS) {
             self.is_watched.store(false, Ordering::Relaxed);
-            *kept = Kept { last_number: kept.last_number, ..Kept::default() };
+            *kept = Kept {
+                last_number: kept.last_number,
+                ..Kept::default()
+            };
             return;
         }
 
-        let mut line = serde_json::to_vec(&Access { number: kept.last_number, ..access }).unwrap_or_default();
+        let mut line = serde_json::to_vec(&Access {
+            number: kept.last_number,
+            ..access
+        })
+        .unwrap_or_default();
         line.push(b'\n');
         kept.bytes += line.len();
         kept.lines.push_back(line);
@@ -162,7 +169,9 @@ impl AccessLog {
         let mut kept = self.kept.lock();
         kept.asked = Some(Instant::now());
         self.is_watched.store(true, Ordering::Relaxed);
-        let unread = after.map_or(0, |after| kept.last_number.saturating_sub(after)).min(kept.lines.len() as u64);
+        let unread = after
+            .map_or(0, |after| kept.last_number.saturating_sub(after))
+            .min(kept.lines.len() as u64);
         let (mut text, mut last) = (Vec::new(), kept.last_number - unread);
         for line in kept.lines.range(kept.lines.len() - unread as usize..) {
             // The rest of the attribute is for the number.
@@ -204,12 +213,19 @@ mod tests {
         let (_, mut after) = log.read(None);
         // However long the accesses take, the reader has not left.
         log.kept.lock().asked = Some(Instant::now() + test_tier::HANG);
-        (0..10_000).for_each(|_| log.push(Access { path: "x".repeat(2000), ..Access::default() }));
+        (0..10_000).for_each(|_| {
+            log.push(Access {
+                path: "x".repeat(2000),
+                ..Access::default()
+            })
+        });
         let mut numbers = Vec::new();
         while after < 10_000 {
             let (text, last) = log.read(Some(after));
             numbers.extend(
-                serde_json::Deserializer::from_slice(&text).into_iter::<Access>().map(|one| one.unwrap().number),
+                serde_json::Deserializer::from_slice(&text)
+                    .into_iter::<Access>()
+                    .map(|one| one.unwrap().number),
             );
             after = last;
         }

@@ -12,14 +12,26 @@ use metadata::wire::history::{Bookmark, is_snapshot_name};
 pub const SNAPSHOTS_DIRECTORY: &[u8] = b".snapshots";
 
 /// The spellings of a time, once its zone is a number. The last is that of `date`.
-const FORMATS: [&str; 5] = ["%FT%T%.f %#z", "%F %T%.f %#z", "%FT%R %#z", "%F %R %#z", "%a %b %e %T %#z %Y"];
+const FORMATS: [&str; 5] = [
+    "%FT%T%.f %#z",
+    "%F %T%.f %#z",
+    "%FT%R %#z",
+    "%F %R %#z",
+    "%a %b %e %T %#z %Y",
+];
 
 /// Reads a time with a zone, or an age such as `2h` or `2h ago`, as a Unix second. It may begin with `@`.
 pub fn parse_time(text: &str) -> Result<u32, String> {
     let of_age = || {
         let age = text.trim().trim_start_matches('@');
         let TimeSpan(age) = age.strip_suffix("ago").unwrap_or(age).parse().ok()?;
-        Some(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(age).as_secs())
+        Some(
+            SystemTime::UNIX_EPOCH
+                .elapsed()
+                .unwrap_or_default()
+                .saturating_sub(age)
+                .as_secs(),
+        )
     };
     of_age().map(|second| u32::try_from(second).unwrap_or(u32::MAX)).or_else(|| fixed_time(text)).ok_or_else(|| {
         format!(
@@ -35,11 +47,24 @@ fn fixed_time(text: &str) -> Option<u32> {
         return Some(second);
     }
     let text = text.strip_prefix('@').unwrap_or(text);
-    let numeric = text.to_uppercase().replace("UTC", "Z").replace("GMT", "Z").replace('Z', "+0000").replace(',', ".");
+    let numeric = text
+        .to_uppercase()
+        .replace("UTC", "Z")
+        .replace("GMT", "Z")
+        .replace('Z', "+0000")
+        .replace(',', ".");
     // A day stands for its beginning.
-    let midnight = numeric.split_at_checked("2027-01-05".len()).map(|(day, zone)| format!("{day} 00:00 {zone}"));
-    let by_format = |text: &str| FORMATS.iter().find_map(|format| DateTime::parse_from_str(text, format).ok());
-    let standard = DateTime::parse_from_rfc3339(text).or_else(|_| DateTime::parse_from_rfc2822(text)).ok();
+    let midnight = numeric
+        .split_at_checked("2027-01-05".len())
+        .map(|(day, zone)| format!("{day} 00:00 {zone}"));
+    let by_format = |text: &str| {
+        FORMATS
+            .iter()
+            .find_map(|format| DateTime::parse_from_str(text, format).ok())
+    };
+    let standard = DateTime::parse_from_rfc3339(text)
+        .or_else(|_| DateTime::parse_from_rfc2822(text))
+        .ok();
     standard
         .or_else(|| by_format(&numeric))
         .or_else(|| by_format(&midnight.filter(|_| numeric.ends_with("+0000"))?))
@@ -54,7 +79,9 @@ fn second_of(time: DateTime<FixedOffset>) -> u32 {
 /// A time in UTC, as [`parse_time`] reads it.
 #[must_use]
 pub fn format_time(time_ns: i64) -> String {
-    DateTime::from_timestamp_nanos(time_ns).format("%Y-%m-%dT%H:%M:%SZ").to_string()
+    DateTime::from_timestamp_nanos(time_ns)
+        .format("%Y-%m-%dT%H:%M:%SZ")
+        .to_string()
 }
 
 /// The meaning of a name in [`SNAPSHOTS_DIRECTORY`]: a snapshot's name, or `@` and a time.
@@ -86,14 +113,21 @@ impl FromStr for PastDirectory {
             .map_err(|_| format!("{path:?} is not an absolute path in the volume, such as /eu/app"))?;
         let named = || is_snapshot_name(state).then(|| Bookmark::Snapshot(state.into()));
         // Many spellings of a time are also valid names of snapshots. Only RFC 3339 takes precedence over a name.
-        let standard = DateTime::parse_from_rfc3339(state).ok().map(|time| Bookmark::Second(second_of(time)));
-        let bookmark = standard.or_else(named).or_else(|| fixed_time(state).map(Bookmark::Second));
+        let standard = DateTime::parse_from_rfc3339(state)
+            .ok()
+            .map(|time| Bookmark::Second(second_of(time)));
+        let bookmark = standard
+            .or_else(named)
+            .or_else(|| fixed_time(state).map(Bookmark::Second));
         let problem = || {
             format!(
                 "{state:?} is neither a snapshot's name nor a time; write /eu/app@v1 or /eu/app@2027-01-05T11:59:00Z"
             )
         };
-        Ok(PastDirectory { names, bookmark: bookmark.ok_or_else(problem)? })
+        Ok(PastDirectory {
+            names,
+            bookmark: bookmark.ok_or_else(problem)?,
+        })
     }
 }
 
@@ -107,7 +141,10 @@ mod tests {
         assert_eq!(parse_time("1970-01-01T01:01:00+01:00"), Ok(60));
         assert_eq!(parse_time(&format_time(61_500_000_000)), Ok(61));
         assert!(parse_time("2027-01-05T11:59:00").unwrap_err().contains("with a zone"));
-        assert_eq!([parse_time("1900-01-01T00:00:00Z"), parse_time("9999-01-01T00:00:00Z")], [Ok(0), Ok(u32::MAX)]);
+        assert_eq!(
+            [parse_time("1900-01-01T00:00:00Z"), parse_time("9999-01-01T00:00:00Z")],
+            [Ok(0), Ok(u32::MAX)]
+        );
     }
 
     #[test]
@@ -126,7 +163,10 @@ mod tests {
         ] {
             assert_eq!(parse_time(text), Ok(86_460), "{text}");
         }
-        assert_eq!(["1970-01-02Z", "1970-01-02 UTC"].map(parse_time), [Ok(86_400), Ok(86_400)]);
+        assert_eq!(
+            ["1970-01-02Z", "1970-01-02 UTC"].map(parse_time),
+            [Ok(86_400), Ok(86_400)]
+        );
         for text in [
             "",
             "@",
@@ -150,18 +190,28 @@ mod tests {
             let (before, second) = (now(), u64::from(parse_time(text).unwrap()));
             assert!((before..=now()).contains(&(second + 5400)), "{text}");
         }
-        assert_eq!([b"@2h", b"@20"].map(|name| of_entry(name)), [None, Some(Bookmark::Second(20))]);
+        assert_eq!(
+            [b"@2h", b"@20"].map(|name| of_entry(name)),
+            [None, Some(Bookmark::Second(20))]
+        );
     }
 
     #[test]
     fn past_directory_is_a_path_and_a_name_or_time() {
-        let parse = |text: &str| text.parse().map(|PastDirectory { names, bookmark }| (names.len(), bookmark));
+        let parse = |text: &str| {
+            text.parse()
+                .map(|PastDirectory { names, bookmark }| (names.len(), bookmark))
+        };
         assert_eq!(parse("v1"), Ok((0, Bookmark::Snapshot("v1".into()))));
         assert_eq!(parse("/a@b/c@1970-01-01T00:00:07Z"), Ok((2, Bookmark::Second(7))));
         for name in ["2h", "1970-01-01T00:07Z"] {
             assert_eq!(parse(&format!("/@{name}")), Ok((0, Bookmark::Snapshot(name.into()))));
         }
         assert_eq!(parse("/@1970-01-01 00:01 UTC"), Ok((0, Bookmark::Second(60))));
-        assert!(["eu@v1", "/eu/..@v1", "/eu@", "/eu"].iter().all(|text| parse(text).is_err()));
+        assert!(
+            ["eu@v1", "/eu/..@v1", "/eu@", "/eu"]
+                .iter()
+                .all(|text| parse(text).is_err())
+        );
     }
 }

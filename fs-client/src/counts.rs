@@ -13,7 +13,10 @@ pub struct Counts<const N: usize> {
 impl<const N: usize> Counts<N> {
     /// All counters at zero.
     pub fn new(names: [&'static str; N]) -> Counts<N> {
-        Counts { names, counts: [const { AtomicU64::new(0) }; N] }
+        Counts {
+            names,
+            counts: [const { AtomicU64::new(0) }; N],
+        }
     }
 
     /// Counts one event of a kind.
@@ -25,12 +28,17 @@ impl<const N: usize> Counts<N> {
 
     /// Each name with its count.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        self.names.into_iter().zip(&self.counts).map(|(name, count)| (name, count.load(Ordering::Relaxed)))
+        self.names
+            .into_iter()
+            .zip(&self.counts)
+            .map(|(name, count)| (name, count.load(Ordering::Relaxed)))
     }
 
     /// The count of a kind.
     pub fn get(&self, kind: impl Into<usize>) -> u64 {
-        self.counts.get(kind.into()).map_or(0, |count| count.load(Ordering::Relaxed))
+        self.counts
+            .get(kind.into())
+            .map_or(0, |count| count.load(Ordering::Relaxed))
     }
 }
 

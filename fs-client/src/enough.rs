@@ -29,5 +29,9 @@ where
             }
         });
     }
-    if tally.verdict() == Some(true) { Ok(()) } else { Err(failure.unwrap_or(Errno::EIO.into())) }
+    if tally.verdict() == Some(true) {
+        Ok(())
+    } else {
+        Err(failure.unwrap_or(Errno::EIO.into()))
+    }
 }

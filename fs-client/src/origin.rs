@@ -34,7 +34,11 @@ pub(crate) fn of_asker() -> Option<Origin> {
 }
 
 fn login(thread: Thread) -> Option<u64> {
-    let id: u32 = std::fs::read_to_string(format!("/proc/{thread}/sessionid")).ok()?.trim().parse().ok()?;
+    let id: u32 = std::fs::read_to_string(format!("/proc/{thread}/sessionid"))
+        .ok()?
+        .trim()
+        .parse()
+        .ok()?;
     (id != NO_LOGIN).then_some(LOGIN | u64::from(id))
 }
 

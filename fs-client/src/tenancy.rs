@@ -56,10 +56,20 @@ pub(crate) async fn introduce(
     sender: &FrameSender,
     receiver: &mut FrameReceiver,
 ) -> net::Result<Answer> {
-    sender.send(encode_to_node(&ToNode { request: 0, body: Request::Introduce(introduction) })).await?;
+    sender
+        .send(encode_to_node(&ToNode {
+            request: 0,
+            body: Request::Introduce(introduction),
+        }))
+        .await?;
     match decode_to_client(&receiver.recv().await?.unwrap_or_default()) {
-        Ok(ToClient::Reply { body: Reply::Introduced { version, result }, .. }) => Ok((version, result)),
-        _ => Err(net::Error::Lost("the node did not answer the tenant's introduction".into())),
+        Ok(ToClient::Reply {
+            body: Reply::Introduced { version, result },
+            ..
+        }) => Ok((version, result)),
+        _ => Err(net::Error::Lost(
+            "the node did not answer the tenant's introduction".into(),
+        )),
     }
 }
 
@@ -70,8 +80,18 @@ impl Tenancy {
         (version, welcome): (u64, Box<Welcome>),
         vouchers_max: usize,
     ) -> Tenancy {
-        let state = RwLock::new(State { version, welcome: welcome.into(), revision: 0, denial: None });
-        Tenancy { name: name.into(), introduction, state, vouchers: Cache::new(vouchers_max.max(1 << 16)) }
+        let state = RwLock::new(State {
+            version,
+            welcome: welcome.into(),
+            revision: 0,
+            denial: None,
+        });
+        Tenancy {
+            name: name.into(),
+            introduction,
+            state,
+            vouchers: Cache::new(vouchers_max.max(1 << 16)),
+        }
     }
 
     /// The session, and the newest grant.
@@ -91,7 +111,9 @@ impl Tenancy {
 
     /// Fails once the session is locked out, which is final.
     pub(crate) fn check(&self) -> Result<()> {
-        self.state.read().denial.map_or(Ok(()), |denial| Err(Error::Denied(format!("tenant {}: {denial}", self.name))))
+        self.state.read().denial.map_or(Ok(()), |denial| {
+            Err(Error::Denied(format!("tenant {}: {denial}", self.name)))
+        })
     }
 
     /// Takes a node's answer. A node with an older document may not know this machine yet, so its denial is not final.
@@ -100,7 +122,11 @@ impl Tenancy {
 
         // Nodes assign another session id after the tenant's rights were reduced, which ends this session.
         let own = |welcome: Box<Welcome>| {
-            if welcome.session == state.welcome.session { Ok(welcome) } else { Err(Denial::Narrowed) }
+            if welcome.session == state.welcome.session {
+                Ok(welcome)
+            } else {
+                Err(Denial::Narrowed)
+            }
         };
         match result.and_then(own) {
             Ok(welcome) if version >= state.version => {

@@ -112,16 +112,29 @@ pub struct MemVolume {
 
 impl MemCluster {
     pub fn new(groups: u16) -> Arc<MemCluster> {
-        let seed =
-            Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1), is_encrypted: false };
+        let seed = Genesis {
+            inline_bytes_max: 4096,
+            uid: 0,
+            gid: 0,
+            mode: 0o755,
+            time: TimeNs(1),
+            is_encrypted: false,
+        };
         let groups = (0..groups).map(|number| {
             let (group, mut store) = (GroupId(number), MemStore::new());
             genesis(&mut store, group, &seed).unwrap();
             (group, (store, 0))
         });
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
+        let now = std::time::SystemTime::now()
+            .duration_since(std::time::UNIX_EPOCH)
+            .unwrap();
         let (clients, replies) = (Vec::new(), BTreeMap::new());
-        let state = State { groups: groups.collect(), clients, replies, now: now.as_nanos() as i64 };
+        let state = State {
+            groups: groups.collect(),
+            clients,
+            replies,
+            now: now.as_nanos() as i64,
+        };
         Arc::new(MemCluster {
             state: Mutex::new(state),
             updates: AtomicU64::new(0),
@@ -170,10 +183,18 @@ impl MemCluster {
     }
 
     pub fn config(&self) -> ClientConfig {
-        let node =
-            NodeInfo { number: ReplicaId(1), name: "n1".into(), region: "here".into(), address: "127.0.0.1:1".into() };
+        let node = NodeInfo {
+            number: ReplicaId(1),
+            name: "n1".into(),
+            region: "here".into(),
+            address: "127.0.0.1:1".into(),
+        };
         let groups = self.state.lock().groups.keys().copied().collect::<Vec<_>>();
-        let groups = groups.into_iter().map(|id| GroupInfo { id, name: id.to_string(), voters: vec![ReplicaId(1)] });
+        let groups = groups.into_iter().map(|id| GroupInfo {
+            id,
+            name: id.to_string(),
+            voters: vec![ReplicaId(1)],
+        });
         let mut config = ClientConfig::new("here", vec![node], groups.collect());
         config.timeouts.deadline = HANG;
         config.timeouts.close = HANG;
@@ -201,10 +222,20 @@ impl MemCluster {
             Namespace::open(group, store).unwrap().session_opened(session);
             streams.insert(group, cache.begin_stream(group, LogIndex(*index)));
         }
-        state.clients.push((session, cache.clone(), orphans.clone(), streams.clone()));
+        state
+            .clients
+            .push((session, cache.clone(), orphans.clone(), streams.clone()));
         drop(state);
         let cluster = self.clone();
-        Arc::new(MemVolume { cluster, session, cache, progress, orphans, streams, window: Arc::default() })
+        Arc::new(MemVolume {
+            cluster,
+            session,
+            cache,
+            progress,
+            orphans,
+            streams,
+            window: Arc::default(),
+        })
     }
 
     /// A file system with a bucket in `folder`.
@@ -218,10 +249,18 @@ pub async fn store(folder: &std::path::Path) -> datastore::BlobStore {
     let mut bucket = BucketConfig::new(folder.join("bucket").to_str().unwrap());
     bucket.create = true;
     let bucket = Bucket::open(&bucket).await.unwrap();
-    let unique = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_nanos();
+    let unique = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap()
+        .as_nanos();
     let cache = Cache::open(CacheConfig::new(folder.join(format!("cache-{unique}")))).unwrap();
     let buckets = [(Region(0), bucket)];
-    let limits = StoreLimits { deadline: HANG, attempt_timeout: HANG, stall_timeout: HANG, ..StoreLimits::default() };
+    let limits = StoreLimits {
+        deadline: HANG,
+        attempt_timeout: HANG,
+        stall_timeout: HANG,
+        ..StoreLimits::default()
+    };
     BlobStore::new(Region(0), buckets, Some(cache), Arc::new(Direct), limits).unwrap()
 }
 
@@ -295,7 +334,11 @@ impl MemVolume {
         self.cluster.note_trip(&*update.op, &groups);
         let timeout = || {
             sent.become_uncertain();
-            Error::Timeout { group: groups[0], elapsed_ms: 0, why: "nobody answers".into() }
+            Error::Timeout {
+                group: groups[0],
+                elapsed_ms: 0,
+                why: "nobody answers".into(),
+            }
         };
         if self.cluster.cut.load(Ordering::Relaxed) {
             return Err(timeout());
@@ -319,7 +362,15 @@ impl MemVolume {
             return Err(timeout());
         }
         let kept = fill::Validity::Noted(self.streams[&group]);
-        fill::update(&self.cache, group, &update.destinations, &update.op, &outcome, index, kept);
+        fill::update(
+            &self.cache,
+            group,
+            &update.destinations,
+            &update.op,
+            &outcome,
+            index,
+            kept,
+        );
         self.progress.see(group, index);
         Ok(outcome)
     }
@@ -361,12 +412,22 @@ impl Volume for MemVolume {
                 std::future::pending::<()>().await;
             }
             if self.cluster.unanswered.lock().contains(&group) {
-                return Err(Error::Timeout { group, elapsed_ms: 0, why: "nobody answers".into() });
+                return Err(Error::Timeout {
+                    group,
+                    elapsed_ms: 0,
+                    why: "nobody answers".into(),
+                });
             }
             let state = self.cluster.state.lock();
-            let Some((store, index)) = state.groups.get(&group) else { return Err(Errno::EIO.into()) };
+            let Some((store, index)) = state.groups.get(&group) else {
+                return Err(Errno::EIO.into());
+            };
             let result = read(store, group, &op).unwrap();
-            let question = fill::Question { group, op: &op, asked: LogIndex(*index) };
+            let question = fill::Question {
+                group,
+                op: &op,
+                asked: LogIndex(*index),
+            };
             fill::read(&self.cache, self.streams[&group], &question, &result, LogIndex(*index));
             self.progress.see(group, LogIndex(*index));
             Ok(result)
@@ -386,7 +447,10 @@ impl Volume for MemVolume {
     }
 
     fn clock_token(&self) -> ClockToken {
-        ClockToken { cluster: [0; 6], clock: self.cache().progress().clock() }
+        ClockToken {
+            cluster: [0; 6],
+            clock: self.cache().progress().clock(),
+        }
     }
 
     /// All clients in memory read one state.

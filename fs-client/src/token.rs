@@ -34,7 +34,10 @@ impl ClockToken {
     #[doc(hidden)]
     #[must_use]
     pub fn of_cluster(fingerprint: net::Fingerprint) -> ClockToken {
-        ClockToken { cluster: std::array::from_fn(|at| fingerprint.0[at]), clock: VectorClock::new() }
+        ClockToken {
+            cluster: std::array::from_fn(|at| fingerprint.0[at]),
+            clock: VectorClock::new(),
+        }
     }
 
     /// Splits the token into one per group. Each part is short enough for the name of an extended attribute.
@@ -47,7 +50,11 @@ impl ClockToken {
             clock.advance_moment(self.clock.moment());
             ClockToken { clock, ..*self }
         };
-        if groups.is_empty() { vec![self.clone()] } else { groups.into_iter().map(part).collect() }
+        if groups.is_empty() {
+            vec![self.clone()]
+        } else {
+            groups.into_iter().map(part).collect()
+        }
     }
 }
 
@@ -59,7 +66,10 @@ fn checksum(bytes: &[u8]) -> [u8; 4] {
 pub(crate) fn write_text(f: &mut fmt::Formatter<'_>, prefix: &str, value: &impl Serialize) -> fmt::Result {
     let bytes = postcard::to_allocvec(value).map_err(|_| fmt::Error)?;
     f.write_str(prefix)?;
-    bytes.iter().chain(&checksum(&bytes)).try_for_each(|byte| write!(f, "{byte:02x}"))
+    bytes
+        .iter()
+        .chain(&checksum(&bytes))
+        .try_for_each(|byte| write!(f, "{byte:02x}"))
 }
 
 /// The inverse of [`write_text`]. Ignores surrounding space, and the mark with which some editors begin a file.
@@ -99,7 +109,10 @@ mod tests {
         clock.advance_effects(GroupId(4000), LogIndex(u64::MAX - 1), SessionId(1));
         clock.advance_effects(GroupId(4000), LogIndex(u64::MAX), SessionId(u64::MAX));
         clock.advance_moment(Moment::MAX);
-        ClockToken { cluster: [0xff; 6], clock }
+        ClockToken {
+            cluster: [0xff; 6],
+            clock,
+        }
     }
 
     #[test]
@@ -108,8 +121,12 @@ mod tests {
         assert_eq!(format!(" {text}\r\n").parse(), Ok(token()));
         for end in 0..text.len() {
             assert_eq!(text[..end].parse::<ClockToken>(), Err(InvalidToken));
-            let changed =
-                format!("{}{}{}", &text[..end], if &text[end..=end] == "1" { "2" } else { "1" }, &text[end + 1..]);
+            let changed = format!(
+                "{}{}{}",
+                &text[..end],
+                if &text[end..=end] == "1" { "2" } else { "1" },
+                &text[end + 1..]
+            );
             assert_eq!(changed.parse::<ClockToken>(), Err(InvalidToken));
         }
         assert_eq!("gfs1-aé0".parse::<ClockToken>(), Err(InvalidToken));

@@ -28,21 +28,38 @@ impl Warmed {
     /// The name of the attribute that takes one step.
     #[must_use]
     pub fn attribute(action: Warm, offset: u64) -> String {
-        let name = ACTIONS.iter().find(|(known, _)| *known == action).map_or("", |(_, name)| name);
+        let name = ACTIONS
+            .iter()
+            .find(|(known, _)| *known == action)
+            .map_or("", |(_, name)| name);
         format!("{PREFIX}{name}.{offset}")
     }
 
     /// The action and offset that an attribute name asks for.
     pub fn parse_attribute(name: &[u8]) -> Option<(Warm, u64)> {
-        let (name, offset) = std::str::from_utf8(name.strip_prefix(PREFIX.as_bytes())?).ok()?.split_once('.')?;
-        Some((ACTIONS.iter().find(|(_, known)| *known == name)?.0, offset.parse().ok()?))
+        let (name, offset) = std::str::from_utf8(name.strip_prefix(PREFIX.as_bytes())?)
+            .ok()?
+            .split_once('.')?;
+        Some((
+            ACTIONS.iter().find(|(_, known)| *known == name)?.0,
+            offset.parse().ok()?,
+        ))
     }
 
     /// The value of the attribute: the four fields, separated by spaces. A `next` of zero means that there is none.
     pub fn encode(&self) -> Vec<u8> {
-        let Warmed { next, bytes, cached, problem } = self;
-        let mut text =
-            format!("{} {bytes} {cached} {}", next.unwrap_or(0), problem.as_deref().unwrap_or_default()).into_bytes();
+        let Warmed {
+            next,
+            bytes,
+            cached,
+            problem,
+        } = self;
+        let mut text = format!(
+            "{} {bytes} {cached} {}",
+            next.unwrap_or(0),
+            problem.as_deref().unwrap_or_default()
+        )
+        .into_bytes();
         text.truncate(WARMED_BYTES_MAX);
         text
     }
@@ -55,6 +72,11 @@ impl Warmed {
         let mut number = || words.next()?.parse::<u64>().ok();
         let (next, bytes, cached) = (number()?, number()?, number()?);
         let problem = words.next().filter(|problem| !problem.is_empty()).map(str::to_owned);
-        Some(Warmed { next: Some(next).filter(|next| *next > 0), bytes, cached, problem })
+        Some(Warmed {
+            next: Some(next).filter(|next| *next > 0),
+            bytes,
+            cached,
+            problem,
+        })
     }
 }

@@ -33,7 +33,11 @@ struct Cluster {
 
 impl Cluster {
     fn new(groups: u16, voters: u32) -> Cluster {
-        let voters_of = |group: u16| (1..=voters).map(|at| ReplicaId(u32::from(group) * 10 + at)).collect::<Vec<_>>();
+        let voters_of = |group: u16| {
+            (1..=voters)
+                .map(|at| ReplicaId(u32::from(group) * 10 + at))
+                .collect::<Vec<_>>()
+        };
         let all: BTreeMap<GroupId, Vec<ReplicaId>> =
             (0..groups).map(|group| (GroupId(group), voters_of(group))).collect();
         let mut cores = BTreeMap::new();
@@ -44,21 +48,33 @@ impl Cluster {
                 cores.insert((group, replica), core);
             }
         }
-        let mut cluster = Cluster { cores, now: 0, next: 1, executed: 0 };
+        let mut cluster = Cluster {
+            cores,
+            now: 0,
+            next: 1,
+            executed: 0,
+        };
         while cluster.primaries().count() < usize::from(groups) {
             cluster.pass(10 * MS);
         }
         let primaries: Vec<_> = cluster.primaries().collect();
         for primary in primaries {
             let now = Time(cluster.now);
-            cluster.cores.get_mut(&primary).unwrap().handle_session(now, SessionChange::Open(SESSION));
+            cluster
+                .cores
+                .get_mut(&primary)
+                .unwrap()
+                .handle_session(now, SessionChange::Open(SESSION));
         }
         cluster.settle();
         cluster
     }
 
     fn primaries(&self) -> impl Iterator<Item = (GroupId, ReplicaId)> + '_ {
-        self.cores.iter().filter(|(_, core)| core.is_ready()).map(|(&address, _)| address)
+        self.cores
+            .iter()
+            .filter(|(_, core)| core.is_ready())
+            .map(|(&address, _)| address)
     }
 
     fn pass(&mut self, ns: u64) {
@@ -116,15 +132,24 @@ impl Cluster {
             let sequence = self.next;
             self.next += 1;
             let footprint = vec![(Key(sequence), Mode::Write)];
-            let destination = |group| Destination { group: GroupId(group), footprint: footprint.clone().into() };
+            let destination = |group| Destination {
+                group: GroupId(group),
+                footprint: footprint.clone().into(),
+            };
             let command = Arc::new(Command {
-                id: CommandId { session: SESSION, sequence },
+                id: CommandId {
+                    session: SESSION,
+                    sequence,
+                },
                 acknowledged_below: begin,
                 clock: VectorClock::new(),
                 destinations: (0..destinations).map(destination).collect(),
                 payload: Bytes::from(vec![7; payload]),
             });
-            self.cores.get_mut(&first).unwrap().handle_submit(Time(self.now), command);
+            self.cores
+                .get_mut(&first)
+                .unwrap()
+                .handle_submit(Time(self.now), command);
         }
         self.settle();
         // Let the cores' timers fire now and then, so that their periodic work is measured too.
@@ -139,7 +164,11 @@ fn cost_us(destinations: u16, voters: u32, payload: usize) -> f64 {
     let mut cluster = Cluster::new(destinations, voters);
     let before = cluster.executed;
     cluster.batch(destinations, payload);
-    assert_eq!(cluster.executed - before, BATCH * u64::from(destinations), "everything executes everywhere");
+    assert_eq!(
+        cluster.executed - before,
+        BATCH * u64::from(destinations),
+        "everything executes everywhere"
+    );
     let mut rounds: Vec<f64> = (0..ROUNDS)
         .map(|_| {
             let began = cpu_us();
@@ -160,9 +189,15 @@ fn cpu_us() -> f64 {
 
 fn main() {
     println!("us of CPU per command, all replicas of all its groups together");
-    for (destinations, voters, payload) in
-        [(1, 1, 64), (1, 3, 64), (1, 3, 1024), (2, 1, 64), (2, 3, 64), (2, 3, 1024), (3, 3, 64)]
-    {
+    for (destinations, voters, payload) in [
+        (1, 1, 64),
+        (1, 3, 64),
+        (1, 3, 1024),
+        (2, 1, 64),
+        (2, 3, 64),
+        (2, 3, 1024),
+        (3, 3, 64),
+    ] {
         let us = cost_us(destinations, voters, payload);
         println!("{destinations} groups of {voters}, {payload:>4} B: {us:6.2}");
     }

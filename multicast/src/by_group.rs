@@ -162,7 +162,9 @@ mod tests {
 
     #[test]
     fn map_finds_inserted_values() {
-        let mut map: ByGroup<u8> = [(GroupId(3), 3), (GroupId(1), 1), (GroupId(3), 4)].into_iter().collect();
+        let mut map: ByGroup<u8> = [(GroupId(3), 3), (GroupId(1), 1), (GroupId(3), 4)]
+            .into_iter()
+            .collect();
         assert_eq!((map.get(GroupId(3)), map.get(GroupId(2))), (Some(&4), None));
         *map.get_mut(GroupId(1)).unwrap() += 1;
         assert_eq!((map.remove(GroupId(1)), map.remove(GroupId(1))), (Some(2), None));

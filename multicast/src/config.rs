@@ -242,7 +242,9 @@ impl Config {
             distinct.dedup();
             if distinct.len() != voters.len() || !(1..=VOTERS_MAX).contains(&voters.len()) {
                 let count = voters.len();
-                return fail(format!("group {group} has {count} voters, but needs 1 to {VOTERS_MAX} distinct ones"));
+                return fail(format!(
+                    "group {group} has {count} voters, but needs 1 to {VOTERS_MAX} distinct ones"
+                ));
             }
         }
         let timing = &self.timing;
@@ -263,7 +265,9 @@ impl Config {
             return fail("eager_ms must not exceed subscription_ms".to_owned());
         }
         if self.limits.command_bytes_max > COMMAND_BYTES_MAX {
-            return fail(format!("the protocol does not support commands of more than {COMMAND_BYTES_MAX} bytes"));
+            return fail(format!(
+                "the protocol does not support commands of more than {COMMAND_BYTES_MAX} bytes"
+            ));
         }
         Ok(())
     }

@@ -96,7 +96,9 @@ impl Core {
         let log = Replicator::new(now, &config, durable, &order)?;
         let subscribers = Subscribers::new(&config);
         let others = config.groups.iter().filter(|(group, _)| **group != config.group);
-        let directory = others.map(|(&group, voters)| (group, Membership::genesis(voters))).collect();
+        let directory = others
+            .map(|(&group, voters)| (group, Membership::genesis(voters)))
+            .collect();
         Ok(Core {
             config,
             now,
@@ -135,7 +137,9 @@ impl Core {
 
         let Some(known) = self.directory.get(&from.0) else {
             // Safe to drop: the sender resends, and is accepted once its group's members are known.
-            return self.outputs.push_back(Output::Event(Event::UnknownGroup { group: from.0 }));
+            return self
+                .outputs
+                .push_back(Output::Event(Event::UnknownGroup { group: from.0 }));
         };
         if known.member(from.1).is_none() {
             // Safe to drop: the sender resends, and is accepted once it is known to be a member.
@@ -146,9 +150,15 @@ impl Core {
         // Any replica answers this question; the remaining messages are for the sequencer.
         if let Message::HowFar { question } = message {
             self.subscribers.subscribe(self.now, from, self.log.committed());
-            return self.outputs.push_back(Output::Send { to: from, message: self.reached(question) });
+            return self.outputs.push_back(Output::Send {
+                to: from,
+                message: self.reached(question),
+            });
         }
-        let is_command = matches!(message, Message::Propose { .. } | Message::Facts(_) | Message::Closed { .. });
+        let is_command = matches!(
+            message,
+            Message::Propose { .. } | Message::Facts(_) | Message::Closed { .. }
+        );
         if self.sequencer.is_some() {
             self.with_sequencer(|sequencer, cx| sequencer.handle_message(cx, from, message));
         } else if is_command && self.log.primary_ballot().is_none() {
@@ -178,7 +188,9 @@ impl Core {
         if level <= self.order.level() {
             return Ok(self.order.applied());
         }
-        self.log.append(Record::Level { level }).ok_or(ChangeRefused::NotPrimary { hint: None })
+        self.log
+            .append(Record::Level { level })
+            .ok_or(ChangeRefused::NotPrimary { hint: None })
     }
 
     /// Asks the most advanced voter to take over at once, and declines new commands meanwhile. Returns that voter;
@@ -205,7 +217,9 @@ impl Core {
     /// The last entry that has a part of a client's command and is not applied yet.
     #[must_use]
     pub fn last_unapplied_command(&self) -> Option<(Ballot, LogIndex)> {
-        self.log.last_unapplied_command().map(|position| (position.ballot, position.index))
+        self.log
+            .last_unapplied_command()
+            .map(|position| (position.ballot, position.index))
     }
 
     /// The entry before which this replica is halted.
@@ -238,7 +252,9 @@ impl Core {
     /// An entry that this replica has executed and its group has skipped. The state is then not the group's.
     #[must_use]
     pub fn missed_skip(&self) -> Option<LogIndex> {
-        self.log.skipped().find(|index| *index <= self.order.applied() && !self.order.skipped().contains(index))
+        self.log
+            .skipped()
+            .find(|index| *index <= self.order.applied() && !self.order.skipped().contains(index))
     }
 
     /// The record of the first entry that is not applied.
@@ -280,7 +296,10 @@ impl Core {
     #[must_use]
     pub fn transfer_header(&self) -> Option<TransferHeader> {
         let entry = self.log.entry(self.order.applied())?;
-        Some(TransferHeader { ballot: self.log.promised(), entry })
+        Some(TransferHeader {
+            ballot: self.log.promised(),
+            entry,
+        })
     }
 
     /// Reports the result of an [`Output::TransferState`]: the index that the receiver installed, or `None` if the
@@ -315,7 +334,11 @@ impl Core {
         self.see_time(now);
         self.check_transfer(order.applied())?;
         let copied = order.copied().filter(|copied| copied.entry.index == order.applied());
-        let copied = Arc::clone(copied.filter(|_| order.group() == self.config.group).ok_or(InstallRefused::Unfit)?);
+        let copied = Arc::clone(
+            copied
+                .filter(|_| order.group() == self.config.group)
+                .ok_or(InstallRefused::Unfit)?,
+        );
         let installed = self.log.install(self.now, &copied, order.membership());
         installed.map_err(|_| InstallRefused::Unfit)?;
         self.order = order;
@@ -450,20 +473,30 @@ impl Core {
     /// By how many nanoseconds the applied timestamps are ahead of the time for new records.
     #[must_use]
     pub fn timestamp_lead_ns(&self, now: Time) -> u64 {
-        self.log.trusted_time(now).map_or(0, |time| self.order().clock().0.saturating_sub(time.0))
+        self.log
+            .trusted_time(now)
+            .map_or(0, |time| self.order().clock().0.saturating_sub(time.0))
     }
 
     /// The driver's next action.
     pub fn poll_output(&mut self) -> Option<Output> {
         let level = self.order().level();
-        self.outputs.pop_front().or_else(|| self.log.poll_output(level)).or_else(|| self.report_progress())
+        self.outputs
+            .pop_front()
+            .or_else(|| self.log.poll_output(level))
+            .or_else(|| self.report_progress())
     }
 
     /// Sends the commit index to the subscribers, if a report is due.
     fn report_progress(&mut self) -> Option<Output> {
-        let due = self.subscribers.take_due(self.now, self.log.committed(), self.sequencer.is_some());
+        let due = self
+            .subscribers
+            .take_due(self.now, self.log.committed(), self.sequencer.is_some());
         for to in due {
-            self.outputs.push_back(Output::Send { to, message: self.reached(UNASKED) });
+            self.outputs.push_back(Output::Send {
+                to,
+                message: self.reached(UNASKED),
+            });
         }
         self.outputs.pop_front()
     }
@@ -484,7 +517,11 @@ impl Core {
     pub fn poll_timeout(&self) -> Option<Time> {
         let sequencer = self.sequencer.as_ref().and_then(Sequencer::poll_timeout);
         let progress = self.subscribers.due(self.log.committed(), self.sequencer.is_some());
-        sequencer.into_iter().chain(progress).chain([self.log.poll_timeout()]).min()
+        sequencer
+            .into_iter()
+            .chain(progress)
+            .chain([self.log.poll_timeout()])
+            .min()
     }
 
     /// The inputs that would cause no progress on their own. An idle driver may delay them until another input arrives
@@ -523,7 +560,8 @@ impl Core {
 
         // A replica far from its primary may pass the contribution on within its region; see `sequencer/spread.rs`.
         if let (Change::Committed(id), None) = (&applied.change, &self.sequencer) {
-            self.outputs.extend(relay(&self.config, &self.directory, &self.order, *id));
+            self.outputs
+                .extend(relay(&self.config, &self.directory, &self.order, *id));
         }
         if matches!(applied.change, Change::Members(_)) && self.sequencer.is_some() {
             self.broadcast_members();
@@ -540,7 +578,9 @@ impl Core {
 
     /// Runs `act` on the sequencer. False if there is none.
     fn with_sequencer(&mut self, act: impl FnOnce(&mut Sequencer, &mut CallContext<'_>)) -> bool {
-        let Some(sequencer) = &mut self.sequencer else { return false };
+        let Some(sequencer) = &mut self.sequencer else {
+            return false;
+        };
         let mut cx = CallContext {
             now: self.now,
             log: &mut self.log,
@@ -572,7 +612,9 @@ impl Core {
                     let sequencer = Sequencer::new(&self.config, &self.directory, &mut cx);
                     self.sequencer = Some(sequencer);
                     #[cfg(feature = "explore")]
-                    self.sequencer.iter_mut().for_each(|sequencer| sequencer.plant(self.planted));
+                    self.sequencer
+                        .iter_mut()
+                        .for_each(|sequencer| sequencer.plant(self.planted));
                     self.outputs.push_back(Output::Event(Event::BecameReady { ballot }));
                     self.broadcast_members();
                 }
@@ -638,7 +680,9 @@ impl Core {
     /// Unfinished multi-group commands, the oldest first, with what each waits for. Empty on followers.
     #[must_use]
     pub fn unfinished(&self) -> Vec<Unfinished> {
-        self.sequencer.as_ref().map_or_else(Vec::new, |sequencer| sequencer.unfinished(&self.order))
+        self.sequencer
+            .as_ref()
+            .map_or_else(Vec::new, |sequencer| sequencer.unfinished(&self.order))
     }
 
     /// Single-group commands that wait for a conflicting command, the oldest first. Empty on followers.

@@ -54,7 +54,10 @@ impl Core {
     /// The waiting commands and their positions. Empty on a replica that does not take commands.
     #[must_use]
     pub fn wait_queue(&self) -> WaitQueue {
-        self.sequencer.as_ref().map(crate::sequencer::Sequencer::wait_queue).unwrap_or_default()
+        self.sequencer
+            .as_ref()
+            .map(crate::sequencer::Sequencer::wait_queue)
+            .unwrap_or_default()
     }
 
     /// Hashes all state that may affect this core's future behaviour, for a primary that is alone in its group, with

@@ -186,9 +186,15 @@ impl Effect {
     /// Merges so that `beside` returns, for each session, the maximum over both inputs.
     fn merge(&self, other: &Effect) -> Effect {
         // A group commits one command per index; for clocks that claim otherwise the result is unspecified.
-        let (newer, older) =
-            if (self.index, self.by) >= (other.index, other.by) { (self, other) } else { (other, self) };
-        Effect { others: newer.others.max(older.beside(newer.by)), ..*newer }
+        let (newer, older) = if (self.index, self.by) >= (other.index, other.by) {
+            (self, other)
+        } else {
+            (other, self)
+        };
+        Effect {
+            others: newer.others.max(older.beside(newer.by)),
+            ..*newer
+        }
     }
 }
 
@@ -230,7 +236,9 @@ impl VectorClock {
     /// Like [`VectorClock::effects`], ignoring the commands of `session`.
     #[must_use]
     pub fn effects_beside(&self, group: GroupId, session: SessionId) -> LogIndex {
-        self.effects.get(group).map_or(LogIndex::ZERO, |effect| effect.beside(session))
+        self.effects
+            .get(group)
+            .map_or(LogIndex::ZERO, |effect| effect.beside(session))
     }
 
     /// Notes that `group`'s log has been seen up to `index`; never goes back. True if the clock advanced.
@@ -240,7 +248,14 @@ impl VectorClock {
 
     /// Notes that the effect of a command of that session which `group` committed at `index` has been seen elsewhere.
     pub fn advance_effects(&mut self, group: GroupId, index: LogIndex, by: SessionId) {
-        self.merge_effect(group, &Effect { index, by, others: LogIndex::ZERO });
+        self.merge_effect(
+            group,
+            &Effect {
+                index,
+                by,
+                others: LogIndex::ZERO,
+            },
+        );
     }
 
     fn merge_effect(&mut self, group: GroupId, effect: &Effect) {
@@ -302,12 +317,17 @@ impl VectorClock {
 
     /// False if no sequence of observations can have produced this clock.
     pub(crate) fn is_sound(&self) -> bool {
-        self.effects.iter().all(|(_, effect)| effect.others <= effect.index && effect.index > LogIndex::ZERO)
+        self.effects
+            .iter()
+            .all(|(_, effect)| effect.others <= effect.index && effect.index > LogIndex::ZERO)
     }
 
     /// The seen indexes, sorted by group.
     pub fn iter(&self) -> impl Iterator<Item = (GroupId, LogIndex)> + '_ {
-        self.seen.iter().map(|(group, &index)| (group, index)).filter(|(group, _)| *group != GroupId::RESERVED)
+        self.seen
+            .iter()
+            .map(|(group, &index)| (group, index))
+            .filter(|(group, _)| *group != GroupId::RESERVED)
     }
 
     /// The newest effects, by group; see [`VectorClock::effects`].
@@ -353,7 +373,9 @@ mod tests {
 
     fn clock(effects: &[(u64, u64)]) -> VectorClock {
         let mut clock = VectorClock::new();
-        effects.iter().for_each(|&(index, by)| clock.advance_effects(G, LogIndex(index), SessionId(by)));
+        effects
+            .iter()
+            .for_each(|&(index, by)| clock.advance_effects(G, LogIndex(index), SessionId(by)));
         clock
     }
 
@@ -389,7 +411,10 @@ mod tests {
         both.advance_effects(other, LogIndex(3), SessionId(1));
         assert_eq!((both.only(G), both.only(GroupId(3))), (own, VectorClock::new()));
         both.advance(G, LogIndex(12));
-        assert_eq!((both.only(G).index(G), both.only(G).effects(G)), (LogIndex(12), LogIndex(9)));
+        assert_eq!(
+            (both.only(G).index(G), both.only(G).effects(G)),
+            (LogIndex(12), LogIndex(9))
+        );
     }
 
     #[test]

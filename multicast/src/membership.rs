@@ -196,9 +196,15 @@ impl Membership {
     /// The membership at the founding of a group.
     #[must_use]
     pub fn genesis(voters: &[ReplicaId]) -> Self {
-        let member =
-            |&replica: &ReplicaId| Member { replica, incarnation: Incarnation::GENESIS, role: MemberRole::Voter };
-        Membership { version: 0, members: voters.iter().map(member).collect() }
+        let member = |&replica: &ReplicaId| Member {
+            replica,
+            incarnation: Incarnation::GENESIS,
+            role: MemberRole::Voter,
+        };
+        Membership {
+            version: 0,
+            members: voters.iter().map(member).collect(),
+        }
     }
 
     /// True if the numbers of voters and members and the version are in range, and no replica appears twice.
@@ -233,13 +239,15 @@ impl Membership {
     /// True if that replica with that disk is a member.
     #[must_use]
     pub fn has(&self, replica: ReplicaId, incarnation: Incarnation) -> bool {
-        self.member(replica).is_some_and(|member| member.incarnation == incarnation)
+        self.member(replica)
+            .is_some_and(|member| member.incarnation == incarnation)
     }
 
     /// True if that replica with that disk is a voter.
     #[must_use]
     pub fn is_voter(&self, replica: ReplicaId, incarnation: Incarnation) -> bool {
-        self.member(replica).is_some_and(|member| member.incarnation == incarnation && member.is_voter())
+        self.member(replica)
+            .is_some_and(|member| member.incarnation == incarnation && member.is_voter())
     }
 
     /// The membership after `change`. Checks only the rules that need no other state.
@@ -248,18 +256,29 @@ impl Membership {
     /// If the change is invalid, or nothing would change.
     pub fn changed(&self, change: MemberChange) -> Result<Membership, ChangeRefused> {
         let replica = change.replica();
-        let mut next = Membership { version: self.version.saturating_add(1), members: self.members.clone() };
+        let mut next = Membership {
+            version: self.version.saturating_add(1),
+            members: self.members.clone(),
+        };
         let at = self.members.iter().position(|member| member.replica == replica);
         let found = at.map(|at| self.members[at]).ok_or(ChangeRefused::NotAMember(replica));
         match change {
             MemberChange::AddLearner { incarnation, .. } | MemberChange::AddVoter { incarnation, .. } => {
                 let is_voter = matches!(change, MemberChange::AddVoter { .. });
-                let role = if is_voter { MemberRole::Joining } else { MemberRole::Learner };
+                let role = if is_voter {
+                    MemberRole::Joining
+                } else {
+                    MemberRole::Learner
+                };
                 match found {
                     Ok(found) if found.incarnation != incarnation => return Err(ChangeRefused::OtherDisk(replica)),
                     Ok(found) if is_voter && found.role == MemberRole::Learner => next.set_role(replica, role),
                     Ok(_) => return Err(ChangeRefused::AlreadyThere(replica)),
-                    Err(_) => next.members.push(Member { replica, incarnation, role }),
+                    Err(_) => next.members.push(Member {
+                        replica,
+                        incarnation,
+                        role,
+                    }),
                 }
             }
             MemberChange::Promote { .. } => {
@@ -277,9 +296,17 @@ impl Membership {
                 if found.incarnation == incarnation {
                     return Err(ChangeRefused::AlreadyThere(replica));
                 }
-                let role = if found.is_voter() { MemberRole::Joining } else { found.role };
+                let role = if found.is_voter() {
+                    MemberRole::Joining
+                } else {
+                    found.role
+                };
                 for member in next.members.iter_mut().filter(|member| member.replica == replica) {
-                    *member = Member { replica, incarnation, role };
+                    *member = Member {
+                        replica,
+                        incarnation,
+                        role,
+                    };
                 }
             }
             MemberChange::Demote { .. } => {
@@ -317,13 +344,26 @@ impl Membership {
     #[must_use]
     pub fn forced(&self, survivor: Member, keep: &[ReplicaId]) -> Membership {
         let rejoin = self.members.iter().filter(|member| member.replica != survivor.replica);
-        let rejoin = rejoin.filter(|member| keep.contains(&member.replica)).map(|member| match member.role {
-            MemberRole::Voter => Member { role: MemberRole::Joining, ..*member },
-            MemberRole::Learner | MemberRole::Joining => *member,
-        });
-        let survivor = Member { role: MemberRole::Voter, ..survivor };
-        let version = (self.version / FORCED_VERSIONS + 1).saturating_mul(FORCED_VERSIONS).min(VERSION_MAX);
-        Membership { version, members: std::iter::once(survivor).chain(rejoin).collect() }
+        let rejoin = rejoin
+            .filter(|member| keep.contains(&member.replica))
+            .map(|member| match member.role {
+                MemberRole::Voter => Member {
+                    role: MemberRole::Joining,
+                    ..*member
+                },
+                MemberRole::Learner | MemberRole::Joining => *member,
+            });
+        let survivor = Member {
+            role: MemberRole::Voter,
+            ..survivor
+        };
+        let version = (self.version / FORCED_VERSIONS + 1)
+            .saturating_mul(FORCED_VERSIONS)
+            .min(VERSION_MAX);
+        Membership {
+            version,
+            members: std::iter::once(survivor).chain(rejoin).collect(),
+        }
     }
 
     /// True if this membership or an earlier one was forced: the group may have lost committed entries.
@@ -340,7 +380,10 @@ impl Membership {
 
     /// The number of voters and joining members.
     fn voters_to_be(&self) -> usize {
-        self.members.iter().filter(|member| member.role != MemberRole::Learner).count()
+        self.members
+            .iter()
+            .filter(|member| member.role != MemberRole::Learner)
+            .count()
     }
 
     fn set_role(&mut self, replica: ReplicaId, role: MemberRole) {
@@ -361,7 +404,11 @@ pub(crate) struct Memberships {
 
 impl Memberships {
     pub(crate) fn new(applied: Arc<Membership>, applied_at: LogIndex) -> Self {
-        Memberships { applied, applied_at, newer: Vec::new() }
+        Memberships {
+            applied,
+            applied_at,
+            newer: Vec::new(),
+        }
     }
 
     /// A log that reaches this index contains the latest membership.
@@ -407,7 +454,9 @@ impl Memberships {
 
 /// Given each voter's place, such as its region: a place whose loss would leave no majority, if there is one.
 pub fn vital<T: PartialEq>(places: &[T]) -> Option<&T> {
-    places.iter().find(|lost| 2 * places.iter().filter(|place| place != lost).count() <= places.len())
+    places
+        .iter()
+        .find(|lost| 2 * places.iter().filter(|place| place != lost).count() <= places.len())
 }
 
 #[cfg(test)]
@@ -416,8 +465,15 @@ mod tests {
     use super::*;
 
     fn members(roles: &[MemberRole]) -> Membership {
-        let member = |(replica, &role)| Member { replica: ReplicaId(replica), incarnation: Incarnation::GENESIS, role };
-        Membership { version: 5, members: (1..).zip(roles).map(member).collect() }
+        let member = |(replica, &role)| Member {
+            replica: ReplicaId(replica),
+            incarnation: Incarnation::GENESIS,
+            role,
+        };
+        Membership {
+            version: 5,
+            members: (1..).zip(roles).map(member).collect(),
+        }
     }
 
     #[test]
@@ -433,13 +489,23 @@ mod tests {
             for change in [add, MemberChange::Promote { replica }] {
                 assert_eq!(with_learner.changed(change), Err(ChangeRefused::TooMany));
             }
-            let others_place = MemberChange::Replace { replica: ReplicaId(7), incarnation };
-            assert!(full.changed(others_place).is_ok(), "on a new disk it takes its own place");
+            let others_place = MemberChange::Replace {
+                replica: ReplicaId(7),
+                incarnation,
+            };
+            assert!(
+                full.changed(others_place).is_ok(),
+                "on a new disk it takes its own place"
+            );
             let one_less = full.changed(MemberChange::Remove { replica: ReplicaId(1) }).unwrap();
             assert!(one_less.changed(add).is_ok());
         }
         assert!(full[1].changed(MemberChange::Promote { replica: ReplicaId(7) }).is_ok());
-        assert!(members(&[Voter, Voter, Voter, Voter, Voter, Voter, Learner]).changed(add).is_ok());
+        assert!(
+            members(&[Voter, Voter, Voter, Voter, Voter, Voter, Learner])
+                .changed(add)
+                .is_ok()
+        );
         // Earlier versions could create such a membership.
         let too_many = members(&[Voter, Voter, Voter, Voter, Voter, Voter, Voter, Joining, Joining]);
         assert!(too_many.changed(MemberChange::Remove { replica: ReplicaId(8) }).is_ok());

@@ -290,10 +290,27 @@ struct BorrowedEntry<'a> {
 /// an allocation of its own, because entries live long and must not pin other received data.
 fn decode_append(bytes: &Bytes) -> Result<Message, Error> {
     let append: TaggedAppend<'_> = decode_versioned("message", MESSAGE_VERSION, MESSAGE_BYTES_MAX, bytes)?;
-    let TaggedAppend { ballot, previous, entries, committed, everywhere, .. } = append;
-    let share = |BorrowedEntry { index, ballot, record }| Entry { index, ballot, record: bytes.slice_ref(record) };
+    let TaggedAppend {
+        ballot,
+        previous,
+        entries,
+        committed,
+        everywhere,
+        ..
+    } = append;
+    let share = |BorrowedEntry { index, ballot, record }| Entry {
+        index,
+        ballot,
+        record: bytes.slice_ref(record),
+    };
     let entries = entries.into_iter().map(share).collect();
-    Ok(Message::Append { ballot, previous, entries, committed, everywhere })
+    Ok(Message::Append {
+        ballot,
+        previous,
+        entries,
+        committed,
+        everywhere,
+    })
 }
 
 impl Message {
@@ -356,7 +373,11 @@ impl Message {
         match &message {
             Message::Members(membership) if !membership.is_valid() => {
                 let reason = "invalid group membership".to_owned();
-                Err(Error::Malformed { what: "message", len_bytes: bytes.len(), reason })
+                Err(Error::Malformed {
+                    what: "message",
+                    len_bytes: bytes.len(),
+                    reason,
+                })
             }
             _ => Ok(message),
         }

@@ -25,7 +25,10 @@ impl NodeClocks {
     /// Knows no other clock yet.
     #[must_use]
     pub fn new(started: Time) -> NodeClocks {
-        NodeClocks { started, ahead: BTreeMap::new() }
+        NodeClocks {
+            started,
+            ahead: BTreeMap::new(),
+        }
     }
 
     /// Records another node's time.
@@ -54,7 +57,9 @@ impl NodeClocks {
         let agrees = |ahead: &i64| ahead.unsigned_abs() <= SKEW_MS_MAX * 1_000_000;
         // Two other clocks can outvote a wrong one, and a single clock that agrees confirms the local one.
         let is_checked = self.ahead.len() >= other_nodes.min(2) || self.ahead.values().any(agrees);
-        let correction = Some(self.median_ahead_ns()).filter(|median| !agrees(median)).unwrap_or(0);
+        let correction = Some(self.median_ahead_ns())
+            .filter(|median| !agrees(median))
+            .unwrap_or(0);
         (is_checked || now.ms_since(self.started) >= PATIENCE_MS).then_some(correction)
     }
 }

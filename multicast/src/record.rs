@@ -51,7 +51,10 @@ impl Entry {
     /// The entry's position.
     #[must_use]
     pub fn position(&self) -> Position {
-        Position { ballot: self.ballot, index: self.index }
+        Position {
+            ballot: self.ballot,
+            index: self.index,
+        }
     }
 
     /// The entry's size as counted in batches and windows.
@@ -261,7 +264,11 @@ impl Record {
         match &record {
             Record::Config { membership } if !membership.is_valid() => {
                 let reason = "invalid group membership".to_owned();
-                Err(Error::Malformed { what: "log record", len_bytes: bytes.len(), reason })
+                Err(Error::Malformed {
+                    what: "log record",
+                    len_bytes: bytes.len(),
+                    reason,
+                })
             }
             _ => Ok(record),
         }
@@ -277,7 +284,11 @@ pub(crate) fn room_for(version: u8, len: usize) -> Vec<u8> {
 
 /// Appends the postcard encoding of plain data.
 pub(crate) fn encode_behind<T: Serialize + ?Sized, B: BufMut>(value: &T, buffer: &mut B) {
-    let behind = BufferedWriter { buffer, gathered: [0; GATHERED_MAX], len: 0 };
+    let behind = BufferedWriter {
+        buffer,
+        gathered: [0; GATHERED_MAX],
+        len: 0,
+    };
     postcard::serialize_with_flavor(value, behind).expect("encoding plain data cannot fail");
 }
 
@@ -372,9 +383,17 @@ pub(crate) fn decode_versioned<'a, T: Deserialize<'a>>(
 ) -> Result<T, Error> {
     let len_bytes = bytes.len();
     if len_bytes > limit_bytes {
-        return Err(Error::TooLarge { what, len_bytes, limit_bytes });
+        return Err(Error::TooLarge {
+            what,
+            len_bytes,
+            limit_bytes,
+        });
     }
-    let malformed = |reason: String| Error::Malformed { what, len_bytes, reason };
+    let malformed = |reason: String| Error::Malformed {
+        what,
+        len_bytes,
+        reason,
+    };
     let (&found, body) = bytes.split_first().ok_or_else(|| malformed("empty".to_owned()))?;
     if found != known {
         return Err(Error::UnknownVersion { what, found, known });

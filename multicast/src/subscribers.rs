@@ -66,10 +66,16 @@ impl Subscribers {
     /// When the next report is due; `None` if there is nothing to report.
     pub(crate) fn due(&self, committed: LogIndex, is_primary: bool) -> Option<Time> {
         let is_news = !self.ends.is_empty() && committed > self.reported;
-        let Some(reported_at) = self.reported_at else { return is_news.then(Time::default) };
+        let Some(reported_at) = self.reported_at else {
+            return is_news.then(Time::default);
+        };
         let is_eager = is_primary && reported_at < self.eager_until;
         // The faster rate is a pause of one millisecond per subscriber.
-        let pause_ms = if is_eager { self.pause_ms.min(self.ends.len() as u64) } else { self.pause_ms };
+        let pause_ms = if is_eager {
+            self.pause_ms.min(self.ends.len() as u64)
+        } else {
+            self.pause_ms
+        };
         is_news.then(|| reported_at.after_ms(pause_ms))
     }
 
@@ -110,9 +116,21 @@ mod tests {
         let mut subscribers = subscribers(10);
         assert_eq!(subscribers.due(LogIndex(5), false), None, "there are no subscribers");
         subscribers.subscribe(ms(0), ONE, LogIndex(5));
-        assert_eq!(subscribers.due(LogIndex(5), false), None, "the subscriber has been answered");
-        assert_eq!(subscribers.take_due(ms(1), LogIndex(6), false), [ONE], "at once after a pause");
-        assert_eq!(subscribers.due(LogIndex(6), false), None, "a group that rests is not woken");
+        assert_eq!(
+            subscribers.due(LogIndex(5), false),
+            None,
+            "the subscriber has been answered"
+        );
+        assert_eq!(
+            subscribers.take_due(ms(1), LogIndex(6), false),
+            [ONE],
+            "at once after a pause"
+        );
+        assert_eq!(
+            subscribers.due(LogIndex(6), false),
+            None,
+            "a group that rests is not woken"
+        );
         subscribers.subscribe(ms(2), TWO, LogIndex(6));
         assert_eq!(subscribers.due(LogIndex(7), false), Some(ms(11)));
         assert!(subscribers.take_due(ms(10), LogIndex(8), false).is_empty());
@@ -125,7 +143,11 @@ mod tests {
         subscribers.subscribe(ms(0), ONE, LogIndex(5));
         subscribers.subscribe(ms(0), THREE, LogIndex(5));
         assert_eq!(subscribers.take_due(ms(1), LogIndex(6), true), [ONE, THREE]);
-        assert_eq!(subscribers.due(LogIndex(7), true), Some(ms(3)), "a millisecond for each");
+        assert_eq!(
+            subscribers.due(LogIndex(7), true),
+            Some(ms(3)),
+            "a millisecond for each"
+        );
         assert_eq!(subscribers.due(LogIndex(7), false), Some(ms(11)));
         for replica in 10..50 {
             subscribers.subscribe(ms(1), (GroupId(1), ReplicaId(replica)), LogIndex(7));
@@ -142,7 +164,11 @@ mod tests {
         assert_eq!(subscribers.take_due(ms(2_000), LogIndex(7), true), [ONE]);
         assert_eq!(subscribers.due(LogIndex(8), true), Some(ms(2_010)));
         subscribers.subscribe(ms(2_005), ONE, LogIndex(7));
-        assert_eq!(subscribers.due(LogIndex(8), true), Some(ms(2_001)), "a subscriber needs the index again");
+        assert_eq!(
+            subscribers.due(LogIndex(8), true),
+            Some(ms(2_001)),
+            "a subscriber needs the index again"
+        );
     }
 
     #[test]
@@ -163,7 +189,11 @@ mod tests {
             subscribers.subscribe(ms(0), replica, LogIndex(5));
         }
         subscribers.subscribe(ms(1), ONE, LogIndex(5));
-        assert_eq!(subscribers.take_due(ms(2), LogIndex(6), false), [ONE, TWO], "existing subscribers may stay");
+        assert_eq!(
+            subscribers.take_due(ms(2), LogIndex(6), false),
+            [ONE, TWO],
+            "existing subscribers may stay"
+        );
         subscribers.subscribe(ms(10_000), THREE, LogIndex(6));
         assert_eq!(
             subscribers.take_due(ms(10_000), LogIndex(7), false),

@@ -68,7 +68,11 @@ impl TransferHeader {
         Record::decode(&transfer.entry.record)?;
         if !transfer.is_plausible() {
             let reason = "the entry's index is out of range, or its ballot is later than the header's".to_owned();
-            return Err(Error::Malformed { what: "transfer header", len_bytes: bytes.len(), reason });
+            return Err(Error::Malformed {
+                what: "transfer header",
+                len_bytes: bytes.len(),
+                reason,
+            });
         }
         Ok(transfer)
     }

@@ -106,13 +106,23 @@ pub struct Import {
 
 impl Import {
     pub(crate) fn begin(group: GroupId, state: &GroupState) -> Result<Import> {
-        Ok(Import { group, staged: state.stage()?, digest: DigestCheck::default() })
+        Ok(Import {
+            group,
+            staged: state.stage()?,
+            digest: DigestCheck::default(),
+        })
     }
 
     /// Writes the next part.
     pub fn put(&mut self, rows: &Rows) -> Result<()> {
-        if rows.iter().any(|(key, _)| key.is_empty() || GroupState::is_own_key(key)) {
-            return Err(self.staged.state().damaged("the checkpoint has a row that belongs to no group"));
+        if rows
+            .iter()
+            .any(|(key, _)| key.is_empty() || GroupState::is_own_key(key))
+        {
+            return Err(self
+                .staged
+                .state()
+                .damaged("the checkpoint has a row that belongs to no group"));
         }
         rows.iter().for_each(|(key, value)| self.digest.add(key, value));
         self.staged.put(rows)
@@ -175,7 +185,11 @@ impl Scratch {
     /// A group's state, which is empty at first.
     pub fn state(&self, group: GroupId) -> Result<ScratchState> {
         self.db.add(group)?;
-        Ok(ScratchState { group, state: self.db.group(group)?, is_cancelled: self.is_cancelled.clone() })
+        Ok(ScratchState {
+            group,
+            state: self.db.group(group)?,
+            is_cancelled: self.is_cancelled.clone(),
+        })
     }
 }
 
@@ -196,7 +210,10 @@ impl ScratchState {
         // A key's first byte is its kind, and the namespace uses only the kinds below `FOREIGN_KIND_MIN`.
         export(&view, |key| key[0] < FOREIGN_KIND_MIN, sink)?;
         let rows = order.drain_changes().into_iter();
-        sink(rows.filter_map(|(key, value)| Some((GroupState::order_key(&key).into(), value?.into()))).collect())
+        sink(
+            rows.filter_map(|(key, value)| Some((GroupState::order_key(&key).into(), value?.into())))
+                .collect(),
+        )
     }
 }
 

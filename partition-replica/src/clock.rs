@@ -25,7 +25,10 @@ impl Clock {
     /// Starts from a given reading of the wall clock.
     pub fn start_at(wall: SystemTime) -> Clock {
         let since = wall.duration_since(UNIX_EPOCH).unwrap_or_default();
-        Clock { start: since_boot(), start_ns: u64::try_from(since.as_nanos()).unwrap_or(u64::MAX) }
+        Clock {
+            start: since_boot(),
+            start_ns: u64::try_from(since.as_nanos()).unwrap_or(u64::MAX),
+        }
     }
 
     /// By how many nanoseconds this clock is ahead of the wall clock, which may have been set since the start.

@@ -102,14 +102,21 @@ impl Collector {
             }
 
             let waiting = self.schedules.values().map(|schedule| schedule.waiting() as u64).sum();
-            let status = CollectorStatus { waiting, collected: self.collected, strays: self.deleter.strays(), problem };
+            let status = CollectorStatus {
+                waiting,
+                collected: self.collected,
+                strays: self.deleter.strays(),
+                problem,
+            };
             *shared.collector.lock() = Some(status);
             pause = self.times.interval.saturating_sub(begun.elapsed());
         }
     }
 
     fn schedule(&mut self, id: GroupId) -> &mut GarbageSchedule {
-        self.schedules.entry(id).or_insert_with(|| GarbageSchedule::new(self.times))
+        self.schedules
+            .entry(id)
+            .or_insert_with(|| GarbageSchedule::new(self.times))
     }
 
     /// Reads the group's garbage lists; `None` if the state cannot be read.
@@ -129,7 +136,11 @@ impl Collector {
     fn collect(&mut self, id: GroupId, group: &ReplicaHandle) -> Result<(), String> {
         let listing = self.list(id, group).ok_or("cannot read the garbage list")?;
         let now = self.started.elapsed();
-        let lag = if listing.is_empty() { Duration::ZERO } else { self.lag(group)? };
+        let lag = if listing.is_empty() {
+            Duration::ZERO
+        } else {
+            self.lag(group)?
+        };
         let Due { blobs: due, grace } = self.schedule(id).due(listing, now, lag);
 
         let mut refused = None;
@@ -154,11 +165,19 @@ impl Collector {
 
     /// The lag of the region that is furthest behind. Readers use their region's best replica.
     fn lag(&self, group: &ReplicaHandle) -> Result<Duration, String> {
-        let status = group.report().recv_timeout(REPLY_TIMEOUT).map_err(|_| "the replica does not answer")?;
+        let status = group
+            .report()
+            .recv_timeout(REPLY_TIMEOUT)
+            .map_err(|_| "the replica does not answer")?;
         let mut regions: BTreeMap<String, u64> = BTreeMap::new();
         for (node, lag_ms) in status.lag_ms.into_iter().chain([(self.shared.config.number.0, 0)]) {
-            let Some(node) = self.shared.nodes.get(ReplicaId(node)) else { continue };
-            regions.entry(node.region).and_modify(|best| *best = lag_ms.min(*best)).or_insert(lag_ms);
+            let Some(node) = self.shared.nodes.get(ReplicaId(node)) else {
+                continue;
+            };
+            regions
+                .entry(node.region)
+                .and_modify(|best| *best = lag_ms.min(*best))
+                .or_insert(lag_ms);
         }
         Ok(Duration::from_millis(regions.into_values().max().unwrap_or(0)))
     }
@@ -169,10 +188,17 @@ impl Collector {
     fn collect_wave(&mut self, id: GroupId, group: &ReplicaHandle, wave: &[BlobId]) -> Result<Option<String>, String> {
         let deleter = &*self.deleter;
         let outcomes: Vec<Deleted> = std::thread::scope(|scope| {
-            let start =
-                |batch| Builder::new().name("collector".into()).spawn_scoped(scope, move || deleter.delete(id, batch));
+            let start = |batch| {
+                Builder::new()
+                    .name("collector".into())
+                    .spawn_scoped(scope, move || deleter.delete(id, batch))
+            };
             let threads = Vec::from_iter(wave.chunks(BATCH_BLOBS_MAX).map(start));
-            let failed = |problem| Deleted { gone: Vec::new(), problem: Some(problem), again: true };
+            let failed = |problem| Deleted {
+                gone: Vec::new(),
+                problem: Some(problem),
+                again: true,
+            };
             let end = |thread: std::io::Result<ScopedJoinHandle<'_, Deleted>>| match thread {
                 Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
                 Err(error) => failed(format!("cannot start a thread: {error}")),
@@ -187,7 +213,12 @@ impl Collector {
         if outcomes.iter().any(|deleted| !deleted.gone.is_empty()) {
             self.log(id, group, &outcomes)?;
         }
-        let problem = |again| outcomes.iter().filter(|one| one.again == again).find_map(|one| one.problem.clone());
+        let problem = |again| {
+            outcomes
+                .iter()
+                .filter(|one| one.again == again)
+                .find_map(|one| one.problem.clone())
+        };
         problem(true).map_or(Ok(problem(false)), Err)
     }
 
@@ -198,23 +229,35 @@ impl Collector {
         self.shared.leases.lock().note(self.session, self.shared.clock.now());
         self.change_session(group, SessionChange::Open(self.session))?;
         let logged =
-            outcomes.iter().filter(|deleted| !deleted.gone.is_empty()).try_for_each(|Deleted { gone, .. }| {
-                self.shared.leases.lock().note(self.session, self.shared.clock.now());
-                match self.submit(group, &FsOp::Collected { home: id, blobs: gone.clone() })? {
-                    Reply::Updated { outcome: Ok(_), .. } => {}
-                    other => return Err(format!("group {id} rejected the collector's update: {other:?}")),
-                }
-                self.schedule(id).collected(gone);
-                self.collected += gone.len() as u64;
-                tracing::info!(group = %id, count = gone.len(), "blobs collected");
-                Ok(())
-            });
+            outcomes
+                .iter()
+                .filter(|deleted| !deleted.gone.is_empty())
+                .try_for_each(|Deleted { gone, .. }| {
+                    self.shared.leases.lock().note(self.session, self.shared.clock.now());
+                    match self.submit(
+                        group,
+                        &FsOp::Collected {
+                            home: id,
+                            blobs: gone.clone(),
+                        },
+                    )? {
+                        Reply::Updated { outcome: Ok(_), .. } => {}
+                        other => return Err(format!("group {id} rejected the collector's update: {other:?}")),
+                    }
+                    self.schedule(id).collected(gone);
+                    self.collected += gone.len() as u64;
+                    tracing::info!(group = %id, count = gone.len(), "blobs collected");
+                    Ok(())
+                });
         self.change_session(group, SessionChange::Close(self.session))?;
         logged
     }
 
     fn change_session(&mut self, group: &ReplicaHandle, change: SessionChange) -> Result<(), String> {
-        group.mailbox.push(Input::Session { change, ticket: self.client.local_ticket() });
+        group.mailbox.push(Input::Session {
+            change,
+            ticket: self.client.local_ticket(),
+        });
         match self.wait()? {
             Reply::Session(_) => Ok(()),
             other => Err(format!("cannot open or close the collector's session: {other:?}")),
@@ -224,13 +267,19 @@ impl Collector {
     fn submit(&mut self, group: &ReplicaHandle, op: &FsOp) -> Result<Reply, String> {
         self.sequence += 1;
         let command = Arc::new(Command {
-            id: CommandId { session: self.session, sequence: self.sequence },
+            id: CommandId {
+                session: self.session,
+                sequence: self.sequence,
+            },
             acknowledged_below: self.sequence,
             clock: VectorClock::new(),
             destinations: op.destinations(),
             payload: codec::encode_op(op),
         });
-        group.mailbox.push(Input::Submit { command, ticket: self.client.local_ticket() });
+        group.mailbox.push(Input::Submit {
+            command,
+            ticket: self.client.local_ticket(),
+        });
         self.wait()
     }
 

@@ -241,9 +241,15 @@ impl NodeConfig {
         let me = self.node()?;
         let identity = self.identity.peer_name();
         if identity.role != net::Role::Node || identity.name != me.name {
-            return Err(Error::Config(format!("the certificate is for {identity}, but this node is {}", me.name)));
+            return Err(Error::Config(format!(
+                "the certificate is for {identity}, but this node is {}",
+                me.name
+            )));
         }
-        let problem = self.check_nodes().or_else(|| self.check_groups()).or_else(|| self.check_limits());
+        let problem = self
+            .check_nodes()
+            .or_else(|| self.check_groups())
+            .or_else(|| self.check_limits());
         problem.map_or(Ok(()), |problem| Err(Error::Config(problem)))
     }
 
@@ -251,7 +257,10 @@ impl NodeConfig {
         let (mut numbers, mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         for node in &self.nodes {
             if !numbers.insert(node.number) || !names.insert(&node.name) || !addresses.insert(&node.address) {
-                return Some(format!("node {} has the same number, name or address as another node", node.name));
+                return Some(format!(
+                    "node {} has the same number, name or address as another node",
+                    node.name
+                ));
             }
         }
         None

@@ -27,7 +27,10 @@ impl DiskInventory {
     #[must_use]
     pub fn of(config: &NodeConfig) -> DiskInventory {
         let members = Members::open(config.data_dir.join(MEMBERS), &config.groups).map(|members| members.all());
-        DiskInventory { hosted: hosted(config), members: members.unwrap_or_default() }
+        DiskInventory {
+            hosted: hosted(config),
+            members: members.unwrap_or_default(),
+        }
     }
 }
 

@@ -24,7 +24,12 @@ impl History {
         }
         if self.samples.len() == SAMPLES_MAX {
             let newer = self.samples.split_off(SAMPLES_MAX / 2);
-            self.samples = self.samples.chunks_exact(2).map(|pair| (pair[0].0, pair[1].1)).chain(newer).collect();
+            self.samples = self
+                .samples
+                .chunks_exact(2)
+                .map(|pair| (pair[0].0, pair[1].1))
+                .chain(newer)
+                .collect();
         }
     }
 
@@ -52,7 +57,14 @@ mod tests {
         (1..=20_000).for_each(|second| history.note(at(second), LogIndex(second)));
         let lag = |matched| history.lag_ms(at(20_100), LogIndex(matched)) / 1000;
         assert_eq!([lag(20_000), lag(19_999), lag(19_000)], [0, 100, 1099]);
-        assert_eq!([600_000, 30_000_000].map(|ms| history.applied_before(at(20_100), ms).0), [19_499, 0]);
-        assert!((10_099..11_000).contains(&lag(10_000)) && lag(0) == 20_099, "{}", lag(10_000));
+        assert_eq!(
+            [600_000, 30_000_000].map(|ms| history.applied_before(at(20_100), ms).0),
+            [19_499, 0]
+        );
+        assert!(
+            (10_099..11_000).contains(&lag(10_000)) && lag(0) == 20_099,
+            "{}",
+            lag(10_000)
+        );
     }
 }

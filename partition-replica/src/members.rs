@@ -45,11 +45,18 @@ impl Members {
         };
         let mut groups: BTreeMap<GroupId, Membership> = groups;
         groups.retain(|_, members| members.is_valid());
-        let founded = configured.iter().map(|group| (group.id, Membership::genesis(&group.voters))).collect();
+        let founded = configured
+            .iter()
+            .map(|group| (group.id, Membership::genesis(&group.voters)))
+            .collect();
         Ok(Members {
             path,
             founded,
-            known: Mutex::new(MemberTable { groups, deleted: BTreeSet::new(), is_saved: true }),
+            known: Mutex::new(MemberTable {
+                groups,
+                deleted: BTreeSet::new(),
+                is_saved: true,
+            }),
         })
     }
 
@@ -126,14 +133,22 @@ mod tests {
     use super::*;
 
     fn version(version: u64) -> Membership {
-        Membership { version, ..Membership::genesis(&[ReplicaId(1)]) }
+        Membership {
+            version,
+            ..Membership::genesis(&[ReplicaId(1)])
+        }
     }
 
     #[test]
     fn members_are_kept_and_never_replaced_by_older_ones() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("members");
-        let configured = GroupInfo { id: GroupId(1), name: "one".into(), voters: vec![ReplicaId(1)], founded: None };
+        let configured = GroupInfo {
+            id: GroupId(1),
+            name: "one".into(),
+            voters: vec![ReplicaId(1)],
+            founded: None,
+        };
         let open = || Members::open(path.clone(), std::slice::from_ref(&configured)).unwrap();
         let members = open();
         assert!(!members.learn(GroupId(1), &version(0)));
@@ -144,8 +159,14 @@ mod tests {
         assert!(!members.learn(GroupId(2), &version(0)));
         members.save().unwrap();
         members.forget(GroupId(1));
-        assert!(!members.knows(GroupId(1)) && !members.learn(GroupId(1), &version(9)), "others may not know it yet");
-        assert_eq!(open().all(), BTreeMap::from([(GroupId(1), version(3)), (GroupId(2), version(0))]));
+        assert!(
+            !members.knows(GroupId(1)) && !members.learn(GroupId(1), &version(9)),
+            "others may not know it yet"
+        );
+        assert_eq!(
+            open().all(),
+            BTreeMap::from([(GroupId(1), version(3)), (GroupId(2), version(0))])
+        );
         std::fs::write(&path, b"damaged").unwrap();
         assert_eq!((open().of(GroupId(1)), open().of(GroupId(2))), (Some(version(0)), None));
     }

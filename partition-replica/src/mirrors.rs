@@ -33,7 +33,9 @@ impl Mirrors {
     /// True if the certificate may send the command. A read-only mirror may only release orphans (removed files that
     /// were still open), and keep its own region's bucket complete.
     pub fn allows(&self, certificate: &PeerName, command: &Command) -> bool {
-        let Some(own) = self.read_only.read().get(certificate).copied() else { return true };
+        let Some(own) = self.read_only.read().get(certificate).copied() else {
+            return true;
+        };
         match decode_op(&command.payload) {
             Ok(FsOp::ReleaseOrphans { .. }) => true,
             Ok(FsOp::Replicate { direction, .. }) => direction.target == own,

@@ -15,7 +15,10 @@ pub struct Nodes {
 impl Nodes {
     /// Creates a directory of `nodes`.
     pub fn new(nodes: Vec<NodeInfo>) -> Nodes {
-        Nodes { known: RwLock::new(nodes), lost_regions: RwLock::default() }
+        Nodes {
+            known: RwLock::new(nodes),
+            lost_regions: RwLock::default(),
+        }
     }
 
     /// All known nodes.
@@ -30,7 +33,8 @@ impl Nodes {
 
     /// Whether a node's region was given up.
     pub fn is_lost(&self, node: ReplicaId) -> bool {
-        self.get(node).is_some_and(|node| self.lost_regions.read().contains(&node.region))
+        self.get(node)
+            .is_some_and(|node| self.lost_regions.read().contains(&node.region))
     }
 
     /// The region of each known node. Regions that a failover has given up are left out: no command may wait for them.
@@ -71,7 +75,10 @@ impl Nodes {
             *known = node;
             return Some(Some(known.number));
         }
-        if nodes.iter().any(|known| known.number == node.number || known.name == node.name) {
+        if nodes
+            .iter()
+            .any(|known| known.number == node.number || known.name == node.name)
+        {
             return None;
         }
         let former = nodes.iter().position(|known| known.address == node.address);
@@ -109,8 +116,15 @@ mod tests {
             None,
             "the node is already known, under another address"
         );
-        assert_eq!(nodes.add(node(4, "b:1"), &[ReplicaId(1), ReplicaId(4)]), Some(Some(ReplicaId(2))));
-        assert_eq!(nodes.add(node(2, "b:1"), &[ReplicaId(1), ReplicaId(2)]), None, "an outdated configuration");
+        assert_eq!(
+            nodes.add(node(4, "b:1"), &[ReplicaId(1), ReplicaId(4)]),
+            Some(Some(ReplicaId(2)))
+        );
+        assert_eq!(
+            nodes.add(node(2, "b:1"), &[ReplicaId(1), ReplicaId(2)]),
+            None,
+            "an outdated configuration"
+        );
         let left: Vec<u32> = nodes.all().iter().map(|node| node.number.0).collect();
         assert_eq!(left, [1, 3, 4]);
     }

@@ -72,7 +72,10 @@ pub fn run_ordering(config: OrderingConfig, clients: impl Clients) -> Result<()>
     let mailbox = Arc::new(Mailbox::new(group, 1, node.limits.group_message_bytes_max));
     let me = node.node()?.clone();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|source| Error::Thread { what: "the network thread", source })?;
+    let runtime = runtime.map_err(|source| Error::Thread {
+        what: "the network thread",
+        source,
+    })?;
     let endpoint = {
         let _inside = runtime.enter();
         Endpoint::bind(endpoint_config(node, &me)?)?
@@ -125,7 +128,11 @@ fn open_log(config: &OrderingConfig) -> Result<Wal> {
         stamp: u64::from(config.node.number.0),
         prepare_ahead: true,
     };
-    Wal::open(disk, wal, Box::new(|error| tracing::error!(%error, "the log failed; check the disk")))
+    Wal::open(
+        disk,
+        wal,
+        Box::new(|error| tracing::error!(%error, "the log failed; check the disk")),
+    )
 }
 
 /// Accepts peer links. As between real nodes, the one with the smaller name dials.
@@ -175,7 +182,9 @@ impl OrderingNode {
             }
             self.apply(now);
             let is_ready = self.core.is_ready() && self.has_sessions(now);
-            let Some(wait) = clients.turn(is_ready, &self.settled, &mut commands) else { return Ok(()) };
+            let Some(wait) = clients.turn(is_ready, &self.settled, &mut commands) else {
+                return Ok(());
+            };
             self.settled.clear();
             for command in commands.drain(..) {
                 self.core.handle_submit(now, command);
@@ -193,7 +202,9 @@ impl OrderingNode {
             self.trim();
             let timeout = self.timeout().min(wait);
             // Wait for inputs. `unhurried` names those that would cause no progress, and so need not end the wait.
-            self.mailbox.take_in_task(&mut inputs, timeout, self.core.unhurried()).await;
+            self.mailbox
+                .take_in_task(&mut inputs, timeout, self.core.unhurried())
+                .await;
         }
     }
 
@@ -203,14 +214,20 @@ impl OrderingNode {
         }
         let now = self.clock.now();
         let due = self.core.poll_timeout();
-        due.map_or(TURN_MAX, |due: Time| Duration::from_nanos(due.0.saturating_sub(now.0))).min(TURN_MAX)
+        due.map_or(TURN_MAX, |due: Time| Duration::from_nanos(due.0.saturating_sub(now.0)))
+            .min(TURN_MAX)
     }
 
     /// True if all sessions are open; otherwise requests the missing ones.
     fn has_sessions(&mut self, now: Time) -> bool {
         let order = self.core.order();
-        let missing: Vec<SessionId> =
-            self.config.sessions.iter().copied().filter(|&session| !order.knows_session(session)).collect();
+        let missing: Vec<SessionId> = self
+            .config
+            .sessions
+            .iter()
+            .copied()
+            .filter(|&session| !order.knows_session(session))
+            .collect();
         for &session in &missing {
             self.core.handle_session(now, SessionChange::Open(session));
         }
@@ -253,7 +270,8 @@ impl OrderingNode {
             return self.core.handle_persisted(self.clock.now(), token);
         }
         let mailbox = self.mailbox.clone();
-        self.wal.submit(records, Box::new(move || mailbox.push(Input::Persisted(token))));
+        self.wal
+            .submit(records, Box::new(move || mailbox.push(Input::Persisted(token))));
     }
 
     /// Applies the committed entries. True if there were any.
@@ -261,7 +279,9 @@ impl OrderingNode {
         let mut any = false;
         // Only a primary that takes commands tells the clients the results.
         let tells = self.core.is_ready();
-        let mut machine = Inert { ordered_only: !self.config.contributions };
+        let mut machine = Inert {
+            ordered_only: !self.config.contributions,
+        };
         while let Some(applied) = self.core.apply_next(now, &mut machine) {
             any = true;
             if let Some(reply) = applied.reply.filter(|_| tells) {
@@ -274,8 +294,11 @@ impl OrderingNode {
     fn read_log(&mut self, from: LogIndex, bytes_max: usize) -> Result<()> {
         let last = self.wal.state(self.group).last.0;
         let entries = self.wal.read(self.group, from, last, bytes_max)?.into_iter();
-        let entries =
-            entries.map(|entry| multicast::Entry { index: entry.index, ballot: entry.ballot, record: entry.bytes });
+        let entries = entries.map(|entry| multicast::Entry {
+            index: entry.index,
+            ballot: entry.ballot,
+            record: entry.bytes,
+        });
         self.core.handle_log_read(self.clock.now(), entries.collect());
         Ok(())
     }
@@ -288,8 +311,17 @@ impl OrderingNode {
         self.trimmed_at = Instant::now();
         let keep = self.core.truncatable_below().min(self.core.order().applied());
         let through = LogIndex(keep.0.saturating_sub(1));
-        let Some(ballot) = self.wal.ballot(self.group, through) else { return };
-        self.wal.submit(vec![WalRecord::Trim { group: self.group, through, ballot }], Box::new(|| {}));
+        let Some(ballot) = self.wal.ballot(self.group, through) else {
+            return;
+        };
+        self.wal.submit(
+            vec![WalRecord::Trim {
+                group: self.group,
+                through,
+                ballot,
+            }],
+            Box::new(|| {}),
+        );
         self.core.truncate_below(keep);
     }
 }

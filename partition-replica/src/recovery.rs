@@ -42,7 +42,11 @@ pub struct Replica {
 /// The stamp that identifies this node's data.
 pub fn stamp(config: &NodeConfig) -> Stamp {
     let authority = config.identity.fingerprint().to_string();
-    Stamp { cluster: config.cluster_id.clone(), authority, node: config.number }
+    Stamp {
+        cluster: config.cluster_id.clone(),
+        authority,
+        node: config.number,
+    }
 }
 
 /// Opens the node's log.
@@ -54,7 +58,11 @@ pub fn open_log(folder: &DataFolder, config: &NodeConfig, on_failure: OnFailure)
 
 /// The settings of the node's log.
 pub fn wal_config(folder: &DataFolder, config: &NodeConfig) -> WalConfig {
-    let Stamp { cluster, authority, node } = stamp(config);
+    let Stamp {
+        cluster,
+        authority,
+        node,
+    } = stamp(config);
     let mut owner = format!("{cluster}/{authority}/{}", node.0);
     if folder.incarnation() != Incarnation::GENESIS {
         owner.push_str(&format!("/{}", folder.incarnation()));
@@ -76,7 +84,12 @@ pub fn open_state(
     wal: &Wal,
 ) -> Result<StateDb> {
     let groups: Vec<GroupId> = hosted.keys().copied().collect();
-    let state = StateDb::open(&folder.state(), &groups, config.groups.len(), config.limits.state_memory_bytes)?;
+    let state = StateDb::open(
+        &folder.state(),
+        &groups,
+        config.groups.len(),
+        config.limits.state_memory_bytes,
+    )?;
     for group in gone {
         if wal.end_group(group) {
             state.remove(group)?;
@@ -113,12 +126,17 @@ pub fn open_replica(
 pub fn open_core(config: multicast::Config, state: &GroupState, wal: &Wal, now: Time) -> Result<Core> {
     let (group, applied) = (config.group, state.applied_index()?);
     let rows = state.order_rows()?;
-    let order = if rows.is_empty() { Ok(OrderState::new(group)) } else { OrderState::load(group, rows) };
+    let order = if rows.is_empty() {
+        Ok(OrderState::new(group))
+    } else {
+        OrderState::load(group, rows)
+    };
     let order = order.map_err(|error| state.damaged(error.to_string()))?;
     if order.applied() != applied {
-        return Err(
-            state.damaged(format!("the order state is at index {}, but the rows are at {applied}", order.applied()))
-        );
+        return Err(state.damaged(format!(
+            "the order state is at index {}, but the rows are at {applied}",
+            order.applied()
+        )));
     }
     let durable = durable(group, applied, wal)?;
     let mut core = Core::new(now, config, durable, order).map_err(|error| state.damaged(error.to_string()))?;
@@ -153,7 +171,9 @@ fn found_group(
         let mut import = Import::begin(info.id, state)?;
         (seed.load)(info.id, &mut import)
             .map_err(|why| Error::Config(format!("cannot load the restored group {}: {why}", info.name)))?;
-        return import.finish(state, &FoundingRecord::new(config, info).encode()).map(drop);
+        return import
+            .finish(state, &FoundingRecord::new(config, info).encode())
+            .map(drop);
     }
     let damaged = |error: metadata::Error| state.damaged(error.to_string());
     let mut overlay = Overlay::new(state).map_err(damaged)?;
@@ -225,9 +245,16 @@ fn durable(group: GroupId, applied: LogIndex, wal: &Wal) -> Result<Durable> {
     let log = wal.state(group);
     let first = log.trimmed.0.next();
     let entries = wal.read(group, applied.max(first), log.last.0, usize::MAX)?;
-    let entries =
-        entries.into_iter().map(|entry| Entry { index: entry.index, ballot: entry.ballot, record: entry.bytes });
-    Ok(Durable { promised: log.promised, first, entries: entries.collect() })
+    let entries = entries.into_iter().map(|entry| Entry {
+        index: entry.index,
+        ballot: entry.ballot,
+        record: entry.bytes,
+    });
+    Ok(Durable {
+        promised: log.promised,
+        first,
+        entries: entries.collect(),
+    })
 }
 
 /// How long the spare voters (those beyond the quorum) of a single-region group may lag. Clients in that region read
@@ -236,19 +263,41 @@ pub const SPARE_NEAR_MS: u64 = 20;
 
 /// True if all voters with which the group was founded are in one region.
 fn has_one_region(config: &NodeConfig, group: GroupId) -> bool {
-    let voters = config.groups.iter().filter(|info| info.id == group).flat_map(|info| &info.voters);
-    let region = |voter: &ReplicaId| config.nodes.iter().find(|node| node.number == *voter).map(|node| &node.region);
+    let voters = config
+        .groups
+        .iter()
+        .filter(|info| info.id == group)
+        .flat_map(|info| &info.voters);
+    let region = |voter: &ReplicaId| {
+        config
+            .nodes
+            .iter()
+            .find(|node| node.number == *voter)
+            .map(|node| &node.region)
+    };
     // A removed node's region is unknown, as is that of its replacement.
     let regions: Option<BTreeSet<_>> = voters.map(region).collect();
     regions.is_some_and(|regions| regions.len() == 1)
 }
 
 pub(crate) fn core_config(config: &NodeConfig, group: GroupId, incarnation: Incarnation) -> multicast::Config {
-    let groups = config.groups.iter().map(|group| (group.id, group.voters.clone())).collect();
+    let groups = config
+        .groups
+        .iter()
+        .map(|group| (group.id, group.voters.clone()))
+        .collect();
     let mut core = multicast::Config::new(group, config.number, groups);
     core.incarnation = incarnation;
-    core.regions = config.nodes.iter().map(|node| (node.number, node.region.clone())).collect();
-    let founded = config.groups.iter().find(|info| info.id == group).and_then(|info| info.founded);
+    core.regions = config
+        .nodes
+        .iter()
+        .map(|node| (node.number, node.region.clone()))
+        .collect();
+    let founded = config
+        .groups
+        .iter()
+        .find(|info| info.id == group)
+        .and_then(|info| info.founded);
     core.founding_level = founded.map_or(config.founding_level, |founded| founded.level);
     let ms = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     core.timing.heartbeat_ms = ms(config.timeouts.heartbeat);

@@ -65,7 +65,8 @@ impl Replicas {
 impl ReplicaHandle {
     pub fn report(&self) -> mpsc::Receiver<GroupStatus> {
         let (report, reported) = mpsc::channel();
-        self.mailbox.push(Input::Report(Box::new(move |status| _ = report.send(status))));
+        self.mailbox
+            .push(Input::Report(Box::new(move |status| _ = report.send(status))));
         reported
     }
 
@@ -90,7 +91,10 @@ impl NodeContext {
 
     /// The configuration with the current set of groups.
     fn present_config(&self) -> NodeConfig {
-        NodeConfig { groups: self.groups.read().clone(), ..self.config.clone() }
+        NodeConfig {
+            groups: self.groups.read().clone(),
+            ..self.config.clone()
+        }
     }
 
     /// See [`Node::learn_groups`](crate::Node::learn_groups).
@@ -108,7 +112,8 @@ impl NodeContext {
             }
             tracing::info!(group = %info.id, name = info.name, "learned of a new group");
             self.groups.write().push(info.clone());
-            self.router.learn_members(info.id, info.id, &Membership::genesis(&info.voters));
+            self.router
+                .learn_members(info.id, info.id, &Membership::genesis(&info.voters));
             let hosted = hosting.groups(&self.present_config(), self.folder.incarnation());
             if let Some(&incarnation) = hosted.get(&info.id) {
                 self.state.add(info.id)?;
@@ -139,8 +144,18 @@ impl NodeContext {
     pub(crate) fn open(&self, info: &GroupInfo, incarnation: Incarnation) -> Result<(Arc<ReplicaHandle>, Driver)> {
         let (config, limits) = (&self.present_config(), &self.config.limits);
         let replica = recovery::open_replica(config, info, incarnation, &self.state, &self.wal, self.clock)?;
-        let view = Arc::new(View::new(info.id, replica.state.clone(), replica.header, limits, self.clock));
-        let mailbox = Arc::new(Mailbox::new(info.id, limits.group_submissions_max, limits.group_message_bytes_max));
+        let view = Arc::new(View::new(
+            info.id,
+            replica.state.clone(),
+            replica.header,
+            limits,
+            self.clock,
+        ));
+        let mailbox = Arc::new(Mailbox::new(
+            info.id,
+            limits.group_submissions_max,
+            limits.group_message_bytes_max,
+        ));
         let core = ReplicaConfig {
             group: info.id,
             session_lease_ms: lease_ms(config),
@@ -200,9 +215,15 @@ impl NodeContext {
         };
         self.router.open(id, group.mailbox.clone());
         let thread = std::thread::Builder::new().name(format!("group-{}", id.0)).spawn(run);
-        let thread = thread.map_err(|source| Error::Thread { what: "a replica's thread", source })?;
+        let thread = thread.map_err(|source| Error::Thread {
+            what: "a replica's thread",
+            source,
+        })?;
         *group.thread.lock() = Some(thread);
-        let parked = self.copy_transport.runtime.spawn(serve_parked(group.view.clone(), self.clock));
+        let parked = self
+            .copy_transport
+            .runtime
+            .spawn(serve_parked(group.view.clone(), self.clock));
         *group.parked.lock() = Some(parked.abort_handle());
         self.replicas.0.write().insert(id, group);
         Ok(())
@@ -242,7 +263,11 @@ impl NodeContext {
     /// Like `unhost`, but keeps a replica that was explicitly requested on this disk: the group may be adding it.
     pub(crate) fn unhost_unwanted(&self, group: GroupId, members: Membership) -> Result<(), Refusal> {
         let mut hosting = self.hosting.lock();
-        if hosting.is_wanted(group) { Ok(()) } else { self.end_replica(&mut hosting, group, members) }
+        if hosting.is_wanted(group) {
+            Ok(())
+        } else {
+            self.end_replica(&mut hosting, group, members)
+        }
     }
 
     /// Removes the group's replica, if the replica itself agrees that it is no longer a member.
@@ -250,7 +275,9 @@ impl NodeContext {
         if self.stop_signal.is_set() {
             return Err(Refusal::Failed(Error::Stopping.to_string()));
         }
-        let Some(found) = self.replicas.get(group) else { return Ok(()) };
+        let Some(found) = self.replicas.get(group) else {
+            return Ok(());
+        };
         // Later messages for the group are redirected to these members.
         self.router.learn_members(group, group, &members);
         let (reply, may_leave) = mpsc::channel();

@@ -30,7 +30,12 @@ pub fn received(client: &Client, request: u64, group: GroupId, body: &Request) {
 
 /// The replica's thread has taken a request from its mailbox.
 pub fn dequeued(group: GroupId, ticket: &Ticket) {
-    debug!(connection = ticket.client().number(), request = ticket.request(), group = group.0, "request dequeued");
+    debug!(
+        connection = ticket.client().number(),
+        request = ticket.request(),
+        group = group.0,
+        "request dequeued"
+    );
 }
 
 /// A read waits: for the log if `applied` is below the index that it needs, otherwise for a locked key.
@@ -81,11 +86,21 @@ pub fn applied(group: GroupId, batch: &AppliedBatch) {
 
 /// A reply is about to enter the client's send queue.
 pub fn replied(client: &Client, request: u64, body: &Reply) {
-    debug!(peer = client.name(), connection = client.number(), request, reply = reply_name(body), "request answered");
+    debug!(
+        peer = client.name(),
+        connection = client.number(),
+        request,
+        reply = reply_name(body),
+        "request answered"
+    );
 }
 
 fn command_id(request: &Request) -> Option<CommandId> {
-    if let Request::Update { command, .. } = request { Some(command.id) } else { None }
+    if let Request::Update { command, .. } = request {
+        Some(command.id)
+    } else {
+        None
+    }
 }
 
 pub fn request_name(request: &Request) -> &'static str {

@@ -227,7 +227,10 @@ impl BackupAge {
         let backup = metadata::rows::backup::status(store).ok()??;
         let now = metadata::wire::types::TimeNs(i64::try_from(now.0).ok()?);
         let seconds = metadata::rows::backup::age_seconds(store, &backup, now).ok()?;
-        Some(BackupAge { is_restorable: backup.time.is_some(), seconds })
+        Some(BackupAge {
+            is_restorable: backup.time.is_some(),
+            seconds,
+        })
     }
 }
 
@@ -587,7 +590,10 @@ pub struct MissingCopies {
 impl MissingCopies {
     pub(crate) fn of(store: &impl Store) -> Result<Vec<MissingCopies>, metadata::Error> {
         let status = copies::status(store)?;
-        let blank = |region| MissingCopies { region, ..MissingCopies::default() };
+        let blank = |region| MissingCopies {
+            region,
+            ..MissingCopies::default()
+        };
         let named = status.policy.iter().flat_map(|policy| &policy.regions);
         let mut all: BTreeMap<u16, MissingCopies> = named.map(|&region| (region, blank(region))).collect();
         for (direction, backlog) in status.backlogs {
@@ -682,17 +688,31 @@ pub(crate) fn retention_reason(
     let Some(group) = groups.iter().find(|group| group.group == kept.group.0) else {
         return format!("group {} needs its entries from {from} on", kept.group);
     };
-    let name = if group.name.is_empty() { kept.group.to_string() } else { format!("{:?}", group.name) };
-    let most = group.lag.iter().max_by_key(|(_, lag)| **lag).filter(|(_, lag)| **lag > 0);
+    let name = if group.name.is_empty() {
+        kept.group.to_string()
+    } else {
+        format!("{:?}", group.name)
+    };
+    let most = group
+        .lag
+        .iter()
+        .max_by_key(|(_, lag)| **lag)
+        .filter(|(_, lag)| **lag > 0);
     let why = match (most, group.primary) {
         _ if group.flushed_index <= from && group.flushed_index < group.applied_index => {
             "the group's state has not been flushed since then".to_owned()
         }
         (Some((&voter, lag)), _) => {
-            format!("voter {} lacks {lag} entries: start that node, or check its log", node_name(voter))
+            format!(
+                "voter {} lacks {lag} entries: start that node, or check its log",
+                node_name(voter)
+            )
         }
         (None, Some(primary)) if group.role != ReplicaRole::Primary => {
-            format!("primary {} has not confirmed that all voters have them: check that node", node_name(primary))
+            format!(
+                "primary {} has not confirmed that all voters have them: check that node",
+                node_name(primary)
+            )
         }
         (None, Some(_)) => "these entries take up most of the log".to_owned(),
         (None, None) => "the group has no primary".to_owned(),
@@ -708,13 +728,22 @@ mod tests {
 
     #[test]
     fn roles_keep_their_json_and_unknown_ones_pass_through() {
-        for (role, name) in [(ReplicaRole::Primary, "primary"), (ReplicaRole::Unknown("witness".into()), "witness")] {
+        for (role, name) in [
+            (ReplicaRole::Primary, "primary"),
+            (ReplicaRole::Unknown("witness".into()), "witness"),
+        ] {
             assert_eq!(serde_json::to_value(&role).ok(), Some(name.into()));
             assert_eq!(role.to_string(), name);
             assert_eq!(serde_json::from_value(name.into()).ok(), Some(role));
         }
-        assert_eq!(serde_json::from_value("joining".into()).ok(), Some(MembershipRole::Joining));
-        assert_eq!(serde_json::from_value("spare".into()).ok(), Some(MembershipRole::Unknown("spare".into())));
+        assert_eq!(
+            serde_json::from_value("joining".into()).ok(),
+            Some(MembershipRole::Joining)
+        );
+        assert_eq!(
+            serde_json::from_value("spare".into()).ok(),
+            Some(MembershipRole::Unknown("spare".into()))
+        );
     }
 
     #[test]
@@ -729,10 +758,21 @@ mod tests {
             lag: BTreeMap::from([(2, 0), (3, 93)]),
             ..GroupStatus::default()
         };
-        let kept = LogRetention { group: GroupId(2), from: LogIndex(7), bytes: 1 };
+        let kept = LogRetention {
+            group: GroupId(2),
+            from: LogIndex(7),
+            bytes: 1,
+        };
         let said = retention_reason(kept, std::slice::from_ref(&group), |number| format!("node-{number}"));
-        assert!(said.contains("\"eu\"") && said.contains("node-3 lacks 93 entries"), "{said}");
-        let follower = GroupStatus { role: ReplicaRole::Follower, lag: BTreeMap::new(), ..group };
+        assert!(
+            said.contains("\"eu\"") && said.contains("node-3 lacks 93 entries"),
+            "{said}"
+        );
+        let follower = GroupStatus {
+            role: ReplicaRole::Follower,
+            lag: BTreeMap::new(),
+            ..group
+        };
         let said = retention_reason(kept, &[follower], |number| format!("node-{number}"));
         assert!(said.contains("primary node-1"), "{said}");
     }

@@ -29,13 +29,20 @@ struct Slots(VecDeque<(u64, Writers)>);
 impl WriterHistory {
     /// Adds a client's report, unless it is oversized. `is_tenant`: the client is a tenant.
     pub(crate) fn add(&mut self, now_s: u64, report: &Writers, is_tenant: bool) {
-        let Slots(slots) = if is_tenant { &mut self.of_tenants } else { &mut self.of_members };
+        let Slots(slots) = if is_tenant {
+            &mut self.of_tenants
+        } else {
+            &mut self.of_members
+        };
         if report.rows().len() > REPORTED_ROWS_MAX {
             return;
         }
         if slots.back().is_none_or(|(began, _)| now_s >= began + SLOT_S) {
             slots.retain(|(began, _)| now_s < began + KEPT_SECONDS);
-            slots.back_mut().into_iter().for_each(|(_, ended)| ended.shrink(SLOT_ROWS_MAX));
+            slots
+                .back_mut()
+                .into_iter()
+                .for_each(|(_, ended)| ended.shrink(SLOT_ROWS_MAX));
             slots.push_back((now_s, Writers::default()));
         }
         let Some((_, current)) = slots.back_mut() else { return };
@@ -51,7 +58,9 @@ impl WriterHistory {
         let mut all = Writers::default();
         for Slots(slots) in [&self.of_members, &self.of_tenants] {
             let mut part = Writers::default();
-            let recent = slots.iter().filter(|(began, _)| now_s.saturating_sub(began + SLOT_S / 2) <= seconds);
+            let recent = slots
+                .iter()
+                .filter(|(began, _)| now_s.saturating_sub(began + SLOT_S / 2) <= seconds);
             recent.for_each(|(_, slot)| part.merge(slot));
             part.shrink(ROWS_MAX);
             all.merge(&part);
@@ -72,7 +81,15 @@ mod tests {
         let mut report = Writers::default();
         for leaf in first..first + REPORTED_ROWS_MAX as u64 {
             let directories = vec![InodeId(top), InodeId(leaf)];
-            report.add(Site { directories, region: "ap".into(), group: GroupId(1), confined_to: None }, updates);
+            report.add(
+                Site {
+                    directories,
+                    region: "ap".into(),
+                    group: GroupId(1),
+                    confined_to: None,
+                },
+                updates,
+            );
         }
         report
     }
@@ -87,7 +104,10 @@ mod tests {
         let below_top = |seconds| -> u64 {
             let sum = history.sum(36 * 3600, seconds);
             assert!(sum.rows().len() <= 2 * ROWS_MAX);
-            sum.rows().filter(|(site, _)| site.directories.first() == Some(&InodeId(2))).map(|(_, count)| count).sum()
+            sum.rows()
+                .filter(|(site, _)| site.directories.first() == Some(&InodeId(2)))
+                .map(|(_, count)| count)
+                .sum()
         };
         assert_eq!((below_top(3600), below_top(u64::MAX)), (60 * 64, 24 * 60 * 64));
         let rows: usize = history.of_tenants.0.iter().map(|(_, slot)| slot.rows().len()).sum();

@@ -38,12 +38,28 @@ pub struct Info {
 
 impl Info {
     pub fn new(client: &Client, attr: &Attr) -> Info {
-        let (&Attr { mode, uid, gid, nlink, .. }, ino) = (attr, client.stored_number(attr.ino).0);
+        let (
+            &Attr {
+                mode, uid, gid, nlink, ..
+            },
+            ino,
+        ) = (attr, client.stored_number(attr.ino).0);
         let size = if attr.kind == FileKind::Directory { 0 } else { attr.size };
         let (mtime, created) = (attr.modified_ns() as f64 / 1e9, attr.btime.0 as f64 / 1e9);
         // The version identifies the file and its content, so that a writer can replace it only if it is unchanged.
         let version = format!("{ino}-{}", attr.data_version);
-        Info { kind: type_of(attr.kind), size, mode, uid, gid, nlink, ino, mtime, created, version }
+        Info {
+            kind: type_of(attr.kind),
+            size,
+            mode,
+            uid,
+            gid,
+            nlink,
+            ino,
+            mtime,
+            created,
+            version,
+        }
     }
 }
 
@@ -100,19 +116,26 @@ impl Connection {
     }
 
     fn info(&self, py: Python<'_>, path: &str) -> PyResult<Info> {
-        self.0.call(py, path, async |client, path| Ok(Info::new(&client, &client.stat(&path).await?)))
+        self.0.call(py, path, async |client, path| {
+            Ok(Info::new(&client, &client.stat(&path).await?))
+        })
     }
 
     fn page(&self, py: Python<'_>, path: &str, after: OsString) -> PyResult<Vec<(OsString, Info)>> {
         self.0.call(py, path, async move |client, path| {
             // A page has the next names after `after`, in byte order. It is empty at the end of the directory.
             let page = client.list(&path, &after.into_vec()).await?;
-            Ok(page.iter().map(|(name, attr)| (text(name), Info::new(&client, attr))).collect())
+            Ok(page
+                .iter()
+                .map(|(name, attr)| (text(name), Info::new(&client, attr)))
+                .collect())
         })
     }
 
     fn mkdir(&self, py: Python<'_>, path: &str, mode: u16) -> PyResult<()> {
-        self.0.call(py, path, |client, path| async move { client.mkdir(&path, mode, None).await.map(drop) })
+        self.0.call(py, path, |client, path| async move {
+            client.mkdir(&path, mode, None).await.map(drop)
+        })
     }
 
     fn remove(&self, py: Python<'_>, path: &str) -> PyResult<()> {
@@ -120,18 +143,33 @@ impl Connection {
     }
 
     fn rename(&self, py: Python<'_>, source: &str, target: String) -> PyResult<()> {
-        self.0.call(py, source, |client, source| async move { client.rename(&source, &target).await })
+        self.0.call(py, source, |client, source| async move {
+            client.rename(&source, &target).await
+        })
     }
 
     fn reader(&self, py: Python<'_>, path: &str) -> PyResult<(Reader, Info)> {
         let reader = self.0.call(py, path, async |client, path| client.reader(&path).await)?;
         let info = Info::new(self.0.get()?, reader.attr());
-        Ok((Reader { reader: self.0.host(Arc::new(reader))?, path: path.into() }, info))
+        Ok((
+            Reader {
+                reader: self.0.host(Arc::new(reader))?,
+                path: path.into(),
+            },
+            info,
+        ))
     }
 
     fn new_file(&self, py: Python<'_>, path: &str, mode: u16) -> PyResult<NewFile> {
-        let file = self.0.call(py, path, |client, path| async move { client.new_file(&path, mode).await })?;
-        Ok(NewFile { file: self.0.host(Arc::new(Mutex::new(Some(file))))?, path: path.into() })
+        let file = self.0.call(
+            py,
+            path,
+            |client, path| async move { client.new_file(&path, mode).await },
+        )?;
+        Ok(NewFile {
+            file: self.0.host(Arc::new(Mutex::new(Some(file))))?,
+            path: path.into(),
+        })
     }
 
     fn clock_token(&self) -> PyResult<String> {
@@ -140,7 +178,8 @@ impl Connection {
 
     fn await_token(&self, py: Python<'_>, token: &str) -> PyResult<()> {
         let token = token.parse().map_err(invalid)?;
-        self.0.call(py, "/", |client, _| async move { client.await_token(&token).await })
+        self.0
+            .call(py, "/", |client, _| async move { client.await_token(&token).await })
     }
 
     fn watch(&self, py: Python<'_>, path: &str, cursor: Option<&str>) -> PyResult<(Feed, String)> {
@@ -150,7 +189,13 @@ impl Connection {
             |client: Client, path: String| async move { client.as_user(User::new(0, 0)).watch(&path, cursor).await };
         let feed = self.0.call(py, path, watch)?;
         let cursor = feed.cursor().to_string();
-        Ok((Feed { feed: self.0.host(Arc::new(Mutex::new(feed)))?, path: path.into() }, cursor))
+        Ok((
+            Feed {
+                feed: self.0.host(Arc::new(Mutex::new(feed)))?,
+                path: path.into(),
+            },
+            cursor,
+        ))
     }
 }
 
@@ -167,7 +212,9 @@ pub struct Feed {
 impl Feed {
     /// The next changes, which may be none, with the cursor and a clock token after them.
     fn next(&self, py: Python<'_>) -> PyResult<(Vec<Event>, String, String)> {
-        let batch = self.feed.call(py, &self.path, async |feed, _| feed.lock().await.next().await)?;
+        let batch = self
+            .feed
+            .call(py, &self.path, async |feed, _| feed.lock().await.next().await)?;
         let event = |(count, change): (usize, &Change)| {
             let (kind, from) = match &change.kind {
                 ChangeKind::Removed => ("removed", None),
@@ -176,8 +223,18 @@ impl Feed {
                 ChangeKind::Content => ("content", None),
                 _ => ("attributes", None),
             };
-            (kind, text(&change.path), type_of(change.file_kind), from, batch.cursor_after(count).to_string())
+            (
+                kind,
+                text(&change.path),
+                type_of(change.file_kind),
+                from,
+                batch.cursor_after(count).to_string(),
+            )
         };
-        Ok(((1..).zip(&batch.changes).map(event).collect(), batch.cursor.to_string(), batch.token.to_string()))
+        Ok((
+            (1..).zip(&batch.changes).map(event).collect(),
+            batch.cursor.to_string(),
+            batch.token.to_string(),
+        ))
     }
 }

@@ -23,7 +23,9 @@ pub struct Reader {
 impl Reader {
     fn read_into(&self, py: Python<'_>, offset: u64, buffer: &Bound<'_, PyMemoryView>) -> PyResult<usize> {
         let range = offset..offset.saturating_add(buffer.len()? as u64);
-        let bytes = self.reader.call(py, &self.path, |reader, _| async move { reader.read(range).await })?;
+        let bytes = self
+            .reader
+            .call(py, &self.path, |reader, _| async move { reader.read(range).await })?;
         let filled = buffer.get_item(PySlice::new(py, 0, bytes.len() as isize, 1))?;
         PyBuffer::get(&filled)?.copy_from_slice(py, &bytes[..])?;
         Ok(bytes.len())
@@ -62,7 +64,13 @@ impl NewFile {
             None => Condition::Always,
         };
         self.file.call(py, &self.path, |file, _| async move {
-            file.lock().await.take().ok_or(Errno::EBADF)?.publish(condition).await.map(drop)
+            file.lock()
+                .await
+                .take()
+                .ok_or(Errno::EBADF)?
+                .publish(condition)
+                .await
+                .map(drop)
         })
     }
 }

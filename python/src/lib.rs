@@ -14,6 +14,8 @@ mod _native {
 
     #[pyo3::pyfunction]
     fn tenant_config(name: &str) -> pyo3::PyResult<std::ffi::OsString> {
-        fs_client::Client::tenant_config(name).map(Into::into).map_err(crate::connection::invalid)
+        fs_client::Client::tenant_config(name)
+            .map(Into::into)
+            .map_err(crate::connection::invalid)
     }
 }

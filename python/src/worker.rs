@@ -48,7 +48,10 @@ impl Hosted<Client> {
         fs_client::workers::enable();
         let (runtime, path) = (Builder::new_current_thread().enable_all().build()?, config.clone());
         let ((sender, connected), (alive, dropped)) = (mpsc::channel(), oneshot::channel());
-        let worker = Arc::new(Worker { runtime: runtime.handle().clone(), _alive: alive });
+        let worker = Arc::new(Worker {
+            runtime: runtime.handle().clone(),
+            _alive: alive,
+        });
         let run = async move || {
             let client = Client::from_config(path, options).await;
             let _ = sender.send(client.clone());
@@ -63,15 +66,25 @@ impl Hosted<Client> {
             .stack_size(STACK_BYTES)
             .spawn(move || runtime.block_on(run()))?;
         let client = wait(py, connected)?.map_err(|error| exception(py, &error, &config))?;
-        Ok(Hosted { inner: Some((client.as_user(user), worker)), pid: std::process::id() })
+        Ok(Hosted {
+            inner: Some((client.as_user(user), worker)),
+            pid: std::process::id(),
+        })
     }
 }
 
 impl<T: Clone> Hosted<T> {
     fn parts(&self) -> PyResult<&(T, Arc<Worker>)> {
-        let forked =
-            || PyOSError::new_err((Errno::EBADF.0, "this was opened before a fork: open it again in this process"));
-        self.inner.as_ref().filter(|_| self.pid == std::process::id()).ok_or_else(forked)
+        let forked = || {
+            PyOSError::new_err((
+                Errno::EBADF.0,
+                "this was opened before a fork: open it again in this process",
+            ))
+        };
+        self.inner
+            .as_ref()
+            .filter(|_| self.pid == std::process::id())
+            .ok_or_else(forked)
     }
 
     pub fn get(&self) -> PyResult<&T> {
@@ -80,7 +93,10 @@ impl<T: Clone> Hosted<T> {
 
     /// Wraps another value for the same worker, which then lives at least as long as that value.
     pub fn host<U>(&self, value: U) -> PyResult<Hosted<U>> {
-        Ok(Hosted { inner: Some((value, self.parts()?.1.clone())), pid: self.pid })
+        Ok(Hosted {
+            inner: Some((value, self.parts()?.1.clone())),
+            pid: self.pid,
+        })
     }
 
     /// Runs `work` on the value and a path, which an exception also names. Ctrl-C cancels it.
@@ -92,7 +108,9 @@ impl<T: Clone> Hosted<T> {
         let ((value, worker), (sender, result)) = (self.parts()?, mpsc::channel());
         let work = Box::pin(work(value.clone(), path.into()));
         let task = worker.runtime.spawn(async move { _ = sender.send(work.await) });
-        wait(py, result).inspect_err(|_| task.abort())?.map_err(|error| exception(py, &error, path))
+        wait(py, result)
+            .inspect_err(|_| task.abort())?
+            .map_err(|error| exception(py, &error, path))
     }
 }
 
@@ -119,8 +137,13 @@ fn exception(py: Python<'_>, error: &Error, path: &str) -> PyErr {
     let message = match error {
         Error::Config(problem) => return PyValueError::new_err(problem.clone()),
         Error::Posix(Errno::ESTALE) => Ok("Changed meanwhile by another writer".into()),
-        Error::Posix(_) => py.import("os").and_then(|os| os.call_method1("strerror", (number,))?.extract()),
+        Error::Posix(_) => py
+            .import("os")
+            .and_then(|os| os.call_method1("strerror", (number,))?.extract()),
         error => Ok(error.to_string()),
     };
-    message.map_or_else(|error| error, |message| PyOSError::new_err((number, message, path.to_owned())))
+    message.map_or_else(
+        |error| error,
+        |message| PyOSError::new_err((number, message, path.to_owned())),
+    )
 }

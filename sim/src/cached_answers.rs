@@ -21,7 +21,10 @@ pub fn answer(cache: &Cache, group: GroupId, op: &ReadOp, bug: Option<Bug>) -> O
         }
         ReadOp::Content { ino, .. } => {
             let map = cache.map(group, *ino)?;
-            Some((ReadOp::GetAttr { ino: *ino }, ReadAnswer::Attr(Box::new(map.attr.clone()))))
+            Some((
+                ReadOp::GetAttr { ino: *ino },
+                ReadAnswer::Attr(Box::new(map.attr.clone())),
+            ))
         }
         // With this bug the client takes a listing's first page for all of it. That is to show in lookups that miss
         // existing names, so listings bypass the cache.
@@ -33,7 +36,12 @@ pub fn answer(cache: &Cache, group: GroupId, op: &ReadOp, bug: Option<Bug>) -> O
             let end = page.end && entries.len() == rest.len();
             // A page that was asked for with another limit may be shorter than this one, and not the last.
             let limit = if end { *limit } else { entries.len() as u32 };
-            let op = ReadOp::ReadDir { dir: *dir, after: *after, limit, plus: false };
+            let op = ReadOp::ReadDir {
+                dir: *dir,
+                after: *after,
+                limit,
+                plus: false,
+            };
             Some((op, ReadAnswer::Entries { entries, end }))
         }
         _ => None,

@@ -99,7 +99,11 @@ impl Summary {
 
     fn add(&mut self, outcome: &Outcome) {
         let is_first = self.runs == 0;
-        self.first = if is_first { outcome.seed } else { self.first.min(outcome.seed) };
+        self.first = if is_first {
+            outcome.seed
+        } else {
+            self.first.min(outcome.seed)
+        };
         self.last = self.last.max(outcome.seed);
         self.runs += 1;
         self.events += outcome.events;
@@ -121,7 +125,11 @@ impl Summary {
         self.pieces_too_big += outcome.searched.too_big;
         self.simulated_hours += outcome.simulated_ms as f64 / 3_600_000.0;
         if let Some((kind, what)) = outcome.verdict.failure() {
-            self.failed.push(FailedRun { seed: outcome.seed, kind, what: what.to_owned() });
+            self.failed.push(FailedRun {
+                seed: outcome.seed,
+                kind,
+                what: what.to_owned(),
+            });
         }
     }
 

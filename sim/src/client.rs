@@ -118,7 +118,10 @@ impl Client {
     ) -> Client {
         let rnd = Rc::new(RefCell::new(rnd));
         let task_queue: Rc<RefCell<TaskQueue>> = Rc::default();
-        let context = TaskContext { task_queue: Rc::clone(&task_queue), rnd };
+        let context = TaskContext {
+            task_queue: Rc::clone(&task_queue),
+            rnd,
+        };
         let config = SessionConfig {
             id: session,
             first_sequence: 1,
@@ -152,7 +155,8 @@ impl Client {
     pub fn poll(&mut self) -> usize {
         let before = self.tasks.len();
         let mut context = Context::from_waker(Waker::noop());
-        self.tasks.retain_mut(|task| task.as_mut().poll(&mut context).is_pending());
+        self.tasks
+            .retain_mut(|task| task.as_mut().poll(&mut context).is_pending());
         before - self.tasks.len()
     }
 

@@ -24,7 +24,11 @@ pub struct ClientBugs {
 
 impl ClientBugs {
     pub fn new(bug: Option<Bug>, session: SessionId) -> ClientBugs {
-        ClientBugs { bug, session, withheld: VectorClock::new() }
+        ClientBugs {
+            bug,
+            session,
+            withheld: VectorClock::new(),
+        }
     }
 
     pub fn alter_request(&self, request: &mut Request) {
@@ -63,14 +67,25 @@ impl ClientBugs {
     }
 
     pub fn handle_reply(&mut self, session: &Session, connection: ConnectionId, mut expect: Expect, reply: &Reply) {
-        let Some(bug) = self.bug else { return session.handle_reply(connection, expect, reply) };
+        let Some(bug) = self.bug else {
+            return session.handle_reply(connection, expect, reply);
+        };
         let mut reply = reply.clone();
         match (bug, &mut expect, &mut reply) {
             (Bug::ForgetRefusal, _, Reply::Updated { outcome: Err(_), .. }) => return,
-            (Bug::PieceForWhole, _, Reply::Read { result: Ok(ReadAnswer::Entries { end, .. }), .. }) => *end = true,
+            (
+                Bug::PieceForWhole,
+                _,
+                Reply::Read {
+                    result: Ok(ReadAnswer::Entries { end, .. }),
+                    ..
+                },
+            ) => *end = true,
             (
                 Bug::KeepOwnElsewhere,
-                Expect::Update { group, destinations, .. },
+                Expect::Update {
+                    group, destinations, ..
+                },
                 Reply::Updated { outcome, is_noted, .. },
             ) if destinations.len() > 1 => {
                 // The session learns nothing from the outcome, and drops the changed keys of the answering group only.
@@ -87,7 +102,10 @@ impl ClientBugs {
                 Reply::Read { position, .. } | Reply::Updated { position, .. },
             ) => {
                 // The reply is ahead if the stream of invalidations from its group has not reached its index.
-                let is_ahead = session.progress().stream(*group).is_none_or(|(_, at)| at < position.index);
+                let is_ahead = session
+                    .progress()
+                    .stream(*group)
+                    .is_none_or(|(_, at)| at < position.index);
                 if bug == Bug::CacheBehindClock && is_ahead {
                     self.withheld.advance(*group, std::mem::take(&mut position.index));
                 }
@@ -114,7 +132,14 @@ mod tests {
     /// too seldom, so this test builds the case by hand.
     #[test]
     fn planted_bug_lets_an_own_update_hide_what_others_have_done_before_it() {
-        let (id, group, connection) = (SessionId(5), GroupId(1), ConnectionId { node: ReplicaId(1), generation: 1 });
+        let (id, group, connection) = (
+            SessionId(5),
+            GroupId(1),
+            ConnectionId {
+                node: ReplicaId(1),
+                generation: 1,
+            },
+        );
         let config = SessionConfig {
             id,
             first_sequence: 1,
@@ -124,16 +149,34 @@ mod tests {
         };
         let answers = |bug| {
             let session = Session::new(config, vec![(group, Vec::new())], 0);
-            let position = Position { index: LogIndex(10), dependencies: VectorClock::new(), settled: LogIndex::ZERO };
+            let position = Position {
+                index: LogIndex(10),
+                dependencies: VectorClock::new(),
+                settled: LogIndex::ZERO,
+            };
             assert!(session.follow(group, connection));
             session.handle_reply(connection, Expect::Stream(group), &Reply::Session(position.clone()));
-            let node = NodeRef { ino: InodeId(7), kind: FileKind::Directory, home: group };
-            let expect = Expect::Read { group, op: ReadOp::GetAttr { ino: node.ino }, effects: LogIndex::ZERO };
+            let node = NodeRef {
+                ino: InodeId(7),
+                kind: FileKind::Directory,
+                home: group,
+            };
+            let expect = Expect::Read {
+                group,
+                op: ReadOp::GetAttr { ino: node.ino },
+                effects: LogIndex::ZERO,
+            };
             let result = Ok(ReadAnswer::Attr(Box::new(Attr::blank(node))));
             session.handle_reply(connection, expect, &Reply::Read { result, position });
-            assert!(session.cache().attr(group, node.ino).is_some(), "nothing newer is known");
+            assert!(
+                session.cache().attr(group, node.ino).is_some(),
+                "nothing newer is known"
+            );
             // Another group's answer shows an own update that is to execute here, and a stranger's before it.
-            session.progress().see_own(&Elsewhere { group, index: LogIndex(9) });
+            session.progress().see_own(&Elsewhere {
+                group,
+                index: LogIndex(9),
+            });
             let mut dependencies = VectorClock::new();
             dependencies.advance_effects(group, LogIndex(9), id);
             dependencies.advance_effects(group, LogIndex(8), SessionId(6));

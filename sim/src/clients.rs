@@ -94,15 +94,26 @@ impl World {
                 return self.answer(number, id, Answer::Deleted);
             }
             Ask::Listing(listed) => {
-                self.ledger.seen.push(Observation::Listing { client: number, listed: listed.clone() });
+                self.ledger.seen.push(Observation::Listing {
+                    client: number,
+                    listed: listed.clone(),
+                });
                 return self.answer(number, id, Answer::Deleted);
             }
             Ask::SetOpen(ino, is_open) => {
-                self.ledger.set_open((*ino, self.clients[number].session.id()), *is_open);
+                self.ledger
+                    .set_open((*ino, self.clients[number].session.id()), *is_open);
                 return self.answer(number, id, Answer::Deleted);
             }
-            Ask::Read { group, op, linearizable } => {
-                self.ledger.seen.push(Observation::Asked { client: number, ask: id });
+            Ask::Read {
+                group,
+                op,
+                linearizable,
+            } => {
+                self.ledger.seen.push(Observation::Asked {
+                    client: number,
+                    ask: id,
+                });
                 if let Some(answer) = self.cached(number, id, &ask) {
                     return self.answer(number, id, answer);
                 }
@@ -118,34 +129,68 @@ impl World {
         if self.rnd.chance(50) {
             self.refresh_members(number, group);
         }
-        let pending = Pending { ask, group, since, attempt: 0, call, registration: None, backoff, command: None };
+        let pending = Pending {
+            ask,
+            group,
+            since,
+            attempt: 0,
+            call,
+            registration: None,
+            backoff,
+            command: None,
+        };
         self.clients[number].pending.insert(id, pending);
         self.try_ask(number, id);
     }
 
     /// The answer from the cache, if it has one. A fifth of those reads go to a replica all the same.
     fn cached(&mut self, number: usize, id: AskId, ask: &Ask) -> Option<Answer> {
-        let Ask::Read { group, op, linearizable: false } = ask else { return None };
+        let Ask::Read {
+            group,
+            op,
+            linearizable: false,
+        } = ask
+        else {
+            return None;
+        };
         let session = &self.clients[number].session;
         let (op, answer) = cached_answers::answer(session.cache(), *group, op, self.bug)?;
         if self.rnd.chance(200) {
             return None;
         }
         let result = Ok(answer);
-        self.trace.line(self.now, || format!("c{number} answers from its cache of {group}: {op:?}: {result:?}"));
+        self.trace.line(self.now, || {
+            format!("c{number} answers from its cache of {group}: {op:?}: {result:?}")
+        });
         // The checker finds out at which index the answer was true.
         let (since, group, index) = (self.now, *group, self.ledger.last(*group));
         let how = ReadSource::Cache {
-            told: session.progress().stream(group).map_or(LogIndex::ZERO, |(_, position)| position),
+            told: session
+                .progress()
+                .stream(group)
+                .map_or(LogIndex::ZERO, |(_, position)| position),
         };
-        let seen = Observation::Read { ask: id, since, client: number, group, op, result: result.clone(), index, how };
+        let seen = Observation::Read {
+            ask: id,
+            since,
+            client: number,
+            group,
+            op,
+            result: result.clone(),
+            index,
+            how,
+        };
         self.ledger.seen.push(seen);
         Some(Answer::Read(result))
     }
 
     fn upload(&mut self, number: usize) -> BlobId {
         let client = &mut self.clients[number];
-        let blob = BlobId { origin: 0, writer: client.session.id().0, sequence: client.next_blob };
+        let blob = BlobId {
+            origin: 0,
+            writer: client.session.id().0,
+            sequence: client.next_blob,
+        };
         client.next_blob += 1;
         self.ledger.blobs.insert(blob, true);
         blob
@@ -156,7 +201,13 @@ impl World {
             self.ledger.blobs.insert(*blob, false);
         }
         if self.bug == Some(Bug::CollectReferenced) {
-            let newest = self.ledger.blobs.iter().rev().find(|(_, there)| **there).map(|(&blob, _)| blob);
+            let newest = self
+                .ledger
+                .blobs
+                .iter()
+                .rev()
+                .find(|(_, there)| **there)
+                .map(|(&blob, _)| blob);
             if let Some(blob) = newest {
                 self.ledger.blobs.insert(blob, false);
             }
@@ -166,10 +217,15 @@ impl World {
     /// Makes the next attempt of an ask, or of the registration that it waits for.
     fn try_ask(&mut self, number: usize, id: AskId) {
         let client = &mut self.clients[number];
-        let Some(pending) = client.pending.get_mut(&id) else { return };
+        let Some(pending) = client.pending.get_mut(&id) else {
+            return;
+        };
         pending.attempt += 1;
         let (attempt, group) = (pending.attempt, pending.current().group());
-        let (mut node, follow) = match pending.current().poll(&client.session, |node| !client.silent.contains(&node)) {
+        let (mut node, follow) = match pending
+            .current()
+            .poll(&client.session, |node| !client.silent.contains(&node))
+        {
             Ok(Step::Send(node)) => (node, false),
             Ok(Step::FollowAndSend(node)) => (node, true),
             Ok(Step::Register(group)) => return self.register(number, id, group),
@@ -177,7 +233,10 @@ impl World {
         };
         let (request, expect) = pending.current().request(&client.session);
         if let Expect::Update { op, sequence, .. } = &expect {
-            let command = CommandId { session: client.session.id(), sequence: *sequence };
+            let command = CommandId {
+                session: client.session.id(),
+                sequence: *sequence,
+            };
             if pending.command.replace(command) != Some(command) {
                 self.ledger.seen.push(Observation::Submitted {
                     client: number,
@@ -197,12 +256,21 @@ impl World {
         }
         self.request(number, connection, Some(id), request, expect);
         let patience = self.rnd.range(800, 3_000) * MS;
-        self.after(patience, Event::TimedOut { client: number, ask: id, attempt });
+        self.after(
+            patience,
+            Event::TimedOut {
+                client: number,
+                ask: id,
+                attempt,
+            },
+        );
     }
 
     fn register(&mut self, number: usize, id: AskId, group: GroupId) {
         let client = &mut self.clients[number];
-        let Some(pending) = client.pending.get_mut(&id) else { return };
+        let Some(pending) = client.pending.get_mut(&id) else {
+            return;
+        };
         match Call::register(&client.session, group, String::new(), self.now / MS) {
             Ok(call) => pending.registration = Some(call),
             Err(error) => return self.give_up(number, id, &error),
@@ -220,16 +288,26 @@ impl World {
     /// An attempt has brought no reply.
     pub(crate) fn unanswered(&mut self, number: usize, id: AskId, node: ReplicaId) {
         let client = &mut self.clients[number];
-        let Some(pending) = client.pending.get_mut(&id) else { return };
-        let retry = pending.current().handle_failure(&client.session, node, &NoReply::Lost(String::new()));
+        let Some(pending) = client.pending.get_mut(&id) else {
+            return;
+        };
+        let retry = pending
+            .current()
+            .handle_failure(&client.session, node, &NoReply::Lost(String::new()));
         self.retry_later(number, id, &retry);
     }
 
     fn retry_later(&mut self, number: usize, id: AskId, retry: &Retry) {
         let client = &mut self.clients[number];
-        let Some(pending) = client.pending.get_mut(&id) else { return };
+        let Some(pending) = client.pending.get_mut(&id) else {
+            return;
+        };
         pending.attempt += 1;
-        let (attempt, group, hints) = (pending.attempt, pending.current().group(), pending.current().take_hints());
+        let (attempt, group, hints) = (
+            pending.attempt,
+            pending.current().group(),
+            pending.current().take_hints(),
+        );
         let pause = pending.backoff.pause(retry.at_once, self.rnd.next() as u16);
         if let (Some(Bug::RetryUnderNewSequence), Ask::Update(op)) = (self.bug, &pending.ask) {
             pending.call = Call::update(pending.group, Update::new(FsOp::clone(op)));
@@ -240,12 +318,23 @@ impl World {
         if hints.refresh_members {
             self.refresh_members(number, group);
         }
-        self.after(pause.as_millis() as u64 * MS, Event::Retry { client: number, ask: id, attempt });
+        self.after(
+            pause.as_millis() as u64 * MS,
+            Event::Retry {
+                client: number,
+                ask: id,
+                attempt,
+            },
+        );
     }
 
     /// The pause after a failed attempt is over.
     pub(crate) fn retry(&mut self, number: usize, id: AskId, attempt: u64) {
-        if self.clients[number].pending.get(&id).is_some_and(|pending| pending.attempt == attempt) {
+        if self.clients[number]
+            .pending
+            .get(&id)
+            .is_some_and(|pending| pending.attempt == attempt)
+        {
             self.try_ask(number, id);
             self.pump(number);
         }
@@ -253,13 +342,23 @@ impl World {
 
     /// Passes a reply to the session, then to the call that waits for it.
     pub(crate) fn replied(&mut self, number: usize, request: InFlight, reply: Reply) {
-        let InFlight { connection, expect, ask, sent_at } = request;
+        let InFlight {
+            connection,
+            expect,
+            ask,
+            sent_at,
+        } = request;
         let client = &mut self.clients[number];
         client.bugs.handle_reply(&client.session, connection, expect, &reply);
         let Some(id) = ask else { return };
-        let Some(pending) = client.pending.get_mut(&id) else { return };
+        let Some(pending) = client.pending.get_mut(&id) else {
+            return;
+        };
         let waited = Duration::from_millis((self.now - sent_at) / MS);
-        match pending.current().handle_reply(&client.session, connection.node, &reply, waited) {
+        match pending
+            .current()
+            .handle_reply(&client.session, connection.node, &reply, waited)
+        {
             Ok(Some(retry)) => self.retry_later(number, id, &retry),
             Ok(None) if pending.registration.take().is_some() => self.try_ask(number, id),
             Ok(None) => self.finish(number, id, reply),
@@ -270,7 +369,9 @@ impl World {
 
     /// Records a call's answer and hands it to the application.
     fn finish(&mut self, client: usize, ask: AskId, reply: Reply) {
-        let Some(pending) = self.clients[client].pending.remove(&ask) else { return };
+        let Some(pending) = self.clients[client].pending.remove(&ask) else {
+            return;
+        };
         let (group, since) = (pending.group, pending.since);
         match (reply, pending.ask, pending.command) {
             (Reply::Updated { outcome, .. }, _, Some(id)) => {
@@ -283,7 +384,14 @@ impl World {
                 });
                 self.answer(client, ask, Answer::Outcome(Some(outcome)));
             }
-            (Reply::Read { result, .. }, Ask::Read { op: op @ (ReadOp::At { .. } | ReadOp::Names { .. }), .. }, _) => {
+            (
+                Reply::Read { result, .. },
+                Ask::Read {
+                    op: op @ (ReadOp::At { .. } | ReadOp::Names { .. }),
+                    ..
+                },
+                _,
+            ) => {
                 self.ledger.past_reads.push((group, op, result.clone()));
                 self.answer(client, ask, Answer::Read(result));
             }
@@ -301,11 +409,17 @@ impl World {
                 self.ledger.seen.push(read(
                     op,
                     result.clone(),
-                    if linearizable { ReadSource::Primary } else { ReadSource::Replica },
+                    if linearizable {
+                        ReadSource::Primary
+                    } else {
+                        ReadSource::Replica
+                    },
                 ));
                 for attr in attached(&result) {
                     let op = ReadOp::GetAttr { ino: attr.ino };
-                    self.ledger.seen.push(read(op, Ok(ReadAnswer::Attr(Box::new(attr))), ReadSource::Replica));
+                    self.ledger
+                        .seen
+                        .push(read(op, Ok(ReadAnswer::Attr(Box::new(attr))), ReadSource::Replica));
                 }
                 self.answer(client, ask, Answer::Read(result));
             }
@@ -318,9 +432,10 @@ impl World {
 fn attached(result: &ReadResult) -> Vec<Attr> {
     match result {
         Ok(ReadAnswer::Lookup(Some((_, Some(attr))))) => vec![Attr::clone(attr)],
-        Ok(ReadAnswer::Entries { entries, .. }) => {
-            entries.iter().filter_map(|entry| entry.attr.as_deref().cloned()).collect()
-        }
+        Ok(ReadAnswer::Entries { entries, .. }) => entries
+            .iter()
+            .filter_map(|entry| entry.attr.as_deref().cloned())
+            .collect(),
         _ => Vec::new(),
     }
 }

@@ -18,7 +18,11 @@ impl NodeClock {
     /// A clock that starts `ahead_ns` ahead of the world's.
     #[must_use]
     pub fn new(ahead_ns: u64, drift_ppm: i64) -> NodeClock {
-        NodeClock { base_ns: EPOCH_NS + ahead_ns, since_ns: 0, drift_ppm }
+        NodeClock {
+            base_ns: EPOCH_NS + ahead_ns,
+            since_ns: 0,
+            drift_ppm,
+        }
     }
 
     /// The clock's reading at a virtual time.

@@ -67,7 +67,10 @@ pub struct DiskCopy {
 
 /// The present mark of a disk, or `None` if it records no start.
 fn mark(disk: &Disk) -> Option<Mark> {
-    Some(Mark { process: disk.identities.starts.as_ref()?.1.process(), batches: disk.flushes })
+    Some(Mark {
+        process: disk.identities.starts.as_ref()?.1.process(),
+        batches: disk.flushes,
+    })
 }
 
 impl World {
@@ -77,21 +80,39 @@ impl World {
             self.boot_copy(copy);
         }
 
-        let Some(node) = self.rnd.choose(self.nodes.values()) else { return };
+        let Some(node) = self.rnd.choose(self.nodes.values()) else {
+            return;
+        };
         let mut disk = node.disk.clone();
         // The copy holds only what a crash at this moment would leave.
         disk.crash(&mut self.rnd);
-        let replicas = node.replicas.iter().map(|(group, replica)| (*group, replica.stopped_copy())).collect();
-        self.disk_copy = Some(DiskCopy { node: node.id, taken_at: self.now, disk, replicas });
-        self.trace.line(self.now, || format!("the disk of {} is copied", node.id));
+        let replicas = node
+            .replicas
+            .iter()
+            .map(|(group, replica)| (*group, replica.stopped_copy()))
+            .collect();
+        self.disk_copy = Some(DiskCopy {
+            node: node.id,
+            taken_at: self.now,
+            disk,
+            replicas,
+        });
+        self.trace
+            .line(self.now, || format!("the disk of {} is copied", node.id));
     }
 
     /// Has a copy seek admission, and replaces its original if it is admitted. Skips a copy that nobody could detect.
     fn boot_copy(&mut self, copy: DiskCopy) {
         let id = copy.node;
-        let Some((incarnation, before)) = copy.disk.identities.starts.clone() else { return };
-        let is_replaced =
-            self.nodes[&id].disk.identities.starts.as_ref().is_none_or(|(present, _)| *present != incarnation);
+        let Some((incarnation, before)) = copy.disk.identities.starts.clone() else {
+            return;
+        };
+        let is_replaced = self.nodes[&id]
+            .disk
+            .identities
+            .starts
+            .as_ref()
+            .is_none_or(|(present, _)| *present != incarnation);
 
         // On many machines the node's own name resolves to the machine itself, so a copy often misses its original.
         let finds_original = self.rnd.chance(300) && self.reaches(id, id);
@@ -102,10 +123,17 @@ impl World {
             return;
         }
 
-        let starts =
-            Starts::after(Some(before), incarnation, Mark { process: self.rnd.next(), batches: copy.disk.flushes });
+        let starts = Starts::after(
+            Some(before),
+            incarnation,
+            Mark {
+                process: self.rnd.next(),
+                batches: copy.disk.flushes,
+            },
+        );
         let answer = self.seek_admission(id, &starts, finds_original);
-        self.trace.line(self.now, || format!("a clone of {id} boots: {answer:?}"));
+        self.trace
+            .line(self.now, || format!("a clone of {id} boots: {answer:?}"));
         if answer.is_ok() {
             self.crash(id, "its clone has taken its links");
             let Some(node) = self.nodes.get_mut(&id) else { return };
@@ -118,13 +146,22 @@ impl World {
 
     /// Registers a node that starts on its own disk with the witnesses. A refusal is a violation.
     pub(crate) fn admit(&mut self, id: ReplicaId) {
-        let Some(node) = self.nodes.get_mut(&id).filter(|_| self.options.faults.clone > 0) else { return };
+        let Some(node) = self.nodes.get_mut(&id).filter(|_| self.options.faults.clone > 0) else {
+            return;
+        };
         let identities = &mut node.disk.identities;
         identities.memory = identities.saved.clone();
 
         let (incarnation, before) = identities.starts.take().unzip();
         let incarnation = incarnation.unwrap_or_else(|| Incarnation(self.rnd.next()));
-        let starts = Starts::after(before, incarnation, Mark { process: self.rnd.next(), batches: node.disk.flushes });
+        let starts = Starts::after(
+            before,
+            incarnation,
+            Mark {
+                process: self.rnd.next(),
+                batches: node.disk.flushes,
+            },
+        );
         identities.starts = Some((incarnation, starts.clone()));
 
         if let Err(refusal) = self.seek_admission(id, &starts, true) {
@@ -135,8 +172,14 @@ impl World {
     /// What a message that this node sends now says about it; nothing in a run without clones.
     pub(crate) fn sender(&self, id: ReplicaId) -> Option<Sender> {
         let now = mark(&self.nodes.get(&id)?.disk)?;
-        let outdated = self.disk_copy.as_ref().filter(|copy| copy.node == id && mark(&copy.disk) != Some(now));
-        Some(Sender { mark: now, outdates: outdated.map(|copy| copy.taken_at) })
+        let outdated = self
+            .disk_copy
+            .as_ref()
+            .filter(|copy| copy.node == id && mark(&copy.disk) != Some(now));
+        Some(Sender {
+            mark: now,
+            outdates: outdated.map(|copy| copy.taken_at),
+        })
     }
 
     /// True if the receiver's witness lets a message through.
@@ -149,7 +192,9 @@ impl World {
         }
 
         // A witness that missed the sender's start judges the process at its first message.
-        let Some((_, starts)) = self.nodes[&from].disk.identities.starts.clone() else { return false };
+        let Some((_, starts)) = self.nodes[&from].disk.identities.starts.clone() else {
+            return false;
+        };
         if let Err(refusal) = self.ask_witness(Question::Register, from, to, &starts) {
             self.violate(format!("{to} refuses the running {from}: {refusal}"));
         }
@@ -158,7 +203,9 @@ impl World {
 
     /// Shows a message's mark to the receiver's witness. False if the sender's process is not registered there.
     fn note_mark(&mut self, from: ReplicaId, to: ReplicaId, sender: Sender) -> bool {
-        let Some(memory) = self.nodes.get_mut(&to).map(|node| &mut node.disk.identities.memory) else { return false };
+        let Some(memory) = self.nodes.get_mut(&to).map(|node| &mut node.disk.identities.memory) else {
+            return false;
+        };
         let is_heard = memory.witness.hear(from, sender.mark) || self.bug == Some(Bug::AdmitClones);
         memory.outdated.extend(sender.outdates.filter(|_| is_heard));
         is_heard
@@ -176,7 +223,10 @@ impl World {
                 Step::Refused(_, refusal) => return Err(refusal),
                 Step::Ask(question, mut nodes) => {
                     nodes.retain(|node| self.reaches(id, *node) && (*node != id || reaches_address));
-                    answers = nodes.into_iter().map(|to| (to, self.ask_witness(question, id, to, starts))).collect();
+                    answers = nodes
+                        .into_iter()
+                        .map(|to| (to, self.ask_witness(question, id, to, starts)))
+                        .collect();
                 }
             }
         }
@@ -184,10 +234,15 @@ impl World {
 
     /// The answer of node `to`. If `from == to`, the process on the node's present disk answers a caller with its name.
     fn ask_witness(&mut self, question: Question, from: ReplicaId, to: ReplicaId, starts: &Starts) -> Answer {
-        let Some(node) = self.nodes.get_mut(&to).filter(|_| self.bug != Some(Bug::AdmitClones)) else { return Ok(()) };
+        let Some(node) = self.nodes.get_mut(&to).filter(|_| self.bug != Some(Bug::AdmitClones)) else {
+            return Ok(());
+        };
         let identities = &mut node.disk.identities;
         if from == to {
-            return identities.starts.as_ref().map_or(Ok(()), |(_, own)| own.answer_namesake(starts));
+            return identities
+                .starts
+                .as_ref()
+                .map_or(Ok(()), |(_, own)| own.answer_namesake(starts));
         }
 
         identities.memory.witness.answer(question, from, starts)?;

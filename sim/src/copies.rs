@@ -61,7 +61,11 @@ impl Replica {
             };
         }
         live.is_sending = true;
-        Some(StateCopy { transfer, store: live.store.rows.clone(), order })
+        Some(StateCopy {
+            transfer,
+            store: live.store.rows.clone(),
+            order,
+        })
     }
 
     /// Replaces the durable state with a copy, or returns why it is refused. A crash leaves the old state, or the new
@@ -69,9 +73,15 @@ impl Replica {
     fn install(&mut self, copy: StateCopy, ledger: &mut Ledger) -> Result<OrderState, String> {
         let group = self.config.group;
         let live = self.live.as_mut().ok_or("the replica is down")?;
-        let StateCopy { transfer, store, mut order } = copy;
+        let StateCopy {
+            transfer,
+            store,
+            mut order,
+        } = copy;
         let transfer = TransferHeader::decode(&transfer).map_err(|error| error.to_string())?;
-        live.ordering().check_transfer(transfer.entry.index).map_err(|refused| refused.to_string())?;
+        live.ordering()
+            .check_transfer(transfer.entry.index)
+            .map_err(|refused| refused.to_string())?;
         // True if the copy is of a log entry that the group was forced to go on without, as in a failover.
         let is_abandoned = ledger.is_abandoned(group, transfer.entry.index, Some(transfer.entry.ballot));
         if self.bug == Some(Bug::CopyWithoutOrder) {
@@ -110,7 +120,9 @@ impl Replica {
         live.view.cut_off(&mut live.actions);
         if let Err(refused) = live.core.install_transfer(time, order, &mut live.view.header) {
             // The copy is on disk already, so it is too late to refuse it.
-            live.actions.push(Action::Violation(format!("a state transfer replaced the state, but {refused}")));
+            live.actions.push(Action::Violation(format!(
+                "a state transfer replaced the state, but {refused}"
+            )));
         }
         live.is_outsider = false;
         live.update_membership(&self.config);
@@ -121,7 +133,13 @@ impl World {
     /// A core wants a copy of its state sent.
     pub(crate) fn send_copy(&mut self, from: Address, life: u64, to: ReplicaId, incarnation: Incarnation) {
         let (group, sender) = from;
-        let Some(replica) = self.nodes.get_mut(&sender).and_then(|node| node.replicas.get_mut(&group)) else { return };
+        let Some(replica) = self
+            .nodes
+            .get_mut(&sender)
+            .and_then(|node| node.replicas.get_mut(&group))
+        else {
+            return;
+        };
         if replica.live.as_ref().is_some_and(|live| live.store.is_bad()) {
             return self.break_down(sender, "a row of a state transfer has a wrong checksum");
         }
@@ -129,37 +147,78 @@ impl World {
         let is_lost = self.faulty && self.rnd.chance(self.options.faults.lost_copies);
         let source = End::Node(sender);
         let target = End::Node(to);
-        let travel = self.network.delay(&mut self.rnd, &self.options, self.faulty, source, target);
+        let travel = self
+            .network
+            .delay(&mut self.rnd, &self.options, self.faulty, source, target);
         let delay = travel + self.rnd.range(1, 300) * MS;
         let cut = self.network.is_cut(source, target) || self.network.is_cut(target, source);
         match copy.filter(|_| !is_lost && !cut) {
             Some(copy) => {
                 self.operator.copies_sent += 1;
-                self.trace.line(self.now, || format!("{group}/{sender} sends a state transfer to {to}"));
-                let transfer = Box::new(StateTransfer { from, life, to, incarnation, copy });
+                self.trace
+                    .line(self.now, || format!("{group}/{sender} sends a state transfer to {to}"));
+                let transfer = Box::new(StateTransfer {
+                    from,
+                    life,
+                    to,
+                    incarnation,
+                    copy,
+                });
                 self.after(delay, Event::CopyArrives(transfer));
             }
-            None => self.after(delay, Event::CopySent { from, life, to, installed: None }),
+            None => self.after(
+                delay,
+                Event::CopySent {
+                    from,
+                    life,
+                    to,
+                    installed: None,
+                },
+            ),
         }
     }
 
     /// A copy is complete at its receiver.
     pub(crate) fn copy_arrives(&mut self, transfer: StateTransfer) {
-        let StateTransfer { from, life, to, incarnation, copy } = transfer;
+        let StateTransfer {
+            from,
+            life,
+            to,
+            incarnation,
+            copy,
+        } = transfer;
         let (group, sender) = from;
         let source = End::Node(sender);
         let target = End::Node(to);
         let is_cut = self.network.is_cut(source, target) || self.network.is_cut(target, source);
-        let installed = if is_cut { None } else { self.install_copy((group, to), incarnation, copy) };
-        let delay = self.network.delay(&mut self.rnd, &self.options, self.faulty, target, source);
-        self.after(delay, Event::CopySent { from, life, to, installed });
+        let installed = if is_cut {
+            None
+        } else {
+            self.install_copy((group, to), incarnation, copy)
+        };
+        let delay = self
+            .network
+            .delay(&mut self.rnd, &self.options, self.faulty, target, source);
+        self.after(
+            delay,
+            Event::CopySent {
+                from,
+                life,
+                to,
+                installed,
+            },
+        );
     }
 
     /// Returns the log index of the copy, if the receiver has installed it durably.
     fn install_copy(&mut self, receiver: Address, incarnation: Incarnation, copy: StateCopy) -> Option<LogIndex> {
         let (group, to) = receiver;
         let now = self.now;
-        let target = self.nodes.get(&to).filter(|node| node.up).and_then(|node| node.replicas.get(&group));
+        let target = self
+            .nodes
+            .get(&to)
+            .filter(|node| node.up)
+            .and_then(|node| node.replicas.get(&group));
         let is_there = target.is_some_and(|replica| replica.config.incarnation == incarnation);
         // In a run with crashes, 10 % of the receivers crash before the installation. Another 20 % crash when the copy
         // is durable, but the running replica has not switched to it.
@@ -180,7 +239,8 @@ impl World {
         let order = match replica.install(copy, &mut self.ledger) {
             Ok(order) => order,
             Err(why) => {
-                self.trace.line(now, || format!("{group}/{to} rejects the state transfer: {why}"));
+                self.trace
+                    .line(now, || format!("{group}/{to} rejects the state transfer: {why}"));
                 return None;
             }
         };
@@ -191,7 +251,9 @@ impl World {
         self.operator.copies_installed += 1;
         // Newcomers are the replicas that rightly lack the early log, so the checks let them miss trimmed entries.
         self.operator.newcomers.insert(receiver);
-        self.trace.line(now, || format!("{group}/{to} has installed a state transfer at {index}"));
+        self.trace.line(now, || {
+            format!("{group}/{to} has installed a state transfer at {index}")
+        });
         if crashes_before_switch {
             // The state is in its place, the log is not.
             self.crash_for_a_while(to, "just after a step of a state transfer");
@@ -204,7 +266,9 @@ impl World {
     pub(crate) fn copy_sent(&mut self, from: Address, life: u64, to: ReplicaId, installed: Option<LogIndex>) {
         let now = self.now;
         let (group, sender) = from;
-        let Some(node) = self.nodes.get_mut(&sender).filter(|node| node.up && node.life == life) else { return };
+        let Some(node) = self.nodes.get_mut(&sender).filter(|node| node.up && node.life == life) else {
+            return;
+        };
         let time = node.clock.time(now);
         if let Some(live) = node.replicas.get_mut(&group).and_then(|replica| replica.live.as_mut()) {
             live.is_sending = false;

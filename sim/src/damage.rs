@@ -22,8 +22,12 @@ impl Node {
 impl World {
     /// Draws a node with replicas; `None` if its groups would not survive damage to its disk.
     fn some_node_that_may_go(&mut self) -> Option<ReplicaId> {
-        let ids: Vec<ReplicaId> =
-            self.nodes.values().filter(|node| !node.replicas.is_empty()).map(|node| node.id).collect();
+        let ids: Vec<ReplicaId> = self
+            .nodes
+            .values()
+            .filter(|node| !node.replicas.is_empty())
+            .map(|node| node.id)
+            .collect();
         let id = self.rnd.choose(ids)?;
         self.may_go_bad(id).then_some(id)
     }
@@ -51,7 +55,9 @@ impl World {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&id) else { return };
         if let Some((group, index)) = node.disk.flip(place) {
-            self.trace.line(now, || format!("a bit flips in entry {index} of {group} in the log of {id}"));
+            self.trace.line(now, || {
+                format!("a bit flips in entry {index} of {group} in the log of {id}")
+            });
             self.trace.event(now, EventKind::LogDamage, u64::from(id.0), &[]);
         }
     }
@@ -63,9 +69,12 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let groups: Vec<GroupId> = node.replicas.keys().copied().collect();
         let group = *self.rnd.pick(&groups);
-        let Some(replica) = node.replicas.get_mut(&group) else { return };
+        let Some(replica) = node.replicas.get_mut(&group) else {
+            return;
+        };
         if let Some(key) = replica.flip_row(place, bug == Some(Bug::ServeBadRows)) {
-            self.trace.line(now, || format!("a bit flips in row {key:x?} of {group} at {id}"));
+            self.trace
+                .line(now, || format!("a bit flips in row {key:x?} of {group} at {id}"));
             self.trace.event(now, EventKind::RowDamage, u64::from(id.0), &[]);
         }
     }
@@ -77,7 +86,8 @@ impl World {
         let (id, now) = (*self.rnd.pick(&ids), self.now);
         if let Some(node) = self.nodes.get_mut(&id) {
             node.full_until = now + lasts;
-            self.trace.line(now, || format!("the disk of {id} is full for {} ms", lasts / MS));
+            self.trace
+                .line(now, || format!("the disk of {id} is full for {} ms", lasts / MS));
         }
     }
 
@@ -88,7 +98,8 @@ impl World {
         let (id, now) = (*self.rnd.pick(&ids), self.now);
         if let Some(node) = self.nodes.get_mut(&id) {
             node.slow_until = now + lasts;
-            self.trace.line(now, || format!("the disk of {id} is slow for {} ms", lasts / MS));
+            self.trace
+                .line(now, || format!("the disk of {id} is slow for {} ms", lasts / MS));
         }
     }
 

@@ -40,10 +40,14 @@ impl World {
     /// Passes the memberships that a replica has learned to the node's other replicas.
     pub(crate) fn share_members(&mut self, (group, id): Address) {
         let Some(node) = self.nodes.get(&id) else { return };
-        let Some(live) = node.replicas.get(&group).and_then(|replica| replica.live.as_ref()) else { return };
+        let Some(live) = node.replicas.get(&group).and_then(|replica| replica.live.as_ref()) else {
+            return;
+        };
         let core = live.ordering();
         let own = core.order().membership().map(|members| (group, &**members));
-        let known = own.into_iter().chain(core.directory().iter().map(|(&other, members)| (other, members)));
+        let known = own
+            .into_iter()
+            .chain(core.directory().iter().map(|(&other, members)| (other, members)));
         let news = known.filter(|(of, members)| node.directory.is_news(*of, members));
         let news: Vec<(GroupId, Membership)> = news.map(|(of, members)| (of, members.clone())).collect();
         for (of, members) in news {
@@ -54,13 +58,22 @@ impl World {
     /// Records the members of the group `of` on the node `id`, if they are news, and tells its replicas.
     pub(crate) fn learn_members(&mut self, id: ReplicaId, of: GroupId, members: &Membership) {
         let now = self.now;
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.directory.is_news(of, members)) else { return };
+        let Some(node) = self
+            .nodes
+            .get_mut(&id)
+            .filter(|node| node.directory.is_news(of, members))
+        else {
+            return;
+        };
         node.directory.known.insert(of, members.clone());
         let time = node.clock.time(now);
         // The group's own replica has them from its log.
         let others: Vec<GroupId> = node.replicas.keys().copied().filter(|&group| group != of).collect();
         for group in others {
-            let live = self.nodes.get_mut(&id).and_then(|node| node.replicas.get_mut(&group)?.live.as_mut());
+            let live = self
+                .nodes
+                .get_mut(&id)
+                .and_then(|node| node.replicas.get_mut(&group)?.live.as_mut());
             if let Some(live) = live {
                 live.core.learn_members(time, of, members.clone());
                 self.wake((group, id));
@@ -73,7 +86,9 @@ impl World {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let (time, known) = (node.clock.time(now), node.directory.known.clone());
-        let Some(live) = node.replicas.get_mut(&group).and_then(|replica| replica.live.as_mut()) else { return };
+        let Some(live) = node.replicas.get_mut(&group).and_then(|replica| replica.live.as_mut()) else {
+            return;
+        };
         for (of, members) in known {
             live.core.learn_members(time, of, members);
         }
@@ -103,11 +118,22 @@ mod tests {
         let mut world = World::new(seed, Options::calm(seed), None, false);
         world.run_until(3_000 * MS).unwrap();
         let groups: Vec<GroupId> = world.options.groups.keys().copied().collect();
-        let [asks, moved] = groups[..2] else { unreachable!("two groups") };
+        let [asks, moved] = groups[..2] else {
+            unreachable!("two groups")
+        };
         let ((asker, _), ended) = (world.primary_of(asks).unwrap(), world.options.groups[&moved][0]);
-        let newer = Membership { version: 7, ..world.primary_of(moved).unwrap().1.membership().clone() };
+        let newer = Membership {
+            version: 7,
+            ..world.primary_of(moved).unwrap().1.membership().clone()
+        };
         world.nodes.get_mut(&ended).unwrap().replicas.remove(&moved);
-        world.nodes.get_mut(&ended).unwrap().directory.known.insert(moved, newer.clone());
+        world
+            .nodes
+            .get_mut(&ended)
+            .unwrap()
+            .directory
+            .known
+            .insert(moved, newer.clone());
         let question = Message::AskMembers { version: 0 };
         world.send((asks, asker), (moved, ended), &question);
         world.run_until(6_000 * MS).unwrap();

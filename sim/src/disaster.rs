@@ -29,11 +29,14 @@ const OPERATIONS_AFTER: u64 = 10;
 impl World {
     /// Cuts the disaster's nodes off, with some clients, and stops them if they lose power.
     pub(crate) fn strike(&mut self) {
-        let Some(disaster) = self.options.faults.disaster.clone() else { return };
+        let Some(disaster) = self.options.faults.disaster.clone() else {
+            return;
+        };
         self.trace.line(self.now, || format!("{disaster:?}"));
         let clients: Vec<usize> = (0..self.clients.len()).filter(|_| self.rnd.chance(300)).collect();
         let nodes = disaster.nodes.iter().copied().map(End::Node);
-        self.network.isolate(nodes.chain(clients.into_iter().map(End::Client)).collect());
+        self.network
+            .isolate(nodes.chain(clients.into_iter().map(End::Client)).collect());
         // From now on the operator deletes no replicas of removed members.
         self.operator.removed.clear();
         for &id in disaster.nodes.iter().filter(|_| disaster.is_power_lost) {
@@ -45,7 +48,12 @@ impl World {
     /// True while the disaster keeps this node from starting.
     pub(crate) fn lacks_power(&self, id: ReplicaId) -> bool {
         self.network.is_isolated(End::Node(id))
-            && self.options.faults.disaster.as_ref().is_some_and(|disaster| disaster.is_power_lost)
+            && self
+                .options
+                .faults
+                .disaster
+                .as_ref()
+                .is_some_and(|disaster| disaster.is_power_lost)
     }
 
     /// The operator tries to force the groups that still need it.
@@ -53,7 +61,12 @@ impl World {
         if !self.faulty {
             return;
         }
-        if self.options.faults.outage.is_some_and(|outage| self.now < outage.failover_at_ms * MS) {
+        if self
+            .options
+            .faults
+            .outage
+            .is_some_and(|outage| self.now < outage.failover_at_ms * MS)
+        {
             if let Err(what) = availability::check(self) {
                 self.violate(what);
             }
@@ -72,7 +85,10 @@ impl World {
     /// The members that answer, with the most advanced log first. `None` unless the group has lost its quorum.
     fn survivors(&self, group: GroupId) -> Option<Vec<ReplicaId>> {
         let is_outside = |id: ReplicaId| !self.network.is_isolated(End::Node(id));
-        let answering = self.nodes.values().filter(|node| is_outside(node.id) && node.paused_until <= self.now);
+        let answering = self
+            .nodes
+            .values()
+            .filter(|node| is_outside(node.id) && node.paused_until <= self.now);
         let mut cores: Vec<(ReplicaId, &Core)> = answering
             .filter(|node| !self.operator.dismissed.contains(&(group, node.id)))
             .filter_map(|node| Some((node.id, node.replicas.get(&group)?.live.as_ref()?.ordering())))
@@ -90,31 +106,48 @@ impl World {
     /// Forces the group on the first survivor, and records the fork. Does nothing while that replica has a turn or a
     /// flush pending; `recover` tries again.
     fn force(&mut self, group: GroupId, survivors: &[ReplicaId]) {
-        let (now, [id, keep @ ..]) = (self.now, survivors) else { return };
+        let (now, [id, keep @ ..]) = (self.now, survivors) else {
+            return;
+        };
         let Some(node) = self.nodes.get_mut(id) else { return };
         let (time, life) = (node.clock.time(now), node.life);
-        let Some(replica) = node.replicas.get_mut(&group) else { return };
-        let (named, Some(live)) = ((*id, replica.config.incarnation), &mut replica.live) else { return };
+        let Some(replica) = node.replicas.get_mut(&group) else {
+            return;
+        };
+        let (named, Some(live)) = ((*id, replica.config.incarnation), &mut replica.live) else {
+            return;
+        };
         // The fork is taken from the log on disk, which a pending turn or flush would change.
         if live.woken || !node.disk.is_flushed() {
             return;
         }
         let forced = live.core.force_membership(time, named, keep);
-        self.trace.line(now, || format!("operator forces {group} at {id}, keeping {keep:?}: {forced:?}"));
+        self.trace.line(now, || {
+            format!("operator forces {group} at {id}, keeping {keep:?}: {forced:?}")
+        });
         if forced.is_err() {
             return;
         }
         let fork = Fork::new(live.ordering().status().promised, &node.disk.image(group), survivors);
-        let loses = |other: &&ReplicaId| self.applied_entry((group, **other)).is_some_and(|last| fork.abandons(last));
+        let loses = |other: &&ReplicaId| {
+            self.applied_entry((group, **other))
+                .is_some_and(|last| fork.abandons(last))
+        };
         if let Some(other) = keep.iter().find(loses) {
-            self.violate(format!("{group} continues from {id}, and loses entries that {other} has applied"));
+            self.violate(format!(
+                "{group} continues from {id}, and loses entries that {other} has applied"
+            ));
         }
         self.ledger.fork(group, fork);
         self.operator.newcomers.extend(keep.iter().map(|&other| (group, other)));
         // The command has not succeeded before the new membership is durable, so no fault comes in between.
         self.faulty = false;
         self.turn(*id, life, group);
-        while self.nodes.get(id).is_some_and(|node| node.up && !node.disk.is_flushed()) {
+        while self
+            .nodes
+            .get(id)
+            .is_some_and(|node| node.up && !node.disk.is_flushed())
+        {
             if let Some(node) = self.nodes.get_mut(id) {
                 node.full_until = 0;
             }
@@ -127,7 +160,10 @@ impl World {
     fn applied_entry(&self, (group, id): Address) -> Option<Position> {
         let node = self.nodes.get(&id)?;
         let index = node.replicas.get(&group)?.live.as_ref()?.ordering().order().applied();
-        Some(Position { index, ballot: node.disk.ballot(group, index)? })
+        Some(Position {
+            index,
+            ballot: node.disk.ballot(group, index)?,
+        })
     }
 
     /// The planted bug: the voters that were given up hear nothing from those that went on.
@@ -158,8 +194,15 @@ impl World {
         for number in 0..self.clients.len() {
             let (session, seed) = (SessionId(self.rnd.next()), self.rnd.next());
             let operations = if is_working { OPERATIONS_AFTER } else { 0 };
-            let mut client =
-                new_client(&self.options, &self.labels, number, session, Rnd::new(seed, 0), operations, self.bug);
+            let mut client = new_client(
+                &self.options,
+                &self.labels,
+                number,
+                session,
+                Rnd::new(seed, 0),
+                operations,
+                self.bug,
+            );
             // Replies to the old client may still arrive.
             client.next_request = self.clients[number].next_request;
             self.clients[number] = client;

@@ -74,12 +74,18 @@ impl Disk {
         records.extend(writes.truncate_from.map(|from| LogRecord::VoidFrom(group, from)));
         records.extend(writes.rewrite.into_iter().map(|entry| LogRecord::Append(group, entry)));
         records.extend(writes.append.into_iter().map(|entry| LogRecord::Append(group, entry)));
-        self.submit(Batch { tells: Some((group, token)), records });
+        self.submit(Batch {
+            tells: Some((group, token)),
+            records,
+        });
     }
 
     /// Drops entries below `keep`.
     pub fn trim(&mut self, group: GroupId, keep: LogIndex) {
-        self.submit(Batch { tells: None, records: vec![LogRecord::Trim(group, keep)] });
+        self.submit(Batch {
+            tells: None,
+            records: vec![LogRecord::Trim(group, keep)],
+        });
     }
 
     /// Clears the corruption of entries that the record overwrites or removes.
@@ -152,7 +158,9 @@ impl Disk {
     #[must_use]
     pub fn first_bad(&self) -> Option<(GroupId, LogIndex)> {
         let is_there = |(group, index): &&(GroupId, LogIndex)| {
-            self.durable.get(group).is_some_and(|image| image.entries.contains_key(index))
+            self.durable
+                .get(group)
+                .is_some_and(|image| image.entries.contains_key(index))
         };
         self.bad.iter().find(is_there).copied()
     }
@@ -166,7 +174,11 @@ impl Disk {
     /// True if [`Disk::read`] comes upon an entry that is not what was written.
     #[must_use]
     pub fn is_bad_from(&self, group: GroupId, from: LogIndex) -> bool {
-        self.bad.range((group, from)..).next().is_some_and(|(of, _)| *of == group) && self.is_bad()
+        self.bad
+            .range((group, from)..)
+            .next()
+            .is_some_and(|(of, _)| *of == group)
+            && self.is_bad()
     }
 
     /// The planted bug: what does not fit its checksum is taken for a torn tail.
@@ -216,7 +228,9 @@ impl Disk {
     /// The part of a group's log that is certain to survive a crash.
     #[must_use]
     pub fn durable(&self, group: GroupId) -> Cow<'_, LogImage> {
-        self.durable.get(&group).map_or_else(|| Cow::Owned(LogImage::default()), Cow::Borrowed)
+        self.durable
+            .get(&group)
+            .map_or_else(|| Cow::Owned(LogImage::default()), Cow::Borrowed)
     }
 
     /// An entry's ballot.
@@ -236,13 +250,18 @@ impl Disk {
     /// Hashes of what is durable, up to an index.
     pub fn records(&self, group: GroupId, through: LogIndex) -> impl Iterator<Item = (LogIndex, u64)> + '_ {
         let entries = self.durable.get(&group).map(|image| image.entries.range(..=through));
-        entries.into_iter().flatten().map(|(&index, entry)| (index, xxh3_64(&entry.record)))
+        entries
+            .into_iter()
+            .flatten()
+            .map(|(&index, entry)| (index, xxh3_64(&entry.record)))
     }
 
     /// Reads entries back, as [`multicast::Output::ReadLog`] asks.
     #[must_use]
     pub fn read(&self, group: GroupId, from: LogIndex, bytes_max: usize) -> Vec<Entry> {
-        let Some(image) = self.written.get(&group) else { return Vec::new() };
+        let Some(image) = self.written.get(&group) else {
+            return Vec::new();
+        };
         let mut entries: Vec<Entry> = Vec::new();
         let mut bytes = 0;
         for (index, entry) in image.entries.range(from..) {
@@ -259,13 +278,19 @@ impl Disk {
     /// An entry's record.
     #[must_use]
     pub fn record(&self, group: GroupId, index: LogIndex) -> Option<Bytes> {
-        self.written.get(&group)?.entries.get(&index).map(|entry| entry.record.clone())
+        self.written
+            .get(&group)?
+            .entries
+            .get(&index)
+            .map(|entry| entry.record.clone())
     }
 
     /// True if the entry is there.
     #[must_use]
     pub fn has(&self, group: GroupId, index: LogIndex) -> bool {
-        self.written.get(&group).is_some_and(|image| image.entries.contains_key(&index))
+        self.written
+            .get(&group)
+            .is_some_and(|image| image.entries.contains_key(&index))
     }
 }
 
@@ -297,7 +322,11 @@ fn apply(images: &mut BTreeMap<GroupId, LogImage>, record: &LogRecord) {
             image.committed = image.committed.min(LogIndex(from.0 - 1));
         }
         LogRecord::Append(group, entry) => {
-            images.entry(*group).or_default().entries.insert(entry.index, entry.clone());
+            images
+                .entry(*group)
+                .or_default()
+                .entries
+                .insert(entry.index, entry.clone());
         }
         LogRecord::Trim(group, keep) => {
             let image = images.entry(*group).or_default();

@@ -42,7 +42,11 @@ pub struct RecordingApplier<'a> {
 impl Apply for RecordingApplier<'_> {
     fn apply_next(&mut self, core: &mut Core, now: Time, namespace: &mut Namespace<'_>) -> Option<Applied> {
         namespace.set_step_rows(STEP_ROWS);
-        let sessions = core.order().sessions().filter(|_| self.bug == Some(Bug::ReleaseForAll)).collect();
+        let sessions = core
+            .order()
+            .sessions()
+            .filter(|_| self.bug == Some(Bug::ReleaseForAll))
+            .collect();
         let mut executor = Executor {
             namespace,
             own_time: now,
@@ -73,13 +77,18 @@ impl Apply for RecordingApplier<'_> {
         // A *moment* is a logical time of all groups, and is *closed* once nothing can execute at it. Backups and feeds
         // rely on that, so no entry may execute at a closed moment or open it again.
         let stays_closed = closed(core) >= closed_before && (moment == Moment::ZERO || moment > closed_before);
-        self.ledger.expect(stays_closed, || format!("entry {index} of {group} reopens the moment {closed_before}"));
+        self.ledger.expect(stays_closed, || {
+            format!("entry {index} of {group} reopens the moment {closed_before}")
+        });
         let entry = Entry {
             group,
             index,
             record: self.disk.record(group, index).map(|record| xxh3_64(&record)),
             digest: (!self.has_diverged).then(|| namespace.store().digest()),
-            order_digest: index.0.is_multiple_of(ORDER_DIGEST_INTERVAL).then(|| core.order().digest()),
+            order_digest: index
+                .0
+                .is_multiple_of(ORDER_DIGEST_INTERVAL)
+                .then(|| core.order().digest()),
             applied: &applied,
             moment,
         };
@@ -117,7 +126,9 @@ impl Executor<'_, '_> {
 
     /// Plants the bugs of locks, releases and shares.
     fn misapply(&mut self, context: &Context, command: &mut Command) {
-        let Ok(mut op) = codec::decode_op(&command.payload) else { return };
+        let Ok(mut op) = codec::decode_op(&command.payload) else {
+            return;
+        };
         match &mut op {
             FsOp::Lock { kind: Some(kind), .. } if self.bug == Some(Bug::ShareLocks) => {
                 *kind = LockKind::Read;
@@ -133,7 +144,10 @@ impl Executor<'_, '_> {
             }
             FsOp::ReleaseOrphans { .. } => {
                 for &session in &self.sessions {
-                    let other = Command { id: CommandId { session, ..command.id }, ..command.clone() };
+                    let other = Command {
+                        id: CommandId { session, ..command.id },
+                        ..command.clone()
+                    };
                     Machine::execute(self.namespace, context, &other, &Contributions::new());
                 }
             }
@@ -143,7 +157,11 @@ impl Executor<'_, '_> {
 
     /// The context for work that has no footprint.
     fn background<'c>(&self, context: &Context<'c>) -> Context<'c> {
-        let locked = if self.bug == Some(Bug::ExpireUnderLock) { LockedKeys::default() } else { context.locked };
+        let locked = if self.bug == Some(Bug::ExpireUnderLock) {
+            LockedKeys::default()
+        } else {
+            context.locked
+        };
         Context { locked, ..*context }
     }
 }
@@ -154,7 +172,10 @@ impl Machine for Executor<'_, '_> {
     }
 
     fn contribute_alone(&mut self, context: &Context, command: &Command) -> Bytes {
-        let is_rename = matches!(metadata::wire::codec::decode_op(&command.payload), Ok(FsOp::Rename { .. }));
+        let is_rename = matches!(
+            metadata::wire::codec::decode_op(&command.payload),
+            Ok(FsOp::Rename { .. })
+        );
         // This is called while no member in another region answers. The namespace then refuses all but renames.
         self.vetoed = (!is_rename).then_some(command.id);
         self.namespace.contribute_alone(context, &self.restored(command))
@@ -167,7 +188,10 @@ impl Machine for Executor<'_, '_> {
 
     fn execute(&mut self, context: &Context, command: &Command, contributions: &Contributions) -> Bytes {
         let command = &mut self.restored(command);
-        if matches!(self.bug, Some(Bug::ShareLocks | Bug::ReleaseForAll | Bug::TakeUnissuedShare | Bug::IgnoreQuota)) {
+        if matches!(
+            self.bug,
+            Some(Bug::ShareLocks | Bug::ReleaseForAll | Bug::TakeUnissuedShare | Bug::IgnoreQuota)
+        ) {
             self.misapply(context, command);
         }
         let mut context = *context;
@@ -238,15 +262,38 @@ mod tests {
         genesis(
             &mut first,
             group,
-            &Genesis { inline_bytes_max: 64, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1), is_encrypted: false },
+            &Genesis {
+                inline_bytes_max: 64,
+                uid: 0,
+                gid: 0,
+                mode: 0o755,
+                time: TimeNs(1),
+                is_encrypted: false,
+            },
         )
         .unwrap();
         let rows = first.into_writes();
         store.apply(rows);
-        let (node, home) = (NewNode::Directory { placement: Some(GroupId(1)) }, GroupId(1));
-        let op = FsOp::Create { parent: ROOT, name: "d".into(), node, mode: 0o755, uid: 0, gid: 0, home };
+        let (node, home) = (
+            NewNode::Directory {
+                placement: Some(GroupId(1)),
+            },
+            GroupId(1),
+        );
+        let op = FsOp::Create {
+            parent: ROOT,
+            name: "d".into(),
+            node,
+            mode: 0o755,
+            uid: 0,
+            gid: 0,
+            home,
+        };
         let command = Command {
-            id: CommandId { session: SessionId(1), sequence: 1 },
+            id: CommandId {
+                session: SessionId(1),
+                sequence: 1,
+            },
             acknowledged_below: 0,
             clock: VectorClock::new(),
             destinations: op.destinations(),
@@ -278,6 +325,9 @@ mod tests {
             };
             executor.contribute(&context, &command)
         };
-        assert!(contribute(true).len() < contribute(false).len(), "the contribution omits the directory");
+        assert!(
+            contribute(true).len() < contribute(false).len(),
+            "the contribution omits the directory"
+        );
     }
 }

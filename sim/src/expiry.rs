@@ -10,7 +10,13 @@ use crate::view::Link;
 use crate::world::{Address, Event, World};
 
 /// No connection has this number, so the reply is dropped.
-const NOBODY: Ticket = Ticket { link: Link { client: 0, connection: 0 }, request: 0 };
+const NOBODY: Ticket = Ticket {
+    link: Link {
+        client: 0,
+        connection: 0,
+    },
+    request: 0,
+};
 
 impl World {
     /// Some session expires in some group.
@@ -43,8 +49,11 @@ impl World {
     /// All sessions end, and with them all that they hold.
     pub(crate) fn expire_sessions(&mut self) {
         for group in self.options.groups.keys().copied().collect::<Vec<_>>() {
-            let sessions: Vec<SessionId> =
-                self.primary_of(group).into_iter().flat_map(|(_, core)| core.order().sessions()).collect();
+            let sessions: Vec<SessionId> = self
+                .primary_of(group)
+                .into_iter()
+                .flat_map(|(_, core)| core.order().sessions())
+                .collect();
             for session in sessions {
                 self.expire(group, session);
             }
@@ -52,15 +61,20 @@ impl World {
     }
 
     pub(crate) fn expire(&mut self, group: GroupId, session: SessionId) {
-        let Some((primary, _)) = self.primary_of(group) else { return };
-        self.trace.line(self.now, || format!("session {session} expires at {group}/{primary}"));
+        let Some((primary, _)) = self.primary_of(group) else {
+            return;
+        };
+        self.trace
+            .line(self.now, || format!("session {session} expires at {group}/{primary}"));
         self.request_unheard((group, primary), Request::CloseSession { group, session });
     }
 
     /// Hands a replica a request whose reply goes to nobody. Does nothing if its node is frozen.
     fn request_unheard(&mut self, (group, id): Address, request: Request) {
         let now = self.now;
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.paused_until <= now) else { return };
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.paused_until <= now) else {
+            return;
+        };
         if let Some(replica) = node.replicas.get_mut(&group) {
             replica.handle_request(node.clock.time(now), NOBODY, request);
             self.wake((group, id));

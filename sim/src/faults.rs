@@ -76,16 +76,29 @@ impl World {
         let all = self.node_ids();
         let ready = |id: &ReplicaId| {
             let replicas = self.nodes.get(id).map(|node| node.replicas.values());
-            let cores = replicas.into_iter().flatten().filter_map(|replica| replica.live.as_ref());
-            cores.map(crate::replica::VolatileState::ordering).any(multicast::Core::is_ready)
+            let cores = replicas
+                .into_iter()
+                .flatten()
+                .filter_map(|replica| replica.live.as_ref());
+            cores
+                .map(crate::replica::VolatileState::ordering)
+                .any(multicast::Core::is_ready)
         };
         let primaries: Vec<ReplicaId> = all.iter().copied().filter(ready).collect();
-        let from = if primaries.is_empty() || self.rnd.chance(300) { all } else { primaries };
+        let from = if primaries.is_empty() || self.rnd.chance(300) {
+            all
+        } else {
+            primaries
+        };
         let id = *self.rnd.pick(&from);
         let lasts = self.rnd.range(1, self.options.faults.pause_ms_max) * MS;
         let now = self.now;
         // Never change a pause: deferred events are already scheduled for its end and would be reordered.
-        if let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up && node.paused_until <= now) {
+        if let Some(node) = self
+            .nodes
+            .get_mut(&id)
+            .filter(|node| node.up && node.paused_until <= now)
+        {
             node.paused_until = now + lasts;
             self.trace.line(now, || format!("{id} is frozen for {} ms", lasts / MS));
         }
@@ -99,14 +112,28 @@ impl World {
         let (a, b) = (*self.rnd.pick(&all), *self.rnd.pick(&all));
         let (one_way, alone, regions) = (self.rnd.chance(250), self.rnd.chance(300), self.rnd.chance(300));
         let region_of = |id: ReplicaId| self.options.nodes.get(&id).copied();
-        let is_side_a = |id: ReplicaId| if regions { region_of(id) == region_of(a) } else { id == a };
+        let is_side_a = |id: ReplicaId| {
+            if regions {
+                region_of(id) == region_of(a)
+            } else {
+                id == a
+            }
+        };
         let is_side_b = |id: ReplicaId| {
-            let other = if regions { region_of(id) == region_of(b) } else { id == b };
+            let other = if regions {
+                region_of(id) == region_of(b)
+            } else {
+                id == b
+            };
             !is_side_a(id) && (alone || other)
         };
         let mut links: Vec<(End, End)> = Vec::new();
         for &x in all.iter().filter(|id| is_side_a(**id)) {
-            links.extend(all.iter().filter(|id| is_side_b(**id)).map(|&y| (End::Node(x), End::Node(y))));
+            links.extend(
+                all.iter()
+                    .filter(|id| is_side_b(**id))
+                    .map(|&y| (End::Node(x), End::Node(y))),
+            );
         }
         if self.rnd.chance(300) {
             let client = self.rnd.index(clients);
@@ -114,8 +141,14 @@ impl World {
         }
         let lasts = self.rnd.range(1, self.options.faults.cut_ms_max) * MS;
         for (x, y) in links {
-            let (x, y) = if one_way && self.rnd.chance(500) { (y, x) } else { (x, y) };
-            self.trace.line(self.now, || format!("{x} -> {y} is cut for {} ms, one way: {one_way}", lasts / MS));
+            let (x, y) = if one_way && self.rnd.chance(500) {
+                (y, x)
+            } else {
+                (x, y)
+            };
+            self.trace.line(self.now, || {
+                format!("{x} -> {y} is cut for {} ms, one way: {one_way}", lasts / MS)
+            });
             self.network.cut(x, y);
             self.after(lasts, Event::Heal { from: x, to: y });
             if !one_way {
@@ -140,14 +173,18 @@ impl World {
         let now = self.now;
         if let Some(node) = self.nodes.get_mut(&id) {
             node.clock.jump(now, by);
-            self.trace.line(now, || format!("the clock of {id} jumps by {} ms", by / MS));
+            self.trace
+                .line(now, || format!("the clock of {id} jumps by {} ms", by / MS));
         }
     }
 
     fn disconnect_one(&mut self) {
         let client = self.rnd.index(self.clients.len());
-        let connections: Vec<(ReplicaId, u64)> =
-            self.clients[client].connections.iter().map(|(&node, connection)| (node, connection.generation)).collect();
+        let connections: Vec<(ReplicaId, u64)> = self.clients[client]
+            .connections
+            .iter()
+            .map(|(&node, connection)| (node, connection.generation))
+            .collect();
         for (node, connection) in connections {
             self.forget_connection(node, client, connection);
             self.lost(client, node, connection);
@@ -192,6 +229,9 @@ mod tests {
         (0..200).for_each(|_| world.pause_one());
         world.end_faults();
         let later = until(&world);
-        assert!(frozen.iter().zip(&later).all(|(&was, &is)| was == 0 || was == is), "{frozen:?} {later:?}");
+        assert!(
+            frozen.iter().zip(&later).all(|(&was, &is)| was == 0 || was == is),
+            "{frozen:?} {later:?}"
+        );
     }
 }

@@ -89,7 +89,10 @@ pub fn run(seed: u64, checks_versions: bool) -> Result<(), String> {
 
     // Give each region enough new servers to replace its dead ones and to outnumber them.
     for region in 0..regions as u16 {
-        let dead = world.machines.values().filter(|machine| machine.region == region && machine.down_until == u64::MAX);
+        let dead = world
+            .machines
+            .values()
+            .filter(|machine| machine.region == region && machine.down_until == u64::MAX);
         (0..3 + dead.count()).for_each(|_| world.join(region));
     }
     (0..CALM_ROUNDS).try_for_each(|_| world.round(0))?;
@@ -104,11 +107,22 @@ impl World {
     /// Adds a server. Founds the region's group if it has none, and a group that spans regions 0 to 2 once it can.
     fn join(&mut self, region: u16) {
         let id = ReplicaId(self.machines.len() as u32);
-        self.machines.insert(id, Machine { region, down_until: self.now, is_removed: false });
+        self.machines.insert(
+            id,
+            Machine {
+                region,
+                down_until: self.now,
+                is_removed: false,
+            },
+        );
         self.found(GroupId(1 + region), &[id], Vec::new());
 
-        let first_in =
-            |region| self.machines.keys().copied().find(|id| self.machines[id].region == region && self.is_up(*id));
+        let first_in = |region| {
+            self.machines
+                .keys()
+                .copied()
+                .find(|id| self.machines[id].region == region && self.is_up(*id))
+        };
         if let Some(voters) = (0..3).map(first_in).collect::<Option<Vec<_>>>() {
             self.found(GroupId(9), &voters, vec![0, 1, 2]);
         }
@@ -117,28 +131,41 @@ impl World {
     /// Creates a group, unless it exists.
     fn found(&mut self, id: GroupId, voters: &[ReplicaId], survives: Vec<u16>) {
         let replicas = voters.iter().map(|voter| (*voter, 0)).collect();
-        self.groups.entry(id).or_insert(GroupState { members: Membership::genesis(voters), replicas, survives });
+        self.groups.entry(id).or_insert(GroupState {
+            members: Membership::genesis(voters),
+            replicas,
+            survives,
+        });
     }
 
     /// Draws at most one event: a join, a fault, a change of planners, or a change of what a region reads.
     fn disturb(&mut self) {
         let region = self.rnd.index(self.cut_until.len());
         let victim = ReplicaId(self.rnd.index(self.machines.len()) as u32);
-        let until =
-            self.now + if self.rnd.chance(700) { self.rnd.range(1, 4) } else { self.rnd.below(3 * PATIENCE_ROUNDS) };
+        let until = self.now
+            + if self.rnd.chance(700) {
+                self.rnd.range(1, 4)
+            } else {
+                self.rnd.below(3 * PATIENCE_ROUNDS)
+            };
 
         // A server dies for good only if every group keeps a quorum, without which no planner could repair it.
         let is_left = |id: ReplicaId| id != victim && self.machines[&id].down_until < u64::MAX;
         let may_die = self.groups.values().all(|group| has_quorum(&group.members, is_left));
 
-        let Some(machine) = self.machines.get_mut(&victim) else { return };
+        let Some(machine) = self.machines.get_mut(&victim) else {
+            return;
+        };
         match self.rnd.below(100) {
             0..3 => self.join(region as u16),
             3..13 => machine.down_until = machine.down_until.max(until),
             13 => self.cut_until[region] = until,
             14 if may_die => {
-                *machine =
-                    Machine { down_until: u64::MAX, is_removed: machine.is_removed || self.rnd.chance(500), ..*machine }
+                *machine = Machine {
+                    down_until: u64::MAX,
+                    is_removed: machine.is_removed || self.rnd.chance(500),
+                    ..*machine
+                }
             }
             15..17 => self.planners.push(planner(region as u16)),
             17..19 if self.planners.len() > 1 => drop(self.planners.remove(0)),
@@ -155,7 +182,10 @@ impl World {
     fn reaches(&self, from: u16, id: ReplicaId) -> bool {
         let to = self.machines[&id].region;
         self.is_up(id)
-            && (from == to || [from, to].iter().all(|region| self.cut_until[usize::from(*region)] <= self.now))
+            && (from == to
+                || [from, to]
+                    .iter()
+                    .all(|region| self.cut_until[usize::from(*region)] <= self.now))
     }
 
     /// Lets each planner plan, and executes the steps that arrive. A step is delayed by up to `delay_max` rounds.
@@ -165,8 +195,13 @@ impl World {
             let view = self.observe(planner);
             for (id, step) in plan(&view) {
                 check_step(&view, id, step).map_err(|why| format!("round {}, group {id}: {step:?} {why}", self.now))?;
-                let delay = if self.rnd.chance(200) { self.rnd.below(delay_max + 1) } else { 0 };
-                self.sent.push(self.now + delay, (id, view.groups[&id].members.version, step));
+                let delay = if self.rnd.chance(200) {
+                    self.rnd.below(delay_max + 1)
+                } else {
+                    0
+                };
+                self.sent
+                    .push(self.now + delay, (id, view.groups[&id].members.version, step));
             }
         }
 
@@ -176,7 +211,10 @@ impl World {
             let after = self.groups[&id].members.voters().count();
             // A group has four voters while one is being replaced, and never more.
             if after < before.min(2) || after > 4 {
-                return Err(format!("round {}: {step:?} leaves group {id} with {after} voters", self.now));
+                return Err(format!(
+                    "round {}: {step:?} leaves group {id} with {after} voters",
+                    self.now
+                ));
             }
         }
         Ok(())
@@ -185,31 +223,68 @@ impl World {
     /// What one planner sees from its region in this round. Also updates its memory.
     fn observe(&mut self, planner: usize) -> View {
         let from = self.planners[planner].0;
-        let following = (0..self.cut_until.len() as u16).filter(|region| !self.selective.contains(region)).collect();
-        let mut view = View { following, selective: self.selective.clone(), ..View::default() };
+        let following = (0..self.cut_until.len() as u16)
+            .filter(|region| !self.selective.contains(region))
+            .collect();
+        let mut view = View {
+            following,
+            selective: self.selective.clone(),
+            ..View::default()
+        };
         for (id, machine) in &self.machines {
             let answers = self.reaches(from, *id);
-            let seen = self.planners[planner].1.observe(*id, answers, self.now, PATIENCE_ROUNDS);
+            let seen = self.planners[planner]
+                .1
+                .observe(*id, answers, self.now, PATIENCE_ROUNDS);
             let presence = if machine.is_removed { Presence::Removed } else { seen };
-            view.servers.insert(*id, Server { region: machine.region, presence, may_host: true, may_vote: true });
+            view.servers.insert(
+                *id,
+                Server {
+                    region: machine.region,
+                    presence,
+                    may_host: true,
+                    may_vote: true,
+                },
+            );
         }
 
-        for (id, GroupState { members, replicas, survives }) in &self.groups {
-            let report =
-                |ready: u64| Replica { applied: if ready <= self.now { 9000 } else { 1 }, version: members.version };
-            let replicas =
-                replicas.iter().filter(|(id, _)| self.reaches(from, **id)).map(|(id, ready)| (*id, report(*ready)));
+        for (
+            id,
+            GroupState {
+                members,
+                replicas,
+                survives,
+            },
+        ) in &self.groups
+        {
+            let report = |ready: u64| Replica {
+                applied: if ready <= self.now { 9000 } else { 1 },
+                version: members.version,
+            };
+            let replicas = replicas
+                .iter()
+                .filter(|(id, _)| self.reaches(from, **id))
+                .map(|(id, ready)| (*id, report(*ready)));
             view.groups.insert(
                 *id,
-                Group { members: members.clone(), replicas: replicas.collect(), survives: survives.clone() },
+                Group {
+                    members: members.clone(),
+                    replicas: replicas.collect(),
+                    survives: survives.clone(),
+                },
             );
         }
 
         for (&id, group) in &view.groups {
             for &region in &self.selective {
-                let has_replica = group.replicas.keys().any(|server| self.machines[server].region == region);
+                let has_replica = group
+                    .replicas
+                    .keys()
+                    .any(|server| self.machines[server].region == region);
                 let reads = self.reading.contains(&(id, region)).into();
-                let demand = self.planners[planner].2.observe(id, region, reads, has_replica, self.now * ROUND_MS);
+                let demand = self.planners[planner]
+                    .2
+                    .observe(id, region, reads, has_replica, self.now * ROUND_MS);
                 view.demand.insert((id, region), demand);
             }
         }
@@ -221,8 +296,16 @@ impl World {
     fn execute(&mut self, id: GroupId, version: u64, step: Step) -> Option<()> {
         let members = self.groups[&id].members.clone();
         let can_lead = |region: &u16| has_quorum(&members, |voter| self.reaches(*region, voter));
-        let primary = members.voters().map(|voter| self.machines[&voter.replica].region).find(can_lead)?;
-        let heard = BTreeSet::from_iter(self.machines.keys().copied().filter(|server| self.reaches(primary, *server)));
+        let primary = members
+            .voters()
+            .map(|voter| self.machines[&voter.replica].region)
+            .find(can_lead)?;
+        let heard = BTreeSet::from_iter(
+            self.machines
+                .keys()
+                .copied()
+                .filter(|server| self.reaches(primary, *server)),
+        );
 
         let group = self.groups.get_mut(&id)?;
         let change = match step {
@@ -232,7 +315,10 @@ impl World {
             Step::Unhost(server) => return group.replicas.remove(&server).map(drop),
             Step::Host(replica) => {
                 group.replicas.entry(replica).or_insert(self.now + self.rnd.below(10));
-                MemberChange::AddLearner { replica, incarnation: Incarnation(1) }
+                MemberChange::AddLearner {
+                    replica,
+                    incarnation: Incarnation(1),
+                }
             }
             Step::Change(MemberChange::Promote { replica })
                 if !heard.contains(&replica) || *group.replicas.get(&replica)? > self.now =>
@@ -242,7 +328,10 @@ impl World {
             Step::Change(change) => change,
         };
 
-        let next = members.changed(change).ok().filter(|_| version == members.version || !self.checks_versions);
+        let next = members
+            .changed(change)
+            .ok()
+            .filter(|_| version == members.version || !self.checks_versions);
         group.members = next.filter(|next| has_quorum(next, |voter| heard.contains(&voter)))?;
         Some(())
     }
@@ -255,8 +344,12 @@ impl World {
         let regions = self.cut_until.len();
         for (id, GroupState { members, survives, .. }) in &self.groups {
             let voter_regions = BTreeSet::from_iter(members.voters().map(|voter| self.machines[&voter.replica].region));
-            let member_regions =
-                BTreeSet::from_iter(members.members.iter().map(|member| self.machines[&member.replica].region));
+            let member_regions = BTreeSet::from_iter(
+                members
+                    .members
+                    .iter()
+                    .map(|member| self.machines[&member.replica].region),
+            );
             let is_spread = !survives.is_empty() || (*id == GroupId::GLOBAL && regions >= 3);
 
             let is_needed = |region: &u16| {
@@ -266,7 +359,12 @@ impl World {
                     || self.reading.contains(&(*id, *region))
             };
             let needed = BTreeSet::from_iter((0..regions as u16).filter(is_needed));
-            let found = (members.voters().count(), voter_regions.len(), member_regions.len(), steps_left.get(id));
+            let found = (
+                members.voters().count(),
+                voter_regions.len(),
+                member_regions.len(),
+                steps_left.get(id),
+            );
             if found != (3, if is_spread { 3 } else { 1 }, needed.len().max(regions.min(3)), None)
                 || !needed.is_subset(&member_regions)
                 || !members.members.iter().all(|member| self.is_up(member.replica))
@@ -292,7 +390,10 @@ fn check_step(view: &View, id: GroupId, step: Step) -> Result<(), String> {
 
     // A server that is not lost may be removed only while there are four voters, or if it is spare: an idle
     // learner without which the group still has live members in three regions.
-    let live = next.members.iter().filter(|member| group.replicas.contains_key(&member.replica));
+    let live = next
+        .members
+        .iter()
+        .filter(|member| group.replicas.contains_key(&member.replica));
     let is_spare = view.demand.get(&(id, view.servers[&change.replica()].region)) == Some(&Demand::Idle)
         && next.voters().count() == voters
         && BTreeSet::from_iter(live.map(|member| view.servers[&member.replica].region)).len() >= 3;

@@ -76,7 +76,9 @@ struct Arguments {
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     if arguments.journals {
-        return smaller(&arguments, "journals", |seed| journals::run(seed, arguments.journal_bug));
+        return smaller(&arguments, "journals", |seed| {
+            journals::run(seed, arguments.journal_bug)
+        });
     }
     if arguments.buckets {
         return smaller(&arguments, "buckets", |seed| buckets::run(seed, arguments.bucket_bug));
@@ -99,8 +101,14 @@ fn smaller<Coverage: Default + AddAssign + Serialize>(
     name: &str,
     run: impl Fn(u64) -> Result<Coverage, String>,
 ) -> anyhow::Result<ExitCode> {
-    let first = arguments.seed.unwrap_or_else(|| if arguments.fresh { fresh_seed() } else { arguments.first });
-    let seeds = if arguments.seed.is_some() { 1 } else { arguments.seeds.unwrap_or(100) };
+    let first = arguments
+        .seed
+        .unwrap_or_else(|| if arguments.fresh { fresh_seed() } else { arguments.first });
+    let seeds = if arguments.seed.is_some() {
+        1
+    } else {
+        arguments.seeds.unwrap_or(100)
+    };
     let mut all = Coverage::default();
     for seed in ProgressBar::new(seeds).wrap_iter(first..first.saturating_add(seeds)) {
         match run(seed) {
@@ -117,8 +125,13 @@ fn smaller<Coverage: Default + AddAssign + Serialize>(
     } else {
         let counts = serde_json::to_value(&all)?;
         let counts = counts.as_object().into_iter().flatten();
-        let counts: Vec<String> = counts.map(|(what, count)| format!("{count} {}", what.replace('_', " "))).collect();
-        println!("{seeds} runs of {name} from seed {first}, none failed: {}", counts.join(", "));
+        let counts: Vec<String> = counts
+            .map(|(what, count)| format!("{count} {}", what.replace('_', " ")))
+            .collect();
+        println!(
+            "{seeds} runs of {name} from seed {first}, none failed: {}",
+            counts.join(", ")
+        );
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -161,11 +174,27 @@ fn many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let endless = arguments.minutes.is_some();
     let first = if arguments.fresh { fresh_seed() } else { arguments.first };
     let seeds = arguments.seeds.unwrap_or(if endless { u64::MAX - first } else { 100 });
-    let threads = arguments.threads.or_else(|| std::thread::available_parallelism().ok().map(Into::into)).unwrap_or(1);
-    let time = arguments.minutes.map(|minutes| Duration::from_secs_f64(minutes.max(0.0) * 60.0));
+    let threads = arguments
+        .threads
+        .or_else(|| std::thread::available_parallelism().ok().map(Into::into))
+        .unwrap_or(1);
+    let time = arguments
+        .minutes
+        .map(|minutes| Duration::from_secs_f64(minutes.max(0.0) * 60.0));
     let stop_at_failure = !arguments.keep_going;
-    let plan = Plan { first, seeds, time, bug: arguments.bug, threads, stop_at_failure };
-    let bar = if seeds < u64::MAX / 2 { ProgressBar::new(seeds) } else { ProgressBar::no_length() };
+    let plan = Plan {
+        first,
+        seeds,
+        time,
+        bug: arguments.bug,
+        threads,
+        stop_at_failure,
+    };
+    let bar = if seeds < u64::MAX / 2 {
+        ProgressBar::new(seeds)
+    } else {
+        ProgressBar::no_length()
+    };
     let style = "{elapsed_precise} {bar:40} {pos}/{len} seeds, {per_sec}, {eta} remaining {msg}";
     bar.set_style(ProgressStyle::with_template(style).context("the progress bar's template")?);
     let summary = play(&plan, |outcome| {
@@ -217,7 +246,10 @@ fn many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
 
 /// Prints a command that reproduces a failure. The seed is played again, this time with a readable trace.
 fn tell(arguments: &Arguments, failed: &FailedRun) -> anyhow::Result<()> {
-    let bug = arguments.bug.map(|bug| format!(" --bug {}", bug.name())).unwrap_or_default();
+    let bug = arguments
+        .bug
+        .map(|bug| format!(" --bug {}", bug.name()))
+        .unwrap_or_default();
     let outcome = run(failed.seed, arguments.bug, true);
     let path = write_trace(&arguments.traces, failed.seed, &outcome.lines)?;
     eprintln!(

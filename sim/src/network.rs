@@ -119,7 +119,11 @@ impl Network {
         (0..copies)
             .map(|_| {
                 let delay = self.delay(rnd, options, faulty, from, to);
-                if reorders { delay } else { self.in_order(now, delay, from, to) }
+                if reorders {
+                    delay
+                } else {
+                    self.in_order(now, delay, from, to)
+                }
             })
             .collect()
     }

@@ -32,7 +32,11 @@ impl World {
         let now = self.now;
         let ignores_checksums = self.bug == Some(Bug::IgnoreLogChecksum);
         let has_power = !self.lacks_power(id);
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| has_power && !node.up && !node.is_broken) else {
+        let Some(node) = self
+            .nodes
+            .get_mut(&id)
+            .filter(|node| has_power && !node.up && !node.is_broken)
+        else {
             return;
         };
         (node.up, node.life) = (true, node.life + 1);
@@ -41,7 +45,10 @@ impl World {
         if ignores_checksums {
             node.disk.drop_bad();
         }
-        let bad = node.disk.first_bad().map(|(group, index)| format!("entry {index} of {group} has a wrong checksum"));
+        let bad = node
+            .disk
+            .first_bad()
+            .map(|(group, index)| format!("entry {index} of {group} has a wrong checksum"));
         let mut broken = bad.map(StartError::Damaged);
         for replica in node.replicas.values_mut() {
             if broken.is_none() {
@@ -81,8 +88,14 @@ impl World {
     /// A node's process is gone, with all that was not on disk.
     pub(crate) fn crash(&mut self, id: ReplicaId, why: &str) {
         let now = self.now;
-        let back_ms = if self.faulty { self.options.faults.clock_back_ms } else { 0 };
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up) else { return };
+        let back_ms = if self.faulty {
+            self.options.faults.clock_back_ms
+        } else {
+            0
+        };
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up) else {
+            return;
+        };
         node.up = false;
         node.paused_until = 0;
         node.disk.crash(&mut self.rnd);
@@ -94,7 +107,14 @@ impl World {
         let connections = std::mem::take(&mut node.connections);
         for (client, connection) in connections {
             let delay = self.rnd.range(1, 1_500) * MS;
-            self.after(delay, Event::Lost { client, node: id, connection });
+            self.after(
+                delay,
+                Event::Lost {
+                    client,
+                    node: id,
+                    connection,
+                },
+            );
         }
         self.trace.line(now, || format!("{id} crashes: {why}"));
         self.trace.event(now, EventKind::Crash, u64::from(id.0), &[]);
@@ -115,14 +135,23 @@ impl World {
 
     /// A message between replicas arrives.
     pub(crate) fn deliver(&mut self, from: Address, to: Address, bytes: &[u8]) {
-        self.trace.event(self.now, EventKind::ReplicaMessage, u64::from(to.0.0) << 32 | u64::from(to.1.0), bytes);
+        self.trace.event(
+            self.now,
+            EventKind::ReplicaMessage,
+            u64::from(to.0.0) << 32 | u64::from(to.1.0),
+            bytes,
+        );
         let message = match Message::decode(bytes) {
             Ok(message) => message,
             Err(error) => return self.violate(format!("cannot decode a message from {from:?}: {error}")),
         };
-        self.trace.line(self.now, || format!("{}/{} -> {}/{}: {}", from.0, from.1, to.0, to.1, brief(&message)));
+        self.trace.line(self.now, || {
+            format!("{}/{} -> {}/{}: {}", from.0, from.1, to.0, to.1, brief(&message))
+        });
         let now = self.now;
-        let Some(node) = self.nodes.get_mut(&to.1).filter(|node| node.up) else { return };
+        let Some(node) = self.nodes.get_mut(&to.1).filter(|node| node.up) else {
+            return;
+        };
         if !node.replicas.contains_key(&to.0) {
             return self.redirect(from, to, &message);
         }
@@ -139,7 +168,9 @@ impl World {
         let delay = self.rnd.below(100 * US);
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let life = node.life;
-        let Some(live) = node.replicas.get_mut(&group).and_then(|replica| replica.live.as_mut()) else { return };
+        let Some(live) = node.replicas.get_mut(&group).and_then(|replica| replica.live.as_mut()) else {
+            return;
+        };
         if !std::mem::replace(&mut live.woken, true) {
             self.after(delay, Event::Turn { node: id, life, group });
         }
@@ -152,9 +183,13 @@ impl World {
         }
         for _ in 0..STEPS_MAX {
             let now = self.now;
-            let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up && node.life == life) else { return };
+            let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up && node.life == life) else {
+                return;
+            };
             let time = node.clock.time(now);
-            let Some(replica) = node.replicas.get_mut(&group) else { return };
+            let Some(replica) = node.replicas.get_mut(&group) else {
+                return;
+            };
             let Some(actions) = replica.step(time, &node.disk, &mut self.ledger) else {
                 return self.set_timer((group, id), life);
             };
@@ -179,20 +214,31 @@ impl World {
     /// Schedules a timer for the core's next timeout, unless a pending timer goes off no later.
     fn set_timer(&mut self, address: Address, life: u64) {
         let now = self.now;
-        let Some(clock) = self.nodes.get(&address.1).map(|node| node.clock) else { return };
+        let Some(clock) = self.nodes.get(&address.1).map(|node| node.clock) else {
+            return;
+        };
         let Some(live) = self.live(address, life) else { return };
         let Some(due) = live.core.poll_timeout() else { return };
         let delay = clock.delay_until(now, due);
         if live.timer.is_none_or(|timer| timer > now + delay || timer <= now) {
             live.timer = Some(now + delay);
-            self.after(delay, Event::Timer { node: address.1, life, group: address.0 });
+            self.after(
+                delay,
+                Event::Timer {
+                    node: address.1,
+                    life,
+                    group: address.0,
+                },
+            );
         }
     }
 
     /// A replica's timer goes off.
     pub(crate) fn timer(&mut self, id: ReplicaId, life: u64, group: GroupId) {
         let now = self.now;
-        let Some(live) = self.live((group, id), life) else { return };
+        let Some(live) = self.live((group, id), life) else {
+            return;
+        };
         // A timer that an earlier one has replaced must not forget the current one, or timers would multiply.
         live.timer = live.timer.filter(|&timer| timer > now);
         self.trace.event(now, EventKind::Timer, u64::from(id.0), &[]);
@@ -249,7 +295,8 @@ impl World {
             }
             Action::Quarantined(why) => {
                 self.operator.quarantined += 1;
-                self.trace.line(self.now, || format!("{group}/{id} is quarantined: {why}"));
+                self.trace
+                    .line(self.now, || format!("{group}/{id} is quarantined: {why}"));
             }
             Action::LogEvent(what) => self.trace.line(self.now, || format!("{group}/{id}: {what}")),
             Action::Violation(what) => self.violate(what),
@@ -262,7 +309,11 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         if node.disk.begin_flush() {
             let base = node.flush_us * US * if slow { 100 } else { 1 };
-            let stalls = if node.slow_until > self.now { self.rnd.range(100, 2_000) * MS } else { 0 };
+            let stalls = if node.slow_until > self.now {
+                self.rnd.range(100, 2_000) * MS
+            } else {
+                0
+            };
             let delay = self.rnd.range(base / 2, base * 2) + stalls;
             self.after(delay, Event::Flushed { node: id, life });
         }
@@ -331,7 +382,9 @@ impl World {
         let groups: Vec<GroupId> = node.replicas.keys().copied().collect();
         for group in groups {
             let Some(node) = self.nodes.get_mut(&id) else { return };
-            let Some(replica) = node.replicas.get_mut(&group) else { continue };
+            let Some(replica) = node.replicas.get_mut(&group) else {
+                continue;
+            };
             if let Some(keep) = replica.housekeep(time, &node.disk) {
                 node.disk.trim(group, keep);
             }
@@ -343,16 +396,24 @@ impl World {
 
     pub(crate) fn send(&mut self, from: Address, to: Address, message: &Message) {
         let (a, b) = (End::Node(from.1), End::Node(to.1));
-        let arrivals = self.network.datagram(&mut self.rnd, &self.options, self.now, self.faulty, a, b);
+        let arrivals = self
+            .network
+            .datagram(&mut self.rnd, &self.options, self.now, self.faulty, a, b);
         let queued = self.queueing_delay(from, to, message);
         if arrivals.is_empty() || queued.is_none() || self.hides_force(from, to) {
-            self.trace
-                .line(self.now, || format!("{}/{} -> {}/{} lost: {}", from.0, from.1, to.0, to.1, brief(message)));
+            self.trace.line(self.now, || {
+                format!("{}/{} -> {}/{} lost: {}", from.0, from.1, to.0, to.1, brief(message))
+            });
             return;
         }
         let bytes = message.encode();
         for delay in arrivals {
-            let delivery = Event::Deliver { from, to, bytes: bytes.clone(), sender: self.sender(from.1) };
+            let delivery = Event::Deliver {
+                from,
+                to,
+                bytes: bytes.clone(),
+                sender: self.sender(from.1),
+            };
             self.after(delay + queued.unwrap_or(0), delivery);
         }
     }
@@ -367,15 +428,32 @@ impl World {
             return self.break_connection(node, client, connection);
         }
         let bytes = codec::encode_to_client(message);
-        let delay = self.network.stream(&mut self.rnd, &self.options, self.now, self.faulty, from, to);
-        self.after(delay, Event::ToClient { client, node, connection, bytes });
+        let delay = self
+            .network
+            .stream(&mut self.rnd, &self.options, self.now, self.faulty, from, to);
+        self.after(
+            delay,
+            Event::ToClient {
+                client,
+                node,
+                connection,
+                bytes,
+            },
+        );
     }
 
     /// Breaks a connection; the client notices after a delay.
     pub(crate) fn break_connection(&mut self, node: ReplicaId, client: usize, connection: u64) {
         self.forget_connection(node, client, connection);
         let delay = self.rnd.range(300, 2_000) * MS;
-        self.after(delay, Event::Lost { client, node, connection });
+        self.after(
+            delay,
+            Event::Lost {
+                client,
+                node,
+                connection,
+            },
+        );
     }
 
     /// The node's side of a connection ends.
@@ -392,7 +470,9 @@ impl World {
 
     /// A client connects.
     pub(crate) fn connect(&mut self, client: usize, id: ReplicaId, connection: u64) {
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up) else { return };
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up) else {
+            return;
+        };
         let newer = node.connections.get(&client).is_some_and(|&known| known > connection);
         if newer {
             return;
@@ -405,8 +485,17 @@ impl World {
         }
         let (from, to) = (End::Node(id), End::Client(client));
         if !self.network.is_cut(from, to) {
-            let delay = self.network.stream(&mut self.rnd, &self.options, self.now, self.faulty, from, to);
-            self.after(delay, Event::Connected { client, node: id, connection });
+            let delay = self
+                .network
+                .stream(&mut self.rnd, &self.options, self.now, self.faulty, from, to);
+            self.after(
+                delay,
+                Event::Connected {
+                    client,
+                    node: id,
+                    connection,
+                },
+            );
         }
     }
 
@@ -418,12 +507,18 @@ impl World {
             Ok(request) => request,
             Err(error) => return self.violate(format!("cannot decode a request: {error}")),
         };
-        self.trace.line(now, || format!("c{client} -> {id}: {:?}", request.body));
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up) else { return };
+        self.trace
+            .line(now, || format!("c{client} -> {id}: {:?}", request.body));
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up) else {
+            return;
+        };
         if node.connections.get(&client) != Some(&connection) {
             return;
         }
-        let ticket = Ticket { link: Link { client, connection }, request: request.request };
+        let ticket = Ticket {
+            link: Link { client, connection },
+            request: request.request,
+        };
         let time = node.clock.time(now);
         let group = match &request.body {
             Request::KeepAlive { session } => {

@@ -58,13 +58,17 @@ impl World {
             let replica = node.replicas.get(&group)?;
             Some((node.id, replica.live.as_ref()?.ordering()))
         });
-        cores.filter(|(_, core)| core.is_ready()).max_by_key(|(_, core)| core.status().promised)
+        cores
+            .filter(|(_, core)| core.is_ready())
+            .max_by_key(|(_, core)| core.status().promised)
     }
 
     /// True if the group stays available and loses nothing without this node's disk: enough other members exist, and
     /// all are up, healthy and agree on the membership.
     fn group_may_lose(&self, group: GroupId, id: ReplicaId) -> bool {
-        let Some((_, core)) = self.primary_of(group) else { return false };
+        let Some((_, core)) = self.primary_of(group) else {
+            return false;
+        };
         let members = core.membership();
         let applied = core.order().membership().map_or(0, |applied| applied.version);
         if members.member(id).is_none() && applied == members.version {
@@ -103,34 +107,59 @@ impl World {
         let promised = core.status().promised;
         core.membership().voters().all(|voter| {
             self.incarnation(group, voter.replica) == Some(voter.incarnation)
-                && self.nodes.get(&voter.replica).is_some_and(|node| node.disk.durable(group).promised <= promised)
+                && self
+                    .nodes
+                    .get(&voter.replica)
+                    .is_some_and(|node| node.disk.durable(group).promised <= promised)
         })
     }
 
     /// True if all groups of the node tolerate the loss of its disk.
     pub(crate) fn may_lose_a_disk(&self, id: ReplicaId) -> bool {
-        let groups = self.nodes.get(&id).map(|node| node.replicas.keys().copied().collect::<Vec<_>>());
-        groups.unwrap_or_default().into_iter().all(|group| self.group_may_lose(group, id))
+        let groups = self
+            .nodes
+            .get(&id)
+            .map(|node| node.replicas.keys().copied().collect::<Vec<_>>());
+        groups
+            .unwrap_or_default()
+            .into_iter()
+            .all(|group| self.group_may_lose(group, id))
     }
 
     /// True if the replica legitimately missed part of the log, and so may need trimmed entries.
     pub(crate) fn is_newcomer(&self, group: GroupId, id: ReplicaId) -> bool {
-        let is_founder = self.options.groups.get(&group).is_some_and(|voters| voters.contains(&id));
+        let is_founder = self
+            .options
+            .groups
+            .get(&group)
+            .is_some_and(|voters| voters.contains(&id));
         !is_founder || self.operator.newcomers.contains(&(group, id))
     }
 
     /// Makes a random membership change or handover in a random group.
     pub(crate) fn operate(&mut self) {
-        if self.options.faults.disaster.as_ref().is_some_and(|disaster| self.now >= disaster.at_ms * MS) {
+        if self
+            .options
+            .faults
+            .disaster
+            .as_ref()
+            .is_some_and(|disaster| self.now >= disaster.at_ms * MS)
+        {
             return;
         }
         let groups: Vec<GroupId> = self.options.groups.keys().copied().collect();
         let group = *self.rnd.pick(&groups);
-        let Some((primary, core)) = self.primary_of(group) else { return };
+        let Some((primary, core)) = self.primary_of(group) else {
+            return;
+        };
         let members = core.membership().clone();
         let all: Vec<ReplicaId> = self.nodes.keys().copied().collect();
         let hosts = self.hosts(group).to_vec();
-        let id = if self.rnd.chance(650) { *self.rnd.pick(&hosts) } else { *self.rnd.pick(&all) };
+        let id = if self.rnd.chance(650) {
+            *self.rnd.pick(&hosts)
+        } else {
+            *self.rnd.pick(&all)
+        };
         let dice = self.rnd.below(8);
         if dice == 0 {
             return self.hand_over(group, primary);
@@ -142,7 +171,9 @@ impl World {
         let incarnation = known.unwrap_or(Incarnation(self.rnd.next() | 1));
         // Removing a voter while another is lost would lose the quorum.
         let may_shrink = members.voters().count() > 2 && self.is_whole(group, &members);
-        let Some(change) = change_of(dice, &members, id, incarnation, may_shrink) else { return };
+        let Some(change) = change_of(dice, &members, id, incarnation, may_shrink) else {
+            return;
+        };
         self.host(group, id, incarnation);
         self.change_members(group, primary, change);
     }
@@ -177,7 +208,11 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let mut replica = new_replica(&self.options, group, id, incarnation, seed, self.bug);
         let (life, time) = (node.life, node.clock.time(now));
-        let started = if node.up { replica.start(time, &node.disk) } else { Ok(()) };
+        let started = if node.up {
+            replica.start(time, &node.disk)
+        } else {
+            Ok(())
+        };
         node.replicas.insert(group, replica);
         self.operator.hosts.entry(group).or_default().push(id);
         self.trace.line(now, || format!("{id} hosts {group} from now on"));
@@ -190,17 +225,25 @@ impl World {
     /// Asks the primary for a change of the membership; true if it accepts.
     pub(crate) fn change_members(&mut self, group: GroupId, primary: ReplicaId, change: MemberChange) -> bool {
         let now = self.now;
-        let Some(node) = self.nodes.get_mut(&primary) else { return false };
+        let Some(node) = self.nodes.get_mut(&primary) else {
+            return false;
+        };
         let time = node.clock.time(now);
-        let Some(live) = node.replicas.get_mut(&group).and_then(|replica| replica.live.as_mut()) else { return false };
+        let Some(live) = node.replicas.get_mut(&group).and_then(|replica| replica.live.as_mut()) else {
+            return false;
+        };
         let changed = live.core.change_membership(time, change);
-        self.trace.line(now, || format!("operator at {group}/{primary}: {change:?}: {changed:?}"));
+        self.trace.line(now, || {
+            format!("operator at {group}/{primary}: {change:?}: {changed:?}")
+        });
         if changed.is_ok() {
             self.operator.changes += 1;
             self.operator.newcomers.insert((group, change.replica()));
             if let MemberChange::Remove { replica } = change {
                 self.operator.dismissed.insert((group, replica));
-                self.operator.removed.extend(self.rnd.chance(500).then_some((group, replica)));
+                self.operator
+                    .removed
+                    .extend(self.rnd.chance(500).then_some((group, replica)));
             }
         }
         self.wake((group, primary));
@@ -212,16 +255,24 @@ impl World {
         let groups: Vec<GroupId> = self.options.groups.keys().copied().collect();
         let begin = self.options.faults_until_ms * MS / 3;
         for (at, group) in (1..).zip(groups) {
-            let Some((primary, core)) = self.primary_of(group) else { continue };
+            let Some((primary, core)) = self.primary_of(group) else {
+                continue;
+            };
             if core.order().level() >= Level::NEWEST || self.now < begin + at * MAINTAIN_NS {
                 continue;
             }
             let now = self.now;
-            let Some(node) = self.nodes.get_mut(&primary) else { continue };
+            let Some(node) = self.nodes.get_mut(&primary) else {
+                continue;
+            };
             let time = node.clock.time(now);
-            let Some(live) = node.replicas.get_mut(&group).and_then(|replica| replica.live.as_mut()) else { continue };
+            let Some(live) = node.replicas.get_mut(&group).and_then(|replica| replica.live.as_mut()) else {
+                continue;
+            };
             let raised = live.core.raise_level(time, Level::NEWEST);
-            self.trace.line(now, || format!("operator at {group}/{primary}: raises the level: {raised:?}"));
+            self.trace.line(now, || {
+                format!("operator at {group}/{primary}: raises the level: {raised:?}")
+            });
             self.wake((group, primary));
         }
     }
@@ -230,7 +281,9 @@ impl World {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let time = node.clock.time(now);
-        let Some(live) = node.replicas.get_mut(&group).and_then(|replica| replica.live.as_mut()) else { return };
+        let Some(live) = node.replicas.get_mut(&group).and_then(|replica| replica.live.as_mut()) else {
+            return;
+        };
         if let Some(target) = live.core.hand_over(time) {
             self.trace.line(now, || format!("{group}/{id} hands over to {target}"));
         }
@@ -253,7 +306,9 @@ impl World {
 
     /// Waits for the handovers, then flushes everything and stops the node.
     pub(crate) fn stopping(&mut self, id: ReplicaId, life: u64, until: u64) {
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up && node.life == life) else { return };
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up && node.life == life) else {
+            return;
+        };
         let leads = |replica: &Replica| {
             let role = replica.live.as_ref().map(|live| live.ordering().status().role);
             matches!(role, Some(RoleName::Primary | RoleName::Recovering))
@@ -273,7 +328,11 @@ impl World {
         let quarantined = |node: &&Node| node.replicas.values().any(Replica::is_quarantined);
         let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
         let ill: Vec<ReplicaId> = self.nodes.values().filter(quarantined).map(|node| node.id).collect();
-        let from = if ill.is_empty() || self.rnd.chance(300) { ids } else { ill };
+        let from = if ill.is_empty() || self.rnd.chance(300) {
+            ids
+        } else {
+            ill
+        };
         let id = *self.rnd.pick(&from);
         let holds = self.nodes.get(&id).is_some_and(|node| !node.replicas.is_empty());
         if holds && self.may_go_bad(id) {
@@ -293,7 +352,11 @@ impl World {
         node.directory = Directory::default();
         for (&group, replica) in &mut node.replicas {
             let drawn = Incarnation(self.rnd.next() | 1);
-            replica.wipe(if keeps_number { replica.config.incarnation } else { drawn });
+            replica.wipe(if keeps_number {
+                replica.config.incarnation
+            } else {
+                drawn
+            });
             self.operator.newcomers.insert((group, id));
         }
         self.operator.wipes += 1;
@@ -304,12 +367,20 @@ impl World {
     /// Deletes the replicas of removed members.
     fn end_removed(&mut self) {
         for (group, id) in std::mem::take(&mut self.operator.removed) {
-            let Some((_, core)) = self.primary_of(group) else { continue };
+            let Some((_, core)) = self.primary_of(group) else {
+                continue;
+            };
             // The replica may have been added again. An applied membership that is not the latest may be from before it
             // was added, and then its removal can still be lost.
-            let members = core.order().membership().filter(|applied| applied.as_ref() == core.membership()).cloned();
+            let members = core
+                .order()
+                .membership()
+                .filter(|applied| applied.as_ref() == core.membership())
+                .cloned();
             let is_gone = members.as_ref().is_some_and(|members| members.member(id).is_none());
-            let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up && is_gone) else { continue };
+            let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up && is_gone) else {
+                continue;
+            };
             node.replicas.remove(&group);
             node.disk.forget(group);
             // The node redirects to these members from now on.
@@ -317,7 +388,8 @@ impl World {
                 self.learn_members(id, group, members);
             }
             self.operator.hosts.entry(group).or_default().retain(|host| *host != id);
-            self.trace.line(self.now, || format!("the replica of {group} at {id} stops"));
+            self.trace
+                .line(self.now, || format!("the replica of {group} at {id} stops"));
         }
     }
 
@@ -327,7 +399,9 @@ impl World {
         let groups: Vec<GroupId> = self.options.groups.keys().copied().collect();
         let by_hand = !self.options.operators.auto_replace;
         for group in groups.into_iter().filter(|_| by_hand) {
-            let Some((primary, core)) = self.primary_of(group) else { continue };
+            let Some((primary, core)) = self.primary_of(group) else {
+                continue;
+            };
             let lost = core.membership().members.iter().find_map(|member| {
                 let found = self.incarnation(group, member.replica)?;
                 (found != member.incarnation).then_some((member.replica, found))
@@ -338,7 +412,12 @@ impl World {
         }
         self.raise_levels();
         self.follow_groups();
-        let broken: Vec<ReplicaId> = self.nodes.values().filter(|node| node.is_broken).map(|node| node.id).collect();
+        let broken: Vec<ReplicaId> = self
+            .nodes
+            .values()
+            .filter(|node| node.is_broken)
+            .map(|node| node.id)
+            .collect();
         for id in broken {
             if self.may_lose_a_disk(id) {
                 self.wipe(id, "disk replacement");
@@ -359,7 +438,11 @@ fn change_of(
     may_shrink: bool,
 ) -> Option<MemberChange> {
     // Joining members count: beyond the limit of voters, one would wait until another leaves.
-    let voters = members.members.iter().filter(|member| member.role != MemberRole::Learner).count();
+    let voters = members
+        .members
+        .iter()
+        .filter(|member| member.role != MemberRole::Learner)
+        .count();
     let role = members.member(replica).map(|member| member.role);
     Some(match (dice, role) {
         (1..=3, None) => MemberChange::AddLearner { replica, incarnation },
@@ -392,7 +475,11 @@ pub(crate) fn new_replica(
     config.founding_level = options.founding_level;
     config.limits = options.limits;
     if bug != Some(Bug::IgnoreRegions) {
-        config.regions = options.nodes.iter().map(|(id, region)| (*id, region.to_string())).collect();
+        config.regions = options
+            .nodes
+            .iter()
+            .map(|(id, region)| (*id, region.to_string()))
+            .collect();
     }
     Replica::new(config, options, bug)
 }
@@ -410,18 +497,33 @@ mod tests {
         let (seed, group, voters) = (1..)
             .find_map(|seed| {
                 let groups = Options::calm(seed).groups;
-                groups.into_iter().find(|(_, voters)| voters.len() == 3).map(|(group, voters)| (seed, group, voters))
+                groups
+                    .into_iter()
+                    .find(|(_, voters)| voters.len() == 3)
+                    .map(|(group, voters)| (seed, group, voters))
             })
             .unwrap();
         let mut world = World::new(seed, Options::calm(seed), None, false);
         world.run_until(3_000 * MS).unwrap();
         let (primary, _) = world.primary_of(group).unwrap();
         let others: Vec<ReplicaId> = voters.into_iter().filter(|&id| id != primary).collect();
-        let [gone, ill] = others[..] else { unreachable!("three voters") };
+        let [gone, ill] = others[..] else {
+            unreachable!("three voters")
+        };
         assert!(world.change_members(group, primary, MemberChange::Remove { replica: gone }));
         assert!(!world.group_may_lose(group, gone), "the change may still be lost");
         world.run_until(5_000 * MS).unwrap();
-        assert!(world.nodes.get_mut(&ill).unwrap().replicas.get_mut(&group).unwrap().flip_row(0, false).is_some());
+        assert!(
+            world
+                .nodes
+                .get_mut(&ill)
+                .unwrap()
+                .replicas
+                .get_mut(&group)
+                .unwrap()
+                .flip_row(0, false)
+                .is_some()
+        );
         assert!(world.group_may_lose(group, gone));
         assert!(!world.group_may_lose(group, primary));
     }

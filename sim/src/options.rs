@@ -189,7 +189,11 @@ impl Options {
     #[must_use]
     pub fn draw(seed: u64) -> Options {
         let options = Options::any_cluster(seed);
-        if Rnd::new(seed, 20).chance(120) { options.with_outage(seed) } else { options }
+        if Rnd::new(seed, 20).chance(120) {
+            options.with_outage(seed)
+        } else {
+            options
+        }
     }
 
     /// Draws everything but an outage.
@@ -212,15 +216,26 @@ impl Options {
 
     /// Takes a majority of some group's voters away, or the region of its first one.
     fn add_disaster(&mut self, rnd: &mut Rnd) {
-        let Some(voters) = rnd.choose(self.groups.values().filter(|voters| voters.len() > 1)) else { return };
+        let Some(voters) = rnd.choose(self.groups.values().filter(|voters| voters.len() > 1)) else {
+            return;
+        };
         let mut nodes = voters.clone();
         rnd.shuffle(&mut nodes);
         nodes.truncate(voters.len() / 2 + 1);
         if self.delays_us.len() > 1 && rnd.chance(300) {
-            nodes = self.nodes.keys().copied().filter(|id| self.nodes[id] == self.nodes[&voters[0]]).collect();
+            nodes = self
+                .nodes
+                .keys()
+                .copied()
+                .filter(|id| self.nodes[id] == self.nodes[&voters[0]])
+                .collect();
         }
         let (at_ms, faults) = (rnd.range(1_500, self.faults_until_ms), &mut self.faults);
-        faults.disaster = Some(Disaster { at_ms, nodes: nodes.into_iter().collect(), is_power_lost: rnd.chance(500) });
+        faults.disaster = Some(Disaster {
+            at_ms,
+            nodes: nodes.into_iter().collect(),
+            is_power_lost: rnd.chance(500),
+        });
         // A survivor may have the only copy.
         (faults.wipe, faults.flip_log, faults.flip_row, faults.rot) = (0, 0, 0, None);
         self.faults_until_ms = self.faults_until_ms.max(at_ms + rnd.range(2_000, 6_000));
@@ -236,8 +251,14 @@ impl Options {
         let (nodes, groups) = draw_groups(rnd, regions);
         let clients = (0..rnd.range(2, 5)).map(|_| rnd.index(regions)).collect();
         let widest_ms = delays_us.iter().flatten().max().copied().unwrap_or(0) / 1000 + 1;
-        let mut faults =
-            if rnd.chance(900) { Faults::draw(rnd) } else { Faults { jitter_percent: 20, ..Faults::default() } };
+        let mut faults = if rnd.chance(900) {
+            Faults::draw(rnd)
+        } else {
+            Faults {
+                jitter_percent: 20,
+                ..Faults::default()
+            }
+        };
         faults.rot = draw_rot(&mut Rnd::new(seed, 3), &groups);
         let mut log_entries_max = *rnd.pick(&[LOG_ENTRIES_MAX, LOG_ENTRIES_MAX, 40, 8]);
         if faults.rot.is_some() {
@@ -279,20 +300,47 @@ impl Options {
         let (mut options, rnd) = (Options::any_cluster(seed), &mut Rnd::new(seed, 10));
         let counts = *rnd.pick(&[[2, 2, 1], [1, 1, 1]]);
         let id = |region: usize, at: usize| ReplicaId((region * 10 + at + 1) as u32);
-        options.delays_us = vec![vec![100, 35_000, 70_000], vec![35_000, 100, 40_000], vec![70_000, 40_000, 100]];
-        options.nodes = (0..3).flat_map(|region| (0..counts[0]).map(move |at| (id(region, at), region))).collect();
+        options.delays_us = vec![
+            vec![100, 35_000, 70_000],
+            vec![35_000, 100, 40_000],
+            vec![70_000, 40_000, 100],
+        ];
+        options.nodes = (0..3)
+            .flat_map(|region| (0..counts[0]).map(move |at| (id(region, at), region)))
+            .collect();
         for voters in options.groups.values_mut() {
             let mut regions = [0, 1, 2];
             rnd.shuffle(&mut regions);
             let spread = regions.into_iter().zip(counts);
-            *voters = spread.flat_map(|(region, count)| (0..count).map(move |at| id(region, at))).collect();
+            *voters = spread
+                .flat_map(|(region, count)| (0..count).map(move |at| id(region, at)))
+                .collect();
         }
         options.clients.iter_mut().for_each(|region| *region = rnd.index(3));
         let (at_ms, dead) = (rnd.range(3_000, 6_000), rnd.index(3));
-        let nodes = options.nodes.keys().copied().filter(|node| options.nodes[node] == dead).collect();
-        let disaster = Some(Disaster { at_ms, nodes, is_power_lost: true });
-        options.faults = Faults { jitter_percent: 10, disaster, ..Faults::default() };
-        options.mix = Mix { reads: 150, structure: 400, content: 500, think_ms: 50, ..options.mix };
+        let nodes = options
+            .nodes
+            .keys()
+            .copied()
+            .filter(|node| options.nodes[node] == dead)
+            .collect();
+        let disaster = Some(Disaster {
+            at_ms,
+            nodes,
+            is_power_lost: true,
+        });
+        options.faults = Faults {
+            jitter_percent: 10,
+            disaster,
+            ..Faults::default()
+        };
+        options.mix = Mix {
+            reads: 150,
+            structure: 400,
+            content: 500,
+            think_ms: 50,
+            ..options.mix
+        };
         Options {
             operations: 60,
             operators: Operators::default(),
@@ -307,7 +355,10 @@ impl Options {
     #[must_use]
     pub fn calm(seed: u64) -> Options {
         let mut options = Options::basic(seed);
-        options.faults = Faults { jitter_percent: 10, ..Faults::default() };
+        options.faults = Faults {
+            jitter_percent: 10,
+            ..Faults::default()
+        };
         options.operators = Operators::default();
         options
     }
@@ -338,7 +389,11 @@ type Topology = (BTreeMap<ReplicaId, usize>, BTreeMap<GroupId, Vec<ReplicaId>>);
 fn draw_groups(rnd: &mut Rnd, regions: usize) -> Topology {
     let count = *rnd.pick(&[1, 2, 2, 3, 3, 4, 5]);
     let spare = rnd.range(0, 2) as usize;
-    let largest = if regions > 3 { 5 } else { 3 + 2 * usize::from(rnd.chance(250)) };
+    let largest = if regions > 3 {
+        5
+    } else {
+        3 + 2 * usize::from(rnd.chance(250))
+    };
     let per_region = largest.div_ceil(regions) + usize::from(spare == 2);
     let mut nodes = BTreeMap::new();
     for region in 0..regions {
@@ -356,13 +411,20 @@ fn draw_groups(rnd: &mut Rnd, regions: usize) -> Topology {
             all.sort_by_key(|id| nodes[id] != home);
         }
         let voters = *rnd.pick(&[1, 3, 3, 3, 5]);
-        all.truncate(if voters <= all.len() { voters } else { 3.min(all.len() - 1 + all.len() % 2) });
+        all.truncate(if voters <= all.len() {
+            voters
+        } else {
+            3.min(all.len() - 1 + all.len() % 2)
+        });
         groups.insert(GroupId(group), all);
     }
     (nodes, groups)
 }
 
-#[allow(clippy::needless_update, reason = "options that are not drawn keep their defaults, including future ones")]
+#[allow(
+    clippy::needless_update,
+    reason = "options that are not drawn keep their defaults, including future ones"
+)]
 fn draw_timing(rnd: &mut Rnd, widest_ms: u64) -> Timing {
     let election_timeout_ms = rnd.range(600, 1_500).max(widest_ms * 5);
     let resend_ms = rnd.range(300, 800).max(widest_ms * 3);
@@ -392,7 +454,11 @@ impl Operators {
         let (change, stop) = (some(&[200, 700, 2_000]), some(&[1_500, 4_000]));
         // A diverged replica uses up the group's fault tolerance once it is detected.
         let change = if faults.rot.is_some() { 0 } else { change };
-        Operators { change, stop, auto_replace: rnd.chance(800) }
+        Operators {
+            change,
+            stop,
+            auto_replace: rnd.chance(800),
+        }
     }
 }
 

@@ -44,15 +44,29 @@ impl Options {
         // Group 0 is `global`, group `r + 1` belongs to region `r`, and one region may have a second group.
         let global = (0..REGIONS).filter_map(|region| nodes_in(region).next()).collect();
         let second_group = rnd.chance(300).then(|| rnd.index(REGIONS));
-        let regional = (0..REGIONS).chain(second_group).map(|region| nodes_in(region).collect());
-        let groups = (0..).map(GroupId).zip(std::iter::once(global).chain(regional)).collect();
+        let regional = (0..REGIONS)
+            .chain(second_group)
+            .map(|region| nodes_in(region).collect());
+        let groups = (0..)
+            .map(GroupId)
+            .zip(std::iter::once(global).chain(regional))
+            .collect();
 
         let at_ms = rnd.range(8_000, 11_000);
         let region = rnd.index(REGIONS);
         let lag_ms = *rnd.pick(&[0, 500, 5_000]);
         let are_learners_cut = rnd.chance(300);
-        let outage = Outage { region, lag_ms, are_learners_cut, failover_at_ms: at_ms + DEAD_MS };
-        let disaster = Disaster { at_ms, nodes: nodes_in(region).collect(), is_power_lost: rnd.chance(700) };
+        let outage = Outage {
+            region,
+            lag_ms,
+            are_learners_cut,
+            failover_at_ms: at_ms + DEAD_MS,
+        };
+        let disaster = Disaster {
+            at_ms,
+            nodes: nodes_in(region).collect(),
+            is_power_lost: rnd.chance(700),
+        };
         let faults = Faults {
             jitter_percent: 10,
             disconnect: *rnd.pick(&[0, 3_000]),
@@ -62,10 +76,23 @@ impl Options {
         };
 
         // Calls that wait for the dead region must leave room for others.
-        let mix = Mix { names: 5, concurrency: 100, reads: 150, think_ms: 400, walks_paths: true, ..self.mix };
+        let mix = Mix {
+            names: 5,
+            concurrency: 100,
+            reads: 150,
+            think_ms: 400,
+            walks_paths: true,
+            ..self.mix
+        };
         Options {
-            delays_us: vec![vec![100, 35_000, 70_000], vec![35_000, 100, 40_000], vec![70_000, 40_000, 100]],
-            nodes: (0..REGIONS).flat_map(|region| nodes_in(region).map(move |id| (id, region))).collect(),
+            delays_us: vec![
+                vec![100, 35_000, 70_000],
+                vec![35_000, 100, 40_000],
+                vec![70_000, 40_000, 100],
+            ],
+            nodes: (0..REGIONS)
+                .flat_map(|region| nodes_in(region).map(move |id| (id, region)))
+                .collect(),
             groups,
             clients: (0..REGIONS).collect(),
             operations: 90,
@@ -90,10 +117,19 @@ impl World {
         }
 
         for group in Vec::from_iter(self.options.groups.keys().copied()) {
-            let Some((primary, core)) = self.primary_of(group) else { continue };
+            let Some((primary, core)) = self.primary_of(group) else {
+                continue;
+            };
             let regions = &self.options.nodes;
-            let has_member = |region| core.membership().members.iter().any(|one| regions[&one.replica] == region);
-            let Some(&replica) = regions.keys().rfind(|id| !has_member(regions[id])) else { continue };
+            let has_member = |region| {
+                core.membership()
+                    .members
+                    .iter()
+                    .any(|one| regions[&one.replica] == region)
+            };
+            let Some(&replica) = regions.keys().rfind(|id| !has_member(regions[id])) else {
+                continue;
+            };
 
             let incarnation = Incarnation(1);
             self.host(group, replica, incarnation);
@@ -103,7 +139,11 @@ impl World {
 
     /// When the disaster strikes, in nanoseconds.
     pub(crate) fn disaster_at(&self) -> Option<u64> {
-        self.options.faults.disaster.as_ref().map(|disaster| disaster.at_ms * MS)
+        self.options
+            .faults
+            .disaster
+            .as_ref()
+            .map(|disaster| disaster.at_ms * MS)
     }
 
     /// How many nanoseconds a message queues for a congested link, or `None` if it is lost: its region dies first, or
@@ -115,7 +155,9 @@ impl World {
         to: (GroupId, ReplicaId),
         message: &Message,
     ) -> Option<u64> {
-        let Some((outage, at)) = self.options.faults.outage.zip(self.disaster_at()) else { return Some(0) };
+        let Some((outage, at)) = self.options.faults.outage.zip(self.disaster_at()) else {
+            return Some(0);
+        };
         let is_inside = |id| self.options.nodes.get(&id) == Some(&outage.region);
         let is_leaving = self.now < at && is_inside(from.1) && !is_inside(to.1);
         let is_to_learner = from.0 == to.0 && usize::from(from.0.0) == outage.region + 1;

@@ -145,7 +145,11 @@ pub struct VolatileState {
 impl DurableState {
     /// Replaces the state atomically.
     pub fn place(&mut self, store: RowStore, order: BTreeMap<Vec<u8>, Vec<u8>>) {
-        *self = DurableState { store, order, quarantine: None };
+        *self = DurableState {
+            store,
+            order,
+            quarantine: None,
+        };
     }
 }
 
@@ -154,9 +158,20 @@ impl Replica {
     #[must_use]
     pub fn new(config: Config, options: &Options, bug: Option<Bug>) -> Replica {
         let (lease_ms, parked_ms) = (options.session_lease_ms, options.parked_read_ms);
-        let rot = options.faults.rot.filter(|&(group, id, _)| (group, id) == (config.group, config.replica));
+        let rot = options
+            .faults
+            .rot
+            .filter(|&(group, id, _)| (group, id) == (config.group, config.replica));
         let diverges_at = rot.map(|(_, _, at)| at);
-        Replica { config, lease_ms, parked_ms, diverges_at, saved: DurableState::default(), live: None, bug }
+        Replica {
+            config,
+            lease_ms,
+            parked_ms,
+            diverges_at,
+            saved: DurableState::default(),
+            live: None,
+            bug,
+        }
     }
 
     /// True if the group has detected that the state diverged.
@@ -169,7 +184,8 @@ impl Replica {
     #[must_use]
     pub fn has_diverged(&self) -> bool {
         let applied = self.live.as_ref().map(|live| live.ordering().order().applied());
-        self.diverges_at.is_some_and(|at| applied.is_some_and(|applied| applied >= at))
+        self.diverges_at
+            .is_some_and(|at| applied.is_some_and(|applied| applied >= at))
     }
 
     /// True if nothing is wrong with its state, nor will be.
@@ -197,7 +213,12 @@ impl Replica {
     /// The replica on a copy of its disk.
     #[must_use]
     pub fn stopped_copy(&self) -> Replica {
-        Replica { config: self.config.clone(), saved: self.saved.clone(), live: None, ..*self }
+        Replica {
+            config: self.config.clone(),
+            saved: self.saved.clone(),
+            live: None,
+            ..*self
+        }
     }
 
     /// Replaces the disk with an empty one.
@@ -234,12 +255,27 @@ impl Replica {
         };
         let rows = self.saved.order.iter().filter(|(key, _)| !lost(key));
         let rows: Vec<(Vec<u8>, Vec<u8>)> = rows.map(|(key, value)| (key.clone(), value.clone())).collect();
-        let order = if rows.is_empty() { Ok(OrderState::new(group)) } else { OrderState::load(group, rows) };
+        let order = if rows.is_empty() {
+            Ok(OrderState::new(group))
+        } else {
+            OrderState::load(group, rows)
+        };
         let order = order.map_err(|error| senseless(&error))?;
         let image = disk.image(group);
-        let first = image.entries.first_key_value().map_or(LogIndex::ZERO, |(&index, _)| index);
-        let entries = image.entries.range(order.applied()..).map(|(_, entry)| entry.clone()).collect();
-        let durable = Durable { promised: image.promised, first, entries };
+        let first = image
+            .entries
+            .first_key_value()
+            .map_or(LogIndex::ZERO, |(&index, _)| index);
+        let entries = image
+            .entries
+            .range(order.applied()..)
+            .map(|(_, entry)| entry.clone())
+            .collect();
+        let durable = Durable {
+            promised: image.promised,
+            first,
+            entries,
+        };
         self.config.seed = self.config.seed.wrapping_add(1);
         let mut view = View::new(group, &order, self.bug);
         let flushed = order.applied();
@@ -315,12 +351,26 @@ impl Replica {
                 if bug == Some(Bug::ReplyBeforeCommit) {
                     live.early.insert(command.id, ticket);
                 }
-                live.core.handle_update(time, std::sync::Arc::new(strip(command, bug)), ticket);
+                live.core
+                    .handle_update(time, std::sync::Arc::new(strip(command, bug)), ticket);
             }
-            Request::Read { session, clock, linearizable, op, group } => {
+            Request::Read {
+                session,
+                clock,
+                linearizable,
+                op,
+                group,
+            } => {
                 let (index, effects) = (clock.index(group), clock.effects(group));
                 let deadline = time.after_ms(parked_ms);
-                let read = PendingRead { ticket, session, index, effects, op, deadline };
+                let read = PendingRead {
+                    ticket,
+                    session,
+                    index,
+                    effects,
+                    op,
+                    deadline,
+                };
                 if linearizable {
                     live.core.handle_linearize(read);
                 } else {
@@ -374,16 +424,29 @@ impl Replica {
         if let Some(why) = live.do_outputs(group, time, bug) {
             // A quarantine is right only after an injected divergence, or if a forced group has abandoned entries of
             // this replica.
-            if has_diverged || ledger.forks.get(&group).is_some_and(|fork| fork.abandons_any(disk, group)) {
+            if has_diverged
+                || ledger
+                    .forks
+                    .get(&group)
+                    .is_some_and(|fork| fork.abandons_any(disk, group))
+            {
                 live.view.close(&mut live.actions);
                 live.actions.push(Action::Quarantined(why.clone()));
                 self.saved.quarantine = Some(why);
             } else {
                 // No healthy replica differs.
-                live.actions.push(Action::Violation(format!("{group}: quarantined: {why}")));
+                live.actions
+                    .push(Action::Violation(format!("{group}: quarantined: {why}")));
             }
         }
-        let mut applier = RecordingApplier { group, disk, ledger, bug, odd, has_diverged };
+        let mut applier = RecordingApplier {
+            group,
+            disk,
+            ledger,
+            bug,
+            odd,
+            has_diverged,
+        };
         let applied = live.actions.is_empty() && live.apply(time, &mut applier, diverges_at);
         live.update_membership(&self.config);
         let actions = std::mem::take(&mut live.actions);
@@ -463,7 +526,8 @@ impl VolatileState {
         } else {
             self.view.header.is_quarantined = false;
         }
-        self.actions.push(Action::LogEvent(format!("is a member: {}", !is_outsider)));
+        self.actions
+            .push(Action::LogEvent(format!("is a member: {}", !is_outsider)));
     }
 
     /// Handles the core's outputs; returns the reason if one is a quarantine.
@@ -483,7 +547,8 @@ impl VolatileState {
                 Output::Serve(read) => self.view.serve(&self.store, read, &mut self.actions),
                 Output::Primary(primary) => self.view.header.primary = primary,
                 Output::Progress => {
-                    self.core.tell_progress(&mut self.view.header, &mut self.view.subscriptions);
+                    self.core
+                        .tell_progress(&mut self.view.header, &mut self.view.subscriptions);
                     self.tell(bug);
                     self.view.serve_parked(time, &self.store, &mut self.actions);
                 }
@@ -497,14 +562,20 @@ impl VolatileState {
 
     /// The state cannot be read: the process ends.
     fn fail(&mut self, why: String) {
-        self.actions.push(if self.store.is_bad() { Action::Damaged(why) } else { Action::Violation(why) });
+        self.actions.push(if self.store.is_bad() {
+            Action::Damaged(why)
+        } else {
+            Action::Violation(why)
+        });
     }
 
     fn note(&mut self, group: GroupId, note: &LogEvent) {
         match note {
             // Honest replicas may be late, never wrong.
             LogEvent::Ordering(Event::IgnoredMessage { from, reason }) => {
-                self.actions.push(Action::Violation(format!("{group} ignored a message from {from:?}: {reason}")));
+                self.actions.push(Action::Violation(format!(
+                    "{group} ignored a message from {from:?}: {reason}"
+                )));
             }
             LogEvent::Ordering(Event::FollowerNeedsTransfer { replica, from }) => {
                 self.actions.push(Action::BeyondHelp(*replica, *from));
@@ -548,7 +619,8 @@ impl VolatileState {
         self.unflushed.extend(writes.clone());
         self.store.apply(writes);
         self.unflushed_order.extend(std::mem::take(&mut step.order_rows));
-        self.core.publish(step, &mut self.view.header, &mut self.view.subscriptions);
+        self.core
+            .publish(step, &mut self.view.header, &mut self.view.subscriptions);
         self.tell(applier.bug);
         self.view.serve_parked(time, &self.store, &mut self.actions);
         true
@@ -567,16 +639,33 @@ impl VolatileState {
     /// The planted bug: what is logged is executed on the side and answered.
     fn reply_early(&mut self, group: GroupId, writes: &Writes) {
         for entry in &writes.append {
-            let Ok(Record::Single { command, timestamp }) = Record::decode(&entry.record) else { continue };
-            let Some(ticket) = self.early.remove(&command.id) else { continue };
-            let Ok(mut overlay) = Overlay::new(&self.store) else { continue };
-            let Ok(mut namespace) = Namespace::open(group, &mut overlay) else { continue };
+            let Ok(Record::Single { command, timestamp }) = Record::decode(&entry.record) else {
+                continue;
+            };
+            let Some(ticket) = self.early.remove(&command.id) else {
+                continue;
+            };
+            let Ok(mut overlay) = Overlay::new(&self.store) else {
+                continue;
+            };
+            let Ok(mut namespace) = Namespace::open(group, &mut overlay) else {
+                continue;
+            };
             let now = TimeNs(i64::try_from(timestamp.0).unwrap_or(i64::MAX));
             let outcome: Bytes = namespace.execute(now, &command, &Contributions::new());
             if let Ok(outcome) = codec::decode_outcome(&outcome) {
                 let dependencies = self.core.ordering().order().depends_on().clone();
-                let position = Position { index: entry.index, dependencies, settled: LogIndex::ZERO };
-                let body = Reply::Updated { outcome, position, is_noted: false, elsewhere: Vec::new() };
+                let position = Position {
+                    index: entry.index,
+                    dependencies,
+                    settled: LogIndex::ZERO,
+                };
+                let body = Reply::Updated {
+                    outcome,
+                    position,
+                    is_noted: false,
+                    elsewhere: Vec::new(),
+                };
                 self.actions.push(tell(ticket, body));
             }
         }
@@ -586,5 +675,12 @@ impl VolatileState {
 /// A reply to a client.
 pub fn tell(ticket: Ticket, body: Reply) -> Action {
     let Link { client, connection } = ticket.link;
-    Action::ClientMessage(client, connection, ToClient::Reply { request: ticket.request, body })
+    Action::ClientMessage(
+        client,
+        connection,
+        ToClient::Reply {
+            request: ticket.request,
+            body,
+        },
+    )
 }

@@ -54,7 +54,11 @@ fn bad_row() -> Error {
 
 impl Store for RowStore {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        if self.bad.contains(key) { Err(bad_row()) } else { self.rows.get(key) }
+        if self.bad.contains(key) {
+            Err(bad_row())
+        } else {
+            self.rows.get(key)
+        }
     }
 
     fn scan(&self, prefix: &[u8], start: &[u8], limit: usize) -> Result<Vec<Row>, Error> {

@@ -94,7 +94,12 @@ pub fn run_with(seed: u64, options: Options, bug: Option<Bug>, readable: bool) -
         leaderless_ms = await_primaries(&mut world)?;
         play(&mut world)
     }));
-    let searched = ended.as_ref().ok().and_then(|ended| ended.as_ref().ok()).copied().unwrap_or_default();
+    let searched = ended
+        .as_ref()
+        .ok()
+        .and_then(|ended| ended.as_ref().ok())
+        .copied()
+        .unwrap_or_default();
     let verdict = match ended {
         Ok(Ok(_)) => Verdict::Clean,
         Ok(Err(Failure::Safety(what))) => Verdict::Safety(what),
@@ -108,7 +113,12 @@ pub fn run_with(seed: u64, options: Options, bug: Option<Bug>, readable: bool) -
         trace_hash: world.trace.hash(),
         events: world.trace.events(),
         simulated_ms: world.now / MS,
-        executed: world.ledger.executed.values().map(|executed| executed.len() as u64).sum(),
+        executed: world
+            .ledger
+            .executed
+            .values()
+            .map(|executed| executed.len() as u64)
+            .sum(),
         reads: world.ledger.reads(),
         orphans_kept: world.ledger.held.values().map(|held| held.kept_open.len() as u64).sum(),
         lock_conflicts: world.ledger.held.values().map(|held| held.conflicts).sum(),
@@ -127,15 +137,23 @@ pub fn run_with(seed: u64, options: Options, bug: Option<Bug>, readable: bool) -
 
 fn words(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().cloned();
-    text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_else(|| "panic".to_owned())
+    text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()))
+        .unwrap_or_else(|| "panic".to_owned())
 }
 
 /// Runs until all groups have a primary after the disaster, and returns how long that took.
 fn await_primaries(world: &mut World) -> Result<Option<u64>, Failure> {
-    let Some(at_ms) = world.options.faults.disaster.as_ref().map(|disaster| disaster.at_ms) else { return Ok(None) };
+    let Some(at_ms) = world.options.faults.disaster.as_ref().map(|disaster| disaster.at_ms) else {
+        return Ok(None);
+    };
     for now_ms in (at_ms + 1..world.options.faults_until_ms).step_by(10) {
         world.run_until(now_ms * MS)?;
-        if world.options.groups.keys().all(|&group| world.primary_of(group).is_some()) {
+        if world
+            .options
+            .groups
+            .keys()
+            .all(|&group| world.primary_of(group).is_some())
+        {
             return Ok(Some(now_ms - at_ms));
         }
     }
@@ -157,13 +175,20 @@ fn play(world: &mut World) -> Result<SearchStats, Failure> {
 
         // The tree is repaired only after that work, because the failovers of earlier releases left it damaged.
         for _ in 0..ROUNDS_MAX {
-            if !world.begin_repairs().map_err(|error| Failure::Safety(error.to_string()))? {
+            if !world
+                .begin_repairs()
+                .map_err(|error| Failure::Safety(error.to_string()))?
+            {
                 break;
             }
             settle(world, |_| false)?;
         }
     }
-    if world.options.only_black_box { crate::checks::black_box(world) } else { crate::checks::finish(world) }
+    if world.options.only_black_box {
+        crate::checks::black_box(world)
+    } else {
+        crate::checks::finish(world)
+    }
 }
 
 /// Runs until all is quiet, or `is_futile`.
@@ -201,18 +226,32 @@ impl World {
     /// on. Unless beats are postponed, one is nearly always on its way to some member, and no group settles.
     fn set_next_beats(&mut self, time: Time) {
         let replicas = self.nodes.values_mut().flat_map(|node| node.replicas.values_mut());
-        replicas.filter_map(|replica| replica.live.as_mut()).for_each(|live| live.core.set_next_beat(time));
+        replicas
+            .filter_map(|replica| replica.live.as_mut())
+            .for_each(|live| live.core.set_next_beat(time));
     }
 
     /// True while a client reads at a moment that another node's clock has passed, but not that of the group's primary.
     /// Each crash may set a clock back, so that every such read can take minutes.
     fn awaits_a_clock(&self) -> bool {
-        self.clients.iter().flat_map(|client| client.pending.values()).any(|pending| {
-            let Ask::Read { op: ReadOp::At { moment, .. }, .. } = &pending.ask else { return false };
-            let primary = self.primary_of(pending.group).and_then(|(id, _)| self.nodes.get(&id));
-            primary.is_some_and(|node| Moment::of_second(node.clock.time(self.now)) <= *moment)
-                && self.nodes.values().any(|node| Moment::of_second(node.clock.time(self.now)) > *moment)
-        })
+        self.clients
+            .iter()
+            .flat_map(|client| client.pending.values())
+            .any(|pending| {
+                let Ask::Read {
+                    op: ReadOp::At { moment, .. },
+                    ..
+                } = &pending.ask
+                else {
+                    return false;
+                };
+                let primary = self.primary_of(pending.group).and_then(|(id, _)| self.nodes.get(&id));
+                primary.is_some_and(|node| Moment::of_second(node.clock.time(self.now)) <= *moment)
+                    && self
+                        .nodes
+                        .values()
+                        .any(|node| Moment::of_second(node.clock.time(self.now)) > *moment)
+            })
     }
 
     fn are_clients_done(&self) -> bool {
@@ -222,8 +261,14 @@ impl World {
     /// True if no session, command or deferred work is left, each member has its registered disk, and all members and
     /// readable replicas have applied the whole log.
     fn is_settled(&self, group: GroupId) -> bool {
-        let Some((_, primary)) = self.primary_of(group) else { return false };
-        let (last, ballot, members) = (primary.status().last, primary.status().last_ballot, primary.membership());
+        let Some((_, primary)) = self.primary_of(group) else {
+            return false;
+        };
+        let (last, ballot, members) = (
+            primary.status().last,
+            primary.status().last_ballot,
+            primary.membership(),
+        );
         let of = |id: &ReplicaId| self.nodes.get(id)?.replicas.get(&group);
         let has_all = |replica: &Replica| {
             let live = replica.live.as_ref();
@@ -268,7 +313,11 @@ impl World {
                 text += &format!(" {} {:?}{disk}", member.replica, member.role);
             }
         }
-        for (group, node) in self.nodes.values().flat_map(|node| node.replicas.keys().map(move |group| (group, node))) {
+        for (group, node) in self
+            .nodes
+            .values()
+            .flat_map(|node| node.replicas.keys().map(move |group| (group, node)))
+        {
             let Some(live) = node.replicas.get(group).and_then(|replica| replica.live.as_ref()) else {
                 text += &format!("; {group}/{} is down", node.id);
                 continue;
@@ -284,7 +333,11 @@ impl World {
                 status.last.0,
                 status.membership.version,
                 if status.is_expelled { ", expelled" } else { "" },
-                if live.view.header.is_quarantined { ", closed" } else { "" }
+                if live.view.header.is_quarantined {
+                    ", closed"
+                } else {
+                    ""
+                }
             );
             for unfinished in live.ordering().unfinished() {
                 text += &format!(" {} waits for {:?}", unfinished.id, unfinished.waits_for);

@@ -106,12 +106,22 @@ impl TaskContext {
         let id = task_queue.next;
         task_queue.next += 1;
         task_queue.asked.push_back((id, ask));
-        AnswerFuture { task_queue: Rc::clone(&self.task_queue), id }
+        AnswerFuture {
+            task_queue: Rc::clone(&self.task_queue),
+            id,
+        }
     }
 
     /// Reads from a group.
     pub async fn read(&self, group: GroupId, op: ReadOp, linearizable: bool) -> ReadResult {
-        match self.ask(Ask::Read { group, op, linearizable }).await {
+        match self
+            .ask(Ask::Read {
+                group,
+                op,
+                linearizable,
+            })
+            .await
+        {
             Answer::Read(result) => result,
             other => unreachable!("expected a read result, got {other:?}"),
         }
@@ -119,7 +129,11 @@ impl TaskContext {
 
     /// Like [`TaskContext::read`], but also returns the request's id.
     pub async fn read_numbered(&self, group: GroupId, op: ReadOp, linearizable: bool) -> (AskId, ReadResult) {
-        let asking = self.ask(Ask::Read { group, op, linearizable });
+        let asking = self.ask(Ask::Read {
+            group,
+            op,
+            linearizable,
+        });
         let id = asking.id;
         match asking.await {
             Answer::Read(result) => (id, result),

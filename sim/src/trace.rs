@@ -31,7 +31,11 @@ impl Trace {
     /// An empty trace, which keeps lines only if `readable`.
     #[must_use]
     pub fn new(readable: bool) -> Trace {
-        Trace { hash: 0, events: 0, lines: readable.then(Vec::new) }
+        Trace {
+            hash: 0,
+            events: 0,
+            lines: readable.then(Vec::new),
+        }
     }
 
     /// Mixes an event into the hash. `number` says whom it concerns, such as a client, and `bytes` is its message, if

@@ -62,7 +62,13 @@ impl View {
     #[must_use]
     pub fn new(group: GroupId, order: &OrderState, bug: Option<Bug>) -> View {
         let subscriptions = Subscriptions::new(group, SUBSCRIBED_KEYS_MAX);
-        View { group, header: StateHeader::of(order), subscriptions, parked: ParkedReads::new(PARKED_READS_MAX), bug }
+        View {
+            group,
+            header: StateHeader::of(order),
+            subscriptions,
+            parked: ParkedReads::new(PARKED_READS_MAX),
+            bug,
+        }
     }
 
     /// Starts a session's stream.
@@ -72,7 +78,10 @@ impl View {
         } else if self.subscriptions.subscribe(session, ticket.link) {
             Reply::Session(self.header.position())
         } else {
-            Reply::Unavailable { group: self.group, why: "the connection has too many streams".into() }
+            Reply::Unavailable {
+                group: self.group,
+                why: "the connection has too many streams".into(),
+            }
         };
         actions.push(tell(ticket, body));
     }
@@ -87,7 +96,8 @@ impl View {
 
     /// Disconnects the subscribers, because a copy replaces the state.
     pub fn cut_off(&mut self, actions: &mut Vec<Action>) {
-        self.subscriptions.end(self.header.applied, &mut |link, _| actions.push(Action::CutOff(*link)));
+        self.subscriptions
+            .end(self.header.applied, &mut |link, _| actions.push(Action::CutOff(*link)));
     }
 
     /// Answers a read, or parks it.
@@ -102,7 +112,9 @@ impl View {
 
     /// Answers what can be answered now, and what has waited for too long.
     pub fn serve_parked(&mut self, time: Time, store: &RowStore, actions: &mut Vec<Action>) {
-        let ready = self.parked.take_ready(time, self.header.applied, &mut |told| actions.push(client_action(told)));
+        let ready = self
+            .parked
+            .take_ready(time, self.header.applied, &mut |told| actions.push(client_action(told)));
         for read in ready {
             self.serve(store, read, actions);
         }
@@ -129,16 +141,28 @@ impl View {
             Ok(result) => result,
             Err(error) => {
                 let why = format!("{}: a read failed: {error}", self.group);
-                actions.push(if store.is_bad() { Action::Damaged(why) } else { Action::Violation(why) });
+                actions.push(if store.is_bad() {
+                    Action::Damaged(why)
+                } else {
+                    Action::Violation(why)
+                });
                 return None;
             }
         };
         let verdict = read.conclude(self.group, &header, &header, |_| false, keys, result);
-        let Verdict::Answer(body, noted) = verdict else { return Some(read) };
+        let Verdict::Answer(body, noted) = verdict else {
+            return Some(read);
+        };
         let keys = noted.unwrap_or_default();
-        self.subscriptions.note(read.session, &read.ticket.link, &keys, header.applied, &mut |link, event| {
-            actions.push(client_action(ClientMessage::Event(*link, event)));
-        });
+        self.subscriptions.note(
+            read.session,
+            &read.ticket.link,
+            &keys,
+            header.applied,
+            &mut |link, event| {
+                actions.push(client_action(ClientMessage::Event(*link, event)));
+            },
+        );
         actions.push(tell(read.ticket, body));
         None
     }
@@ -147,7 +171,12 @@ impl View {
     fn beginning(&self, store: &RowStore, op: &ReadOp) -> ReadOp {
         let mut op = op.clone();
         if let (Some(Bug::ListAnew), ReadOp::ReadDir { dir, after, .. }) = (self.bug, &mut op) {
-            let all = ReadOp::ReadDir { dir: *dir, after: 0, limit: 1000, plus: false };
+            let all = ReadOp::ReadDir {
+                dir: *dir,
+                after: 0,
+                limit: 1000,
+                plus: false,
+            };
             if let Ok(Ok(ReadAnswer::Entries { entries, .. })) = metadata::read::answer::read(store, self.group, &all)
                 && !entries.iter().any(|entry| entry.cookie == *after)
             {

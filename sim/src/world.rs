@@ -42,17 +42,44 @@ pub enum Failure {
 #[derive(Debug)]
 pub enum Event {
     /// A message between replicas arrives.
-    Deliver { from: Address, to: Address, bytes: Bytes, sender: Option<Sender> },
+    Deliver {
+        from: Address,
+        to: Address,
+        bytes: Bytes,
+        sender: Option<Sender>,
+    },
     /// A client's attempt to connect arrives.
-    Connect { client: usize, node: ReplicaId, connection: u64 },
+    Connect {
+        client: usize,
+        node: ReplicaId,
+        connection: u64,
+    },
     /// A node's acceptance of a connection arrives.
-    Connected { client: usize, node: ReplicaId, connection: u64 },
+    Connected {
+        client: usize,
+        node: ReplicaId,
+        connection: u64,
+    },
     /// A client's request arrives.
-    ToNode { client: usize, node: ReplicaId, connection: u64, bytes: Bytes },
+    ToNode {
+        client: usize,
+        node: ReplicaId,
+        connection: u64,
+        bytes: Bytes,
+    },
     /// A node's message to a client arrives.
-    ToClient { client: usize, node: ReplicaId, connection: u64, bytes: Bytes },
+    ToClient {
+        client: usize,
+        node: ReplicaId,
+        connection: u64,
+        bytes: Bytes,
+    },
     /// A client notices that a connection is gone.
-    Lost { client: usize, node: ReplicaId, connection: u64 },
+    Lost {
+        client: usize,
+        node: ReplicaId,
+        connection: u64,
+    },
     /// A replica takes a turn.
     Turn { node: ReplicaId, life: u64, group: GroupId },
     /// A replica's timer goes off.
@@ -74,7 +101,12 @@ pub enum Event {
     /// A copy of a state is complete at its receiver.
     CopyArrives(Box<StateTransfer>),
     /// The sender of a copy learns the result.
-    CopySent { from: Address, life: u64, to: ReplicaId, installed: Option<LogIndex> },
+    CopySent {
+        from: Address,
+        life: u64,
+        to: ReplicaId,
+        installed: Option<LogIndex>,
+    },
     /// Some fault begins.
     Fault(FaultKind),
     /// A link works again.
@@ -207,7 +239,10 @@ impl World {
         let nodes = nodes(&mut rnd, &options, bug);
         let labels = UsedLabels::default();
         let clients = clients(seed, &options, &labels, bug);
-        let operator = Operator { hosts: options.groups.clone(), ..Operator::default() };
+        let operator = Operator {
+            hosts: options.groups.clone(),
+            ..Operator::default()
+        };
         let mut world = World {
             now: 0,
             queue: EventQueue::default(),
@@ -336,21 +371,51 @@ impl World {
             | Event::Expire { .. }
             | Event::Collect { .. } => return None,
         };
-        self.nodes.get(&node).map(|node| node.paused_until).filter(|&until| until > self.now)
+        self.nodes
+            .get(&node)
+            .map(|node| node.paused_until)
+            .filter(|&until| until > self.now)
     }
 
     fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Deliver { from, to, bytes, sender } => {
+            Event::Deliver {
+                from,
+                to,
+                bytes,
+                sender,
+            } => {
                 if self.hears(from.1, to.1, sender) {
                     self.deliver(from, to, &bytes);
                 }
             }
-            Event::Connect { client, node, connection } => self.connect(client, node, connection),
-            Event::Connected { client, node, connection } => self.connected(client, node, connection),
-            Event::ToNode { client, node, connection, bytes } => self.hear_client(client, node, connection, &bytes),
-            Event::ToClient { client, node, connection, bytes } => self.hear_node(client, node, connection, &bytes),
-            Event::Lost { client, node, connection } => self.lost(client, node, connection),
+            Event::Connect {
+                client,
+                node,
+                connection,
+            } => self.connect(client, node, connection),
+            Event::Connected {
+                client,
+                node,
+                connection,
+            } => self.connected(client, node, connection),
+            Event::ToNode {
+                client,
+                node,
+                connection,
+                bytes,
+            } => self.hear_client(client, node, connection, &bytes),
+            Event::ToClient {
+                client,
+                node,
+                connection,
+                bytes,
+            } => self.hear_node(client, node, connection, &bytes),
+            Event::Lost {
+                client,
+                node,
+                connection,
+            } => self.lost(client, node, connection),
             Event::Turn { node, life, group } => self.turn(node, life, group),
             Event::Timer { node, life, group } => self.timer(node, life, group),
             Event::Flushed { node, life } => self.flushed(node, life),
@@ -361,7 +426,12 @@ impl World {
             Event::Stopping { node, life, until } => self.stopping(node, life, until),
             Event::Maintain => self.maintain(),
             Event::CopyArrives(transfer) => self.copy_arrives(*transfer),
-            Event::CopySent { from, life, to, installed } => self.copy_sent(from, life, to, installed),
+            Event::CopySent {
+                from,
+                life,
+                to,
+                installed,
+            } => self.copy_sent(from, life, to, installed),
             Event::Fault(kind) => self.fault(kind),
             Event::Heal { from, to } => {
                 self.trace.line(self.now, || format!("{from} -> {to} works again"));
@@ -392,7 +462,10 @@ fn nodes(rnd: &mut Rnd, options: &Options, bug: Option<Bug>) -> BTreeMap<Replica
     for &id in options.nodes.keys() {
         let mut replicas = BTreeMap::new();
         for (&group, _) in options.groups.iter().filter(|(_, voters)| voters.contains(&id)) {
-            replicas.insert(group, new_replica(options, group, id, Incarnation::GENESIS, rnd.next(), bug));
+            replicas.insert(
+                group,
+                new_replica(options, group, id, Incarnation::GENESIS, rnd.next(), bug),
+            );
         }
         let drift = options.faults.drift_ppm as i64;
         let drift = rnd.range(0, 2 * options.faults.drift_ppm) as i64 - drift;
@@ -442,6 +515,12 @@ pub(crate) fn new_client(
 ) -> Client {
     let all: Vec<GroupId> = options.groups.keys().copied().collect();
     Client::new(number, session, rnd, operations, &all, bug, |context| {
-        Application::new(context, labels.clone(), options.mix.clone(), all.len() as u16, options.founding_level)
+        Application::new(
+            context,
+            labels.clone(),
+            options.mix.clone(),
+            all.len() as u16,
+            options.founding_level,
+        )
     })
 }

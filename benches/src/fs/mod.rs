@@ -64,7 +64,9 @@ impl Row {
     /// MiB per second, for the sequential workloads.
     pub fn mib_per_s(&self) -> Option<f64> {
         let seconds = self.elapsed.as_secs_f64().max(1e-9);
-        self.workload.moves_bytes().then(|| self.bytes as f64 / f64::from(1 << 20) / seconds)
+        self.workload
+            .moves_bytes()
+            .then(|| self.bytes as f64 / f64::from(1 << 20) / seconds)
     }
 }
 

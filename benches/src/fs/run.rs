@@ -42,7 +42,10 @@ pub fn run(plan: &Plan, progress: &Progress) -> Result<Report> {
     let runs = progress.count("runs");
     runs.set_total((plan.dirs.len() * plan.workloads.len() * plan.threads.len()) as u64);
 
-    let mut report = Report { dirs: plan.dirs.clone(), ..Report::default() };
+    let mut report = Report {
+        dirs: plan.dirs.clone(),
+        ..Report::default()
+    };
     let all: Vec<usize> = (0..plan.dirs.len()).collect();
     // Each chunk of directories is measured at the same time: all of them, or one.
     for together in all.chunks(if plan.together { all.len().max(1) } else { 1 }) {
@@ -80,7 +83,9 @@ pub fn run(plan: &Plan, progress: &Progress) -> Result<Report> {
                             // Files cannot be renamed between file systems.
                             Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {}
                             Err(error) => {
-                                report.problems.push(format!("{}: {}: {error}", site.dir.display(), workload.name()));
+                                report
+                                    .problems
+                                    .push(format!("{}: {}: {error}", site.dir.display(), workload.name()));
                             }
                         }
                     }
@@ -97,18 +102,29 @@ pub fn run(plan: &Plan, progress: &Progress) -> Result<Report> {
 fn measure(sites: &[Site<'_>], workload: Workload, threads: usize) -> Vec<io::Result<Row>> {
     // Removed only when all sites are done: one site's cleanup must not load another's measurement.
     let mut folders = Vec::new();
-    let prepared: Vec<_> = sites.iter().map(|site| site.prepare(workload, threads, &mut folders)).collect();
+    let prepared: Vec<_> = sites
+        .iter()
+        .map(|site| site.prepare(workload, threads, &mut folders))
+        .collect();
     // The threads of all sites start measuring together.
     let ready = &Barrier::new(prepared.iter().flatten().map(Vec::len).sum());
     std::thread::scope(|scope| {
         let mut running = Vec::new();
         for (site, workers) in sites.iter().zip(prepared) {
             running.push(scope.spawn(move || -> io::Result<Row> {
-                merge(site.dir, workload, threads, &site.on_threads(workload, workers?, ready)?)
+                merge(
+                    site.dir,
+                    workload,
+                    threads,
+                    &site.on_threads(workload, workers?, ready)?,
+                )
             }));
         }
         let died = |_| Err(io::Error::other("a thread panicked"));
-        running.into_iter().map(|thread| thread.join().unwrap_or_else(died)).collect()
+        running
+            .into_iter()
+            .map(|thread| thread.join().unwrap_or_else(died))
+            .collect()
     })
 }
 
@@ -133,18 +149,29 @@ struct Site<'a> {
 impl Site<'_> {
     /// Creates a worker per thread and adds their directories to `folders`.
     fn prepare(&self, workload: Workload, threads: usize, folders: &mut Vec<ScratchDir>) -> io::Result<Vec<Worker>> {
-        self.runs.set_subject(format!("{} {} x{threads}", self.dir.display(), workload.name()));
+        self.runs
+            .set_subject(format!("{} {} x{threads}", self.dir.display(), workload.name()));
         let mut workers = Vec::new();
         for thread in 0..threads {
             let folder = self.home.join(format!("{}-{thread}", workload.name()));
             let other = self.across.join(format!("{}-{thread}-across", workload.name()));
             fs::create_dir(&folder)?;
-            folders.push(ScratchDir { path: folder.clone(), progress: self.progress.clone() });
+            folders.push(ScratchDir {
+                path: folder.clone(),
+                progress: self.progress.clone(),
+            });
             if workload == Workload::RenameAcross {
                 fs::create_dir(&other)?;
-                folders.push(ScratchDir { path: other.clone(), progress: self.progress.clone() });
+                folders.push(ScratchDir {
+                    path: other.clone(),
+                    progress: self.progress.clone(),
+                });
             }
-            let count = if workload.moves_bytes() { u64::MAX } else { self.plan.count };
+            let count = if workload.moves_bytes() {
+                u64::MAX
+            } else {
+                self.plan.count
+            };
             workers.push(Worker::new(workload, folder, other, count, self.plan.size));
         }
         Ok(workers)
@@ -169,15 +196,19 @@ impl Site<'_> {
                     Ok(measured)
                 })
             };
-            let handles: Vec<_> =
-                workers.into_iter().enumerate().map(|(number, worker)| start(number, worker)).collect();
+            let handles: Vec<_> = workers
+                .into_iter()
+                .enumerate()
+                .map(|(number, worker)| start(number, worker))
+                .collect();
             while self.plan.is_verbose && handles.iter().any(|handle| !handle.is_finished()) {
                 std::thread::sleep(PROGRESS_INTERVAL);
                 let (dir, name, ops) = (self.dir.display(), workload.name(), done.load(Ordering::Relaxed));
                 self.runs.set_subject(format!("{dir} {name} x{threads}: {ops} ops"));
             }
-            let joined =
-                handles.into_iter().map(|handle| handle.join().map_err(|_| io::Error::other("a thread panicked"))?);
+            let joined = handles
+                .into_iter()
+                .map(|handle| handle.join().map_err(|_| io::Error::other("a thread panicked"))?);
             joined.collect()
         })
     }
@@ -188,7 +219,14 @@ impl Site<'_> {
 fn work(worker: &mut Worker, time: Duration, interrupted: &AtomicBool, done: &AtomicU64) -> io::Result<ThreadResult> {
     let latencies = Histogram::new_with_bounds(1, LATENCY_US_MAX, LATENCY_DIGITS).map_err(io::Error::other)?;
     let started = Instant::now();
-    let mut measured = ThreadResult { latencies, ops: 0, bytes: 0, started, ended: started, noise: None };
+    let mut measured = ThreadResult {
+        latencies,
+        ops: 0,
+        bytes: 0,
+        started,
+        ended: started,
+        noise: None,
+    };
     while measured.ended - started < time && measured.ops < worker.count() && !interrupted.load(Ordering::Relaxed) {
         let begun = measured.ended;
         let Some(bytes) = worker.step(measured.ops)? else { break };
@@ -242,7 +280,10 @@ impl ScratchDir {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let path = dir.join(format!("{FOLDER}-{}-{number}", std::process::id()));
         fs::create_dir(&path).with_context(|| path.display().to_string())?;
-        Ok(ScratchDir { path, progress: progress.clone() })
+        Ok(ScratchDir {
+            path,
+            progress: progress.clone(),
+        })
     }
 }
 
@@ -250,7 +291,8 @@ impl Drop for ScratchDir {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.path) {
             let path = self.path.display();
-            self.progress.warn(format!("cannot remove {path}: {error}; remove it manually"));
+            self.progress
+                .warn(format!("cannot remove {path}: {error}; remove it manually"));
         }
     }
 }
@@ -280,16 +322,30 @@ mod tests {
         for dir in &dirs {
             fs::create_dir(dir).unwrap();
         }
-        let reports =
-            [false, true].map(|together| run(&Plan { together, ..plan(dirs.to_vec()) }, &Progress::default()).unwrap());
+        let reports = [false, true].map(|together| {
+            run(
+                &Plan {
+                    together,
+                    ..plan(dirs.to_vec())
+                },
+                &Progress::default(),
+            )
+            .unwrap()
+        });
         for report in &reports {
             assert_eq!(report.problems, Vec::<String>::new());
             // Two directories; nine workloads with one and with three threads, two with one only.
             assert_eq!(report.rows.len(), 2 * (9 * 2 + 2));
         }
         for row in reports.iter().flat_map(|report| &report.rows) {
-            assert!(row.ops > 0 && row.noise.and_then(|noise| noise.pace_us).is_some_and(|pace| pace > 0.0), "{row:?}");
-            assert!(row.workload.moves_bytes() || row.ops <= 7 * row.threads as u64, "{row:?}");
+            assert!(
+                row.ops > 0 && row.noise.and_then(|noise| noise.pace_us).is_some_and(|pace| pace > 0.0),
+                "{row:?}"
+            );
+            assert!(
+                row.workload.moves_bytes() || row.ops <= 7 * row.threads as u64,
+                "{row:?}"
+            );
             if row.workload.moves_bytes() {
                 assert_eq!(row.bytes, (2 << 20) + 5);
             }
@@ -302,9 +358,15 @@ mod tests {
     #[test]
     fn one_directory_has_no_across_and_errors_are_told() {
         let folder = tempfile::tempdir().unwrap();
-        let plan = Plan { workloads: vec![Workload::RenameAcross], ..plan(vec![folder.path().into()]) };
+        let plan = Plan {
+            workloads: vec![Workload::RenameAcross],
+            ..plan(vec![folder.path().into()])
+        };
         assert!(run(&plan, &Progress::default()).unwrap().rows.is_empty());
-        let plan = Plan { dirs: vec!["/proc".into()], ..plan };
+        let plan = Plan {
+            dirs: vec!["/proc".into()],
+            ..plan
+        };
         assert_eq!(run(&plan, &Progress::default()).unwrap().problems.len(), 1);
     }
 }

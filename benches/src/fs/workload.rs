@@ -117,10 +117,23 @@ pub struct Worker {
 impl Worker {
     /// A worker for two existing, empty directories. It performs at most `count` operations.
     pub fn new(workload: Workload, folder: PathBuf, other: PathBuf, count: u64, size: u64) -> Worker {
-        let len = if workload.moves_bytes() { SEQUENTIAL_LEN } else { SMALL_LEN };
+        let len = if workload.moves_bytes() {
+            SEQUENTIAL_LEN
+        } else {
+            SMALL_LEN
+        };
         // Not all zeros, which some file systems store more cheaply.
         let buffer = (0..len).map(|at| (at * 31 % 251) as u8).collect();
-        Worker { workload, folder, other, count, size, known_files: 1, buffer, large: None }
+        Worker {
+            workload,
+            folder,
+            other,
+            count,
+            size,
+            known_files: 1,
+            buffer,
+            large: None,
+        }
     }
 
     /// Creates the workload's files, unmeasured. Stops early, with at least one, when `more` returns false.
@@ -179,8 +192,11 @@ impl Worker {
             }
             Workload::Rename => self.rename(number, &self.folder, &self.folder)?,
             Workload::RenameAcross => {
-                let (from, to) =
-                    if number.is_multiple_of(2) { (&self.folder, &self.other) } else { (&self.other, &self.folder) };
+                let (from, to) = if number.is_multiple_of(2) {
+                    (&self.folder, &self.other)
+                } else {
+                    (&self.other, &self.folder)
+                };
                 self.rename(number, from, to)?;
             }
             Workload::Append => {

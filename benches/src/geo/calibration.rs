@@ -43,7 +43,9 @@ pub fn run(plan: &CalibrationPlan) -> Result<Option<String>> {
         Measurements::of_costs(samples).save(folder)?;
         return Ok(None);
     }
-    let text = cost_table(&samples).and_then(|costs| costs.to_text()).or_kind(ErrorKind::Other)?;
+    let text = cost_table(&samples)
+        .and_then(|costs| costs.to_text())
+        .or_kind(ErrorKind::Other)?;
     std::fs::write(&plan.out, &text).map_err(|error| anyhow::anyhow!("{}: {error}", plan.out.display()))?;
     Ok(Some(text))
 }
@@ -52,7 +54,10 @@ pub fn run(plan: &CalibrationPlan) -> Result<Option<String>> {
 /// given. Otherwise it is computed from the runs' samples, or is the built-in table if they have none.
 pub fn load(file: Option<&Path>, measured: &[PathBuf]) -> Result<(Calibration, Vec<Measurements>)> {
     let given = file.map(Calibration::load).transpose().or_kind(ErrorKind::Config)?;
-    let found = measured.iter().map(|path| Measurements::load(path)).collect::<Result<Vec<_>>>()?;
+    let found = measured
+        .iter()
+        .map(|path| Measurements::load(path))
+        .collect::<Result<Vec<_>>>()?;
     let samples: Vec<Sample> = found.iter().flat_map(|run| &run.samples.parts).copied().collect();
     let calibration = match given {
         Some(calibration) => calibration,

@@ -92,14 +92,20 @@ impl Measurements {
 
     /// Cost samples alone: no regions and no workloads.
     pub fn of_costs(parts: Vec<Sample>) -> Measurements {
-        Measurements { samples: CostSamples { parts }, ..Measurements::new(0, "", 0, 0) }
+        Measurements {
+            samples: CostSamples { parts },
+            ..Measurements::new(0, "", 0, 0)
+        }
     }
 
     /// Reads the file; `path` names it or its directory.
     pub fn load(path: &Path) -> Result<Measurements> {
         let path = if path.is_dir() { path.join(FILE) } else { path.into() };
         let bad = |problem: String| {
-            Failure::new(ErrorKind::InvalidInput, format!("--measured {}: {problem}", path.display()))
+            Failure::new(
+                ErrorKind::InvalidInput,
+                format!("--measured {}: {problem}", path.display()),
+            )
         };
         let bytes = std::fs::read(&path).map_err(|error| bad(error.to_string()))?;
         let found: Measurements = serde_json::from_slice(&bytes).map_err(|error| bad(error.to_string()))?;
@@ -141,8 +147,21 @@ impl Measurements {
         }
         let points: Vec<Point> = cases.iter().map(|work| self.point(*work)).collect();
         // Each case is simulated with one seed. The empty callback ignores the progress of the runs.
-        let played = sweep::run(&points, Settings { costs, seed, seeds: 1, threads }, stop, &|_| ());
-        let played = played.into_iter().collect::<crate::error::Result<Vec<_>>>().or_kind(ErrorKind::Other)?;
+        let played = sweep::run(
+            &points,
+            Settings {
+                costs,
+                seed,
+                seeds: 1,
+                threads,
+            },
+            stop,
+            &|_| (),
+        );
+        let played = played
+            .into_iter()
+            .collect::<crate::error::Result<Vec<_>>>()
+            .or_kind(ErrorKind::Other)?;
         let mut checked = Vec::new();
         for real in real {
             let Case { op, scope, clients, .. } = real.work;
@@ -213,15 +232,39 @@ mod tests {
     fn what_was_measured_is_kept_and_shown_beside_the_simulation() {
         let folder = tempfile::tempdir().unwrap();
         let mut found = Measurements::new(1, "lan3", 1, 1024);
-        let work = Case { number: 0, op: Op::Reread, scope: Scope::Local, clients: 1 };
-        found.rounds = [1.0, 3.0].map(|typical_ms| vec![Measurement { work, typical_ms, per_second: 1_000.0 }]).into();
+        let work = Case {
+            number: 0,
+            op: Op::Reread,
+            scope: Scope::Local,
+            clients: 1,
+        };
+        found.rounds = [1.0, 3.0]
+            .map(|typical_ms| {
+                vec![Measurement {
+                    work,
+                    typical_ms,
+                    per_second: 1_000.0,
+                }]
+            })
+            .into();
         found.save(folder.path()).unwrap();
         let found = Measurements::load(folder.path()).unwrap();
-        let checked =
-            found.compared(&Calibration::checked_in(), 1, &AtomicBool::new(false), &Progress::default()).unwrap();
-        let [first, second] = checked.as_slice() else { panic!("{checked:?}") };
+        let checked = found
+            .compared(
+                &Calibration::checked_in(),
+                1,
+                &AtomicBool::new(false),
+                &Progress::default(),
+            )
+            .unwrap();
+        let [first, second] = checked.as_slice() else {
+            panic!("{checked:?}")
+        };
         assert_eq!((first.real_ms, second.real_ms), (1.0, 3.0));
-        assert!(first.simulated_ms > 0.0 && first.simulated_ms == second.simulated_ms, "{checked:?}");
+        assert!(
+            first.simulated_ms > 0.0 && first.simulated_ms == second.simulated_ms,
+            "{checked:?}"
+        );
 
         std::fs::write(folder.path().join(FILE), "{}").unwrap();
         let problem = Measurements::load(folder.path()).err().unwrap();
@@ -236,7 +279,10 @@ mod tests {
             "rounds":[[{"work":{"number":0,"op":"write","scope":"local","clients":8},
             "typical_ms":1.5,"per_second":900.0,"pace":120.0}]]}"#;
         std::fs::write(folder.path().join(FILE), text).unwrap();
-        assert_eq!(Measurements::load(folder.path()).unwrap().rounds[0][0].per_second, 900.0);
+        assert_eq!(
+            Measurements::load(folder.path()).unwrap().rounds[0][0].per_second,
+            900.0
+        );
     }
 
     #[test]

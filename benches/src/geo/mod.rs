@@ -57,7 +57,12 @@ pub fn run(plan: &GeoPlan, progress: &Progress) -> Result<Report> {
         let runs = progress.count("runs");
         runs.set_total((points.len() * experiment.seeds) as u64);
         runs.set_subject(&experiment.title);
-        let settings = Settings { costs: &plan.costs, seed: plan.seed, seeds: experiment.seeds, threads: plan.threads };
+        let settings = Settings {
+            costs: &plan.costs,
+            seed: plan.seed,
+            seeds: experiment.seeds,
+            threads: plan.threads,
+        };
         let done = |point: &crate::spec::Point| {
             runs.set_subject(format!("{}: {}", experiment.name, point.label()));
             runs.advance(1);
@@ -74,7 +79,10 @@ pub fn run(plan: &GeoPlan, progress: &Progress) -> Result<Report> {
         report.conditions.interrupted = stop.load(Ordering::Relaxed);
         report.conditions.took_s = begun.elapsed().as_secs_f64();
         if !outcomes.is_empty() {
-            report.parts.push(Section { experiment: experiment.clone(), outcomes });
+            report.parts.push(Section {
+                experiment: experiment.clone(),
+                outcomes,
+            });
         }
         if let Some(error) = failure {
             if !report.parts.is_empty() {
@@ -99,7 +107,11 @@ fn make_folder(out: &Path) -> Result<()> {
 /// Writes a report. An empty one is an error, so that it does not replace an earlier report.
 fn save(report: &Report, out: &Path) -> Result<()> {
     if report.parts.is_empty() && report.validation.is_empty() {
-        let exit = if report.conditions.interrupted { ErrorKind::Interrupted } else { ErrorKind::Other };
+        let exit = if report.conditions.interrupted {
+            ErrorKind::Interrupted
+        } else {
+            ErrorKind::Other
+        };
         return Err(Failure::new(exit, "nothing was measured: no report was written"));
     }
     report.save(out).or_kind(ErrorKind::Other)
@@ -117,7 +129,12 @@ fn empty(calibration: Calibration, seed: u64, simulated: bool) -> Report {
         calibration,
         interrupted: false,
     };
-    Report { schema: SCHEMA, conditions, parts: Vec::new(), validation: Vec::new() }
+    Report {
+        schema: SCHEMA,
+        conditions,
+        parts: Vec::new(),
+        validation: Vec::new(),
+    }
 }
 
 /// The program's version, with the commit of its source directory if that exists on this machine.
@@ -125,7 +142,10 @@ fn commit() -> String {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
     let git = |args: &[&str]| {
         let output = Command::new("git").arg("-C").arg(folder).args(args).output().ok()?;
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+        output
+            .status
+            .success()
+            .then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
     let version = env!("CARGO_PKG_VERSION");
     match git(&["rev-parse", "--short=10", "HEAD"]) {
@@ -143,18 +163,29 @@ fn machine() -> String {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let info = read("/proc/cpuinfo");
-    let model = info.lines().find_map(|line| line.strip_prefix("model name")).unwrap_or("unknown processor");
+    let model = info
+        .lines()
+        .find_map(|line| line.strip_prefix("model name"))
+        .unwrap_or("unknown processor");
     let model = model.trim_start_matches([' ', '\t', ':']).trim();
     let memory = read("/proc/meminfo");
     let kib = memory.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let kib: u64 = kib.and_then(|rest| rest.split_whitespace().next()?.parse().ok()).unwrap_or(0);
+    let kib: u64 = kib
+        .and_then(|rest| rest.split_whitespace().next()?.parse().ok())
+        .unwrap_or(0);
     let release = read("/proc/sys/kernel/osrelease");
-    format!("{cpus} CPUs, {model}, {} GiB, Linux {}", kib.div_ceil(1 << 20), release.trim())
+    format!(
+        "{cpus} CPUs, {model}, {} GiB, Linux {}",
+        kib.div_ceil(1 << 20),
+        release.trim()
+    )
 }
 
 /// The date and time in UTC.
 fn now() -> String {
-    let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+    let seconds = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_secs());
     let (days, rest) = (seconds / 86_400, seconds % 86_400);
     // Days to a date of the Gregorian calendar, counted in eras of 400 years that begin in March.
     let shifted = days + 719_468;
@@ -165,7 +196,11 @@ fn now() -> String {
     let day = day_of_year - (153 * month + 2) / 5 + 1;
     let month = if month < 10 { month + 3 } else { month - 9 };
     let year = year_of_era + era * 400 + u64::from(month <= 2);
-    format!("{year}-{month:02}-{day:02} {:02}:{:02} UTC", rest / 3600, rest / 60 % 60)
+    format!(
+        "{year}-{month:02}-{day:02} {:02}:{:02} UTC",
+        rest / 3600,
+        rest / 60 % 60
+    )
 }
 
 #[cfg(test)]
@@ -187,7 +222,13 @@ mod tests {
         assert_eq!(Report::load(&folder.path().join("report.json")).unwrap(), report);
         let page = std::fs::read_to_string(folder.path().join("report.html")).unwrap();
         assert!(page.contains("<svg") && !page.contains("<script"));
-        assert!(std::fs::read_to_string(folder.path().join("report.csv")).unwrap().lines().count() > 8);
+        assert!(
+            std::fs::read_to_string(folder.path().join("report.csv"))
+                .unwrap()
+                .lines()
+                .count()
+                > 8
+        );
         assert!(now().starts_with("20") && !machine().is_empty());
     }
 }

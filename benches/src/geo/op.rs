@@ -26,7 +26,11 @@ pub fn perform(op: Op, at: &Path, fresh: &Path, number: usize, bytes: &[u8]) -> 
             let mut content = Vec::with_capacity(bytes.len());
             File::open(at)?.read_to_end(&mut content)?;
             if content.len() != bytes.len() {
-                return Err(io::Error::other(format!("{} bytes instead of {}", content.len(), bytes.len())));
+                return Err(io::Error::other(format!(
+                    "{} bytes instead of {}",
+                    content.len(),
+                    bytes.len()
+                )));
             }
         }
         Op::Stat => {
@@ -55,7 +59,10 @@ pub fn in_parallel<T: Send, R: Send, E: From<io::Error> + Send>(
         let work = &work;
         let threads: Vec<_> = all.into_iter().map(|one| scope.spawn(move || work(one))).collect();
         let died = |_| Err(io::Error::other("a thread panicked").into());
-        let ends: Vec<Result<R, E>> = threads.into_iter().map(|thread| thread.join().unwrap_or_else(died)).collect();
+        let ends: Vec<Result<R, E>> = threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap_or_else(died))
+            .collect();
         ends.into_iter().collect()
     })
 }
@@ -64,5 +71,8 @@ pub fn in_parallel<T: Send, R: Send, E: From<io::Error> + Send>(
 pub fn make_all(paths: &[PathBuf], size: usize) -> io::Result<()> {
     let bytes = vec![b'x'; size];
     let parts = paths.chunks(paths.len().div_ceil(MAKERS).max(1));
-    in_parallel(parts, |paths| paths.iter().try_for_each(|path| write_small(path, &bytes))).map(drop)
+    in_parallel(parts, |paths| {
+        paths.iter().try_for_each(|path| write_small(path, &bytes))
+    })
+    .map(drop)
 }

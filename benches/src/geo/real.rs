@@ -197,8 +197,16 @@ fn one_round(
         let settle = if is_alone && settles { QUIET } else { SETTLE };
         let (routes, per_second) = site.measure(work, settle)?;
         let typical_ms = routes.typical_ms();
-        say(format!("{} {} x{clients}: {typical_ms:.2} ms, {per_second:.0}/s", op.name(), scope.name()));
-        real.push(Measurement { work, typical_ms, per_second });
+        say(format!(
+            "{} {} x{clients}: {typical_ms:.2} ms, {per_second:.0}/s",
+            op.name(),
+            scope.name()
+        ));
+        real.push(Measurement {
+            work,
+            typical_ms,
+            per_second,
+        });
     }
     Ok(())
 }
@@ -208,12 +216,17 @@ fn names(plan: &RealPlan) -> Result<Vec<String>> {
     let name = |mount: &PathBuf| mount.file_name().map(|name| name.to_string_lossy().into_owned());
     let names: Option<Vec<String>> = plan.mounts.iter().map(name).collect();
     let names = names.ok_or_else(|| {
-        Failure::new(ErrorKind::InvalidInput, "--real: each mount point must end with its region's name")
+        Failure::new(
+            ErrorKind::InvalidInput,
+            "--real: each mount point must end with its region's name",
+        )
     })?;
     for (mount, name) in plan.mounts.iter().zip(&names) {
         if !mount.join(name).is_dir() {
-            let problem =
-                format!("--real: {} has no subtree {name:?}, which `globalfs up` would create", mount.display());
+            let problem = format!(
+                "--real: {} has no subtree {name:?}, which `globalfs up` would create",
+                mount.display()
+            );
             return Err(Failure::new(ErrorKind::InvalidInput, problem));
         }
     }
@@ -223,9 +236,17 @@ fn names(plan: &RealPlan) -> Result<Vec<String>> {
 /// The cases to measure, in order.
 fn cases(plan: &RealPlan) -> Vec<Case> {
     let regions = plan.mounts.len();
-    let mut cases: Vec<_> = LOADED_CASES.into_iter().map(|(op, scope)| (op, scope, LOADED)).collect();
+    let mut cases: Vec<_> = LOADED_CASES
+        .into_iter()
+        .map(|(op, scope)| (op, scope, LOADED))
+        .collect();
     for scope in [Scope::Local, Scope::Remote, Scope::Global] {
-        cases.extend(Op::ALL.into_iter().filter(|&op| op != Op::Move).map(|op| (op, scope, 1)));
+        cases.extend(
+            Op::ALL
+                .into_iter()
+                .filter(|&op| op != Op::Move)
+                .map(|op| (op, scope, 1)),
+        );
     }
     cases.push((Op::Move, Scope::Cross, 1));
     cases.retain(|&(op, scope, _)| {
@@ -234,7 +255,16 @@ fn cases(plan: &RealPlan) -> Vec<Case> {
     });
     // Group the cases so that few need the long pause, `QUIET`.
     cases.sort_by_key(|&(op, scope, _)| (scope, needs_another_author(op)));
-    cases.into_iter().enumerate().map(|(number, (op, scope, clients))| Case { number, op, scope, clients }).collect()
+    cases
+        .into_iter()
+        .enumerate()
+        .map(|(number, (op, scope, clients))| Case {
+            number,
+            op,
+            scope,
+            clients,
+        })
+        .collect()
 }
 
 impl Case {
@@ -271,7 +301,10 @@ impl Drop for Site<'_> {
             let mut removed = fs::remove_dir_all(folder);
             // The listing may have missed a file that another mount has just moved here.
             for _ in 1..REMOVE_TRIES {
-                if !removed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::DirectoryNotEmpty) {
+                if !removed
+                    .as_ref()
+                    .is_err_and(|error| error.kind() == io::ErrorKind::DirectoryNotEmpty)
+                {
                     break;
                 }
                 std::thread::sleep(SETTLE);
@@ -281,15 +314,19 @@ impl Drop for Site<'_> {
                 && error.kind() != io::ErrorKind::NotFound
             {
                 let path = folder.display();
-                self.progress.warn(format!("cannot remove {path}: {error}; remove it manually"));
+                self.progress
+                    .warn(format!("cannot remove {path}: {error}; remove it manually"));
             }
         };
 
         // Remove through the nearest mount, and in parallel, because the global group is far from all of them.
         let folder =
             |(work, region, group): (_, _, Option<usize>)| self.folder_of(work, group.unwrap_or(0), region, group);
-        let parts =
-            self.folders().filter(|&(work, ..)| is_once(work.op)).map(folder).flat_map(|whole| parts_of(&whole));
+        let parts = self
+            .folders()
+            .filter(|&(work, ..)| is_once(work.op))
+            .map(folder)
+            .flat_map(|whole| parts_of(&whole));
         // The subdirectories of single-use files go first, so that several threads share a large directory's files.
         for folders in [parts.collect::<Vec<_>>(), self.folders().map(folder).collect()] {
             std::thread::scope(|scope| {
@@ -315,7 +352,13 @@ impl<'a> Site<'a> {
         round: usize,
         progress: &'a Progress,
     ) -> Result<Site<'a>> {
-        let site = Site { plan, names, cases, progress, tag: format!("globalfs-geo-{}-{round}", std::process::id()) };
+        let site = Site {
+            plan,
+            names,
+            cases,
+            progress,
+            tag: format!("globalfs-geo-{}-{round}", std::process::id()),
+        };
         let make = |region: usize| {
             let own = site.folders().filter(|(_, whose, _)| *whose == region);
             own.map(|(work, _, group)| site.folder_of(work, region, region, group))
@@ -330,7 +373,11 @@ impl<'a> Site<'a> {
     fn folders(&self) -> impl Iterator<Item = (Case, usize, Option<usize>)> {
         let regions = self.names.len();
         self.cases.iter().flat_map(move |&work| {
-            let all = move |region| work.groups(region, regions).into_iter().chain(work.others(region, regions));
+            let all = move |region| {
+                work.groups(region, regions)
+                    .into_iter()
+                    .chain(work.others(region, regions))
+            };
             (0..regions).flat_map(move |region| all(region).map(move |group| (work, region, group)))
         })
     }
@@ -402,21 +449,42 @@ impl Worker {
     fn prepare(site: &Site<'_>, work: Case, number: usize, of: usize) -> io::Result<Worker> {
         let Case { op, scope, .. } = work;
         let regions = site.names.len();
-        let (region, name) = (number % regions, format!("{}-{}-{of}-{number}", op.name(), scope.name()));
+        let (region, name) = (
+            number % regions,
+            format!("{}-{}-{of}-{number}", op.name(), scope.name()),
+        );
         let groups = work.groups(region, regions);
-        let folders: Vec<PathBuf> = groups.iter().map(|&group| site.folder_of(work, region, region, group)).collect();
+        let folders: Vec<PathBuf> = groups
+            .iter()
+            .map(|&group| site.folder_of(work, region, region, group))
+            .collect();
         // Spread a region's workers over the other regions, round-robin.
         let other = Some((region + 1 + number / regions % (regions - 1).max(1)) % regions);
         let other = site.folder_of(work, region, region, other);
         let size = site.plan.size;
         let random = Rnd::new(site.plan.seed, number as u64);
         let (files, latencies) = (Vec::new(), RouteLatencies::default());
-        let mut worker =
-            Worker { region, op, size, folders, name, files, other, random, done: 0, latencies, took: Duration::ZERO };
+        let mut worker = Worker {
+            region,
+            op,
+            size,
+            folders,
+            name,
+            files,
+            other,
+            random,
+            done: 0,
+            latencies,
+            took: Duration::ZERO,
+        };
 
         // `author` is the region whose mount creates the files. For reads and `stat` it is another one, so that this
         // worker's mount has not cached them.
-        let author = if needs_another_author(op) { (region + 1) % regions } else { region };
+        let author = if needs_another_author(op) {
+            (region + 1) % regions
+        } else {
+            region
+        };
         let count = match scope {
             _ if !is_once(op) => groups.len(),
             Scope::Local => ONCE,
@@ -431,13 +499,21 @@ impl Worker {
         let paths = |mount: usize| -> Vec<PathBuf> {
             let folder = |at: usize| {
                 let whole = site.folder_of(work, mount, region, groups[at % groups.len()]);
-                if is_once(op) { part_of(&whole, at * PARTS / count) } else { whole }
+                if is_once(op) {
+                    part_of(&whole, at * PARTS / count)
+                } else {
+                    whole
+                }
             };
-            (0..count).map(|at| folder(at).join(format!("{}-{at}", worker.name))).collect()
+            (0..count)
+                .map(|at| folder(at).join(format!("{}-{at}", worker.name)))
+                .collect()
         };
         if is_once(op) {
             let wholes = groups.iter().map(|&group| site.folder_of(work, author, region, group));
-            wholes.flat_map(|whole| parts_of(&whole)).try_for_each(fs::create_dir_all)?;
+            wholes
+                .flat_map(|whole| parts_of(&whole))
+                .try_for_each(fs::create_dir_all)?;
         }
         make_all(&paths(author), size)?;
 
@@ -472,7 +548,8 @@ impl Worker {
                 over.store(true, Ordering::Relaxed);
                 break;
             };
-            self.latencies.record((self.region, place), since.elapsed().as_nanos() as u64);
+            self.latencies
+                .record((self.region, place), since.elapsed().as_nanos() as u64);
         }
         self.took = begun.elapsed();
         Ok(())
@@ -485,7 +562,11 @@ impl Worker {
         if is_once(self.op) {
             return number % places;
         }
-        if number < places { number } else { self.random.below(places as u64) as usize }
+        if number < places {
+            number
+        } else {
+            self.random.below(places as u64) as usize
+        }
     }
 
     /// Does one operation and returns its directory's index; `None` if no file is left.
@@ -499,7 +580,11 @@ impl Worker {
         }
         let to = match self.op {
             Op::Move => {
-                let there = if number.is_multiple_of(2) { &self.other } else { &self.folders[0] };
+                let there = if number.is_multiple_of(2) {
+                    &self.other
+                } else {
+                    &self.folders[0]
+                };
                 there.join(format!("{}-moved-{number}", self.name))
             }
             _ => fresh,

@@ -33,7 +33,12 @@ pub fn run_point(point: &Point, program: &Path, arguments: &[&str], dir: &Path) 
     let (said, output) = mpsc::channel();
     let mut members = Vec::new();
     for number in 1..=count {
-        let plan = Plan { point: point.clone(), number, ports: ports.clone(), dir: dir_of(&folder.0, number) };
+        let plan = Plan {
+            point: point.clone(),
+            number,
+            ports: ports.clone(),
+            dir: dir_of(&folder.0, number),
+        };
         members.push(Member::start(&plan, program, arguments, said.clone())?);
     }
     drop(said);
@@ -71,7 +76,10 @@ struct Folder(PathBuf);
 impl Folder {
     fn make(dir: &Path) -> Result<Folder> {
         let made = std::fs::create_dir_all(dir);
-        made.map_err(|error| Error::File { path: dir.to_owned(), problem: error.to_string() })?;
+        made.map_err(|error| Error::File {
+            path: dir.to_owned(),
+            problem: error.to_string(),
+        })?;
         Ok(Folder(dir.to_owned()))
     }
 }
@@ -90,8 +98,10 @@ fn dir_of(dir: &Path, number: u32) -> PathBuf {
 fn free_ports(count: usize) -> Result<Vec<u16>> {
     let failed = |error: std::io::Error| Error::Invalid(format!("no free port on loopback: {error}"));
     // All are held until the last is known, so that none is given twice.
-    let sockets: Vec<UdpSocket> =
-        (0..count).map(|_| UdpSocket::bind("127.0.0.1:0")).collect::<std::io::Result<_>>().map_err(failed)?;
+    let sockets: Vec<UdpSocket> = (0..count)
+        .map(|_| UdpSocket::bind("127.0.0.1:0"))
+        .collect::<std::io::Result<_>>()
+        .map_err(failed)?;
     sockets
         .iter()
         .map(|socket| socket.local_addr().map(|address| address.port()))
@@ -106,10 +116,15 @@ fn prepare(count: u32, dir: &Path) -> Result<()> {
     for number in 1..=count {
         let dir = dir_of(dir, number);
         let made = std::fs::create_dir_all(&dir);
-        made.map_err(|error| Error::File { path: dir.clone(), problem: error.to_string() })?;
+        made.map_err(|error| Error::File {
+            path: dir.clone(),
+            problem: error.to_string(),
+        })?;
         ca.save(&dir.join("ca.pem"), &dir.join("ca.key")).map_err(failed)?;
         let identity = ca.issue(Role::Node, &name_of(number)).map_err(failed)?;
-        identity.save(&dir.join("member.pem"), &dir.join("member.key")).map_err(failed)?;
+        identity
+            .save(&dir.join("member.pem"), &dir.join("member.key"))
+            .map_err(failed)?;
     }
     Ok(())
 }
@@ -130,7 +145,10 @@ struct Member {
 
 impl Member {
     fn start(plan: &Plan, program: &Path, arguments: &[&str], said: mpsc::Sender<MemberOutput>) -> Result<Member> {
-        let failed = |error: std::io::Error| Error::File { path: program.to_owned(), problem: error.to_string() };
+        let failed = |error: std::io::Error| Error::File {
+            path: program.to_owned(),
+            problem: error.to_string(),
+        };
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(failed)?;
@@ -138,8 +156,9 @@ impl Member {
         let mut member = Member { child, stdin };
         let number = plan.number;
         std::thread::spawn(move || {
-            for line in
-                stdout.into_iter().flat_map(|stdout| BufReader::new(stdout).lines().map_while(std::io::Result::ok))
+            for line in stdout
+                .into_iter()
+                .flat_map(|stdout| BufReader::new(stdout).lines().map_while(std::io::Result::ok))
             {
                 if said.send(MemberOutput::Line(line)).is_err() {
                     return;
@@ -153,7 +172,10 @@ impl Member {
     }
 
     fn send_line(&mut self, line: &str) -> Result<()> {
-        let stdin = self.stdin.as_mut().ok_or_else(|| Error::Invalid("a member's standard input is closed".into()))?;
+        let stdin = self
+            .stdin
+            .as_mut()
+            .ok_or_else(|| Error::Invalid("a member's standard input is closed".into()))?;
         let said = writeln!(stdin, "{line}").and_then(|()| stdin.flush());
         said.map_err(|error| Error::Invalid(format!("a member has exited: {error}")))
     }
@@ -238,5 +260,10 @@ fn latency(counts: &BTreeMap<u64, u64>) -> Option<Latency> {
         });
         found.map_or(0.0, |(&us, _)| us as f64 / 1e3)
     };
-    (count > 0).then(|| Latency { count, p50: quantile(0.5), p95: quantile(0.95), p99: quantile(0.99) })
+    (count > 0).then(|| Latency {
+        count,
+        p50: quantile(0.5),
+        p95: quantile(0.95),
+        p99: quantile(0.99),
+    })
 }

@@ -92,7 +92,9 @@ impl Load {
     fn settle(&mut self, settled: &[(CommandId, bool)], now: Instant, is_measured: bool) {
         let session = Load::session(self.group);
         for &(id, is_ok) in settled.iter().filter(|(id, _)| id.session == session) {
-            let Some((since, is_multi)) = self.under_way.remove(&id.sequence) else { continue };
+            let Some((since, is_multi)) = self.under_way.remove(&id.sequence) else {
+                continue;
+            };
             if !is_measured {
                 continue;
             }
@@ -119,7 +121,10 @@ impl Load {
         let due = (now.duration_since(since).as_secs_f64() * rate) as u64;
         while self.asked < due {
             if self.under_way.len() < UNDER_WAY_MAX {
-                self.ask_one(since + Duration::from_secs_f64((self.asked + 1) as f64 / rate), commands);
+                self.ask_one(
+                    since + Duration::from_secs_f64((self.asked + 1) as f64 / rate),
+                    commands,
+                );
             } else {
                 self.report.missed += 1;
             }
@@ -145,14 +150,21 @@ impl Load {
         let count = if is_multi { self.point.destinations } else { 1 };
         let others = self.point.groups.saturating_sub(1).max(1);
         let first = self.random.below(u64::from(others)) as u16;
-        let mut groups: Vec<u16> =
-            (1..count).map(|at| (self.group + 1 + (first + at - 1) % others) % self.point.groups).collect();
+        let mut groups: Vec<u16> = (1..count)
+            .map(|at| (self.group + 1 + (first + at - 1) % others) % self.point.groups)
+            .collect();
         groups.push(self.group);
         groups.sort_unstable();
 
-        let destination = |group| Destination { group: GroupId(group), footprint: vec![(key, Mode::Write)].into() };
+        let destination = |group| Destination {
+            group: GroupId(group),
+            footprint: vec![(key, Mode::Write)].into(),
+        };
         commands.push(Arc::new(Command {
-            id: CommandId { session: Load::session(self.group), sequence },
+            id: CommandId {
+                session: Load::session(self.group),
+                sequence,
+            },
             acknowledged_below: self.under_way.first_key_value().map_or(sequence, |(&first, _)| first),
             clock: VectorClock::new(),
             destinations: groups.into_iter().map(destination).collect(),
@@ -166,7 +178,10 @@ impl Load {
         let mut report = std::mem::take(&mut self.report);
         report.cpu_us = process_cpu_us() - self.cpu_before_us.unwrap_or_default();
         let counts = |histogram: &Histogram<u64>| {
-            histogram.iter_recorded().map(|value| (value.value_iterated_to(), value.count_at_value())).collect()
+            histogram
+                .iter_recorded()
+                .map(|value| (value.value_iterated_to(), value.count_at_value()))
+                .collect()
         };
         (report.local, report.multi) = (counts(&self.local), counts(&self.multi));
         (self.notify)(Notice::Report(report));
@@ -191,7 +206,9 @@ impl Clients for Load {
             (self.notify)(Notice::Ready);
         }
 
-        let Stage::Running { since } = self.stage else { return Some(WAIT_MAX) };
+        let Stage::Running { since } = self.stage else {
+            return Some(WAIT_MAX);
+        };
         let elapsed_ms = now.duration_since(since).as_millis() as u64;
         let end_ms = self.point.warm_up_ms + self.point.measure_ms;
         let is_measured = (self.point.warm_up_ms..end_ms).contains(&elapsed_ms);
@@ -204,6 +221,10 @@ impl Clients for Load {
             self.end();
             return Some(WAIT_MAX);
         }
-        Some(if is_ready { self.ask(since, now, commands) } else { WAIT_MAX })
+        Some(if is_ready {
+            self.ask(since, now, commands)
+        } else {
+            WAIT_MAX
+        })
     }
 }

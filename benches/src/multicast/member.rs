@@ -52,7 +52,12 @@ pub fn run_member() -> Result<()> {
 
     let node = node_config(&plan)?;
     let sessions = (0..plan.point.groups).map(Load::session).collect();
-    let config = OrderingConfig { node, flush: plan.point.flush, contributions: plan.point.contributions, sessions };
+    let config = OrderingConfig {
+        node,
+        flush: plan.point.flush,
+        contributions: plan.point.contributions,
+        sessions,
+    };
     let load = Load::new(plan.point.clone(), group_of(&plan.point, plan.number), go, notify);
     run_ordering(config, load).map_err(|error| Error::Invalid(error.to_string()))
 }
@@ -67,7 +72,9 @@ fn group_of(point: &Point, number: u32) -> u16 {
 }
 
 fn region_of(group: u16) -> String {
-    ["us", "eu", "ap"].get(usize::from(group)).map_or_else(|| format!("region-{group}"), |name| (*name).to_owned())
+    ["us", "eu", "ap"]
+        .get(usize::from(group))
+        .map_or_else(|| format!("region-{group}"), |name| (*name).to_owned())
 }
 
 fn node_config(plan: &Plan) -> Result<NodeConfig> {
@@ -76,22 +83,40 @@ fn node_config(plan: &Plan) -> Result<NodeConfig> {
     let loopback = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
     let address = |number: u32| plan.ports.get(number as usize - 1).copied().map(loopback);
     let node = |number: u32| {
-        let address =
-            address(number).ok_or_else(|| Error::Invalid(format!("member {number} has no port")))?.to_string();
+        let address = address(number)
+            .ok_or_else(|| Error::Invalid(format!("member {number} has no port")))?
+            .to_string();
         let region = region_of(group_of(point, number));
-        Ok(NodeInfo { number: ReplicaId(number), name: name_of(number), address, region })
+        Ok(NodeInfo {
+            number: ReplicaId(number),
+            name: name_of(number),
+            address,
+            region,
+        })
     };
     let group = |group: u16| {
         let first = u32::from(group) * point.voters + 1;
         let voters = (first..first + point.voters).map(ReplicaId).collect();
-        GroupInfo { id: GroupId(group), name: format!("group-{group}"), voters, founded: None }
+        GroupInfo {
+            id: GroupId(group),
+            name: format!("group-{group}"),
+            voters,
+            founded: None,
+        }
     };
     let failed = |error: net::Error| Error::Invalid(error.to_string());
     let regions: Vec<String> = (0..point.groups).map(region_of).collect();
-    let wan =
-        point.wan.as_deref().map(|name| Matrix::load(name, &regions).map(Wan::fixed)).transpose().map_err(failed)?;
+    let wan = point
+        .wan
+        .as_deref()
+        .map(|name| Matrix::load(name, &regions).map(Wan::fixed))
+        .transpose()
+        .map_err(failed)?;
     let listen = address(plan.number).ok_or_else(|| Error::Invalid("this member has no port".into()))?;
-    let timeouts = Timeouts { resend: Duration::from_millis(1_500), ..Timeouts::default() };
+    let timeouts = Timeouts {
+        resend: Duration::from_millis(1_500),
+        ..Timeouts::default()
+    };
     Ok(NodeConfig {
         number: ReplicaId(plan.number),
         data_dir: plan.dir.join("log"),
@@ -101,7 +126,14 @@ fn node_config(plan: &Plan) -> Result<NodeConfig> {
         nodes: (1..=members).map(node).collect::<Result<_>>()?,
         groups: (0..point.groups).map(group).collect(),
         // Nothing is executed.
-        genesis: Genesis { inline_bytes_max: 0, uid: 0, gid: 0, mode: 0o755, time: TimeNs(0), is_encrypted: false },
+        genesis: Genesis {
+            inline_bytes_max: 0,
+            uid: 0,
+            gid: 0,
+            mode: 0o755,
+            time: TimeNs(0),
+            is_encrypted: false,
+        },
         seed: None,
         superseded: None,
         fenced_groups: Default::default(),

@@ -42,7 +42,11 @@ pub fn run(plan: &Plan<'_>, progress: &Progress) -> Result<Report> {
             figures[at].push(run_point(point, &program, plan.member_args, &dir).or_kind(ErrorKind::Other)?);
         }
     }
-    Ok(Report { figures, load_before, load_after: load_average() })
+    Ok(Report {
+        figures,
+        load_before,
+        load_after: load_average(),
+    })
 }
 
 fn name(point: &Point) -> String {
@@ -50,7 +54,10 @@ fn name(point: &Point) -> String {
         Some(rate) => format!("{rate}/s"),
         None => format!("{} outstanding", point.outstanding),
     };
-    format!("{} destinations ({}), {load}, {} B", point.destinations, point.multi_share, point.payload)
+    format!(
+        "{} destinations ({}), {load}, {} B",
+        point.destinations, point.multi_share, point.payload
+    )
 }
 
 /// The run with the median throughput.

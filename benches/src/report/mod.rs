@@ -165,7 +165,10 @@ impl Report {
     /// # Errors
     /// If the file is unreadable, malformed or of another version.
     pub fn load(path: &Path) -> Result<Report> {
-        let bad = |problem: String| Error::File { path: path.into(), problem };
+        let bad = |problem: String| Error::File {
+            path: path.into(),
+            problem,
+        };
         let bytes = std::fs::read(path).map_err(|error| bad(error.to_string()))?;
         let report: Report = serde_json::from_slice(&bytes).map_err(|error| bad(error.to_string()))?;
         if report.schema != SCHEMA {
@@ -183,12 +186,17 @@ impl Report {
     /// # Errors
     /// If that fails.
     pub fn save(&self, folder: &Path) -> Result<()> {
-        let bad = |error: std::io::Error| Error::File { path: folder.into(), problem: error.to_string() };
+        let bad = |error: std::io::Error| Error::File {
+            path: folder.into(),
+            problem: error.to_string(),
+        };
         std::fs::create_dir_all(folder).map_err(bad)?;
         let json = serde_json::to_vec_pretty(self).map_err(|error| Error::Invalid(error.to_string()))?;
-        for (name, bytes) in
-            [("report.json", json), ("report.csv", csv(self).into()), ("report.html", html(self).into())]
-        {
+        for (name, bytes) in [
+            ("report.json", json),
+            ("report.csv", csv(self).into()),
+            ("report.html", html(self).into()),
+        ] {
             std::fs::write(folder.join(name), bytes).map_err(bad)?;
         }
 
@@ -277,7 +285,11 @@ pub fn compare(a: &Report, b: &Report) -> Vec<Comparison> {
             for outcome in &part.outcomes {
                 for op in &outcome.ops {
                     let mut key = settings(&outcome.point);
-                    key.extend([op.op.name().into(), op.scope.name().into(), outcome.point.follow.name().into()]);
+                    key.extend([
+                        op.op.name().into(),
+                        op.scope.name().into(),
+                        outcome.point.follow.name().into(),
+                    ]);
                     let what = format!(
                         "{}: {} ({} {})",
                         part.experiment.name,
@@ -293,9 +305,16 @@ pub fn compare(a: &Report, b: &Report) -> Vec<Comparison> {
         found
     };
     let (first, second) = (lines(a), lines(b));
-    let both = first.into_iter().filter_map(|(key, a)| second.get(&key).map(|b| (a, b.clone())));
-    both.map(|(a, b)| Comparison { what: a.0, per_second: (a.1, b.1), p50_ms: (a.2, b.2), p99_ms: (a.3, b.3) })
-        .collect()
+    let both = first
+        .into_iter()
+        .filter_map(|(key, a)| second.get(&key).map(|b| (a, b.clone())));
+    both.map(|(a, b)| Comparison {
+        what: a.0,
+        per_second: (a.1, b.1),
+        p50_ms: (a.2, b.2),
+        p99_ms: (a.3, b.3),
+    })
+    .collect()
 }
 
 #[cfg(test)]
@@ -320,10 +339,14 @@ mod tests {
     #[test]
     fn figures_are_read_back_to_the_last_digit() {
         // Without exact parsing about one in ten comes back as its neighbour.
-        let written: Vec<Validation> =
-            (1..2_000).map(|n| found(Op::Chmod, (f64::from(n) / 7_919.0, f64::from(n) * 0.1))).collect();
+        let written: Vec<Validation> = (1..2_000)
+            .map(|n| found(Op::Chmod, (f64::from(n) / 7_919.0, f64::from(n) * 0.1)))
+            .collect();
         let json = serde_json::to_vec(&written).expect("figures are numbers");
-        assert_eq!(serde_json::from_slice::<Vec<Validation>>(&json).expect("the report was just written"), written);
+        assert_eq!(
+            serde_json::from_slice::<Vec<Validation>>(&json).expect("the report was just written"),
+            written
+        );
     }
 
     #[test]
@@ -333,11 +356,36 @@ mod tests {
         let lines = Validation::medians(&[&rounds[..1], &other[..], &rounds[1..]].concat());
         assert_eq!(lines.len(), 2);
         let (chmod, mkdir) = (&lines[0], &lines[1]);
-        assert_eq!((chmod.op, chmod.rounds, chmod.real_ms, chmod.real_ms_range), (Op::Chmod, 3, 4.0, (2.0, 8.0)));
-        assert_eq!((chmod.simulated_ms, chmod.real_per_second, chmod.simulated_per_second), (2.0, 250.0, 500.0));
-        assert_eq!((mkdir.op, mkdir.rounds, mkdir.real_ms, mkdir.real_ms_range), (Op::Mkdir, 2, 1.5, (1.0, 2.0)));
-        let is_among = |simulated_ms| Validation { simulated_ms, ..chmod.clone() }.is_among_rounds();
-        assert_eq!([1.6, 1.8, 6.0, 9.1, 9.3].map(is_among), [false, true, true, true, false]);
-        assert!(!mkdir.is_steady() && Validation { real_ms_range: (1.0, 1.1), ..mkdir.clone() }.is_steady());
+        assert_eq!(
+            (chmod.op, chmod.rounds, chmod.real_ms, chmod.real_ms_range),
+            (Op::Chmod, 3, 4.0, (2.0, 8.0))
+        );
+        assert_eq!(
+            (chmod.simulated_ms, chmod.real_per_second, chmod.simulated_per_second),
+            (2.0, 250.0, 500.0)
+        );
+        assert_eq!(
+            (mkdir.op, mkdir.rounds, mkdir.real_ms, mkdir.real_ms_range),
+            (Op::Mkdir, 2, 1.5, (1.0, 2.0))
+        );
+        let is_among = |simulated_ms| {
+            Validation {
+                simulated_ms,
+                ..chmod.clone()
+            }
+            .is_among_rounds()
+        };
+        assert_eq!(
+            [1.6, 1.8, 6.0, 9.1, 9.3].map(is_among),
+            [false, true, true, true, false]
+        );
+        assert!(
+            !mkdir.is_steady()
+                && Validation {
+                    real_ms_range: (1.0, 1.1),
+                    ..mkdir.clone()
+                }
+                .is_steady()
+        );
     }
 }

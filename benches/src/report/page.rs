@@ -52,7 +52,13 @@ fn head(out: &mut String, report: &Report) {
         ("seed", conditions.seed.to_string()),
         ("ran on", conditions.machine.clone()),
         ("took", format!("{:.0} s", conditions.took_s)),
-        ("calibrated on", format!("{}, {}", conditions.calibration.machine.name, conditions.calibration.machine.date)),
+        (
+            "calibrated on",
+            format!(
+                "{}, {}",
+                conditions.calibration.machine.name, conditions.calibration.machine.date
+            ),
+        ),
     ];
     for (name, value) in facts {
         put!(out, "<div><dt>{name}</dt><dd>{}</dd></div>", escape(&value));
@@ -71,22 +77,39 @@ fn head(out: &mut String, report: &Report) {
 
 fn section(out: &mut String, part: &Section) {
     let experiment = &part.experiment;
-    put!(out, "<section id=\"{}\"><h2>{}</h2>", escape(&experiment.name), escape(&experiment.title));
+    put!(
+        out,
+        "<section id=\"{}\"><h2>{}</h2>",
+        escape(&experiment.name),
+        escape(&experiment.title)
+    );
     put!(out, "<p>{}</p>", escape(&experiment.question));
     let verdicts = verdicts(experiment, &part.outcomes);
     if !verdicts.is_empty() {
         out.push_str("<ul class=\"verdicts\">");
         for (holds, text) in verdicts {
-            let (class, word) = if holds { ("holds", "holds") } else { ("fails", "does not hold") };
+            let (class, word) = if holds {
+                ("holds", "holds")
+            } else {
+                ("fails", "does not hold")
+            };
             put!(out, "<li class=\"{class}\"><b>{word}</b> {}</li>", escape(&text));
         }
         out.push_str("</ul>");
     }
     out.push_str("<div class=\"figures\">");
     for figure in draw(part) {
-        let wide = if figure.html.contains("class=\"heat\"") { " class=\"wide\"" } else { "" };
+        let wide = if figure.html.contains("class=\"heat\"") {
+            " class=\"wide\""
+        } else {
+            ""
+        };
         let caption = escape(&figure.caption);
-        put!(out, "<figure{wide}><figcaption>{caption}</figcaption>{}</figure>", figure.html);
+        put!(
+            out,
+            "<figure{wide}><figcaption>{caption}</figcaption>{}</figure>",
+            figure.html
+        );
     }
     out.push_str("</div>");
     if !experiment.caveat.is_empty() {
@@ -99,10 +122,16 @@ fn section(out: &mut String, part: &Section) {
 
 /// Writes the paragraph that states the experiment's settings.
 fn base(out: &mut String, part: &Section) {
-    let Some(point) = part.outcomes.first().map(|outcome| &outcome.point) else { return };
+    let Some(point) = part.outcomes.first().map(|outcome| &outcome.point) else {
+        return;
+    };
     let clients = part.outcomes.iter().map(|outcome| outcome.point.clients);
     let (least, most) = (clients.clone().min().unwrap_or(0), clients.max().unwrap_or(0));
-    let clients = if least == most { most.to_string() } else { format!("{least} to {most}") };
+    let clients = if least == most {
+        most.to_string()
+    } else {
+        format!("{least} to {most}")
+    };
     put!(
         out,
         "<p class=\"conditions\">Per region: {clients} applications on {} mounts, groups of {} voters. Files of {} \
@@ -112,7 +141,11 @@ fn base(out: &mut String, part: &Section) {
         point.size,
         point.warmup_ms,
         point.duration_ms,
-        if point.think_ms > 0.0 { format!(" Pauses of {} ms on average.", point.think_ms) } else { String::new() },
+        if point.think_ms > 0.0 {
+            format!(" Pauses of {} ms on average.", point.think_ms)
+        } else {
+            String::new()
+        },
         if point.one_machine { " All on one machine." } else { "" }
     );
 }

@@ -32,7 +32,9 @@ pub struct Share {
 pub fn shares(outcomes: &[Outcome]) -> Vec<Share> {
     let share = |outcome: &Outcome| {
         let follow = outcome.point.follow;
-        let alone = outcomes.iter().find(|other| other.point.regions == 1 && other.point.follow == follow)?;
+        let alone = outcomes
+            .iter()
+            .find(|other| other.point.regions == 1 && other.point.follow == follow)?;
         let base = median(alone.per_region_by_seed()).max(1e-9);
 
         let rates = outcome.per_region_by_seed();
@@ -72,15 +74,28 @@ impl Chart {
         let shares = shares(outcomes);
         let counts = distinct(shares.iter().map(|share| share.regions));
         let percent = |follow, regions| {
-            let found = shares.iter().find(|share| share.follow == follow && share.regions == regions);
+            let found = shares
+                .iter()
+                .find(|share| share.follow == follow && share.regions == regions);
             found.map(|share| share.median * 100.0)
         };
-        let line = |follow| (replicas(follow).to_owned(), counts.iter().map(|count| percent(follow, *count)).collect());
+        let line = |follow| {
+            (
+                replicas(follow).to_owned(),
+                counts.iter().map(|count| percent(follow, *count)).collect(),
+            )
+        };
 
         Chart {
             x: Axis::named("regions", counts.iter().map(ToString::to_string).collect()),
-            y: Axis { at_least: Some(110.0), ..Axis::new("% of a single region's rate", Scale::Linear) },
-            series: distinct(shares.iter().map(|share| share.follow)).into_iter().map(line).collect(),
+            y: Axis {
+                at_least: Some(110.0),
+                ..Axis::new("% of a single region's rate", Scale::Linear)
+            },
+            series: distinct(shares.iter().map(|share| share.follow))
+                .into_iter()
+                .map(line)
+                .collect(),
         }
     }
 }

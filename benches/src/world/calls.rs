@@ -51,19 +51,29 @@ impl Calling {
 
 impl World<'_> {
     pub(super) fn begin_call(&mut self, at: usize, call: Call) {
-        self.clients[at].calling = Some(Calling { call, registration: None, backoff: Backoff::default() });
+        self.clients[at].calling = Some(Calling {
+            call,
+            registration: None,
+            backoff: Backoff::default(),
+        });
         self.attempt(at);
     }
 
     /// Sends the next attempt of an application's call.
     pub(super) fn attempt(&mut self, at: usize) {
-        let Some(mut calling) = self.clients[at].calling.take() else { return };
+        let Some(mut calling) = self.clients[at].calling.take() else {
+            return;
+        };
         let mount = self.clients[at].mount;
         let session = &self.mounts[mount].session;
         let mut step = calling.current().poll(session, |node| self.seems_up(mount, node));
         if let Ok(Step::Register(group)) = step {
-            step = Call::register(session, group, String::new(), self.now / MS)
-                .and_then(|call| calling.registration.insert(call).poll(session, |node| self.seems_up(mount, node)));
+            step = Call::register(session, group, String::new(), self.now / MS).and_then(|call| {
+                calling
+                    .registration
+                    .insert(call)
+                    .poll(session, |node| self.seems_up(mount, node))
+            });
         }
 
         let ((request, expect), group) = (calling.current().request(session), calling.current().group());
@@ -94,17 +104,32 @@ impl World<'_> {
     }
 
     fn connection(&self, mount: usize, node: ReplicaId) -> ConnectionId {
-        ConnectionId { node, generation: self.mounts[mount].generations.get(&node).copied().unwrap_or(0) }
+        ConnectionId {
+            node,
+            generation: self.mounts[mount].generations.get(&node).copied().unwrap_or(0),
+        }
     }
 
     /// Puts a request into the mount's outbox. With `Expect::Other` no reply is awaited.
     fn request(&mut self, mount: usize, node: ReplicaId, client: Option<usize>, body: Request, expect: Expect) {
         let (connection, sent_at) = (self.connection(mount, node), self.now);
-        let (to, own, is_read) = (self.node_of[&node], &mut self.mounts[mount], matches!(body, Request::Read { .. }));
+        let (to, own, is_read) = (
+            self.node_of[&node],
+            &mut self.mounts[mount],
+            matches!(body, Request::Read { .. }),
+        );
         let request = own.next_request;
         own.next_request += 1;
         if !matches!(expect, Expect::Other) {
-            own.requests.insert(request, InFlight { connection, expect, client, sent_at });
+            own.requests.insert(
+                request,
+                InFlight {
+                    connection,
+                    expect,
+                    client,
+                    sent_at,
+                },
+            );
         }
         let bytes = codec::encode_to_node(&ToNode { request, body });
         own.outbox.push((to, bytes.len(), Payload::Request(bytes, is_read)));
@@ -143,7 +168,10 @@ impl World<'_> {
             ToClient::Reply { request, body } => self.replied(mount, request, body),
             ToClient::Event(event) => {
                 // True if the replica may have forgotten its subscribers.
-                if self.mounts[mount].session.handle_event(self.connection(mount, node), &event) {
+                if self.mounts[mount]
+                    .session
+                    .handle_event(self.connection(mount, node), &event)
+                {
                     self.subscribe(mount, event.group, node);
                 }
             }
@@ -154,18 +182,29 @@ impl World<'_> {
     /// Passes a reply to the session, and then to the call that waits for it. A reply to a request that was given up is
     /// ignored.
     fn replied(&mut self, mount: usize, request: u64, reply: Reply) {
-        let Some(InFlight { connection, expect, client, sent_at }) = self.mounts[mount].requests.remove(&request)
+        let Some(InFlight {
+            connection,
+            expect,
+            client,
+            sent_at,
+        }) = self.mounts[mount].requests.remove(&request)
         else {
             return;
         };
         let session = &self.mounts[mount].session;
         session.handle_reply(connection, expect, &reply);
 
-        let Some((at, calling)) = client.and_then(|at| Some((at, self.clients[at].calling.as_mut()?))) else { return };
+        let Some((at, calling)) = client.and_then(|at| Some((at, self.clients[at].calling.as_mut()?))) else {
+            return;
+        };
         let group = calling.current().group();
         // `Ok(None)` means that the reply is the final answer, which needs no retry.
-        match calling.current().handle_reply(session, connection.node, &reply, Duration::from_nanos(self.now - sent_at))
-        {
+        match calling.current().handle_reply(
+            session,
+            connection.node,
+            &reply,
+            Duration::from_nanos(self.now - sent_at),
+        ) {
             Ok(Some(retry)) => self.retry(at, &retry),
             // The registration is done, so the call itself can be attempted.
             Ok(None) if calling.registration.take().is_some() => {
@@ -183,9 +222,13 @@ impl World<'_> {
     /// Schedules the next attempt of an application's call after its backoff.
     fn retry(&mut self, at: usize, retry: &Retry) {
         let (mount, attempt) = (self.clients[at].mount, self.clients[at].attempt);
-        let Some(calling) = &mut self.clients[at].calling else { return };
-        let (hints, pause) =
-            (calling.current().take_hints(), calling.backoff.pause(retry.at_once, self.random.next() as u16));
+        let Some(calling) = &mut self.clients[at].calling else {
+            return;
+        };
+        let (hints, pause) = (
+            calling.current().take_hints(),
+            calling.backoff.pause(retry.at_once, self.random.next() as u16),
+        );
         if let Some(group) = hints.new_primary_of {
             self.choose_stream(mount, group);
         }
@@ -200,7 +243,12 @@ impl World<'_> {
         for (&(group, node), &at) in &self.member_of {
             if is_local(node) == Some(true) {
                 session.handle_members(group, self.members[at].ordering().membership(), is_local);
-                session.handle_applied(group, node, Some(self.members[at].applied()), session.progress().seen(group));
+                session.handle_applied(
+                    group,
+                    node,
+                    Some(self.members[at].applied()),
+                    session.progress().seen(group),
+                );
             }
         }
     }
@@ -213,8 +261,18 @@ impl World<'_> {
         }
         self.learn_members(mount);
         let session = &self.mounts[mount].session;
-        let holding = Holding { session: session.id(), through: session.holding_positions(), open: Vec::new() };
-        let voters = BTreeSet::from_iter(holding.through.iter().flat_map(|(group, _)| &self.groups[group]).copied());
+        let holding = Holding {
+            session: session.id(),
+            through: session.holding_positions(),
+            open: Vec::new(),
+        };
+        let voters = BTreeSet::from_iter(
+            holding
+                .through
+                .iter()
+                .flat_map(|(group, _)| &self.groups[group])
+                .copied(),
+        );
         for node in voters {
             self.request(mount, node, None, Request::Holding(holding.clone()), Expect::Other);
         }
@@ -230,18 +288,26 @@ impl World<'_> {
                 true => self.now >= sent.sent_at + ATTEMPT_NS,
                 false => self.now >= self.down_since.max(sent.sent_at) + SILENCE_NS,
             };
-            for request in
-                Vec::from_iter(self.mounts[mount].requests.iter().filter(is_lost).map(|(request, _)| *request))
-            {
+            for request in Vec::from_iter(
+                self.mounts[mount]
+                    .requests
+                    .iter()
+                    .filter(is_lost)
+                    .map(|(request, _)| *request),
+            ) {
                 let own = &mut self.mounts[mount];
-                let Some(InFlight { connection, client, .. }) = own.requests.remove(&request) else { continue };
+                let Some(InFlight { connection, client, .. }) = own.requests.remove(&request) else {
+                    continue;
+                };
                 own.session.handle_lost(connection, self.now / MS);
                 own.generations.insert(connection.node, connection.generation + 1);
                 let Some((at, calling)) = client.and_then(|at| Some((at, self.clients[at].calling.as_mut()?))) else {
                     continue;
                 };
                 let retry =
-                    calling.current().handle_failure(&own.session, connection.node, &NoReply::Lost(String::new()));
+                    calling
+                        .current()
+                        .handle_failure(&own.session, connection.node, &NoReply::Lost(String::new()));
                 self.retry(at, &retry);
             }
         }

@@ -49,21 +49,33 @@ pub struct Machines<J> {
 
 impl<J> Default for Machines<J> {
     fn default() -> Self {
-        Machines { machines: Vec::new(), threads: Vec::new() }
+        Machines {
+            machines: Vec::new(),
+            threads: Vec::new(),
+        }
     }
 }
 
 impl<J> Machines<J> {
     /// Adds a machine and returns its index.
     pub fn add_machine(&mut self, cpus: usize) -> usize {
-        self.machines.push(Machine { idle: cpus, ready: VecDeque::new() });
+        self.machines.push(Machine {
+            idle: cpus,
+            ready: VecDeque::new(),
+        });
         self.machines.len() - 1
     }
 
     /// Adds a thread to a machine.
     pub fn add_thread(&mut self, machine: usize) -> ThreadId {
         let jobs = VecDeque::new();
-        self.threads.push(Thread { machine, jobs, is_running: false, is_ready: false, runs_since: None });
+        self.threads.push(Thread {
+            machine,
+            jobs,
+            is_running: false,
+            is_ready: false,
+            runs_since: None,
+        });
         self.threads.len() - 1
     }
 
@@ -118,7 +130,9 @@ impl<J> Machines<J> {
         machine.idle += 1;
         found.is_running = false;
         let has_more = !found.jobs.is_empty();
-        found.runs_since = found.runs_since.filter(|since| has_more && stays && now - since < SLICE_NS);
+        found.runs_since = found
+            .runs_since
+            .filter(|since| has_more && stays && now - since < SLICE_NS);
         if !has_more {
             return;
         }

@@ -38,7 +38,12 @@ impl Layout {
     pub fn of(point: &Point) -> Result<Layout> {
         // The addresses only fill the file; nothing connects to them.
         let address = |region, at| format!("127.0.0.1:{}", 4400 + region * point.voters + at);
-        let region = |region| (format!("region{region}"), (0..point.voters).map(|at| address(region, at)).collect());
+        let region = |region| {
+            (
+                format!("region{region}"),
+                (0..point.voters).map(|at| address(region, at)).collect(),
+            )
+        };
         let plan = Plan {
             cluster: "lab".into(),
             regions: (0..point.regions).map(region).collect(),
@@ -51,9 +56,19 @@ impl Layout {
         let cluster = Cluster::parse(Path::new("/lab/cluster.toml"), &template::render(&plan));
         let cluster = cluster.map_err(|problem| Error::Invalid(format!("{problem:?}")))?;
 
-        let voters = cluster.groups.iter().map(|group| (group.id, cluster.voters(group).map(|node| node.id).collect()));
-        let nodes = cluster.nodes.iter().map(|node| (node.id, usize::from(cluster.region_number(&node.region))));
-        let mut layout = Layout { nodes: nodes.collect(), voters: voters.collect(), learners: Members::new() };
+        let voters = cluster
+            .groups
+            .iter()
+            .map(|group| (group.id, cluster.voters(group).map(|node| node.id).collect()));
+        let nodes = cluster
+            .nodes
+            .iter()
+            .map(|node| (node.id, usize::from(cluster.region_number(&node.region))));
+        let mut layout = Layout {
+            nodes: nodes.collect(),
+            voters: voters.collect(),
+            learners: Members::new(),
+        };
 
         if point.follow == Follow::Auto {
             layout.plan_learners(point);
@@ -62,8 +77,10 @@ impl Layout {
         // read the first region's subtree, so they need a replica of its group.
         for (number, region) in cluster.regions.iter().enumerate() {
             let has_far_readers = point.far_readers > 0 && number + 1 == point.regions;
-            for group in
-                cluster.groups.iter().filter(|group| region.follows() || (has_far_readers && group.id == group_of(0)))
+            for group in cluster
+                .groups
+                .iter()
+                .filter(|group| region.follows() || (has_far_readers && group.id == group_of(0)))
             {
                 layout.follow(number, group.id);
             }
@@ -74,7 +91,10 @@ impl Layout {
     /// The groups of which a node has a replica.
     pub fn hosted(&self, node: ReplicaId) -> impl Iterator<Item = GroupId> {
         let has = move |members: &Members, group| members.get(&group).is_some_and(|all| all.contains(&node));
-        self.voters.keys().copied().filter(move |&group| has(&self.voters, group) || has(&self.learners, group))
+        self.voters
+            .keys()
+            .copied()
+            .filter(move |&group| has(&self.voters, group) || has(&self.learners, group))
     }
 
     /// Adds the learners that the shipped planner ends up with under this workload.
@@ -101,7 +121,10 @@ impl Layout {
 
         // If applications work in other regions' subtrees, every region counts as a steady user of every group.
         if point.multi_group > 0.0 || (point.locality < 1.0 && point.elsewhere != Scope::Global) {
-            let pairs = self.voters.keys().flat_map(|id| view.selective.iter().map(|region| (*id, *region)));
+            let pairs = self
+                .voters
+                .keys()
+                .flat_map(|id| view.selective.iter().map(|region| (*id, *region)));
             view.demand = pairs.map(|pair| (pair, Demand::Steady)).collect();
         }
 
@@ -109,7 +132,8 @@ impl Layout {
         settle(&mut view);
         for (id, group) in view.groups {
             let members = group.members.members.iter().map(|member| member.replica);
-            self.learners.insert(id, members.filter(|node| !self.voters[&id].contains(node)).collect());
+            self.learners
+                .insert(id, members.filter(|node| !self.voters[&id].contains(node)).collect());
         }
     }
 
@@ -121,7 +145,9 @@ impl Layout {
             // Each replica of a regional group counts 1, or 2 if it is the preferred primary.
             let work = |node: ReplicaId| -> usize {
                 let regional = self.hosted(node).filter(|hosted| *hosted != GroupId::GLOBAL);
-                regional.map(|hosted| 1 + usize::from(self.voters[&hosted][0] == node)).sum()
+                regional
+                    .map(|hosted| 1 + usize::from(self.voters[&hosted][0] == node))
+                    .sum()
             };
             let emptiest = nodes().min_by_key(|node| (work(*node), self.hosted(*node).count()));
             self.learners.entry(group).or_default().extend(emptiest);

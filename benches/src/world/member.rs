@@ -117,7 +117,11 @@ impl Mailbox {
         let (since, count) = (self.since?, self.updates.len());
         // The updates are few if they are less than three quarters of the recent batch size.
         let is_few = 16 * count < 3 * self.expected && count < WAITING_MAX;
-        Some(if is_few { since + BATCH_DELAY.as_nanos() as u64 } else { since })
+        Some(if is_few {
+            since + BATCH_DELAY.as_nanos() as u64
+        } else {
+            since
+        })
     }
 
     fn due(&self, now: u64, unhurried: DeferrableInputs) -> Option<u64> {
@@ -150,8 +154,13 @@ impl AppliedBatch {
     /// The batch's store cost beyond [`Cpu::store_update`] per entry. Decodes here, so that timing the execution does
     /// not include work that a real replica does not do.
     pub fn store_more(&self, cpu: &Cpu) -> f64 {
-        let updates = self.updates.iter().filter_map(|command| decode_op(&command.payload).ok());
-        updates.map(|update| cpu.store_update_of(kind(&update)) - cpu.store_update).sum()
+        let updates = self
+            .updates
+            .iter()
+            .filter_map(|command| decode_op(&command.payload).ok());
+        updates
+            .map(|update| cpu.store_update_of(kind(&update)) - cpu.store_update)
+            .sum()
     }
 }
 
@@ -168,7 +177,10 @@ impl Apply for AppliedBatch {
 /// The operation whose store cost applies to an update.
 fn kind(update: &FsOp) -> Op {
     match update {
-        FsOp::Create { node: NewNode::Directory { .. }, .. } => Op::Mkdir,
+        FsOp::Create {
+            node: NewNode::Directory { .. },
+            ..
+        } => Op::Mkdir,
         FsOp::Create { .. } | FsOp::CreateWritten { .. } => Op::Create,
         FsOp::SetAttr { .. } => Op::Chmod,
         FsOp::Unlink { .. } => Op::Unlink,
@@ -347,7 +359,9 @@ impl Member {
     /// # Errors
     /// If the state is damaged.
     pub fn begin_turn(&mut self, now: Time) -> Result<()> {
-        self.core.handle_turn(now, &self.store).map_err(|error| Error::Broken(error.to_string()))
+        self.core
+            .handle_turn(now, &self.store)
+            .map_err(|error| Error::Broken(error.to_string()))
     }
 
     /// Drains and handles the core's outputs.
@@ -406,7 +420,9 @@ impl Member {
 
     /// Reads entries from `from` on, up to `bytes_max` but at least one. Empty if the log does not have `from`.
     fn read_log(&self, from: LogIndex, bytes_max: usize) -> Vec<Entry> {
-        let Some(first) = self.log.front().map(|entry| entry.index) else { return Vec::new() };
+        let Some(first) = self.log.front().map(|entry| entry.index) else {
+            return Vec::new();
+        };
         let skip = usize::try_from(from.0.saturating_sub(first.0)).unwrap_or(usize::MAX);
         if from < first {
             return Vec::new();
@@ -456,15 +472,18 @@ impl Member {
     pub fn apply(&mut self, now: Time) -> Result<AppliedBatch> {
         let mut executed = AppliedBatch::default();
         let step = self.core.execute(now, &self.store, &mut executed);
-        let Some(mut step) = step.map_err(|error| Error::Broken(error.to_string()))? else { return Ok(executed) };
+        let Some(mut step) = step.map_err(|error| Error::Broken(error.to_string()))? else {
+            return Ok(executed);
+        };
 
         let before = self.header.applied;
         self.store.apply(std::mem::take(&mut step.writes));
         self.core.publish(step, &mut self.header, &mut self.subscriptions);
         self.drain_client_messages();
 
-        let ready =
-            self.parked.take_ready(now, self.header.applied, &mut |told| self.out.to_clients.push(addressed(told)));
+        let ready = self.parked.take_ready(now, self.header.applied, &mut |told| {
+            self.out.to_clients.push(addressed(told))
+        });
         for read in ready {
             self.serve(read)?;
         }
@@ -500,7 +519,14 @@ impl Member {
         op: ReadOp,
     ) -> Result<Vec<ToClient>> {
         let (index, effects) = (clock.index(self.group), clock.effects(self.group));
-        let read = PendingRead { ticket, session, index, effects, op, deadline: now.after_ms(FOREVER_MS) };
+        let read = PendingRead {
+            ticket,
+            session,
+            index,
+            effects,
+            op,
+            deadline: now.after_ms(FOREVER_MS),
+        };
         let mut out = Vec::new();
         self.answer(read, &mut out)?;
         Ok(out.into_iter().map(|(_, message)| message).collect())
@@ -524,7 +550,8 @@ impl Member {
 
         if let Some(keys) = noted {
             let tell = &mut |link: &Link, event: Event| out.push((link.0, ToClient::Event(event)));
-            self.subscriptions.note(read.session, &read.ticket.mount, &keys, self.header.applied, tell);
+            self.subscriptions
+                .note(read.session, &read.ticket.mount, &keys, self.header.applied, tell);
         }
         out.push((read.ticket.mount.0, reply(read.ticket, body)));
         Ok(())
@@ -562,7 +589,10 @@ impl Member {
 }
 
 fn reply(ticket: Ticket, body: Reply) -> ToClient {
-    ToClient::Reply { request: ticket.request, body }
+    ToClient::Reply {
+        request: ticket.request,
+        body,
+    }
 }
 
 /// A message for a client, with the index of its mount.

@@ -314,8 +314,9 @@ impl World<'_> {
                 // Rates are taken over whole cycles of the applications. A run with a fault has a timeline, which needs
                 // the fixed interval.
                 let cycles = self.recorder.cycles_ns(self.point.clients * self.point.regions);
-                let measured =
-                    cycles.filter(|_| self.point.fault == Fault::None).unwrap_or(self.point.duration_ms * MS);
+                let measured = cycles
+                    .filter(|_| self.point.fault == Fault::None)
+                    .unwrap_or(self.point.duration_ms * MS);
                 let followed = self.followed();
                 return Ok(Some(Outcome {
                     followed,
@@ -536,7 +537,8 @@ impl World<'_> {
 
     /// True if the link between two regions is cut.
     pub(crate) fn is_cut(&self, a: usize, b: usize) -> bool {
-        self.cut.is_some_and(|(region, _)| a != b && (a == region || b == region))
+        self.cut
+            .is_some_and(|(region, _)| a != b && (a == region || b == region))
     }
 
     /// Sends a batch of frames of this total size. It is lost if the link is cut.
@@ -562,7 +564,11 @@ impl World<'_> {
                 if hold > 0 {
                     self.submit(thread, Job::Hold);
                 }
-                hold + if hold > 0 { ns(self.costs.network.hold_late_us) } else { 0 }
+                hold + if hold > 0 {
+                    ns(self.costs.network.hold_late_us)
+                } else {
+                    0
+                }
             }
         };
         let jitter = self.distances.jitter_ns(a, b);
@@ -594,7 +600,10 @@ impl World<'_> {
             Fault::PrimaryDies => {
                 // The first region's group.
                 let group = GroupId(1);
-                let primary = self.members.iter().find(|member| member.group == group && member.ordering().is_ready());
+                let primary = self
+                    .members
+                    .iter()
+                    .find(|member| member.group == group && member.ordering().is_ready());
                 let id = primary.and_then(|member| member.ordering().primary());
                 if let Some(&node) = id.and_then(|id| self.node_of.get(&id)) {
                     self.nodes[node].up = false;
@@ -619,7 +628,10 @@ impl World<'_> {
         let progress = |at: usize| (self.members[at].applied().0 - self.applied_before[at]) as f64;
         let share = |(&(group, id), &at): (&(GroupId, ReplicaId), &usize)| {
             let voters = &self.groups[&group];
-            let committed = voters.iter().map(|voter| progress(self.member_of[&(group, *voter)])).fold(0.0, f64::max);
+            let committed = voters
+                .iter()
+                .map(|voter| progress(self.member_of[&(group, *voter)]))
+                .fold(0.0, f64::max);
             (!voters.contains(&id) && committed >= 1_000.0)
                 .then(|| (progress(at) / committed * 1_000.0).round() / 1_000.0)
         };

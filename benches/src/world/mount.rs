@@ -83,7 +83,10 @@ impl Mount {
     pub fn add_numbers(&mut self, first: InodeId, count: u32) {
         let home = first.birth_group();
         self.asks_numbers.remove(&home);
-        self.numbers.entry(home).or_default().extend((0..u64::from(count)).map(|number| InodeId(first.0 + number)));
+        self.numbers
+            .entry(home)
+            .or_default()
+            .extend((0..u64::from(count)).map(|number| InodeId(first.0 + number)));
     }
 }
 
@@ -133,11 +136,30 @@ impl Mount {
         match self.numbers.get_mut(&parent.home).and_then(VecDeque::pop_front) {
             Some(ino) => {
                 let changes = content(size);
-                vec![OpStep::Update(FsOp::CreateWritten { parent, name, ino, mode, uid, gid, changes })]
+                vec![OpStep::Update(FsOp::CreateWritten {
+                    parent,
+                    name,
+                    ino,
+                    mode,
+                    uid,
+                    gid,
+                    changes,
+                })]
             }
             None => {
                 let (node, home) = (NewNode::File, parent.home);
-                vec![OpStep::Update(FsOp::Create { parent, name, node, mode, uid, gid, home }), OpStep::Fill]
+                vec![
+                    OpStep::Update(FsOp::Create {
+                        parent,
+                        name,
+                        node,
+                        mode,
+                        uid,
+                        gid,
+                        home,
+                    }),
+                    OpStep::Fill,
+                ]
             }
         }
     }
@@ -283,9 +305,24 @@ impl Client {
             let locks = locks(steps.first(), in_one_folder);
             let (steps, late) = through_the_kernel(op, group, steps, &locks);
             let (inode, was_locked_out) = (None, false);
-            Operation { op, scope, steps, since: now, prepares, effect, inode, late, was_locked_out }
+            Operation {
+                op,
+                scope,
+                steps,
+                since: now,
+                prepares,
+                effect,
+                inode,
+                late,
+                was_locked_out,
+            }
         };
-        let make = |name: &Bytes, dir: NodeRef| vec![OpStep::Make { dir, name: name.clone() }];
+        let make = |name: &Bytes, dir: NodeRef| {
+            vec![OpStep::Make {
+                dir,
+                name: name.clone(),
+            }]
+        };
 
         // Moves take one file back and forth between `own` and `dir`. It is created first.
         if op == Op::Move {
@@ -309,11 +346,23 @@ impl Client {
             if op == Op::Mkdir {
                 let node = NewNode::Directory { placement: None };
                 let home = dir.home;
-                let step = FsOp::Create { parent: dir, name, node, mode: 0o755, uid: 0, gid: 0, home };
+                let step = FsOp::Create {
+                    parent: dir,
+                    name,
+                    node,
+                    mode: 0o755,
+                    uid: 0,
+                    gid: 0,
+                    home,
+                };
                 return Some(operation(op, vec![OpStep::Update(step)], FileEffect::Nothing, false));
             }
             let steps = make(&name, dir);
-            let effect = if needs_file { FileEffect::New(group, dir, name) } else { FileEffect::Nothing };
+            let effect = if needs_file {
+                FileEffect::New(group, dir, name)
+            } else {
+                FileEffect::Nothing
+            };
             return Some(operation(Op::Create, steps, effect, needs_file));
         };
 
@@ -328,7 +377,11 @@ impl Client {
             FileEffect::Nothing => {}
             FileEffect::New(group, dir, name) => {
                 if let Some(node) = inode {
-                    self.files.entry(*group).or_default().push(File { dir: *dir, name: name.clone(), node });
+                    self.files.entry(*group).or_default().push(File {
+                        dir: *dir,
+                        name: name.clone(),
+                        node,
+                    });
                 }
             }
             FileEffect::Renamed(group, name) => {
@@ -341,7 +394,11 @@ impl Client {
             }
             FileEffect::Moved(dir, name) => {
                 if let Some(node) = inode {
-                    self.moving_file = Some(File { dir: *dir, name: name.clone(), node });
+                    self.moving_file = Some(File {
+                        dir: *dir,
+                        name: name.clone(),
+                        node,
+                    });
                 }
             }
         }
@@ -355,8 +412,14 @@ fn locks(step: Option<&OpStep>, in_one_folder: bool) -> Vec<Lock> {
         Some(OpStep::Update(FsOp::Create { parent, .. } | FsOp::Unlink { parent, .. })) => {
             vec![Lock::Directory(parent.ino)]
         }
-        Some(OpStep::Update(FsOp::Rename { from_parent, to_parent, .. })) if from_parent.ino != to_parent.ino => {
-            vec![Lock::Renames, Lock::Directory(from_parent.ino), Lock::Directory(to_parent.ino)]
+        Some(OpStep::Update(FsOp::Rename {
+            from_parent, to_parent, ..
+        })) if from_parent.ino != to_parent.ino => {
+            vec![
+                Lock::Renames,
+                Lock::Directory(from_parent.ino),
+                Lock::Directory(to_parent.ino),
+            ]
         }
         Some(OpStep::Update(FsOp::Rename { to_parent, .. })) => vec![Lock::Directory(to_parent.ino)],
         _ => Vec::new(),
@@ -432,24 +495,45 @@ fn rename(file: &File, to_parent: NodeRef, to_name: Bytes) -> OpStep {
 
 /// The steps and the effect of an operation on an existing file. `name` is the new name for a rename.
 fn with_file(op: Op, group: GroupId, file: &File, name: Bytes, size: usize) -> (Vec<OpStep>, FileEffect) {
-    let lookup = OpStep::Read(file.dir.home, ReadOp::Lookup { parent: file.dir.ino, name: file.name.clone() });
+    let lookup = OpStep::Read(
+        file.dir.home,
+        ReadOp::Lookup {
+            parent: file.dir.ino,
+            name: file.name.clone(),
+        },
+    );
     let nothing = FileEffect::Nothing;
     match op {
         Op::Read => {
-            let content = ReadOp::Content { ino: file.node.ino, offset: 0, len: size as u64 };
+            let content = ReadOp::Content {
+                ino: file.node.ino,
+                offset: 0,
+                len: size as u64,
+            };
             (vec![lookup, OpStep::Read(file.node.home, content)], nothing)
         }
         Op::Stat => (vec![lookup], nothing),
         Op::Reread => (Vec::new(), nothing),
         Op::Write => (vec![write(file.node, size)], nothing),
         Op::Chmod => {
-            let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
+            let set = SetAttr {
+                mode: Some(0o600),
+                ..SetAttr::default()
+            };
             (vec![OpStep::Update(FsOp::SetAttr { node: file.node, set })], nothing)
         }
-        Op::Rename => (vec![rename(file, file.dir, name.clone())], FileEffect::Renamed(group, name)),
+        Op::Rename => (
+            vec![rename(file, file.dir, name.clone())],
+            FileEffect::Renamed(group, name),
+        ),
         Op::Unlink => {
             let (parent, name, target) = (file.dir, file.name.clone(), file.node);
-            let unlink = FsOp::Unlink { parent, name, target, keep_open: false };
+            let unlink = FsOp::Unlink {
+                parent,
+                name,
+                target,
+                keep_open: false,
+            };
             (vec![OpStep::Update(unlink)], FileEffect::Gone(group))
         }
         // They need no file.
@@ -471,16 +555,21 @@ pub fn write(node: NodeRef, size: usize) -> OpStep {
 }
 
 fn content(size: usize) -> Vec<Change> {
-    vec![Change::Inline { offset: 0, bytes: vec![b'x'; size].into() }]
+    vec![Change::Inline {
+        offset: 0,
+        bytes: vec![b'x'; size].into(),
+    }]
 }
 
 /// The inode in an outcome, if any.
 #[must_use]
 pub fn inode_of(done: &Done) -> Option<NodeRef> {
     match done {
-        Done::Node { attr, .. } | Done::Renamed { attr, .. } => {
-            Some(NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home })
-        }
+        Done::Node { attr, .. } | Done::Renamed { attr, .. } => Some(NodeRef {
+            ino: attr.ino,
+            kind: attr.kind,
+            home: attr.home,
+        }),
         Done::Removed { .. }
         | Done::Nothing
         | Done::Staged { .. }
@@ -497,5 +586,9 @@ pub fn inode_of(done: &Done) -> Option<NodeRef> {
 /// The root directory.
 #[must_use]
 pub fn root() -> NodeRef {
-    NodeRef { ino: metadata::wire::types::InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL }
+    NodeRef {
+        ino: metadata::wire::types::InodeId::ROOT,
+        kind: FileKind::Directory,
+        home: GroupId::GLOBAL,
+    }
 }

@@ -93,8 +93,13 @@ impl World<'_> {
 
         let member = &self.members[at];
         let mail = member.mail_due(self.now);
-        let timeout = member.core.poll_timeout().map(|due| due.0.saturating_sub(super::EPOCH_NS));
-        let Some(due) = mail.into_iter().chain(timeout).min() else { return };
+        let timeout = member
+            .core
+            .poll_timeout()
+            .map(|due| due.0.saturating_sub(super::EPOCH_NS));
+        let Some(due) = mail.into_iter().chain(timeout).min() else {
+            return;
+        };
         if due <= self.now {
             return self.wake(at);
         }
@@ -118,7 +123,10 @@ impl World<'_> {
             return;
         }
 
-        let ticket = Ticket { mount: Link(mount), request: request.request };
+        let ticket = Ticket {
+            mount: Link(mount),
+            request: request.request,
+        };
         let id = self.nodes[node].id;
         let group = match &request.body {
             Request::OpenSession { group, .. }
@@ -151,7 +159,9 @@ impl World<'_> {
             }
         };
         let Some(&member) = self.member_of.get(&(group, id)) else {
-            return self.fail(Error::Broken(format!("{id} received a request for {group}, which it does not host")));
+            return self.fail(Error::Broken(format!(
+                "{id} received a request for {group}, which it does not host"
+            )));
         };
 
         match request.body {
@@ -181,7 +191,12 @@ impl World<'_> {
         }
         let messages: Vec<_> = answer.iter().map(codec::encode_to_client).collect();
         let bytes = messages.iter().map(bytes::Bytes::len).sum();
-        self.transmit(Endpoint::Node(node), Endpoint::Mount(mount), bytes, Payload::ToClient(messages));
+        self.transmit(
+            Endpoint::Node(node),
+            Endpoint::Mount(mount),
+            bytes,
+            Payload::ToClient(messages),
+        );
     }
 
     /// Runs a replica's turn and returns its cost in microseconds. `waking` is the cost of waking its thread.
@@ -296,7 +311,9 @@ impl World<'_> {
     pub(crate) fn flushed_here(&mut self, at: usize) {
         let (node, thread) = self.member_at[at];
         self.disks[self.nodes[node].disk] -= 1;
-        let Some((token, _)) = self.threads[at].flushes.take() else { return };
+        let Some((token, _)) = self.threads[at].flushes.take() else {
+            return;
+        };
         if !self.nodes[node].up {
             return;
         }
@@ -362,7 +379,11 @@ impl World<'_> {
         // the elapsed fraction of a tick.
         let found = &mut self.nodes[node];
         let since = self.now - std::mem::replace(&mut found.flushed, self.now);
-        let stamp_us = if self.random.bernoulli(since as f64 / TICK_NS) { costs.flush_stamp_us } else { 0.0 };
+        let stamp_us = if self.random.bernoulli(since as f64 / TICK_NS) {
+            costs.flush_stamp_us
+        } else {
+            0.0
+        };
 
         let others = &mut self.disks[found.disk];
         let beside_us = *others as f64 * costs.flush_beside_us;
@@ -404,7 +425,9 @@ impl World<'_> {
         // By receiving node: the total bytes, and the encoded messages.
         let mut peers: BTreeMap<ReplicaId, (usize, Vec<_>)> = BTreeMap::new();
         for ((to_group, to), message) in round.sends {
-            let Some(&member) = self.member_of.get(&(to_group, to)) else { continue };
+            let Some(&member) = self.member_of.get(&(to_group, to)) else {
+                continue;
+            };
             // A message to another group's replica on this node bypasses the network.
             if to == from.1 {
                 self.give(member, Input::Message(from, message));
@@ -429,7 +452,12 @@ impl World<'_> {
             messages.push(bytes);
         }
         for (mount, (bytes, messages)) in mounts {
-            self.transmit(Endpoint::Node(node), Endpoint::Mount(mount), bytes, Payload::ToClient(messages));
+            self.transmit(
+                Endpoint::Node(node),
+                Endpoint::Mount(mount),
+                bytes,
+                Payload::ToClient(messages),
+            );
         }
     }
 

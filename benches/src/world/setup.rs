@@ -95,7 +95,9 @@ impl<'a> World<'a> {
             finished: false,
         };
 
-        let shared = point.one_machine.then(|| world.machines.add_machine(costs.machine.cpus));
+        let shared = point
+            .one_machine
+            .then(|| world.machines.add_machine(costs.machine.cpus));
         world.emulation = shared.map(|machine| world.machines.add_thread(machine));
         world.add_nodes(&layout, shared, seed)?;
         world.add_mounts(shared, seed);
@@ -126,9 +128,16 @@ impl<'a> World<'a> {
                 config.seed = Rnd::new(seed, 1_000 + member as u64).next();
                 config.classic = self.point.ordering == Ordering::Classic;
                 config.founding_level = Level::NEWEST;
-                config.regions = layout.nodes.iter().map(|(id, region)| (*id, region.to_string())).collect();
+                config.regions = layout
+                    .nodes
+                    .iter()
+                    .map(|(id, region)| (*id, region.to_string()))
+                    .collect();
                 // The flag says whether all voters of the group are in this node's region.
-                apply_node_defaults(&mut config, voters.iter().all(|voter| layout.nodes.contains(&(*voter, region))));
+                apply_node_defaults(
+                    &mut config,
+                    voters.iter().all(|voter| layout.nodes.contains(&(*voter, region))),
+                );
                 // The preferred primary takes over quickly, so that results do not depend on the first election.
                 config.timing.return_ms = 500;
 
@@ -158,7 +167,12 @@ impl<'a> World<'a> {
             });
         }
 
-        for member in self.nodes.iter().flat_map(|node| node.members.clone()).collect::<Vec<_>>() {
+        for member in self
+            .nodes
+            .iter()
+            .flat_map(|node| node.members.clone())
+            .collect::<Vec<_>>()
+        {
             self.schedule_wake(member);
         }
         Ok(())
@@ -179,8 +193,14 @@ impl<'a> World<'a> {
                 _ => (number - 1) / self.point.mounts,
             };
 
-            let member = |&id: &ReplicaId| route::Member { id, local: self.nodes[self.node_of[&id]].region == region };
-            let groups = self.groups.iter().map(|(&group, voters)| (group, voters.iter().map(member).collect()));
+            let member = |&id: &ReplicaId| route::Member {
+                id,
+                local: self.nodes[self.node_of[&id]].region == region,
+            };
+            let groups = self
+                .groups
+                .iter()
+                .map(|(&group, voters)| (group, voters.iter().map(member).collect()));
             self.mounts.push(Mount::new(number, region, net, groups.collect()));
             let fuse: Vec<_> = (0..FUSE_THREADS).map(|_| self.machines.add_thread(machine)).collect();
 
@@ -211,14 +231,25 @@ impl<'a> World<'a> {
 
     /// Lists the directories to create, and schedules the start of the setup.
     fn begin_script(&mut self) {
-        let Point { regions, locality, multi_group, far_readers, one_machine, .. } = *self.point;
+        let Point {
+            regions,
+            locality,
+            multi_group,
+            far_readers,
+            one_machine,
+            ..
+        } = *self.point;
         // A purely local workload needs no directories in other regions' subtrees. A point on one machine gets them
         // anyway, because a real run creates all directories, whatever its workload.
         let is_local = locality >= 1.0 && multi_group == 0.0 && far_readers == 0 && !one_machine;
-        self.script.left.extend((0..regions).map(|region| (None, region, group_of(region))));
+        self.script
+            .left
+            .extend((0..regions).map(|region| (None, region, group_of(region))));
         for asks in 0..regions {
             let used = (0..regions).filter(|region| *region == asks || !is_local);
-            self.script.left.extend(used.map(|region| (Some(asks), region, group_of(region))));
+            self.script
+                .left
+                .extend(used.map(|region| (Some(asks), region, group_of(region))));
             self.script.left.push_back((Some(asks), 0, GroupId::GLOBAL));
         }
         // Groups need their primaries first.
@@ -231,10 +262,20 @@ impl<'a> World<'a> {
         let time = self.time();
         for at in 0..self.members.len() {
             let member = &mut self.members[at];
-            let Some(left) = self.left_to_add.get_mut(&member.group) else { continue };
-            let Some(&replica) = left.last().filter(|_| member.ordering().is_ready()) else { continue };
+            let Some(left) = self.left_to_add.get_mut(&member.group) else {
+                continue;
+            };
+            let Some(&replica) = left.last().filter(|_| member.ordering().is_ready()) else {
+                continue;
+            };
 
-            match member.core.change_membership(time, MemberChange::AddLearner { replica, incarnation: ADDED }) {
+            match member.core.change_membership(
+                time,
+                MemberChange::AddLearner {
+                    replica,
+                    incarnation: ADDED,
+                },
+            ) {
                 Ok(_) => drop(left.pop()),
                 // The caller retries.
                 Err(ChangeRefused::NotReady | ChangeRefused::UnderWay) => {}
@@ -253,7 +294,9 @@ impl<'a> World<'a> {
             Err(error) => return self.fail(error),
         }
 
-        let Some(next) = self.script.left.pop_front() else { return self.begin_all() };
+        let Some(next) = self.script.left.pop_front() else {
+            return self.begin_all();
+        };
         self.script.now = Some(next);
         let (asks, region, group) = next;
         let (parent, placement, name) = match asks {
@@ -263,13 +306,27 @@ impl<'a> World<'a> {
         };
         let name = Bytes::from(name);
         let node = NewNode::Directory { placement };
-        let op = FsOp::Create { parent, name, node, mode: 0o755, uid: 0, gid: 0, home: group };
+        let op = FsOp::Create {
+            parent,
+            name,
+            node,
+            mode: 0o755,
+            uid: 0,
+            gid: 0,
+            home: group,
+        };
         // Each region's first mount creates the region's directories, as under `--real`. It thus has a session in their
         // groups. A single region uses an extra mount, as did the cluster on which the cost table was measured.
-        let mount = if self.point.regions > 1 { 1 + asks.unwrap_or(region) * self.point.mounts } else { 0 };
+        let mount = if self.point.regions > 1 {
+            1 + asks.unwrap_or(region) * self.point.mounts
+        } else {
+            0
+        };
         // This mount must see the directories that the previous one created.
         let before = std::mem::replace(&mut self.clients[0].mount, mount);
-        self.mounts[mount].session.depend(&self.mounts[before].session.progress().clock());
+        self.mounts[mount]
+            .session
+            .depend(&self.mounts[before].session.progress().clock());
         self.learn_members(mount);
         self.clients[0].operation = Some(Operation::auxiliary(Op::Mkdir, [op], self.now));
         self.next_step(0);
@@ -277,8 +334,12 @@ impl<'a> World<'a> {
 
     /// Records a created directory and continues the setup.
     pub(super) fn made_dir(&mut self, made: Option<NodeRef>) {
-        let Some((asks, _, group)) = self.script.now.take() else { return };
-        let Some(node) = made else { return self.fail(Error::Broken("cannot create a directory".into())) };
+        let Some((asks, _, group)) = self.script.now.take() else {
+            return;
+        };
+        let Some(node) = made else {
+            return self.fail(Error::Broken("cannot create a directory".into()));
+        };
         match asks {
             None => self.script.subtrees.push(node),
             Some(asks) => drop(self.dirs.insert((asks, group), node)),

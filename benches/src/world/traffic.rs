@@ -39,17 +39,24 @@ impl World<'_> {
             let wants = self.choose(at, region);
             self.clients[at].wants = Some(wants);
         }
-        let Some((op, _, group)) = self.clients[at].wants else { return };
+        let Some((op, _, group)) = self.clients[at].wants else {
+            return;
+        };
 
         // Real mounts reserve inode numbers in the background, hundreds at a time.
         if matches!(op, Op::Create | Op::Unlink) && self.mounts[self.clients[at].mount].begins_to_ask_numbers(group) {
-            self.clients[at].operation =
-                Some(Operation::auxiliary(op, [FsOp::ReserveNumbers { home: group }], self.now));
+            self.clients[at].operation = Some(Operation::auxiliary(
+                op,
+                [FsOp::ReserveNumbers { home: group }],
+                self.now,
+            ));
             return self.next_step(at);
         }
 
-        let (Some(&own), Some(&dir)) = (self.dirs.get(&(region, group_of(region))), self.dirs.get(&(region, group)))
-        else {
+        let (Some(&own), Some(&dir)) = (
+            self.dirs.get(&(region, group_of(region))),
+            self.dirs.get(&(region, group)),
+        ) else {
             return self.fail(Error::Broken("the directory does not exist".into()));
         };
         let (now, size, warms_up) = (self.now, self.point.size, self.recorder.since.is_none());
@@ -91,8 +98,12 @@ impl World<'_> {
     /// thread, `is_idle` says that a CPU is idle, and `is_cold` that the thread has slept recently.
     pub(crate) fn fuse_cost(&self, at: usize, waking: f64, is_idle: bool, is_cold: bool) -> f64 {
         let cpu = &self.costs.cpu_us;
-        let Some(operation) = self.clients[at].operation.as_ref() else { return 0.0 };
-        let Some(OpStep::Kernel { requests, returns }) = operation.steps.front() else { return 0.0 };
+        let Some(operation) = self.clients[at].operation.as_ref() else {
+            return 0.0;
+        };
+        let Some(OpStep::Kernel { requests, returns }) = operation.steps.front() else {
+            return 0.0;
+        };
 
         // The program and the mount take turns, each waking the other one.
         let turns = match (is_idle, is_cold) {
@@ -110,10 +121,11 @@ impl World<'_> {
     /// The cost table's weight for an application's current operation.
     pub(crate) fn weight(&self, at: usize) -> f64 {
         let client = &self.clients[at];
-        client
-            .operation
-            .as_ref()
-            .map_or(1.0, |operation| self.costs.cpu_us.weight_of(operation.op, self.applications[client.mount]))
+        client.operation.as_ref().map_or(1.0, |operation| {
+            self.costs
+                .cpu_us
+                .weight_of(operation.op, self.applications[client.mount])
+        })
     }
 
     /// Ends an [`OpStep::Kernel`], whose requests have had their CPU time.
@@ -190,7 +202,9 @@ impl World<'_> {
 
         // `Make` and `Fill` become updates only now: they depend on the mount's inode numbers and on the created file.
         let (size, mount) = (self.point.size, self.clients[at].mount);
-        let Some(operation) = &mut self.clients[at].operation else { return };
+        let Some(operation) = &mut self.clients[at].operation else {
+            return;
+        };
         if let Some(OpStep::Make { dir, name }) = operation.steps.front().cloned() {
             operation.steps.pop_front();
             let made = self.mounts[mount].make(dir, name, size);
@@ -239,12 +253,19 @@ impl World<'_> {
     pub(super) fn answered(&mut self, at: usize, group: GroupId, reply: Reply) {
         let (mount, is_far_reader) = (self.clients[at].mount, self.clients[at].far_reader);
         let arrives = self.now + self.one_way(0, self.point.regions - 1);
-        let Some(operation) = &mut self.clients[at].operation else { return };
+        let Some(operation) = &mut self.clients[at].operation else {
+            return;
+        };
         match reply {
-            Reply::Updated { outcome: Ok(Done::Reserved { first, count }), .. } => {
-                self.mounts[mount].add_numbers(first, count)
-            }
-            Reply::Updated { outcome: Ok(done), position, .. } => {
+            Reply::Updated {
+                outcome: Ok(Done::Reserved { first, count }),
+                ..
+            } => self.mounts[mount].add_numbers(first, count),
+            Reply::Updated {
+                outcome: Ok(done),
+                position,
+                ..
+            } => {
                 operation.inode = inode_of(&done).or(operation.inode);
                 if self.point.far_readers > 0 && group == group_of(0) {
                     self.tokens.push_back((arrives, position.index.0));
@@ -263,7 +284,9 @@ impl World<'_> {
 
     /// Records an application's finished operation, and schedules its next one.
     fn finish(&mut self, at: usize) {
-        let Some(operation) = self.clients[at].operation.take() else { return };
+        let Some(operation) = self.clients[at].operation.take() else {
+            return;
+        };
         if at == 0 {
             return self.made_dir(operation.inode);
         }
@@ -291,7 +314,13 @@ impl World<'_> {
             // The flag says whether the read carried the clock of `far_clock`.
             self.recorder.far_read(latency, at.is_multiple_of(2));
         } else {
-            self.recorder.done(self.now, (region, group.0.into()), operation.op, operation.scope, latency);
+            self.recorder.done(
+                self.now,
+                (region, group.0.into()),
+                operation.op,
+                operation.scope,
+                latency,
+            );
             self.recorder.end_cycle(at, self.now);
         }
 

@@ -55,15 +55,36 @@ fn report() -> Report {
     for mut experiment in geo_bench::experiments::all().unwrap() {
         let faults = experiment.sweep.fault.first().copied();
         // A corner of each experiment is enough to draw it.
-        let base = Point { clients: 2, mounts: 1, warmup_ms: 200, duration_ms: 300, ..experiment.base.clone() };
-        experiment.base = Point { far_readers: base.far_readers.min(4), ..base };
+        let base = Point {
+            clients: 2,
+            mounts: 1,
+            warmup_ms: 200,
+            duration_ms: 300,
+            ..experiment.base.clone()
+        };
+        experiment.base = Point {
+            far_readers: base.far_readers.min(4),
+            ..base
+        };
         let sweep = experiment.sweep.clone();
         experiment.sweep = Sweep {
-            regions: if sweep.regions.is_empty() { Vec::new() } else { vec![1, 3] },
+            regions: if sweep.regions.is_empty() {
+                Vec::new()
+            } else {
+                vec![1, 3]
+            },
             rtt: sweep.rtt.into_iter().take(2).collect(),
-            ops: sweep.ops.into_iter().filter(|op| matches!(op, Op::Read | Op::Create | Op::Move)).collect(),
+            ops: sweep
+                .ops
+                .into_iter()
+                .filter(|op| matches!(op, Op::Read | Op::Create | Op::Move))
+                .collect(),
             locality: sweep.locality.into_iter().take(2).collect(),
-            multi_group: sweep.multi_group.into_iter().filter(|&share| share == 0.0 || share == 0.1).collect(),
+            multi_group: sweep
+                .multi_group
+                .into_iter()
+                .filter(|&share| share == 0.0 || share == 0.1)
+                .collect(),
             fault: faults.into_iter().collect(),
             clients: sweep.clients.into_iter().take(2).collect(),
             ..sweep
@@ -72,9 +93,16 @@ fn report() -> Report {
             experiment.base.duration_ms = 15_000;
         }
         let points = experiment.points().unwrap();
-        let settings = Settings { costs: &costs, seed: 1, seeds: 1, threads: 2 };
-        let outcomes =
-            run(&points, settings, &stop, &|_| {}).into_iter().filter_map(|played| played.unwrap()).collect();
+        let settings = Settings {
+            costs: &costs,
+            seed: 1,
+            seeds: 1,
+            threads: 2,
+        };
+        let outcomes = run(&points, settings, &stop, &|_| {})
+            .into_iter()
+            .filter_map(|played| played.unwrap())
+            .collect();
         parts.push(Section { experiment, outcomes });
     }
     let conditions = Conditions {
@@ -99,21 +127,53 @@ fn report() -> Report {
         real_per_second: 500.0,
         simulated_per_second: 300.0,
     };
-    Report { schema: SCHEMA, conditions, parts, validation: vec![validation] }
+    Report {
+        schema: SCHEMA,
+        conditions,
+        parts,
+        validation: vec![validation],
+    }
 }
 
 fn browse(folder: &Path, width: u32) -> String {
-    std::fs::write(folder.join("harness.html"), HARNESS.replace("WIDTH", &width.to_string())).unwrap();
+    std::fs::write(
+        folder.join("harness.html"),
+        HARNESS.replace("WIDTH", &width.to_string()),
+    )
+    .unwrap();
     let output = Command::new("chromium")
-        .args(["--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"])
-        .args(["--disable-background-networking", "--disable-component-update", "--disable-sync"])
-        .args(["--allow-file-access-from-files", "--enable-logging=stderr", "--dump-dom"])
-        .args(["--virtual-time-budget=20000", &format!("--window-size={},2100", width.max(600))])
-        .arg(format!("--user-data-dir={}", folder.join(format!("profile-{width}")).display()))
+        .args([
+            "--headless",
+            "--no-sandbox",
+            "--disable-gpu",
+            "--disable-quic",
+            "--no-first-run",
+        ])
+        .args([
+            "--disable-background-networking",
+            "--disable-component-update",
+            "--disable-sync",
+        ])
+        .args([
+            "--allow-file-access-from-files",
+            "--enable-logging=stderr",
+            "--dump-dom",
+        ])
+        .args([
+            "--virtual-time-budget=20000",
+            &format!("--window-size={},2100", width.max(600)),
+        ])
+        .arg(format!(
+            "--user-data-dir={}",
+            folder.join(format!("profile-{width}")).display()
+        ))
         .arg(format!("file://{}", folder.join("harness.html").display()))
         .output()
         .expect("chromium is missing: ./x test --full installs it");
-    let (page, log) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let (page, log) = (
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr),
+    );
     let console: Vec<&str> = log.lines().filter(|line| line.contains("CONSOLE")).collect();
     assert_eq!(console, Vec::<&str>::new());
     assert!(page.contains("<title>looked</title>"), "the page was not loaded: {log}");
@@ -130,9 +190,18 @@ fn report_is_whole_in_a_browser_at_both_widths() {
     report().save(at).unwrap();
     for width in [390, 1280] {
         let page = browse(at, width);
-        let wrong = page.split("<ul id=\"wrong\">").nth(1).unwrap().split("</ul>").next().unwrap();
+        let wrong = page
+            .split("<ul id=\"wrong\">")
+            .nth(1)
+            .unwrap()
+            .split("</ul>")
+            .next()
+            .unwrap();
         assert_eq!(wrong, "", "at a width of {width}");
-        let seen = page.split("figures ").nth(1).and_then(|rest| rest.split('<').next()?.parse::<usize>().ok());
+        let seen = page
+            .split("figures ")
+            .nth(1)
+            .and_then(|rest| rest.split('<').next()?.parse::<usize>().ok());
         assert!(seen.is_some_and(|figures| figures >= 14), "{seen:?}");
     }
 }

@@ -137,13 +137,23 @@ pub fn run(globals: &Globals, args: &BackupArgs) -> Result<Exit> {
                 print(json, json!(report), &describe(&report));
                 Ok(())
             })?;
-            Ok(if is_well || !matches!(args.action, Action::Status { .. }) { Exit::Done } else { Exit::Problems })
+            Ok(if is_well || !matches!(args.action, Action::Status { .. }) {
+                Exit::Done
+            } else {
+                Exit::Problems
+            })
         }
         Action::Verify { source, .. } | Action::Restore { source, yes: false, .. } => {
-            let findings = if let Action::Verify { recovery: Some(saved), .. } = &args.action {
+            let findings = if let Action::Verify {
+                recovery: Some(saved), ..
+            } = &args.action
+            {
                 let running = find::current(globals).ok().map(|(cluster, _)| cluster);
                 let plan = source.plan();
-                until_signal(&plan, setup::recovery::verify(saved, running.as_ref(), &plan, &progress))?
+                until_signal(
+                    &plan,
+                    setup::recovery::verify(saved, running.as_ref(), &plan, &progress),
+                )?
             } else {
                 source.read(globals, async |file, plan| backup::verify(file, plan, &progress).await)?
             };
@@ -151,12 +161,23 @@ pub fn run(globals: &Globals, args: &BackupArgs) -> Result<Exit> {
             if matches!(args.action, Action::Restore { .. }) {
                 tell!("nothing was changed; with --yes the buckets go to a new cluster that begins with this state");
             }
-            Ok(if findings.losses.is_empty() && findings.damage.is_empty() { Exit::Done } else { Exit::Problems })
+            Ok(if findings.losses.is_empty() && findings.damage.is_empty() {
+                Exit::Done
+            } else {
+                Exit::Problems
+            })
         }
-        Action::Restore { source, accept_loss, .. } => {
-            let done =
-                source.read(globals, async |file, plan| backup::restore(file, plan, *accept_loss, &progress).await)?;
-            print(json, json!(done.findings), &(table(&done.findings, "was restored") + &next_steps(&done)));
+        Action::Restore {
+            source, accept_loss, ..
+        } => {
+            let done = source.read(globals, async |file, plan| {
+                backup::restore(file, plan, *accept_loss, &progress).await
+            })?;
+            print(
+                json,
+                json!(done.findings),
+                &(table(&done.findings, "was restored") + &next_steps(&done)),
+            );
             Ok(Exit::Done)
         }
     }
@@ -199,7 +220,13 @@ pub(super) fn until_signal<T>(plan: &Plan, work: impl Future<Output = Result<T>>
     });
 
     // A step that has seen the flag fails with an error of its own, but the cause is the signal.
-    done.map_err(|failure| if plan.is_cancelled.load(Ordering::Relaxed) { interrupted() } else { failure })
+    done.map_err(|failure| {
+        if plan.is_cancelled.load(Ordering::Relaxed) {
+            interrupted()
+        } else {
+            failure
+        }
+    })
 }
 
 fn print(json: bool, mut object: Value, text: &str) {
@@ -215,7 +242,12 @@ fn describe(report: &Report) -> String {
         (None, _) => "the backup is on, but cannot be restored yet\n".to_owned(),
     };
     text.extend(report.key.iter().map(|key| format!("key: {key}\n")));
-    text.extend(report.waiting_for.iter().map(|group| yellow(&format!("group {group} has no backup yet\n"))));
+    text.extend(
+        report
+            .waiting_for
+            .iter()
+            .map(|group| yellow(&format!("group {group} has no backup yet\n"))),
+    );
     text.extend(report.problems.iter().map(|problem| red(&format!("{problem}\n"))));
     text
 }
@@ -224,7 +256,10 @@ fn describe(report: &Report) -> String {
 pub(super) fn table(findings: &Findings, verb: &str) -> String {
     let mut table = Table::new(["GROUP", "INODES", "BYTES", "AS OF"]).right(&[1, 2]);
     for group in &findings.groups {
-        let (bytes, time) = (HumanBytes(group.bytes).to_string(), group.time.clone().unwrap_or_default());
+        let (bytes, time) = (
+            HumanBytes(group.bytes).to_string(),
+            group.time.clone().unwrap_or_default(),
+        );
         table.row(vec![group.group.clone(), group.inodes.to_string(), bytes, time]);
     }
     let mut text = table.render();
@@ -237,7 +272,9 @@ pub(super) fn table(findings: &Findings, verb: &str) -> String {
     // A source is a bucket outside the cluster whose objects were imported as files, without copying them.
     for (source, bytes) in &findings.needed_sources {
         let size = cluster::units::ByteSize(*bytes);
-        text += &yellow(&format!("{size} of imported files still need source {source}: see `globalfs source list`\n"));
+        text += &yellow(&format!(
+            "{size} of imported files still need source {source}: see `globalfs source list`\n"
+        ));
     }
     text.extend(findings.damage.iter().map(|damage| yellow(&format!("{damage}\n"))));
     text.extend(findings.losses.iter().map(|loss| red(&format!("{loss}\n"))));
@@ -246,14 +283,31 @@ pub(super) fn table(findings: &Findings, verb: &str) -> String {
     }
 
     let time = findings.time.as_deref().unwrap_or("an unknown time");
-    let losses = if findings.losses.is_empty() { "" } else { ", with these losses" };
-    text + &format!("snapshots: {}\nthe state of {time} {verb}{losses}\n", findings.snapshots)
+    let losses = if findings.losses.is_empty() {
+        ""
+    } else {
+        ", with these losses"
+    };
+    text + &format!(
+        "snapshots: {}\nthe state of {time} {verb}{losses}\n",
+        findings.snapshots
+    )
 }
 
 // What the operator must do after a restore to start the new cluster.
-fn next_steps(Restored { cluster, old_tls, tenants, .. }: &Restored) -> String {
+fn next_steps(
+    Restored {
+        cluster,
+        old_tls,
+        tenants,
+        ..
+    }: &Restored,
+) -> String {
     let (file, name) = (cluster.file.display(), &cluster.nodes[0].name);
-    let old = old_tls.iter().map(|old| format!("; the old ones are in {}", old.display())).collect::<String>();
+    let old = old_tls
+        .iter()
+        .map(|old| format!("; the old ones are in {}", old.display()))
+        .collect::<String>();
     let mut text = format!(
         "the new certificates are in {}{old}\n\
          keep a copy of that directory and the edited {file} away from the nodes and buckets\n\

@@ -20,10 +20,12 @@ use crate::progress;
 
 /// Options of `bench`.
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  globalfs bench fs /mnt/globalfs/eu /var/tmp      side by side
+#[command(
+    after_help = "Examples:\n  globalfs bench fs /mnt/globalfs/eu /var/tmp      side by side
   globalfs bench geo --experiment b --out b        throughput per region at 1, 3, 6 and 9 regions
   globalfs bench multicast --outstanding 1,16      the ordering protocol alone
-  globalfs bench report a/report.json b/report.json")]
+  globalfs bench report a/report.json b/report.json"
+)]
 pub struct BenchArgs {
     #[command(subcommand)]
     action: Action,
@@ -126,7 +128,11 @@ fn run_fs(args: &FsArgs) -> Result<Exit> {
 
 fn plan(args: &FsArgs) -> Result<Plan> {
     let usage = |problem: String| Failure::new(ErrorKind::InvalidInput, problem);
-    if let Some(bad) = args.threads.iter().find(|threads| !(1..=THREADS_MAX).contains(*threads)) {
+    if let Some(bad) = args
+        .threads
+        .iter()
+        .find(|threads| !(1..=THREADS_MAX).contains(*threads))
+    {
         return Err(usage(format!("--threads {bad}: must be from 1 to {THREADS_MAX}")));
     }
     if args.time.0 < Duration::from_millis(10) || args.count == 0 {
@@ -135,7 +141,12 @@ fn plan(args: &FsArgs) -> Result<Plan> {
 
     let mut workloads = Vec::new();
     for name in &args.only {
-        let unknown = || usage(format!("unknown workload {name:?}{}", hint::suggestion(name, Workload::names())));
+        let unknown = || {
+            usage(format!(
+                "unknown workload {name:?}{}",
+                hint::suggestion(name, Workload::names())
+            ))
+        };
         workloads.push(Workload::by_name(name).ok_or_else(unknown)?);
     }
     if workloads.is_empty() {
@@ -163,7 +174,9 @@ fn plan(args: &FsArgs) -> Result<Plan> {
 fn as_text(report: &Report) -> String {
     let mut text = String::new();
     for dir in &report.dirs {
-        let heading = ["workload", "threads", "ops", "ops/s", "p50 us", "p99 us", "MiB/s", "pace us", "taken %"];
+        let heading = [
+            "workload", "threads", "ops", "ops/s", "p50 us", "p99 us", "MiB/s", "pace us", "taken %",
+        ];
         let mut table = Table::new(heading).right(&[1, 2, 3, 4, 5, 6, 7, 8]);
         for row in report.rows.iter().filter(|row| row.dir == *dir) {
             table.row(vec![
@@ -174,8 +187,13 @@ fn as_text(report: &Report) -> String {
                 row.p50_us.to_string(),
                 row.p99_us.to_string(),
                 row.mib_per_s().map(rounded).unwrap_or_default(),
-                row.noise.and_then(|noise| noise.pace_us).map(rounded).unwrap_or_default(),
-                row.noise.map(|noise| format!("{:.0}", 100.0 * noise.taken)).unwrap_or_default(),
+                row.noise
+                    .and_then(|noise| noise.pace_us)
+                    .map(rounded)
+                    .unwrap_or_default(),
+                row.noise
+                    .map(|noise| format!("{:.0}", 100.0 * noise.taken))
+                    .unwrap_or_default(),
             ]);
         }
         text.push_str(&format!("{}\n{}\n", bold(&dir.display().to_string()), table.render()));

@@ -41,7 +41,15 @@ const SET_BY_EXPERIMENTS: [&str; 14] = [
     "real",
 ];
 /// Options that conflict with `--real`.
-const SIMULATED_ONLY: [&str; 7] = ["regions", "locality", "elsewhere", "multi_group", "classic", "clients", "threads"];
+const SIMULATED_ONLY: [&str; 7] = [
+    "regions",
+    "locality",
+    "elsewhere",
+    "multi_group",
+    "classic",
+    "clients",
+    "threads",
+];
 
 /// Options of `bench geo`.
 #[derive(Debug, Args)]
@@ -181,11 +189,19 @@ pub fn run(args: &GeoArgs) -> Result<Exit> {
 
     // Three modes: simulate saved measurements again (`--measured`), only simulate, or measure mounts (`--real`).
     let report = if !measured.is_empty() {
-        let plan = RepeatPlan { measured, calibration, seed: args.seed, out: args.out.clone() };
+        let plan = RepeatPlan {
+            measured,
+            calibration,
+            seed: args.seed,
+            out: args.out.clone(),
+        };
         real::resimulate(plan, &progress)?
     } else if args.real.is_empty() {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        let with_seeds = |one: Experiment| Experiment { seeds: args.seeds.unwrap_or(one.seeds), ..one };
+        let with_seeds = |one: Experiment| Experiment {
+            seeds: args.seeds.unwrap_or(one.seeds),
+            ..one
+        };
         let plan = GeoPlan {
             experiments: experiments(args)?.into_iter().map(with_seeds).collect(),
             costs: calibration,
@@ -213,18 +229,30 @@ pub fn run(args: &GeoArgs) -> Result<Exit> {
 
     say_all(&as_text(&report));
     say!("{}", args.out.join("report.html").display());
-    Ok(if report.conditions.interrupted { Exit::Interrupted } else { Exit::Done })
+    Ok(if report.conditions.interrupted {
+        Exit::Interrupted
+    } else {
+        Exit::Done
+    })
 }
 
 // The experiments that `--experiment` names, or else one that is made of the other options.
 fn experiments(args: &GeoArgs) -> Result<Vec<Experiment>> {
     if !args.experiment.is_empty() {
-        return args.experiment.iter().map(|name| experiments::find(name).or_kind(ErrorKind::InvalidInput)).collect();
+        return args
+            .experiment
+            .iter()
+            .map(|name| experiments::find(name).or_kind(ErrorKind::InvalidInput))
+            .collect();
     }
 
     let usage = |problem: String| Failure::new(ErrorKind::InvalidInput, problem);
     let asked = ops(args)?;
-    let ops = if asked.is_empty() { vec![Op::Read, Op::Create, Op::Write] } else { asked };
+    let ops = if asked.is_empty() {
+        vec![Op::Read, Op::Create, Op::Write]
+    } else {
+        asked
+    };
     let elsewhere = Scope::by_name(&args.elsewhere).filter(|scope| matches!(scope, Scope::Remote | Scope::Global));
     let elsewhere =
         elsewhere.ok_or_else(|| usage(format!("--elsewhere {}: must be remote or global", args.elsewhere)))?;
@@ -232,9 +260,17 @@ fn experiments(args: &GeoArgs) -> Result<Vec<Experiment>> {
     let base = Point {
         size: usize::try_from(args.size.0).unwrap_or(usize::MAX),
         elsewhere,
-        ordering: if args.classic { Ordering::Classic } else { Ordering::ConflictAware },
+        ordering: if args.classic {
+            Ordering::Classic
+        } else {
+            Ordering::ConflictAware
+        },
         voters: args.voters,
-        follow: if args.follow_auto { Follow::Auto } else { (!args.no_follow).into() },
+        follow: if args.follow_auto {
+            Follow::Auto
+        } else {
+            (!args.no_follow).into()
+        },
         clients: args.clients,
         duration_ms: u64::try_from(args.duration.0.as_millis()).unwrap_or(u64::MAX),
         ..Point::default()
@@ -247,7 +283,11 @@ fn experiments(args: &GeoArgs) -> Result<Vec<Experiment>> {
         multi_group: args.multi_group.clone(),
         ..Sweep::default()
     };
-    let figure = if args.regions.len() > 1 { Figure::Normalised } else { Figure::Bars };
+    let figure = if args.regions.len() > 1 {
+        Figure::Normalised
+    } else {
+        Figure::Bars
+    };
     let experiment = Experiment {
         name: "custom".into(),
         title: "As asked for on the command line".into(),
@@ -269,10 +309,16 @@ fn experiments(args: &GeoArgs) -> Result<Vec<Experiment>> {
 /// Parses `--ops`; empty if it was not given.
 fn ops(args: &GeoArgs) -> Result<Vec<Op>> {
     let unknown = |name: &String| {
-        let problem = format!("unknown operation {name:?}{}", hint::suggestion(name, Op::ALL.map(Op::name)));
+        let problem = format!(
+            "unknown operation {name:?}{}",
+            hint::suggestion(name, Op::ALL.map(Op::name))
+        );
         Failure::new(ErrorKind::InvalidInput, problem)
     };
-    args.ops.iter().map(|name| Op::by_name(name).ok_or_else(|| unknown(name))).collect()
+    args.ops
+        .iter()
+        .map(|name| Op::by_name(name).ok_or_else(|| unknown(name)))
+        .collect()
 }
 
 fn operations_table(part: &Section) -> Table {
@@ -321,7 +367,11 @@ fn seeds_table(part: &Section) -> Table {
 fn as_text(report: &Report) -> String {
     let mut text = String::new();
     for part in &report.parts {
-        text.push_str(&format!("{}\n{}\n", part.experiment.title, operations_table(part).render()));
+        text.push_str(&format!(
+            "{}\n{}\n",
+            part.experiment.title,
+            operations_table(part).render()
+        ));
         if part.experiment.figure == Figure::Scaling {
             text.push_str(&format!("{}\n", shares_table(part).render()));
         } else if part.experiment.seeds > 1 {
@@ -366,7 +416,11 @@ fn as_text(report: &Report) -> String {
 
         // Counts the lines whose ratio differs from 1 by at most `most`.
         let within = |ratio: fn(&Validation) -> f64, most: f64| {
-            report.validation.iter().filter(|line| (ratio(line) - 1.0).abs() <= most).count()
+            report
+                .validation
+                .iter()
+                .filter(|line| (ratio(line) - 1.0).abs() <= most)
+                .count()
         };
         text.push_str(&format!(
             "Simulator against reality\n{}\n{} of {} medians agree within 15 % ({} with one of the rounds, or between \
@@ -402,14 +456,19 @@ pub fn report(args: &ReportArgs) -> Result<Exit> {
     let b = Report::load(&args.b).or_kind(ErrorKind::InvalidInput)?;
     let lines = compare(&a, &b);
     if lines.is_empty() {
-        return Err(Failure::new(ErrorKind::Damaged, "the two reports have no settings in common"));
+        return Err(Failure::new(
+            ErrorKind::Damaged,
+            "the two reports have no settings in common",
+        ));
     }
     if args.output.json {
         say!("{}", serde_json::json!({ "schema": 1, "lines": lines }));
         return Ok(Exit::Done);
     }
 
-    let heading = ["point", "ops/s A", "ops/s B", "B/A", "p50 A", "p50 B", "B/A", "p99 A", "p99 B", "B/A"];
+    let heading = [
+        "point", "ops/s A", "ops/s B", "B/A", "p50 A", "p50 B", "B/A", "p99 A", "p99 B", "B/A",
+    ];
     let mut table = Table::new(heading).right(&[1, 2, 3, 4, 5, 6, 7, 8, 9]);
     for line in lines {
         let mut cells = vec![line.what];

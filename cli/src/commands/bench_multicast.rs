@@ -96,9 +96,22 @@ pub fn run(args: &MulticastArgs) -> Result<Exit> {
     }
     let points = points(args);
     let dir = args.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let plan = Plan { points: &points, runs: args.runs, member_args: &MEMBER, dir: &dir };
-    let progress = if args.output.json { Progress::default() } else { progress::on_terminal(false) };
-    let Report { figures, load_before, load_after } = series::run(&plan, &progress)?;
+    let plan = Plan {
+        points: &points,
+        runs: args.runs,
+        member_args: &MEMBER,
+        dir: &dir,
+    };
+    let progress = if args.output.json {
+        Progress::default()
+    } else {
+        progress::on_terminal(false)
+    };
+    let Report {
+        figures,
+        load_before,
+        load_after,
+    } = series::run(&plan, &progress)?;
 
     if args.output.json {
         let rows: Vec<_> = points
@@ -106,7 +119,10 @@ pub fn run(args: &MulticastArgs) -> Result<Exit> {
             .zip(&figures)
             .map(|(point, runs)| json!({ "point": point, "median": median(runs), "runs": runs }))
             .collect();
-        say!("{}", json!({ "schema": 1, "load_average": [load_before, load_after], "rows": rows }));
+        say!(
+            "{}",
+            json!({ "schema": 1, "load_average": [load_before, load_after], "rows": rows })
+        );
     } else {
         say_all(&as_text(&points, &figures));
         say!("load average {load_before} before, {load_after} after");
@@ -120,7 +136,11 @@ fn points(args: &MulticastArgs) -> Vec<Point> {
     let ms = |time: TimeSpan| u64::try_from(time.0.as_millis()).unwrap_or(u64::MAX);
     // (commands in flight per process, commands per second). With a rate, the first number has no effect on the load.
     let loads: Vec<(usize, Option<f64>)> = match args.rate.as_slice() {
-        [] => args.outstanding.iter().map(|&outstanding| (outstanding, None)).collect(),
+        [] => args
+            .outstanding
+            .iter()
+            .map(|&outstanding| (outstanding, None))
+            .collect(),
         rates => rates.iter().map(|&rate| (1, Some(rate))).collect(),
     };
     for &destinations in &args.destinations {
@@ -167,8 +187,14 @@ fn as_text(points: &[Point], figures: &[Vec<Figures>]) -> String {
     for (point, runs) in points.iter().zip(figures) {
         let Some(middle) = median(runs) else { continue };
         let rates = || runs.iter().map(|run| run.per_s);
-        let load = point.rate.map_or_else(|| format!("{}", point.outstanding), |rate| format!("{rate}/s"));
-        let share = if point.multi_share < 1.0 { format!(" ({})", point.multi_share) } else { String::new() };
+        let load = point
+            .rate
+            .map_or_else(|| format!("{}", point.outstanding), |rate| format!("{rate}/s"));
+        let share = if point.multi_share < 1.0 {
+            format!(" ({})", point.multi_share)
+        } else {
+            String::new()
+        };
         table.row(vec![
             format!("{}{share}", point.destinations),
             load,
@@ -186,5 +212,7 @@ fn as_text(points: &[Point], figures: &[Vec<Figures>]) -> String {
 }
 
 fn latency(latency: Option<Latency>) -> String {
-    latency.map_or_else(String::new, |latency| format!("{:.2} / {:.2} / {:.2}", latency.p50, latency.p95, latency.p99))
+    latency.map_or_else(String::new, |latency| {
+        format!("{:.2} / {:.2} / {:.2}", latency.p50, latency.p95, latency.p99)
+    })
 }

@@ -94,9 +94,11 @@ the earlier ones.")]
         output: OutputArgs,
     },
     /// Show the cache nodes, and the mounts that share their caches, with their contents and hits
-    #[command(after_help = "Examples:\n  globalfs cache list\n  globalfs cache list --json | jq '.caches[].usage'
+    #[command(
+        after_help = "Examples:\n  globalfs cache list\n  globalfs cache list --json | jq '.caches[].usage'
 
-The exit code is 5 if a cache node is down.")]
+The exit code is 5 if a cache node is down."
+    )]
     List {
         #[command(flatten)]
         output: OutputArgs,
@@ -121,11 +123,24 @@ pub fn run(globals: &Globals, args: &CacheArgs) -> Result<Exit> {
             .as_deref()
             .ok_or_else(|| Failure::new(ErrorKind::InvalidInput, "the cache node's name is missing: pass --name"))?;
         if args.size.0 < SIZE_MIN.0 {
-            return Err(Failure::new(ErrorKind::InvalidInput, format!("--size must be at least {SIZE_MIN}")));
+            return Err(Failure::new(
+                ErrorKind::InvalidInput,
+                format!("--size must be at least {SIZE_MIN}"),
+            ));
         }
-        let directory = args.dir.clone().unwrap_or_else(|| file.file.with_file_name("cache").join(name));
+        let directory = args
+            .dir
+            .clone()
+            .unwrap_or_else(|| file.file.with_file_name("cache").join(name));
         cache::run(
-            Plan { file, name, directory, size: args.size, listen: args.listen, accepts_tcp: args.tcp },
+            Plan {
+                file,
+                name,
+                directory,
+                size: args.size,
+                listen: args.listen,
+                accepts_tcp: args.tcp,
+            },
             &service::program(),
         )?;
         return Ok(Exit::Done);
@@ -139,12 +154,25 @@ pub fn run(globals: &Globals, args: &CacheArgs) -> Result<Exit> {
         Action::Add { .. } | Action::Remove { .. } => ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)?,
     };
     // `emulated: false` exempts this client from the delays and cuts of `globalfs wan`, so that it reaches all nodes.
-    let client_options = ClientOptions { emulated: false, ..client_options };
+    let client_options = ClientOptions {
+        emulated: false,
+        ..client_options
+    };
 
     let work = async |client: &Client| match action {
-        Action::Add { name, region, address, weight, output } => {
-            let entry =
-                CacheEntry { name: name.clone(), region: region.clone(), address: address.clone(), weight: *weight };
+        Action::Add {
+            name,
+            region,
+            address,
+            weight,
+            output,
+        } => {
+            let entry = CacheEntry {
+                name: name.clone(),
+                region: region.clone(),
+                address: address.clone(),
+                weight: *weight,
+            };
             add(client, &file, &cluster, &entry, output.json).await
         }
         Action::Remove { name, output } => remove(client, &file, name, output.json).await,
@@ -157,7 +185,10 @@ async fn add(client: &Client, file: &Cluster, cluster: &Cluster, entry: &CacheEn
     let name = &entry.name;
     let Added { certificate, key } = cache::add(client, file, cluster, entry).await?;
     match json {
-        true => say!("{}", json!({ "schema": 1, "cache": entry, "certificate": certificate, "key": key })),
+        true => say!(
+            "{}",
+            json!({ "schema": 1, "cache": entry, "certificate": certificate, "key": key })
+        ),
         false => say!(
             "{}\nnext: copy this certificate and its key to {}, and run `globalfs cache --name {name}` there",
             certificate.display(),
@@ -184,11 +215,23 @@ async fn list(cluster: &Cluster, client_options: &ClientOptions, json: bool) -> 
         print_survey(cluster, &survey);
     }
     // Mounts come and go, and may be reachable only from their own network.
-    Ok(if survey.nodes.iter().all(Answer::is_ok) { Exit::Done } else { Exit::Problems })
+    Ok(if survey.nodes.iter().all(Answer::is_ok) {
+        Exit::Done
+    } else {
+        Exit::Problems
+    })
 }
 
 fn survey_as_json(cluster: &Cluster, survey: &Survey) -> Value {
-    let node = |(CacheEntry { name, region, address, weight }, answer): (&CacheEntry, &Answer)| {
+    let node = |(
+        CacheEntry {
+            name,
+            region,
+            address,
+            weight,
+        },
+        answer,
+    ): (&CacheEntry, &Answer)| {
         json!({
             "name": name, "region": region, "address": address, "weight": weight,
             "usage": answer.as_ref().ok(), "problem": answer.as_ref().err(),
@@ -210,9 +253,20 @@ fn survey_as_json(cluster: &Cluster, survey: &Survey) -> Value {
 }
 
 fn print_survey(cluster: &Cluster, survey: &Survey) {
-    let mut nodes = Table::new(["cache", "region", "address", "weight", "state", "blobs", "bytes", "hits", "misses"])
-        .right(&[3, 5, 6, 7, 8]);
-    for (CacheEntry { name, region, address, weight }, answer) in cluster.caches.iter().zip(&survey.nodes) {
+    let mut nodes = Table::new([
+        "cache", "region", "address", "weight", "state", "blobs", "bytes", "hits", "misses",
+    ])
+    .right(&[3, 5, 6, 7, 8]);
+    for (
+        CacheEntry {
+            name,
+            region,
+            address,
+            weight,
+        },
+        answer,
+    ) in cluster.caches.iter().zip(&survey.nodes)
+    {
         let place = vec![name.clone(), region.clone(), address.clone(), weight.to_string()];
         nodes.row([place, usage_cells(answer, "down")].concat());
     }
@@ -221,8 +275,10 @@ fn print_survey(cluster: &Cluster, survey: &Survey) {
         false => say_all(&nodes.render()),
     }
 
-    let mut mounts =
-        Table::new(["mount of", "region", "address", "state", "blobs", "bytes", "hits", "misses"]).right(&[4, 5, 6, 7]);
+    let mut mounts = Table::new([
+        "mount of", "region", "address", "state", "blobs", "bytes", "hits", "misses",
+    ])
+    .right(&[4, 5, 6, 7]);
     for SharingMount { region, peer, answer } in &survey.mounts {
         let place = vec![peer.client.clone(), region.clone(), peer.offer.address.to_string()];
         mounts.row([place, usage_cells(answer, "not reached from here")].concat());

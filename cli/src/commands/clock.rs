@@ -55,7 +55,10 @@ pub fn run(args: &ClockArgs) -> Result<Exit> {
     match &args.action {
         Action::Get { path, output } if !output.json => say!("{}", sync::clock_token(path)?),
         Action::Get { path, .. } => {
-            say!("{}", json!({ "schema": 1, "token": sync::clock_token(path)?.to_string() }))
+            say!(
+                "{}",
+                json!({ "schema": 1, "token": sync::clock_token(path)?.to_string() })
+            )
         }
         Action::Wait { path, token } => sync::await_token(path, token)?,
     }

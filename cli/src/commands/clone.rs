@@ -79,7 +79,14 @@ struct Options {
 
 /// Clones a tree, and prints the totals.
 pub fn run(globals: &Globals, args: &CloneArgs) -> Result<Exit> {
-    copy(globals, &args.source, &args.target, &args.options, args.subvolume, "cloned")
+    copy(
+        globals,
+        &args.source,
+        &args.target,
+        &args.options,
+        args.subvolume,
+        "cloned",
+    )
 }
 
 /// Restores a tree, and prints the totals.
@@ -99,20 +106,45 @@ fn copy(
     // A `Target` is a resolved argument: its cluster, and in `as_meant` its exact path in the volume.
     let (from, to) = (Target::find_any(globals, source)?, Target::find_any(globals, target)?);
     if from.cluster.file != to.cluster.file {
-        let problem = format!("{} and {} are in different clusters: use cp", source.display(), target.display());
+        let problem = format!(
+            "{} and {} are in different clusters: use cp",
+            source.display(),
+            target.display()
+        );
         return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
 
-    let state = options.at.map(Bookmark::Second).or(options.from.clone().map(Bookmark::Snapshot));
-    let existing = if options.replace { Existing::Replace } else { Existing::Refuse };
-    let plan = Plan { source: &from.as_meant, state, target: &to.as_meant, existing, as_subvolume };
+    let state = options
+        .at
+        .map(Bookmark::Second)
+        .or(options.from.clone().map(Bookmark::Snapshot));
+    let existing = if options.replace {
+        Existing::Replace
+    } else {
+        Existing::Refuse
+    };
+    let plan = Plan {
+        source: &from.as_meant,
+        state,
+        target: &to.as_meant,
+        existing,
+        as_subvolume,
+    };
     // `run_on` connects, and prints either the JSON or the text that the closure returns.
     run_on(&options.common, &to, async |client, cluster, _| {
         refuse_tenant(cluster)?;
         let report = clone::run(client, cluster, &plan, &options.consent.progress(!options.common.json)).await?;
-        let Report { files, directories, bytes, .. } = report;
+        let Report {
+            files,
+            directories,
+            bytes,
+            ..
+        } = report;
         let files = counted(files, "file");
         let directories = counted(directories, "directory");
-        Ok((json!(report), format!("{verb} {files} in {directories}, {}\n", HumanBytes(bytes))))
+        Ok((
+            json!(report),
+            format!("{verb} {files} in {directories}, {}\n", HumanBytes(bytes)),
+        ))
     })
 }

@@ -49,14 +49,31 @@ pub struct CompactArgs {
 pub fn run(globals: &Globals, args: &CompactArgs) -> Result<Exit> {
     let target = Target::find(globals, &args.path)?;
     fs_client::connect::refuse_tenant(&target.cluster)?;
-    let (cluster, plan) = (&target.cluster, Plan { path: &target.path, is_dry_run: args.dry_run });
+    let (cluster, plan) = (
+        &target.cluster,
+        Plan {
+            path: &target.path,
+            is_dry_run: args.dry_run,
+        },
+    );
     let options = ClientOptions::tool(cluster, target.region.as_deref(), args.deadline.0)?;
 
-    let Report { files, compacted_files, pieces, blobs, bytes, problems } = process::runtime()?.block_on(async {
+    let Report {
+        files,
+        compacted_files,
+        pieces,
+        blobs,
+        bytes,
+        problems,
+    } = process::runtime()?.block_on(async {
         let (client, _) = compactor::connect(cluster, &options)?;
         // Waits until this client's replica has the path, which the mount may just have created.
         target.await_seen(&client).await;
-        connect::finish(&client, compact::run(&client, cluster, &plan, &on_terminal(!args.output.json)).await).await
+        connect::finish(
+            &client,
+            compact::run(&client, cluster, &plan, &on_terminal(!args.output.json)).await,
+        )
+        .await
     })?;
 
     if args.output.json {

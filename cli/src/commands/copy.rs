@@ -104,7 +104,11 @@ pub struct CopyArgs {
 /// Parses the memory of a command that moves much data.
 pub fn memory(text: &str) -> std::result::Result<ByteSize, String> {
     let size = text.parse::<ByteSize>().map_err(|error| error.to_string())?;
-    if (MEMORY_MIN.0..=1 << 40).contains(&size.0) { Ok(size) } else { Err(format!("give {MEMORY_MIN} to 1TiB")) }
+    if (MEMORY_MIN.0..=1 << 40).contains(&size.0) {
+        Ok(size)
+    } else {
+        Err(format!("give {MEMORY_MIN} to 1TiB"))
+    }
 }
 
 /// Copies, and prints the totals.
@@ -112,7 +116,10 @@ pub fn run(globals: &Globals, args: CopyArgs) -> Result<Exit> {
     let (source, target) = (Location::parse(&args.source)?, Location::parse(&args.target)?);
     let (cluster, region) = if source.is_in_volume() || target.is_in_volume() {
         let (cluster, region) = find::current(globals)?;
-        for (_, path) in [(&source, &args.source), (&target, &args.target)].iter().filter(|(end, _)| end.is_local()) {
+        for (_, path) in [(&source, &args.source), (&target, &args.target)]
+            .iter()
+            .filter(|(end, _)| end.is_local())
+        {
             refuse_own_mount(&cluster, path)?;
         }
         (Some(cluster), args.region.or(region))
@@ -121,8 +128,18 @@ pub fn run(globals: &Globals, args: CopyArgs) -> Result<Exit> {
         (find::current(globals).ok().map(|(cluster, _)| cluster), None)
     };
 
-    let CopyArgs { delete, dry_run, parallel, json, endpoint, credentials_file, profile, anonymous, identity, .. } =
-        args;
+    let CopyArgs {
+        delete,
+        dry_run,
+        parallel,
+        json,
+        endpoint,
+        credentials_file,
+        profile,
+        anonymous,
+        identity,
+        ..
+    } = args;
     let (endpoint, endpoint_source) = endpoint.unzip();
     let buckets = BucketConfig {
         endpoint,
@@ -135,9 +152,22 @@ pub fn run(globals: &Globals, args: CopyArgs) -> Result<Exit> {
         ..BucketConfig::default()
     };
 
-    let (progress, filter) = (args.consent.progress(!json), Filter { include: args.include, exclude: args.exclude });
+    let (progress, filter) = (
+        args.consent.progress(!json),
+        Filter {
+            include: args.include,
+            exclude: args.exclude,
+        },
+    );
     let on_action = (args.verbose || dry_run).then(|| printer(progress.clone(), json));
-    let options = Options { filter, delete, dry_run, parallel, memory: args.memory.0, on_action };
+    let options = Options {
+        filter,
+        delete,
+        dry_run,
+        parallel,
+        memory: args.memory.0,
+        on_action,
+    };
     // `AWS_ENDPOINT_URL` names an S3 server, which must not get the data and tokens of other clouds.
     let is_endpoint_only_for_s3 = endpoint_source == Some(ValueSource::EnvVariable);
     let plan = Plan {
@@ -201,7 +231,11 @@ fn refuse_own_mount(cluster: &Cluster, path: &OsStr) -> Result {
 fn printer(progress: Progress, json: bool) -> OnAction {
     Arc::new(move |action, path| match json {
         true => progress.output(json!({ "schema": 1, "action": action, "path": path })),
-        false => progress.output(format_args!("{:6} {}", format!("{action:?}").to_lowercase(), path.escape_debug())),
+        false => progress.output(format_args!(
+            "{:6} {}",
+            format!("{action:?}").to_lowercase(),
+            path.escape_debug()
+        )),
     })
 }
 
@@ -212,7 +246,16 @@ fn print(report: &Report, dry_run: bool, json: bool) {
         return say!("{all}");
     }
 
-    let Report { copied, bytes, updated, unchanged, deleted, ignored, failed, .. } = *report;
+    let Report {
+        copied,
+        bytes,
+        updated,
+        unchanged,
+        deleted,
+        ignored,
+        failed,
+        ..
+    } = *report;
     let others = [
         (updated, "updated"),
         (unchanged, "unchanged"),
@@ -220,7 +263,15 @@ fn print(report: &Report, dry_run: bool, json: bool) {
         (ignored, "left out"),
         (failed, "failed"),
     ];
-    let others: Vec<_> =
-        others.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!(", {count} {what}")).collect();
-    say!("{}{copied} copied ({}){}", if dry_run { "dry run: " } else { "" }, HumanBytes(bytes), others.concat());
+    let others: Vec<_> = others
+        .iter()
+        .filter(|(count, _)| *count > 0)
+        .map(|(count, what)| format!(", {count} {what}"))
+        .collect();
+    say!(
+        "{}{copied} copied ({}){}",
+        if dry_run { "dry run: " } else { "" },
+        HumanBytes(bytes),
+        others.concat()
+    );
 }

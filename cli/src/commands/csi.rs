@@ -36,7 +36,11 @@ pub fn run(args: &CsiArgs) -> Result<Exit> {
     if args.check {
         return csi::check(&args.mount, &service::program()).map(|()| Exit::Done);
     }
-    let plan = Plan { endpoint: args.endpoint.clone(), mount: args.mount.clone(), node_id: args.node_id.clone() };
+    let plan = Plan {
+        endpoint: args.endpoint.clone(),
+        mount: args.mount.clone(),
+        node_id: args.node_id.clone(),
+    };
     csi::run(&plan, &service::program())?;
     Ok(Exit::Done)
 }

@@ -37,7 +37,11 @@ pub struct DebugArgs {
 /// Writes the archive.
 pub fn run(globals: &Globals, args: &DebugArgs) -> Result<Exit> {
     let cluster = find::cluster(globals.config.as_deref(), None)?;
-    let mount_logs = cluster.region_names().into_iter().filter_map(|region| host::default_log(&region)).collect();
+    let mount_logs = cluster
+        .region_names()
+        .into_iter()
+        .filter_map(|region| host::default_log(&region))
+        .collect();
     let plan = Plan {
         output: args.output.clone(),
         mounts: observe::local_mounts(&cluster.file)?,
@@ -46,8 +50,15 @@ pub fn run(globals: &Globals, args: &DebugArgs) -> Result<Exit> {
     };
     let Archive { path, parts } = debug::write(&cluster, plan, &on_terminal(!args.report.json))?;
     match args.report.json {
-        true => say!("{}", json!({ "schema": 1, "archive": path.display().to_string(), "parts": parts })),
-        false => say!("{} has {} files; review it before you send it", path.display(), parts.len()),
+        true => say!(
+            "{}",
+            json!({ "schema": 1, "archive": path.display().to_string(), "parts": parts })
+        ),
+        false => say!(
+            "{} has {} files; review it before you send it",
+            path.display(),
+            parts.len()
+        ),
     }
     Ok(Exit::Done)
 }

@@ -42,10 +42,17 @@ pub struct DoctorArgs {
 /// Examines the cluster and prints the report, or carries out `--forget`.
 pub fn run(globals: &Globals, args: &DoctorArgs) -> Result<Exit> {
     let (cluster, region) = find::current(globals)?;
-    let options = if args.forget.is_some() { ClientOptions::tool } else { ClientOptions::read_only };
+    let options = if args.forget.is_some() {
+        ClientOptions::tool
+    } else {
+        ClientOptions::read_only
+    };
 
     // A network partition of the WAN emulation must not hide nodes from the operator.
-    let options = ClientOptions { emulated: false, ..options(&cluster, region.as_deref(), DEADLINE)? };
+    let options = ClientOptions {
+        emulated: false,
+        ..options(&cluster, region.as_deref(), DEADLINE)?
+    };
 
     process::runtime()?.block_on(tool::with_client(&cluster, &options, async |client| {
         if let Some(what) = &args.forget {
@@ -59,14 +66,24 @@ pub fn run(globals: &Globals, args: &DoctorArgs) -> Result<Exit> {
         } else {
             show(&report.points)
         }
-        Ok(if report.verdict == Verdict::Kept.name() { Exit::Done } else { Exit::Problems })
+        Ok(if report.verdict == Verdict::Kept.name() {
+            Exit::Done
+        } else {
+            Exit::Problems
+        })
     }))
 }
 
 /// Prints each point with its remedy. The points of one topic must be adjacent.
 fn show(points: &[Point]) {
     for of_topic in points.chunk_by(|one, other| one.topic == other.topic) {
-        for Point { topic, severity, what, remedy } in of_topic.iter().take(SHOWN_MAX) {
+        for Point {
+            topic,
+            severity,
+            what,
+            remedy,
+        } in of_topic.iter().take(SHOWN_MAX)
+        {
             let colour = match severity {
                 Severity::Good => green,
                 Severity::Warning => yellow,
@@ -78,7 +95,11 @@ fn show(points: &[Point]) {
             }
         }
         if of_topic.len() > SHOWN_MAX {
-            say!("{}: --json lists {} more.", bold(&of_topic[0].topic), of_topic.len() - SHOWN_MAX);
+            say!(
+                "{}: --json lists {} more.",
+                bold(&of_topic[0].topic),
+                of_topic.len() - SHOWN_MAX
+            );
         }
     }
 }

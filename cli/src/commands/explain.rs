@@ -43,9 +43,14 @@ pub fn run(globals: &Globals, args: &ExplainArgs) -> Result<Exit> {
     runtime.block_on(tool::with_client(&target.cluster, &client_options, async |client| {
         // Waits until this client's replica has the path, which the mount may just have created.
         target.await_seen(client).await;
-        let facts = client.explain(&target.path).await.map_err(|error| connect::path_failure(&target.path, error))?;
+        let facts = client
+            .explain(&target.path)
+            .await
+            .map_err(|error| connect::path_failure(&target.path, error))?;
         let members = Members::ask(client, &target.cluster).await;
-        let report = Report::new(&target.cluster, &target.path, facts, members).judged(client).await;
+        let report = Report::new(&target.cluster, &target.path, facts, members)
+            .judged(client)
+            .await;
         match args.output.json {
             true => say!("{}", report.as_json()),
             false => say_all(&as_text(&report)),
@@ -64,7 +69,13 @@ fn as_text(report: &Report<'_>) -> String {
     // What each action costs from each region.
     let regions = report.cluster.region_names();
     let heading: Vec<String> = regions.iter().map(|region| format!("from {region}")).collect();
-    let mut costs = Table::with_heading(["action", "groups"].map(String::from).into_iter().chain(heading).collect());
+    let mut costs = Table::with_heading(
+        ["action", "groups"]
+            .map(String::from)
+            .into_iter()
+            .chain(heading)
+            .collect(),
+    );
     for action in report.actions() {
         let mut row = vec![action.what.to_owned(), report.names(action.groups)];
         row.extend(regions.iter().map(|region| match report.cost(&action, region) {
@@ -79,15 +90,19 @@ fn as_text(report: &Report<'_>) -> String {
     // Whether each action still works when one region is lost.
     text.push_str(&format!("\n{}\n", bold("in the other regions, if one region is lost")));
     let mut losses = Table::with_heading(
-        std::iter::once("action".to_owned()).chain(regions.iter().map(|region| format!("without {region}"))).collect(),
+        std::iter::once("action".to_owned())
+            .chain(regions.iter().map(|region| format!("without {region}")))
+            .collect(),
     );
     for action in report.actions() {
         let mut row = vec![action.what.to_owned()];
-        row.extend(regions.iter().map(
-            |lost| {
-                if report.works_without(&action, lost) { green("works") } else { red("waits") }
-            },
-        ));
+        row.extend(regions.iter().map(|lost| {
+            if report.works_without(&action, lost) {
+                green("works")
+            } else {
+                red("waits")
+            }
+        }));
         losses.row(row);
     }
     text.push_str(&losses.render());

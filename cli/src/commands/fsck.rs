@@ -70,10 +70,19 @@ pub fn run(globals: &Globals, args: &FsckArgs) -> Result<Exit> {
             (true, false) => Repair::DryRun,
             (true, true) => Repair::Yes,
         };
-        let plan = Plan { repair, unfinished_max: args.patience.0, timeout: args.timeout.0 };
+        let plan = Plan {
+            repair,
+            unfinished_max: args.patience.0,
+            timeout: args.timeout.0,
+        };
         fsck::check_online(&cluster, region.as_deref(), plan, progress)?
     } else {
-        fsck::check_offline(&cluster, &args.node, |stopped| node::config_of(&cluster, stopped), progress)?
+        fsck::check_offline(
+            &cluster,
+            &args.node,
+            |stopped| node::config_of(&cluster, stopped),
+            progress,
+        )?
     };
     show(&report, args.output.json);
     Ok(verdict(&report))
@@ -81,7 +90,10 @@ pub fn run(globals: &Globals, args: &FsckArgs) -> Result<Exit> {
 
 /// The exit code.
 fn verdict(report: &Report) -> Exit {
-    match (report.problems.is_empty(), report.missing.is_empty() && report.uncertain.is_empty()) {
+    match (
+        report.problems.is_empty(),
+        report.missing.is_empty() && report.uncertain.is_empty(),
+    ) {
         (false, _) => Exit::Problems,
         (true, false) => Exit::Partly,
         (true, true) => Exit::Done,
@@ -100,7 +112,11 @@ fn show(report: &Report, as_json: bool) {
     }
     for bucket in &report.buckets {
         let blobs = counted(bucket.blobs, "blob");
-        say!("bucket of {}: {blobs}, {}, without copies from other regions", bucket.region, ByteSize(bucket.bytes));
+        say!(
+            "bucket of {}: {blobs}, {}, without copies from other regions",
+            bucket.region,
+            ByteSize(bucket.bytes)
+        );
     }
     for note in &report.notes {
         say!("{note}");
@@ -109,7 +125,10 @@ fn show(report: &Report, as_json: bool) {
         say!("{}", yellow(&format!("not checked: {missing}")));
     }
 
-    say_some(&yellow("Possible errors (unfinished updates can cause these):"), &report.uncertain);
+    say_some(
+        &yellow("Possible errors (unfinished updates can cause these):"),
+        &report.uncertain,
+    );
     say_some(&red(&format!("Errors ({}):", report.problems.len())), &report.problems);
     for repair in &report.repairs {
         say!("{repair}");
@@ -134,7 +153,15 @@ fn say_some(heading: &str, problems: &[Problem]) {
 }
 
 fn line(problem: &Problem) -> String {
-    let group = problem.group.as_ref().map(|group| format!("group {group}: ")).unwrap_or_default();
-    let path = problem.path.as_ref().map(|path| format!(": {}", bold(&plain(path)))).unwrap_or_default();
+    let group = problem
+        .group
+        .as_ref()
+        .map(|group| format!("group {group}: "))
+        .unwrap_or_default();
+    let path = problem
+        .path
+        .as_ref()
+        .map(|path| format!(": {}", bold(&plain(path))))
+        .unwrap_or_default();
     format!("  {group}{}{path}", plain(&problem.what))
 }

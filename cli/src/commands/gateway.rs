@@ -38,7 +38,13 @@ pub struct GatewayArgs {
     #[command(subcommand)]
     action: Option<Action>,
     /// The file of access keys
-    #[arg(long, global = true, value_name = "FILE", env = "GLOBALFS_GATEWAY_KEYS", hide_env_values = true)]
+    #[arg(
+        long,
+        global = true,
+        value_name = "FILE",
+        env = "GLOBALFS_GATEWAY_KEYS",
+        hide_env_values = true
+    )]
     keys: Option<PathBuf>,
     /// The region of this machine
     #[arg(long, required = true, env = "GLOBALFS_REGION", hide_env_values = true)]
@@ -172,8 +178,9 @@ fn domain(text: &str) -> std::result::Result<String, &'static str> {
 
 // Parses a value of `--bucket` into the bucket's name and its path in the volume.
 fn export(text: &str) -> std::result::Result<(String, String), &'static str> {
-    let (name, path) =
-        text.split_once('=').ok_or("write a name and a path in the volume, such as models=/eu/models")?;
+    let (name, path) = text
+        .split_once('=')
+        .ok_or("write a name and a path in the volume, such as models=/eu/models")?;
     Ok((bucket_name(name)?, path.into()))
 }
 
@@ -190,7 +197,9 @@ impl GatewayArgs {
 
 /// Serves until a signal arrives, or manages keys.
 pub fn run(globals: &Globals, args: GatewayArgs) -> Result<Exit> {
-    let keys = args.keys.ok_or_else(|| usage("name the file of access keys with --keys FILE"))?;
+    let keys = args
+        .keys
+        .ok_or_else(|| usage("name the file of access keys with --keys FILE"))?;
     if let Some(Action::Key(action)) = args.action {
         return manage(&keys, action).map(|()| Exit::Done);
     }
@@ -214,7 +223,10 @@ pub fn run(globals: &Globals, args: GatewayArgs) -> Result<Exit> {
     // Cloned before the disk cache is added, because only one client can use that.
     let tenant_clients = client.clone();
     if let Some(directory) = args.cache_dir {
-        client = client.disk_cache(directory, args.cache_size.or(cluster.limits.cache).unwrap_or(SMALL_CACHE).0);
+        client = client.disk_cache(
+            directory,
+            args.cache_size.or(cluster.limits.cache).unwrap_or(SMALL_CACHE).0,
+        );
     }
 
     let settings = Settings {
@@ -223,20 +235,43 @@ pub fn run(globals: &Globals, args: GatewayArgs) -> Result<Exit> {
         address,
         domains: args.domain,
         keys,
-        tls: args.cert.zip(args.key).map(|(certificate, key)| TlsFiles { certificate, key }),
-        exports: Exports { named, parent: args.buckets_in },
+        tls: args
+            .cert
+            .zip(args.key)
+            .map(|(certificate, key)| TlsFiles { certificate, key }),
+        exports: Exports {
+            named,
+            parent: args.buckets_in,
+        },
         is_causal: args.consistency == Consistency::Causal,
         connections_max: args.connections,
         stall_timeout: Duration::from_secs(args.idle_seconds),
     };
-    let plan = daemons::gateway::Plan { config: cluster.file, client, settings, metrics: args.metrics };
+    let plan = daemons::gateway::Plan {
+        config: cluster.file,
+        client,
+        settings,
+        metrics: args.metrics,
+    };
     daemons::gateway::run(plan, &service::program()).map(|()| Exit::Done)
 }
 
 fn manage(file: &std::path::Path, action: KeyAction) -> Result {
     match action {
-        KeyAction::Add { name, owner, tenant, read_only, buckets, output } => {
-            let mut key = Key { read_only, buckets, tenant, ..Key::generate(&name) };
+        KeyAction::Add {
+            name,
+            owner,
+            tenant,
+            read_only,
+            buckets,
+            output,
+        } => {
+            let mut key = Key {
+                read_only,
+                buckets,
+                tenant,
+                ..Key::generate(&name)
+            };
             (key.uid, key.gid) = owner.unwrap_or((key.uid, key.gid));
             keys::add(file, &key)?;
             match output.json {
@@ -244,19 +279,37 @@ fn manage(file: &std::path::Path, action: KeyAction) -> Result {
                     "{}",
                     json!({ "schema": 1, "name": name, "access_key": key.access_key, "secret_key": key.secret_key })
                 ),
-                false => say!("AWS_ACCESS_KEY_ID={}\nAWS_SECRET_ACCESS_KEY={}", key.access_key, key.secret_key),
+                false => say!(
+                    "AWS_ACCESS_KEY_ID={}\nAWS_SECRET_ACCESS_KEY={}",
+                    key.access_key,
+                    key.secret_key
+                ),
             }
         }
         KeyAction::List { output } => {
-            let (mut table, mut rows) =
-                (Table::new(["name", "access key", "owner", "rights", "buckets", "tenant"]), Vec::new());
-            for Key { name, access_key, uid, gid, read_only, buckets, tenant, .. } in keys::load(file)? {
+            let (mut table, mut rows) = (
+                Table::new(["name", "access key", "owner", "rights", "buckets", "tenant"]),
+                Vec::new(),
+            );
+            for Key {
+                name,
+                access_key,
+                uid,
+                gid,
+                read_only,
+                buckets,
+                tenant,
+                ..
+            } in keys::load(file)?
+            {
                 rows.push(json!({
                     "name": name, "access_key": access_key, "uid": uid, "gid": gid, "read_only": read_only,
                     "buckets": buckets, "tenant": tenant,
                 }));
-                let (rights, buckets) =
-                    (if read_only { "read" } else { "read, write" }, buckets.map(|names| names.join(", ")));
+                let (rights, buckets) = (
+                    if read_only { "read" } else { "read, write" },
+                    buckets.map(|names| names.join(", ")),
+                );
                 table.row(vec![
                     name,
                     access_key,
@@ -266,7 +319,11 @@ fn manage(file: &std::path::Path, action: KeyAction) -> Result {
                     tenant.unwrap_or_default(),
                 ]);
             }
-            say_all(&if output.json { format!("{}\n", json!({ "schema": 1, "keys": rows })) } else { table.render() });
+            say_all(&if output.json {
+                format!("{}\n", json!({ "schema": 1, "keys": rows }))
+            } else {
+                table.render()
+            });
         }
         KeyAction::Remove { name } => {
             keys::remove(file, &name)?;

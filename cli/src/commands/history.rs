@@ -117,9 +117,14 @@ impl Common {
 /// If `path` is in a mount, commits that mount's writes and returns its clock token, with which another client can wait
 /// until it sees them. If the commit fails, this warns and returns `None`.
 pub fn commit_mount(path: &Path) -> Result<Option<ClockToken>> {
-    let Some(mount) = fs_fuse::mounts::holding(path)? else { return Ok(None) };
+    let Some(mount) = fs_fuse::mounts::holding(path)? else {
+        return Ok(None);
+    };
     let warn = |failure: &Failure| {
-        tell!("globalfs: writes that the mount has not committed are left out: {}", failure.message())
+        tell!(
+            "globalfs: writes that the mount has not committed are left out: {}",
+            failure.message()
+        )
     };
     Ok(daemons::mount::sync::clock_token(&mount.point).inspect_err(warn).ok())
 }
@@ -150,7 +155,10 @@ pub fn run(globals: &Globals, args: &HistoryArgs) -> Result<Exit> {
 }
 
 fn show(report: &Report, with_groups: bool) {
-    match report.window_seconds.map(|seconds| TimeSpan(Duration::from_secs(seconds.into()))) {
+    match report
+        .window_seconds
+        .map(|seconds| TimeSpan(Duration::from_secs(seconds.into())))
+    {
         Some(window) if report.on => say!("history is on: every second is kept for {window}"),
         Some(_) => say!("history is not on in all groups: run `globalfs history on` again"),
         None => say!("history is off"),
@@ -180,5 +188,9 @@ fn show(report: &Report, with_groups: bool) {
 pub fn describe_schedule(report: &Report) -> String {
     let kept = report.schedule.iter().filter(|(_, count)| **count > 0);
     let parts: Vec<String> = kept.map(|(period, count)| format!("{count} {period}")).collect();
-    if parts.is_empty() { "no schedule".into() } else { format!("the schedule keeps {}", parts.join(", ")) }
+    if parts.is_empty() {
+        "no schedule".into()
+    } else {
+        format!("the schedule keeps {}", parts.join(", "))
+    }
 }

@@ -128,15 +128,25 @@ pub fn run(globals: &Globals, args: &IdentityArgs) -> Result<Exit> {
 
 fn list(cluster: &Cluster, json: bool) -> Result<Exit> {
     let inventory = identity::list(cluster)?;
-    let exit = if inventory.is_valid() { Exit::Done } else { Exit::Problems };
-    let Inventory { authorities, certificates: found } = inventory;
+    let exit = if inventory.is_valid() {
+        Exit::Done
+    } else {
+        Exit::Problems
+    };
+    let Inventory {
+        authorities,
+        certificates: found,
+    } = inventory;
     if json {
         let authorities: Vec<Value> = authorities
             .iter()
             .map(|(hash, facts)| json!({ "fingerprint": hash.to_string(), "expires_unix_s": facts.expires_unix_s }))
             .collect();
         let certificates: Vec<Value> = found.iter().map(Certificate::as_json).collect();
-        say!("{}", json!({ "schema": 1, "authorities": authorities, "certificates": certificates }));
+        say!(
+            "{}",
+            json!({ "schema": 1, "authorities": authorities, "certificates": certificates })
+        );
         return Ok(exit);
     }
 
@@ -153,14 +163,22 @@ fn list(cluster: &Cluster, json: bool) -> Result<Exit> {
             (standing, true) => standing.to_string(),
             (standing, false) => red(&standing.to_string()),
         };
-        table.row(vec![found.member(), days_left(&found.facts), found.facts.serial.to_string(), state]);
+        table.row(vec![
+            found.member(),
+            days_left(&found.facts),
+            found.facts.serial.to_string(),
+            state,
+        ]);
     }
     say_all(&table.render());
     Ok(exit)
 }
 
 fn days_left(facts: &CertificateInfo) -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs();
     (facts.expires_unix_s.saturating_sub(now) / 86_400).to_string()
 }
 
@@ -170,10 +188,18 @@ fn short(hash: Fingerprint) -> String {
 }
 
 fn issue(cluster: &Cluster, name: &str, json: bool) -> Result<Exit> {
-    let Issued { certificate, key, serial, .. } = identity::issue(cluster, name)?;
+    let Issued {
+        certificate,
+        key,
+        serial,
+        ..
+    } = identity::issue(cluster, name)?;
     match json {
         true => {
-            say!("{}", json!({ "schema": 1, "certificate": certificate, "key": key, "serial": serial.to_string() }));
+            say!(
+                "{}",
+                json!({ "schema": 1, "certificate": certificate, "key": key, "serial": serial.to_string() })
+            );
         }
         false => {
             say!("{}\n{}", certificate.display(), key.display());
@@ -189,11 +215,19 @@ fn renew(cluster: &Cluster, members: &[String], all: bool, json: bool) -> Result
             say!("{}", issued.certificate.display());
         }
     };
-    let as_json = |Issued { member, certificate, key, serial }: &Issued| {
+    let as_json = |Issued {
+                       member,
+                       certificate,
+                       key,
+                       serial,
+                   }: &Issued| {
         let serial = serial.to_string();
         json!({ "member": member, "certificate": certificate, "key": key, "serial": serial })
     };
-    let made: Vec<Value> = identity::renew(cluster, members, all, show)?.iter().map(as_json).collect();
+    let made: Vec<Value> = identity::renew(cluster, members, all, show)?
+        .iter()
+        .map(as_json)
+        .collect();
     match json {
         true => say!("{}", json!({ "schema": 1, "renewed": made })),
         false => say!(
@@ -205,12 +239,20 @@ fn renew(cluster: &Cluster, members: &[String], all: bool, json: bool) -> Result
 }
 
 fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, json: bool) -> Result<Exit> {
-    let Revocation { revoked, file, is_published } =
-        identity::revoke(cluster, what, only_replaced, &on_terminal(false))?;
+    let Revocation {
+        revoked,
+        file,
+        is_published,
+    } = identity::revoke(cluster, what, only_replaced, &on_terminal(false))?;
     if json {
-        let revoked: Vec<Value> =
-            revoked.iter().map(|(serial, whose)| json!({ "serial": serial.to_string(), "member": whose })).collect();
-        say!("{}", json!({ "schema": 1, "revoked": revoked, "file": file, "published": is_published }));
+        let revoked: Vec<Value> = revoked
+            .iter()
+            .map(|(serial, whose)| json!({ "serial": serial.to_string(), "member": whose }))
+            .collect();
+        say!(
+            "{}",
+            json!({ "schema": 1, "revoked": revoked, "file": file, "published": is_published })
+        );
         return Ok(Exit::Done);
     }
     for (serial, whose) in &revoked {
@@ -225,7 +267,10 @@ fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, json: bool) -
 fn new_authority(cluster: &Cluster) -> Result<Exit> {
     identity::new_authority(cluster)?;
     let file = cluster.authority_file();
-    say!("{} now has a new authority in addition to the old one. Next steps:", file.display());
+    say!(
+        "{} now has a new authority in addition to the old one. Next steps:",
+        file.display()
+    );
     say!("  1. copy that file to every machine");
     say!("  2. globalfs identity renew --all, and copy the new certificates and keys");
     say!("  3. globalfs identity authority drop, and copy ca.crt once more");
@@ -234,6 +279,10 @@ fn new_authority(cluster: &Cluster) -> Result<Exit> {
 
 fn drop_authority(cluster: &Cluster) -> Result<Exit> {
     let (newest, file) = (identity::drop_authority(cluster)?, cluster.authority_file());
-    say!("only authority {} is trusted from now on; copy {} to every machine", short(newest), file.display());
+    say!(
+        "only authority {} is trusted from now on; copy {} to every machine",
+        short(newest),
+        file.display()
+    );
     Ok(Exit::Done)
 }

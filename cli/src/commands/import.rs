@@ -96,7 +96,11 @@ pub fn run(globals: &Globals, args: ImportArgs) -> Result<Exit> {
     let target = Target::find(globals, &args.target)?;
     let cluster = &target.cluster;
     connect::refuse_tenant(cluster)?;
-    let options = ClientOptions::tool(cluster, args.region.as_deref().or(target.region.as_deref()), args.deadline.0)?;
+    let options = ClientOptions::tool(
+        cluster,
+        args.region.as_deref().or(target.region.as_deref()),
+        args.deadline.0,
+    )?;
 
     let json = args.output.json;
     // Steps and progress bars are shown only without `--json`.
@@ -127,19 +131,32 @@ pub fn run(globals: &Globals, args: ImportArgs) -> Result<Exit> {
         let (client, _) = compactor::connect(cluster, &options)?;
         // The target may just have been created through a mount, and this new client may not see it yet.
         target.await_seen(&client).await;
-        let operator = Operator { cluster, client: &client, timeout: options.deadline, progress };
+        let operator = Operator {
+            cluster,
+            client: &client,
+            timeout: options.deadline,
+            progress,
+        };
         connect::finish(&client, setup::import::run(&operator, plan, &options.region).await).await
     })?;
 
     print(&report, args.dry_run, json);
-    Ok(if report.conflicts + report.failed == 0 { Exit::Done } else { Exit::Partly })
+    Ok(if report.conflicts + report.failed == 0 {
+        Exit::Done
+    } else {
+        Exit::Partly
+    })
 }
 
 // Prints each change through `progress`, which hides its bar meanwhile.
 fn printer(progress: Progress, json: bool) -> OnChange {
     Box::new(move |action: Action, path: &str| match json {
         true => progress.output(json!({ "schema": 1, "action": action, "path": path })),
-        false => progress.output(format_args!("{:7} {}", format!("{action:?}").to_lowercase(), plain(path))),
+        false => progress.output(format_args!(
+            "{:7} {}",
+            format!("{action:?}").to_lowercase(),
+            plain(path)
+        )),
     })
 }
 
@@ -157,7 +174,10 @@ fn print(report: &Report, is_dry_run: bool, json: bool) {
         (report.conflicts, "kept"),
         (report.failed, "failed"),
     ];
-    let others = others.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!(", {count} {what}"));
+    let others = others
+        .iter()
+        .filter(|(count, _)| *count > 0)
+        .map(|(count, what)| format!(", {count} {what}"));
     say!(
         "{}{} imported from source {} ({}){}",
         if is_dry_run { "dry run: " } else { "" },

@@ -44,8 +44,17 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
     process::runtime()?.block_on(tool::with_client(cluster, &options, async |client| {
         // Waits until this client's replica has the path, which the mount may just have created.
         target.await_seen(client).await;
-        let Info { attr, kind, group, voters, learners, policy, pieces, used_bytes, stored_bytes } =
-            info::of(client, cluster, path).await?;
+        let Info {
+            attr,
+            kind,
+            group,
+            voters,
+            learners,
+            policy,
+            pieces,
+            used_bytes,
+            stored_bytes,
+        } = info::of(client, cluster, path).await?;
         if args.output.json {
             say!(
                 "{}",
@@ -59,9 +68,22 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
             return Ok(Exit::Done);
         }
 
-        say!("{}  {kind}, inode {}, {} bytes, {} links", bold(&plain(path)), attr.ino.0, attr.size, attr.nlink);
-        let learners = if learners.is_empty() { "none".into() } else { learners.join(", ") };
-        say!("metadata: group {group}; voters: {}; learners: {learners}", voters.join(", "));
+        say!(
+            "{}  {kind}, inode {}, {} bytes, {} links",
+            bold(&plain(path)),
+            attr.ino.0,
+            attr.size,
+            attr.nlink
+        );
+        let learners = if learners.is_empty() {
+            "none".into()
+        } else {
+            learners.join(", ")
+        };
+        say!(
+            "metadata: group {group}; voters: {}; learners: {learners}",
+            voters.join(", ")
+        );
         if !policy.is_empty() {
             say!("own policy: contents are stored in {}", policy.join(", "));
         }
@@ -80,10 +102,30 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
 
 fn table(pieces: Vec<Piece>) -> Table {
     let mut table = Table::new(["offset", "bytes", "object", "in the buckets of", "pending for"]).right(&[0, 1]);
-    for Piece { offset, bytes, kind, object, mut stored_in, pending_in, imported_from, .. } in pieces {
-        stored_in.extend(imported_from.filter(|_| stored_in.is_empty()).map(|key| format!("(source {})", plain(&key))));
+    for Piece {
+        offset,
+        bytes,
+        kind,
+        object,
+        mut stored_in,
+        pending_in,
+        imported_from,
+        ..
+    } in pieces
+    {
+        stored_in.extend(
+            imported_from
+                .filter(|_| stored_in.is_empty())
+                .map(|key| format!("(source {})", plain(&key))),
+        );
         let object = object.unwrap_or_else(|| format!("({kind})"));
-        table.row(vec![offset.to_string(), bytes.to_string(), object, stored_in.join(", "), pending_in.join(", ")]);
+        table.row(vec![
+            offset.to_string(),
+            bytes.to_string(),
+            object,
+            stored_in.join(", "),
+            pending_in.join(", "),
+        ]);
     }
     table
 }

@@ -67,8 +67,11 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
         follow: !args.no_follow,
     })?;
     // `false`: the nodes are not marked for their first start, so each needs `--found` then.
-    let cluster =
-        if args.encrypt { init::create_encrypted(&args.dir, &plan)? } else { init::create(&args.dir, &plan, false)? };
+    let cluster = if args.encrypt {
+        init::create_encrypted(&args.dir, &plan)?
+    } else {
+        init::create(&args.dir, &plan, false)?
+    };
 
     if args.encrypt {
         tell!("globalfs: {}", admin::access::keys::warning(&cluster));
@@ -83,7 +86,10 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
 
     if args.output.json {
         let nodes: Vec<_> = cluster.nodes.iter().map(|node| &node.name).collect();
-        say!("{}", json!({ "schema": 1, "config": cluster.file, "tls": cluster.tls, "nodes": nodes }));
+        say!(
+            "{}",
+            json!({ "schema": 1, "config": cluster.file, "tls": cluster.tls, "nodes": nodes })
+        );
         return Ok(Exit::Done);
     }
 
@@ -94,7 +100,11 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
         say!("  bucket = {}", template::EXAMPLE_S3);
     }
 
-    let single = cluster.groups.iter().filter(|group| group.voters.len() == 1).map(|group| group.name.as_str());
+    let single = cluster
+        .groups
+        .iter()
+        .filter(|group| group.voters.len() == 1)
+        .map(|group| group.name.as_str());
     let single = single.collect::<Vec<_>>().join(", ");
     if !single.is_empty() {
         say!(
@@ -108,10 +118,22 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
         "next, the first time on each machine: globalfs node --config {} --name {name} --found",
         cluster.file.display()
     );
-    say!("once the nodes run: globalfs place apply --config {}", cluster.file.display());
-    say!("give the nodes {}, and keep a copy away from them and the buckets", cluster.key_file().display());
-    say!("then, before the first real file: globalfs backup on --config {} --key-saved", cluster.file.display());
-    say!("and, to be able to undo mistakes: globalfs history on --config {} --window 1d", cluster.file.display());
+    say!(
+        "once the nodes run: globalfs place apply --config {}",
+        cluster.file.display()
+    );
+    say!(
+        "give the nodes {}, and keep a copy away from them and the buckets",
+        cluster.key_file().display()
+    );
+    say!(
+        "then, before the first real file: globalfs backup on --config {} --key-saved",
+        cluster.file.display()
+    );
+    say!(
+        "and, to be able to undo mistakes: globalfs history on --config {} --window 1d",
+        cluster.file.display()
+    );
     Ok(Exit::Done)
 }
 
@@ -137,21 +159,54 @@ mod tests {
     #[test]
     fn hosts_and_buckets_are_listed_or_follow_a_pattern() {
         let folder = tempfile::tempdir().unwrap();
-        let addresses = |cluster: &Cluster| cluster.nodes.iter().map(|node| node.address.clone()).collect::<Vec<_>>();
+        let addresses = |cluster: &Cluster| {
+            cluster
+                .nodes
+                .iter()
+                .map(|node| node.address.clone())
+                .collect::<Vec<_>>()
+        };
         let bucket = r#"--bucket={ url = "s3://b", endpoint = "https://{region}.test", path_style = false }"#;
-        let cluster =
-            init(&folder.path().join("a"), &["--nodes-per-region=2", "--listen={node}.test", bucket]).unwrap();
-        assert_eq!(addresses(&cluster), ["us-1.test:4400", "us-2.test:4400", "eu-1.test:4400", "eu-2.test:4400"]);
+        let cluster = init(
+            &folder.path().join("a"),
+            &["--nodes-per-region=2", "--listen={node}.test", bucket],
+        )
+        .unwrap();
+        assert_eq!(
+            addresses(&cluster),
+            ["us-1.test:4400", "us-2.test:4400", "eu-1.test:4400", "eu-2.test:4400"]
+        );
         let (endpoint, path_style) = (Some("https://eu.test".into()), Some(false));
-        assert_eq!(cluster.regions[1].bucket, BucketConfig { endpoint, path_style, ..BucketConfig::new("s3://b") });
+        assert_eq!(
+            cluster.regions[1].bucket,
+            BucketConfig {
+                endpoint,
+                path_style,
+                ..BucketConfig::new("s3://b")
+            }
+        );
 
-        let listed = ["--listen=a", "--listen=b", "--listen=b", "--listen=c", "--bucket=/x", "--bucket=/y\"z"];
-        let cluster = init(&folder.path().join("b"), &[&["--nodes-per-region=2"], &listed[..]].concat()).unwrap();
+        let listed = [
+            "--listen=a",
+            "--listen=b",
+            "--listen=b",
+            "--listen=c",
+            "--bucket=/x",
+            "--bucket=/y\"z",
+        ];
+        let cluster = init(
+            &folder.path().join("b"),
+            &[&["--nodes-per-region=2"], &listed[..]].concat(),
+        )
+        .unwrap();
         assert_eq!(addresses(&cluster), ["a:4400", "b:4400", "b:4401", "c:4400"]);
         assert_eq!(cluster.regions[1].bucket.url, "/y\"z");
 
         for wrong in [&listed[..3], &["--bucket=s3://same"], &["--bucket={ {region}"]] {
-            assert_eq!(init(&folder.path().join("c"), wrong).unwrap_err().kind, ErrorKind::InvalidInput);
+            assert_eq!(
+                init(&folder.path().join("c"), wrong).unwrap_err().kind,
+                ErrorKind::InvalidInput
+            );
             assert!(!folder.path().join("c").exists());
         }
     }

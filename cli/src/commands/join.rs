@@ -61,7 +61,10 @@ pub fn run(args: JoinArgs) -> Result<Exit> {
         tell!("paste the token, then press Enter and Ctrl-D");
     }
     let text = packed::read(io::stdin())?;
-    let name = &args.name.clone().unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
+    let name = &args
+        .name
+        .clone()
+        .unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
     // The *site* describes this machine: its directory, region, address and bucket.
     let site = &args.site.site();
     // Only a command without a token may move an existing server to a new `--address`.
@@ -81,7 +84,9 @@ pub fn run(args: JoinArgs) -> Result<Exit> {
         // new, so a mount that it has stays.
         return args.site.start(&args.site.launch(cluster.is_server())?, cluster, false);
     }
-    let Some(token) = &token else { return join_tenant(&args, &Invitation::parse(&text)?, name) };
+    let Some(token) = &token else {
+        return join_tenant(&args, &Invitation::parse(&text)?, name);
+    };
 
     let launch = args.site.launch(token.kind == Kind::Server)?;
     let progress = &args.consent.progress(!args.site.output.json);
@@ -98,7 +103,13 @@ pub fn run(args: JoinArgs) -> Result<Exit> {
     args.site.start(&launch, cluster, true)
 }
 
-fn join_tenant(JoinArgs { site: args, deadline, .. }: &JoinArgs, token: &Invitation, machine: &str) -> Result<Exit> {
+fn join_tenant(
+    JoinArgs {
+        site: args, deadline, ..
+    }: &JoinArgs,
+    token: &Invitation,
+    machine: &str,
+) -> Result<Exit> {
     if args.is_beyond_tenants() {
         return Err(Failure::new(
             ErrorKind::InvalidInput,
@@ -115,9 +126,15 @@ fn join_tenant(JoinArgs { site: args, deadline, .. }: &JoinArgs, token: &Invitat
         );
         return Ok(Exit::Done);
     }
-    let option =
-        if args.dir.is_some() { format!("--config {}", cluster.file.display()) } else { format!("--tenant {tenant}") };
-    say!("{machine} has joined tenant {tenant}; the regions are {}", regions.join(", "));
+    let option = if args.dir.is_some() {
+        format!("--config {}", cluster.file.display())
+    } else {
+        format!("--tenant {tenant}")
+    };
+    say!(
+        "{machine} has joined tenant {tenant}; the regions are {}",
+        regions.join(", ")
+    );
     say!("next: globalfs mount {option} --region REGION MOUNTPOINT");
     Ok(Exit::Done)
 }

@@ -59,10 +59,15 @@ pub fn run(globals: &Globals, KeyArgs { action, common }: &KeyArgs) -> Result<Ex
         if cluster.is_server() {
             let progress = &crate::progress::on_terminal(!common.json);
             common.with_client(globals, Path::new("/"), async |client, cluster| {
-                setup::secrets::share_master_keys(client, cluster, progress).await.map(drop)
+                setup::secrets::share_master_keys(client, cluster, progress)
+                    .await
+                    .map(drop)
             })?;
         }
-        tell!("globalfs: {}; then run `globalfs key activate --key-saved`", keys::warning(&cluster));
+        tell!(
+            "globalfs: {}; then run `globalfs key activate --key-saved`",
+            keys::warning(&cluster)
+        );
         return Ok(Exit::Done);
     };
 

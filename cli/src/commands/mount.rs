@@ -144,17 +144,25 @@ pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
 
     let plan = plan(globals, args)?;
     fs_fuse::check_mountpoint(&plan.point)?;
-    background::start(background_command(globals, args, &plan), plan.client_options.deadline, &service::program())?;
+    background::start(
+        background_command(globals, args, &plan),
+        plan.client_options.deadline,
+        &service::program(),
+    )?;
     Ok(Exit::Done)
 }
 
 /// Merges the options. `-o` overrides long options, which override the environment.
 fn all_options(args: &MountArgs, flags: OptionList) -> Result<OptionList> {
     // `flags` supplies the initial values of the flags: in a remount, those of the running mount.
-    let mut list = OptionList { settings: args.settings.parsed.clone(), ..flags };
+    let mut list = OptionList {
+        settings: args.settings.parsed.clone(),
+        ..flags
+    };
     for options in &args.options {
         // `false`: an unknown option is an error.
-        list.add(options, false).map_err(|problem| Failure::new(ErrorKind::InvalidInput, problem))?;
+        list.add(options, false)
+            .map_err(|problem| Failure::new(ErrorKind::InvalidInput, problem))?;
     }
     Ok(list)
 }
@@ -162,7 +170,10 @@ fn all_options(args: &MountArgs, flags: OptionList) -> Result<OptionList> {
 /// The options with which a running mount was started, from its worker's arguments.
 fn running_options(entry: &MountEntry) -> Option<OptionList> {
     let line = std::fs::read(format!("/proc/{}/cmdline", reload::process(entry)?.pid)).ok()?;
-    let arguments = line.strip_suffix(&[0])?.split(|byte| *byte == 0).map(|word| OsString::from_vec(word.to_vec()));
+    let arguments = line
+        .strip_suffix(&[0])?
+        .split(|byte| *byte == 0)
+        .map(|word| OsString::from_vec(word.to_vec()));
     let mount = MountArgs::augment_args(clap::Command::new("mount"));
     let program = Globals::augment_args(clap::Command::new("globalfs")).subcommand(mount);
     let args = MountArgs::from_arg_matches(program.try_get_matches_from(arguments).ok()?.subcommand()?.1).ok()?;
@@ -172,8 +183,17 @@ fn running_options(entry: &MountEntry) -> Option<OptionList> {
 /// Warns if a remount asks for a change that it cannot make. mount(8) passes on all options from fstab, changed or not.
 fn warn_of_fixed_options(entry: &MountEntry, options: impl Iterator<Item = String>) {
     // The options that a remount cannot change. The region is not compared.
-    let fixed =
-        |list: &OptionList| (Settings { region: None, ..list.settings.clone() }, list.sync, list.dirsync, list.only_me);
+    let fixed = |list: &OptionList| {
+        (
+            Settings {
+                region: None,
+                ..list.settings.clone()
+            },
+            list.sync,
+            list.dirsync,
+            list.only_me,
+        )
+    };
     let running = running_options(entry).unwrap_or_default();
     let mut wanted = running.clone();
     for list in options {
@@ -194,7 +214,11 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     let list = all_options(args, OptionList::default())?;
     let settings = list.settings;
     // A tenant's configuration takes precedence over `-o config=`, and that over `--config`.
-    let joined = settings.tenant.as_deref().map(cluster::config::tenant::config_file).transpose()?;
+    let joined = settings
+        .tenant
+        .as_deref()
+        .map(cluster::config::tenant::config_file)
+        .transpose()?;
     let config = joined.or(list.config.clone()).or_else(|| globals.config.clone());
     if settings.snapshot.is_some() && (settings.subvolume.is_some() || settings.subdir.is_some()) {
         return Err(Failure::new(
@@ -206,7 +230,10 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     let file = find::cluster(config.as_deref(), None)?;
     let Some(region) = settings.region.or_else(|| mount::only_region(&file)) else {
         let regions = file.region_names().join(", ");
-        return Err(Failure::new(ErrorKind::InvalidInput, format!("--region is missing; the regions are {regions}")));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            format!("--region is missing; the regions are {regions}"),
+        ));
     };
     telemetry::set_region(&region);
     // `is_mirror` is set in a region whose mounts may only read.
@@ -218,7 +245,10 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let deadline = settings.deadline.map_or(cluster.timeouts.deadline, |span| span.0);
     if deadline < DEADLINE_MIN {
-        return Err(Failure::new(ErrorKind::InvalidInput, format!("the deadline must be at least {DEADLINE_MIN:?}")));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            format!("the deadline must be at least {DEADLINE_MIN:?}"),
+        ));
     }
     let durability = settings.durability.map(Into::into).unwrap_or_default();
     let consistency = settings.consistency.map(Into::into).unwrap_or_default();
@@ -285,7 +315,13 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         inode_bytes_max: usize::try_from((client_options.memory.0 / 8).max(1 << 20)).unwrap_or(usize::MAX),
     };
 
-    let Settings { log, replicate, metrics, access_log, .. } = settings;
+    let Settings {
+        log,
+        replicate,
+        metrics,
+        access_log,
+        ..
+    } = settings;
     let access_log = access_log.as_deref().map(cluster::paths::absolute);
     if access_log.as_ref().is_some_and(|log| log.starts_with(&point)) {
         return Err(Failure::new(
@@ -306,15 +342,25 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         metrics,
         access_log,
         is_private_by_default,
-        part: Part { subvolume: settings.subvolume, subdir: settings.subdir },
+        part: Part {
+            subvolume: settings.subvolume,
+            subdir: settings.subdir,
+        },
     })
 }
 
 /// The command that runs this program again as the mount's background process.
 fn background_command(globals: &Globals, args: &MountArgs, plan: &Plan) -> Command {
     let mut command = Command::new("/proc/self/exe");
-    command.arg0("globalfs").args(["mount", "--detached"]).args(program::child_options());
-    command.arg("--config").arg(&plan.cluster.file).arg("--region").arg(&plan.client_options.region);
+    command
+        .arg0("globalfs")
+        .args(["mount", "--detached"])
+        .args(program::child_options());
+    command
+        .arg("--config")
+        .arg(&plan.cluster.file)
+        .arg("--region")
+        .arg(&plan.client_options.region);
     command.args(&args.settings.verbatim);
     if globals.log_format == LogFormat::Json {
         command.args(["--log-format", "json"]);
@@ -326,9 +372,14 @@ fn background_command(globals: &Globals, args: &MountArgs, plan: &Plan) -> Comma
 
     // The background process would read these variables, which a mount from fstab must ignore; it does inherit the
     // others. `globalfs mount` loses nothing by this, because it has passed all its settings on as arguments.
-    command.env_remove("GLOBALFS_DEADLINE").env_remove("GLOBALFS_MEMORY").env_remove("GLOBALFS_IDENTITY");
+    command
+        .env_remove("GLOBALFS_DEADLINE")
+        .env_remove("GLOBALFS_MEMORY")
+        .env_remove("GLOBALFS_IDENTITY");
     if plan.client_options.cache.is_some() {
-        command.env_remove("GLOBALFS_CACHE_DIR").env_remove("GLOBALFS_CACHE_SIZE");
+        command
+            .env_remove("GLOBALFS_CACHE_DIR")
+            .env_remove("GLOBALFS_CACHE_SIZE");
     }
     command
 }
@@ -389,8 +440,10 @@ fn parse_helper(arguments: &[OsString]) -> std::result::Result<HelperCall, Strin
         match text {
             "-N" => return Err("-N is not supported: run mount inside that namespace, with nsenter --mount".into()),
             "-o" | "-t" => {
-                let value =
-                    rest.next().and_then(|value| value.to_str()).ok_or_else(|| format!("{text} needs a value"))?;
+                let value = rest
+                    .next()
+                    .and_then(|value| value.to_str())
+                    .ok_or_else(|| format!("{text} needs a value"))?;
                 if text == "-o" {
                     call.options.push(value.into());
                 }
@@ -410,14 +463,21 @@ fn parse_helper(arguments: &[OsString]) -> std::result::Result<HelperCall, Strin
         }
     }
 
-    let [spec, dir] = positional.try_into().map_err(|_| "a source and a directory are required".to_owned())?;
-    Ok(HelperCall { spec, dir: dir.into(), ..call })
+    let [spec, dir] = positional
+        .try_into()
+        .map_err(|_| "a source and a directory are required".to_owned())?;
+    Ok(HelperCall {
+        spec,
+        dir: dir.into(),
+        ..call
+    })
 }
 
 fn mount_for_helper(call: &HelperCall) -> Result<Exit> {
     let mut list = OptionList::default();
     for options in &call.options {
-        list.add(options, call.sloppy).map_err(|problem| Failure::new(ErrorKind::InvalidInput, problem))?;
+        list.add(options, call.sloppy)
+            .map_err(|problem| Failure::new(ErrorKind::InvalidInput, problem))?;
     }
     let (region, config) = match mounts::parse_source(&call.spec) {
         Some((region, config)) => (Some(region), config),
@@ -435,11 +495,21 @@ fn mount_for_helper(call: &HelperCall) -> Result<Exit> {
         return remount::run(&entry, &list);
     }
 
-    let globals = Globals { config: Some(config), no_color: true, log_format: LogFormat::Text };
+    let globals = Globals {
+        config: Some(config),
+        no_color: true,
+        log_format: LogFormat::Text,
+    };
     let known = call.options.iter().map(|options| only_known(options)).collect();
     let args = MountArgs {
         mountpoint: call.dir.clone(),
-        settings: SettingArgs { parsed: Settings { region, ..Settings::default() }, verbatim: Vec::new() },
+        settings: SettingArgs {
+            parsed: Settings {
+                region,
+                ..Settings::default()
+            },
+            verbatim: Vec::new(),
+        },
         options: known,
         foreground: false,
         detached: false,
@@ -451,7 +521,9 @@ fn mount_for_helper(call: &HelperCall) -> Result<Exit> {
 
 /// Drops the unknown options that a sloppy call (`-s`) may contain.
 fn only_known(options: &str) -> String {
-    let known = options.split(',').filter(|option| OptionList::default().add(option, false).is_ok());
+    let known = options
+        .split(',')
+        .filter(|option| OptionList::default().add(option, false).is_ok());
     known.collect::<Vec<_>>().join(",")
 }
 
@@ -485,11 +557,20 @@ mod tests {
     #[test]
     fn background_process_gets_exact_values_and_the_same_precedence() {
         let folder = tempfile::tempdir().unwrap();
-        let cluster =
-            init::create(folder.path(), &init::plan_of_one_machine(&["eu".into()], 1).unwrap(), false).unwrap();
+        let cluster = init::create(
+            folder.path(),
+            &init::plan_of_one_machine(&["eu".into()], 1).unwrap(),
+            false,
+        )
+        .unwrap();
         let cache = OsStr::from_bytes(b"/not-utf-8-\xff");
         let line = "mount /mnt --deadline 61s --memory 1100MiB --cache-size 1GiB -o region=eu,cache_size=20GB,ro";
-        let paths = [OsStr::new("--cache-dir"), cache, OsStr::new("--config"), cluster.file.as_os_str()];
+        let paths = [
+            OsStr::new("--cache-dir"),
+            cache,
+            OsStr::new("--config"),
+            cluster.file.as_os_str(),
+        ];
         let (globals, args) = parse(line.split(' ').map(OsStr::new).chain(paths));
         let command = background_command(&globals, &args, &plan(&globals, &args).unwrap());
 
@@ -499,7 +580,10 @@ mod tests {
         assert_eq!(args.settings.parsed.region.as_deref(), Some("eu"));
         assert_eq!(child.client_options.deadline, Duration::from_secs(61));
         assert_eq!(child.client_options.memory, ByteSize(1100 << 20));
-        assert_eq!(child.client_options.cache, Some((cache.into(), Some(ByteSize(20_000_000_000)))));
+        assert_eq!(
+            child.client_options.cache,
+            Some((cache.into(), Some(ByteSize(20_000_000_000))))
+        );
     }
 
     fn call(words: &[&str]) -> std::result::Result<HelperCall, String> {

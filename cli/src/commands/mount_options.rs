@@ -185,7 +185,12 @@ pub struct Settings {
     #[arg(long, value_name = "SIZE", env = "GLOBALFS_CACHE_SIZE", hide_env_values = true)]
     pub cache_size: Option<ByteSize>,
     /// Share the disk cache with the region's other mounts, which then fetch each blob once for all [default: off]
-    #[arg(long, value_name = "on|off|PORT|IP:PORT", env = "GLOBALFS_SHARE_CACHE", hide_env_values = true)]
+    #[arg(
+        long,
+        value_name = "on|off|PORT|IP:PORT",
+        env = "GLOBALFS_SHARE_CACHE",
+        hide_env_values = true
+    )]
     pub share_cache: Option<daemons::cache::sharing::ShareCache>,
     /// Name of the client certificate to use [default: this machine's if it has joined, else the region's name]
     #[arg(long, value_name = "NAME", env = "GLOBALFS_IDENTITY", hide_env_values = true)]
@@ -244,20 +249,29 @@ impl Settings {
 
     /// The settings' names, as spelled after `-o`.
     fn names() -> Vec<String> {
-        Settings::command().get_arguments().map(|setting| setting.get_id().to_string()).collect()
+        Settings::command()
+            .get_arguments()
+            .map(|setting| setting.get_id().to_string())
+            .collect()
     }
 
     // Sets one field from `-o name=value`, by having clap parse it as the long option.
     fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
         let option = long_option(name, value.as_ref());
-        let matches = Settings::command().try_get_matches_from([option]).map_err(|error| describe(&error))?;
+        let matches = Settings::command()
+            .try_get_matches_from([option])
+            .map_err(|error| describe(&error))?;
         self.update_from_arg_matches(&matches).map_err(|error| describe(&error))
     }
 }
 
 fn read_ahead_size(text: &str) -> Result<ByteSize, String> {
     let size = text.parse::<ByteSize>().map_err(|error| error.to_string())?;
-    if size.0 <= READ_AHEAD_MAX.0 { Ok(size) } else { Err(format!("must be at most {READ_AHEAD_MAX}")) }
+    if size.0 <= READ_AHEAD_MAX.0 {
+        Ok(size)
+    } else {
+        Err(format!("must be at most {READ_AHEAD_MAX}"))
+    }
 }
 
 fn thread_count(text: &str) -> Result<usize, String> {
@@ -299,7 +313,10 @@ impl FromArgMatches for SettingArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let names = Settings::names().into_iter().filter(|name| name != "region");
         let verbatim = names.filter_map(|name| Some(long_option(&name, matches.get_raw(&name)?.next()?)));
-        Ok(SettingArgs { parsed: Settings::from_arg_matches(matches)?, verbatim: verbatim.collect() })
+        Ok(SettingArgs {
+            parsed: Settings::from_arg_matches(matches)?,
+            verbatim: verbatim.collect(),
+        })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -413,7 +430,8 @@ impl OptionList {
                 Some((key, value)) => (key, Some(value)),
                 None => (option, None),
             };
-            self.set(key, value, sloppy).map_err(|problem| format!("option {option:?}: {problem}"))?;
+            self.set(key, value, sloppy)
+                .map_err(|problem| format!("option {option:?}: {problem}"))?;
         }
         Ok(())
     }
@@ -447,7 +465,10 @@ impl OptionList {
         {
             return Ok(());
         }
-        Err(format!("unknown option{}", hint::suggestion(key, valued.iter().map(String::as_str).chain(FLAGS))))
+        Err(format!(
+            "unknown option{}",
+            hint::suggestion(key, valued.iter().map(String::as_str).chain(FLAGS))
+        ))
     }
 
     /// Of conflicting flags the last one wins, as usual in fstab.
@@ -496,18 +517,41 @@ mod tests {
         assert_eq!(options.settings.deadline.unwrap().to_string(), "10s");
         assert_eq!(options.settings.cache_size, Some(ByteSize(2 << 30)));
         assert!(options.no_suid && !options.read_only);
-        assert_eq!(parse("kernel_cache=names").unwrap().settings.kernel_cache, Some(KernelCache::Names));
+        assert_eq!(
+            parse("kernel_cache=names").unwrap().settings.kernel_cache,
+            Some(KernelCache::Names)
+        );
         let options = parse("on_cut=block,consistency=linearizable").unwrap().settings;
-        assert_eq!((options.on_cut, options.consistency), (Some(OnCut::Block), Some(Consistency::Linearizable)));
-        assert_eq!(parse("consistency=close-to-open").unwrap().settings.consistency, Some(Consistency::CloseToOpen));
+        assert_eq!(
+            (options.on_cut, options.consistency),
+            (Some(OnCut::Block), Some(Consistency::Linearizable))
+        );
+        assert_eq!(
+            parse("consistency=close-to-open").unwrap().settings.consistency,
+            Some(Consistency::CloseToOpen)
+        );
         assert!(parse("noatime").unwrap().no_atime && !parse("noatime,relatime").unwrap().no_atime);
-        assert_eq!(parse("create=deferred").unwrap().settings.create, Some(Creation::Deferred));
+        assert_eq!(
+            parse("create=deferred").unwrap().settings.create,
+            Some(Creation::Deferred)
+        );
         assert!(parse("create=late").unwrap_err().contains("immediate and deferred"));
         assert!(parse("on_cut=wait").unwrap_err().contains("block and error"));
-        assert!(parse("consistency=strong").unwrap_err().contains("close-to-open and linearizable"));
-        assert!(parse("kernel_cache=yes").unwrap_err().contains("on, off, names and attributes"));
+        assert!(
+            parse("consistency=strong")
+                .unwrap_err()
+                .contains("close-to-open and linearizable")
+        );
+        assert!(
+            parse("kernel_cache=yes")
+                .unwrap_err()
+                .contains("on, off, names and attributes")
+        );
         assert_eq!(parse("prefetch=off").unwrap().settings.prefetch, Some(Prefetch::Off));
-        assert_eq!(parse("durability=fsync").unwrap().settings.durability, Some(Durability::Fsync));
+        assert_eq!(
+            parse("durability=fsync").unwrap().settings.durability,
+            Some(Durability::Fsync)
+        );
         assert!(parse("prefetch=no").unwrap_err().contains("on and off"));
     }
 
@@ -553,8 +597,14 @@ mod tests {
         assert!(only_me("only_me") && only_me("allow_other,private") && !only_me("only_me,allow_other"));
         let options = parse("sync,dirsync,nosymfollow").unwrap();
         assert!(options.sync && options.dirsync && options.no_symlinks);
-        assert_eq!(parse("sync,dirsync,nosymfollow,noexec,defaults").unwrap(), OptionList::default());
-        assert_eq!(parse("sync,async,nosymfollow,symfollow").unwrap(), OptionList::default());
+        assert_eq!(
+            parse("sync,dirsync,nosymfollow,noexec,defaults").unwrap(),
+            OptionList::default()
+        );
+        assert_eq!(
+            parse("sync,async,nosymfollow,symfollow").unwrap(),
+            OptionList::default()
+        );
     }
 
     #[test]

@@ -117,8 +117,15 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
         memory: args.memory,
         metrics: args.metrics,
         console: args.console,
-        audit: args.audit.clone().map(|path| AuditConfig { path, has_reads: args.audit_reads }),
+        audit: args.audit.clone().map(|path| AuditConfig {
+            path,
+            has_reads: args.audit_reads,
+        }),
     };
-    node::run(find::cluster(globals.config.as_deref(), None)?, &plan, &service::program())?;
+    node::run(
+        find::cluster(globals.config.as_deref(), None)?,
+        &plan,
+        &service::program(),
+    )?;
     Ok(Exit::Done)
 }

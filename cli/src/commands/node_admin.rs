@@ -132,22 +132,27 @@ pub fn run(globals: &Globals, action: &NodeAction) -> Result<Exit> {
             nodes::publish_topology(&file, &args.node, &on_terminal(false))?;
             Ok(Exit::Done)
         }
-        NodeAction::Set(SetArgs { node, address, listen, output }) => {
-            with_operator(&cluster, TimeSpan(ANSWER_TIMEOUT), !output.json, async |operator| {
-                nodes::set_address(operator, &file, cluster.node(node)?, address, listen.as_deref()).await?;
-                match output.json {
-                    true => say!("{}", json!({ "schema": 1, "node": node, "address": address })),
-                    false => say!("{node} has the address {address}: start it there"),
-                }
-                Ok(Exit::Done)
-            })
-        }
-        NodeAction::Drain(args) => {
-            with_operator(&cluster, args.timeout, !args.output.json, async |operator| drain(operator, args).await)
-        }
+        NodeAction::Set(SetArgs {
+            node,
+            address,
+            listen,
+            output,
+        }) => with_operator(&cluster, TimeSpan(ANSWER_TIMEOUT), !output.json, async |operator| {
+            nodes::set_address(operator, &file, cluster.node(node)?, address, listen.as_deref()).await?;
+            match output.json {
+                true => say!("{}", json!({ "schema": 1, "node": node, "address": address })),
+                false => say!("{node} has the address {address}: start it there"),
+            }
+            Ok(Exit::Done)
+        }),
+        NodeAction::Drain(args) => with_operator(&cluster, args.timeout, !args.output.json, async |operator| {
+            drain(operator, args).await
+        }),
         NodeAction::Remove(args) => {
             let timeout = TimeSpan(ANSWER_TIMEOUT);
-            with_operator(&cluster, timeout, !args.output.json, async |operator| remove(operator, &file, args).await)
+            with_operator(&cluster, timeout, !args.output.json, async |operator| {
+                remove(operator, &file, args).await
+            })
         }
     }
 }
@@ -160,10 +165,18 @@ fn with_operator(
     work: impl AsyncFnOnce(&Operator<'_>) -> Result<Exit>,
 ) -> Result<Exit> {
     // `emulated: false` exempts this client from the delays and cuts of `globalfs wan`, so that it reaches all nodes.
-    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(cluster, None, ANSWER_TIMEOUT)? };
+    let client_options = ClientOptions {
+        emulated: false,
+        ..ClientOptions::tool(cluster, None, ANSWER_TIMEOUT)?
+    };
     let runtime = process::runtime()?;
     runtime.block_on(tool::with_client(cluster, &client_options, async |client| {
-        let operator = Operator { cluster, client, timeout: timeout.0, progress: &on_terminal(shows_progress) };
+        let operator = Operator {
+            cluster,
+            client,
+            timeout: timeout.0,
+            progress: &on_terminal(shows_progress),
+        };
         operator.explaining_delays(work(&operator)).await
     }))
 }
@@ -177,7 +190,11 @@ fn add(file: &Cluster, known: &Cluster, args: &AddArgs) -> Result {
         listen: args.listen.as_deref(),
         data: args.data.as_deref(),
     };
-    let Added { number, certificate, key } = nodes::add(file, known, &new)?;
+    let Added {
+        number,
+        certificate,
+        key,
+    } = nodes::add(file, known, &new)?;
     match args.output.json {
         true => say!(
             "{}",
@@ -211,8 +228,14 @@ async fn remove(operator: &Operator<'_>, file: &Cluster, args: &RemoveArgs) -> R
     let node = operator.cluster.node(&args.node)?;
     nodes::remove(operator, file, node, args.lost).await?;
     match args.output.json {
-        true => say!("{}", json!({ "schema": 1, "node": node.name, "config": operator.cluster.file })),
-        false => say!("{} was removed from the cluster: stop its process if it still runs", node.name),
+        true => say!(
+            "{}",
+            json!({ "schema": 1, "node": node.name, "config": operator.cluster.file })
+        ),
+        false => say!(
+            "{} was removed from the cluster: stop its process if it still runs",
+            node.name
+        ),
     }
     Ok(Exit::Done)
 }

@@ -66,7 +66,12 @@ pub fn run(args: &ProfileArgs) -> Result<Exit> {
 
     if args.json {
         let [operations, paths, processes] = profile.costliest(args.rows);
-        let Profile { missed, pauses, unreadable, .. } = profile;
+        let Profile {
+            missed,
+            pauses,
+            unreadable,
+            ..
+        } = profile;
         let document = json!({
             "schema": 1, "operations": operations, "paths": paths, "processes": processes,
             "missed": missed, "pauses": pauses, "unreadable": unreadable,
@@ -83,7 +88,11 @@ fn read_log(profile: &mut Profile, log: &Path, args: &ProfileArgs) -> anyhow::Re
         profile.add_lines(std::io::stdin().lock(), args.depth)?;
     } else {
         let file = File::open(log)?;
-        let bar = if args.json { ProgressBar::hidden() } else { ProgressBar::new(file.metadata()?.len()) };
+        let bar = if args.json {
+            ProgressBar::hidden()
+        } else {
+            ProgressBar::new(file.metadata()?.len())
+        };
         profile.add_lines(BufReader::new(bar.wrap_read(file)), args.depth)?;
         bar.finish_and_clear();
     }
@@ -94,12 +103,21 @@ fn read_log(profile: &mut Profile, log: &Path, args: &ProfileArgs) -> anyhow::Re
 async fn watch(profile: &mut Profile, path: &Path, args: &ProfileArgs) -> Result {
     let entry = mounts::holding(path)?;
     let point = entry
-        .ok_or_else(|| Failure::new(ErrorKind::InvalidInput, format!("{} is not in a GlobalFS mount", path.display())))?
+        .ok_or_else(|| {
+            Failure::new(
+                ErrorKind::InvalidInput,
+                format!("{} is not in a GlobalFS mount", path.display()),
+            )
+        })?
         .point;
 
     // `after` is the mount's position at the end of the previous answer, and is appended to the attribute's name.
     let (mut signals, mut after) = (process::signals()?, String::new());
-    let (began, mut drawn, is_live) = (Instant::now(), Instant::now(), !args.json && std::io::stdout().is_terminal());
+    let (began, mut drawn, is_live) = (
+        Instant::now(),
+        Instant::now(),
+        !args.json && std::io::stdout().is_terminal(),
+    );
     let mut asked = began;
     loop {
         let is_last = signals.try_recv().is_ok() || args.time.is_some_and(|time| began.elapsed() >= time.0);
@@ -109,7 +127,14 @@ async fn watch(profile: &mut Profile, path: &Path, args: &ProfileArgs) -> Result
         after = profile.add_batch(&value, since_last_poll, args.depth)?;
 
         if is_live && (is_last || drawn.elapsed() >= REDRAW_INTERVAL) {
-            say_all(&format!("{CLEAR}{}", if is_last { String::new() } else { render(profile, args.rows) }));
+            say_all(&format!(
+                "{CLEAR}{}",
+                if is_last {
+                    String::new()
+                } else {
+                    render(profile, args.rows)
+                }
+            ));
             drawn = Instant::now();
         }
         if is_last {
@@ -126,9 +151,25 @@ async fn watch(profile: &mut Profile, path: &Path, args: &ProfileArgs) -> Result
 fn render(profile: &Profile, rows: usize) -> String {
     let ms = |seconds: f64| format!("{:.3}", seconds * 1e3);
     let table = |(title, costs): (&str, Vec<Cost>)| {
-        let mut table = Table::new(["total ms", "requests", "mean ms", "longest ms", "bytes", "errors", title])
-            .right(&[0, 1, 2, 3, 4, 5]);
-        for Cost { name, count, seconds, seconds_max, bytes, errors } in costs {
+        let mut table = Table::new([
+            "total ms",
+            "requests",
+            "mean ms",
+            "longest ms",
+            "bytes",
+            "errors",
+            title,
+        ])
+        .right(&[0, 1, 2, 3, 4, 5]);
+        for Cost {
+            name,
+            count,
+            seconds,
+            seconds_max,
+            bytes,
+            errors,
+        } in costs
+        {
             let (mean, bytes) = (ms(seconds / count as f64), HumanBytes(bytes).to_string());
             table.row(vec![
                 ms(seconds),
@@ -143,12 +184,18 @@ fn render(profile: &Profile, rows: usize) -> String {
         table.render()
     };
 
-    let tables: Vec<String> =
-        ["operation", "path", "process"].into_iter().zip(profile.costliest(rows)).map(table).collect();
+    let tables: Vec<String> = ["operation", "path", "process"]
+        .into_iter()
+        .zip(profile.costliest(rows))
+        .map(table)
+        .collect();
     let mut text = tables.join("\n");
     for (count, what) in [
         (profile.missed, "requests came too fast to be counted"),
-        (profile.pauses, "times this command was paused, and requests were not counted"),
+        (
+            profile.pauses,
+            "times this command was paused, and requests were not counted",
+        ),
         (profile.unreadable, "lines are not access records"),
     ] {
         text.extend((count > 0).then(|| format!("\n{count} {what}\n")));

@@ -52,16 +52,27 @@ pub struct PurgeArgs {
 pub fn run(globals: &Globals, args: &PurgeArgs) -> Result<Exit> {
     let cluster = find::current(globals)?.0;
     // `emulated: false` exempts this client from the delays and cuts of `globalfs wan`, so that it reaches all nodes.
-    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)? };
+    let client_options = ClientOptions {
+        emulated: false,
+        ..ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)?
+    };
     let work = async |client: &Client| {
         let progress = &on_terminal(!args.output.json);
-        let operator = Operator { cluster: &cluster, client, timeout: args.timeout.0, progress };
+        let operator = Operator {
+            cluster: &cluster,
+            client,
+            timeout: args.timeout.0,
+            progress,
+        };
         let Report { snapshots, open_inodes } =
             purge::run(&operator, &client_options, args.before, args.discard_uploads).await?;
 
         let open: Vec<String> = open_inodes.iter().map(|ino| ino.0.to_string()).collect();
         if args.output.json {
-            say!("{}", json!({ "schema": 1, "snapshots": snapshots, "open_inodes": open }));
+            say!(
+                "{}",
+                json!({ "schema": 1, "snapshots": snapshots, "open_inodes": open })
+            );
         } else {
             say!("purged the files of all nodes and the blobs in all buckets, but not the backup and the caches");
             if !snapshots.is_empty() {

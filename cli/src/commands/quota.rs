@@ -54,17 +54,19 @@ It changes no limit and no file, and is safe at any time.")]
 pub fn run(globals: &Globals, args: &QuotaArgs) -> Result<Exit> {
     let (Action::Set { path, .. } | Action::Repair { path }) = &args.action;
     // `run_at` connects, passes on the path in the volume, and prints either the JSON or the text that it gets back.
-    run_at(globals, &args.common, path, async |client, cluster, path| match &args.action {
-        Action::Set { limits, .. } => {
-            let set = quota::set(client, cluster, path, limits.change()).await?;
-            if set.is_over_quota() {
-                tell!("globalfs: the subvolume is over its quota, and cannot grow until enough is deleted");
+    run_at(globals, &args.common, path, async |client, cluster, path| {
+        match &args.action {
+            Action::Set { limits, .. } => {
+                let set = quota::set(client, cluster, path, limits.change()).await?;
+                if set.is_over_quota() {
+                    tell!("globalfs: the subvolume is over its quota, and cannot grow until enough is deleted");
+                }
+                Ok((json!(set), table(&[set])))
             }
-            Ok((json!(set), table(&[set])))
-        }
-        Action::Repair { .. } => {
-            quota::repair(client, cluster, &on_terminal(!args.common.json)).await?;
-            Ok((json!({}), "divided the quotas anew\n".into()))
+            Action::Repair { .. } => {
+                quota::repair(client, cluster, &on_terminal(!args.common.json)).await?;
+                Ok((json!({}), "divided the quotas anew\n".into()))
+            }
         }
     })
 }

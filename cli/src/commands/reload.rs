@@ -31,7 +31,11 @@ pub struct ReloadArgs {
 
 /// Reloads the mounts one after the other.
 pub fn run(args: &ReloadArgs) -> Result<Exit> {
-    let named = args.mountpoints.iter().map(|point| mounts::ours_at(point)).collect::<anyhow::Result<Vec<_>>>()?;
+    let named = args
+        .mountpoints
+        .iter()
+        .map(|point| mounts::ours_at(point))
+        .collect::<anyhow::Result<Vec<_>>>()?;
     let entries = if named.is_empty() { reload::own_mounts()? } else { named };
 
     let (counter, mut outcomes) = (on_terminal(!args.output.json).count("mounts"), Vec::new());
@@ -50,7 +54,11 @@ pub fn run(args: &ReloadArgs) -> Result<Exit> {
                 rows.push(json!({ "point": point, "version": process.version, "pid": process.pid }))
             }
             Err(failure) if args.output.json => rows.push(json!({ "point": point, "problem": failure.message() })),
-            Ok(process) => say!("{point} is served by version {}, process {}", process.version, process.pid),
+            Ok(process) => say!(
+                "{point} is served by version {}, process {}",
+                process.version,
+                process.pid
+            ),
             Err(failure) => tell!("globalfs: {}", failure.message()),
         }
     }

@@ -18,8 +18,25 @@ pub fn flags_of(entry: &MountEntry) -> OptionList {
 
 /// Gives the mount exactly the flags of `list`. A read-only mount then commits what it has accepted.
 pub fn run(entry: &MountEntry, list: &OptionList) -> Result<Exit> {
-    let OptionList { read_only, no_dev, no_suid, no_exec, no_symlinks, .. } = *list;
+    let OptionList {
+        read_only,
+        no_dev,
+        no_suid,
+        no_exec,
+        no_symlinks,
+        ..
+    } = *list;
     // `false`: print notices and warnings, but no steps or progress bars.
-    remount::run(entry, Flags { read_only, no_dev, no_suid, no_exec, no_symlinks }, &progress::on_terminal(false))?;
+    remount::run(
+        entry,
+        Flags {
+            read_only,
+            no_dev,
+            no_suid,
+            no_exec,
+            no_symlinks,
+        },
+        &progress::on_terminal(false),
+    )?;
     Ok(Exit::Done)
 }

@@ -49,7 +49,12 @@ pub fn run(globals: &Globals, args: &ReplicateArgs) -> Result<Exit> {
     // If `--die-with` is given, this process ends with its parent.
     args.parent.bind()?;
     let file = find::cluster(globals.config.as_deref(), None)?;
-    let plan = Plan { file, region: args.region.clone(), identity: args.identity.clone(), rate: args.rate };
+    let plan = Plan {
+        file,
+        region: args.region.clone(),
+        identity: args.identity.clone(),
+        rate: args.rate,
+    };
     replicate::run(plan, &service::program())?;
     Ok(Exit::Done)
 }

@@ -62,7 +62,10 @@ pub fn run(args: &SetupArgs) -> Result<Exit> {
 
     let progress = on_terminal(!args.site.output.json);
     // `repeated` returns the cluster if this machine is set up already, and `found` founds a new one.
-    let cluster = match (found::repeated(&site, args.restore.is_some(), &progress)?, &args.restore) {
+    let cluster = match (
+        found::repeated(&site, args.restore.is_some(), &progress)?,
+        &args.restore,
+    ) {
         (Some(cluster), _) => cluster,
         (None, Some(file)) => restore(args, file, &progress)?,
         (None, None) => process::runtime()?.block_on(found::found(&site, args.settings.as_deref(), args.encrypt))?,
@@ -74,15 +77,23 @@ pub fn run(args: &SetupArgs) -> Result<Exit> {
 /// Restores a lost cluster with the recovery file `file`, and prints what was restored.
 fn restore(args: &SetupArgs, file: &Path, progress: &Progress) -> Result<Cluster> {
     let mut recovery = Recovery::load(file)?;
-    args.keys_of.iter().try_for_each(|(region, keys)| recovery.supply_keys(region, keys))?;
+    args.keys_of
+        .iter()
+        .try_for_each(|(region, keys)| recovery.supply_keys(region, keys))?;
 
     let site = args.site.site();
     recovery.replace_bucket(&site)?;
 
-    let plan =
-        Plan { keys: None, scratch: Some(site.home.0.clone()), is_one_moment: false, is_cancelled: Default::default() };
-    let (cluster, findings) =
-        super::backup::until_signal(&plan, found::restore(&site, &recovery, &plan, args.accept_loss, progress))?;
+    let plan = Plan {
+        keys: None,
+        scratch: Some(site.home.0.clone()),
+        is_one_moment: false,
+        is_cancelled: Default::default(),
+    };
+    let (cluster, findings) = super::backup::until_signal(
+        &plan,
+        found::restore(&site, &recovery, &plan, args.accept_loss, progress),
+    )?;
     progress.notice(super::backup::table(&findings, "was restored").trim_end());
     Ok(cluster)
 }

@@ -95,7 +95,11 @@ impl SiteArgs {
         // With the hidden `--die-with`, this process ends when its parent does.
         self.parent.bind()?;
         let mount = self.mount.as_deref().map(absolute);
-        let mut launch = Launch { mode: self.mode(), mount, share_cache: self.share_cache };
+        let mut launch = Launch {
+            mode: self.mode(),
+            mount,
+            share_cache: self.share_cache,
+        };
         launch.check(is_server).map(|()| launch)
     }
 
@@ -104,8 +108,13 @@ impl SiteArgs {
     pub fn start(&self, launch: &Launch, cluster: Cluster, is_new: bool) -> Result<Exit> {
         let json = self.output.json;
         let has_new_keys = self.bucket.is_some();
-        let program = Program { progress: on_terminal(!json), ..service::program() };
-        launch.start(cluster, is_new, &program, move |cluster| report(cluster, has_new_keys, json))?;
+        let program = Program {
+            progress: on_terminal(!json),
+            ..service::program()
+        };
+        launch.start(cluster, is_new, &program, move |cluster| {
+            report(cluster, has_new_keys, json)
+        })?;
         Ok(Exit::Done)
     }
 }
@@ -127,7 +136,11 @@ fn report(cluster: &Cluster, has_new_keys: bool, json: bool) {
     }
 
     let at = address.map(|address| format!(", at {address}")).unwrap_or_default();
-    say!("this machine is {name}, a {} in region {}{at}", own.machine.kind, own.region);
+    say!(
+        "this machine is {name}, a {} in region {}{at}",
+        own.machine.kind,
+        own.region
+    );
     if !cluster.file.starts_with(SYSTEM_HOME) {
         say!("other commands need --config {}", cluster.file.display());
     }

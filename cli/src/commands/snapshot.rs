@@ -130,7 +130,11 @@ pub fn run(globals: &Globals, args: &SnapshotArgs) -> Result<Exit> {
     args.common.with_target(&target, async |client, cluster| {
         let (object, text) = match &args.action {
             Action::Create { name, at, expires, .. } => {
-                let plan = Plan { name, at: *at, lifetime: expires.map(|span| span.0) };
+                let plan = Plan {
+                    name,
+                    at: *at,
+                    lifetime: expires.map(|span| span.0),
+                };
                 // `silent` names the groups that did not answer.
                 let silent = snapshots::create(client, cluster, &plan, &progress).await?;
                 // The mount must know the snapshot, because the user's next command may look into `.snapshots`.
@@ -146,7 +150,10 @@ pub fn run(globals: &Globals, args: &SnapshotArgs) -> Result<Exit> {
                 let seconds = expires.map(|span| span.0.as_secs());
                 (
                     json!({ "schema": 1, "name": name, "unreachable_groups": silent, "expires_in_seconds": seconds }),
-                    format!("took snapshot {name}\n{}", expires.map(describe_expiry).unwrap_or_default()),
+                    format!(
+                        "took snapshot {name}\n{}",
+                        expires.map(describe_expiry).unwrap_or_default()
+                    ),
                 )
             }
             Action::List { .. } => {
@@ -160,14 +167,20 @@ pub fn run(globals: &Globals, args: &SnapshotArgs) -> Result<Exit> {
             }
             Action::Delete { name, .. } => {
                 snapshots::delete(client, name).await?;
-                (json!({ "schema": 1, "name": name }), format!("deleted snapshot {name}\n"))
+                (
+                    json!({ "schema": 1, "name": name }),
+                    format!("deleted snapshot {name}\n"),
+                )
             }
             Action::Schedule { keep, off, consent, .. } => {
                 if let Some(schedule) = keep.or(off.then_some(ScheduleChange::OFF)) {
                     snapshots::schedule(client, cluster, schedule, &consent.progress(false)).await?;
                 }
                 let report = admin::history::status(client, cluster).await?;
-                (json!({ "schema": 1, "schedule": report.schedule }), describe_schedule(&report) + "\n")
+                (
+                    json!({ "schema": 1, "schedule": report.schedule }),
+                    describe_schedule(&report) + "\n",
+                )
             }
         };
         if args.common.json {
@@ -181,12 +194,19 @@ pub fn run(globals: &Globals, args: &SnapshotArgs) -> Result<Exit> {
 
 // Parses `@TIME`, or else the name of a snapshot.
 fn parse_state(text: &str) -> std::result::Result<Bookmark, String> {
-    if text.starts_with('@') { parse_time(text).map(Bookmark::Second) } else { Ok(Bookmark::Snapshot(text.into())) }
+    if text.starts_with('@') {
+        parse_time(text).map(Bookmark::Second)
+    } else {
+        Ok(Bookmark::Snapshot(text.into()))
+    }
 }
 
 /// With the date, so that whoever has meant months by `6m` notices.
 fn describe_expiry(lifetime: TimeSpan) -> String {
-    let end = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_add(lifetime.0);
+    let end = SystemTime::UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+        .saturating_add(lifetime.0);
     let end = format_time(end.as_nanos().try_into().unwrap_or(i64::MAX));
     format!("it expires in {lifetime}, at about {end}\n")
 }

@@ -44,9 +44,11 @@ pub struct SourceArgs {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Show the sources, and how much still depends on each
-    #[command(after_help = "Examples:\n  globalfs source list\n  globalfs source list --json | jq '.sources[].bytes'
+    #[command(
+        after_help = "Examples:\n  globalfs source list\n  globalfs source list --json | jq '.sources[].bytes'
 
-The exit code is 5 if a group does not answer.")]
+The exit code is 5 if a group does not answer."
+    )]
     List,
     /// Copy what was imported from a source into the cluster's buckets, and wait for that
     #[command(after_help = "Examples:\n  globalfs source adopt lake
@@ -77,7 +79,12 @@ pub fn run(globals: &Globals, args: &SourceArgs) -> Result<Exit> {
 
     let json = args.json;
     process::runtime()?.block_on(tool::with_client(cluster, options, async |client| {
-        let operator = &Operator { cluster, client, timeout: options.deadline, progress: &on_terminal(!json) };
+        let operator = &Operator {
+            cluster,
+            client,
+            timeout: options.deadline,
+            progress: &on_terminal(!json),
+        };
         match &args.action {
             Action::List => Ok(list(operator, json).await),
             Action::Adopt { name } => adopt(operator, options, name, json).await,
@@ -91,7 +98,10 @@ async fn list(operator: &Operator<'_>, json: bool) -> Exit {
     let dependence = Dependence::ask(operator.client, operator.cluster, operator.timeout, false).await;
     let sources = dependence.reports(operator.cluster);
     if json {
-        say!("{}", json!({ "schema": 1, "sources": sources, "silent_groups": dependence.silent_groups }));
+        say!(
+            "{}",
+            json!({ "schema": 1, "sources": sources, "silent_groups": dependence.silent_groups })
+        );
     } else if sources.is_empty() {
         say!("there are no sources: `globalfs import` adds one");
     } else {
@@ -108,14 +118,25 @@ async fn list(operator: &Operator<'_>, json: bool) -> Exit {
     for group in &dependence.silent_groups {
         tell!("globalfs: group {group} does not answer, so its files are not counted: see `globalfs status`");
     }
-    if dependence.silent_groups.is_empty() { Exit::Done } else { Exit::Problems }
+    if dependence.silent_groups.is_empty() {
+        Exit::Done
+    } else {
+        Exit::Problems
+    }
 }
 
 async fn adopt(operator: &Operator<'_>, options: &ClientOptions, name: &str, json: bool) -> Result<Exit> {
     let source::Adopted { slices, bytes } = source::adopt(operator, options, name).await?;
     match json {
-        true => say!("{}", json!({ "schema": 1, "source": name, "slices": slices, "bytes": bytes })),
-        false => say!("adopted {} in {}; nothing needs source {name}", HumanBytes(bytes), counted(slices, "slice")),
+        true => say!(
+            "{}",
+            json!({ "schema": 1, "source": name, "slices": slices, "bytes": bytes })
+        ),
+        false => say!(
+            "adopted {} in {}; nothing needs source {name}",
+            HumanBytes(bytes),
+            counted(slices, "slice")
+        ),
     }
     Ok(Exit::Done)
 }

@@ -112,7 +112,10 @@ pub struct Limits {
 impl Limits {
     /// The limits that were given.
     pub fn change(&self) -> QuotaChange {
-        QuotaChange { bytes: self.bytes, inodes: self.inodes }
+        QuotaChange {
+            bytes: self.bytes,
+            inodes: self.inodes,
+        }
     }
 }
 
@@ -121,34 +124,45 @@ pub fn run(globals: &Globals, args: &SubvolumeArgs) -> Result<Exit> {
     let (Action::Create { path, .. } | Action::List { path } | Action::Rekey { path } | Action::Delete { path, .. }) =
         &args.action;
     // As for rmdir(2), `link/` does not stand for the directory that is to go.
-    let path = if matches!(args.action, Action::Delete { .. }) { path.components().as_path() } else { path };
-    run_at(globals, &args.common, path, async |client, cluster, path| match &args.action {
-        Action::Rekey { .. } => {
-            // `rekey` returns the nodes that have not confirmed the new key, and `confirmed` fails if there are any.
-            super::tenant::confirmed(&keys::rekey(client, cluster, path).await?)?;
-            Ok((json!({ "path": path }), format!("{} has a new key\n", plain(path))))
-        }
-        Action::Create { limits, encrypt, key_saved, .. } => {
-            if *encrypt {
-                keys::ensure_active(client, cluster, *key_saved).await?;
-                tell!(
-                    "globalfs: keep a copy of {} safe: encrypted files are lost without it",
-                    cluster.key_file().display()
-                );
+    let path = if matches!(args.action, Action::Delete { .. }) {
+        path.components().as_path()
+    } else {
+        path
+    };
+    run_at(globals, &args.common, path, async |client, cluster, path| {
+        match &args.action {
+            Action::Rekey { .. } => {
+                // `rekey` returns the nodes that have not confirmed the new key, and `confirmed` fails if there are any.
+                super::tenant::confirmed(&keys::rekey(client, cluster, path).await?)?;
+                Ok((json!({ "path": path }), format!("{} has a new key\n", plain(path))))
             }
-            let made = subvolume::create(client, path, limits.change().apply(Quota::default()), *encrypt).await?;
-            Ok((json!(made), format!("created subvolume {}\n", plain(path))))
-        }
-        Action::List { .. } => {
-            let (all, silent) = subvolume::list(client, cluster).await?;
-            for group in &silent {
-                tell!("globalfs: group {group} did not answer, so its subvolumes and files are left out");
+            Action::Create {
+                limits,
+                encrypt,
+                key_saved,
+                ..
+            } => {
+                if *encrypt {
+                    keys::ensure_active(client, cluster, *key_saved).await?;
+                    tell!(
+                        "globalfs: keep a copy of {} safe: encrypted files are lost without it",
+                        cluster.key_file().display()
+                    );
+                }
+                let made = subvolume::create(client, path, limits.change().apply(Quota::default()), *encrypt).await?;
+                Ok((json!(made), format!("created subvolume {}\n", plain(path))))
             }
-            Ok((json!({ "subvolumes": all, "unreachable_groups": silent }), table(&all)))
-        }
-        Action::Delete { recursive, consent, .. } => {
-            subvolume::delete(client, path, *recursive, &consent.progress(!args.common.json)).await?;
-            Ok((json!({ "path": path }), format!("deleted subvolume {}\n", plain(path))))
+            Action::List { .. } => {
+                let (all, silent) = subvolume::list(client, cluster).await?;
+                for group in &silent {
+                    tell!("globalfs: group {group} did not answer, so its subvolumes and files are left out");
+                }
+                Ok((json!({ "subvolumes": all, "unreachable_groups": silent }), table(&all)))
+            }
+            Action::Delete { recursive, consent, .. } => {
+                subvolume::delete(client, path, *recursive, &consent.progress(!args.common.json)).await?;
+                Ok((json!({ "path": path }), format!("deleted subvolume {}\n", plain(path))))
+            }
         }
     })
 }
@@ -188,7 +202,10 @@ pub fn run_on(
     common.with_target(target, async |client, cluster| {
         // If the wait fails or exceeds `CATCH_UP`, the work is done anyway, and the mount is not made to wait for it.
         let is_caught_up = match &token {
-            Some(token) => matches!(tokio::time::timeout(CATCH_UP, client.await_token(token)).await, Ok(Ok(()))),
+            Some(token) => matches!(
+                tokio::time::timeout(CATCH_UP, client.await_token(token)).await,
+                Ok(Ok(()))
+            ),
             None => false,
         };
 
@@ -216,10 +233,13 @@ pub fn table(all: &[Listed]) -> String {
         Table::new(["PATH", "ID", "BYTES", "LIMIT", "INODES", "LIMIT", "ENCRYPTED"]).right(&[1, 2, 3, 4, 5]);
     for one in all {
         table.row(vec![
-            one.path.as_deref().map_or("unknown".into(), |path| plain(path).to_string()),
+            one.path
+                .as_deref()
+                .map_or("unknown".into(), |path| plain(path).to_string()),
             one.id.to_string(),
             HumanBytes(one.bytes).to_string(),
-            one.bytes_limit.map_or("none".into(), |limit| HumanBytes(limit).to_string()),
+            one.bytes_limit
+                .map_or("none".into(), |limit| HumanBytes(limit).to_string()),
             one.inodes.to_string(),
             one.inodes_limit.map_or("none".into(), |limit| limit.to_string()),
             if one.encrypted { "yes" } else { "no" }.into(),

@@ -137,7 +137,11 @@ impl GrantArgs {
 
         // A right of `None` takes the subvolume away. `first` is the first path, whose cluster all others must share.
         let (mut rights, mut first) = (Vec::new(), None);
-        for (paths, right) in [(&self.write[..], Some(Right::Write)), (&self.read, Some(Right::Read)), (remove, None)] {
+        for (paths, right) in [
+            (&self.write[..], Some(Right::Write)),
+            (&self.read, Some(Right::Read)),
+            (remove, None),
+        ] {
             for path in paths {
                 // `--remove` also accepts a subvolume's id, which is not resolved as a path.
                 if right.is_none() && path.parse::<u32>().is_ok() {
@@ -154,7 +158,15 @@ impl GrantArgs {
                 }
             }
         }
-        Ok((GrantChange { rights, owners, sessions: self.sessions, requests: self.requests }, first))
+        Ok((
+            GrantChange {
+                rights,
+                owners,
+                sessions: self.sessions,
+                requests: self.requests,
+            },
+            first,
+        ))
     }
 }
 
@@ -177,13 +189,28 @@ pub fn run(globals: &Globals, TenantArgs { action, common }: &TenantArgs) -> Res
             Action::Create { name, .. } => (
                 name,
                 "created",
-                tenant::create(client, cluster, name, &change).await.inspect(|_| warn_without_caches(cluster))?,
+                tenant::create(client, cluster, name, &change)
+                    .await
+                    .inspect(|_| warn_without_caches(cluster))?,
             ),
             Action::Set { name, .. } => (name, "changed", tenant::set(client, cluster, name, &change).await?),
-            Action::Revoke { name, machine, all, tokens } => {
-                let verb = if *tokens { "revoked the tokens of" } else { "revoked those machines and all tokens of" };
+            Action::Revoke {
+                name,
+                machine,
+                all,
+                tokens,
+            } => {
+                let verb = if *tokens {
+                    "revoked the tokens of"
+                } else {
+                    "revoked those machines and all tokens of"
+                };
                 // `None` locks out all machines. With `--tokens` the list is empty, so only the tokens go.
-                (name, verb, tenant::revoke(client, cluster, name, (!all).then_some(machine)).await?)
+                (
+                    name,
+                    verb,
+                    tenant::revoke(client, cluster, name, (!all).then_some(machine)).await?,
+                )
             }
             Action::Delete { name } => (name, "deleted", tenant::delete(client, cluster, name).await?),
             Action::Token { name, valid, uses } => {
@@ -206,7 +233,10 @@ pub fn run(globals: &Globals, TenantArgs { action, common }: &TenantArgs) -> Res
             }
         };
 
-        let Changed { ends_clients, unconfirmed } = changed;
+        let Changed {
+            ends_clients,
+            unconfirmed,
+        } = changed;
         match common.json {
             true => say!(
                 "{}",
@@ -234,7 +264,11 @@ pub fn confirmed(late: &[String]) -> Result {
          until they reach group global; see `globalfs status`",
         late.join(", ")
     );
-    if late.is_empty() { Ok(()) } else { Err(Failure::new(ErrorKind::Incomplete, problem)) }
+    if late.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::new(ErrorKind::Incomplete, problem))
+    }
 }
 
 fn warn_without_caches(cluster: &Cluster) {
@@ -248,7 +282,13 @@ fn table(all: &[Listed]) -> String {
         return "no tenants\n".into();
     }
     let mut table = Table::new(["NAME", "WRITE", "READ", "OWNERS", "TOKENS", "MACHINES"]).right(&[4]);
-    let joined = |names: &[String]| if names.is_empty() { "none".into() } else { plain(&names.join(", ")).to_string() };
+    let joined = |names: &[String]| {
+        if names.is_empty() {
+            "none".into()
+        } else {
+            plain(&names.join(", ")).to_string()
+        }
+    };
     for one in all {
         let machines = Vec::from_iter(one.machines.clone());
         table.row(vec![

@@ -99,7 +99,14 @@ pub fn run(globals: &Globals, TokenArgs { action, common }: &TokenArgs) -> Resul
             }
         };
 
-        let plan = Plan { kind, region: region.as_deref(), replaces, valid: valid.0, uses: *uses, absence_max };
+        let plan = Plan {
+            kind,
+            region: region.as_deref(),
+            replaces,
+            valid: valid.0,
+            uses: *uses,
+            absence_max,
+        };
         let (id, line) = token::issue(client, cluster, &plan).await?;
         if common.json {
             say!("{}", json!({ "schema": 1, "id": id, "token": line }));
@@ -125,7 +132,10 @@ fn list(roster: &Roster, json: bool) {
                 "uses_left": entry.uses_left, "attempts": entry.attempts, "expires_unix_s": entry.expires_unix_s,
             })
         });
-        return say!("{}", json!({ "schema": 1, "tokens": Vec::from_iter(tokens), "machines": machines }));
+        return say!(
+            "{}",
+            json!({ "schema": 1, "tokens": Vec::from_iter(tokens), "machines": machines })
+        );
     }
 
     let mut tokens = Table::new(["token", "for", "region", "state", "uses left", "attempts", "expires"]).right(&[4, 5]);
@@ -144,7 +154,11 @@ fn list(roster: &Roster, json: bool) {
 
     let mut table = Table::new(["machine", "role", "token"]);
     for machine in machines {
-        table.row(vec![machine.name.clone(), machine.kind.to_string(), machine.token.clone().unwrap_or_default()]);
+        table.row(vec![
+            machine.name.clone(),
+            machine.kind.to_string(),
+            machine.token.clone().unwrap_or_default(),
+        ]);
     }
     say_all(&format!("{}\n{}", tokens.render(), table.render()));
 }

@@ -63,8 +63,10 @@ pub fn run(globals: &Globals, args: &TopArgs) -> Result<Exit> {
 
     let (cluster, region) = find::current(globals)?;
     // `emulated: false` exempts this client from the delays and cuts of `globalfs wan`, so that it reaches all nodes.
-    let options =
-        ClientOptions { emulated: false, ..ClientOptions::read_only(&cluster, region.as_deref(), NODE_TIMEOUT)? };
+    let options = ClientOptions {
+        emulated: false,
+        ..ClientOptions::read_only(&cluster, region.as_deref(), NODE_TIMEOUT)?
+    };
     process::runtime()?.block_on(tool::with_client(&cluster, &options, async |client| {
         let mut before = totals(client, &cluster).await?;
         for _ in (0..args.count.unwrap_or(u64::MAX)).take_while(|_| output::is_read()) {
@@ -73,9 +75,11 @@ pub fn run(globals: &Globals, args: &TopArgs) -> Result<Exit> {
             let frame = Frame::between(&cluster, &before, &now);
             match args.json {
                 true => say!("{}", serde_json::json!(frame)),
-                false => {
-                    say_all(&format!("{}{}", if std::io::stdout().is_terminal() { CLEAR } else { "" }, render(&frame)))
-                }
+                false => say_all(&format!(
+                    "{}{}",
+                    if std::io::stdout().is_terminal() { CLEAR } else { "" },
+                    render(&frame)
+                )),
             }
             before = now;
         }
@@ -85,9 +89,12 @@ pub fn run(globals: &Globals, args: &TopArgs) -> Result<Exit> {
 
 async fn totals(client: &Client, cluster: &Cluster) -> Result<Totals> {
     let (at, mounts) = (Instant::now(), observe::local_mounts(&cluster.file)?);
-    let mounts = mounts
-        .into_iter()
-        .map(|(entry, report)| (entry.point.display().to_string(), report.map_err(|error| error.to_string())));
+    let mounts = mounts.into_iter().map(|(entry, report)| {
+        (
+            entry.point.display().to_string(),
+            report.map_err(|error| error.to_string()),
+        )
+    });
     Ok(Totals {
         at,
         mounts: mounts.collect(),
@@ -96,22 +103,46 @@ async fn totals(client: &Client, cluster: &Cluster) -> Result<Totals> {
 }
 
 fn render(frame: &Frame) -> String {
-    let (whole, bytes) = (|rate: f64| format!("{rate:.0}"), |rate: f64| HumanBytes(rate as u64).to_string());
+    let (whole, bytes) = (
+        |rate: f64| format!("{rate:.0}"),
+        |rate: f64| HumanBytes(rate as u64).to_string(),
+    );
     let mut regions = Table::new(["region", "nodes up", "reads/s", "updates/s", "lag"]).right(&[1, 2, 3, 4]);
     for row in &frame.regions {
-        let (up, lag) = (format!("{}/{}", row.nodes_up, row.nodes), format!("{:.1} s", row.lag_seconds));
-        regions.row(vec![row.name.clone(), up, whole(row.reads_per_second), whole(row.updates_per_second), lag]);
+        let (up, lag) = (
+            format!("{}/{}", row.nodes_up, row.nodes),
+            format!("{:.1} s", row.lag_seconds),
+        );
+        regions.row(vec![
+            row.name.clone(),
+            up,
+            whole(row.reads_per_second),
+            whole(row.updates_per_second),
+            lag,
+        ]);
     }
 
     let mut groups = Table::new(["group", "primary", "log entries/s", "unfinished"]).right(&[2, 3]);
     for row in &frame.groups {
         let primary = row.primary.clone().unwrap_or_else(|| red("none"));
-        groups.row(vec![row.name.clone(), primary, whole(row.updates_per_second), row.unfinished.to_string()]);
+        groups.row(vec![
+            row.name.clone(),
+            primary,
+            whole(row.updates_per_second),
+            row.unfinished.to_string(),
+        ]);
     }
 
-    let mut mounts =
-        Table::new(["mount", "operations/s", "round trips/s", "read/s", "written/s", "cross-region/s", "unread"])
-            .right(&[1, 2, 3, 4, 5, 6]);
+    let mut mounts = Table::new([
+        "mount",
+        "operations/s",
+        "round trips/s",
+        "read/s",
+        "written/s",
+        "cross-region/s",
+        "unread",
+    ])
+    .right(&[1, 2, 3, 4, 5, 6]);
     for row in &frame.mounts {
         let (read, written) = (bytes(row.read_bytes_per_second), bytes(row.written_bytes_per_second));
         mounts.row(match &row.problem {
@@ -140,9 +171,25 @@ fn render(frame: &Frame) -> String {
 
     let alarm = |alarm: &Value| {
         let [what, action] = ["what", "action"].map(|key| plain(alarm[key].as_str().unwrap_or_default()));
-        format!("{}. {action}\n", if alarm["is_problem"] == true { red(&what) } else { yellow(&what) })
+        format!(
+            "{}. {action}\n",
+            if alarm["is_problem"] == true {
+                red(&what)
+            } else {
+                yellow(&what)
+            }
+        )
     };
     let alarms: String = frame.alarms.iter().map(alarm).collect();
-    let tables = [regions, groups, mounts, operations].map(|table| table.render()).join("\n");
-    format!("{tables}\n{}\n", if alarms.is_empty() { bold("all is well\n") } else { alarms })
+    let tables = [regions, groups, mounts, operations]
+        .map(|table| table.render())
+        .join("\n");
+    format!(
+        "{tables}\n{}\n",
+        if alarms.is_empty() {
+            bold("all is well\n")
+        } else {
+            alarms
+        }
+    )
 }

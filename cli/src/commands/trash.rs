@@ -59,8 +59,15 @@ pub fn run(globals: &Globals, args: &TrashArgs) -> Result<Exit> {
                 "globalfs: group {group} did not answer: what was removed there is not listed, and what was moved there may be"
             );
         }
-        let text = if all.is_empty() && !silent.is_empty() { "no removal is known\n".into() } else { table(&all) };
-        Ok((json!({ "trash": all.iter().map(as_json).collect::<Vec<_>>(), "unreachable_groups": silent }), text))
+        let text = if all.is_empty() && !silent.is_empty() {
+            "no removal is known\n".into()
+        } else {
+            table(&all)
+        };
+        Ok((
+            json!({ "trash": all.iter().map(as_json).collect::<Vec<_>>(), "unreachable_groups": silent }),
+            text,
+        ))
     })
 }
 
@@ -82,8 +89,17 @@ fn table(all: &[Trashed]) -> String {
     }
     let mut table = Table::new(["RESTORE --at", "ENTRIES", "SIZE", "PATH"]).right(&[1, 2]);
     for one in all {
-        let path = format!("/{}{}", escaped(&one.path), if one.file_kind == FileKind::Directory { "/" } else { "" });
-        table.row(vec![time(one), one.entries.to_string(), HumanBytes(one.bytes).to_string(), path]);
+        let path = format!(
+            "/{}{}",
+            escaped(&one.path),
+            if one.file_kind == FileKind::Directory { "/" } else { "" }
+        );
+        table.row(vec![
+            time(one),
+            one.entries.to_string(),
+            HumanBytes(one.bytes).to_string(),
+            path,
+        ]);
     }
     table.render()
 }

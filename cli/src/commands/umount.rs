@@ -38,7 +38,10 @@ pub struct UmountArgs {
 
 /// The arguments that umount(8) passes to its helper.
 #[derive(Debug, Parser)]
-#[command(name = "umount.fuse.globalfs", about = "Commits and unmounts a GlobalFS mount; umount(8) calls it")]
+#[command(
+    name = "umount.fuse.globalfs",
+    about = "Commits and unmounts a GlobalFS mount; umount(8) calls it"
+)]
 struct HelperCall {
     /// The mount point
     mountpoint: PathBuf,
@@ -64,7 +67,11 @@ struct HelperCall {
 
 /// Commits and unmounts.
 pub fn run(args: &UmountArgs) -> Result<Exit> {
-    unmount(&args.mountpoint, if args.force { Mode::Forced } else { Mode::Orderly }, false)
+    unmount(
+        &args.mountpoint,
+        if args.force { Mode::Forced } else { Mode::Orderly },
+        false,
+    )
 }
 
 /// Entry point as `umount.fuse.globalfs DIR [-flnrv] [-N NAMESPACE]`.
@@ -88,7 +95,10 @@ pub fn helper(arguments: &[OsString]) -> ExitCode {
 fn unmount_for_helper(call: &HelperCall) -> Result<Exit> {
     if let Some(path) = &call.namespace {
         let enter = |namespace: std::fs::File| {
-            Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?)
+            Ok(move_into_link_name_space(
+                namespace.as_fd(),
+                Some(LinkNameSpaceType::Mount),
+            )?)
         };
         let entered = std::fs::File::open(path).and_then(enter);
         entered.with_context(|| format!("entering the mount namespace {}", path.display()))?;
@@ -107,8 +117,17 @@ fn unmount(point: &Path, mode: Mode, or_read_only: bool) -> Result<Exit> {
     let entry = mounts::ours_at(point)?;
     match umount::run(&entry, point, mode, &progress::on_terminal(false)) {
         Err(failure) if failure.kind == ErrorKind::Conflict && or_read_only => {
-            tell!("umount.fuse.globalfs: {} is in use; making it read-only", point.display());
-            remount::run(&entry, &OptionList { read_only: true, ..remount::flags_of(&entry) })
+            tell!(
+                "umount.fuse.globalfs: {} is in use; making it read-only",
+                point.display()
+            );
+            remount::run(
+                &entry,
+                &OptionList {
+                    read_only: true,
+                    ..remount::flags_of(&entry)
+                },
+            )
         }
         unmounted => unmounted.map(|()| Exit::Done),
     }

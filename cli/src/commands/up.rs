@@ -110,7 +110,8 @@ fn check_options(options: &[String]) -> Result<OptionList> {
     let mut list = OptionList::default();
     for options in options {
         // `false`: an unknown option is an error.
-        list.add(options, false).map_err(|problem| Failure::new(ErrorKind::InvalidInput, problem))?;
+        list.add(options, false)
+            .map_err(|problem| Failure::new(ErrorKind::InvalidInput, problem))?;
     }
     if list.remount {
         return Err(Failure::new(
@@ -146,14 +147,27 @@ fn announce(running: Running<'_>, json: bool, console: Option<u16>) -> Result {
         as_table(running, &console.unwrap_or_default())
     };
     let mut stdout = std::io::stdout().lock();
-    stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).context("stdout")?;
+    stdout
+        .write_all(text.as_bytes())
+        .and_then(|()| stdout.flush())
+        .context("stdout")?;
     Ok(())
 }
 
-fn as_json(Running { children, layout, cluster, gateway }: Running<'_>) -> serde_json::Value {
+fn as_json(
+    Running {
+        children,
+        layout,
+        cluster,
+        gateway,
+    }: Running<'_>,
+) -> serde_json::Value {
     // The process id of a child.
     let child = |kind: &Kind, name: &str| {
-        children.iter().find(|child| child.spec.kind == *kind && child.spec.name == name).and_then(|child| child.pid)
+        children
+            .iter()
+            .find(|child| child.spec.kind == *kind && child.spec.name == name)
+            .and_then(|child| child.pid)
     };
     let nodes: Vec<_> = cluster
         .nodes
@@ -187,7 +201,15 @@ fn as_json(Running { children, layout, cluster, gateway }: Running<'_>) -> serde
     })
 }
 
-fn as_table(Running { children, layout, cluster, gateway }: Running<'_>, note: &str) -> String {
+fn as_table(
+    Running {
+        children,
+        layout,
+        cluster,
+        gateway,
+    }: Running<'_>,
+    note: &str,
+) -> String {
     let mut table = Table::new(["process", "region", "pid", "where"]).right(&[2]);
     for child in children {
         let place = match &child.spec.kind {
@@ -205,14 +227,27 @@ fn as_table(Running { children, layout, cluster, gateway }: Running<'_>, note: &
     let mut text = table.render();
 
     for placement in &cluster.placements {
-        text.push_str(&format!("{} is placed on group {}\n", placement.path, cluster.group_name(placement.group)));
+        text.push_str(&format!(
+            "{} is placed on group {}\n",
+            placement.path,
+            cluster.group_name(placement.group)
+        ));
     }
-    text.push_str(&format!("configuration {}, logs {}\n", cluster.file.display(), layout.data.join("log").display()));
+    text.push_str(&format!(
+        "configuration {}, logs {}\n",
+        cluster.file.display(),
+        layout.data.join("log").display()
+    ));
     text.push_str(note);
     if let Some(note) = DEV_BUILD_NOTE {
         text.push_str(&format!("{note}\n"));
     }
-    if let Some(Gateway { endpoint, buckets_in, key }) = gateway {
+    if let Some(Gateway {
+        endpoint,
+        buckets_in,
+        key,
+    }) = gateway
+    {
         text.push_str(&format!(
             "each directory in {buckets_in} is a bucket; for S3 clients:\n  export AWS_ENDPOINT_URL={endpoint} \
              AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={}\n",

@@ -56,10 +56,18 @@ enum Action {
 pub fn run(globals: &Globals, args: &UpgradeArgs) -> Result<Exit> {
     let cluster = find::current(globals)?.0;
     // `emulated: false` exempts this client from the delays and cuts of `globalfs wan`, so that it reaches all nodes.
-    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)? };
+    let client_options = ClientOptions {
+        emulated: false,
+        ..ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)?
+    };
     let runtime = process::runtime()?;
     let work = async |client: &fs_client::Client| {
-        let operator = Operator { cluster: &cluster, client, timeout: ANSWER_TIMEOUT, progress: &on_terminal(false) };
+        let operator = Operator {
+            cluster: &cluster,
+            client,
+            timeout: ANSWER_TIMEOUT,
+            progress: &on_terminal(false),
+        };
         match args.action {
             Action::Status { output } => status(&operator, output.json).await,
             Action::Finish { output } => finish(&operator, output.json).await,
@@ -74,14 +82,21 @@ async fn status(operator: &Operator<'_>, json: bool) -> Result<Exit> {
         true => say!("{}", survey.to_json()),
         false => show(operator.cluster, &survey),
     }
-    Ok(if survey.is_empty() { Exit::Unavailable } else { Exit::Done })
+    Ok(if survey.is_empty() {
+        Exit::Unavailable
+    } else {
+        Exit::Done
+    })
 }
 
 async fn finish(operator: &Operator<'_>, json: bool) -> Result<Exit> {
     upgrade::finish(operator).await?;
     match json {
         true => say!("{}", json!({ "schema": 1, "level": Level::NEWEST.0 })),
-        false => say!("all groups are at level {}: older versions can no longer open this cluster", Level::NEWEST),
+        false => say!(
+            "all groups are at level {}: older versions can no longer open this cluster",
+            Level::NEWEST
+        ),
     }
     Ok(Exit::Done)
 }

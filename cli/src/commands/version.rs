@@ -22,9 +22,15 @@ pub fn run(args: &VersionArgs) -> Result<Exit> {
     let client_protocol = metadata::wire::protocol::CLIENT_PROTOCOL_VERSION;
     if args.output.json {
         let wire = net::WIRE_VERSION;
-        say!("{}", json!({ "version": version, "wire": wire, "client_protocol": client_protocol }));
+        say!(
+            "{}",
+            json!({ "version": version, "wire": wire, "client_protocol": client_protocol })
+        );
     } else {
-        say!("globalfs {version} (wire version {}, client protocol {client_protocol})", net::WIRE_VERSION);
+        say!(
+            "globalfs {version} (wire version {}, client protocol {client_protocol})",
+            net::WIRE_VERSION
+        );
     }
     Ok(Exit::Done)
 }

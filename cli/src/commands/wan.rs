@@ -124,7 +124,10 @@ Each node and mount gets this bandwidth for itself, behind a queue of 250 ms. Re
 pub fn run(globals: &Globals, args: &WanArgs) -> Result<Exit> {
     let cluster = find::cluster(globals.config.as_deref(), None)?;
     let Some(file) = cluster.wan else {
-        let problem = format!("{}: no emulated network; add a [wan] section with a `file`", cluster.file.display());
+        let problem = format!(
+            "{}: no emulated network; add a [wan] section with a `file`",
+            cluster.file.display()
+        );
         return Err(Failure::new(ErrorKind::Config, problem));
     };
     if let Action::Show { output } = &args.action {
@@ -155,13 +158,18 @@ fn change(file: &Path, action: &Action) -> Result {
     // Apart from file errors, the cause is a wrong region or value on the command line.
     changed.map(drop).map_err(|error| match error {
         net::Error::Invalid(problem) => Failure::new(ErrorKind::InvalidInput, problem),
-        error => Failure { kind: ErrorKind::Config, error: error.into() },
+        error => Failure {
+            kind: ErrorKind::Config,
+            error: error.into(),
+        },
     })
 }
 
 fn read_percent(text: &str) -> net::Result<f64> {
     let number = text.trim_end_matches('%').trim();
-    number.parse().map_err(|_| net::Error::Invalid(format!("{text:?} is not a percentage such as 0.5%")))
+    number
+        .parse()
+        .map_err(|_| net::Error::Invalid(format!("{text:?} is not a percentage such as 0.5%")))
 }
 
 fn show(matrix: &Matrix, json: bool) {
@@ -177,15 +185,28 @@ fn show(matrix: &Matrix, json: bool) {
                 })
             })
             .collect();
-        say!("{}", json!({ "schema": 1, "regions": regions, "links": rtts, "cuts": matrix.cuts() }));
+        say!(
+            "{}",
+            json!({ "schema": 1, "regions": regions, "links": rtts, "cuts": matrix.cuts() })
+        );
         return;
     }
 
     let mut table = Table::new(["link", "round trip", "jitter", "loss", "bandwidth"]).right(&[1, 2, 3, 4]);
     for (a, b) in pairs(regions) {
         let rtt = rtt_ms(matrix, a, b).map_or_else(|| cut(matrix, a, b), |ms| format!("{ms} ms"));
-        let link = if a == b { format!("inside {a}") } else { format!("{a} - {b}") };
-        let or_none = |amount: f64, unit: &str| if amount > 0.0 { format!("{amount} {unit}") } else { "-".into() };
+        let link = if a == b {
+            format!("inside {a}")
+        } else {
+            format!("{a} - {b}")
+        };
+        let or_none = |amount: f64, unit: &str| {
+            if amount > 0.0 {
+                format!("{amount} {unit}")
+            } else {
+                "-".into()
+            }
+        };
         let jitter = or_none(milliseconds(matrix.jitter(a, b)), "ms");
         let bandwidth = or_none(matrix.bandwidth(a, b).unwrap_or(0.0), "Mbit/s");
         table.row(vec![link, rtt, jitter, or_none(matrix.loss(a, b), "%"), bandwidth]);
@@ -208,7 +229,10 @@ fn milliseconds(time: Duration) -> f64 {
 
 // Each unordered pair of regions once, including each region with itself.
 fn pairs(regions: &[String]) -> impl Iterator<Item = (&String, &String)> {
-    regions.iter().enumerate().flat_map(|(at, a)| regions[at..].iter().map(move |b| (a, b)))
+    regions
+        .iter()
+        .enumerate()
+        .flat_map(|(at, a)| regions[at..].iter().map(move |b| (a, b)))
 }
 
 /// The round-trip time between two regions; `None` if either direction is cut.
@@ -234,9 +258,25 @@ mod tests {
     #[test]
     fn cut_delay_and_heal_change_the_file() {
         let (_folder, file) = file();
-        change(&file, &Action::Cut { a: "us".into(), b: "eu".into(), one_way: false }).unwrap();
+        change(
+            &file,
+            &Action::Cut {
+                a: "us".into(),
+                b: "eu".into(),
+                one_way: false,
+            },
+        )
+        .unwrap();
         let rtt = "90ms".parse().unwrap();
-        change(&file, &Action::Delay { a: "us".into(), b: "ap".into(), rtt }).unwrap();
+        change(
+            &file,
+            &Action::Delay {
+                a: "us".into(),
+                b: "ap".into(),
+                rtt,
+            },
+        )
+        .unwrap();
         let matrix = wan::read_file(&file).unwrap();
         assert_eq!(rtt_ms(&matrix, "us", "eu"), None);
         assert_eq!(rtt_ms(&matrix, "us", "ap"), Some(90.0));
@@ -247,9 +287,17 @@ mod tests {
     #[test]
     fn unknown_region_or_loss_is_wrong_usage() {
         let (_folder, file) = file();
-        let cut = Action::Cut { a: "us".into(), b: "mars".into(), one_way: false };
+        let cut = Action::Cut {
+            a: "us".into(),
+            b: "mars".into(),
+            one_way: false,
+        };
         assert_eq!(change(&file, &cut).unwrap_err().kind, ErrorKind::InvalidInput);
-        let loss = Action::Loss { a: "us".into(), b: "eu".into(), percent: "lots".into() };
+        let loss = Action::Loss {
+            a: "us".into(),
+            b: "eu".into(),
+            percent: "lots".into(),
+        };
         assert_eq!(change(&file, &loss).unwrap_err().kind, ErrorKind::InvalidInput);
     }
 }

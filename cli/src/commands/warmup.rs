@@ -66,15 +66,31 @@ pub fn run(args: &WarmupArgs) -> Result<Exit> {
     };
 
     // With `--evict`, `cached` counts the evicted bytes.
-    let Report { files, bytes, cached, problems } =
-        warmup::run(&paths, action, args.threads, &on_terminal(!args.output.json))?;
+    let Report {
+        files,
+        bytes,
+        cached,
+        problems,
+    } = warmup::run(&paths, action, args.threads, &on_terminal(!args.output.json))?;
     if args.output.json {
         let key = if args.evict { "evicted_bytes" } else { "cached_bytes" };
-        say!("{}", json!({ "schema": 1, "files": files, "bytes": bytes, key: cached, "problems": problems }));
+        say!(
+            "{}",
+            json!({ "schema": 1, "files": files, "bytes": bytes, key: cached, "problems": problems })
+        );
     } else {
-        let share = if bytes == 0 { 100 } else { u128::from(cached) * 100 / u128::from(bytes) };
+        let share = if bytes == 0 {
+            100
+        } else {
+            u128::from(cached) * 100 / u128::from(bytes)
+        };
         let verb = if args.evict { "were evicted" } else { "are cached" };
-        say!("{} of {} in {} {verb} ({share} %)", HumanBytes(cached), HumanBytes(bytes), counted(files, "file"));
+        say!(
+            "{} of {} in {} {verb} ({share} %)",
+            HumanBytes(cached),
+            HumanBytes(bytes),
+            counted(files, "file")
+        );
         for problem in problems.iter().take(PROBLEMS_SHOWN) {
             tell!("globalfs: {problem}");
         }

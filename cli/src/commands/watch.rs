@@ -79,7 +79,11 @@ async fn follow(client: &Client, path: &str, cursor: Option<Cursor>, args: &Watc
     loop {
         match feed.next().await {
             Ok(batch) => {
-                say_all(&if args.json_lines { json_lines(&batch) } else { lines(&batch.changes) });
+                say_all(&if args.json_lines {
+                    json_lines(&batch)
+                } else {
+                    lines(&batch.changes)
+                });
                 if !is_read() {
                     return Ok(Exit::Done);
                 }
@@ -150,7 +154,11 @@ fn json_lines(batch: &ChangeBatch) -> String {
 /// One line for each change.
 pub fn lines(changes: &[Change]) -> String {
     let line = |change: &Change| {
-        let slash = if change.file_kind == FileKind::Directory { "/" } else { "" };
+        let slash = if change.file_kind == FileKind::Directory {
+            "/"
+        } else {
+            ""
+        };
         let from = match &change.kind {
             ChangeKind::Renamed { from } => format!("{}{slash} -> ", shown(from)),
             _ => String::new(),

@@ -24,12 +24,16 @@ fn publish(path: &Path, number: u64) {
 }
 
 fn read_number(path: &Path) -> u64 {
-    text(path).parse().unwrap_or_else(|error| panic!("{}: {error}: {:?}", path.display(), text(path)))
+    text(path)
+        .parse()
+        .unwrap_or_else(|error| panic!("{}: {error}: {:?}", path.display(), text(path)))
 }
 
 fn picture(number: u64) -> Vec<u8> {
     // Every third one is too long to travel inside the metadata.
-    format!("picture {number}\n").repeat(if number.is_multiple_of(3) { 2000 } else { 20 }).into_bytes()
+    format!("picture {number}\n")
+        .repeat(if number.is_multiple_of(3) { 2000 } else { 20 })
+        .into_bytes()
 }
 
 #[test]
@@ -62,11 +66,19 @@ fn threads_of_a_mount_read_each_others_writes() {
                     for round in told {
                         let found = fs::read(file(&reader, round)).unwrap();
                         let expected = [b"PICTURE", &picture(round)[7..]].concat();
-                        assert!(found == expected, "round {round}: read {} bytes {:?}", found.len(), found.get(..20));
+                        assert!(
+                            found == expected,
+                            "round {round}: read {} bytes {:?}",
+                            found.len(),
+                            found.get(..20)
+                        );
                         assert_eq!(fs::metadata(file(&reader, round)).unwrap().len(), expected.len() as u64);
                         assert!(names(&reader).contains(&format!("{pair}-{round}")));
                         if round > 0 {
-                            assert!(!exists(&file(&reader, round - 1)), "round {round}: the old name is still there");
+                            assert!(
+                                !exists(&file(&reader, round - 1)),
+                                "round {round}: the old name is still there"
+                            );
                             assert!(exists(&reader.join(format!("{pair}-old"))));
                         }
                         answer.send(()).unwrap();
@@ -81,7 +93,10 @@ fn threads_of_a_mount_read_each_others_writes() {
 fn threads_of_a_mount_never_read_backwards() {
     let cluster = Cluster::up(Options::wan("geo3-fast"));
     for (home, writer) in [("us", "us"), ("eu", "us"), ("", "eu"), ("", "us")] {
-        let (replaced, overwritten) = (format!("{home}/replaced-{writer}"), format!("{home}/overwritten-{writer}"));
+        let (replaced, overwritten) = (
+            format!("{home}/replaced-{writer}"),
+            format!("{home}/overwritten-{writer}"),
+        );
         publish(&cluster.path(writer, &replaced), 0);
         create(&cluster.path(writer, &overwritten), format!("{:020}", 0).as_bytes()).unwrap();
         cluster.sync_all();
@@ -107,14 +122,20 @@ fn threads_of_a_mount_never_read_backwards() {
                                     read_number(&paths[which])
                                 };
                                 let path = paths[which].display();
-                                assert!(number >= before, "{path}, reader {reader}: read {number} after {before}");
+                                assert!(
+                                    number >= before,
+                                    "{path}, reader {reader}: read {number} after {before}"
+                                );
                                 newest[which].fetch_max(number, Ordering::SeqCst);
                             }
                         }
                     });
                 }
             }
-            let opened = File::options().write(true).open(cluster.path(writer, &overwritten)).unwrap();
+            let opened = File::options()
+                .write(true)
+                .open(cluster.path(writer, &overwritten))
+                .unwrap();
             let started = Instant::now();
             let mut number = 0;
             while number < ROUNDS_MIN || started.elapsed() < Duration::from_secs(scaled(4)) {
@@ -168,7 +189,10 @@ fn pictures_and_pages(cluster: &Cluster, writer: &'static str, pictures: &str, p
                         );
                     }
                     let listed = names(&gallery);
-                    assert!(listed.contains(&number.to_string()), "{what}; {region} saw page {number}: not listed");
+                    assert!(
+                        listed.contains(&number.to_string()),
+                        "{what}; {region} saw page {number}: not listed"
+                    );
                     (seen, steps) = (number, steps + 1);
                 }
                 eprintln!("{what}; {region} saw {steps} pages, the last {seen}");
@@ -178,7 +202,11 @@ fn pictures_and_pages(cluster: &Cluster, writer: &'static str, pictures: &str, p
         let mut number = 0;
         while number < ROUNDS_MIN || started.elapsed() < Duration::from_secs(seconds) {
             number += 1;
-            create(&cluster.path(writer, &gallery).join(number.to_string()), &picture(number)).unwrap();
+            create(
+                &cluster.path(writer, &gallery).join(number.to_string()),
+                &picture(number),
+            )
+            .unwrap();
             publish(&cluster.path(writer, &page), number);
         }
         // The readers see the end of it, too.
@@ -189,7 +217,12 @@ fn pictures_and_pages(cluster: &Cluster, writer: &'static str, pictures: &str, p
 #[test]
 fn effects_are_never_seen_before_their_causes() {
     let cluster = Cluster::up(Options::wan("geo3-fast"));
-    for (writer, pictures, pages) in [("us", "us", "eu"), ("us", "eu", "us"), ("us", "", "ap"), ("eu", "us", "")] {
+    for (writer, pictures, pages) in [
+        ("us", "us", "eu"),
+        ("us", "eu", "us"),
+        ("us", "", "ap"),
+        ("eu", "us", ""),
+    ] {
         pictures_and_pages(&cluster, writer, pictures, pages, pick(1, 3));
     }
     // Far replicas that trail behind: what is replicated everywhere arrives late, its effects early.

@@ -30,7 +30,9 @@ impl Watcher {
         let (mut child, notices) = eventually("the watcher to start", || {
             let mut command = cluster.machine("watcher", &["client.us"]).command(&arguments);
             let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-            let mut notices = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
+            let mut notices = BufReader::new(child.stderr.take().unwrap())
+                .lines()
+                .map_while(Result::ok);
             let first = notices.next().unwrap();
             if first == "watching /eu/app" {
                 return Some((child, notices));
@@ -44,7 +46,12 @@ impl Watcher {
         std::thread::spawn(move || notices.for_each(|line| eprintln!("{line}")));
         let ((sender, lines), output) = (channel(), BufReader::new(child.stdout.take().unwrap()));
         let parse = |line: String| serde_json::from_str(&line).unwrap();
-        std::thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(parse(line))));
+        std::thread::spawn(move || {
+            output
+                .lines()
+                .map_while(Result::ok)
+                .try_for_each(|line| sender.send(parse(line)))
+        });
         Watcher(child, lines)
     }
 
@@ -54,7 +61,12 @@ impl Watcher {
         let word = |line: &Value, key: &str| line[key].as_str().unwrap().to_owned();
         let changes = lines.filter(|line| line["change"] != "batch").take(count);
         changes
-            .map(|line| (format!("{} {}", word(&line, "change"), word(&line, "path")), word(&line, "cursor")))
+            .map(|line| {
+                (
+                    format!("{} {}", word(&line, "change"), word(&line, "path")),
+                    word(&line, "cursor"),
+                )
+            })
             .unzip()
     }
 }
@@ -99,7 +111,10 @@ fn diff_and_trash_name_what_happened_and_the_trash_gives_the_time_to_restore() {
                     renamed     docs/ -> manual/\nrenamed     moved -> manual/moved\n\
                     created     near/\ncreated     near/guest\ncreated     odd\\x0a\\xff\n\
                     content     edited\nattributes  mode\n";
-    assert_eq!(cluster.globalfs_ok(&["snapshot", "diff", "/eu/app", "v1", "v2"]), expected);
+    assert_eq!(
+        cluster.globalfs_ok(&["snapshot", "diff", "/eu/app", "v1", "v2"]),
+        expected
+    );
     assert_eq!(cluster.globalfs_ok(&["snapshot", "diff", "/eu/app", "v1"]), expected);
     assert_eq!(
         cluster.globalfs_ok(&["snapshot", "diff", "/us", "v1", "v2"]),
@@ -119,8 +134,10 @@ fn diff_and_trash_name_what_happened_and_the_trash_gives_the_time_to_restore() {
     let trash = json(&cluster, &["trash", "list", "/eu", "--since", "1h"]);
     let mut entries = trash["trash"].as_array().unwrap().clone();
     entries.sort_by_key(|entry| entry["path"].to_string());
-    let brief: Vec<_> =
-        entries.iter().map(|one| (one["path"].as_str().unwrap(), one["entries"].as_u64().unwrap())).collect();
+    let brief: Vec<_> = entries
+        .iter()
+        .map(|one| (one["path"].as_str().unwrap(), one["entries"].as_u64().unwrap()))
+        .collect();
     assert_eq!(brief, [("/eu/app/brief", 1), ("/eu/app/src", 4)]);
     for entry in &entries {
         cluster.globalfs_ok(&[
@@ -150,19 +167,26 @@ fn feed_resumes_without_gap_or_duplicate_and_waits_for_a_group_that_is_down() {
     drop(watcher);
 
     (20..30).for_each(|number| fs::create_dir(app.join(format!("{number:02}"))).unwrap());
-    assert_eq!(Watcher::start(&cluster, &["--after", &cursors[6]]).take(23).0, created(7..30));
+    assert_eq!(
+        Watcher::start(&cluster, &["--after", &cursors[6]]).take(23).0,
+        created(7..30)
+    );
     let watcher = Watcher::start(&cluster, &["--cursor", "position"]);
     assert_eq!(watcher.take(10).0, created(20..30));
     cluster.kill(&cluster.process(&Part::Node("ap-1".into())));
     fs::remove_dir(cluster.path("eu", "eu/app/00")).unwrap();
     sleep(Duration::from_secs(4));
-    assert!(watcher.1.try_iter().all(|line| line["change"] == "batch"), "a file might have moved to the silent group");
+    assert!(
+        watcher.1.try_iter().all(|line| line["change"] == "batch"),
+        "a file might have moved to the silent group"
+    );
     cluster.start_node("ap-1");
     assert_eq!(watcher.take(1).0, ["removed 00"]);
 
-    for (path, cursor, words) in
-        [("/eu", &cursors[0][..], "another path"), ("/eu/app", "gfc1-00", "not a complete cursor")]
-    {
+    for (path, cursor, words) in [
+        ("/eu", &cursors[0][..], "another path"),
+        ("/eu/app", "gfc1-00", "not a complete cursor"),
+    ] {
         let (code, message) = failure(&cluster, &["watch", path, "--after", cursor]);
         assert!(code == 2 && message.contains(words), "{code} {message}");
     }
@@ -183,7 +207,10 @@ fn library_feed_gives_a_token_with_which_a_far_mount_sees_the_change() {
         let client = Client::from_config(config, ConnectOptions::new("us")).await.unwrap();
         let denied = client.as_user(User::new(1, 1)).watch("/eu", None).await.unwrap_err();
         assert_eq!(Errno::from(&denied), Errno::EPERM);
-        assert_eq!(Errno::from(&client.watch("/absent", None).await.unwrap_err()), Errno::ENOENT);
+        assert_eq!(
+            Errno::from(&client.watch("/absent", None).await.unwrap_err()),
+            Errno::ENOENT
+        );
         let mut feed = client.watch("/eu", None).await.unwrap();
         create(&file, b"done").unwrap();
         loop {
@@ -194,7 +221,15 @@ fn library_feed_gives_a_token_with_which_a_far_mount_sees_the_change() {
         }
     });
     let batch = runtime.block_on(batch).unwrap();
-    assert_eq!((&batch.changes[0].kind, &batch.changes[0].path[..]), (&ChangeKind::Created, &b"result"[..]));
-    cluster.globalfs_ok(&["clock", "wait", cluster.mount("ap").to_str().unwrap(), &batch.token.to_string()]);
+    assert_eq!(
+        (&batch.changes[0].kind, &batch.changes[0].path[..]),
+        (&ChangeKind::Created, &b"result"[..])
+    );
+    cluster.globalfs_ok(&[
+        "clock",
+        "wait",
+        cluster.mount("ap").to_str().unwrap(),
+        &batch.token.to_string(),
+    ]);
     assert!(cluster.path("ap", "eu/result").exists());
 }

@@ -51,7 +51,9 @@ struct Shell {
 impl Shell {
     fn new(cluster: &Cluster) -> Shell {
         let mut command = Command::new("sh");
-        command.env("CONFIG", cluster.data().join("cluster.toml")).env("GLOBALFS", binary());
+        command
+            .env("CONFIG", cluster.data().join("cluster.toml"))
+            .env("GLOBALFS", binary());
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let answers = BufReader::new(process.stdout.take().unwrap()).lines();
         Shell { process, answers }
@@ -152,7 +154,9 @@ impl Fate<'_> {
     fn pauses_a_node(&mut self, time: Duration) {
         let node = self.node();
         self.says(&format!("pause {node} for {time:?}"));
-        let Some(process) = self.cluster.nodes().remove(&node) else { return };
+        let Some(process) = self.cluster.nodes().remove(&node) else {
+            return;
+        };
         signal(process.pid, Signal::STOP);
         thread::sleep(time);
         signal(process.pid, Signal::CONT);
@@ -185,13 +189,17 @@ impl Fate<'_> {
         let point = journaled_point(self.cluster, region);
         // Without `--region`, the cluster does not take it for the mount that its supervisor runs.
         let options = format!("region={region},durability=fsync,cache_size=0");
-        let mount = format!("$GLOBALFS --config $CONFIG mount --foreground -o {options} {}", point.display());
+        let mount = format!(
+            "$GLOBALFS --config $CONFIG mount --foreground -o {options} {}",
+            point.display()
+        );
         // In a subshell, so that the shell's `wait` leaves it out.
         let start = format!("({mount} </dev/null >>{}.log 2>&1 & echo $!)", point.display());
         // It gives up if the groups are without a quorum for too long.
         eventually("a journaled mount to answer", || {
             if !self.journaled.get(region).is_some_and(|pid| is_running(*pid)) {
-                self.journaled.insert(region, self.shell.line_of(&start).parse().unwrap());
+                self.journaled
+                    .insert(region, self.shell.line_of(&start).parse().unwrap());
             }
             point.join(in_home("", "")).is_dir().then_some(())
         });
@@ -201,7 +209,8 @@ impl Fate<'_> {
         let one = self.random.below(3) as usize;
         let (one, other, time) = (REGIONS[one], REGIONS[(one + 1) % 3], self.time(6000));
         self.says(&format!("cut {one} from {other} for {time:?}"));
-        self.shell.run(&format!("$GLOBALFS --config $CONFIG wan cut {one} {other}"));
+        self.shell
+            .run(&format!("$GLOBALFS --config $CONFIG wan cut {one} {other}"));
         // Something else happens meanwhile.
         match self.random.below(3) {
             0 => self.pauses_a_node(time),
@@ -225,7 +234,10 @@ impl Fate<'_> {
         };
         self.says(&format!("globalfs {change}"));
         let log = self.cluster.data().join("log/group.log");
-        let command = format!("timeout 60 $GLOBALFS --config $CONFIG {change} >> {} 2>&1 &", log.display());
+        let command = format!(
+            "timeout 60 $GLOBALFS --config $CONFIG {change} >> {} 2>&1 &",
+            log.display()
+        );
         assert_eq!(self.shell.line_of(&format!("{command} echo begun")), "begun");
     }
 
@@ -236,7 +248,11 @@ impl Fate<'_> {
         // Whoever is down may have a replica that nobody speaks of.
         eventually("all nodes to answer", || {
             let status = cluster.status();
-            status["nodes"].as_array()?.iter().all(|node| node["status"].is_object()).then_some(())
+            status["nodes"]
+                .as_array()?
+                .iter()
+                .all(|node| node["status"].is_object())
+                .then_some(())
         });
         for group in ["global", "us", "eu", "ap"] {
             let founders = match group {
@@ -245,7 +261,9 @@ impl Fate<'_> {
             };
             eventually(&format!("the founders of {group} to be its members again"), || {
                 let members = members(cluster, group)?;
-                let Some((change, node)) = out_of_place(&members, &founders) else { return Some(()) };
+                let Some((change, node)) = out_of_place(&members, &founders) else {
+                    return Some(());
+                };
                 let output = cluster.globalfs(&["group", change, group, &node, "--timeout", "30s"]);
                 let why = String::from_utf8_lossy(&output.stderr).into_owned();
                 eprintln!("group {change} {group} {node}: {} {why}", output.status);
@@ -272,12 +290,17 @@ impl Fate<'_> {
 
     fn formats(&mut self, name: &str) {
         let log = self.cluster.data().join(format!("log/{name}.log"));
-        let start = format!("$GLOBALFS node --config $CONFIG --name {name} --initialise 2>> {}", log.display());
+        let start = format!(
+            "$GLOBALFS node --config $CONFIG --name {name} --initialise 2>> {}",
+            log.display()
+        );
         let line = self.shell.line_of(&format!("{start} & wait $!"));
         assert!(line.starts_with("ready"), "{name} on its new disk: {line}");
         let process = self.cluster.process(&Part::Node(name.into()));
         signal(process.pid, Signal::TERM);
-        eventually("the new disk's first node to end", || (!process.is_alive()).then_some(()));
+        eventually("the new disk's first node to end", || {
+            (!process.is_alive()).then_some(())
+        });
     }
 }
 
@@ -289,9 +312,17 @@ fn journaled_point(cluster: &Cluster, region: &str) -> PathBuf {
 fn journal_worker(cluster: &Cluster, region: &str, random: Random) -> JournalWorker {
     let point = journaled_point(cluster, region);
     fs::create_dir(&point).unwrap();
-    let parents = HOMES.map(|home| in_home(home, "").trim_end_matches('/').to_owned()).into();
+    let parents = HOMES
+        .map(|home| in_home(home, "").trim_end_matches('/').to_owned())
+        .into();
     // The errors of dead mounts include EIO, which also reports a lost journal.
-    JournalWorker::new(&format!("journaled-{region}"), &point, parents, random, [IN_VAIN, OF_DEAD_MOUNTS].concat())
+    JournalWorker::new(
+        &format!("journaled-{region}"),
+        &point,
+        parents,
+        random,
+        [IN_VAIN, OF_DEAD_MOUNTS].concat(),
+    )
 }
 
 /// Node → role of a group's members.
@@ -310,10 +341,24 @@ fn members(cluster: &Cluster, group: &str) -> Option<BTreeMap<String, String>> {
 fn out_of_place(members: &BTreeMap<String, String>, founders: &[String; 3]) -> Option<(&'static str, String)> {
     let role = |node: &String| members.get(node).map(String::as_str);
     if let Some(founder) = founders.iter().find(|node| role(node) != Some("voter")) {
-        return Some((if role(founder) == Some("learner") { "promote" } else { "add-voter" }, founder.clone()));
+        return Some((
+            if role(founder) == Some("learner") {
+                "promote"
+            } else {
+                "add-voter"
+            },
+            founder.clone(),
+        ));
     }
     let (node, role) = members.iter().find(|(node, _)| !founders.contains(node))?;
-    Some((if role == "voter" { "remove-voter" } else { "remove-learner" }, node.clone()))
+    Some((
+        if role == "voter" {
+            "remove-voter"
+        } else {
+            "remove-learner"
+        },
+        node.clone(),
+    ))
 }
 
 fn is_running(pid: i32) -> bool {
@@ -330,7 +375,10 @@ fn check_trees(cluster: &Cluster) {
     let trees = REGIONS.map(|region| tree::full_summary(&cluster.mount(region)));
     for (region, tree) in REGIONS.iter().zip(&trees).skip(1) {
         let paths: Vec<&PathBuf> = tree.keys().chain(trees[0].keys()).collect();
-        let differ: Vec<_> = paths.into_iter().filter(|path| tree.get(*path) != trees[0].get(*path)).collect();
+        let differ: Vec<_> = paths
+            .into_iter()
+            .filter(|path| tree.get(*path) != trees[0].get(*path))
+            .collect();
         assert!(differ.is_empty(), "{region} and us show different trees: {differ:?}");
     }
     assert!(trees[0].len() > 50, "{}", trees[0].len());
@@ -340,7 +388,12 @@ fn check_trees(cluster: &Cluster) {
 fn check_with_fsck(cluster: &Cluster, how: &[&str]) {
     let output = cluster.globalfs(&[&["fsck", "--json"], how].concat());
     let said = String::from_utf8_lossy(&output.stdout);
-    assert_eq!(output.status.code(), Some(0), "{said} {}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(
+        output.status.code(),
+        Some(0),
+        "{said} {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 fn heal_and_check(cluster: &Cluster, workers: &mut [Worker]) {
@@ -352,11 +405,15 @@ fn heal_and_check(cluster: &Cluster, workers: &mut [Worker]) {
 
 #[test]
 fn nothing_acknowledged_is_lost_whatever_happens() {
-    let asked = std::env::var("GLOBALFS_CHAOS_SECONDS").ok().map(|text| text.parse().unwrap());
+    let asked = std::env::var("GLOBALFS_CHAOS_SECONDS")
+        .ok()
+        .map(|text| text.parse().unwrap());
     let (seconds, is_quick) = (asked.unwrap_or(120), asked.is_none() && !is_full());
     let mut random = Random::fresh();
-    let options =
-        Options::default().nodes_per_region(NODES_PER_REGION as u32).no_follow().longer_by(asked.unwrap_or(0) * 2);
+    let options = Options::default()
+        .nodes_per_region(NODES_PER_REGION as u32)
+        .no_follow()
+        .longer_by(asked.unwrap_or(0) * 2);
     // On a busy machine a region's nodes can take a minute to come back, and calls fail with EIO if a session ends
     // meanwhile. It must still be short enough to wait for the locks of dead mounts.
     let mut cluster = Cluster::with(options, &[("session", "\"2m\"")]);
@@ -364,13 +421,25 @@ fn nothing_acknowledged_is_lost_whatever_happens() {
     let mut workers = workers_that_expect(&cluster, &mut random, |region| {
         let region = REGIONS.into_iter().find(|one| *one == region).unwrap();
         let deaths = Arc::clone(deaths.borrow_mut().entry(region).or_default());
-        Expected { always: IN_VAIN, deaths }
+        Expected {
+            always: IN_VAIN,
+            deaths,
+        }
     });
     let shell = Shell::new(&cluster);
     let mut journal_workers = JOURNALED.map(|region| journal_worker(&cluster, region, random.branch()));
     let (deaths, journaled) = (deaths.into_inner(), BTreeMap::new());
-    let mut fate = Fate { cluster: &cluster, shell, random, deaths, journaled, began: Instant::now() };
-    JOURNALED.into_iter().for_each(|region| fate.starts_journaled_mount(region));
+    let mut fate = Fate {
+        cluster: &cluster,
+        shell,
+        random,
+        deaths,
+        journaled,
+        began: Instant::now(),
+    };
+    JOURNALED
+        .into_iter()
+        .for_each(|region| fate.starts_journaled_mount(region));
     let has_synced = |worker: &JournalWorker| worker.synced > 5;
     let has_worked = |worker: &Worker| worker.acknowledged > 50;
     let (mut left, mut rounds) = (Duration::from_secs(seconds), 0);
@@ -401,14 +470,18 @@ fn nothing_acknowledged_is_lost_whatever_happens() {
         } else {
             assert!(synced.status.success(), "{synced:?}");
         }
-        journal_workers.iter_mut().for_each(|worker| worker.check(&cluster.mount("ap")));
+        journal_workers
+            .iter_mut()
+            .for_each(|worker| worker.check(&cluster.mount("ap")));
 
         let is_enough = journal_workers.iter().all(has_synced) && workers.iter().all(has_worked);
         if is_enough && (is_quick || left.is_zero()) {
             break;
         }
     }
-    JOURNALED.into_iter().for_each(|region| fate.ends_journaled_mount(region, Signal::TERM));
+    JOURNALED
+        .into_iter()
+        .for_each(|region| fate.ends_journaled_mount(region, Signal::TERM));
     check_trees(&cluster);
     check_with_fsck(&cluster, &["--online"]);
     check_locks(&cluster, &workers);

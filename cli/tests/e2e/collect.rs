@@ -16,10 +16,17 @@ const BLOB: usize = 200_000;
 /// The blobs in all buckets.
 pub fn blobs(cluster: &Cluster) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    let mut folders: Vec<PathBuf> = REGIONS.iter().map(|region| cluster.bucket(region).join("blobs")).collect();
+    let mut folders: Vec<PathBuf> = REGIONS
+        .iter()
+        .map(|region| cluster.bucket(region).join("blobs"))
+        .collect();
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
-            if entry.path().is_dir() { folders.push(entry.path()) } else { found.push(entry.path()) }
+            if entry.path().is_dir() {
+                folders.push(entry.path())
+            } else {
+                found.push(entry.path())
+            }
         }
     }
     found
@@ -32,7 +39,12 @@ fn wait_for_blobs(cluster: &Cluster, count: usize) {
         if found.len() == count {
             return;
         }
-        assert!(started.elapsed() < HANG, "{} blobs instead of {count}; {}", found.len(), cluster.status()["nodes"]);
+        assert!(
+            started.elapsed() < HANG,
+            "{} blobs instead of {count}; {}",
+            found.len(),
+            cluster.status()["nodes"]
+        );
         std::thread::sleep(Duration::from_millis(200));
     }
 }
@@ -66,7 +78,10 @@ fn buckets_shrink_to_what_is_referenced_also_when_a_node_is_killed() {
         fs::remove_file(cluster.path(region, format!("{region}/file-1"))).unwrap();
         files.remove(&format!("{region}/file-1")).unwrap();
         for number in [2, 3] {
-            let (from, to) = (format!("{region}/file-{number}"), format!("{other}/from-{region}-{number}"));
+            let (from, to) = (
+                format!("{region}/file-{number}"),
+                format!("{other}/from-{region}-{number}"),
+            );
             fs::rename(cluster.path(region, &from), cluster.path(region, &to)).unwrap();
             let content = files.remove(&from).unwrap();
             files.insert(to, content);
@@ -109,7 +124,9 @@ fn a_blob_that_has_moved_stays_for_the_grace_period_of_its_last_group() {
     }
     std::thread::sleep(GRACE - Duration::from_secs(1));
     let removed = Instant::now();
-    ["eu/up", "us/down"].iter().for_each(|path| fs::remove_file(cluster.path("us", path)).unwrap());
+    ["eu/up", "us/down"]
+        .iter()
+        .for_each(|path| fs::remove_file(cluster.path("us", path)).unwrap());
     eventually("the first deletion", || (blobs(&cluster).len() < 2).then_some(()));
     assert!(removed.elapsed() >= GRACE, "deleted after {:?}", removed.elapsed());
     wait_for_blobs(&cluster, 0);
@@ -124,7 +141,12 @@ fn put_blob(cluster: &Cluster, region: &str, id: BlobId, age: Duration) -> PathB
     let path = cluster.data().join("buckets").join(region).join(id.object_path());
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(&path, b"never referred to").unwrap();
-    fs::File::options().write(true).open(&path).unwrap().set_modified(SystemTime::now() - age).unwrap();
+    fs::File::options()
+        .write(true)
+        .open(&path)
+        .unwrap()
+        .set_modified(SystemTime::now() - age)
+        .unwrap();
     path
 }
 
@@ -133,7 +155,10 @@ fn sweep_deletes_old_strays_in_every_bucket_by_default_and_neither_young_ones_no
     let cluster = Cluster::with(Options::wan("none"), &[("stray", "\"5m\"")]);
     // One region has no node, and the only node of another is down.
     for region in ["bare", "dark"] {
-        let bucket = format!("{{ url = {:?}, create = true }}", cluster.data().join("buckets").join(region));
+        let bucket = format!(
+            "{{ url = {:?}, create = true }}",
+            cluster.data().join("buckets").join(region)
+        );
         cluster.globalfs_ok(&["region", "add", region, "--bucket", &bucket, "--no-follow"]);
     }
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -144,24 +169,39 @@ fn sweep_deletes_old_strays_in_every_bucket_by_default_and_neither_young_ones_no
     fs::write(&used, &content).unwrap();
     for blob in blobs(&cluster) {
         let ago = SystemTime::now() - Duration::from_secs(86_400);
-        fs::File::options().write(true).open(&blob).unwrap().set_modified(ago).unwrap();
+        fs::File::options()
+            .write(true)
+            .open(&blob)
+            .unwrap()
+            .set_modified(ago)
+            .unwrap();
     }
     let young = stray(&cluster, "us", 9, Duration::ZERO);
     // A blob from an unknown region may not be deleted, and must not keep the sweep from the later shards.
-    let in_first_shard = (0..).map(|at| BlobId::new(99, 0xdead, at)).find(|id| id.shard() == 0).unwrap();
+    let in_first_shard = (0..)
+        .map(|at| BlobId::new(99, 0xdead, at))
+        .find(|id| id.shard() == 0)
+        .unwrap();
     let foreign = put_blob(&cluster, "bare", in_first_shard, Duration::from_secs(7200));
     let old = [("us", 5), ("bare", 6), ("dark", 7)]
         .map(|(region, at)| stray(&cluster, region, at, Duration::from_secs(7200)));
     for path in old {
-        eventually(&format!("the sweep of {}", path.display()), || (!path.exists()).then_some(()));
+        eventually(&format!("the sweep of {}", path.display()), || {
+            (!path.exists()).then_some(())
+        });
     }
     assert!(young.exists() && foreign.exists());
     let stored = BLOB as u64 + fs::metadata(&young).unwrap().len();
-    let wanted =
-        [format!("bucket_stored_bytes{{region=\"us\"}} {stored}\n"), format!("used_bytes{{group=\"us\"}} {BLOB}\n")];
+    let wanted = [
+        format!("bucket_stored_bytes{{region=\"us\"}} {stored}\n"),
+        format!("used_bytes{{group=\"us\"}} {BLOB}\n"),
+    ];
     eventually("the metrics of used and stored bytes", || {
         let metrics = cluster.globalfs(&["status", "--metrics", "--timeout", "1s"]).stdout;
-        wanted.iter().all(|line| String::from_utf8_lossy(&metrics).contains(line)).then_some(())
+        wanted
+            .iter()
+            .all(|line| String::from_utf8_lossy(&metrics).contains(line))
+            .then_some(())
     });
     assert!(fs::read(cluster.seen("ap", &used)).unwrap() == content);
 }

@@ -25,7 +25,11 @@ impl Database {
         let mut random = Random::new(44);
         let model = random.bytes(pages * PAGE);
         fs::write(path, &model).unwrap();
-        Database { file: File::options().write(true).open(path).unwrap(), model, random }
+        Database {
+            file: File::options().write(true).open(path).unwrap(),
+            model,
+            random,
+        }
     }
 
     fn commit(&mut self, times: usize) {
@@ -43,7 +47,10 @@ impl Database {
     fn is_everywhere(&self, cluster: &Cluster, path: &str) {
         cluster.sync_all();
         for region in REGIONS {
-            assert!(fs::read(cluster.path(region, path)).unwrap() == self.model, "{region} reads other bytes");
+            assert!(
+                fs::read(cluster.path(region, path)).unwrap() == self.model,
+                "{region} reads other bytes"
+            );
         }
     }
 }
@@ -53,14 +60,21 @@ fn json(cluster: &Cluster, command: &[&str], path: &Path) -> Value {
 }
 
 fn stored_bytes(cluster: &Cluster) -> usize {
-    blobs(cluster).iter().filter_map(|blob| fs::metadata(blob).ok()).map(|blob| blob.len() as usize).sum()
+    blobs(cluster)
+        .iter()
+        .filter_map(|blob| fs::metadata(blob).ok())
+        .map(|blob| blob.len() as usize)
+        .sum()
 }
 
 #[test]
 fn synced_appends_share_few_blobs_and_survive_a_crash() {
     let mut cluster = Cluster::up(Options::default());
-    let (mut log, mut model, mut random) =
-        (File::create(cluster.path("us", "us/log")).unwrap(), vec![], Random::new(1));
+    let (mut log, mut model, mut random) = (
+        File::create(cluster.path("us", "us/log")).unwrap(),
+        vec![],
+        Random::new(1),
+    );
     for _ in 0..1000 {
         let line = random.bytes(300);
         log.write_all(&line).unwrap();
@@ -72,7 +86,10 @@ fn synced_appends_share_few_blobs_and_survive_a_crash() {
     drop(log);
     cluster.start();
     for region in REGIONS {
-        assert!(fs::read(cluster.path(region, "us/log")).unwrap() == model, "{region} reads other bytes");
+        assert!(
+            fs::read(cluster.path(region, "us/log")).unwrap() == model,
+            "{region} reads other bytes"
+        );
     }
 }
 
@@ -94,9 +111,14 @@ fn nodes_compact_a_file_by_themselves_although_they_are_killed() {
     });
     // A killed compactor may leave two blobs, which only the sweep finds.
     let most = database.model.len() * 3 / 2 + 3 * 2 * (4 << 20);
-    eventually("the old blobs to go", || (stored_bytes(&cluster) < most && blobs(&cluster).len() < 32).then_some(()));
+    eventually("the old blobs to go", || {
+        (stored_bytes(&cluster) < most && blobs(&cluster).len() < 32).then_some(())
+    });
     database.is_everywhere(&cluster, "us/db");
-    assert_eq!(fs::metadata(cluster.path("eu", "us/db")).unwrap().modified().unwrap(), changed);
+    assert_eq!(
+        fs::metadata(cluster.path("eu", "us/db")).unwrap().modified().unwrap(),
+        changed
+    );
     cluster.globalfs_ok(&["fsck", "--online"]);
     cluster.check_digests();
 }
@@ -113,9 +135,17 @@ fn compact_command_rewrites_a_tree_for_all_of_its_regions() {
     database.commit(30);
 
     let planned = json(&cluster, &["compact", "--dry-run"], &top);
-    assert_eq!((&planned["files"], &planned["compacted_files"]), (&2.into(), &1.into()), "{planned}");
+    assert_eq!(
+        (&planned["files"], &planned["compacted_files"]),
+        (&2.into(), &1.into()),
+        "{planned}"
+    );
     let done = json(&cluster, &["compact"], &top);
-    assert_eq!((&done["bytes"], &done["problems"]), (&planned["bytes"], &Value::Array(vec![])), "{done}");
+    assert_eq!(
+        (&done["bytes"], &done["problems"]),
+        (&planned["bytes"], &Value::Array(vec![])),
+        "{done}"
+    );
     let info = json(&cluster, &["info"], &path);
     for piece in info["pieces"].as_array().unwrap() {
         assert_eq!(piece["stored_in"], serde_json::json!(["us", "eu"]), "{info}");
@@ -123,5 +153,8 @@ fn compact_command_rewrites_a_tree_for_all_of_its_regions() {
     assert_eq!(json(&cluster, &["compact"], &top)["compacted_files"], 0);
     database.is_everywhere(&cluster, "us/app/data/db");
     let missing = cluster.globalfs(&["compact", top.join("nothing").to_str().unwrap()]);
-    assert!(!missing.status.success() && String::from_utf8_lossy(&missing.stderr).contains("nothing"), "{missing:?}");
+    assert!(
+        !missing.status.success() && String::from_utf8_lossy(&missing.stderr).contains("nothing"),
+        "{missing:?}"
+    );
 }

@@ -40,14 +40,22 @@ fn tool(variable: &str, name: &str) -> PathBuf {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let cache = cache.unwrap_or_else(|| PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cache"));
     let path = std::env::var_os(variable).map_or_else(|| cache.join("globalfs/tools/bin").join(name), PathBuf::from);
-    assert!(path.is_file(), "{} is missing: run `./x setup tests`, or set {variable}", path.display());
+    assert!(
+        path.is_file(),
+        "{} is missing: run `./x setup tests`, or set {variable}",
+        path.display()
+    );
     path
 }
 
 /// The suite creates paths of exactly the longest length and cannot when this many characters are left over.
 fn check_length(directory: &Path) {
     let len = directory.as_os_str().len();
-    assert_ne!(len % 127, 9, "pjdfstest 0.2.2 fails on any file system below a path of {len} characters; rename it");
+    assert_ne!(
+        len % 127,
+        9,
+        "pjdfstest 0.2.2 fails on any file system below a path of {len} characters; rename it"
+    );
 }
 
 /// A short folder for a cluster: paths below it go to the limits.
@@ -67,15 +75,34 @@ fn pjdfstest(cluster: &Cluster, parent: &Path) {
     fs::write(&config, PJDFSTEST_CONFIG.replace("[settings]", &settings)).unwrap();
     let started = Instant::now();
     let mut command = Command::new(tool("GLOBALFS_PJDFSTEST", "pjdfstest"));
-    command.arg("-c").arg(&config).arg("-p").arg(&directory).current_dir("/").env("NO_COLOR", "1");
+    command
+        .arg("-c")
+        .arg(&config)
+        .arg("-p")
+        .arg(&directory)
+        .current_dir("/")
+        .env("NO_COLOR", "1");
     let output = run(command, TEST_LIMIT);
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let summary = text.lines().find(|line| line.starts_with("Summary")).unwrap_or("no summary").to_owned();
+    let summary = text
+        .lines()
+        .find(|line| line.starts_with("Summary"))
+        .unwrap_or("no summary")
+        .to_owned();
     eprintln!("{}: {summary} ({:?})", parent.display(), started.elapsed());
     if !output.status.success() {
         let noise = |line: &&str| !line.trim_end().ends_with(" ok") && !line.trim_end().ends_with("skipped");
-        let told: Vec<_> = text.lines().filter(noise).filter(|line| !line.contains("requires")).collect();
-        panic!("{}\n{}\n{}", output.status, told.join("\n"), String::from_utf8_lossy(&output.stderr));
+        let told: Vec<_> = text
+            .lines()
+            .filter(noise)
+            .filter(|line| !line.contains("requires"))
+            .collect();
+        panic!(
+            "{}\n{}\n{}",
+            output.status,
+            told.join("\n"),
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
     let count = |what: &str| -> u64 {
         let words: Vec<_> = summary.split([' ', ',']).filter(|word| !word.is_empty()).collect();
@@ -83,7 +110,10 @@ fn pjdfstest(cluster: &Cluster, parent: &Path) {
         words[at - 1].parse().unwrap()
     };
     assert_eq!(count("failed"), 0, "{summary}");
-    assert!(count("passed") >= PASSED_MIN && count("skipped") <= SKIPPED_MAX, "{summary}");
+    assert!(
+        count("passed") >= PASSED_MIN && count("skipped") <= SKIPPED_MAX,
+        "{summary}"
+    );
 }
 
 #[test]
@@ -110,7 +140,13 @@ fn pjdfstest_passes_in_the_root_and_in_a_far_subtree() {
 #[test]
 fn pjdfstest_and_fsx_pass_with_journals() {
     let extra = ["-o", "durability=fsync"].map(str::to_owned).to_vec();
-    let cluster = short_cluster("j", Options { extra, ..Options::default().needs(&["us", "eu"]) });
+    let cluster = short_cluster(
+        "j",
+        Options {
+            extra,
+            ..Options::default().needs(&["us", "eu"])
+        },
+    );
     pjdfstest(&cluster, &cluster.path("us", "eu"));
     fsx(&cluster, "us", "us", 1, 3000, (262_144, 65_536));
     fsx(&cluster, "us", "eu", 5, 3000, (20_000, 6000));
@@ -157,19 +193,35 @@ fn fsx(cluster: &Cluster, region: &str, home: &str, seed: u64, operations: u64, 
     let file = cluster.path(region, home).join(format!("fsx-{seed}-{}", lens.1));
     let started = Instant::now();
     let mut command = Command::new(tool("GLOBALFS_FSX", "fsx"));
-    command.arg("-f").arg(&config).args(["-N", &operations.to_string(), "-S", &seed.to_string(), "-P"]);
+    command
+        .arg("-f")
+        .arg(&config)
+        .args(["-N", &operations.to_string(), "-S", &seed.to_string(), "-P"]);
     command.arg(&artifacts).arg(&file).current_dir("/");
     let output = run(command, TEST_LIMIT);
     let told = [output.stdout, output.stderr].concat();
     let told = String::from_utf8_lossy(&told);
     let tail: Vec<_> = told.lines().rev().take(60).collect();
     let tail: Vec<_> = tail.into_iter().rev().collect();
-    assert!(output.status.success(), "seed {seed}, {lens:?} in /{home}: {}\n{}", output.status, tail.join("\n"));
-    eprintln!("{operations} operations, seed {seed}, {lens:?} in /{home} on {region}: {:?}", started.elapsed());
+    assert!(
+        output.status.success(),
+        "seed {seed}, {lens:?} in /{home}: {}\n{}",
+        output.status,
+        tail.join("\n")
+    );
+    eprintln!(
+        "{operations} operations, seed {seed}, {lens:?} in /{home} on {region}: {:?}",
+        started.elapsed()
+    );
     // What is left is the same for everybody.
     let here = fs::read(&file).unwrap();
     let there = fs::read(cluster.seen(if region == "us" { pick("eu", "ap") } else { "us" }, &file)).unwrap();
-    assert!(here == there, "seed {seed}: another mount reads {} bytes instead of {}", there.len(), here.len());
+    assert!(
+        here == there,
+        "seed {seed}: another mount reads {} bytes instead of {}",
+        there.len(),
+        here.len()
+    );
 }
 
 #[test]
@@ -189,7 +241,10 @@ fn fsx_finds_no_difference() {
 
 #[test]
 fn fsx_finds_no_difference_beside_a_compactor_that_never_rests() {
-    let (cluster, stop) = (short_cluster("c", Options::default().needs(&["us", "eu"])), AtomicBool::new(false));
+    let (cluster, stop) = (
+        short_cluster("c", Options::default().needs(&["us", "eu"])),
+        AtomicBool::new(false),
+    );
     let compact = || {
         let mut blobs = 0;
         while !stop.load(Ordering::Relaxed) {
@@ -212,7 +267,10 @@ fn fsx_finds_no_difference_beside_a_compactor_that_never_rests() {
 
 #[test]
 fn suites_of_the_pinned_versions_are_here() {
-    for (variable, name, version) in [("GLOBALFS_PJDFSTEST", "pjdfstest", "0.2.2"), ("GLOBALFS_FSX", "fsx", "0.3.2")] {
+    for (variable, name, version) in [
+        ("GLOBALFS_PJDFSTEST", "pjdfstest", "0.2.2"),
+        ("GLOBALFS_FSX", "fsx", "0.3.2"),
+    ] {
         let mut command = Command::new(tool(variable, name));
         command.arg("--version");
         let output = run(command, HANG);

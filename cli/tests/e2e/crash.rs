@@ -116,9 +116,11 @@ fn killed_followers_hold_up_nobody_and_three_nodes_survive_kills() {
     let mut workers = workers(&cluster, &[], &[]);
     // The preferred primary is a group's first voter: the other two go, one after the other.
     for follower in ["us-2", "eu-3"] {
-        at_best("the slowest create around a follower's death", Duration::from_secs(3), || {
-            slowest_create_without(&cluster, follower)
-        });
+        at_best(
+            "the slowest create around a follower's death",
+            Duration::from_secs(3),
+            || slowest_create_without(&cluster, follower),
+        );
     }
 
     let mut random = Random::new(33);
@@ -141,7 +143,11 @@ fn a_client_waits_for_its_node_and_goes_on() {
     let cluster = Cluster::up(Options::default().patient());
     create(&cluster.path("us", "us/before"), b"before").unwrap();
     cluster.sync_all();
-    let mut opened = File::options().append(true).create(true).open(cluster.path("us", "us/opened")).unwrap();
+    let mut opened = File::options()
+        .append(true)
+        .create(true)
+        .open(cluster.path("us", "us/opened"))
+        .unwrap();
     let far = cluster.path("eu", "us/far");
 
     let waiting = cluster.kill_during(&Part::Node("us-1".into()), || {
@@ -195,7 +201,10 @@ fn a_client_gives_up_at_its_deadline_and_recovers_by_itself() {
             let error = create(&fresh, b"fresh").unwrap_err();
             let waited = started.elapsed();
             // The kernel may ask again, and then nobody waits any more.
-            assert!([libc::ETIMEDOUT, libc::EHOSTUNREACH].contains(&error.raw_os_error().unwrap()), "{error}");
+            assert!(
+                [libc::ETIMEDOUT, libc::EHOSTUNREACH].contains(&error.raw_os_error().unwrap()),
+                "{error}"
+            );
 
             // What lives elsewhere is not concerned.
             in_time(|| fs::write(impatient.join("eu/elsewhere"), b"elsewhere")).unwrap();
@@ -212,6 +221,8 @@ fn a_client_gives_up_at_its_deadline_and_recovers_by_itself() {
         }
         in_time(|| fs::metadata(&fresh)).unwrap();
 
-        (Duration::from_millis(1500)..Duration::from_secs(6)).contains(&waited).then_some(())
+        (Duration::from_millis(1500)..Duration::from_secs(6))
+            .contains(&waited)
+            .then_some(())
     });
 }

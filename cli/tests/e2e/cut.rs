@@ -18,8 +18,10 @@ use crate::common::files::{create, exists, median, names, open_append, refused, 
 fn local_updates(directory: &Path, tag: &str, rounds: usize) -> Vec<Duration> {
     let one = |round: usize| {
         let started = Instant::now();
-        let (path, renamed) =
-            (directory.join(format!("{tag}-{round}")), directory.join(format!("{tag}-{round}-renamed")));
+        let (path, renamed) = (
+            directory.join(format!("{tag}-{round}")),
+            directory.join(format!("{tag}-{round}-renamed")),
+        );
         create(&path, b"local").unwrap();
         fs::rename(&path, &renamed).unwrap();
         assert_eq!(text(&renamed), "local");
@@ -33,15 +35,24 @@ fn local_updates(directory: &Path, tag: &str, rounds: usize) -> Vec<Duration> {
 fn unfinished(cluster: &Cluster) -> Vec<Value> {
     let status = cluster.status();
     let commands = objects_with(&status, &["destinations", "waiting_for", "stage"]);
-    commands.into_iter().map(|command| Value::Object(command.clone())).collect()
+    commands
+        .into_iter()
+        .map(|command| Value::Object(command.clone()))
+        .collect()
 }
 
 /// Whether a group has commands that it has not executed yet: others on their keys wait for them.
 fn holds_keys(cluster: &Cluster, group: &str) -> bool {
     let status = cluster.status();
-    let of_it = status["groups"].as_array().unwrap().iter().filter(|one| one["name"] == group);
+    let of_it = status["groups"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|one| one["name"] == group);
     let commands = of_it.flat_map(|group| objects_with(group, &["destinations", "locks_keys"]));
-    commands.map(|command| &command["locks_keys"]).any(|holds| *holds == Value::Bool(true))
+    commands
+        .map(|command| &command["locks_keys"])
+        .any(|holds| *holds == Value::Bool(true))
 }
 
 /// Starts renames of `old` until one of them is caught by a cut between us and eu while it holds its keys in us. (A
@@ -54,7 +65,10 @@ fn rename_caught_by_a_cut(cluster: &Cluster, from: &Path, to: &Path) -> (PathBuf
         let delay = Duration::from_millis(300 * attempt.min(3));
         cluster.change_network(&["delay", "us", "eu", &format!("{}ms", delay.as_millis())]);
 
-        let (old, new) = (from.join(format!("moving-{attempt}")), to.join(format!("moved-{attempt}")));
+        let (old, new) = (
+            from.join(format!("moving-{attempt}")),
+            to.join(format!("moved-{attempt}")),
+        );
         create(&old, b"moving").unwrap();
         let (from, to) = (old.clone(), new.clone());
         let rename = thread::spawn(move || fs::rename(from, to).unwrap());
@@ -74,7 +88,10 @@ fn rename_caught_by_a_cut(cluster: &Cluster, from: &Path, to: &Path) -> (PathBuf
 #[test]
 fn only_conflicts_wait_while_a_region_is_cut_off() {
     // Whatever waits for the other region waits until the test heals the cut.
-    let cluster = Cluster::with(Options::wan("geo3-fast"), &[("deadline", "\"1h\""), ("session", "\"1h\"")]);
+    let cluster = Cluster::with(
+        Options::wan("geo3-fast"),
+        &[("deadline", "\"1h\""), ("session", "\"1h\"")],
+    );
     let [us, eu] = ["us", "eu"].map(|region| cluster.path(region, format!("{region}/cut")));
     for directory in [&us, &eu] {
         fs::create_dir(directory).unwrap();
@@ -96,22 +113,34 @@ fn only_conflicts_wait_while_a_region_is_cut_off() {
         for ((tag, directory), before) in places.into_iter().zip(before) {
             scope.spawn(move || {
                 let mut fastest = Duration::MAX;
-                at_best(&format!("the slowest of many updates, {tag}"), Duration::from_secs(3), || {
-                    let all = local_updates(directory, tag, 30);
-                    fastest = all.iter().copied().fold(fastest, Duration::min);
-                    all.into_iter().max().unwrap()
-                });
+                at_best(
+                    &format!("the slowest of many updates, {tag}"),
+                    Duration::from_secs(3),
+                    || {
+                        let all = local_updates(directory, tag, 30);
+                        fastest = all.iter().copied().fold(fastest, Duration::min);
+                        all.into_iter().max().unwrap()
+                    },
+                );
 
-                at_best(&format!("an update, {tag}"), before * 4 + Duration::from_millis(40), || {
-                    local_updates(directory, tag, 3).into_iter().fold(fastest, Duration::min)
-                });
+                at_best(
+                    &format!("an update, {tag}"),
+                    before * 4 + Duration::from_millis(40),
+                    || {
+                        local_updates(directory, tag, 3)
+                            .into_iter()
+                            .fold(fastest, Duration::min)
+                    },
+                );
             });
         }
     });
     assert_eq!(text(&beside.join("same-directory")), "same directory");
     // The third region reaches both; the shared directories too have a quorum without one of the two.
     eventually("the third region to list the directory", || {
-        names(&cluster.path("ap", "us/cut")).contains(&"same-directory".to_owned()).then_some(())
+        names(&cluster.path("ap", "us/cut"))
+            .contains(&"same-directory".to_owned())
+            .then_some(())
     });
     create(&cluster.path("ap", "ap/during"), b"during").unwrap();
     create(&cluster.path("ap", "during"), b"during").unwrap();
@@ -141,9 +170,17 @@ fn only_conflicts_wait_while_a_region_is_cut_off() {
     eventually("a command that waits for the rename to be shown", || {
         let (_, figures) = look(&["status", "--metrics"]);
         let begin = "globalfs_commands_waiting{group=\"us\",waits_for=\"eu\",client=\"us\"";
-        figures.lines().any(|line| line.starts_with(begin) && line.contains("second-us")).then_some(())
+        figures
+            .lines()
+            .any(|line| line.starts_with(begin) && line.contains("second-us"))
+            .then_some(())
     });
-    let held = cluster.status()["groups"].as_array().unwrap().iter().find(|group| group["name"] == "us").cloned();
+    let held = cluster.status()["groups"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|group| group["name"] == "us")
+        .cloned();
     assert_eq!(held.map(|group| group["held_count"].clone()), Some(Value::from(1)));
 
     cluster.heal();
@@ -152,7 +189,9 @@ fn only_conflicts_wait_while_a_region_is_cut_off() {
     // Before the rename or after it: then the file is not there any more.
     let _either = behind.join().unwrap();
     eprintln!("finished {:?} after the healing", healed.elapsed());
-    eventually("all commands to finish", || unfinished(&cluster).is_empty().then_some(()));
+    eventually("all commands to finish", || {
+        unfinished(&cluster).is_empty().then_some(())
+    });
     cluster.sync_all();
     for region in ["us", "eu", "ap"] {
         let there = |path: &Path| cluster.seen(region, path);
@@ -195,7 +234,13 @@ fn files_stay_open_over_a_cut_that_is_longer_than_a_session_without_their_locks_
     let far = cluster.path("us", "eu/expired");
     fs::create_dir(&far).unwrap();
     let open = |name: &str| {
-        let mut file = File::options().read(true).write(true).create(true).truncate(true).open(far.join(name)).unwrap();
+        let mut file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(far.join(name))
+            .unwrap();
         file.write_all(b"before ").unwrap();
         file.sync_all().unwrap();
         file
@@ -212,7 +257,9 @@ fn files_stay_open_over_a_cut_that_is_longer_than_a_session_without_their_locks_
     fs::remove_file(near.join("removed")).unwrap();
     cluster.cut("us", "eu");
     // Locks and removed files are given back: the session has ended.
-    eventually("the lock to be given back", || flock(&elsewhere, FlockOperation::NonBlockingLockExclusive).ok());
+    eventually("the lock to be given back", || {
+        flock(&elsewhere, FlockOperation::NonBlockingLockExclusive).ok()
+    });
     eventually("the removed file to go", || (free_inodes() > free_before).then_some(()));
     cluster.heal();
     eventually("the region to be seen again", || fs::metadata(far.join("plain")).ok());

@@ -20,7 +20,11 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     while let Some(folder) = left.pop() {
         for entry in fs::read_dir(folder).unwrap() {
             let path = entry.unwrap().path();
-            if path.is_dir() { left.push(path) } else { found.push(path) }
+            if path.is_dir() {
+                left.push(path)
+            } else {
+                found.push(path)
+            }
         }
     }
     found
@@ -34,8 +38,10 @@ fn lost_and_altered_blobs_are_errors_and_never_wrong_bytes() {
         let before = files(&cluster.data().join("buckets/us"));
         create(&cluster.path("us", "us").join(name), &content).unwrap();
         // The nodes' probes of the bucket come and go beside the blobs.
-        let blobs: Vec<_> =
-            files(&cluster.data().join("buckets/us/blobs")).into_iter().filter(|path| !before.contains(path)).collect();
+        let blobs: Vec<_> = files(&cluster.data().join("buckets/us/blobs"))
+            .into_iter()
+            .filter(|path| !before.contains(path))
+            .collect();
         assert!(!blobs.is_empty(), "closed, and not in the bucket");
         for blob in blobs {
             let mut bytes = fs::read(&blob).unwrap();
@@ -58,12 +64,17 @@ fn lost_and_altered_blobs_are_errors_and_never_wrong_bytes() {
     for name in ["altered", "shortened", "lost"] {
         at_best(&format!("the failure of {name}"), Duration::from_secs(15), || {
             let started = Instant::now();
-            let error = in_time(|| fs::read(reader.join("us").join(name))).map(|bytes| bytes.len()).unwrap_err();
+            let error = in_time(|| fs::read(reader.join("us").join(name)))
+                .map(|bytes| bytes.len())
+                .unwrap_err();
             assert_eq!(error.raw_os_error(), Some(libc::EIO), "{name}: {error}");
             started.elapsed()
         });
         // Its name and attributes are there all the same.
-        assert_eq!(in_time(|| fs::metadata(reader.join("us").join(name))).unwrap().len(), content.len() as u64);
+        assert_eq!(
+            in_time(|| fs::metadata(reader.join("us").join(name))).unwrap().len(),
+            content.len() as u64
+        );
     }
     // A transfer that misses the short deadline fails with EIO too.
     assert!(eventually("the intact file", || fs::read(reader.join("us/intact")).ok()) == content);
@@ -71,7 +82,9 @@ fn lost_and_altered_blobs_are_errors_and_never_wrong_bytes() {
     // The writer has its own copy still.
     assert!(fs::read(cluster.path("us", "us/lost")).unwrap() == content);
     // Whoever writes it anew mends it.
-    eventually("the new content", || fs::write(reader.join("us/altered"), &content).ok());
+    eventually("the new content", || {
+        fs::write(reader.join("us/altered"), &content).ok()
+    });
     let mended = cluster.path("ap", "us/altered");
     eventually("the mended file", || (fs::read(&mended).ok()? == content).then_some(()));
 }
@@ -81,7 +94,11 @@ fn replicas(cluster: &Cluster, group: u64) -> Vec<(u64, serde_json::Map<String, 
     let status = cluster.status();
     let nodes = objects_with(&status, &["node", "groups", "pid"]);
     let of_node = |node: &serde_json::Map<String, serde_json::Value>| {
-        let found = node["groups"].as_array().unwrap().iter().find(|replica| replica["group"] == group)?;
+        let found = node["groups"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|replica| replica["group"] == group)?;
         Some((node["node"].as_u64().unwrap(), found.as_object().unwrap().clone()))
     };
     nodes.into_iter().filter_map(of_node).collect()
@@ -107,7 +124,9 @@ fn replica_whose_state_is_not_its_groups_is_rebuilt_from_the_others() {
     eventually("the damaged replica to be found out and rebuilt", || {
         let log = text(&log);
         let is_rebuilt = log.contains("it is quarantined") && log.contains("a state transfer has replaced the state");
-        let is_sound = replicas(&cluster, us.into()).iter().all(|(_, replica)| replica["quarantine"].is_null());
+        let is_sound = replicas(&cluster, us.into())
+            .iter()
+            .all(|(_, replica)| replica["quarantine"].is_null());
         (is_rebuilt && is_sound).then_some(())
     });
     for number in 0..1200 {
@@ -138,7 +157,10 @@ fn node_with_a_damaged_log_or_table_begins_anew_if_its_groups_go_on_without_it()
     bytes[512 + 40] ^= 1;
     fs::write(&segment, bytes).unwrap();
     let tables = files(&nodes.join("eu-2/state"));
-    for table in tables.iter().filter(|path| path.extension().is_some_and(|end| end == "sst")) {
+    for table in tables
+        .iter()
+        .filter(|path| path.extension().is_some_and(|end| end == "sst"))
+    {
         let bytes = fs::read(table).unwrap();
         fs::write(table, &bytes[..bytes.len() / 2]).unwrap();
     }
@@ -147,8 +169,10 @@ fn node_with_a_damaged_log_or_table_begins_anew_if_its_groups_go_on_without_it()
         eventually("the damaged node to be a member again", || {
             let status = cluster.status();
             let seen = objects_with(&status, &["node", "groups", "pid"]);
-            let (_, of_node) =
-                seen.iter().map(|seen| (&seen["name"], &seen["groups"])).find(|(name, _)| *name == node)?;
+            let (_, of_node) = seen
+                .iter()
+                .map(|seen| (&seen["name"], &seen["groups"]))
+                .find(|(name, _)| *name == node)?;
             let number = seen.iter().find(|seen| seen["name"] == node)?["node"].as_u64()?;
             let is_back = |replica: &serde_json::Value| {
                 let incarnation = &replica["incarnation"];
@@ -160,8 +184,12 @@ fn node_with_a_damaged_log_or_table_begins_anew_if_its_groups_go_on_without_it()
             };
             of_node.as_array()?.iter().all(is_back).then_some(())
         });
-        let kept = fs::read_dir(nodes.join(node)).unwrap().map(|entry| entry.unwrap().file_name());
-        let kept: Vec<_> = kept.filter(|name| name.to_string_lossy().starts_with("damaged-")).collect();
+        let kept = fs::read_dir(nodes.join(node))
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name());
+        let kept: Vec<_> = kept
+            .filter(|name| name.to_string_lossy().starts_with("damaged-"))
+            .collect();
         assert_eq!(kept.len(), 1, "{node}: {kept:?}");
         let log = text(&cluster.data().join(format!("log/{node}.log")));
         assert!(log.contains("is being rebuilt as on a new disk"), "{log}");
@@ -190,11 +218,21 @@ fn damaged_node_that_is_needed_does_not_begin_anew() {
     let output = cluster.globalfs(&["node", "--name", "us-1"]);
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(5), "{said}");
-    assert!(said.contains("cannot be rebuilt automatically: this node is the only voter of group us"), "{said}");
-    assert!(node.join("stamp").exists() && node.join("log").exists(), "its files are where they were");
+    assert!(
+        said.contains("cannot be rebuilt automatically: this node is the only voter of group us"),
+        "{said}"
+    );
+    assert!(
+        node.join("stamp").exists() && node.join("log").exists(),
+        "its files are where they were"
+    );
     fs::write(&segment, good).unwrap();
     // It has found damage while it ran; but what the disk could not read then, it can read now.
-    fs::write(node.join("damaged"), "the state store is damaged: a sector could not be read").unwrap();
+    fs::write(
+        node.join("damaged"),
+        "the state store is damaged: a sector could not be read",
+    )
+    .unwrap();
     cluster.start();
     // Only the node itself can take an update; learners would answer reads without it.
     eventually("an update", || create(&cluster.path("us", "us/after"), b"after").ok());
@@ -209,10 +247,14 @@ fn exhaust_cookies(cluster: &Cluster, nodes: &[&str], ino: u64) {
     for node in nodes.iter().map(|node| cluster.data().join("nodes").join(node)) {
         let value = |key: &[u8]| disk::rows(&node, us, key).remove(0).1;
         let old = value(&key);
-        let [head @ .., 0..0x80, 0, 0, 0] = &old[..] else { panic!("not a small directory: {old:?}") };
+        let [head @ .., 0..0x80, 0, 0, 0] = &old[..] else {
+            panic!("not a small directory: {old:?}")
+        };
         let new = [head, &[0xff; 9], &[1, 0, 0, 0]].concat();
         let digest = u128::from_be_bytes(value(&disk::DIGEST).try_into().unwrap());
-        let digest = digest.wrapping_sub(row_hash(&key, &old)).wrapping_add(row_hash(&key, &new));
+        let digest = digest
+            .wrapping_sub(row_hash(&key, &old))
+            .wrapping_add(row_hash(&key, &new));
         disk::set_row(&node, us, &key, Some(&new));
         disk::set_row(&node, us, &disk::DIGEST, Some(&digest.to_be_bytes()));
     }
@@ -229,12 +271,18 @@ fn await_learners(cluster: &Cluster) {
 /// Waits until so many replicas of group `us` are halted. Returns the entry's index, and what `status` prints.
 fn await_halt(cluster: &Cluster, count: usize) -> (String, String) {
     let halted = eventually("replicas to halt", || {
-        cluster.status()["groups"][1]["halted"].as_array().filter(|halted| halted.len() == count).cloned()
+        cluster.status()["groups"][1]["halted"]
+            .as_array()
+            .filter(|halted| halted.len() == count)
+            .cloned()
     });
     assert_eq!(halted[0]["operation"], "Create");
     let output = cluster.globalfs(&["status"]);
     assert_eq!(output.status.code(), Some(5));
-    (halted[0]["index"].to_string(), String::from_utf8_lossy(&output.stdout).into_owned())
+    (
+        halted[0]["index"].to_string(),
+        String::from_utf8_lossy(&output.stdout).into_owned(),
+    )
 }
 
 /// Group `us` has one voter and two learners.
@@ -258,13 +306,23 @@ fn halted_group_goes_on_by_a_skip_or_from_a_learner_that_has_executed_the_entry(
 
     let fatal = mkdir(&cluster, "us/everywhere/new");
     let (entry, said) = await_halt(&cluster, 3);
-    assert!(said.contains(&format!("group us on us-1 is halted: cannot execute entry {entry}, Create")), "{said}");
+    assert!(
+        said.contains(&format!(
+            "group us on us-1 is halted: cannot execute entry {entry}, Create"
+        )),
+        "{said}"
+    );
     assert!(said.contains(&format!("group skip us --entry {entry}")), "{said}");
     let metrics = String::from_utf8(cluster.globalfs(&["status", "--metrics"]).stdout).unwrap();
-    assert!(metrics.contains(&format!(r#"halted_index{{group="us",node="us-1",operation="Create"}} {entry}"#)));
+    assert!(metrics.contains(&format!(
+        r#"halted_index{{group="us",node="us-1",operation="Create"}} {entry}"#
+    )));
     create(&cluster.path("eu", "eu/meanwhile"), b"other groups go on").unwrap();
     let skip = |cluster: &Cluster, more: &[&str]| {
-        cluster.globalfs(&[&["group", "skip", "us", "--entry"], more].concat()).status.code()
+        cluster
+            .globalfs(&[&["group", "skip", "us", "--entry"], more].concat())
+            .status
+            .code()
     };
     assert_eq!(skip(&cluster, &["1", "--yes"]), Some(9), "another entry");
     assert_eq!(skip(&cluster, &[&entry]), Some(2), "not confirmed");
@@ -282,14 +340,27 @@ fn halted_group_goes_on_by_a_skip_or_from_a_learner_that_has_executed_the_entry(
     let delayed = mkdir(&cluster, "us/on-the-voter/new");
     let (entry, learner) = eventually("the advice to recover", || {
         let (entry, said) = await_halt(&cluster, 1);
-        Some((entry, said.split_once("group recover us --from ")?.1.split_once('`')?.0.to_owned()))
+        Some((
+            entry,
+            said.split_once("group recover us --from ")?
+                .1
+                .split_once('`')?
+                .0
+                .to_owned(),
+        ))
     });
     assert_eq!(skip(&cluster, &[&entry, "--yes"]), Some(9), "a learner has executed it");
-    assert_eq!(text(&cluster.path("us", "us/before")), "before", "the mount reads elsewhere");
+    assert_eq!(
+        text(&cluster.path("us", "us/before")),
+        "before",
+        "the mount reads elsewhere"
+    );
     cluster.globalfs_ok(&["group", "recover", "us", "--from", &learner, "--yes"]);
     // On a slow machine the call has timed out by now.
     let _ = delayed.join().unwrap();
     cluster.check_digests();
     assert!(cluster.path("us", "us/on-the-voter/new").is_dir());
-    eventually("all to be well", || cluster.globalfs(&["status"]).status.success().then_some(()));
+    eventually("all to be well", || {
+        cluster.globalfs(&["status"]).status.success().then_some(())
+    });
 }

@@ -62,7 +62,10 @@ impl Site {
         ]);
         script.current_dir(self.0.mount("us")).stdin(File::open(input).unwrap());
         let output = run(script, HANG);
-        (output.status.code().unwrap(), String::from_utf8_lossy(&output.stdout).contains("[y/N]"))
+        (
+            output.status.code().unwrap(),
+            String::from_utf8_lossy(&output.stdout).contains("[y/N]"),
+        )
     }
 
     /// A path below `/us`, in the mount.
@@ -79,7 +82,16 @@ impl Site {
     fn mount(&self, name: &str, options: &str) -> (PathBuf, Service) {
         let (point, mut command) = (self.0.folder().join(name), Command::new(binary()));
         fs::create_dir_all(&point).unwrap();
-        command.args(["mount", "--foreground", "--region", "us", "-o", &format!("{options},cache_size=0")]).arg(&point);
+        command
+            .args([
+                "mount",
+                "--foreground",
+                "--region",
+                "us",
+                "-o",
+                &format!("{options},cache_size=0"),
+            ])
+            .arg(&point);
         command.env("GLOBALFS_TENANTS", self.0.folder().join("tenants"));
         if !options.contains("tenant=") {
             command.arg("--config").arg(self.0.data().join("cluster.toml"));
@@ -91,14 +103,19 @@ impl Site {
         self.ok(&format!("tenant create acme --write {subvolume} --root"));
         let (token, mut join) = (self.0.folder().join("token"), Command::new(binary()));
         fs::write(&token, self.0.globalfs_ok(&["tenant", "token", "acme"])).unwrap();
-        join.args(["join", "--name", "one"]).env("GLOBALFS_TENANTS", self.0.folder().join("tenants"));
+        join.args(["join", "--name", "one"])
+            .env("GLOBALFS_TENANTS", self.0.folder().join("tenants"));
         join.stdin(File::open(token).unwrap());
         run_ok(join, HANG);
     }
 }
 
 fn shows(dir: &Path, expected: &[&str]) {
-    let list = || Some(Vec::from_iter(fs::read_dir(dir).ok()?.map(|entry| entry.unwrap().file_name())));
+    let list = || {
+        Some(Vec::from_iter(
+            fs::read_dir(dir).ok()?.map(|entry| entry.unwrap().file_name()),
+        ))
+    };
     eventually(&format!("{} has {expected:?}", dir.display()), || {
         list().filter(|found| found.len() == expected.len() && expected.iter().all(|name| found.contains(&name.into())))
     });
@@ -115,8 +132,11 @@ fn restored_subvolume_keeps_its_quota_tenant_and_mounts_and_the_restore_can_be_u
     site.put("all/beside", "good");
     site.ok("snapshot create @/mnt/us v1");
     let team = site.at("all/team");
-    let attributes =
-        || fs::metadata(&team).map(|found| (found.ino(), found.mode(), found.modified().unwrap())).unwrap();
+    let attributes = || {
+        fs::metadata(&team)
+            .map(|found| (found.ino(), found.mode(), found.modified().unwrap()))
+            .unwrap()
+    };
     let (before, listed) = (attributes(), site.json("subvolume list")["subvolumes"][0].clone());
     let (part, _part) = site.mount("part", "tenant=acme,subvolume=/us/all/team");
     let (whole, _whole) = site.mount("whole", "tenant=acme");
@@ -132,13 +152,22 @@ fn restored_subvolume_keeps_its_quota_tenant_and_mounts_and_the_restore_can_be_u
         shows(&whole.join("us/all/team"), &["note", "src"]);
         assert_eq!((attributes(), text(&part.join("note"))), (before, "good".into()));
         refused(rustix::fs::getxattr(&team, "user.later", &mut [0; 1]), Errno::NODATA);
-        assert_eq!(text(&site.at("all/beside")), if path == "/us/all" { "good" } else { "damaged" });
+        assert_eq!(
+            text(&site.at("all/beside")),
+            if path == "/us/all" { "good" } else { "damaged" }
+        );
         let now = site.json("subvolume list")["subvolumes"].clone();
-        assert_eq!((&now[0]["id"], &now[0]["bytes_limit"], &now[1]), (&listed["id"], &json!(3 * MIB), &Value::Null));
+        assert_eq!(
+            (&now[0]["id"], &now[0]["bytes_limit"], &now[1]),
+            (&listed["id"], &json!(3 * MIB), &Value::Null)
+        );
 
         site.ok(&format!("restore {path} --from {} --replace", undo.as_str().unwrap()));
         assert_eq!(names(&team), ["new", "note", "src"]);
-        assert_eq!((names(&site.at("")), text(&team.join("note"))), (vec!["all".into()], "damaged".into()));
+        assert_eq!(
+            (names(&site.at("")), text(&team.join("note"))),
+            (vec!["all".into()], "damaged".into())
+        );
     }
     fs::write(part.join("written"), "on").unwrap();
     create(&team.join("fits"), &vec![2; MIB / 2]).unwrap();
@@ -174,14 +203,24 @@ fn restored_subvolume_keeps_its_quota_tenant_and_mounts_and_the_restore_can_be_u
 #[test]
 fn replacing_keeps_encryption_policies_and_mounted_directories() {
     let site = Site::up(&["us", "eu"]);
-    for path in ["all/patients/old", "app/db/table", "app/gone/file", "app/log", "web/site/page"] {
+    for path in [
+        "all/patients/old",
+        "app/db/table",
+        "app/gone/file",
+        "app/log",
+        "web/site/page",
+    ] {
         site.put(path, vec![1; 9000]);
     }
     site.ok("snapshot create @/mnt/us v1");
     fs::remove_dir_all(site.at("all/patients")).unwrap();
     site.ok("subvolume create @/mnt/us/us/all/patients --encrypt --key-saved");
     for path in ["/us/all/patients", "/us/all"] {
-        site.ends(&format!("restore {path} --from v1 --replace"), 9, "/us/all/patients is encrypted");
+        site.ends(
+            &format!("restore {path} --from v1 --replace"),
+            9,
+            "/us/all/patients is encrypted",
+        );
     }
     site.ok("copy --region us --delete globalfs:/us/all/.snapshots/v1/patients globalfs:/us/all/patients");
     site.ok("snapshot create / v2");
@@ -217,19 +256,30 @@ fn tenant_gets_other_files_only_if_its_subvolume_is_named() {
     site.ok("tenant create acme --write /us/all/team");
     let rights = || site.json("tenant list")["tenants"][0]["write"].clone();
 
-    site.ends("restore /us/all/team --from v1 --replace", 0, "tenant acme gets the files of another subvolume");
+    site.ends(
+        "restore /us/all/team --from v1 --replace",
+        0,
+        "tenant acme gets the files of another subvolume",
+    );
     let new = &site.json("subvolume list")["subvolumes"][0];
     assert_eq!(
         (&new["encrypted"], &new["bytes_limit"], rights()),
         (&json!(true), &json!(MIB), json!(["/us/all/team"]))
     );
-    site.ends("restore /us/all --from v1 --replace", 0, "tenant acme loses subvolume /us/all/team");
+    site.ends(
+        "restore /us/all --from v1 --replace",
+        0,
+        "tenant acme loses subvolume /us/all/team",
+    );
     assert_eq!(rights(), json!([new["id"].to_string()]));
 }
 
 #[test]
 fn killed_restore_is_completed_by_the_next_which_lowers_the_quota_again() {
-    let site = Site(Cluster::with(Options::default().regions(&["us", "eu"]), &[("session", "\"10s\"")]));
+    let site = Site(Cluster::with(
+        Options::default().regions(&["us", "eu"]),
+        &[("session", "\"10s\"")],
+    ));
     site.ok("subvolume create /us/team --inodes 2000");
     site.put("team/far/file", "good");
     site.ok("place set @/mnt/us/us/team/far --group eu");
@@ -240,13 +290,23 @@ fn killed_restore_is_completed_by_the_next_which_lowers_the_quota_again() {
     let far = site.0.process(&Part::Node("eu-1".into()));
     far.signal(Signal::STOP);
     let mut restore = Command::new(binary());
-    restore.arg("restore").arg(site.at("team")).args(["--from", "v1", "--replace"]).stdin(Stdio::null());
+    restore
+        .arg("restore")
+        .arg(site.at("team"))
+        .args(["--from", "v1", "--replace"])
+        .stdin(Stdio::null());
     let mut restore = restore.spawn().unwrap();
-    eventually("the copy has begun", || (names(&site.at("team")).len() == 2).then_some(()));
+    eventually("the copy has begun", || {
+        (names(&site.at("team")).len() == 2).then_some(())
+    });
     restore.kill().unwrap();
     restore.wait().unwrap();
     far.signal(Signal::CONT);
-    let limit = || site.json("subvolume list")["subvolumes"][0]["inodes_limit"].as_u64().unwrap();
+    let limit = || {
+        site.json("subvolume list")["subvolumes"][0]["inodes_limit"]
+            .as_u64()
+            .unwrap()
+    };
     assert!(limit() > 2000);
     site.ok("restore /us/team --from v1 --replace");
     assert_eq!(
@@ -277,11 +337,20 @@ fn paths_mean_what_they_mean_to_the_kernel() {
     ] {
         site.ends(line, 2, "symbolic link");
     }
-    site.ends("clone @/mnt/us/us/report @/mnt/us/us/test/ --replace", 2, "add the copy's name");
+    site.ends(
+        "clone @/mnt/us/us/report @/mnt/us/us/test/ --replace",
+        2,
+        "add the copy's name",
+    );
     assert_eq!(names(&site.at("test")), ["f"]);
 
     let mut watch = Command::new(binary());
-    let mut watch = watch.arg("watch").arg(site.at("current/")).stderr(Stdio::piped()).spawn().unwrap();
+    let mut watch = watch
+        .arg("watch")
+        .arg(site.at("current/"))
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
     let said = std::io::BufRead::lines(std::io::BufReader::new(watch.stderr.take().unwrap())).next();
     watch.kill().unwrap();
     watch.wait().unwrap();
@@ -304,9 +373,21 @@ fn copy_deletes_neither_its_source_nor_buckets_mounts_or_subvolumes() {
     site.put("app/src/f", "precious");
     symlink(site.at("app/src"), site.0.folder().join("outside")).unwrap();
     let (_, _second) = site.mount("machine/second", "nodev");
-    site.ends("copy @/outside/ globalfs:/us/app --delete", 2, "would delete the source");
-    site.ends("copy globalfs:/us/app/src @/machine --delete", 2, "would delete the source");
-    site.ends("copy @/mnt/us/us/app/src @/machine/second/us/app --delete", 2, "would delete the source");
+    site.ends(
+        "copy @/outside/ globalfs:/us/app --delete",
+        2,
+        "would delete the source",
+    );
+    site.ends(
+        "copy globalfs:/us/app/src @/machine --delete",
+        2,
+        "would delete the source",
+    );
+    site.ends(
+        "copy @/mnt/us/us/app/src @/machine/second/us/app --delete",
+        2,
+        "would delete the source",
+    );
     site.ends("copy @/machine globalfs:/us/backup", 2, "choose a target outside");
     site.ok("copy @/machine globalfs:/us/backup --exclude /second");
     site.ok("copy globalfs:/us/app/src @/machine --delete --exclude second");
@@ -316,7 +397,10 @@ fn copy_deletes_neither_its_source_nor_buckets_mounts_or_subvolumes() {
     site.ok("subvolume create /us/backup/team");
     site.put("backup/team/f", "precious");
     site.ends("copy @/empty globalfs:/us/backup --delete", 6, "subvolume delete");
-    assert_eq!(["app/src/f", "backup/team/f"].map(|path| text(&site.at(path))), ["precious"; 2]);
+    assert_eq!(
+        ["app/src/f", "backup/team/f"].map(|path| text(&site.at(path))),
+        ["precious"; 2]
+    );
 
     fs::create_dir_all(site.0.folder().join("disk/sa")).unwrap();
     site.ok("region add sa --bucket @/disk/sa");
@@ -349,10 +433,22 @@ fn settings_keep_what_is_not_named_and_losses_are_asked_about_on_a_terminal() {
         assert_eq!(site.on_terminal(line, "n\n"), (130, true), "{line}");
     }
     let status = site.json("history status");
-    assert_eq!((&status["window_seconds"], &status["schedule"]), (&json!(30 * 86_400), &schedule));
+    assert_eq!(
+        (&status["window_seconds"], &status["schedule"]),
+        (&json!(30 * 86_400), &schedule)
+    );
     assert!(exists(&site.at("all/team/file")));
-    assert_eq!(site.on_terminal("clone us/all/file us/all/team/file --replace", ""), (0, false));
-    assert_eq!(site.on_terminal("subvolume delete us/all/team --recursive", "y\n"), (0, true));
-    assert_eq!(site.on_terminal("snapshot schedule us --keep daily=0 --yes", ""), (0, false));
+    assert_eq!(
+        site.on_terminal("clone us/all/file us/all/team/file --replace", ""),
+        (0, false)
+    );
+    assert_eq!(
+        site.on_terminal("subvolume delete us/all/team --recursive", "y\n"),
+        (0, true)
+    );
+    assert_eq!(
+        site.on_terminal("snapshot schedule us --keep daily=0 --yes", ""),
+        (0, false)
+    );
     site.ends("history on /us --window 1m", 0, "goes from 30d to 1m");
 }

@@ -46,7 +46,10 @@ fn send(process: &Process, signal: Signal) {
 /// The primary of the group `us`, once all its voters are up and have everything.
 fn primary(cluster: &Cluster) -> Option<String> {
     let status = cluster.status();
-    let group = status["groups"].as_array()?.iter().find(|group| group["name"] == "us")?;
+    let group = status["groups"]
+        .as_array()?
+        .iter()
+        .find(|group| group["name"] == "us")?;
     (group["voters_up"] == 3 && group["lag"].as_object()?.is_empty()).then_some(())?;
     Some(group["primary"].as_str()?.to_owned())
 }
@@ -54,7 +57,11 @@ fn primary(cluster: &Cluster) -> Option<String> {
 /// A voter of the group `us` that does not lead it.
 fn follower(cluster: &Cluster) -> String {
     let primary = eventually("a primary", || primary(cluster));
-    ["us-2", "us-3"].into_iter().find(|name| *name != primary).unwrap().to_owned()
+    ["us-2", "us-3"]
+        .into_iter()
+        .find(|name| *name != primary)
+        .unwrap()
+        .to_owned()
 }
 
 fn create_one(cluster: &Cluster, region: &str) {
@@ -108,7 +115,9 @@ fn pause_without(cluster: &Cluster, leader: &str, signal: Signal) -> Duration {
 
         // More than the threads can have begun before, so that some were answered.
         let goal = NUMBER.load(Ordering::Relaxed) + 6;
-        eventually("creates under another primary", || (NUMBER.load(Ordering::Relaxed) >= goal).then_some(()));
+        eventually("creates under another primary", || {
+            (NUMBER.load(Ordering::Relaxed) >= goal).then_some(())
+        });
         send(&up, Signal::CONT);
     });
     slowest.into_inner().unwrap()
@@ -158,14 +167,18 @@ fn rate_while_rebuilding(cluster: &Cluster) -> (f64, f64, Duration) {
         began.elapsed() >= NORMAL
     });
     let mut meanwhile = 0.0;
-    let took = rebuild_while(cluster, || meanwhile = rate(cluster, "the voter to be rebuilt", is_whole));
+    let took = rebuild_while(cluster, || {
+        meanwhile = rate(cluster, "the voter to be rebuilt", is_whole)
+    });
     (normal, meanwhile, took)
 }
 
 /// From the start of a node on a new disk until all its groups have it as a voter that has everything.
 fn rebuild(cluster: &Cluster) -> Duration {
     rebuild_while(cluster, || {
-        eventually("the voter to be rebuilt", || cluster.is_whole().and_then(|()| primary(cluster)));
+        eventually("the voter to be rebuilt", || {
+            cluster.is_whole().and_then(|()| primary(cluster))
+        });
     })
 }
 
@@ -175,11 +188,22 @@ fn rebuild_while(cluster: &Cluster, wait: impl FnOnce()) -> Duration {
     send(&up, Signal::STOP);
     cluster.kill(&cluster.nodes()[&name]);
     fs::remove_dir_all(cluster.data().join("nodes").join(&name)).unwrap();
-    let log = File::options().append(true).open(cluster.data().join(format!("log/{name}.log"))).unwrap();
+    let log = File::options()
+        .append(true)
+        .open(cluster.data().join(format!("log/{name}.log")))
+        .unwrap();
     let mut command = Command::new(binary());
-    command.arg("node").arg("--config").arg(cluster.data().join("cluster.toml"));
+    command
+        .arg("node")
+        .arg("--config")
+        .arg(cluster.data().join("cluster.toml"));
     command.args(["--name", &name, "--initialise"]);
-    let mut node = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap();
+    let mut node = command
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(log)
+        .spawn()
+        .unwrap();
     let began = Instant::now();
     wait();
     let took = began.elapsed();
@@ -195,7 +219,13 @@ fn measure(what: &str, mut one: impl FnMut() -> Duration) {
     all.sort();
     // The least that so many in a hundred runs stay within.
     let at = |percent: usize| all[(runs * percent).div_ceil(100).max(1) - 1];
-    println!("{what}, {runs} runs: least {:?}, median {:?}, p95 {:?}, most {:?}", all[0], at(50), at(95), at(100));
+    println!(
+        "{what}, {runs} runs: least {:?}, median {:?}, p95 {:?}, most {:?}",
+        all[0],
+        at(50),
+        at(95),
+        at(100)
+    );
     if let Some(path) = std::env::var_os("GLOBALFS_FAILOVER_JSON") {
         let ms: Vec<_> = all.iter().map(|took| took.as_secs_f64() * 1000.0).collect();
         let of = |percent| at(percent).as_secs_f64() * 1000.0;
@@ -223,7 +253,10 @@ fn no_call_fails_and_nothing_is_lost_in_either_durability_when_a_primary_ends() 
     }
     let third = cluster.mount("ap");
     cluster.globalfs_ok(&["sync", third.to_str().unwrap()]);
-    assert_eq!(names(&third.join("us/files")).len() as u64, NUMBER.load(Ordering::Relaxed));
+    assert_eq!(
+        names(&third.join("us/files")).len() as u64,
+        NUMBER.load(Ordering::Relaxed)
+    );
     for worker in &mut workers {
         assert!(worker.synced > 0);
         worker.check(&third);
@@ -242,7 +275,9 @@ fn pause_when_a_primary_is_killed() {
 #[ignore = "a measurement"]
 fn pause_when_a_primary_stops() {
     let cluster = up();
-    measure("the longest create, primary stopped in order", || pause(&cluster, Signal::TERM));
+    measure("the longest create, primary stopped in order", || {
+        pause(&cluster, Signal::TERM)
+    });
 }
 
 #[test]
@@ -268,11 +303,17 @@ fn serving_while_rebuilding() {
     let runs: usize = std::env::var("GLOBALFS_RUNS").map_or(5, |text| text.parse().unwrap());
     let mut parts = Vec::new();
     for _ in 0..runs {
-        eventually("a whole cluster", || cluster.is_whole().and_then(|()| primary(&cluster)));
+        eventually("a whole cluster", || {
+            cluster.is_whole().and_then(|()| primary(&cluster))
+        });
         let (normal, meanwhile, took) = rate_while_rebuilding(&cluster);
         println!("{normal:.0} creates/s, while a voter is rebuilt in {took:?} {meanwhile:.0}");
         parts.push(meanwhile / normal);
     }
     parts.sort_by(f64::total_cmp);
-    println!("the part of the normal rate, {runs} runs: least {:.2}, median {:.2}", parts[0], parts[runs / 2]);
+    println!(
+        "the part of the normal rate, {runs} runs: least {:.2}, median {:.2}",
+        parts[0],
+        parts[runs / 2]
+    );
 }

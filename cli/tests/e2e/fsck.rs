@@ -56,8 +56,10 @@ fn disturb(cluster: &Cluster, region: &str, stop: &AtomicBool) -> u64 {
         let at = |home: &str, name: String| cluster.path(region, format!("{home}work/{name}"));
         let file = at(home(&mut random), format!("{region}-{rounds}"));
         fs::write(&file, random.bytes(if rounds % 5 == 0 { 20_000 } else { 10 })).unwrap();
-        let (moved, linked) =
-            (at(home(&mut random), format!("{region}-{rounds}-b")), at("us/", format!("{region}-{rounds}-c")));
+        let (moved, linked) = (
+            at(home(&mut random), format!("{region}-{rounds}-b")),
+            at("us/", format!("{region}-{rounds}-c")),
+        );
         fs::rename(&file, &moved).unwrap();
         fs::hard_link(&moved, &linked).unwrap();
         let folder = at(home(&mut random), format!("{region}-{rounds}-d"));
@@ -107,7 +109,11 @@ fn cluster_in_use_is_clean_and_so_are_its_folders_after_a_stop() {
     let before = listing(&cluster.data().join("nodes"));
     let (code, said) = fsck(&cluster, &[]);
     assert_eq!((code, problems(&said)), (0, vec![]), "{said}");
-    assert_eq!(listing(&cluster.data().join("nodes")), before, "looking has changed something");
+    assert_eq!(
+        listing(&cluster.data().join("nodes")),
+        before,
+        "looking has changed something"
+    );
     cluster.start();
     let (code, said) = fsck(&cluster, &["--online"]);
     assert_eq!((code, problems(&said)), (0, vec![]), "{said}");
@@ -130,16 +136,32 @@ fn group_that_an_outdated_configuration_lacks_is_looked_at_before_anything_is_de
     let outdated = outdated.to_str().unwrap();
     let output = cluster.globalfs(&["--config", outdated, "fsck", "--online", "--repair", "--yes"]);
     let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.code() == Some(0) && said.contains("group ap: "), "{output:?}");
+    assert!(
+        output.status.code() == Some(0) && said.contains("group ap: "),
+        "{output:?}"
+    );
 }
 
 /// The only blob that a file's writing has left in the bucket.
 fn blob_of(cluster: &Cluster, name: &str) -> PathBuf {
     let bucket = cluster.data().join("buckets/us/blobs");
-    let files = || if bucket.exists() { listing(&bucket) } else { BTreeMap::new() };
+    let files = || {
+        if bucket.exists() {
+            listing(&bucket)
+        } else {
+            BTreeMap::new()
+        }
+    };
     let before = files();
-    create(&cluster.path("us", "us/files").join(name), &Random::new(9).bytes(300_000)).unwrap();
-    files().into_keys().find(|path| !before.contains_key(path)).expect("closed, and not in the bucket")
+    create(
+        &cluster.path("us", "us/files").join(name),
+        &Random::new(9).bytes(300_000),
+    )
+    .unwrap();
+    files()
+        .into_keys()
+        .find(|path| !before.contains_key(path))
+        .expect("closed, and not in the bucket")
 }
 
 #[test]
@@ -161,7 +183,12 @@ fn planted_damage_is_found_and_told_by_path() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, "orphan").unwrap();
         let modified = SystemTime::now() - Duration::from_secs(age);
-        fs::File::options().write(true).open(&path).unwrap().set_modified(modified).unwrap();
+        fs::File::options()
+            .write(true)
+            .open(&path)
+            .unwrap()
+            .set_modified(modified)
+            .unwrap();
         path
     };
     let (old, new) = (orphan(1, 3 * 86400), orphan(2, 0));
@@ -173,8 +200,14 @@ fn planted_damage_is_found_and_told_by_path() {
         found.iter().filter(|problem| is_it(problem)).count() == 1
     };
     assert!(is_told("which is not in its bucket", Some("/us/files/lost")), "{said}");
-    assert!(is_told("the object in its bucket has 5 bytes", Some("/us/files/short")), "{said}");
-    assert!(is_told("1 blobs (6B) in the bucket of region us that nothing refers to", None), "{said}");
+    assert!(
+        is_told("the object in its bucket has 5 bytes", Some("/us/files/short")),
+        "{said}"
+    );
+    assert!(
+        is_told("1 blobs (6B) in the bucket of region us that nothing refers to", None),
+        "{said}"
+    );
     assert_eq!(found.len(), 3, "{said}");
     assert!(old.exists(), "nothing is changed without --yes");
     let (code, said) = fsck(&cluster, &["--online", "--repair", "--yes"]);
@@ -190,15 +223,25 @@ fn planted_damage_is_found_and_told_by_path() {
     disk::set_row(&node, 1, &key, None);
     let check = |said: &Value| {
         let has = |what: &str| problems(said).into_iter().find(|(found, _)| found.contains(what));
-        assert!(has("the stored digest is").is_some_and(|(what, _)| what.contains("us-1")), "{said}");
+        assert!(
+            has("the stored digest is").is_some_and(|(what, _)| what.contains("us-1")),
+            "{said}"
+        );
         let dangling = has("the entry hurt in");
-        assert!(dangling.is_some_and(|(_, path)| path.as_deref() == Some("/us/files/hurt")), "{said}");
+        assert!(
+            dangling.is_some_and(|(_, path)| path.as_deref() == Some("/us/files/hurt")),
+            "{said}"
+        );
     };
     let (code, said) = fsck(&cluster, &[]);
     assert_eq!(code, 5, "{said}");
     check(&said);
     let (code, said) = fsck(&cluster, &["--node", "eu-1"]);
-    assert_eq!((code, problems(&said)), (6, vec![]), "a part, and that is sound: {said}");
+    assert_eq!(
+        (code, problems(&said)),
+        (6, vec![]),
+        "a part, and that is sound: {said}"
+    );
     cluster.start();
     let (code, said) = fsck(&cluster, &["--online"]);
     assert_eq!(code, 5, "{said}");
@@ -221,10 +264,19 @@ fn replica_with_a_wrong_row_is_rebuilt_from_its_group_when_told_to() {
         disk::set_row(&node, 1, &key, None);
         cluster.start();
         eventually("a whole cluster", || cluster.is_whole());
-        let is_wrong = |said: &Value| problems(said).iter().any(|(what, _)| what.contains(&format!("(on {name})")));
+        let is_wrong = |said: &Value| {
+            problems(said)
+                .iter()
+                .any(|(what, _)| what.contains(&format!("(on {name})")))
+        };
         let (code, said) = fsck(&cluster, &["--online", "--repair"]);
         assert!(code == 5 && is_wrong(&said), "{said}");
-        assert!(said["repairs"].to_string().contains("would rebuild the replica of group us on"), "{said}");
+        assert!(
+            said["repairs"]
+                .to_string()
+                .contains("would rebuild the replica of group us on"),
+            "{said}"
+        );
         let (code, said) = fsck(&cluster, &["--online"]);
         assert!(code == 5 && is_wrong(&said), "nothing is changed without --yes: {said}");
         let (code, said) = fsck(&cluster, &["--online", "--repair", "--yes"]);
@@ -246,7 +298,10 @@ fn damaged_log_of_a_stopped_node_is_found() {
         fs::write(cluster.path("eu", format!("eu/{number}")), "x").unwrap();
     }
     cluster.stop();
-    let segment = fs::read_dir(cluster.data().join("nodes/eu-1/log")).unwrap().map(|entry| entry.unwrap().path()).min();
+    let segment = fs::read_dir(cluster.data().join("nodes/eu-1/log"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .min();
     let segment = segment.unwrap();
     let mut bytes = fs::read(&segment).unwrap();
     // In the first of many batches: behind the header, and behind the batch's own.
@@ -254,5 +309,10 @@ fn damaged_log_of_a_stopped_node_is_found() {
     fs::write(&segment, bytes).unwrap();
     let (code, said) = fsck(&cluster, &[]);
     assert_eq!(code, 5, "{said}");
-    assert!(problems(&said).iter().any(|(what, _)| what.contains("node eu-1: the log is damaged")), "{said}");
+    assert!(
+        problems(&said)
+            .iter()
+            .any(|(what, _)| what.contains("node eu-1: the log is damaged")),
+        "{said}"
+    );
 }

@@ -74,7 +74,10 @@ fn followers_get_only_what_was_written_while_their_mount_has_unflushed_data_of_t
 
 fn follow_appends(overwrites: bool) {
     let cluster = Cluster::up(Options::wan("geo3-fast").regions(&["us", "eu"]));
-    let (written, until) = (cluster.path("us", "eu/log"), Instant::now() + Duration::from_secs(pick(3, 40)));
+    let (written, until) = (
+        cluster.path("us", "eu/log"),
+        Instant::now() + Duration::from_secs(pick(3, 40)),
+    );
     create(&written, &[BYTE]).unwrap();
     cluster.sync("us", "eu");
     let is_over = AtomicBool::new(false);
@@ -98,10 +101,18 @@ fn follow_appends(overwrites: bool) {
             });
         }
         let (_stop, mut random) = (StopAtEnd(&is_over), Random::new(1));
-        let open = || File::options().read(true).write(true).open(cluster.path("eu", "eu/log")).unwrap();
+        let open = || {
+            File::options()
+                .read(true)
+                .write(true)
+                .open(cluster.path("eu", "eu/log"))
+                .unwrap()
+        };
         let overwritten = overwrites.then(open);
         while Instant::now() < until {
-            overwritten.iter().for_each(|file| file.write_all_at(&[BYTE], 0).unwrap());
+            overwritten
+                .iter()
+                .for_each(|file| file.write_all_at(&[BYTE], 0).unwrap());
             append(&written, [7, 7, 300, 40_000][random.below(4) as usize]);
         }
     });

@@ -19,10 +19,21 @@ fn globalfs(arguments: &[&str]) -> String {
 fn manual_pages_and_completions_have_the_commands() {
     let folder = tempfile::tempdir().unwrap();
     globalfs(&["man", folder.path().to_str().unwrap()]);
-    assert!(fs::read_to_string(folder.path().join("globalfs.1")).unwrap().contains("globalfs\\-history(1)"));
-    assert!(fs::read_to_string(folder.path().join("globalfs-history-off.1")).unwrap().contains("whole volume"));
+    assert!(
+        fs::read_to_string(folder.path().join("globalfs.1"))
+            .unwrap()
+            .contains("globalfs\\-history(1)")
+    );
+    assert!(
+        fs::read_to_string(folder.path().join("globalfs-history-off.1"))
+            .unwrap()
+            .contains("whole volume")
+    );
     for shell in ["zsh", "fish"] {
-        assert!(globalfs(&["completion", shell]).contains("Unmount the volume"), "{shell}");
+        assert!(
+            globalfs(&["completion", shell]).contains("Unmount the volume"),
+            "{shell}"
+        );
     }
 }
 
@@ -43,15 +54,20 @@ fn history_off_asks_only_on_a_terminal() {
             &format!("'{}' history off {options}", binary()),
             "/dev/null",
         ]);
-        script.current_dir(cluster.mount("us")).stdin(fs::File::open(input).unwrap());
+        script
+            .current_dir(cluster.mount("us"))
+            .stdin(fs::File::open(input).unwrap());
         let output = run(script, HANG);
         let said = String::from_utf8_lossy(&output.stdout);
         assert!(said.contains("whole volume"), "{said}");
         (output.status.code().unwrap(), said.contains("[y/N]"))
     };
-    for (options, typed, code, asks) in
-        [("", "\n", 130, true), ("", "no\n", 130, true), ("", "y\n", 0, true), ("--yes", "", 0, false)]
-    {
+    for (options, typed, code, asks) in [
+        ("", "\n", 130, true),
+        ("", "no\n", 130, true),
+        ("", "y\n", 0, true),
+        ("--yes", "", 0, false),
+    ] {
         assert_eq!(json("history on")["on"], true);
         assert_eq!(on_terminal(options, typed), (code, asks), "{options} {typed:?}");
         assert_eq!(json("history status")["on"], code != 0, "{options} {typed:?}");

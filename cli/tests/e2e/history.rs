@@ -24,7 +24,10 @@ pub fn json(cluster: &Cluster, arguments: &[&str]) -> Value {
 /// The exit code and the message of a command that must fail.
 pub fn failure(cluster: &Cluster, arguments: &[&str]) -> (i32, String) {
     let output = cluster.globalfs(arguments);
-    (output.status.code().unwrap(), String::from_utf8_lossy(&output.stderr).into_owned())
+    (
+        output.status.code().unwrap(),
+        String::from_utf8_lossy(&output.stderr).into_owned(),
+    )
 }
 
 pub fn catch_up(cluster: &Cluster, mount: &Path) {
@@ -53,8 +56,14 @@ fn token_carries_unflushed_writes_to_a_far_mount() {
     let (code, message) = failure(&cluster, &["clock", "wait", &us, "gfs1-00"]);
     assert!(code == 2 && message.contains("not a complete clock token"), "{message}");
 
-    let without_dot = format!("system.globalfs.clock{}", cluster.globalfs_ok(&["clock", "get", &eu]).trim());
-    assert_eq!(rustix::fs::getxattr(&us, &without_dot, &mut [0; 4096]), Err(rustix::io::Errno::INVAL));
+    let without_dot = format!(
+        "system.globalfs.clock{}",
+        cluster.globalfs_ok(&["clock", "get", &eu]).trim()
+    );
+    assert_eq!(
+        rustix::fs::getxattr(&us, &without_dot, &mut [0; 4096]),
+        Err(rustix::io::Errno::INVAL)
+    );
 }
 
 #[test]
@@ -77,7 +86,10 @@ fn removed_tree_stays_in_its_snapshot_until_that_is_deleted() {
     let versions = ["src/main", ".snapshots/v1/src/main", "src/.snapshots/v2/main"].map(|path| app.join(path));
     assert_eq!(versions.each_ref().map(|path| text(path)), ["two", "one", "two"]);
     let [live, first, second] = versions.each_ref().map(|path| fs::metadata(path).unwrap().ino());
-    assert!(live != first && first != second && second != live, "cp and diff would take them for one file");
+    assert!(
+        live != first && first != second && second != live,
+        "cp and diff would take them for one file"
+    );
     refused(fs::write(&versions[1], "three"), Errno::ROFS);
     refused(fs::remove_file(&versions[1]), Errno::ROFS);
     refused(fs::create_dir(app.join(".snapshots/v1/new")), Errno::ROFS);
@@ -95,7 +107,13 @@ fn removed_tree_stays_in_its_snapshot_until_that_is_deleted() {
         ("one".into(), ["large", "link", "src"].map(String::from).into())
     );
     let mut colour = [0; 3];
-    assert_eq!((rustix::fs::getxattr(old.join("large"), "user.colour", &mut colour), &colour), (Ok(3), b"red"));
+    assert_eq!(
+        (
+            rustix::fs::getxattr(old.join("large"), "user.colour", &mut colour),
+            &colour
+        ),
+        (Ok(3), b"red")
+    );
     let mounted = cluster.second_mount("ap", &["-o", "snapshot=/@v2"]);
     assert_eq!(text(&mounted.join("eu/app/src/main")), "two");
     refused(fs::write(mounted.join("new"), ""), Errno::ROFS);
@@ -110,23 +128,50 @@ fn removed_tree_stays_in_its_snapshot_until_that_is_deleted() {
     for (arguments, code, words) in [
         (&["snapshot", "create", "/", "v1"][..], 9, "already"),
         (&["snapshot", "create", "/", "a/b"], 2, "cannot name a snapshot"),
-        (&["snapshot", "create", "/", "v3", "--at", "2100-01-01T00:00:00Z"], 2, "in the future"),
-        (&["snapshot", "create", "/", "v3", "--at", "2001-01-01T00:00:00Z"], 2, "before the window"),
-        (&["snapshot", "create", "/", "v3", "--at", "2001-01-01T00:00:00"], 2, "with a zone"),
-        (&["snapshot", "create", "/", "v3", "--expires", "0"], 2, "expire at once"),
+        (
+            &["snapshot", "create", "/", "v3", "--at", "2100-01-01T00:00:00Z"],
+            2,
+            "in the future",
+        ),
+        (
+            &["snapshot", "create", "/", "v3", "--at", "2001-01-01T00:00:00Z"],
+            2,
+            "before the window",
+        ),
+        (
+            &["snapshot", "create", "/", "v3", "--at", "2001-01-01T00:00:00"],
+            2,
+            "with a zone",
+        ),
+        (
+            &["snapshot", "create", "/", "v3", "--expires", "0"],
+            2,
+            "expire at once",
+        ),
         (&["snapshot", "delete", "/", "v3"], 2, "no snapshot"),
         (&["history", "off", "/"], 9, "snapshot delete"),
     ] {
         let (found, message) = failure(&cluster, arguments);
-        assert!(found == code && message.contains(words), "{arguments:?}: {found} {message}");
+        assert!(
+            found == code && message.contains(words),
+            "{arguments:?}: {found} {message}"
+        );
     }
-    assert_eq!(json(&cluster, &["snapshot", "list", "/"])["snapshots"].as_array().unwrap().len(), 2);
+    assert_eq!(
+        json(&cluster, &["snapshot", "list", "/"])["snapshots"]
+            .as_array()
+            .unwrap()
+            .len(),
+        2
+    );
     for name in ["v1", "v2"] {
         cluster.globalfs_ok(&["snapshot", "delete", "/", name]);
     }
     let has_blobs = || {
         let shards = fs::read_dir(cluster.bucket("eu").join("blobs")).unwrap().flatten();
-        shards.filter_map(|shard| fs::read_dir(shard.path()).ok()).any(|mut shard| shard.next().is_some())
+        shards
+            .filter_map(|shard| fs::read_dir(shard.path()).ok())
+            .any(|mut shard| shard.next().is_some())
     };
     assert!(has_blobs());
     cluster.globalfs_ok(&["history", "off", "/"]);
@@ -154,16 +199,27 @@ fn second_before_a_deletion_can_be_copied_back_and_named() {
     fs::remove_dir_all(home.join("app")).unwrap();
     catch_up(&cluster, &home);
     let mut copy = std::process::Command::new("cp");
-    copy.arg("-a").arg(home.join(format!(".snapshots/@{time}/app"))).arg(&home);
+    copy.arg("-a")
+        .arg(home.join(format!(".snapshots/@{time}/app")))
+        .arg(&home);
     assert!(copy.status().unwrap().success());
     assert!(fs::read(home.join("app/data")).unwrap() == content);
     cluster.globalfs_ok(&["snapshot", "create", "/", "rescued", "--at", &time]);
-    assert_eq!(json(&cluster, &["snapshot", "list", "/"])["snapshots"][0]["time"], time.as_str());
+    assert_eq!(
+        json(&cluster, &["snapshot", "list", "/"])["snapshots"][0]["time"],
+        time.as_str()
+    );
     assert_eq!(names(&home.join(".snapshots/rescued/app")), ["data"]);
-    assert!(!exists(&home.join("app/.snapshots/rescued")), "the copy is a new directory");
+    assert!(
+        !exists(&home.join("app/.snapshots/rescued")),
+        "the copy is a new directory"
+    );
     cluster.globalfs_ok(&["snapshot", "schedule", "/", "--keep", "hourly=2"]);
     eventually("the first scheduled snapshot", || {
-        names(&home.join(".snapshots")).iter().any(|name| name.starts_with("hourly-")).then_some(())
+        names(&home.join(".snapshots"))
+            .iter()
+            .any(|name| name.starts_with("hourly-"))
+            .then_some(())
     });
 }
 
@@ -209,7 +265,11 @@ fn each_snapshot_has_every_file_once_while_regions_move_them_under_kills_and_cut
             let name = format!("s{round}");
             // The command may give up while a node is dead, or if it runs in the region that is cut off.
             let deadline = if [3, 6, 7].contains(&round) { "8s" } else { "2m" };
-            if cluster.globalfs(&["snapshot", "create", "/", &name, "--deadline", deadline]).status.success() {
+            if cluster
+                .globalfs(&["snapshot", "create", "/", &name, "--deadline", deadline])
+                .status
+                .success()
+            {
                 taken.push(name);
             }
             sleep(Duration::from_millis(400));
@@ -219,14 +279,23 @@ fn each_snapshot_has_every_file_once_while_regions_move_them_under_kills_and_cut
     let mut layouts = std::collections::BTreeSet::new();
     for name in &taken {
         let old = |region: &str| cluster.path("us", format!(".snapshots/{name}/{region}/pool"));
-        let layout =
-            REGIONS.map(|region| names(&old(region)).into_iter().filter(|name| name != "local").collect::<Vec<_>>());
+        let layout = REGIONS.map(|region| {
+            names(&old(region))
+                .into_iter()
+                .filter(|name| name != "local")
+                .collect::<Vec<_>>()
+        });
         let mut numbers = Vec::new();
-        for (region, file) in
-            REGIONS.iter().zip(&layout).flat_map(|(region, files)| files.iter().map(move |file| (region, file)))
+        for (region, file) in REGIONS
+            .iter()
+            .zip(&layout)
+            .flat_map(|(region, files)| files.iter().map(move |file| (region, file)))
         {
             let number: usize = file[1..].parse().unwrap();
-            assert!(fs::read(old(region).join(file)).unwrap() == vec![number as u8; 6000], "{name}: {file}");
+            assert!(
+                fs::read(old(region).join(file)).unwrap() == vec![number as u8; 6000],
+                "{name}: {file}"
+            );
             numbers.push(number);
         }
         numbers.sort_unstable();
@@ -286,7 +355,11 @@ fn restore_and_clone_give_the_whole_tree_and_share_its_blobs() {
         let of = |name| fs::symlink_metadata(root.join(name)).unwrap();
         let all = ["", "many", "many/far", "large", "link", "log"].map(of);
         let colour = rustix::fs::getxattr(root.join("many"), "user.colour", &mut [0; 3]);
-        (all.map(|one| (one.mode(), one.uid(), one.gid(), one.nlink(), one.modified().unwrap())), colour, summary(root))
+        (
+            all.map(|one| (one.mode(), one.uid(), one.gid(), one.nlink(), one.modified().unwrap())),
+            colour,
+            summary(root),
+        )
     };
     let before = attributes(&app);
     cluster.globalfs_ok(&["snapshot", "create", app_text, "v1"]);
@@ -294,18 +367,31 @@ fn restore_and_clone_give_the_whole_tree_and_share_its_blobs() {
     let report = json(&cluster, &["clone", app_text, clone_text]);
     assert_eq!((&report["files"], &report["directories"]), (&1105.into(), &2.into()));
     assert!(attributes(&clone) == before);
-    let stored: u64 = blobs(&cluster).iter().filter_map(|blob| fs::metadata(blob).ok()).map(|blob| blob.len()).sum();
+    let stored: u64 = blobs(&cluster)
+        .iter()
+        .filter_map(|blob| fs::metadata(blob).ok())
+        .map(|blob| blob.len())
+        .sum();
     assert!(stored < 6 << 20, "{stored} bytes are stored");
     fs::write(clone.join("large"), "changed").unwrap();
     assert!(attributes(&app) == before);
 
     fs::remove_dir_all(app.join("many")).unwrap();
     let (code, message) = failure(&cluster, &["restore", app_text, "--from", "v1"]);
-    assert!(code == 9 && message.contains("--replace") && !exists(&app.join("many")), "{message}");
+    assert!(
+        code == 9 && message.contains("--replace") && !exists(&app.join("many")),
+        "{message}"
+    );
     let (code, message) = failure(&cluster, &["restore", clone_text, "--from", "v1", "--replace"]);
     assert!(code == 2 && message.contains("did not exist"), "{message}");
     cluster.globalfs_ok(&["restore", app_text, "--from", "v1", "--replace"]);
-    cluster.globalfs_ok(&["restore", app.join("large").to_str().unwrap(), "--from", "v1", "--replace"]);
+    cluster.globalfs_ok(&[
+        "restore",
+        app.join("large").to_str().unwrap(),
+        "--from",
+        "v1",
+        "--replace",
+    ]);
     cluster.globalfs_ok(&["restore", app_text, "--from", "v1", "--replace"]);
     assert_eq!(names(&home), ["app", "clone"]);
 
@@ -326,8 +412,11 @@ fn clones_of_one_target_take_turns_and_remove_what_a_killed_one_has_left() {
     fs::create_dir(&app).unwrap();
     (0..300).for_each(|number| fs::write(app.join(number.to_string()), "x").unwrap());
     let clone = ["clone", app.to_str().unwrap(), copy.to_str().unwrap()];
-    let mut codes =
-        scope(|threads| [(); 3].map(|()| threads.spawn(|| failure(&cluster, &clone).0)).map(|one| one.join().unwrap()));
+    let mut codes = scope(|threads| {
+        [(); 3]
+            .map(|()| threads.spawn(|| failure(&cluster, &clone).0))
+            .map(|one| one.join().unwrap())
+    });
     codes.sort_unstable();
     assert_eq!(codes, [0, 9, 9]);
     assert!(summary(&copy) == summary(&app));
@@ -340,7 +429,10 @@ fn clones_of_one_target_take_turns_and_remove_what_a_killed_one_has_left() {
     assert_eq!(failure(&cluster, &clone).0, 9);
     catch_up(&cluster, &home);
     assert_eq!(names(&home), ["app", "copy"]);
-    assert_eq!(json(&cluster, &["snapshot", "list", "/"])["snapshots"], serde_json::json!([]));
+    assert_eq!(
+        json(&cluster, &["snapshot", "list", "/"])["snapshots"],
+        serde_json::json!([])
+    );
 }
 
 #[test]
@@ -372,7 +464,13 @@ fn trash_lists_what_is_known_while_a_region_is_down() {
     files.iter().for_each(|file| fs::remove_file(file).unwrap());
     let listed = |since: &str| {
         let found = json(&cluster, &["trash", "list", "/", "--since", since]);
-        let mut paths = Vec::from_iter(found["trash"].as_array().unwrap().iter().map(|one| one["path"].to_string()));
+        let mut paths = Vec::from_iter(
+            found["trash"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|one| one["path"].to_string()),
+        );
         paths.sort();
         format!("{} {}", paths.join(" "), found["unreachable_groups"])
     };

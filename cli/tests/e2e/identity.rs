@@ -25,7 +25,9 @@ fn node(name: &str) -> Part {
 fn clone_of_first(cluster: &Cluster) -> Machine {
     let machine = cluster.machine("clone", &["node.us-1"]);
     let mut copy = Command::new("cp");
-    copy.arg("-a").arg(cluster.node_data("us-1").parent().unwrap()).arg(machine.config().parent().unwrap());
+    copy.arg("-a")
+        .arg(cluster.node_data("us-1").parent().unwrap())
+        .arg(machine.config().parent().unwrap());
     run_ok(copy, HANG);
     machine
 }
@@ -34,13 +36,21 @@ fn clone_of_first(cluster: &Cluster) -> Machine {
 fn readdress(machine: &Machine) {
     let file = text(&machine.config());
     let first = file.lines().find(|line| line.starts_with("address = ")).unwrap();
-    fs::write(machine.config(), file.replace(first, &format!("address = {:?}", free_address()))).unwrap();
+    fs::write(
+        machine.config(),
+        file.replace(first, &format!("address = {:?}", free_address())),
+    )
+    .unwrap();
 }
 
 #[track_caller]
 fn assert_refused(output: &Output, reason: &str) {
     let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(3) && said.contains(reason), "{}: {said}", output.status);
+    assert!(
+        output.status.code() == Some(3) && said.contains(reason),
+        "{}: {said}",
+        output.status
+    );
 }
 
 fn await_log(log: &Path, words: &str) {
@@ -56,7 +66,10 @@ fn copy_of_a_running_node_is_refused_whoever_has_restarted() {
     original.signal(Signal::CONT);
     create(&cluster.path("us", "us/later"), b"later").unwrap();
 
-    assert_refused(&clone.globalfs(&["node", "--name", "us-1", "--listen", &free_address()]), "has refused it");
+    assert_refused(
+        &clone.globalfs(&["node", "--name", "us-1", "--listen", &free_address()]),
+        "has refused it",
+    );
     let status = cluster.globalfs(&["status"]);
     assert_eq!(status.status.code(), Some(5));
     assert!(String::from_utf8_lossy(&status.stdout).contains("a clone of node us-1 at 127.0.0.1:"));
@@ -105,7 +118,10 @@ fn disk_that_has_moved_is_the_node_and_the_one_left_behind_is_refused() {
     let moved = clone_of_first(&cluster);
     readdress(&moved);
     let _running = Service::of(&cluster, "moved", moved.command(&["node", "--name", "us-1"]));
-    assert_refused(&cluster.machine("us-1", &[]).globalfs(&["node", "--name", "us-1"]), "work that this disk lacks");
+    assert_refused(
+        &cluster.machine("us-1", &[]).globalfs(&["node", "--name", "us-1"]),
+        "work that this disk lacks",
+    );
 }
 
 /// Writes a file whose blob is old enough to be a stray. Returns the blob and the bucket's claim.
@@ -113,10 +129,19 @@ fn old_blob(cluster: &Cluster) -> (PathBuf, PathBuf) {
     create(&cluster.path("us", "us/large"), &Random::new(1).bytes(100_000)).unwrap();
     let blob = blobs(cluster).remove(0);
     let long_ago = SystemTime::now() - Duration::from_secs(86_400);
-    File::options().write(true).open(&blob).unwrap().set_modified(long_ago).unwrap();
+    File::options()
+        .write(true)
+        .open(&blob)
+        .unwrap()
+        .set_modified(long_ago)
+        .unwrap();
 
     let bucket = cluster.bucket("us");
-    let claim = || names(&bucket).into_iter().find(|name| name.starts_with("globalfs-claim-"));
+    let claim = || {
+        names(&bucket)
+            .into_iter()
+            .find(|name| name.starts_with("globalfs-claim-"))
+    };
     (blob, bucket.join(eventually("the claim", claim)))
 }
 
@@ -125,7 +150,9 @@ fn clone_of_the_only_server_sweeps_nothing_that_its_original_has_written() {
     let cluster = Cluster::with(us(1), &[("stray", "\"1m\"")]);
     let original = cluster.process(&node("us-1"));
     eventually("the claim", || {
-        names(&cluster.bucket("us")).into_iter().find(|name| name.starts_with("globalfs-claim-"))
+        names(&cluster.bucket("us"))
+            .into_iter()
+            .find(|name| name.starts_with("globalfs-claim-"))
     });
     original.signal(Signal::STOP);
     let machine = clone_of_first(&cluster);
@@ -154,11 +181,17 @@ fn first_server_that_is_founded_again_deletes_nothing_of_the_live_cluster() {
 
     cluster.terminate(&node("us-1"));
     fs::remove_dir_all(cluster.node_data("us-1")).unwrap();
-    let found = cluster.machine("us-1", &[]).command(&["node", "--name", "us-1", "--found"]);
+    let found = cluster
+        .machine("us-1", &[])
+        .command(&["node", "--name", "us-1", "--found"]);
     let _again = Service::of(&cluster, "again", found);
     await_log(&cluster.folder().join("again.log"), "claimed by another founding");
 
-    assert!(cluster.status()["alarms"].to_string().contains("were founded separately"));
+    assert!(
+        cluster.status()["alarms"]
+            .to_string()
+            .contains("were founded separately")
+    );
     assert!(blob.exists());
 }
 

@@ -16,14 +16,23 @@ use crate::common::cluster::{Cluster, Options, eventually, run_ok};
 mod example;
 
 fn start() -> (Cluster, Runtime) {
-    (Cluster::up(Options::default().regions(&["us", "eu"])), Runtime::new().unwrap())
+    (
+        Cluster::up(Options::default().regions(&["us", "eu"])),
+        Runtime::new().unwrap(),
+    )
 }
 
 /// Linearizable, so that it sees at once what the test has done on a mount.
 async fn connect(cluster: &Cluster, region: &str) -> Client {
-    let (config, options) = (cluster.data().join("cluster.toml"), ConnectOptions::new(region).linearizable());
+    let (config, options) = (
+        cluster.data().join("cluster.toml"),
+        ConnectOptions::new(region).linearizable(),
+    );
     // A task, because programs need the future to be `Send`.
-    tokio::spawn(Client::from_config(config, options)).await.unwrap().unwrap()
+    tokio::spawn(Client::from_config(config, options))
+        .await
+        .unwrap()
+        .unwrap()
 }
 
 fn errno<T>(result: fs_client::Result<T>) -> Option<Errno> {
@@ -70,8 +79,16 @@ fn file_is_read_and_written_at_offsets_and_outlives_its_name() {
         file.close().await.unwrap();
         assert_eq!(reader.read_at(0, 100).await.unwrap(), "!sta");
 
-        for (path, wanted) in [("/eu", Errno::EISDIR), ("/eu/none", Errno::ENOENT), ("eu", Errno::EINVAL)] {
-            assert_eq!(errno(client.open(path, OpenOptions::read_only()).await), Some(wanted), "{path}");
+        for (path, wanted) in [
+            ("/eu", Errno::EISDIR),
+            ("/eu/none", Errno::ENOENT),
+            ("eu", Errno::EINVAL),
+        ] {
+            assert_eq!(
+                errno(client.open(path, OpenOptions::read_only()).await),
+                Some(wanted),
+                "{path}"
+            );
         }
         let dropped = client.open("/eu/dropped", create).await.unwrap();
         dropped.write_at(0, b"kept").await.unwrap();
@@ -87,7 +104,10 @@ fn file_that_is_replaced_by_renames_can_always_be_read() {
     runtime.block_on(async {
         let client = connect(&cluster, "eu").await;
         client.mkdir("/eu/placed", 0o755, client.group_id("us")).await.unwrap();
-        assert_eq!(Some(client.write_file("/eu/placed/file", b"whole").await.unwrap().home), client.group_id("us"));
+        assert_eq!(
+            Some(client.write_file("/eu/placed/file", b"whole").await.unwrap().home),
+            client.group_id("us")
+        );
         let writer = client.clone();
         let replacing = tokio::spawn(async move {
             for _ in 0..100 {
@@ -114,7 +134,12 @@ fn user_is_held_to_modes_acls_and_sticky_bits() {
         fs::create_dir(path(name)).unwrap();
         set(name, mode, 0);
     }
-    for (name, mode) in [("closed/file", 0o644), ("tmp/theirs", 0o644), ("team", 0o640), ("listed", 0o600)] {
+    for (name, mode) in [
+        ("closed/file", 0o644),
+        ("tmp/theirs", 0o644),
+        ("team", 0o640),
+        ("listed", 0o600),
+    ] {
         fs::write(path(name), name).unwrap();
         set(name, mode, 50);
     }
@@ -123,7 +148,10 @@ fn user_is_held_to_modes_acls_and_sticky_bits() {
     run_ok(setfacl, HANG);
     runtime.block_on(async {
         let root = connect(&cluster, "us").await;
-        let (user, member) = (root.as_user(User::new(1000, 100)), root.as_user(User::new(1001, 100).with_groups([50])));
+        let (user, member) = (
+            root.as_user(User::new(1000, 100)),
+            root.as_user(User::new(1001, 100).with_groups([50])),
+        );
         assert_eq!(errno(user.read_file("/us/closed/file").await), Some(Errno::EACCES));
         assert_eq!(errno(user.read_dir("/us/closed").await), Some(Errno::EACCES));
         assert_eq!(errno(user.mkdir("/us/new", 0o755, None).await), Some(Errno::EACCES));
@@ -131,12 +159,26 @@ fn user_is_held_to_modes_acls_and_sticky_bits() {
         assert_eq!(member.read_file("/us/team").await.unwrap(), "team");
         assert_eq!(errno(member.write_file("/us/team", b"x").await), Some(Errno::EACCES));
         assert_eq!(user.read_file("/us/listed").await.unwrap(), "listed");
-        assert_eq!(errno(user.write_file("/us/listed", b"x").await), Some(Errno::EACCES), "the mask");
-        assert_eq!(errno(member.read_file("/us/listed").await), Some(Errno::EACCES), "the owning group's entry");
+        assert_eq!(
+            errno(user.write_file("/us/listed", b"x").await),
+            Some(Errno::EACCES),
+            "the mask"
+        );
+        assert_eq!(
+            errno(member.read_file("/us/listed").await),
+            Some(Errno::EACCES),
+            "the owning group's entry"
+        );
         user.write_file("/us/tmp/mine", b"mine").await.unwrap();
         assert_eq!(errno(user.remove("/us/tmp/theirs").await), Some(Errno::EPERM));
-        assert_eq!(errno(user.rename("/us/tmp/mine", "/us/tmp/theirs").await), Some(Errno::EPERM));
-        assert_eq!(errno(user.rename("/us/tmp/mine", "/us/mine").await), Some(Errno::EACCES));
+        assert_eq!(
+            errno(user.rename("/us/tmp/mine", "/us/tmp/theirs").await),
+            Some(Errno::EPERM)
+        );
+        assert_eq!(
+            errno(user.rename("/us/tmp/mine", "/us/mine").await),
+            Some(Errno::EACCES)
+        );
         user.rename("/us/tmp/mine", "/us/tmp/renamed").await.unwrap();
     });
     let made = eventually("the new file", || fs::metadata(path("tmp/renamed")).ok());
@@ -157,7 +199,10 @@ fn clock_passes_updates_on_and_bad_settings_are_named() {
         }
     });
     let refusal = connect(ConnectOptions::new("mars").identity("us")).unwrap_err();
-    assert!(matches!(&refusal, Error::Config(why) if why.contains("mars")), "{refusal}");
+    assert!(
+        matches!(&refusal, Error::Config(why) if why.contains("mars")),
+        "{refusal}"
+    );
     cluster.stop();
     let silence = connect(ConnectOptions::new("us").deadline(Duration::from_millis(500))).unwrap_err();
     assert!(matches!(silence, Error::Timeout { .. }), "{silence}");

@@ -41,14 +41,22 @@ impl Writer {
             fs::create_dir_all(&folder).unwrap();
             while !stopped.load(Ordering::Relaxed) || made.len() < FILES_MIN {
                 let (path, begun) = (folder.join(format!("file-{}", made.len())), Instant::now());
-                own_turn.lock().map(|_turn| create(&path, content(&path).as_bytes())).unwrap().unwrap();
+                own_turn
+                    .lock()
+                    .map(|_turn| create(&path, content(&path).as_bytes()))
+                    .unwrap()
+                    .unwrap();
                 made.push(path);
                 slowest = slowest.max(begun.elapsed());
                 std::thread::sleep(Duration::from_millis(2));
             }
             (made, slowest)
         };
-        Writer { stop, turn, thread: std::thread::spawn(work) }
+        Writer {
+            stop,
+            turn,
+            thread: std::thread::spawn(work),
+        }
     }
 
     /// What it was told to be done.
@@ -70,7 +78,12 @@ fn check(made: &[PathBuf]) {
 /// As [`check`], on a region's mount once that has caught up.
 fn check_from(cluster: &Cluster, region: &str, made: &[PathBuf]) {
     catch_up(cluster, &cluster.mount(region));
-    check(&made.iter().map(|path| mount_as(cluster, region, path)).collect::<Vec<_>>());
+    check(
+        &made
+            .iter()
+            .map(|path| mount_as(cluster, region, path))
+            .collect::<Vec<_>>(),
+    );
 }
 
 /// The same in every mount.
@@ -82,7 +95,10 @@ fn content(path: &Path) -> String {
 fn refused(cluster: &Cluster, arguments: &[&str]) -> (i32, String) {
     let output = cluster.globalfs(arguments);
     assert!(!output.status.success(), "{arguments:?}");
-    (output.status.code().unwrap(), String::from_utf8_lossy(&output.stderr).into_owned())
+    (
+        output.status.code().unwrap(),
+        String::from_utf8_lossy(&output.stderr).into_owned(),
+    )
 }
 
 /// Node → role of a group's members, as `globalfs group list` has them.
@@ -90,13 +106,24 @@ fn members(cluster: &Cluster, group: &str) -> BTreeMap<String, String> {
     let output = cluster.globalfs(&["group", "list", group, "--json"]);
     let listed: Value = serde_json::from_slice(&output.stdout).unwrap();
     let member = |member: &Value| {
-        Some((member["node"].as_str()?.to_owned(), member["role"].as_str().filter(|role| *role != "none")?.to_owned()))
+        Some((
+            member["node"].as_str()?.to_owned(),
+            member["role"].as_str().filter(|role| *role != "none")?.to_owned(),
+        ))
     };
-    listed["groups"][0]["members"].as_array().unwrap().iter().filter_map(member).collect()
+    listed["groups"][0]["members"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter_map(member)
+        .collect()
 }
 
 fn roles(expected: &[(&str, &str)]) -> BTreeMap<String, String> {
-    expected.iter().map(|(node, role)| ((*node).to_owned(), (*role).to_owned())).collect()
+    expected
+        .iter()
+        .map(|(node, role)| ((*node).to_owned(), (*role).to_owned()))
+        .collect()
 }
 
 /// Replicas that have applied the same have the same state; all of a group get there.
@@ -106,15 +133,24 @@ fn check_digests(cluster: &Cluster) {
         let mut states: BTreeMap<u64, Vec<(u64, String)>> = BTreeMap::new();
         let mut digests: BTreeMap<(u64, String), String> = BTreeMap::new();
         for replica in objects_with(&status, &["group", "applied_index", "digest", "digests"]) {
-            let (group, applied) = (replica["group"].as_u64().unwrap(), replica["applied_index"].as_u64().unwrap());
-            states.entry(group).or_default().push((applied, replica["digest"].as_str().unwrap().to_owned()));
+            let (group, applied) = (
+                replica["group"].as_u64().unwrap(),
+                replica["applied_index"].as_u64().unwrap(),
+            );
+            states
+                .entry(group)
+                .or_default()
+                .push((applied, replica["digest"].as_str().unwrap().to_owned()));
             for (index, digest) in replica["digests"].as_object().unwrap() {
                 let digest = digest.as_str().unwrap().to_owned();
                 let known = digests.entry((group, index.clone())).or_insert_with(|| digest.clone());
                 assert_eq!(*known, digest, "group {group} differs at {index}");
             }
         }
-        states.values().all(|states| states.windows(2).all(|pair| pair[0] == pair[1])).then_some(())
+        states
+            .values()
+            .all(|states| states.windows(2).all(|pair| pair[0] == pair[1]))
+            .then_some(())
     });
 }
 
@@ -123,11 +159,17 @@ fn replica(cluster: &Cluster, node: &str, group: &str) -> Option<Value> {
     let status = cluster.status();
     let nodes = status["nodes"].as_array().unwrap();
     let found = nodes.iter().find(|known| known["name"] == node)?;
-    found["status"]["groups"].as_array()?.iter().find(|known| known["name"] == group).cloned()
+    found["status"]["groups"]
+        .as_array()?
+        .iter()
+        .find(|known| known["name"] == group)
+        .cloned()
 }
 
 fn mount_as(cluster: &Cluster, region: &str, path: &Path) -> PathBuf {
-    cluster.mount(region).join(path.strip_prefix(cluster.mount("us")).unwrap())
+    cluster
+        .mount(region)
+        .join(path.strip_prefix(cluster.mount("us")).unwrap())
 }
 
 #[test]
@@ -140,10 +182,15 @@ fn learner_in_another_region_is_read_there_while_that_is_cut_off_and_leaves_noth
     assert!(said.contains("ap-2 is a learner of group us"), "{said}");
     let (code, why) = refused(&cluster, &["group", "add-learner", "us", "ap-2"]);
     assert!(code == 9 && why.contains("already"), "{code} {why}");
-    assert_eq!(members(&cluster, "us"), roles(&[("us-1", "voter"), ("ap-2", "learner")]));
+    assert_eq!(
+        members(&cluster, "us"),
+        roles(&[("us-1", "voter"), ("ap-2", "learner")])
+    );
     let made = writer.end();
     let newest = mount_as(&cluster, "ap", made.last().unwrap());
-    eventually("the newest file in ap", || (fs::read_to_string(&newest).ok()? == content(&newest)).then_some(()));
+    eventually("the newest file in ap", || {
+        (fs::read_to_string(&newest).ok()? == content(&newest)).then_some(())
+    });
     // The mount learns of the learner by itself; from then on its reads need nobody far away.
     eventually("the mount in ap to follow the learner", || {
         let subscribers = replica(&cluster, "ap-2", "us")?["subscribers"].as_u64()?;
@@ -158,7 +205,11 @@ fn learner_in_another_region_is_read_there_while_that_is_cut_off_and_leaves_noth
         let begun = Instant::now();
         assert_eq!(names(&folder).len(), made.len());
         // Other files each time, which the mount has not cached.
-        for path in made.iter().skip(firsts.next().unwrap()).step_by((made.len() / 10).max(7)) {
+        for path in made
+            .iter()
+            .skip(firsts.next().unwrap())
+            .step_by((made.len() / 10).max(7))
+        {
             assert_eq!(text(&mount_as(&cluster, "ap", path)), content(path));
         }
         begun.elapsed()
@@ -166,9 +217,14 @@ fn learner_in_another_region_is_read_there_while_that_is_cut_off_and_leaves_noth
     cluster.heal();
     cluster.stop();
     cluster.start();
-    assert_eq!(members(&cluster, "us"), roles(&[("us-1", "voter"), ("ap-2", "learner")]));
+    assert_eq!(
+        members(&cluster, "us"),
+        roles(&[("us-1", "voter"), ("ap-2", "learner")])
+    );
     create(&cluster.mount("us").join("us/after"), b"after").unwrap();
-    eventually("the learner to follow again", || exists(&cluster.mount("ap").join("us/after")).then_some(()));
+    eventually("the learner to follow again", || {
+        exists(&cluster.mount("ap").join("us/after")).then_some(())
+    });
     check_digests(&cluster);
     let (code, why) = refused(&cluster, &["group", "remove-voter", "us", "ap-2"]);
     assert!(code == 9 && why.contains("remove-learner"), "{code} {why}");
@@ -184,13 +240,23 @@ fn region_follows_the_groups_that_it_lacks_once() {
     let follow = |groups: &[&str]| {
         let said = cluster.globalfs_ok(&[&["region", "follow", "--json", "ap"], groups].concat());
         let said: Value = serde_json::from_str(&said).unwrap();
-        let added = said["groups"].as_array().unwrap().iter().filter(|group| group["added"] == true);
-        added.map(|group| group["group"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
+        let added = said["groups"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|group| group["added"] == true);
+        added
+            .map(|group| group["group"].as_str().unwrap().to_owned())
+            .collect::<Vec<_>>()
     };
     let (code, why) = refused(&cluster, &["region", "follow", "ap", "us", "mars"]);
     assert!(code == 3 && why.contains("mars"), "{code} {why}");
     assert_eq!(follow(&["us"]), ["us"]);
-    assert_eq!(members(&cluster, "us"), roles(&[("us-1", "voter"), ("ap-2", "learner")]), "on the idle node");
+    assert_eq!(
+        members(&cluster, "us"),
+        roles(&[("us-1", "voter"), ("ap-2", "learner")]),
+        "on the idle node"
+    );
     assert_eq!(follow(&[]), ["eu"]);
     assert!(follow(&[]).is_empty());
     check_digests(&cluster);
@@ -201,7 +267,9 @@ fn followed(cluster: &Cluster) -> [Vec<&'static str>; 3] {
     let all = ["global", "us", "eu", "ap"].map(|group| (group, members(cluster, group)));
     ["us", "eu", "ap"].map(|region| {
         let is_learner = |(node, role): &(&String, &String)| node.starts_with(region) && *role == "learner";
-        all.iter().flat_map(|(group, members)| members.iter().filter(is_learner).map(|_| *group)).collect()
+        all.iter()
+            .flat_map(|(group, members)| members.iter().filter(is_learner).map(|_| *group))
+            .collect()
     })
 }
 
@@ -229,44 +297,70 @@ fn regions_of_a_new_cluster_follow_every_group_while_nodes_come_and_go() {
     // A missing learner is shown and added again, unless the file says otherwise.
     let of_ap = || cluster.status()["regions"][2].clone();
     cluster.globalfs_ok(&["group", "remove-learner", "us", "ap-2"]);
-    assert_eq!(of_ap(), serde_json::json!({ "name": "ap", "follow": true, "mirror": false, "missing": ["us"] }));
+    assert_eq!(
+        of_ap(),
+        serde_json::json!({ "name": "ap", "follow": true, "mirror": false, "missing": ["us"] })
+    );
     let file = cluster.data().join("cluster.toml");
     let following = text(&file);
     fs::write(&file, following.replace("\nfollow = true", "\nfollow = false")).unwrap();
     cluster.globalfs_ok(&["place", "apply"]);
-    assert_eq!(of_ap(), serde_json::json!({ "name": "ap", "follow": false, "mirror": false, "missing": [] }));
+    assert_eq!(
+        of_ap(),
+        serde_json::json!({ "name": "ap", "follow": false, "mirror": false, "missing": [] })
+    );
     assert_eq!(followed(&cluster)[2], ["eu"]);
     fs::write(&file, following).unwrap();
-    assert!(cluster.globalfs_ok(&["place", "apply"]).contains("ap-2 is a learner of group us"));
+    assert!(
+        cluster
+            .globalfs_ok(&["place", "apply"])
+            .contains("ap-2 is a learner of group us")
+    );
 
     // Learners stay in their region.
     cluster.globalfs_ok(&["node", "drain", "us-2"]);
     cluster.kill_for_good(&["eu-2"]);
     let (code, why) = refused(&cluster, &["node", "remove", "eu-2"]);
     assert!(code == 4 && why.contains("--lost"), "{code} {why}");
-    assert_eq!(members(&cluster, "us")["eu-2"], "learner", "a refused command changes nothing");
+    assert_eq!(
+        members(&cluster, "us")["eu-2"],
+        "learner",
+        "a refused command changes nothing"
+    );
     cluster.globalfs_ok(&["node", "remove", "eu-2", "--lost"]);
     assert_eq!(followed(&cluster), everything);
-    assert_eq!(members(&cluster, "ap"), roles(&[("ap-1", "voter"), ("us-1", "learner"), ("eu-1", "learner")]));
+    assert_eq!(
+        members(&cluster, "ap"),
+        roles(&[("ap-1", "voter"), ("us-1", "learner"), ("eu-1", "learner")])
+    );
 
     // A region that is down does not keep the others from following a new group.
     cluster.kill_for_good(&["ap-1", "ap-2"]);
     let created = cluster.globalfs(&["group", "create", "new", "--on", "us-1"]);
     succeeded(&["group", "create"], &created);
     assert!(String::from_utf8_lossy(&created.stderr).contains("region ap has no learner of group new"));
-    assert_eq!(members(&cluster, "new"), roles(&[("us-1", "voter"), ("eu-1", "learner")]));
+    assert_eq!(
+        members(&cluster, "new"),
+        roles(&[("us-1", "voter"), ("eu-1", "learner")])
+    );
 }
 
 #[test]
 fn voters_are_replaced_by_fresh_nodes_while_mounts_write_and_everything_restarts() {
     let mut cluster = cluster("lan3");
-    let writers = [Writer::start(cluster.mount("us").join("us/work")), Writer::start(cluster.mount("us").join("root"))];
+    let writers = [
+        Writer::start(cluster.mount("us").join("us/work")),
+        Writer::start(cluster.mount("us").join("root")),
+    ];
     cluster.globalfs_ok(&["group", "replace", "us", "us-1", "us-2"]);
     assert_eq!(members(&cluster, "us"), roles(&[("us-2", "voter")]));
     for (old, new) in [("us-1", "us-2"), ("eu-1", "eu-2"), ("ap-1", "ap-2")] {
         cluster.globalfs_ok(&["group", "replace", "global", old, new]);
     }
-    assert_eq!(members(&cluster, "global"), roles(&[("us-2", "voter"), ("eu-2", "voter"), ("ap-2", "voter")]));
+    assert_eq!(
+        members(&cluster, "global"),
+        roles(&[("us-2", "voter"), ("eu-2", "voter"), ("ap-2", "voter")])
+    );
     let made: Vec<PathBuf> = writers.into_iter().flat_map(Writer::end).collect();
     check(&made);
     check_digests(&cluster);
@@ -277,8 +371,15 @@ fn voters_are_replaced_by_fresh_nodes_while_mounts_write_and_everything_restarts
     check(&made);
     check_from(&cluster, "eu", &made);
     create(&cluster.mount("eu").join("us/after"), b"after").unwrap();
-    fs::rename(cluster.mount("eu").join("us/after"), cluster.mount("eu").join("eu/after")).unwrap();
-    assert_eq!(members(&cluster, "global"), roles(&[("us-2", "voter"), ("eu-2", "voter"), ("ap-2", "voter")]));
+    fs::rename(
+        cluster.mount("eu").join("us/after"),
+        cluster.mount("eu").join("eu/after"),
+    )
+    .unwrap();
+    assert_eq!(
+        members(&cluster, "global"),
+        roles(&[("us-2", "voter"), ("eu-2", "voter"), ("ap-2", "voter")])
+    );
     check_digests(&cluster);
 }
 
@@ -289,9 +390,15 @@ fn voter_is_removed_while_another_is_down_only_if_a_quorum_is_left() {
     cluster.globalfs_ok(&["group", "add-voter", "eu", "eu-2"]);
     let added = cluster.globalfs_ok(&["group", "add-learner", "eu", "us-2", "--json"]);
     let added: Value = serde_json::from_str(&added).unwrap();
-    assert!(added["schema"] == 1 && added["members"].as_array().unwrap().len() == 3, "{added}");
+    assert!(
+        added["schema"] == 1 && added["members"].as_array().unwrap().len() == 3,
+        "{added}"
+    );
     cluster.globalfs_ok(&["group", "promote", "eu", "us-2"]);
-    assert_eq!(members(&cluster, "eu"), roles(&[("eu-1", "voter"), ("eu-2", "voter"), ("us-2", "voter")]));
+    assert_eq!(
+        members(&cluster, "eu"),
+        roles(&[("eu-1", "voter"), ("eu-2", "voter"), ("us-2", "voter")])
+    );
     let (code, why) = refused(&cluster, &["group", "recover", "eu", "--from", "eu-1", "--yes"]);
     assert!(code == 9 && why.contains("needs no recovery"), "{code} {why}");
     cluster.kill_for_good(&["eu-2"]);
@@ -327,16 +434,24 @@ fn group_whose_region_is_lost_goes_on_from_its_learner_when_an_operator_says_so(
     cluster.kill_for_good(&["us-1", "us-2"]);
     fs::remove_dir_all(cluster.node_data("us-1")).unwrap();
     let (code, why) = refused(&cluster, &["group", "recover", "us", "--from", "eu-2"]);
-    assert!(code == 2 && why.contains("What may be lost") && why.contains("--yes"), "{code} {why}");
+    assert!(
+        code == 2 && why.contains("What may be lost") && why.contains("--yes"),
+        "{code} {why}"
+    );
     let (code, why) = refused(&cluster, &["group", "recover", "us", "--from", "eu-1", "--yes"]);
     assert!(code == 9 && why.contains("no replica"), "{code} {why}");
-    let (code, why) = refused(&cluster, &["group", "recover", "us", "--from", "eu-2", "--keep", "ap-2", "--yes"]);
+    let (code, why) = refused(
+        &cluster,
+        &["group", "recover", "us", "--from", "eu-2", "--keep", "ap-2", "--yes"],
+    );
     assert!(code == 9 && why.contains("ap-2 is not a member"), "{code} {why}");
     cluster.globalfs_ok(&["group", "recover", "us", "--from", "eu-2", "--yes"]);
     assert_eq!(members(&cluster, "us"), roles(&[("eu-2", "voter")]));
     check(&in_eu);
     let folder = cluster.mount("eu").join("us/work");
-    eventually("the group to take updates again", || create(&folder.join("after"), b"x").ok());
+    eventually("the group to take updates again", || {
+        create(&folder.join("after"), b"x").ok()
+    });
     // The region is built anew, and takes part again.
     cluster.globalfs_ok(&["group", "add-voter", "us", "ap-2"]);
     assert_eq!(members(&cluster, "us"), roles(&[("eu-2", "voter"), ("ap-2", "voter")]));
@@ -366,7 +481,10 @@ fn is_voter_anew(cluster: &Cluster, node: &str, group: &str) -> Option<()> {
 #[test]
 fn damaged_nodes_are_what_their_groups_say_and_not_what_the_configuration_says() {
     let mut cluster = cluster("lan3");
-    let writers = [Writer::start(cluster.mount("us").join("us/work")), Writer::start(cluster.mount("us").join("root"))];
+    let writers = [
+        Writer::start(cluster.mount("us").join("us/work")),
+        Writer::start(cluster.mount("us").join("root")),
+    ];
     cluster.globalfs_ok(&["group", "replace", "us", "us-1", "us-2"]);
     for node in ["eu-2", "ap-2"] {
         cluster.globalfs_ok(&["group", "add-voter", "us", node]);
@@ -378,9 +496,14 @@ fn damaged_nodes_are_what_their_groups_say_and_not_what_the_configuration_says()
     damage_log(&cluster, "eu-2");
     cluster.start();
     for (node, group) in [("us-1", "global"), ("eu-2", "us")] {
-        eventually("the damaged node to vote again", || is_voter_anew(&cluster, node, group));
+        eventually("the damaged node to vote again", || {
+            is_voter_anew(&cluster, node, group)
+        });
     }
-    assert_eq!(members(&cluster, "us"), roles(&[("us-2", "voter"), ("eu-2", "voter"), ("ap-2", "voter")]));
+    assert_eq!(
+        members(&cluster, "us"),
+        roles(&[("us-2", "voter"), ("eu-2", "voter"), ("ap-2", "voter")])
+    );
     eventually("us-1 to end what only the configuration gives it", || {
         replica(&cluster, "us-1", "us").is_none().then_some(())
     });
@@ -391,7 +514,10 @@ fn damaged_nodes_are_what_their_groups_say_and_not_what_the_configuration_says()
     damage_log(&cluster, "ap-2");
     let ended = cluster.machine("ap-2", &[]).globalfs(&["node", "--name", "ap-2"]);
     let why = String::from_utf8_lossy(&ended.stderr);
-    assert!(ended.status.code() == Some(5) && why.contains("this node is the only voter of group eu"), "{ended:?}");
+    assert!(
+        ended.status.code() == Some(5) && why.contains("this node is the only voter of group eu"),
+        "{ended:?}"
+    );
     assert!(cluster.node_data("ap-2").join("stamp").exists() && cluster.node_data("ap-2").join("log").exists());
 }
 
@@ -418,9 +544,11 @@ fn node_on_a_new_disk_gets_back_what_operators_had_given_it_and_nothing_else() {
     cluster.globalfs_ok(&["group", "add-learner", "late", "eu-2"]);
     let before = ["us", "eu", "late"].map(|group| replica(&cluster, "eu-2", group).unwrap()["incarnation"].clone());
     let second = start_on_new_disk(&cluster, "eu-2");
-    for (group, role, before) in
-        [("us", "learner", &before[0]), ("eu", "voter", &before[1]), ("late", "learner", &before[2])]
-    {
+    for (group, role, before) in [
+        ("us", "learner", &before[0]),
+        ("eu", "voter", &before[1]),
+        ("late", "learner", &before[2]),
+    ] {
         eventually("the new disk to be what the old one was", || {
             let replica = replica(&cluster, "eu-2", group)?;
             let is_it = |member: &Value| member["incarnation"] == replica["incarnation"] && member["role"] == role;
@@ -433,7 +561,9 @@ fn node_on_a_new_disk_gets_back_what_operators_had_given_it_and_nothing_else() {
         let status = cluster.status();
         let groups =
             status["nodes"].as_array()?.iter().find(|node| node["name"] == "eu-1")?["status"]["groups"].clone();
-        let [replica] = groups.as_array()?.as_slice() else { return None };
+        let [replica] = groups.as_array()?.as_slice() else {
+            return None;
+        };
         let is_it = |member: &Value| member["incarnation"] == replica["incarnation"] && member["role"] == "voter";
         (replica["name"] == "global" && replica["members"].as_array()?.iter().any(is_it)).then_some(())
     });
@@ -445,9 +575,14 @@ fn node_on_a_new_disk_gets_back_what_operators_had_given_it_and_nothing_else() {
     drop((first, second));
     cluster.release_supervisor();
     for node in ["eu-1", "eu-2"] {
-        eventually("it to be back", || replica(&cluster, node, "global").or(replica(&cluster, node, "us")));
+        eventually("it to be back", || {
+            replica(&cluster, node, "global").or(replica(&cluster, node, "us"))
+        });
     }
-    assert_eq!(members(&cluster, "us"), roles(&[("us-1", "voter"), ("eu-2", "learner")]));
+    assert_eq!(
+        members(&cluster, "us"),
+        roles(&[("us-1", "voter"), ("eu-2", "learner")])
+    );
     assert_eq!(members(&cluster, "eu"), roles(&[("eu-2", "voter"), ("us-2", "voter")]));
     check_from(&cluster, "eu", &made);
     check_digests(&cluster);
@@ -458,7 +593,10 @@ fn node_is_added_to_a_running_cluster_drained_and_removed() {
     let cluster = cluster("lan3");
     let address = free_address();
     cluster.globalfs_ok(&["node", "add", "eu-3", "--region", "eu", "--address", &address]);
-    let (code, why) = refused(&cluster, &["node", "add", "eu-3", "--region", "eu", "--address", "127.0.0.1:1"]);
+    let (code, why) = refused(
+        &cluster,
+        &["node", "add", "eu-3", "--region", "eu", "--address", "127.0.0.1:1"],
+    );
     assert!(code == 9 && why.contains("already"), "{code} {why}");
     let node = start_node(&cluster, "eu-3");
     let writer = Writer::start(cluster.mount("us").join("eu/work"));
@@ -494,18 +632,27 @@ fn voter_is_replaced_in_a_group_that_cannot_have_more() {
         cluster.globalfs_ok(&["group", "add-voter", "us", node]);
     }
     let voters = |nodes: [&str; 7]| roles(&nodes.map(|node| (node, "voter")));
-    assert_eq!(members(&cluster, "us"), voters(["us-1", "us-2", "us-3", "eu-1", "eu-2", "ap-1", "ap-2"]));
+    assert_eq!(
+        members(&cluster, "us"),
+        voters(["us-1", "us-2", "us-3", "eu-1", "eu-2", "ap-1", "ap-2"])
+    );
     let (code, said) = refused(&cluster, &["group", "add-voter", "us", "ap-3"]);
     assert_eq!(code, 9, "{said}");
     let (code, said) = refused(&cluster, &["group", "replace", "us", "ap-2", "ap-3", "--no-wait"]);
     assert!(code == 9 && said.contains("nothing was changed"), "{code}: {said}");
     cluster.globalfs_ok(&["group", "replace", "us", "ap-2", "ap-3"]);
-    assert_eq!(members(&cluster, "us"), voters(["us-1", "us-2", "us-3", "eu-1", "eu-2", "ap-1", "ap-3"]));
+    assert_eq!(
+        members(&cluster, "us"),
+        voters(["us-1", "us-2", "us-3", "eu-1", "eu-2", "ap-1", "ap-3"])
+    );
     // Half done: the old one has gone, the new one only follows.
     cluster.globalfs_ok(&["group", "remove-voter", "us", "eu-2"]);
     cluster.globalfs_ok(&["group", "add-learner", "us", "ap-2"]);
     cluster.globalfs_ok(&["group", "replace", "us", "eu-2", "ap-2"]);
-    assert_eq!(members(&cluster, "us"), voters(["us-1", "us-2", "us-3", "eu-1", "ap-1", "ap-2", "ap-3"]));
+    assert_eq!(
+        members(&cluster, "us"),
+        voters(["us-1", "us-2", "us-3", "eu-1", "ap-1", "ap-2", "ap-3"])
+    );
     check(&writer.end());
     check_digests(&cluster);
 }
@@ -545,7 +692,9 @@ fn region_is_added_while_the_mounts_of_the_others_go_on() {
         eventually("what came from the new region", || exists(&moved).then_some(()));
         assert_eq!(text(&moved), region);
     }
-    eventually("nothing else to be left there", || (names(&new) == ["long"]).then_some(()));
+    eventually("nothing else to be left there", || {
+        (names(&new) == ["long"]).then_some(())
+    });
     check_digests(&cluster);
 }
 
@@ -553,16 +702,31 @@ fn region_is_added_while_the_mounts_of_the_others_go_on() {
 fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
     let cluster = Cluster::up(Options::wan("none").separate());
     let writers = ["us", "eu", "ap"].map(|region| Writer::start(cluster.mount(region).join(region).join("work")));
-    cluster.globalfs_ok(&["region", "add", "sa", "--bucket", cluster.bucket("sa").to_str().unwrap()]);
+    cluster.globalfs_ok(&[
+        "region",
+        "add",
+        "sa",
+        "--bucket",
+        cluster.bucket("sa").to_str().unwrap(),
+    ]);
     cluster.globalfs_ok(&["identity", "issue", "sa"]);
     let address = free_address();
     cluster.globalfs_ok(&["node", "add", "sa-1", "--region", "sa", "--address", &address]);
     let node = start_node(&cluster, "sa-1");
     cluster.globalfs_ok(&["group", "create", "sa", "--on", "sa-1,us-1"]);
-    let of_sa = roles(&[("sa-1", "voter"), ("us-1", "voter"), ("eu-1", "learner"), ("ap-1", "learner")]);
+    let of_sa = roles(&[
+        ("sa-1", "voter"),
+        ("us-1", "voter"),
+        ("eu-1", "learner"),
+        ("ap-1", "learner"),
+    ]);
     assert_eq!(members(&cluster, "sa"), of_sa);
     for group in ["global", "us", "eu", "ap"] {
-        assert_eq!(members(&cluster, group)["sa-1"], "learner", "the new region follows {group}");
+        assert_eq!(
+            members(&cluster, group)["sa-1"],
+            "learner",
+            "the new region follows {group}"
+        );
     }
     let (code, why) = refused(&cluster, &["group", "create", "sa", "--on", "eu-1"]);
     assert!(code == 9 && why.contains("already"), "{code} {why}");
@@ -590,7 +754,11 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
     cluster.globalfs_ok(&["place", "set", "/sa", "--group", "eu"]);
     // Killed at one moment after another: the group is what it was once it is created again, until it is gone.
     let mut patience = Duration::from_millis(250);
-    while run(cluster.command(&["group", "delete", "sa"]), patience).status.code().is_none() {
+    while run(cluster.command(&["group", "delete", "sa"]), patience)
+        .status
+        .code()
+        .is_none()
+    {
         let again = cluster.globalfs(&["group", "create", "sa", "--on", "sa-1,us-1"]);
         if again.status.code() == Some(9) {
             break;
@@ -600,15 +768,24 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
         patience += (patience / 2).max(Duration::from_millis(250));
     }
     eventually("the group to be gone", || {
-        of_sa.keys().all(|node| replica(&cluster, node, "sa").is_none()).then_some(())
+        of_sa
+            .keys()
+            .all(|node| replica(&cluster, node, "sa").is_none())
+            .then_some(())
     });
     let (code, why) = refused(&cluster, &["region", "remove", "sa"]);
     assert!(code == 9 && why.contains("sa-1"), "{code} {why}");
     cluster.globalfs_ok(&["node", "remove", "sa-1"]);
-    assert!(!members(&cluster, "us").contains_key("sa-1"), "its learners have gone with it");
+    assert!(
+        !members(&cluster, "us").contains_key("sa-1"),
+        "its learners have gone with it"
+    );
     drop(node);
     let refusal = cluster.globalfs(&["region", "remove", "sa"]);
-    assert_eq!((refusal.status.code(), String::from_utf8_lossy(&refusal.stdout).trim()), (Some(9), "/sa/long"));
+    assert_eq!(
+        (refusal.status.code(), String::from_utf8_lossy(&refusal.stdout).trim()),
+        (Some(9), "/sa/long")
+    );
     let (old, copy) = (cluster.path("eu", "sa/long"), cluster.path("eu", "sa/copy"));
     create(&copy, &fs::read(&old).unwrap()).unwrap();
     fs::rename(&copy, &old).unwrap();
@@ -623,7 +800,10 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
     assert!(!exists(&new), "its mounts have ended");
     fs::remove_dir_all(cluster.bucket("sa")).unwrap();
     for region in ["us", "eu", "ap"] {
-        assert!(fs::read(cluster.path(region, "sa/long")).unwrap() == long, "{region} still reads it");
+        assert!(
+            fs::read(cluster.path(region, "sa/long")).unwrap() == long,
+            "{region} still reads it"
+        );
     }
     check(&writers.into_iter().flat_map(Writer::end).collect::<Vec<_>>());
     check_digests(&cluster);

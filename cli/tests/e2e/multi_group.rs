@@ -27,14 +27,23 @@ fn lost(error: &io::Error, expected: &[i32]) -> bool {
 fn moving_files_shows_one_name_at_any_time() {
     const FILES: usize = 40;
     let cluster = Cluster::up(Options::wan("geo3-fast"));
-    for (mover, from, to) in [("us", "us", "eu"), ("ap", "us", "eu"), ("eu", "", "ap"), ("us", "eu", "")] {
+    for (mover, from, to) in [
+        ("us", "us", "eu"),
+        ("ap", "us", "eu"),
+        ("eu", "", "ap"),
+        ("us", "eu", ""),
+    ] {
         let what = format!("from /{from} to /{to} by {mover}");
         let directories = [from, to].map(|home| format!("{home}/files-{mover}-{from}-{to}-{}", home.len()));
         for directory in &directories {
             fs::create_dir(cluster.path(mover, directory)).unwrap();
         }
         for n in 0..FILES {
-            create(&cluster.path(mover, &directories[0]).join(n.to_string()), format!("file {n}").as_bytes()).unwrap();
+            create(
+                &cluster.path(mover, &directories[0]).join(n.to_string()),
+                format!("file {n}").as_bytes(),
+            )
+            .unwrap();
         }
         cluster.sync_all();
         let stop = AtomicBool::new(false);
@@ -81,8 +90,16 @@ fn moving_files_shows_one_name_at_any_time() {
             cluster.sync_all();
         });
         for region in REGIONS {
-            assert_eq!(names(&cluster.path(region, &directories[0])), [""; 0], "{what}: {region}");
-            assert_eq!(names(&cluster.path(region, &directories[1])).len(), FILES, "{what}: {region}");
+            assert_eq!(
+                names(&cluster.path(region, &directories[0])),
+                [""; 0],
+                "{what}: {region}"
+            );
+            assert_eq!(
+                names(&cluster.path(region, &directories[1])).len(),
+                FILES,
+                "{what}: {region}"
+            );
         }
     }
 }
@@ -94,9 +111,13 @@ fn slow_moves_show_one_name_to_who_knew_the_old_state() {
     if !is_reference() {
         cluster.globalfs_ok(&["wan", "delay", "us", "eu", "120ms"]);
     }
-    for (mover, from, to) in
-        [("ap", "us", "eu"), ("eu", "us", "eu"), ("us", "eu", "us"), ("us", "us", ""), ("eu", "", "eu")]
-    {
+    for (mover, from, to) in [
+        ("ap", "us", "eu"),
+        ("eu", "us", "eu"),
+        ("us", "eu", "us"),
+        ("us", "us", ""),
+        ("eu", "", "eu"),
+    ] {
         for round in 0..2 {
             let [old, new] =
                 [(from, "old"), (to, "new")].map(|(home, what)| format!("{home}/{what}-{mover}-{from}-{to}-{round}"));
@@ -173,7 +194,10 @@ fn moving_trees_shows_one_name_at_any_time() {
                         // The tree only moves on: who looks along its way finds it, who looks against it finds it once.
                         let around = at.load(Ordering::SeqCst).saturating_sub(5)..=MOVES;
                         let found: Vec<_> = around.clone().filter(|n| exists(&places[*n])).collect();
-                        assert!(!found.is_empty(), "{region} found {what} nowhere, round {rounds}, mover at {at:?}");
+                        assert!(
+                            !found.is_empty(),
+                            "{region} found {what} nowhere, round {rounds}, mover at {at:?}"
+                        );
                         let found: Vec<_> = around.clone().rev().filter(|n| exists(&places[*n])).collect();
                         assert!(found.len() <= 1, "{region} found {what} at {found:?}, round {rounds}");
                         // Inside it: either it has moved on, or everything is there.
@@ -193,7 +217,10 @@ fn moving_trees_shows_one_name_at_any_time() {
             let mover = REGIONS[n % 3];
             for what in ["tree", "empty"] {
                 let started = Instant::now();
-                let (old, new) = (cluster.path(mover, place(what, n - 1)), cluster.path(mover, place(what, n)));
+                let (old, new) = (
+                    cluster.path(mover, place(what, n - 1)),
+                    cluster.path(mover, place(what, n)),
+                );
                 fs::rename(&old, &new)
                     .unwrap_or_else(|error| panic!("{} to {}: {error}", old.display(), new.display()));
                 slowest = slowest.max(started.elapsed());
@@ -205,7 +232,10 @@ fn moving_trees_shows_one_name_at_any_time() {
         cluster.sync_all();
     });
     for region in REGIONS {
-        assert!(summary(&cluster.path(region, place("tree", MOVES))) == before, "{region}");
+        assert!(
+            summary(&cluster.path(region, place("tree", MOVES))) == before,
+            "{region}"
+        );
     }
     // Over an empty directory in another group, and not over a full one.
     let here = cluster.path("eu", place("tree", MOVES));
@@ -240,7 +270,10 @@ fn concurrent_directory_moves_never_make_a_loop_or_lose_a_tree() {
                 let attempts = [("us", &p, &q), ("eu", &q, &p)].map(|(region, what, below)| {
                     let barrier = &barrier;
                     let from = cluster.path(region, what);
-                    let to = cluster.path(region, below).join("deep/deeper").join(what.file_name().unwrap());
+                    let to = cluster
+                        .path(region, below)
+                        .join("deep/deeper")
+                        .join(what.file_name().unwrap());
                     scope.spawn(move || {
                         barrier.wait();
                         fs::rename(&from, &to)
@@ -264,7 +297,11 @@ fn concurrent_directory_moves_never_make_a_loop_or_lose_a_tree() {
                 let (outer, inner) = if results[0].is_ok() { (&q, &p) } else { (&p, &q) };
                 let below = at(outer).join("deep/deeper").join(inner.file_name().unwrap());
                 assert!(exists(&at(outer).join("deep/mark")), "round {round}, {region}");
-                assert!(exists(&below.join("deep/mark")), "round {round}, {region}: {}", below.display());
+                assert!(
+                    exists(&below.join("deep/mark")),
+                    "round {round}, {region}: {}",
+                    below.display()
+                );
                 assert!(!exists(&at(inner)), "round {round}, {region}");
             }
             if round % 4 == 0 {
@@ -332,7 +369,12 @@ fn random_moves_of_three_mounts_keep_the_tree_a_tree() {
         for (number, path) in &found {
             assert_eq!(text(&path.join("mark")), number.to_string(), "{region}");
             let below = names(path).iter().filter(|name| name.starts_with('n')).count() as u64;
-            assert_eq!(fs::metadata(path).unwrap().nlink(), 2 + below, "{region}: {}", path.display());
+            assert_eq!(
+                fs::metadata(path).unwrap().nlink(),
+                2 + below,
+                "{region}: {}",
+                path.display()
+            );
         }
     }
 }
@@ -384,12 +426,16 @@ fn races_between_groups_have_one_outcome() {
         // One file is moved to two places.
         create(&us("moved"), b"moved").unwrap();
         cluster.sync("us", "eu");
-        let [a, b] = race(&|| fs::rename(us("moved"), cluster.path("us", format!("races/moved-{round}"))), &|| {
-            fs::rename(eu("moved"), eu_far("moved"))
-        });
+        let [a, b] = race(
+            &|| fs::rename(us("moved"), cluster.path("us", format!("races/moved-{round}"))),
+            &|| fs::rename(eu("moved"), eu_far("moved")),
+        );
         assert!(a.is_ok() != b.is_ok(), "round {round}: {a:?} {b:?}");
         assert_eq!(exists(&cluster.path("ap", format!("races/moved-{round}"))), a.is_ok());
-        assert_eq!(exists(&cluster.path("ap", format!("eu/races/moved-{round}"))), b.is_ok());
+        assert_eq!(
+            exists(&cluster.path("ap", format!("eu/races/moved-{round}"))),
+            b.is_ok()
+        );
         let error = a.err().or(b.err()).unwrap();
         assert!(lost(&error, &[libc::ENOENT]), "round {round}: {error}");
 
@@ -403,13 +449,19 @@ fn races_between_groups_have_one_outcome() {
         });
         assert!(a.is_ok() && b.is_ok(), "round {round}: {a:?} {b:?}");
         let third = cluster.path("ap", format!("eu/races/third-{round}"));
-        assert_eq!((fs::metadata(&third).unwrap().nlink(), text(&third)), (1, "linked".into()));
+        assert_eq!(
+            (fs::metadata(&third).unwrap().nlink(), text(&third)),
+            (1, "linked".into())
+        );
 
         // A directory is removed while something is created in it: one of the two.
         fs::create_dir(us("full")).unwrap();
         cluster.sync("us", "eu");
         let [removed, created] = race(&|| fs::remove_dir(us("full")), &|| create(&eu("full").join("x"), b"x"));
-        assert!(removed.is_ok() != created.is_ok(), "round {round}: {removed:?} {created:?}");
+        assert!(
+            removed.is_ok() != created.is_ok(),
+            "round {round}: {removed:?} {created:?}"
+        );
         let error = removed.err().or(created.err()).unwrap();
         assert!(lost(&error, &[libc::ENOTEMPTY, libc::ENOENT]), "round {round}: {error}");
 
@@ -417,10 +469,14 @@ fn races_between_groups_have_one_outcome() {
         fs::create_dir(us("target")).unwrap();
         fs::create_dir(cluster.path("us", format!("eu/races/moving-{round}"))).unwrap();
         cluster.sync("us", "eu");
-        let [removed, moved] =
-            race(&|| fs::remove_dir(us("target")), &|| fs::rename(eu_far("moving"), eu("target").join("in")));
+        let [removed, moved] = race(&|| fs::remove_dir(us("target")), &|| {
+            fs::rename(eu_far("moving"), eu("target").join("in"))
+        });
         assert!(removed.is_ok() != moved.is_ok(), "round {round}: {removed:?} {moved:?}");
-        assert_eq!(exists(&cluster.path("ap", format!("eu/races/moving-{round}"))), removed.is_ok());
+        assert_eq!(
+            exists(&cluster.path("ap", format!("eu/races/moving-{round}"))),
+            removed.is_ok()
+        );
 
         // Exchanges from both sides: two of them cancel each other out. With directories: where two names of a file are
         // exchanged by others between the kernel's two looks, it takes them for links of one file and asks for nothing.
@@ -429,13 +485,18 @@ fn races_between_groups_have_one_outcome() {
         cluster.sync("us", "eu");
         let exchange =
             |left: PathBuf, right: PathBuf| rename_with(&left, &right, RenameFlags::EXCHANGE).map_err(io::Error::from);
-        let [a, b] = race(&|| exchange(us("left"), cluster.path("us", format!("eu/races/right-{round}"))), &|| {
-            exchange(eu("left"), eu_far("right"))
-        });
+        let [a, b] = race(
+            &|| exchange(us("left"), cluster.path("us", format!("eu/races/right-{round}"))),
+            &|| exchange(eu("left"), eu_far("right")),
+        );
         assert!(a.is_ok() && b.is_ok(), "round {round}: {a:?} {b:?}");
         let [left, right] =
             ["us/races/left", "eu/races/right"].map(|name| names(&cluster.path("ap", format!("{name}-{round}"))));
-        assert_eq!((left, right), (vec!["left".into()], vec!["right".into()]), "round {round}");
+        assert_eq!(
+            (left, right),
+            (vec!["left".into()], vec!["right".into()]),
+            "round {round}"
+        );
     }
 }
 
@@ -481,7 +542,11 @@ fn entries_and_inodes_of_different_groups_are_removed_together() {
     });
     cluster.sync_all();
     for region in REGIONS {
-        assert_eq!(fs::metadata(cluster.path(region, "us/one")).unwrap().nlink(), 1 + 3 * 3 * 10, "{region}");
+        assert_eq!(
+            fs::metadata(cluster.path(region, "us/one")).unwrap().nlink(),
+            1 + 3 * 3 * 10,
+            "{region}"
+        );
     }
 }
 
@@ -527,7 +592,11 @@ fn placing_a_tree_in_use_disturbs_nobody() {
     for directory in 0..6 {
         fs::create_dir_all(tree.join(directory.to_string())).unwrap();
         for file in 0..40 {
-            create(&tree.join(format!("{directory}/{file}")), format!("{directory} {file}").as_bytes()).unwrap();
+            create(
+                &tree.join(format!("{directory}/{file}")),
+                format!("{directory} {file}").as_bytes(),
+            )
+            .unwrap();
         }
     }
     fs::hard_link(tree.join("0/0"), cluster.path("us", "us/outside-link")).unwrap();
@@ -568,7 +637,9 @@ fn placing_a_tree_in_use_disturbs_nobody() {
             let before = written.load(Ordering::Relaxed);
             cluster.globalfs_ok(&["place", "set", tree.to_str().unwrap(), "--group", group]);
             io::Write::write_all(&mut open_append(&log).unwrap(), group.as_bytes()).unwrap();
-            eventually("others to go on", || (written.load(Ordering::Relaxed) > before + 6).then_some(()));
+            eventually("others to go on", || {
+                (written.load(Ordering::Relaxed) > before + 6).then_some(())
+            });
         }
     });
     eprintln!("{written:?} rounds while the tree was placed four times");
@@ -629,9 +700,15 @@ fn placing_a_big_directory_in_use_loses_no_name() {
             let started = Instant::now();
             let mut mover = Command::new(binary());
             mover.args(["place", "set", big.to_str().unwrap(), "--group", to]);
-            let mut mover = mover.env("GLOBALFS_CONFIG", cluster.data().join("cluster.toml")).spawn().unwrap();
+            let mut mover = mover
+                .env("GLOBALFS_CONFIG", cluster.data().join("cluster.toml"))
+                .spawn()
+                .unwrap();
             eventually("the directory to live in its new group", || {
-                assert!(mover.try_wait().unwrap().is_none_or(|status| status.success()), "the mover failed");
+                assert!(
+                    mover.try_wait().unwrap().is_none_or(|status| status.success()),
+                    "the mover failed"
+                );
                 (home_of(&cluster, "/big") == to).then_some(())
             });
             eprintln!("lives in {to} after {:?}", started.elapsed());
@@ -642,7 +719,11 @@ fn placing_a_big_directory_in_use_loses_no_name() {
             busy.map(|thread| thread.join().unwrap()).into()
         });
         for (made, removed) in changes {
-            eprintln!("{} made and {} removed while it moved to {to}", made.len(), removed.len());
+            eprintln!(
+                "{} made and {} removed while it moved to {to}",
+                made.len(),
+                removed.len()
+            );
             expected.extend(made);
             expected.retain(|name| !removed.contains(name));
         }
@@ -678,8 +759,15 @@ fn placing_a_big_directory_in_use_loses_no_name() {
 /// Where a placed directory lives.
 fn home_of(cluster: &Cluster, path: &str) -> String {
     let list: Value = serde_json::from_str(&cluster.globalfs_ok(&["place", "list", "--depth", "1", "--json"])).unwrap();
-    let placed = list["placements"].as_array().unwrap().iter().find(|placed| placed["path"] == path);
-    placed.unwrap_or_else(|| panic!("{path} is not placed: {list}"))["home"].as_str().unwrap().to_owned()
+    let placed = list["placements"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|placed| placed["path"] == path);
+    placed.unwrap_or_else(|| panic!("{path} is not placed: {list}"))["home"]
+        .as_str()
+        .unwrap()
+        .to_owned()
 }
 
 /// Creates, removes and lists names in a directory until told to stop: which names it has made, and which removed.
@@ -692,7 +780,12 @@ fn change_until(
     let mut random = Random::new(own.bytes().map(u64::from).sum());
     // Each mount removes names of its own half: no other does.
     let half = usize::from(own.ends_with("eu"));
-    let mut removable: Vec<_> = known.iter().filter(|name| name.starts_with("link-")).skip(half).step_by(2).collect();
+    let mut removable: Vec<_> = known
+        .iter()
+        .filter(|name| name.starts_with("link-"))
+        .skip(half)
+        .step_by(2)
+        .collect();
     let (mut made, mut removed) = (BTreeSet::new(), BTreeSet::new());
     for round in 0.. {
         if stop.load(Ordering::Relaxed) {

@@ -18,17 +18,32 @@ use crate::history::catch_up;
 
 #[test]
 fn options_of_an_embedded_cluster_are_those_of_all_its_mounts() {
-    let extra = ["-o", "noexec,kernel_cache=names,read_ahead=1MiB"].map(str::to_owned).to_vec();
-    let cluster = Cluster::up(Options { extra, ..Options::default() });
+    let extra = ["-o", "noexec,kernel_cache=names,read_ahead=1MiB"]
+        .map(str::to_owned)
+        .to_vec();
+    let cluster = Cluster::up(Options {
+        extra,
+        ..Options::default()
+    });
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
     for region in REGIONS {
         let point = format!(" {} ", cluster.mount(region).display());
         let line = mounts.lines().find(|line| line.contains(&point)).unwrap();
-        assert!(line.split(' ').nth(3).unwrap().split(',').any(|option| option == "noexec"), "{line}");
+        assert!(
+            line.split(' ')
+                .nth(3)
+                .unwrap()
+                .split(',')
+                .any(|option| option == "noexec"),
+            "{line}"
+        );
 
         let device = fs::metadata(cluster.mount(region)).unwrap().dev();
-        let setting =
-            format!("/sys/class/bdi/{}:{}/read_ahead_kb", rustix::fs::major(device), rustix::fs::minor(device));
+        let setting = format!(
+            "/sys/class/bdi/{}:{}/read_ahead_kb",
+            rustix::fs::major(device),
+            rustix::fs::minor(device)
+        );
         // In a container the mount only warns.
         if rustix::fs::access(&setting, rustix::fs::Access::WRITE_OK).is_ok() {
             assert_eq!(fs::read_to_string(&setting).unwrap().trim(), "1024");
@@ -52,13 +67,26 @@ fn never_stale(writer: &Path, reader: &Path, elsewhere: &Path, rounds: u64) {
         let mut seen = String::new();
         open.read_to_string(&mut seen).unwrap();
         assert_eq!(seen, content, "content of an open file, round {round}");
-        assert_eq!(fs::metadata(&there).unwrap().len(), content.len() as u64, "size, round {round}");
+        assert_eq!(
+            fs::metadata(&there).unwrap().len(),
+            content.len() as u64,
+            "size, round {round}"
+        );
 
         let mode = 0o600 + u32::try_from(round % 8).unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();
-        assert_eq!(fs::metadata(&there).unwrap().mode() & 0o777, mode, "mode, round {round}");
-        rustix::fs::setxattr(&file, "user.round", round.to_string().as_bytes(), rustix::fs::XattrFlags::empty())
-            .unwrap();
+        assert_eq!(
+            fs::metadata(&there).unwrap().mode() & 0o777,
+            mode,
+            "mode, round {round}"
+        );
+        rustix::fs::setxattr(
+            &file,
+            "user.round",
+            round.to_string().as_bytes(),
+            rustix::fs::XattrFlags::empty(),
+        )
+        .unwrap();
         let mut value = [0; 32];
         let len = rustix::fs::getxattr(&there, "user.round", &mut value[..]).unwrap();
         assert_eq!(&value[..len], round.to_string().as_bytes(), "xattr, round {round}");
@@ -91,7 +119,12 @@ fn linearizable_mounts_see_at_once_what_was_done_elsewhere() {
     for (home, other) in [("us/new", "eu/new"), ("eu/new", "us/new"), ("new", "ap/new")] {
         eprintln!("{home}");
         let started = Instant::now();
-        never_stale(&cluster.path("us", home), &reader.join(home), &cluster.path("us", other), pick(3, 10));
+        never_stale(
+            &cluster.path("us", home),
+            &reader.join(home),
+            &cluster.path("us", other),
+            pick(3, 10),
+        );
         eprintln!("{:?}", started.elapsed());
     }
     // It is a mount like others: it writes, and reads what it wrote.
@@ -120,7 +153,10 @@ fn what_was_closed_elsewhere_is_there_for_whoever_opens_it_next() {
         fs::create_dir(&writer).unwrap();
         assert_eq!(names(&reader), [""; 0]);
         for round in 0..scaled(60) {
-            let (name, content) = (format!("out{}", round % 7), format!("{round} ").repeat(1 + round % 2 * 2000));
+            let (name, content) = (
+                format!("out{}", round % 7),
+                format!("{round} ").repeat(1 + round % 2 * 2000),
+            );
             match round % 3 {
                 0 => fs::write(writer.join(&name), &content).unwrap(),
                 _ => replace(&writer.join(&name), |new| fs::write(new, &content).unwrap()),
@@ -131,10 +167,16 @@ fn what_was_closed_elsewhere_is_there_for_whoever_opens_it_next() {
             fs::create_dir(writer.join(&release)).unwrap();
             fs::write(writer.join(&release).join("f"), &content).unwrap();
             assert!(names(&reader).contains(&release), "{home}, round {round}");
-            replace(&writer.join("current"), |new| std::os::unix::fs::symlink(&release, new).unwrap());
+            replace(&writer.join("current"), |new| {
+                std::os::unix::fs::symlink(&release, new).unwrap()
+            });
             assert_eq!(text(&reader.join("current/f")), content, "{home}, round {round}");
             fs::remove_file(writer.join(&name)).unwrap();
-            assert_eq!(File::open(reader.join(&name)).unwrap_err().kind(), io::ErrorKind::NotFound, "round {round}");
+            assert_eq!(
+                File::open(reader.join(&name)).unwrap_err().kind(),
+                io::ErrorKind::NotFound,
+                "round {round}"
+            );
         }
     }
 }
@@ -155,7 +197,11 @@ fn sync_commits_what_was_written_and_shows_what_was_done_elsewhere() {
         sync("us");
         sync("ap");
         for home in ["us", "eu", ""] {
-            assert_eq!(text(&cluster.path("ap", home).join("out")), content, "{home}, round {round}");
+            assert_eq!(
+                text(&cluster.path("ap", home).join("out")),
+                content,
+                "{home}, round {round}"
+            );
         }
     }
     let elsewhere = cluster.globalfs(&["sync", "/"]);
@@ -163,7 +209,12 @@ fn sync_commits_what_was_written_and_shows_what_was_done_elsewhere() {
 }
 
 fn list(path: &Path) -> Child {
-    Command::new("ls").arg(path).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+    Command::new("ls")
+        .arg(path)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap()
 }
 
 fn has_ended(child: &mut Child) -> bool {
@@ -249,7 +300,9 @@ fn calls_that_need_a_cut_off_region_fail_in_time() {
         let round = |round: u32| {
             let times = [
                 time_to_fail("mkdir", || fs::create_dir(far.join(format!("directory-{round}")))),
-                time_to_fail("chmod", || fs::set_permissions(far.join("file"), fs::Permissions::from_mode(0o600))),
+                time_to_fail("chmod", || {
+                    fs::set_permissions(far.join("file"), fs::Permissions::from_mode(0o600))
+                }),
                 time_to_fail("rename", || fs::rename(far.join("file"), home.join("file"))),
             ];
             work_at_home(&home);
@@ -259,11 +312,22 @@ fn calls_that_need_a_cut_off_region_fail_in_time() {
     });
 
     cluster.heal();
-    eventually("the region to be there again", || fs::write(far.join("after"), b"after").ok());
+    eventually("the region to be there again", || {
+        fs::write(far.join("after"), b"after").ok()
+    });
     assert_eq!(in_time(|| fs::read(far.join("after"))).unwrap(), b"after");
-    assert!(in_time(|| fs::exists(far.join("file"))).unwrap(), "a refused rename has no effect");
-    in_time(|| if fs::exists(home.join("file"))? { Ok(()) } else { fs::rename(far.join("file"), home.join("file")) })
-        .unwrap();
+    assert!(
+        in_time(|| fs::exists(far.join("file"))).unwrap(),
+        "a refused rename has no effect"
+    );
+    in_time(|| {
+        if fs::exists(home.join("file"))? {
+            Ok(())
+        } else {
+            fs::rename(far.join("file"), home.join("file"))
+        }
+    })
+    .unwrap();
     cluster.check_digests();
 }
 
@@ -357,7 +421,10 @@ fn files_that_are_created_late_are_there_for_their_mount_and_whole_for_others() 
     fs::create_dir(&here).unwrap();
     await_late_creation(&here, &there);
     for round in 0..100 {
-        let (name, content) = (format!("f-{round}"), format!("content {round}").repeat(1 + round % 3 * 500));
+        let (name, content) = (
+            format!("f-{round}"),
+            format!("content {round}").repeat(1 + round % 3 * 500),
+        );
         let mut file = File::create(here.join(&name)).unwrap();
         if round % 4 == 0 {
             assert!(exists(&here.join(&name)) && names(&here).contains(&name));

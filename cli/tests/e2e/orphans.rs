@@ -19,7 +19,9 @@ fn inodes_used(path: &Path) -> u64 {
 fn commands(cluster: &Cluster) -> u64 {
     let status = cluster.status();
     let groups = status["nodes"][0]["status"]["groups"].as_array().unwrap();
-    groups.iter().find(|group| group["name"] == "us").unwrap()["executed"].as_u64().unwrap()
+    groups.iter().find(|group| group["name"] == "us").unwrap()["executed"]
+        .as_u64()
+        .unwrap()
 }
 
 #[test]
@@ -27,7 +29,11 @@ fn removals_cost_nothing_for_mounts_that_do_not_have_the_file_open() {
     let cluster = Cluster::up(Options::default().no_follow());
     let dir = cluster.path("us", "us");
     for region in REGIONS {
-        create(&cluster.path(region, "us").join(region), b"registers the mount in the group").unwrap();
+        create(
+            &cluster.path(region, "us").join(region),
+            b"registers the mount in the group",
+        )
+        .unwrap();
     }
     fs::create_dir(dir.join("open-directory")).unwrap();
     create(&dir.join("open-file"), b"contents").unwrap();
@@ -50,7 +56,10 @@ fn removals_cost_nothing_for_mounts_that_do_not_have_the_file_open() {
 
     let mut contents = String::new();
     file.read_to_string(&mut contents).unwrap();
-    assert_eq!((contents.as_str(), directory.metadata().unwrap().nlink()), ("contents", 0));
+    assert_eq!(
+        (contents.as_str(), directory.metadata().unwrap().nlink()),
+        ("contents", 0)
+    );
     drop((file, directory));
     await_inodes(all - 21);
 }
@@ -60,8 +69,20 @@ fn removals_cost_nothing_for_mounts_that_do_not_have_the_file_open() {
 #[test]
 fn volume_whose_log_stopped_a_release_opens_and_names_the_lost_file() {
     let folder = tempfile::Builder::new().prefix("gfs").tempdir().unwrap().keep();
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/6f1e936-link-across-a-cut.tar.xz");
-    assert!(Command::new("tar").arg("-C").arg(&folder).arg("-xJf").arg(archive).status().unwrap().success());
+    let archive = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/released/6f1e936-link-across-a-cut.tar.xz"
+    );
+    assert!(
+        Command::new("tar")
+            .arg("-C")
+            .arg(&folder)
+            .arg("-xJf")
+            .arg(archive)
+            .status()
+            .unwrap()
+            .success()
+    );
     let cluster = Cluster::up_in(Options::default(), folder);
     for region in REGIONS {
         let path = cluster.path(region, region).join("after");
@@ -73,7 +94,8 @@ fn volume_whose_log_stopped_a_release_opens_and_names_the_lost_file() {
     assert_eq!((found.len(), found.permissions().mode() & 0o7777), (0, 0));
     let log = fs::read_to_string(cluster.data().join("log/eu-1.log")).unwrap();
     assert!(
-        log.lines().any(|line| line.contains("ERROR") && line.contains(&format!("-inum {}", found.ino()))),
+        log.lines()
+            .any(|line| line.contains("ERROR") && line.contains(&format!("-inum {}", found.ino()))),
         "{log}"
     );
     cluster.globalfs_ok(&["fsck", "--online"]);

@@ -17,8 +17,13 @@ use crate::workers::crash;
 /// The server refuses to run as root.
 const NOBODY: u32 = 65534;
 /// With so few buffers, and no background writer, the clients' processes write pages that others read and sync.
-const SETTINGS: [&str; 5] =
-    ["shared_buffers=1MB", "bgwriter_lru_maxpages=0", "listen_addresses=", "max_connections=10", "autovacuum=off"];
+const SETTINGS: [&str; 5] = [
+    "shared_buffers=1MB",
+    "bgwriter_lru_maxpages=0",
+    "listen_addresses=",
+    "max_connections=10",
+    "autovacuum=off",
+];
 /// The balances of each table add up to the changes in the history.
 const IS_CONSISTENT: &str = "select count(distinct total) = 1 from (
     select sum(abalance) as total from pgbench_accounts union all select sum(tbalance) from pgbench_tellers union all
@@ -36,20 +41,43 @@ impl Postgres {
     fn create(data: PathBuf) -> Postgres {
         let versions =
             fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL is missing: install the package postgresql");
-        let programs = versions.map(|version| version.unwrap().path().join("bin")).max().unwrap();
-        let postgres = Postgres { programs, data, folder: tempfile::tempdir().unwrap(), server: None };
+        let programs = versions
+            .map(|version| version.unwrap().path().join("bin"))
+            .max()
+            .unwrap();
+        let postgres = Postgres {
+            programs,
+            data,
+            folder: tempfile::tempdir().unwrap(),
+            server: None,
+        };
         fs::create_dir(&postgres.data).unwrap();
         for own in [&postgres.data, postgres.folder.path()] {
             chown(own, Some(NOBODY), Some(NOBODY)).unwrap();
         }
-        run_ok(postgres.command("initdb", &["--no-sync", "--no-locale", "--wal-segsize=1", "-U", "postgres"]), HANG);
+        run_ok(
+            postgres.command(
+                "initdb",
+                &["--no-sync", "--no-locale", "--wal-segsize=1", "-U", "postgres"],
+            ),
+            HANG,
+        );
         postgres
     }
 
     fn command(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(self.programs.join(program));
-        command.args(arguments).uid(NOBODY).gid(NOBODY).current_dir(self.folder.path()).stdin(Stdio::null());
-        command.env_clear().env("PGDATA", &self.data).env("PGHOST", self.folder.path()).env("PGUSER", "postgres");
+        command
+            .args(arguments)
+            .uid(NOBODY)
+            .gid(NOBODY)
+            .current_dir(self.folder.path())
+            .stdin(Stdio::null());
+        command
+            .env_clear()
+            .env("PGDATA", &self.data)
+            .env("PGHOST", self.folder.path())
+            .env("PGUSER", "postgres");
         command
     }
 
@@ -60,7 +88,11 @@ impl Postgres {
     /// Starts the server whenever it has stopped, as a service manager would, until it answers.
     fn ask(&mut self, query: &str) -> String {
         eventually("PostgreSQL's answer", || {
-            if self.server.as_mut().is_none_or(|server| server.try_wait().unwrap().is_some()) {
+            if self
+                .server
+                .as_mut()
+                .is_none_or(|server| server.try_wait().unwrap().is_some())
+            {
                 let mut server = self.command("postgres", &["-k", self.folder.path().to_str().unwrap()]);
                 server.args(SETTINGS.iter().flat_map(|setting| ["-c", setting]));
                 server.stderr(File::options().create(true).append(true).open(self.log()).unwrap());
@@ -70,7 +102,10 @@ impl Postgres {
             if !answer.status.success() {
                 std::thread::sleep(Duration::from_millis(300));
             }
-            answer.status.success().then(|| String::from_utf8(answer.stdout).unwrap().trim().to_owned())
+            answer
+                .status
+                .success()
+                .then(|| String::from_utf8(answer.stdout).unwrap().trim().to_owned())
         })
     }
 
@@ -91,7 +126,9 @@ impl Postgres {
         std::thread::sleep(delay);
         crash(point);
         let report = String::from_utf8(bench.wait_with_output().unwrap().stdout).unwrap();
-        let count = report.lines().find_map(|line| line.strip_prefix("number of transactions actually processed: "));
+        let count = report
+            .lines()
+            .find_map(|line| line.strip_prefix("number of transactions actually processed: "));
         count.map_or(0, |count| count.parse().unwrap())
     }
 }
@@ -112,7 +149,10 @@ fn pgbench_loses_no_commit_while_workers_are_killed() {
     let point = cluster.second_mount("us", &[]);
     let mut postgres = Postgres::create(point.join("us/postgres"));
     postgres.ask("select 1");
-    run_ok(postgres.command("pgbench", &["--initialize", "--scale=1", "--quiet"]), HANG);
+    run_ok(
+        postgres.command("pgbench", &["--initialize", "--scale=1", "--quiet"]),
+        HANG,
+    );
     let (mut random, mut committed) = (Random::fresh(), 0);
     let kills = pick(2, 50);
     for kill in 1..=kills {
@@ -130,5 +170,8 @@ fn pgbench_loses_no_commit_while_workers_are_killed() {
         committed = rows;
     }
     assert!(committed > 0);
-    println!("{committed} commits, {} recoveries", text(&postgres.log()).matches("automatic recovery").count());
+    println!(
+        "{committed} commits, {} recoveries",
+        text(&postgres.log()).matches("automatic recovery").count()
+    );
 }

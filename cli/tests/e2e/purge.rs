@@ -33,21 +33,33 @@ fn holders(cluster: &Cluster, secret: &[u8]) -> BTreeSet<String> {
     let (folder, mut all) = (cluster.folder(), Vec::new());
     files(folder, fs::metadata(folder).unwrap().dev(), &mut all);
     let has_secret = |path: &String| {
-        let Ok(mut content) = fs::read(folder.join(path)) else { return false };
+        let Ok(mut content) = fs::read(folder.join(path)) else {
+            return false;
+        };
         if let Some(plain) = path.find("meta/").and_then(|at| keys.open(&path[at..], &content).ok()) {
             // A byte for the version comes first.
             content.clear();
-            flate2::read::DeflateDecoder::new(&plain[1..]).read_to_end(&mut content).unwrap();
+            flate2::read::DeflateDecoder::new(&plain[1..])
+                .read_to_end(&mut content)
+                .unwrap();
         }
         // Two marks, because one may straddle blocks of a file or match another row by chance.
-        [&secret[100..116], &secret[900..916]].iter().any(|mark| memchr::memmem::find(&content, mark).is_some())
+        [&secret[100..116], &secret[900..916]]
+            .iter()
+            .any(|mark| memchr::memmem::find(&content, mark).is_some())
     };
-    all.iter().map(|path| path.strip_prefix(folder).unwrap().to_str().unwrap().into()).filter(has_secret).collect()
+    all.iter()
+        .map(|path| path.strip_prefix(folder).unwrap().to_str().unwrap().into())
+        .filter(has_secret)
+        .collect()
 }
 
 fn is_in(cluster: &Cluster, secret: &[u8], places: &[&str]) -> Option<()> {
     let found = holders(cluster, secret);
-    places.iter().all(|place| found.iter().any(|path| path.contains(place))).then_some(())
+    places
+        .iter()
+        .all(|place| found.iter().any(|path| path.contains(place)))
+        .then_some(())
 }
 
 #[test]
@@ -67,7 +79,11 @@ fn no_file_of_the_cluster_has_a_purged_secret() {
     for (name, content) in [("small", &small), ("large", &large), ("kept", &kept)] {
         create(&cluster.path("us", format!("us/{name}")), content).unwrap();
         // Both groups then have the file in their past.
-        fs::rename(cluster.path("us", format!("us/{name}")), cluster.path("us", format!("eu/{name}"))).unwrap();
+        fs::rename(
+            cluster.path("us", format!("us/{name}")),
+            cluster.path("us", format!("eu/{name}")),
+        )
+        .unwrap();
     }
     cluster.globalfs_ok(&["snapshot", "create", "/", "before"]);
     catch_up(&cluster, &cluster.mount("eu"));
@@ -81,7 +97,9 @@ fn no_file_of_the_cluster_has_a_purged_secret() {
     });
 
     let open = ["eu/small", "eu/large"].map(|name| File::open(cluster.path("us", name)).unwrap());
-    ["eu/small", "eu/large"].into_iter().for_each(|name| fs::remove_file(cluster.path("us", name)).unwrap());
+    ["eu/small", "eu/large"]
+        .into_iter()
+        .for_each(|name| fs::remove_file(cluster.path("us", name)).unwrap());
     cluster.globalfs_ok(&["snapshot", "create", "/", "after"]);
     drop(open);
     cluster.globalfs_ok(&["snapshot", "delete", "/", "before"]);
@@ -92,7 +110,11 @@ fn no_file_of_the_cluster_has_a_purged_secret() {
         tokio::runtime::Runtime::new().unwrap().block_on(async {
             let config = cluster.data().join("cluster.toml");
             let client = Client::from_config(config, ConnectOptions::new("us")).await.unwrap();
-            client.update(FsOp::Catalog(CatalogChange::SetWindow { seconds: 2 })).await.unwrap().unwrap();
+            client
+                .update(FsOp::Catalog(CatalogChange::SetWindow { seconds: 2 }))
+                .await
+                .unwrap()
+                .unwrap();
             client.close().await.unwrap();
         });
     }
@@ -102,8 +124,14 @@ fn no_file_of_the_cluster_has_a_purged_secret() {
     for mount in ["mount-us", "mount-eu"] {
         fs::remove_dir_all(cluster.machine(mount, &[]).config().with_file_name("cache")).unwrap();
     }
-    assert_eq!([&small, &large].map(|secret| holders(&cluster, secret)), [[].into(), [].into()]);
-    assert!(is_in(&cluster, &kept, &["us-1/state/", "eu-1/state/", "meta/"]).is_some(), "the search is blind");
+    assert_eq!(
+        [&small, &large].map(|secret| holders(&cluster, secret)),
+        [[].into(), [].into()]
+    );
+    assert!(
+        is_in(&cluster, &kept, &["us-1/state/", "eu-1/state/", "meta/"]).is_some(),
+        "the search is blind"
+    );
 
     cluster.kill(&cluster.process(&Part::Node("eu-1".into())));
     let (code, message) = failure(&cluster, &["purge"]);
@@ -118,13 +146,19 @@ fn no_file_of_the_cluster_has_a_purged_secret() {
 
 #[test]
 fn purge_names_a_removed_file_that_stays_open() {
-    let cluster = Cluster::with(Options::wan("none").separate().regions(&["us"]), &[("session", "\"10s\"")]);
+    let cluster = Cluster::with(
+        Options::wan("none").separate().regions(&["us"]),
+        &[("session", "\"10s\"")],
+    );
     let (path, secret) = (cluster.path("us", "us/secret"), Random::new(12).bytes(1000));
     create(&path, &secret).unwrap();
     let file = File::open(&path).unwrap();
     fs::remove_file(&path).unwrap();
     let (code, message) = failure(&cluster, &["purge"]);
-    assert!(code == 6 && message.contains(&file.metadata().unwrap().ino().to_string()), "{message}");
+    assert!(
+        code == 6 && message.contains(&file.metadata().unwrap().ino().to_string()),
+        "{message}"
+    );
     assert!(is_in(&cluster, &secret, &["us-1/state/"]).is_some());
     drop(file);
     cluster.globalfs_ok(&["purge"]);

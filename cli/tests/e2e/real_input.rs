@@ -22,28 +22,48 @@ const RESIDENT_KIB_MAX: u64 = 1 << 20;
 fn package(prefix: &str) -> PathBuf {
     let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.unwrap_or_else(|| PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cargo"));
-    let registries = fs::read_dir(home.join("registry/cache")).unwrap().map(|entry| entry.unwrap().path());
-    let crates = registries.flat_map(|registry| fs::read_dir(registry).unwrap()).map(|entry| entry.unwrap().path());
-    let mut found: Vec<_> =
-        crates.filter(|path| path.file_name().unwrap().to_string_lossy().starts_with(prefix)).collect();
+    let registries = fs::read_dir(home.join("registry/cache"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let crates = registries
+        .flat_map(|registry| fs::read_dir(registry).unwrap())
+        .map(|entry| entry.unwrap().path());
+    let mut found: Vec<_> = crates
+        .filter(|path| path.file_name().unwrap().to_string_lossy().starts_with(prefix))
+        .collect();
     found.sort();
-    found.pop().unwrap_or_else(|| panic!("no package {prefix}* in cargo's cache: build the workspace first"))
+    found
+        .pop()
+        .unwrap_or_else(|| panic!("no package {prefix}* in cargo's cache: build the workspace first"))
 }
 
 #[track_caller]
 fn same_tree(what: &str, found: &BTreeMap<PathBuf, u64>, expected: &BTreeMap<PathBuf, u64>) {
-    let differing: Vec<_> =
-        expected.iter().filter(|(path, sum)| found.get(*path) != Some(sum)).map(|(path, _)| path).collect();
+    let differing: Vec<_> = expected
+        .iter()
+        .filter(|(path, sum)| found.get(*path) != Some(sum))
+        .map(|(path, _)| path)
+        .collect();
     let more: Vec<_> = found.keys().filter(|path| !expected.contains_key(*path)).collect();
     let (few, few_more) = (&differing[..differing.len().min(10)], &more[..more.len().min(10)]);
-    assert!(differing.is_empty() && more.is_empty(), "{what}: {} differ {few:?}, more {few_more:?}", differing.len());
+    assert!(
+        differing.is_empty() && more.is_empty(),
+        "{what}: {} differ {few:?}, more {few_more:?}",
+        differing.len()
+    );
 }
 
 fn command(folder: &Path, program: &str, arguments: &[&str]) -> String {
     let mut command = Command::new(program);
-    command.args(arguments).current_dir(folder).env("HOME", "/nonexistent").env("GIT_CONFIG_NOSYSTEM", "1");
+    command
+        .args(arguments)
+        .current_dir(folder)
+        .env("HOME", "/nonexistent")
+        .env("GIT_CONFIG_NOSYSTEM", "1");
     for (name, value) in [("AUTHOR", "A Tester"), ("COMMITTER", "A Tester")] {
-        command.env(format!("GIT_{name}_NAME"), value).env(format!("GIT_{name}_EMAIL"), "tester@example.com");
+        command
+            .env(format!("GIT_{name}_NAME"), value)
+            .env(format!("GIT_{name}_EMAIL"), "tester@example.com");
     }
     let started = Instant::now();
     let output = run_ok(command, TEST_LIMIT);
@@ -53,7 +73,10 @@ fn command(folder: &Path, program: &str, arguments: &[&str]) -> String {
 
 fn sqlite(database: &Path, statements: &str) -> String {
     let mut command = Command::new("sqlite3");
-    command.args(["-batch", "-cmd", &format!(".timeout {}", HANG.as_millis())]).arg(database).arg(statements);
+    command
+        .args(["-batch", "-cmd", &format!(".timeout {}", HANG.as_millis())])
+        .arg(database)
+        .arg(statements);
     run_ok(command, HANG).trim().to_owned()
 }
 
@@ -72,7 +95,11 @@ fn unpack(cluster: &Cluster, source: &Path) {
         let started = Instant::now();
         let path = cluster.seen(region, source);
         same_tree(&format!("unpacked, seen from {region}"), &summary(&path), &expected);
-        eprintln!("{:>8.2?}  {} entries compared from {region}", started.elapsed(), expected.len());
+        eprintln!(
+            "{:>8.2?}  {} entries compared from {region}",
+            started.elapsed(),
+            expected.len()
+        );
     }
 }
 
@@ -101,7 +128,10 @@ fn version_control(cluster: &Cluster, source: &Path) {
 }
 
 fn compile(cluster: &Cluster, source: &Path) {
-    let lz4 = names(source).into_iter().find(|name| name.starts_with("lz4-sys-")).unwrap();
+    let lz4 = names(source)
+        .into_iter()
+        .find(|name| name.starts_with("lz4-sys-"))
+        .unwrap();
     let folder = source.join(lz4).join("liblz4");
     // Optimising keeps the processors busy, and asks nothing more of the file system.
     let make = ["-s", "-j2", pick("CFLAGS=-O0", "CFLAGS=-O3"), "lib", "lz4"];
@@ -109,7 +139,10 @@ fn compile(cluster: &Cluster, source: &Path) {
     // Run what was built, from another region.
     let far = cluster.seen("ap", &folder);
     let input = far.join("lib/lz4.c");
-    for step in [["-q", "-9", "-f", "lib/lz4.c", "out.lz4"], ["-q", "-d", "-f", "out.lz4", "out.c"]] {
+    for step in [
+        ["-q", "-9", "-f", "lib/lz4.c", "out.lz4"],
+        ["-q", "-d", "-f", "out.lz4", "out.c"],
+    ] {
         command(&far, far.join("programs/lz4").to_str().unwrap(), &step);
     }
     cluster.sync("ap", "eu");
@@ -125,14 +158,20 @@ fn compile(cluster: &Cluster, source: &Path) {
 fn database(cluster: &Cluster) {
     let here = cluster.path("eu", "eu/data.sqlite");
     let started = Instant::now();
-    sqlite(&here, "create table numbers(n integer primary key, square integer, text text);");
+    sqlite(
+        &here,
+        "create table numbers(n integer primary key, square integer, text text);",
+    );
     sqlite(
         &here,
         "begin; with recursive upto(n) as (select 1 union all select n + 1 from upto where n < 5000)
          insert into numbers select n, n * n, hex(randomblob(30)) from upto; commit;",
     );
     let far = cluster.seen("us", &here);
-    assert_eq!(sqlite(&far, "select count(*), sum(square) from numbers;"), "5000|41679167500");
+    assert_eq!(
+        sqlite(&far, "select count(*), sum(square) from numbers;"),
+        "5000|41679167500"
+    );
     assert_eq!(sqlite(&far, "pragma integrity_check;"), "ok");
     // Written from all mounts at the same time: sqlite's locks hold between them.
     thread::scope(|scope| {
@@ -148,7 +187,11 @@ fn database(cluster: &Cluster) {
     cluster.sync_all();
     for region in ["us", "eu", "ap"] {
         let database = cluster.path(region, "eu/data.sqlite");
-        assert_eq!(sqlite(&database, "select square from numbers where n = 1;"), "31", "{region}");
+        assert_eq!(
+            sqlite(&database, "select square from numbers where n = 1;"),
+            "31",
+            "{region}"
+        );
         assert_eq!(sqlite(&database, "pragma integrity_check;"), "ok", "{region}");
     }
     eprintln!("{:>8.2?}  sqlite", started.elapsed());
@@ -197,7 +240,10 @@ fn move_there_and_back(cluster: &Cluster, source: &Path) {
     same_tree("moved there and back", &summary(&cluster.seen("us", &home)), &expected);
     command(&home, "git", &["fsck"]);
     // And all of it away: a part from another region, the rest from its own.
-    let part = names(&home).into_iter().find(|name| name.starts_with("lz4-sys-")).unwrap();
+    let part = names(&home)
+        .into_iter()
+        .find(|name| name.starts_with("lz4-sys-"))
+        .unwrap();
     let far = cluster.seen("us", &home);
     command(&far, "rm", &["-rf", &part]);
     cluster.sync("us", "eu");

@@ -19,10 +19,19 @@ fn fill(cluster: &Cluster, run: u64) {
         create(&directory.join("large"), &large).unwrap();
         fs::write(cluster.folder().join(format!("copy-{run}-{region}")), &large).unwrap();
         symlink("small", directory.join("symlink")).unwrap();
-        fs::hard_link(directory.join("small"), cluster.path(region, format!("eu/link-{run}-{region}"))).unwrap();
+        fs::hard_link(
+            directory.join("small"),
+            cluster.path(region, format!("eu/link-{run}-{region}")),
+        )
+        .unwrap();
         fs::set_permissions(directory.join("small"), Permissions::from_mode(0o640)).unwrap();
-        rustix::fs::setxattr(directory.join("small"), "user.run", run.to_string().as_bytes(), XattrFlags::empty())
-            .unwrap();
+        rustix::fs::setxattr(
+            directory.join("small"),
+            "user.run",
+            run.to_string().as_bytes(),
+            XattrFlags::empty(),
+        )
+        .unwrap();
         for n in 0..100 {
             File::create(directory.join(format!("many-{n}"))).unwrap();
         }
@@ -51,7 +60,9 @@ fn check(cluster: &Cluster, run: u64) {
             let metadata = fs::metadata(directory.join("small")).unwrap();
             assert_eq!((metadata.mode() & 0o7777, metadata.nlink()), (0o640, 2));
             assert_eq!(
-                fs::metadata(cluster.path(seen_by, format!("eu/link-{run}-{region}"))).unwrap().ino(),
+                fs::metadata(cluster.path(seen_by, format!("eu/link-{run}-{region}")))
+                    .unwrap()
+                    .ino(),
                 metadata.ino()
             );
             let mut value = [0; 20];
@@ -70,7 +81,11 @@ fn survives(nodes_per_region: u32) {
     let mut cluster = Cluster::up(Options::default().nodes_per_region(nodes_per_region));
     fill(&cluster, 1);
     cluster.stop();
-    assert_eq!(names(&cluster.mount("us")), [""; 0], "the mount point is a plain folder again");
+    assert_eq!(
+        names(&cluster.mount("us")),
+        [""; 0],
+        "the mount point is a plain folder again"
+    );
     cluster.start();
     check(&cluster, 1);
     fill(&cluster, 2);
@@ -80,7 +95,9 @@ fn survives(nodes_per_region: u32) {
     check(&cluster, 2);
     cluster.check_digests();
     fs::remove_dir_all(cluster.path("ap", "eu/run-1-us")).unwrap();
-    assert!(!exists(&cluster.seen("us", Path::new(&cluster.path("ap", "eu/run-1-us")))));
+    assert!(!exists(
+        &cluster.seen("us", Path::new(&cluster.path("ap", "eu/run-1-us")))
+    ));
 }
 
 #[test]
@@ -109,9 +126,18 @@ fn open_files_and_working_directories_do_not_keep_the_cluster_from_ending() {
     let held = File::create(cluster.path("us", "us/held")).unwrap();
     std::io::Write::write_all(&mut &held, b"not closed").unwrap();
     let mut command = std::process::Command::new("sleep");
-    let mut inside = Ended(command.arg("3600").current_dir(cluster.path("eu", "eu")).spawn().unwrap());
+    let mut inside = Ended(
+        command
+            .arg("3600")
+            .current_dir(cluster.path("eu", "eu"))
+            .spawn()
+            .unwrap(),
+    );
     let processes = cluster.processes();
-    let node = processes.iter().find(|process| matches!(process.part, crate::common::cluster::Part::Node(_))).unwrap();
+    let node = processes
+        .iter()
+        .find(|process| matches!(process.part, crate::common::cluster::Part::Node(_)))
+        .unwrap();
     cluster.kill(node);
     cluster.stop();
     assert!(inside.0.try_wait().unwrap().is_none(), "the process inside has ended");

@@ -29,7 +29,12 @@ fn nodes(cluster: &Cluster) -> Vec<(String, SocketAddr)> {
     let config: toml::Table = toml::from_str(&text(&cluster.data().join("cluster.toml"))).unwrap();
     let nodes = config["node"].as_array().unwrap().iter();
     nodes
-        .map(|node| (node["name"].as_str().unwrap().into(), node["address"].as_str().unwrap().parse().unwrap()))
+        .map(|node| {
+            (
+                node["name"].as_str().unwrap().into(),
+                node["address"].as_str().unwrap().parse().unwrap(),
+            )
+        })
         .collect()
 }
 
@@ -68,7 +73,9 @@ impl ServerCertVerifier for Credulous {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        rustls::crypto::ring::default_provider().signature_verification_algorithms.supported_schemes()
+        rustls::crypto::ring::default_provider()
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }
 
@@ -76,7 +83,10 @@ impl ServerCertVerifier for Credulous {
 type Shown = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 fn load(certificate: &std::path::Path, key: &std::path::Path) -> Shown {
-    let chain = CertificateDer::pem_file_iter(certificate).unwrap().map(Result::unwrap).collect();
+    let chain = CertificateDer::pem_file_iter(certificate)
+        .unwrap()
+        .map(Result::unwrap)
+        .collect();
     (chain, PrivateKeyDer::from_pem_file(key).unwrap())
 }
 
@@ -84,9 +94,12 @@ fn load(certificate: &std::path::Path, key: &std::path::Path) -> Shown {
 /// it.
 async fn try_in(address: SocketAddr, node: &str, hello: &[u8], shown: Option<Shown>) -> Result<usize, String> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder =
-        ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13]).unwrap();
-    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(Credulous));
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .unwrap();
+    let builder = builder
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(Credulous));
     let mut config = match shown {
         Some((chain, key)) => builder.with_client_auth_cert(chain, key).unwrap(),
         None => builder.with_no_client_auth(),
@@ -96,15 +109,21 @@ async fn try_in(address: SocketAddr, node: &str, hello: &[u8], shown: Option<Sho
     let mut endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     endpoint.set_default_client_config(quinn::ClientConfig::new(Arc::new(config)));
     let talk = async {
-        let connecting =
-            endpoint.connect(address, &format!("node.{node}.globalfs")).map_err(|error| error.to_string())?;
+        let connecting = endpoint
+            .connect(address, &format!("node.{node}.globalfs"))
+            .map_err(|error| error.to_string())?;
         let connection = connecting.await.map_err(|error| error.to_string())?;
         // The errors of streams leave out why their connection was closed.
         let explain = |error: String| connection.close_reason().map_or(error, |reason| reason.to_string());
         let (mut send, mut receive) = connection.open_bi().await.map_err(|error| error.to_string())?;
-        send.write_all(hello).await.map_err(|error| explain(error.to_string()))?;
+        send.write_all(hello)
+            .await
+            .map_err(|error| explain(error.to_string()))?;
         let mut answer = [0; 1000];
-        let answered = receive.read(&mut answer).await.map_err(|error| explain(error.to_string()))?;
+        let answered = receive
+            .read(&mut answer)
+            .await
+            .map_err(|error| explain(error.to_string()))?;
         Ok(answered.unwrap_or(0))
     };
     match tokio::time::timeout(HANG, talk).await {
@@ -115,16 +134,31 @@ async fn try_in(address: SocketAddr, node: &str, hello: &[u8], shown: Option<Sho
 
 /// The first bytes of a channel, as the protocol has them.
 fn hello(kind: u8, version: u8, identity: &Identity) -> Vec<u8> {
-    [b"GlFS", &WIRE_VERSION.to_le_bytes()[..], &[kind, version], &identity.fingerprint().0[..16]].concat()
+    [
+        b"GlFS",
+        &WIRE_VERSION.to_le_bytes()[..],
+        &[kind, version],
+        &identity.fingerprint().0[..16],
+    ]
+    .concat()
 }
 
 fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap()
 }
 
 fn own_identity(cluster: &Cluster) -> Identity {
     let tls = cluster.data().join("tls");
-    Identity::load(&tls.join("client.us.crt"), &tls.join("client.us.key"), &tls.join("ca.crt")).unwrap()
+    Identity::load(
+        &tls.join("client.us.crt"),
+        &tls.join("client.us.key"),
+        &tls.join("ca.crt"),
+    )
+    .unwrap()
 }
 
 #[test]
@@ -154,7 +188,10 @@ fn strangers_get_nothing() {
         // The same steps with the right certificate are answered: what is refused is the stranger.
         let right = load(&tls.join("client.us.crt"), &tls.join("client.us.key"));
         let answered = runtime.block_on(try_in(address, &node, &opening, Some(right)));
-        assert!(answered.as_ref().is_ok_and(|bytes| *bytes > 0), "{node} refused a member: {answered:?}");
+        assert!(
+            answered.as_ref().is_ok_and(|bytes| *bytes > 0),
+            "{node} refused a member: {answered:?}"
+        );
         for (what, shown) in &strangers {
             let shown = shown.as_ref().map(|(chain, key)| (chain.clone(), key.clone_key()));
             let answered = runtime.block_on(try_in(address, &node, &opening, shown));
@@ -174,17 +211,28 @@ fn strangers_get_nothing() {
     let absolute = absolute.replace("\"net.wan\"", &format!("\"{}/net.wan\"", data.display()));
     fs::write(&copy, absolute).unwrap();
     fs::create_dir(foreign.join("tls")).unwrap();
-    other.save(&foreign.join("tls/ca.crt"), &foreign.join("tls/ca.key")).unwrap();
+    other
+        .save(&foreign.join("tls/ca.crt"), &foreign.join("tls/ca.key"))
+        .unwrap();
     let issued = other.issue(Role::Client, "us").unwrap();
-    issued.save(&foreign.join("tls/client.us.crt"), &foreign.join("tls/client.us.key")).unwrap();
+    issued
+        .save(&foreign.join("tls/client.us.crt"), &foreign.join("tls/client.us.key"))
+        .unwrap();
     let point = foreign.join("mnt");
     fs::create_dir(&point).unwrap();
     let mut command = std::process::Command::new(binary());
-    command.args(["mount", "--region", "us", "--deadline", "3s", "--config"]).arg(&copy).arg(&point);
+    command
+        .args(["mount", "--region", "us", "--deadline", "3s", "--config"])
+        .arg(&copy)
+        .arg(&point);
     let output = run(command, HANG);
     let told = String::from_utf8_lossy(&output.stderr).into_owned();
     eprintln!("mount with foreign certificates: {}: {told}", output.status);
-    assert!(!output.status.success() && !told.trim().is_empty(), "{}: {told}", output.status);
+    assert!(
+        !output.status.success() && !told.trim().is_empty(),
+        "{}: {told}",
+        output.status
+    );
     assert!(fs::read_dir(&point).unwrap().next().is_none());
     assert_eq!(text(&cluster.path("ap", "us/secret")), "secret");
 }
@@ -203,7 +251,10 @@ fn a_client_cannot_speak_as_a_node() {
                 let _refused = sender.send(vec![1, 2, 3].into()).await;
             }
             let answer = tokio::time::timeout(Duration::from_secs(5), receiver.recv()).await;
-            assert!(!matches!(answer, Ok(Ok(Some(_)))), "{node} answered a client as if it were a node: {answer:?}");
+            assert!(
+                !matches!(answer, Ok(Ok(Some(_)))),
+                "{node} answered a client as if it were a node: {answer:?}"
+            );
         }
         endpoint.close().await;
     });
@@ -220,7 +271,14 @@ fn a_client_cannot_speak_as_a_node() {
 fn garbage_hurts_nobody() {
     let cluster = Cluster::up(Options::wan("none"));
     let pids: Vec<_> = cluster.nodes().values().map(|process| process.pid).collect();
-    let memory = |cluster: &Cluster| cluster.nodes().values().map(|process| process.resident_kib()).max().unwrap();
+    let memory = |cluster: &Cluster| {
+        cluster
+            .nodes()
+            .values()
+            .map(|process| process.resident_kib())
+            .max()
+            .unwrap()
+    };
     let before = memory(&cluster);
     let mut random = Random::new(40);
 
@@ -257,11 +315,21 @@ fn garbage_hurts_nobody() {
         for (node, address) in nodes(&cluster) {
             for round in 0..60_u64 {
                 let connection = endpoint.connect(address, &node).await.unwrap();
-                let kind = if round % 5 == 4 { ChannelKind::new(round as u8, 1) } else { CLIENT_CHANNEL };
+                let kind = if round % 5 == 4 {
+                    ChannelKind::new(round as u8, 1)
+                } else {
+                    CLIENT_CHANNEL
+                };
                 for _ in 0..1 + random.below(3) {
-                    let Ok((sender, _receiver)) = connection.open(kind).await else { continue };
+                    let Ok((sender, _receiver)) = connection.open(kind).await else {
+                        continue;
+                    };
                     for _ in 0..random.below(20) {
-                        let len = if random.below(10) == 0 { random.below(200_000) } else { random.below(60) };
+                        let len = if random.below(10) == 0 {
+                            random.below(200_000)
+                        } else {
+                            random.below(60)
+                        };
                         let _refused = sender.try_send(random.bytes(len as usize).into());
                     }
                     tokio::time::sleep(Duration::from_millis(2)).await;
@@ -275,7 +343,10 @@ fn garbage_hurts_nobody() {
         let mut bytes = hello(CLIENT_CHANNEL.kind, CLIENT_CHANNEL.version, &identity);
         bytes.extend([0xff; 600]);
         for (node, address) in nodes(&cluster) {
-            let shown = load(&cluster.data().join("tls/client.eu.crt"), &cluster.data().join("tls/client.eu.key"));
+            let shown = load(
+                &cluster.data().join("tls/client.eu.crt"),
+                &cluster.data().join("tls/client.eu.key"),
+            );
             let answered = try_in(address, &node, &bytes, Some(shown)).await;
             eprintln!("{node} to endless lengths: {answered:?}");
         }
@@ -320,23 +391,43 @@ fn await_admission(cluster: &Cluster, servers: &[Server], shown: &Shown) {
 fn await_refusal(cluster: &Cluster, servers: &[Server], shown: &Shown, reason: &str) {
     for server in servers {
         eventually(&format!("{} to refuse a certificate as {reason}", server.0), || {
-            knock(cluster, server, shown).err().filter(|error| error.contains(reason))
+            knock(cluster, server, shown)
+                .err()
+                .filter(|error| error.contains(reason))
         });
     }
 }
 
 fn revocation_ends_connections(cluster: &Cluster, servers: &[Server]) -> Shown {
     cluster.globalfs_ok(&["identity", "issue", "laptop"]);
-    let (laptop, tls, runtime) = (certificate(cluster, "client.laptop"), cluster.data().join("tls"), runtime());
+    let (laptop, tls, runtime) = (
+        certificate(cluster, "client.laptop"),
+        cluster.data().join("tls"),
+        runtime(),
+    );
     await_admission(cluster, servers, &laptop);
-    let identity = Identity::load(&tls.join("client.laptop.crt"), &tls.join("client.laptop.key"), &tls.join("ca.crt"));
+    let identity = Identity::load(
+        &tls.join("client.laptop.crt"),
+        &tls.join("client.laptop.key"),
+        &tls.join("ca.crt"),
+    );
     let endpoint = runtime.block_on(async { Endpoint::bind(EndpointConfig::client(identity.unwrap())).unwrap() });
     let connect = |(name, address, _): &Server| runtime.block_on(endpoint.connect(*address, name)).unwrap();
     let connections: Vec<_> = servers.iter().map(connect).collect();
-    assert!(cluster.globalfs_ok(&["identity", "revoke", "laptop", "--json"]).contains("\"published\":true"));
+    assert!(
+        cluster
+            .globalfs_ok(&["identity", "revoke", "laptop", "--json"])
+            .contains("\"published\":true")
+    );
     for connection in connections {
-        let ended = runtime.block_on(async { tokio::time::timeout(HANG, connection.closed()).await }).unwrap();
-        assert!(ended.to_string().contains("was revoked"), "{}: {ended}", connection.peer());
+        let ended = runtime
+            .block_on(async { tokio::time::timeout(HANG, connection.closed()).await })
+            .unwrap();
+        assert!(
+            ended.to_string().contains("was revoked"),
+            "{}: {ended}",
+            connection.peer()
+        );
     }
     await_refusal(cluster, servers, &laptop, "was revoked");
     laptop
@@ -370,7 +461,11 @@ fn name_of_a_removed_cache_node_returns_without_its_certificate(cluster: &Cluste
     let old = certificate(cluster, "node.c2");
     cluster.globalfs_ok(&["cache", "remove", "c2"]);
     await_refusal(cluster, servers, &old, "was removed");
-    assert_eq!(cluster.globalfs(&[&["node"], &add[1..]].concat()).status.code(), Some(9), "it could vote");
+    assert_eq!(
+        cluster.globalfs(&[&["node"], &add[1..]].concat()).status.code(),
+        Some(9),
+        "it could vote"
+    );
     cluster.globalfs_ok(&add);
     await_admission(cluster, servers, &certificate(cluster, "node.c2"));
     await_refusal(cluster, servers, &old, "was revoked");
@@ -386,10 +481,17 @@ fn mount_drops_a_revoked_cache_node(cluster: &Cluster) {
     });
     cluster.globalfs_ok(&["identity", "revoke", "node.c1"]);
     eventually("the mount to end its connection", || {
-        text(&cluster.log("mount-us")).contains("node.c1.globalfs: the certificate").then_some(())
+        text(&cluster.log("mount-us"))
+            .contains("node.c1.globalfs: the certificate")
+            .then_some(())
     });
-    let saved = cluster.machine("mount-us", &[]).config().with_file_name("tls/denied.json");
-    eventually("the mount to save its list", || fs::read_to_string(&saved).ok()?.contains("us-2").then_some(()));
+    let saved = cluster
+        .machine("mount-us", &[])
+        .config()
+        .with_file_name("tls/denied.json");
+    eventually("the mount to save its list", || {
+        fs::read_to_string(&saved).ok()?.contains("us-2").then_some(())
+    });
 }
 
 #[test]
@@ -399,7 +501,11 @@ fn revocations_and_removals_reach_every_machine_and_outlast_restarts() {
     cluster.globalfs_ok(&["cache", "add", "c1", "--region", "us", "--address", &address]);
     let cache = Service::start(&cluster, "c1", &["cache", "--name", "c1"]);
     let mut servers: Vec<Server> = vec![("c1".into(), address.parse().unwrap(), CACHE_CHANNEL)];
-    servers.extend(nodes(&cluster).into_iter().map(|(name, address)| (name, address, CLIENT_CHANNEL)));
+    servers.extend(
+        nodes(&cluster)
+            .into_iter()
+            .map(|(name, address)| (name, address, CLIENT_CHANNEL)),
+    );
 
     let laptop = revocation_ends_connections(&cluster, &servers);
     revocation_that_only_the_operator_has_goes_with_the_next_change(&cluster, &servers);
@@ -415,7 +521,11 @@ fn revocations_and_removals_reach_every_machine_and_outlast_restarts() {
     for server in &servers[..2] {
         for (shown, reason) in [(&laptop, "was revoked"), (&removed, "was removed")] {
             let answer = knock(&cluster, server, shown);
-            assert!(answer.as_ref().is_err_and(|error| error.contains(reason)), "{}: {answer:?}", server.0);
+            assert!(
+                answer.as_ref().is_err_and(|error| error.contains(reason)),
+                "{}: {answer:?}",
+                server.0
+            );
         }
     }
     await_admission(&cluster, &servers[..2], &certificate(&cluster, "client.us"));

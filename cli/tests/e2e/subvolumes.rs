@@ -22,7 +22,9 @@ fn words(line: &str) -> Vec<&str> {
 /// Runs a command, and lets all mounts see its result.
 fn run(cluster: &Cluster, line: &str) {
     cluster.globalfs_ok(&words(line));
-    REGIONS.iter().for_each(|region| catch_up(cluster, &cluster.mount(region)));
+    REGIONS
+        .iter()
+        .for_each(|region| catch_up(cluster, &cluster.mount(region)));
 }
 
 fn fails(cluster: &Cluster, line: &str, code: i32, advice: &str) {
@@ -37,15 +39,21 @@ fn write(path: &Path, len: u64) -> std::io::Result<()> {
 
 /// Writes files until the quota is full, and returns their bytes.
 fn fill(dir: &Path, len: u64) -> u64 {
-    let (count, error) =
-        (0..1000).find_map(|count| Some((count, write(&dir.join(count.to_string()), len).err()?))).unwrap();
+    let (count, error) = (0..1000)
+        .find_map(|count| Some((count, write(&dir.join(count.to_string()), len).err()?)))
+        .unwrap();
     refused(Err::<(), _>(error), Errno::DQUOT);
     count * len
 }
 
 /// `globalfs sync` fails once for the data that a full quota has dropped.
 fn sync_reports_loss(cluster: &Cluster, region: &str) {
-    fails(cluster, &format!("sync {}", cluster.mount(region).display()), 1, "has lost changes");
+    fails(
+        cluster,
+        &format!("sync {}", cluster.mount(region).display()),
+        1,
+        "has lost changes",
+    );
 }
 
 /// Size and free bytes, as df(1) shows them.
@@ -71,12 +79,18 @@ fn three_regions_fill_a_quota_to_the_byte() {
     let cluster = spread();
     let team = cluster.path("eu", "team");
     let dirs = REGIONS.map(|region| cluster.path(region, format!("team/{region}")));
-    let written =
-        scope(|threads| dirs.each_ref().map(|dir| threads.spawn(|| fill(dir, MIB / 8))).map(|one| one.join().unwrap()));
+    let written = scope(|threads| {
+        dirs.each_ref()
+            .map(|dir| threads.spawn(|| fill(dir, MIB / 8)))
+            .map(|one| one.join().unwrap())
+    });
     assert_eq!(written.iter().sum::<u64>(), 12 * MIB);
     cluster.sync_all();
     refused(write(&team.join("byte"), 1), Errno::DQUOT);
-    assert_eq!((df(&team.join("ap")), df(&cluster.mount("eu")).0), ((12 * MIB, 0), 1 << 50));
+    assert_eq!(
+        (df(&team.join("ap")), df(&cluster.mount("eu")).0),
+        ((12 * MIB, 0), 1 << 50)
+    );
     let listed = &json(&cluster, &words("subvolume list /"))["subvolumes"][0];
     assert_eq!((&listed["path"], &listed["bytes"]), (&json!("/team"), &json!(12 * MIB)));
 
@@ -100,8 +114,12 @@ fn three_regions_fill_a_quota_to_the_byte() {
 #[test]
 fn region_that_is_cut_off_keeps_its_share_and_no_more() {
     let cluster = spread();
-    let [ap, eu] =
-        ["ap", "eu"].map(|region| cluster.second_mount(region, &["--deadline", "10s"]).join("team").join(region));
+    let [ap, eu] = ["ap", "eu"].map(|region| {
+        cluster
+            .second_mount(region, &["--deadline", "10s"])
+            .join("team")
+            .join(region)
+    });
     [&ap, &eu].iter().for_each(|dir| write(&dir.join("first"), 0).unwrap());
     ["eu", "us"].iter().for_each(|other| cluster.cut("ap", other));
     write(&ap.join("share"), 3 * MIB).unwrap();
@@ -130,7 +148,9 @@ fn journal_stops_at_the_quota_and_loses_nothing() {
     refused(fs::rename(team.join("large0"), team.join("../out")), Errno::XDEV);
     assert_eq!((1..30).find(|number| allocate(*number) == Err(Errno::DQUOT)), Some(20));
     run(&cluster, "quota set /eu/team --bytes none");
-    let made = (0..6000).take_while(|number| fs::create_dir(team.join(number.to_string())).is_ok()).count();
+    let made = (0..6000)
+        .take_while(|number| fs::create_dir(team.join(number.to_string())).is_ok())
+        .count();
     assert_eq!(made, 5000 - 22);
     catch_up(&cluster, &team);
     run(&cluster, "fsck --online");
@@ -144,7 +164,10 @@ fn bad_input_changes_nothing_and_a_deleted_group_leaves_its_share() {
     let team = cluster.path("eu", "eu/team");
     refused(fs::remove_dir(&team), Errno::BUSY);
     write(&team.join("file"), MIB).unwrap();
-    refused(fs::rename(team.join("file"), cluster.path("eu", "us/file")), Errno::XDEV);
+    refused(
+        fs::rename(team.join("file"), cluster.path("eu", "us/file")),
+        Errno::XDEV,
+    );
     refused(fs::hard_link(team.join("file"), team.join("../file")), Errno::XDEV);
     cluster.sync_all();
     let before = json(&cluster, &words("subvolume list /"));
@@ -159,7 +182,10 @@ fn bad_input_changes_nothing_and_a_deleted_group_leaves_its_share() {
     fails(&cluster, "quota set /eu/team", 2, "--bytes");
     assert_eq!(json(&cluster, &words("subvolume list /")), before);
 
-    run(&cluster, &format!("group create extra --on {}", cluster.nodes().keys().next().unwrap()));
+    run(
+        &cluster,
+        &format!("group create extra --on {}", cluster.nodes().keys().next().unwrap()),
+    );
     run(&cluster, "place set /eu/team --group extra");
     write(&team.join("second"), MIB).unwrap();
     cluster.sync_all();
@@ -181,20 +207,33 @@ fn clones_and_restores_work_in_of_and_above_subvolumes() {
     fs::create_dir_all(team.join("src")).unwrap();
     write(&team.join("src/large"), MIB).unwrap();
     fs::write(cluster.path("eu", "us/far"), "far").unwrap();
-    ["one", "src/two"].iter().for_each(|name| fs::hard_link(cluster.path("eu", "us/far"), team.join(name)).unwrap());
+    ["one", "src/two"]
+        .iter()
+        .for_each(|name| fs::hard_link(cluster.path("eu", "us/far"), team.join(name)).unwrap());
     cluster.sync_all();
     run(&cluster, "clone /eu/all/team /eu/all/team --subvolume --replace");
     run(&cluster, "quota set /eu/all/team --bytes 3MiB");
     run(&cluster, "snapshot create / v1");
     let is_whole = |team: &Path, quota| {
-        assert_eq!((names(team), text(&team.join("src/two"))), (vec!["one".into(), "src".into()], "far".into()));
-        assert_eq!((fs::metadata(team.join("one")).unwrap().nlink(), df(team).0), (2, quota * MIB));
+        assert_eq!(
+            (names(team), text(&team.join("src/two"))),
+            (vec!["one".into(), "src".into()], "far".into())
+        );
+        assert_eq!(
+            (fs::metadata(team.join("one")).unwrap().nlink(), df(team).0),
+            (2, quota * MIB)
+        );
     };
     is_whole(&team, 3);
     run(&cluster, "clone /eu/all /eu/all/team/inner");
     is_whole(&team.join("inner/team"), 3);
     fails(&cluster, "clone /eu/all/team/src /eu/all/team/third", 9, "quota set");
-    fails(&cluster, "clone /eu/all/team/src /eu/all/team/third --subvolume", 2, "do not nest");
+    fails(
+        &cluster,
+        "clone /eu/all/team/src /eu/all/team/third --subvolume",
+        2,
+        "do not nest",
+    );
     run(&cluster, "quota set /eu/all/team --bytes 5MiB");
     assert_eq!(names(&team), ["inner", "one", "src"]);
     run(&cluster, "restore /eu/all/team/src --from v1 --replace");
@@ -205,7 +244,13 @@ fn clones_and_restores_work_in_of_and_above_subvolumes() {
     run(&cluster, "subvolume delete /eu/all/team --recursive");
     run(&cluster, "restore /eu/all/team --from v1");
     is_whole(&team, 5);
-    assert_eq!(json(&cluster, &words("subvolume list /"))["subvolumes"].as_array().unwrap().len(), 1);
+    assert_eq!(
+        json(&cluster, &words("subvolume list /"))["subvolumes"]
+            .as_array()
+            .unwrap()
+            .len(),
+        1
+    );
     assert_eq!(fill(&team, MIB), 3 * MIB);
     sync_reports_loss(&cluster, "eu");
     run(&cluster, "fsck --online");

@@ -27,13 +27,21 @@ struct Step<'a> {
 
 impl Step<'_> {
     fn describe(&self, problem: &str, output: &str) -> String {
-        let Step { line_number, command, expected } = self;
+        let Step {
+            line_number,
+            command,
+            expected,
+        } = self;
         let expected = expected.join("\n");
         format!("docs/tutorial.md:{line_number}: `{command}` {problem}\n--- page\n{expected}\n--- actual\n{output}")
     }
 
     fn assert_output(&self, output: &str) {
-        assert!(output_matches(&self.expected, output), "{}", self.describe("printed something else", output));
+        assert!(
+            output_matches(&self.expected, output),
+            "{}",
+            self.describe("printed something else", output)
+        );
     }
 }
 
@@ -44,10 +52,22 @@ fn parse_steps(page: &str) -> Vec<Step<'_>> {
         if let Some(language) = line.trim_start().strip_prefix("```") {
             in_console_block = language == "console";
         } else if let Some(command) = line.strip_prefix("$ ") {
-            assert!(in_console_block, "docs/tutorial.md:{}: command outside a console block", index + 1);
-            steps.push(Step { line_number: index + 1, command, expected: Vec::new() });
+            assert!(
+                in_console_block,
+                "docs/tutorial.md:{}: command outside a console block",
+                index + 1
+            );
+            steps.push(Step {
+                line_number: index + 1,
+                command,
+                expected: Vec::new(),
+            });
         } else if in_console_block {
-            steps.last_mut().expect("a console block starts with a command").expected.push(line);
+            steps
+                .last_mut()
+                .expect("a console block starts with a command")
+                .expected
+                .push(line);
         }
     }
     steps
@@ -71,9 +91,15 @@ fn lines_match(patterns: &[String], lines: &[String]) -> bool {
 }
 
 fn line_matches(pattern: &str, line: &str) -> bool {
-    let Some((prefix, rest)) = pattern.split_once(WILDCARD) else { return pattern == line };
-    let Some(tail) = line.strip_prefix(prefix) else { return false };
-    (0..=tail.len()).filter_map(|skip| tail.get(skip..)).any(|tail| line_matches(rest, tail))
+    let Some((prefix, rest)) = pattern.split_once(WILDCARD) else {
+        return pattern == line;
+    };
+    let Some(tail) = line.strip_prefix(prefix) else {
+        return false;
+    };
+    (0..=tail.len())
+        .filter_map(|skip| tail.get(skip..))
+        .any(|tail| line_matches(rest, tail))
 }
 
 /// Polls `condition`, and returns whether it became true within [`HANG`].
@@ -103,9 +129,18 @@ impl Job {
         let mut shell = Command::new("bash");
         shell.args(["-c", script]).current_dir(directory).process_group(0);
         // A `GLOBALFS_CONFIG` of the caller would aim the failover at another cluster.
-        shell.env_clear().env("PATH", path).env("HOME", directory).env("LC_ALL", "C");
+        shell
+            .env_clear()
+            .env("PATH", path)
+            .env("HOME", directory)
+            .env("LC_ALL", "C");
         let file = || output.as_file().try_clone().unwrap();
-        let child = shell.stdin(Stdio::null()).stdout(file()).stderr(file()).spawn().unwrap();
+        let child = shell
+            .stdin(Stdio::null())
+            .stdout(file())
+            .stderr(file())
+            .spawn()
+            .unwrap();
         Job { child, output }
     }
 
@@ -118,7 +153,10 @@ impl Job {
     }
 
     fn signal_group(&self, signal: &str) {
-        let _already_gone = Command::new("bash").arg("-c").arg(format!("kill -{signal} -{}", self.child.id())).output();
+        let _already_gone = Command::new("bash")
+            .arg("-c")
+            .arg(format!("kill -{signal} -{}", self.child.id()))
+            .output();
     }
 
     /// Sends the signal of Ctrl-C, and returns whether that ended the job.
@@ -147,7 +185,10 @@ impl Workspace {
         let root = self.0.path().canonicalize().unwrap();
         let table = fs::read("/proc/self/mounts").unwrap();
         let table = String::from_utf8_lossy(&table);
-        let points = table.lines().filter_map(|line| line.split(' ').nth(1)).map(PathBuf::from);
+        let points = table
+            .lines()
+            .filter_map(|line| line.split(' ').nth(1))
+            .map(PathBuf::from);
         points.filter(|point| point.starts_with(&root)).collect()
     }
 }
@@ -155,7 +196,10 @@ impl Workspace {
 impl Drop for Workspace {
     fn drop(&mut self) {
         for point in self.mount_points() {
-            let _already_gone = Command::new("umount").args(["--internal-only", "--lazy"]).arg(point).output();
+            let _already_gone = Command::new("umount")
+                .args(["--internal-only", "--lazy"])
+                .arg(point)
+                .output();
         }
     }
 }
@@ -164,7 +208,10 @@ impl Drop for Workspace {
 fn commands_print_what_the_page_shows() {
     let steps = parse_steps(PAGE);
     let (first, rest) = steps.split_first().expect("the tutorial has commands");
-    assert!(first.command.starts_with("globalfs up") && !rest.is_empty(), "the tutorial starts a cluster and uses it");
+    assert!(
+        first.command.starts_with("globalfs up") && !rest.is_empty(),
+        "the tutorial starts a cluster and uses it"
+    );
 
     let workspace = Workspace(tempfile::tempdir().unwrap());
     let mut up = Job::start(&format!("exec {}", first.command), workspace.0.path());
@@ -175,15 +222,27 @@ fn commands_print_what_the_page_shows() {
     for step in rest {
         let started = Instant::now();
         let mut job = Job::start(step.command, workspace.0.path());
-        assert!(wait_until(|| job.has_exited()), "{}", step.describe("timed out", &job.output()));
+        assert!(
+            wait_until(|| job.has_exited()),
+            "{}",
+            step.describe("timed out", &job.output())
+        );
         let status = job.child.wait().unwrap();
-        assert!(status.success(), "{}", step.describe(&format!("failed with {status}"), &job.output()));
+        assert!(
+            status.success(),
+            "{}",
+            step.describe(&format!("failed with {status}"), &job.output())
+        );
         step.assert_output(&job.output());
         eprintln!("{:5.1} s  {}", started.elapsed().as_secs_f64(), step.command);
     }
 
     assert!(up.interrupt(), "Ctrl-C did not stop the cluster:\n{}", up.output());
-    assert_eq!(workspace.mount_points(), Vec::<PathBuf>::new(), "Ctrl-C left mounts behind");
+    assert_eq!(
+        workspace.mount_points(),
+        Vec::<PathBuf>::new(),
+        "Ctrl-C left mounts behind"
+    );
 }
 
 #[test]

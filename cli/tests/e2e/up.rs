@@ -23,7 +23,11 @@ fn what_one_mount_writes_the_others_read_and_find_again_after_a_restart() {
     cluster.sync_all();
     let check = |cluster: &Cluster| {
         for region in ["us", "eu", "ap"] {
-            assert_eq!(fs::read(cluster.path(region, "us/small")).unwrap(), b"small", "{region}");
+            assert_eq!(
+                fs::read(cluster.path(region, "us/small")).unwrap(),
+                b"small",
+                "{region}"
+            );
             assert!(fs::read(cluster.path(region, "eu/large")).unwrap() == large, "{region}");
             assert!(cluster.path(region, "top").is_dir(), "{region}");
         }
@@ -57,11 +61,16 @@ fn killed_processes_come_back_and_a_stopped_one_does_not_hold_up_the_end() {
         let old = cluster.process(&part);
         cluster.kill(&old);
         eventually("a killed process to come back", || {
-            cluster.processes().into_iter().find(|process| process.part == part && process.pid != old.pid)
+            cluster
+                .processes()
+                .into_iter()
+                .find(|process| process.part == part && process.pid != old.pid)
         });
     }
     eventually("the mount to work again", || {
-        fs::read(cluster.path("ap", "us/kept")).ok().filter(|bytes| bytes == b"kept")
+        fs::read(cluster.path("ap", "us/kept"))
+            .ok()
+            .filter(|bytes| bytes == b"kept")
     });
 
     let mut is_running = true;
@@ -117,11 +126,16 @@ fn forced_unmount_of_a_covered_mount_fails_with_the_reason() {
     let cluster = Cluster::up(Options::default().regions(&["us"]));
     let script = r#"mount -t tmpfs cover "$1" && mkdir "$1/us" && exec "$0" umount --force "$1/us""#;
     let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-c", script, binary()]).arg(cluster.mounts());
+    command
+        .args(["--mount", "sh", "-c", script, binary()])
+        .arg(cluster.mounts());
 
     let output = run(command, HANG);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("another mount covers it"), "{output:?}");
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("another mount covers it"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -166,7 +180,10 @@ fn up_tells_its_layout_as_json() {
     let layout: Value = serde_json::from_str(&line.unwrap()).unwrap();
     assert!(status.success(), "{status}");
     assert_eq!(layout["ready"], true);
-    assert_eq!(layout["mounts"][0]["path"], point.canonicalize().unwrap().to_str().unwrap());
+    assert_eq!(
+        layout["mounts"][0]["path"],
+        point.canonicalize().unwrap().to_str().unwrap()
+    );
     assert!(layout["nodes"][0]["pid"].is_u64(), "{layout}");
     assert_eq!(seen.unwrap(), 1, "the placed directory");
 }
@@ -184,18 +201,38 @@ fn status_and_explain_tell_about_the_running_cluster() {
         assert_eq!(node["pid"], cluster.process(&part).pid, "{node}");
     }
     eventually("a primary in every group", || {
-        cluster.status()["groups"].as_array().unwrap().iter().all(|group| group["primary"].is_string()).then_some(())
+        cluster.status()["groups"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|group| group["primary"].is_string())
+            .then_some(())
     });
     assert!(cluster.globalfs_ok(&["place", "list"]).contains("/eu"));
 
     let path = cluster.path("us", "eu/absent");
     let explained = cluster.globalfs_ok(&["explain", path.to_str().unwrap(), "--json"]);
     let explained: Value = serde_json::from_str(&explained).unwrap();
-    assert_eq!((&explained["exists"], &explained["placement"]), (&false.into(), &"eu".into()), "{explained}");
-    let create = explained["actions"].as_array().unwrap().iter().find(|action| action["action"] == "name").unwrap();
+    assert_eq!(
+        (&explained["exists"], &explained["placement"]),
+        (&false.into(), &"eu".into()),
+        "{explained}"
+    );
+    let create = explained["actions"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|action| action["action"] == "name")
+        .unwrap();
     assert_eq!(create["groups"], serde_json::json!(["eu"]), "{explained}");
     let trips = |from: &str| {
-        create["costs"].as_array().unwrap().iter().find(|cost| cost["from"] == from).unwrap()["round_trips"].clone()
+        create["costs"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|cost| cost["from"] == from)
+            .unwrap()["round_trips"]
+            .clone()
     };
     assert_eq!((trips("eu"), trips("us")), (0.into(), 1.into()), "{explained}");
 
@@ -207,13 +244,22 @@ fn status_and_explain_tell_about_the_running_cluster() {
         let is_prompt = begun.elapsed() < Duration::from_secs(6);
 
         let status: Value = serde_json::from_slice(&output.stdout).unwrap();
-        let down = status["nodes"].as_array().unwrap().iter().filter(|node| node["up"] == false);
+        let down = status["nodes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|node| node["up"] == false);
         let down: Vec<_> = down.map(|node| node["name"].as_str().unwrap()).collect();
         assert!(down.contains(&"eu-1"), "{status}");
         (is_prompt && down.len() == 1).then_some(output)
     });
     cluster.process(&Part::Node("eu-1".into())).signal(Signal::CONT);
-    assert_eq!(output.status.code(), Some(5), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(
+        output.status.code(),
+        Some(5),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 #[test]
@@ -228,21 +274,36 @@ fn a_file_describes_distances_jitter_and_loss() {
     fs::write(&file, network).unwrap();
     let cluster = Cluster::up(Options::wan(file.to_str().unwrap()));
     let shown: Value = serde_json::from_str(&cluster.globalfs_ok(&["wan", "show", "--json"])).unwrap();
-    let link = shown["links"].as_array().unwrap().iter().find(|link| link["a"] == "us" && link["b"] == "eu").unwrap();
+    let link = shown["links"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|link| link["a"] == "us" && link["b"] == "eu")
+        .unwrap();
     let is = [&link["rtt_ms"], &link["jitter_ms"], &link["loss_percent"]].map(|number| number.as_f64().unwrap());
     assert_eq!(is, [30.0, 5.0, 3.0], "{shown}");
     let begun = Instant::now();
     for n in 0..10 {
         fs::write(cluster.path("us", format!("eu/file-{n}")), n.to_string()).unwrap();
     }
-    assert!(begun.elapsed() >= Duration::from_millis(10 * 30), "{:?}: no distance", begun.elapsed());
+    assert!(
+        begun.elapsed() >= Duration::from_millis(10 * 30),
+        "{:?}: no distance",
+        begun.elapsed()
+    );
     cluster.sync_all();
     for n in 0..10 {
-        assert_eq!(fs::read_to_string(cluster.path("ap", format!("eu/file-{n}"))).unwrap(), n.to_string());
+        assert_eq!(
+            fs::read_to_string(cluster.path("ap", format!("eu/file-{n}"))).unwrap(),
+            n.to_string()
+        );
     }
     eventually("a loss on the link", || {
         let status: Value = serde_json::from_slice(&cluster.globalfs(&["status", "--json"]).stdout).ok()?;
-        let links = status["nodes"].as_array()?.iter().map(|node| &node["status"]["peers"]["eu-1"]);
+        let links = status["nodes"]
+            .as_array()?
+            .iter()
+            .map(|node| &node["status"]["peers"]["eu-1"]);
         links
             .into_iter()
             .find(|link| link["loss"].as_f64() > Some(0.0) && link["sent_bytes_per_second"].as_u64() > Some(0))
@@ -258,7 +319,11 @@ fn a_file_describes_distances_jitter_and_loss() {
     cluster.change_network(&["bandwidth", "us", "eu", "0.2"]);
     let begun = Instant::now();
     fs::write(cluster.path("us", "eu/thin"), [7; 4000]).unwrap();
-    assert!(begun.elapsed() >= Duration::from_millis(4000 * 8 / 200), "{:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() >= Duration::from_millis(4000 * 8 / 200),
+        "{:?}",
+        begun.elapsed()
+    );
 }
 
 #[test]
@@ -305,7 +370,12 @@ fn separate_commands_mount_and_unmount_and_refuse_what_is_in_the_way() {
     // As logrotate(8) does.
     fs::rename(&own_log, cluster.folder().join("point.log.1")).unwrap();
     let is_ours = |process: &Process| process.part == Part::Mount("eu".into()) && process.mentions(&own_log);
-    cluster.processes().into_iter().find(is_ours).unwrap().signal(Signal::HUP);
+    cluster
+        .processes()
+        .into_iter()
+        .find(is_ours)
+        .unwrap()
+        .signal(Signal::HUP);
     eventually("the log to be opened anew", || own_log.exists().then_some(()));
     let refused = File::create(point.join("eu/refused")).unwrap_err();
     assert_eq!(refused.raw_os_error(), Some(rustix::io::Errno::ROFS.raw_os_error()));
@@ -320,8 +390,10 @@ fn separate_commands_mount_and_unmount_and_refuse_what_is_in_the_way() {
     let source = format!("ap@{}", cluster.data().join("cluster.toml").display());
     let mount = || {
         let mut command = Command::new(&helper);
-        let options =
-            format!("rw,noexec,_netdev,nofail,x-systemd.automount,deadline=3m,only_me,log={}", own_log.display());
+        let options = format!(
+            "rw,noexec,_netdev,nofail,x-systemd.automount,deadline=3m,only_me,log={}",
+            own_log.display()
+        );
         command.args([&source, shown, "-s", "-o", &options]);
         run(command, HANG).status.code()
     };
@@ -330,14 +402,20 @@ fn separate_commands_mount_and_unmount_and_refuse_what_is_in_the_way() {
     fs::write(point.join("ap/by-fstab"), "").unwrap();
     let table = fs::read_to_string("/proc/mounts").unwrap();
     let line = table.lines().find(|line| line.contains(shown)).unwrap();
-    assert!(line.starts_with(&source) && line.contains("fuse.globalfs") && line.contains("noexec"), "{line}");
+    assert!(
+        line.starts_with(&source) && line.contains("fuse.globalfs") && line.contains("noexec"),
+        "{line}"
+    );
     assert!(!line.contains("allow_other"), "only for the user who mounts: {line}");
     eventually("the unmount", || (code(&["umount", shown]) == Some(0)).then_some(()));
 
     // Mistakes about paths name the path.
     let output = cluster.globalfs(&["place", "set", "/nowhere", "--group", "eu"]);
     let told = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.code() == Some(1) && told.contains("/nowhere: No such file"), "{told}");
+    assert!(
+        output.status.code() == Some(1) && told.contains("/nowhere: No such file"),
+        "{told}"
+    );
 }
 
 #[test]
@@ -346,10 +424,24 @@ fn lab_agrees_with_a_cluster_on_what_distance_costs() {
         return;
     }
     let cluster = Cluster::up(Options::wan("geo3").no_follow());
-    let (mounts, out) = (["us", "eu", "ap"].map(|region| cluster.mount(region)), cluster.folder().join("report"));
+    let (mounts, out) = (
+        ["us", "eu", "ap"].map(|region| cluster.mount(region)),
+        cluster.folder().join("report"),
+    );
     let mounts = mounts.map(|mount| mount.to_str().unwrap().to_owned()).join(",");
     let place = out.to_str().unwrap();
-    let asked = ["--rtt", "geo3", "--voters", "1", "--ops", "write,stat", "--duration", "1s", "--out", place];
+    let asked = [
+        "--rtt",
+        "geo3",
+        "--voters",
+        "1",
+        "--ops",
+        "write,stat",
+        "--duration",
+        "1s",
+        "--out",
+        place,
+    ];
     let arguments = [&["bench", "geo", "--no-follow", "--real", &mounts], &asked[..]].concat();
     // It lets everything come to rest several times.
     succeeded(&arguments, &run(cluster.command(&arguments), TEST_LIMIT));
@@ -357,7 +449,10 @@ fn lab_agrees_with_a_cluster_on_what_distance_costs() {
     let lines = report["validation"].as_array().unwrap();
     assert!(lines.len() >= 8, "{report}");
     for line in lines {
-        let (real, simulated) = (line["real_ms"].as_f64().unwrap(), line["simulated_ms"].as_f64().unwrap());
+        let (real, simulated) = (
+            line["real_ms"].as_f64().unwrap(),
+            line["simulated_ms"].as_f64().unwrap(),
+        );
         assert!(real > 0.0 && simulated > 0.0, "{line}");
         // The costs are another machine's: what distance decides must agree nevertheless.
         let is_far = line["scope"] == "remote" || (line["scope"] == "global" && line["op"] != "stat");
@@ -372,7 +467,18 @@ fn lab_agrees_with_a_cluster_on_what_distance_costs() {
     assert_eq!(repeated["validation"], report["validation"]);
     let json = out.join("report.json");
     let json = json.to_str().unwrap();
-    cluster.globalfs_ok(&["bench", "geo", "--regions", "1,3", "--ops", "create", "--clients", "2", "--out", place]);
+    cluster.globalfs_ok(&[
+        "bench",
+        "geo",
+        "--regions",
+        "1,3",
+        "--ops",
+        "create",
+        "--clients",
+        "2",
+        "--out",
+        place,
+    ]);
     cluster.globalfs_ok(&["bench", "report", json, json]);
     let wrong = cluster.globalfs(&["bench", "geo", "--ops", "creates", "--out", place]);
     assert!(wrong.status.code() == Some(2) && String::from_utf8_lossy(&wrong.stderr).contains("create"));

@@ -64,7 +64,9 @@ fn crash_is_reported_through_any_descriptor(durability: &str) {
     ask(&point, "sync").unwrap();
     let writers =
         [("lost", false), ("temporary", false), ("database", true)].map(|(name, reads)| open(&path(name), reads));
-    writers.iter().for_each(|writer| writer.write_all_at(b"new", 0).unwrap());
+    writers
+        .iter()
+        .for_each(|writer| writer.write_all_at(b"new", 0).unwrap());
     crash(&point);
     reload(&point);
 
@@ -80,7 +82,10 @@ fn crash_is_reported_through_any_descriptor(durability: &str) {
     database.sync_all().unwrap();
     assert_eq!(["lost", "database"].map(|name| text(&path(name))), ["old", "new"]);
     let synced = cluster.globalfs(&["sync", point.to_str().unwrap()]);
-    assert!(!synced.status.success() && String::from_utf8_lossy(&synced.stderr).contains("has lost"), "{synced:?}");
+    assert!(
+        !synced.status.success() && String::from_utf8_lossy(&synced.stderr).contains("has lost"),
+        "{synced:?}"
+    );
     cluster.globalfs_ok(&["sync", point.to_str().unwrap()]);
 }
 
@@ -109,7 +114,10 @@ fn a_mapping_whose_pages_are_lost_after_it_was_unmapped_fails_the_next_fsync() {
     assert!(mapping.bytes().iter().all(|byte| *byte == 1));
     node.signal(Signal::STOP);
     eventually("the node to stop", || {
-        fs::read_to_string(format!("/proc/{}/stat", node.pid)).unwrap().contains(") T ").then_some(())
+        fs::read_to_string(format!("/proc/{}/stat", node.pid))
+            .unwrap()
+            .contains(") T ")
+            .then_some(())
     });
 
     mapping.bytes().fill(2);
@@ -119,7 +127,12 @@ fn a_mapping_whose_pages_are_lost_after_it_was_unmapped_fails_the_next_fsync() {
     kill(&worker);
     node.signal(Signal::CONT);
     settled_worker(&point, 1);
-    assert_eq!(ask(&point, "sync"), Err(Errno::IO), "the file ends with {:?}", fs::read(&path).unwrap().last());
+    assert_eq!(
+        ask(&point, "sync"),
+        Err(Errno::IO),
+        "the file ends with {:?}",
+        fs::read(&path).unwrap().last()
+    );
     refused(File::open(&path).unwrap().sync_all(), Errno::IO);
 }
 
@@ -133,13 +146,19 @@ fn a_mount_that_never_answers_is_refused_as_a_place_and_a_forced_unmount_ends_it
     let worker = settled_worker(&point, 0);
     kill_process(Pid::from_raw(worker.pid as i32).unwrap(), Signal::STOP).unwrap();
     eventually("the worker to stop", || {
-        fs::read_to_string(format!("/proc/{}/stat", worker.pid)).unwrap().contains(") T ").then_some(())
+        fs::read_to_string(format!("/proc/{}/stat", worker.pid))
+            .unwrap()
+            .contains(") T ")
+            .then_some(())
     });
     let call = std::thread::spawn(move || rustix::fs::fstatfs(&root).map(drop));
 
     let second = cluster.globalfs(&["mount", "--region", "us", shown]);
     assert_eq!(second.status.code(), Some(9), "{second:?}");
-    assert!(String::from_utf8_lossy(&second.stderr).contains("umount --force"), "{second:?}");
+    assert!(
+        String::from_utf8_lossy(&second.stderr).contains("umount --force"),
+        "{second:?}"
+    );
 
     cluster.globalfs_ok(&["umount", "--force", shown]);
     eventually("the waiting call to end", || call.is_finished().then_some(()));
@@ -150,7 +169,10 @@ fn a_mount_that_never_answers_is_refused_as_a_place_and_a_forced_unmount_ends_it
 #[test]
 fn an_interrupted_sync_uses_up_no_report() {
     let cluster = one_region();
-    let (point, node) = (cluster.second_mount("us", &[]), cluster.nodes().into_values().next().unwrap());
+    let (point, node) = (
+        cluster.second_mount("us", &[]),
+        cluster.nodes().into_values().next().unwrap(),
+    );
     create(&point.join("us/lost"), b"old").unwrap();
     let writer = open(&point.join("us/lost"), false);
     writer.write_all_at(b"new", 0).unwrap();
@@ -160,11 +182,19 @@ fn an_interrupted_sync_uses_up_no_report() {
     node.signal(Signal::STOP);
     let mut interrupted = Command::new("timeout");
     interrupted
-        .args(["1", "python3", "-c", "import os, sys; os.getxattr(sys.argv[1], 'system.globalfs.sync')"])
+        .args([
+            "1",
+            "python3",
+            "-c",
+            "import os, sys; os.getxattr(sys.argv[1], 'system.globalfs.sync')",
+        ])
         .arg(&point);
     assert_eq!(run(interrupted, HANG).status.code(), Some(124));
     node.signal(Signal::CONT);
-    assert_eq!([ask(&point, "sync"), ask(&point, "sync")], [Err(Errno::IO), Ok(Vec::new())]);
+    assert_eq!(
+        [ask(&point, "sync"), ask(&point, "sync")],
+        [Err(Errno::IO), Ok(Vec::new())]
+    );
 }
 
 #[test]
@@ -180,7 +210,10 @@ fn neither_a_child_nor_a_reload_uses_up_the_error_of_a_full_quota() {
     refused(file.sync_all(), Errno::DQUOT);
     file.sync_all().unwrap();
     drop(file);
-    assert_eq!([ask(&point, "sync"), ask(&point, "sync")], [Err(Errno::IO), Ok(Vec::new())]);
+    assert_eq!(
+        [ask(&point, "sync"), ask(&point, "sync")],
+        [Err(Errno::IO), Ok(Vec::new())]
+    );
 }
 
 #[test]
@@ -203,10 +236,15 @@ fn no_worker_continues_a_mount_of_another_cluster_but_its_own_may_replace_its_au
     let mut reloading = Command::new(binary());
     reloading.arg("reload").arg(&point);
     let refusal = run(reloading, HANG);
-    assert!(String::from_utf8_lossy(&refusal.stderr).contains("began with another cluster"), "{refusal:?}");
+    assert!(
+        String::from_utf8_lossy(&refusal.stderr).contains("began with another cluster"),
+        "{refusal:?}"
+    );
     assert!(!refusal.status.success());
 
     kill(&settled_worker(&point, 0));
-    eventually("the mount's end", || (ask(&point, "process") == Err(Errno::NOTCONN)).then_some(()));
+    eventually("the mount's end", || {
+        (ask(&point, "process") == Err(Errno::NOTCONN)).then_some(())
+    });
     assert!(text(&cluster.folder().join("second-us.log")).contains("began with another cluster"));
 }

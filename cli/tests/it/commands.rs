@@ -45,16 +45,34 @@ fn every_command_has_help_with_examples() {
         let output = globalfs(&[&command[..], &["--help".to_owned()]].concat());
         let help = stdout(&output);
         assert!(output.status.success(), "{command:?}");
-        let examples = help.split("Examples:\n").nth(1).or_else(|| help.split("Start here:\n").nth(1));
+        let examples = help
+            .split("Examples:\n")
+            .nth(1)
+            .or_else(|| help.split("Start here:\n").nth(1));
         let examples = examples.unwrap_or_else(|| panic!("{command:?} has no examples: {help}"));
         assert!(examples.trim_start().starts_with("globalfs"), "{command:?}: {examples}");
-        assert!(examples.contains(&command.join(" ")) || command == ["place", "apply"], "{command:?}: {examples}");
+        assert!(
+            examples.contains(&command.join(" ")) || command == ["place", "apply"],
+            "{command:?}: {examples}"
+        );
         seen += 1;
         // At the top the commands are in groups.
-        let (first, end) = if command.is_empty() { ("Start:\n", "Options:") } else { ("Commands:\n", "") };
-        let below = help.split(first).nth(1).unwrap_or_default().lines().take_while(|line| *line != end);
+        let (first, end) = if command.is_empty() {
+            ("Start:\n", "Options:")
+        } else {
+            ("Commands:\n", "")
+        };
+        let below = help
+            .split(first)
+            .nth(1)
+            .unwrap_or_default()
+            .lines()
+            .take_while(|line| *line != end);
         let names = below.filter(|line| line.starts_with("  ") && !line.starts_with("   "));
-        for name in names.filter_map(|line| line.split_whitespace().next()).filter(|name| *name != "help") {
+        for name in names
+            .filter_map(|line| line.split_whitespace().next())
+            .filter(|name| *name != "help")
+        {
             commands.push([&command[..], &[name.to_owned()]].concat());
         }
     }
@@ -92,15 +110,31 @@ fn init_writes_a_cluster_once() {
     assert!(output.status.success(), "{}", stderr(&output));
     let written: serde_json::Value = serde_json::from_str(&stdout(&output)).unwrap();
     assert_eq!(written["nodes"].as_array().unwrap().len(), 6);
-    for file in
-        ["cluster.toml", "tls/ca.crt", "tls/ca.key", "tls/node.eu-3.key", "tls/client.us.crt", "tls/client.admin.key"]
-    {
+    for file in [
+        "cluster.toml",
+        "tls/ca.crt",
+        "tls/ca.key",
+        "tls/node.eu-3.key",
+        "tls/client.us.crt",
+        "tls/client.admin.key",
+    ] {
         assert!(dir.join(file).exists(), "{file}");
     }
     let output = init(&folder.path().join("other"), &["--regions", "us,us"]);
-    assert_eq!((output.status.code(), &*stderr(&output)), (Some(2), "globalfs: two regions have the name \"us\"\n"));
+    assert_eq!(
+        (output.status.code(), &*stderr(&output)),
+        (Some(2), "globalfs: two regions have the name \"us\"\n")
+    );
     let config = dir.join("cluster.toml");
-    let status = || stderr(&globalfs(&["--config", config.to_str().unwrap(), "status", "--timeout", "100ms"]));
+    let status = || {
+        stderr(&globalfs(&[
+            "--config",
+            config.to_str().unwrap(),
+            "status",
+            "--timeout",
+            "100ms",
+        ]))
+    };
     assert_eq!(status(), "");
     let key = dir.join("tls/client.admin.key");
     fs::set_permissions(&key, fs::Permissions::from_mode(0o640)).unwrap();
@@ -120,10 +154,19 @@ fn node_and_mount_name_what_is_wrong_with_their_configuration() {
 
     let output = globalfs(&["--config", shown, "node", "--name", "us-2"]);
     assert_eq!(output.status.code(), Some(3));
-    assert!(stderr(&output).contains("did you mean \"us-1\"?"), "{}", stderr(&output));
+    assert!(
+        stderr(&output).contains("did you mean \"us-1\"?"),
+        "{}",
+        stderr(&output)
+    );
 
     let output = globalfs(&["--config", shown, "node", "--name", "us-1"]);
-    assert_eq!(output.status.code(), Some(5), "its disk may be missing: {}", stderr(&output));
+    assert_eq!(
+        output.status.code(),
+        Some(5),
+        "its disk may be missing: {}",
+        stderr(&output)
+    );
     assert!(stderr(&output).contains("--found"), "{}", stderr(&output));
 
     fs::remove_file(folder.path().join("tls/node.eu-1.key")).unwrap();
@@ -136,7 +179,10 @@ fn node_and_mount_name_what_is_wrong_with_their_configuration() {
     let output = globalfs(&["--config", shown, "status"]);
     assert_eq!(output.status.code(), Some(3));
     let message = stderr(&output);
-    assert!(message.contains("cluster.toml:") && message.contains("did you mean \"node_memory\"?"), "{message}");
+    assert!(
+        message.contains("cluster.toml:") && message.contains("did you mean \"node_memory\"?"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -145,11 +191,22 @@ fn mount_refuses_an_unusable_bucket_and_a_full_mount_point() {
     assert!(init(folder.path(), &[]).status.success());
     let config = folder.path().join("cluster.toml");
     let text = fs::read_to_string(&config).unwrap();
-    fs::write(&config, text.replace("{ url = \"buckets/eu\", create = true }", "{ url = \"not-there\" }")).unwrap();
+    fs::write(
+        &config,
+        text.replace("{ url = \"buckets/eu\", create = true }", "{ url = \"not-there\" }"),
+    )
+    .unwrap();
     let point = folder.path().join("point");
     fs::create_dir(&point).unwrap();
     let mount = |region: &str| {
-        globalfs(&["--config", config.to_str().unwrap(), "mount", "--region", region, point.to_str().unwrap()])
+        globalfs(&[
+            "--config",
+            config.to_str().unwrap(),
+            "mount",
+            "--region",
+            region,
+            point.to_str().unwrap(),
+        ])
     };
 
     let output = mount("eu");
@@ -170,7 +227,19 @@ fn up_refuses_what_cannot_work_before_it_starts_anything() {
     fs::create_dir_all(mount.join("eu")).unwrap();
     fs::write(mount.join("eu/file"), "").unwrap();
     let up = |more: &[&str]| {
-        globalfs(&[&["up", "--data", data.to_str().unwrap(), "--mount", mount.to_str().unwrap()], more].concat())
+        globalfs(
+            &[
+                &[
+                    "up",
+                    "--data",
+                    data.to_str().unwrap(),
+                    "--mount",
+                    mount.to_str().unwrap(),
+                ],
+                more,
+            ]
+            .concat(),
+        )
     };
     let output = up(&[]);
     assert_eq!(output.status.code(), Some(9), "{}", stderr(&output));
@@ -181,7 +250,11 @@ fn up_refuses_what_cannot_work_before_it_starts_anything() {
     assert_eq!(output.status.code(), Some(9));
     assert!(stderr(&output).contains("us,eu,ap"), "{}", stderr(&output));
     let output = up(&["--no-follow"]);
-    assert!(output.status.code() == Some(9) && stderr(&output).contains("follow = true"), "{}", stderr(&output));
+    assert!(
+        output.status.code() == Some(9) && stderr(&output).contains("follow = true"),
+        "{}",
+        stderr(&output)
+    );
     let output = up(&["--wan", "geo4"]);
     assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
     assert!(stderr(&output).contains("geo3-fast"), "{}", stderr(&output));
@@ -206,20 +279,35 @@ fn nobody_reading_and_a_full_disk_end_nothing_by_a_panic() {
     assert_eq!((output.status.code(), stderr(&output)), (Some(0), String::new()));
     // A full disk behind stdout is an error, one behind stderr is not.
     let full = || Stdio::from(fs::File::options().write(true).open("/dev/full").unwrap());
-    let output = Command::new(binary()).args(["version"]).stdout(full()).stderr(Stdio::piped()).output().unwrap();
+    let output = Command::new(binary())
+        .args(["version"])
+        .stdout(full())
+        .stderr(Stdio::piped())
+        .output()
+        .unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert!(stderr(&output).contains("No space left"), "{}", stderr(&output));
-    let output = Command::new(binary()).args(["status", "--config", "/none"]).stderr(full()).output().unwrap();
+    let output = Command::new(binary())
+        .args(["status", "--config", "/none"])
+        .stderr(full())
+        .output()
+        .unwrap();
     assert_eq!(output.status.code(), Some(3));
     // The log of a node.
     let folder = tempfile::tempdir().unwrap();
     assert!(init(folder.path(), &["--regions", "here"]).status.success());
     let config = folder.path().join("cluster.toml");
     let text = fs::read_to_string(&config).unwrap();
-    let port = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = std::net::UdpSocket::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port();
     fs::write(&config, text.replace(":4400", &format!(":{port}"))).unwrap();
     let mut node = Command::new(binary());
-    node.args(["node", "--found", "--name", "here-1", "--config"]).arg(&config).env("RUST_LOG", "debug");
+    node.args(["node", "--found", "--name", "here-1", "--config"])
+        .arg(&config)
+        .env("RUST_LOG", "debug");
     let mut node = node.stdout(Stdio::piped()).stderr(full()).spawn().unwrap();
     let mut line = String::new();
     std::io::BufRead::read_line(&mut std::io::BufReader::new(node.stdout.take().unwrap()), &mut line).unwrap();
@@ -233,7 +321,15 @@ fn placing_the_root_with_everything_in_it_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     assert!(init(folder.path(), &[]).status.success());
     let config = folder.path().join("cluster.toml");
-    let output = globalfs(&["--config", config.to_str().unwrap(), "place", "set", "/", "--group", "eu"]);
+    let output = globalfs(&[
+        "--config",
+        config.to_str().unwrap(),
+        "place",
+        "set",
+        "/",
+        "--group",
+        "eu",
+    ]);
     assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
     assert!(stderr(&output).contains("--no-move"), "{}", stderr(&output));
 }
@@ -251,12 +347,22 @@ fn without_nodes_tools_end_with_4_and_one_line() {
         &["place", "list", "--deadline", "300ms"][..],
         &["explain", "/us", "--deadline", "300ms"],
         &["status", "--timeout", "300ms"],
-        &["mount", "--region", "us", "--deadline", "300ms", point.to_str().unwrap()],
+        &[
+            "mount",
+            "--region",
+            "us",
+            "--deadline",
+            "300ms",
+            point.to_str().unwrap(),
+        ],
     ] {
         let output = globalfs(&[&["--config", config.to_str().unwrap()], command].concat());
         let told = stderr(&output);
         assert_eq!(output.status.code(), Some(4), "{command:?}: {told}");
-        assert!(command[0] == "status" || told.contains("globalfs status"), "{command:?}: {told}");
+        assert!(
+            command[0] == "status" || told.contains("globalfs status"),
+            "{command:?}: {told}"
+        );
         assert!(told.lines().count() <= 1, "{command:?}: {told}");
     }
 }
@@ -268,7 +374,10 @@ fn mount_helper_has_mounts_exit_codes() {
     std::os::unix::fs::symlink(binary(), &helper).unwrap();
     let run = |args: &[&str]| Command::new(&helper).args(args).output().unwrap();
     assert_eq!(run(&["only-one"]).status.code(), Some(1));
-    assert_eq!(run(&["eu@/no/such.toml", "/mnt", "-o", "wild=1"]).status.code(), Some(1));
+    assert_eq!(
+        run(&["eu@/no/such.toml", "/mnt", "-o", "wild=1"]).status.code(),
+        Some(1)
+    );
     assert_eq!(run(&["eu@/no/such.toml", "/mnt"]).status.code(), Some(32));
     assert_eq!(run(&["eu@/no/such.toml", "/mnt", "-f"]).status.code(), Some(0));
 }
@@ -292,10 +401,25 @@ fn measure(arguments: &[&str], mut time: Duration, has_counted: impl Fn(&Value) 
 fn bench_measures_any_directory() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().to_str().unwrap();
-    let arguments = ["bench", "fs", dir, "--count", "20", "--size", "1MiB", "--threads", "1,2"];
-    let report = measure(&arguments, Duration::from_millis(50), |row| row["ops_per_s"].as_f64() > Some(0.0));
+    let arguments = [
+        "bench",
+        "fs",
+        dir,
+        "--count",
+        "20",
+        "--size",
+        "1MiB",
+        "--threads",
+        "1,2",
+    ];
+    let report = measure(&arguments, Duration::from_millis(50), |row| {
+        row["ops_per_s"].as_f64() > Some(0.0)
+    });
     let rows = report["rows"].as_array().unwrap();
-    assert!(rows.iter().any(|row| row["workload"] == "create" && row["threads"] == 2));
+    assert!(
+        rows.iter()
+            .any(|row| row["workload"] == "create" && row["threads"] == 2)
+    );
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
     let output = globalfs(&["bench", "fs", dir, "--only", "crate"]);
     assert_eq!(output.status.code(), Some(2));
@@ -308,14 +432,21 @@ fn bench_multicast_orders_commands_on_real_processes() {
     let dir = folder.path().to_str().unwrap();
     let arguments = "bench multicast --groups 2 --destinations 1,2 --outstanding 4 --runs 1 --warm-up 300ms --dir";
     let arguments = Vec::from_iter(arguments.split(' ').chain([dir]));
-    let report = measure(&arguments, Duration::from_millis(500), |row| row["median"]["per_s"].as_f64() > Some(0.0));
+    let report = measure(&arguments, Duration::from_millis(500), |row| {
+        row["median"]["per_s"].as_f64() > Some(0.0)
+    });
     let rows = report["rows"].as_array().unwrap();
     assert_eq!(rows.len(), 2);
     assert!(rows.iter().all(|row| row["median"]["failed"] == 0), "{report}");
     assert!(rows[0]["median"]["local"]["p50"].as_f64().unwrap() > 0.0 && rows[0]["median"]["multi"].is_null());
     assert!(rows[1]["median"]["multi"]["p50"].as_f64().unwrap() > 0.0);
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
-    assert_eq!(globalfs(&["bench", "multicast", "--groups", "2", "--destinations", "3"]).status.code(), Some(1));
+    assert_eq!(
+        globalfs(&["bench", "multicast", "--groups", "2", "--destinations", "3"])
+            .status
+            .code(),
+        Some(1)
+    );
 }
 
 #[test]
@@ -349,6 +480,14 @@ fn interrupted_sweep_keeps_what_is_done() {
     assert_eq!(sweep.wait().unwrap().code(), Some(130));
     let report: Value = serde_json::from_slice(&fs::read(report).unwrap()).unwrap();
     assert_eq!(report["conditions"]["interrupted"], true);
-    assert_eq!(report["parts"][0]["outcomes"].as_array().unwrap().len(), 8, "the small sweep is whole");
-    assert!(fs::read_to_string(folder.path().join("report.html")).unwrap().contains("<svg"));
+    assert_eq!(
+        report["parts"][0]["outcomes"].as_array().unwrap().len(),
+        8,
+        "the small sweep is whole"
+    );
+    assert!(
+        fs::read_to_string(folder.path().join("report.html"))
+            .unwrap()
+            .contains("<svg")
+    );
 }

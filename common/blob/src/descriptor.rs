@@ -52,14 +52,27 @@ impl BlobRef {
     /// A blob that a client has written. It is encrypted if its subvolume is.
     #[must_use]
     pub fn new(id: BlobId, len_bytes: u32, crc32c: u32) -> BlobRef {
-        let kind = if id.label().is_encrypted() { BlobKind::Encrypted } else { BlobKind::Plain };
-        BlobRef { id, len_bytes, crc32c, kind }
+        let kind = if id.label().is_encrypted() {
+            BlobKind::Encrypted
+        } else {
+            BlobKind::Plain
+        };
+        BlobRef {
+            id,
+            len_bytes,
+            crc32c,
+            kind,
+        }
     }
 
     /// As [`BlobRef::new`], for this object. `None` if it has 4 GiB or more.
     #[must_use]
     pub fn of(id: BlobId, object: &[u8]) -> Option<BlobRef> {
-        Some(BlobRef::new(id, u32::try_from(object.len()).ok()?, crc32c::crc32c(object)))
+        Some(BlobRef::new(
+            id,
+            u32::try_from(object.len()).ok()?,
+            crc32c::crc32c(object),
+        ))
     }
 
     /// The slice that begins at `slice.offset`: as much of the rest of its object as one blob holds.
@@ -70,7 +83,12 @@ impl BlobRef {
 
         // Any checksum would do. This one differs between blobs, so an object under the wrong name fails its check.
         let crc32c = crc32c::crc32c(id.to_string().as_bytes());
-        BlobRef { id, len_bytes: content_len + TRAILER_BYTES, crc32c, kind: BlobKind::Slice(Arc::new(slice)) }
+        BlobRef {
+            id,
+            len_bytes: content_len + TRAILER_BYTES,
+            crc32c,
+            kind: BlobKind::Slice(Arc::new(slice)),
+        }
     }
 
     /// Where its content was imported from, if it is a slice.

@@ -23,7 +23,12 @@ const FIELDS_MAX: usize = 6;
 
 impl Serialize for BlobRef {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let BlobRef { id, len_bytes, crc32c, kind } = self;
+        let BlobRef {
+            id,
+            len_bytes,
+            crc32c,
+            kind,
+        } = self;
         match kind {
             BlobKind::Plain | BlobKind::Encrypted => (id, len_bytes, crc32c).serialize(serializer),
             BlobKind::Slice(slice) => (id, ESCAPE, SLICE, len_bytes, crc32c, &**slice).serialize(serializer),
@@ -62,13 +67,19 @@ impl<'de> Visitor<'de> for Fields {
             }),
             // The length merely equals `ESCAPE`, and this number is an ordinary checksum. Postcard encodes integers
             // with variable length, so a `u32` can be read as a `u64`.
-            crc32c => Ok(BlobRef::new(id, len_bytes, u32::try_from(crc32c).map_err(de::Error::custom)?)),
+            crc32c => Ok(BlobRef::new(
+                id,
+                len_bytes,
+                u32::try_from(crc32c).map_err(de::Error::custom)?,
+            )),
         }
     }
 }
 
 fn next<'de, A: SeqAccess<'de>, T: Deserialize<'de>>(fields: &mut A) -> Result<T, A::Error> {
-    fields.next_element()?.ok_or_else(|| de::Error::custom("the descriptor of a blob ends too early"))
+    fields
+        .next_element()?
+        .ok_or_else(|| de::Error::custom("the descriptor of a blob ends too early"))
 }
 
 #[cfg(test)]
@@ -82,7 +93,11 @@ mod tests {
 
     type Released = (BlobId, u32, u32);
 
-    const ID: BlobId = BlobId { origin: 1, writer: 2, sequence: 3 };
+    const ID: BlobId = BlobId {
+        origin: 1,
+        writer: 2,
+        sequence: 3,
+    };
 
     proptest! {
         #[test]
@@ -96,7 +111,12 @@ mod tests {
 
     #[test]
     fn slice_decodes_only_as_a_slice() {
-        let object = SourceObject { source: "lake".into(), key: "a/b".into(), etag: "e".into(), size: 9 };
+        let object = SourceObject {
+            source: "lake".into(),
+            key: "a/b".into(),
+            etag: "e".into(),
+            size: 9,
+        };
         let blob = BlobRef::of_slice(ID, Slice { object, offset: 0 });
         let encoded = postcard::to_allocvec(&blob).unwrap();
         assert_eq!(postcard::take_from_bytes::<BlobRef>(&encoded).unwrap(), (blob, &[][..]));

@@ -32,7 +32,11 @@ impl BlobId {
     /// A blob's name from its parts.
     #[must_use]
     pub fn new(origin: u16, writer: u64, sequence: u64) -> BlobId {
-        BlobId { origin, writer, sequence }
+        BlobId {
+            origin,
+            writer,
+            sequence,
+        }
     }
 
     /// Packs a label and a writer's counter into a value for [`BlobId::sequence`].
@@ -74,7 +78,11 @@ impl BlobId {
     pub fn from_object_path(path: &str) -> Result<BlobId, InvalidBlobName> {
         let name = path.rsplit('/').next().unwrap_or_default();
         let id: BlobId = name.parse()?;
-        if id.object_path() == path { Ok(id) } else { Err(InvalidBlobName(shorten(path))) }
+        if id.object_path() == path {
+            Ok(id)
+        } else {
+            Err(InvalidBlobName(shorten(path)))
+        }
     }
 }
 

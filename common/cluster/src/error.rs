@@ -63,7 +63,10 @@ pub type Result<T = ()> = std::result::Result<T, Failure>;
 impl Failure {
     /// A failure with this kind and message.
     pub fn new(kind: ErrorKind, message: impl fmt::Display) -> Failure {
-        Failure { kind, error: anyhow::anyhow!("{message}") }
+        Failure {
+            kind,
+            error: anyhow::anyhow!("{message}"),
+        }
     }
 }
 
@@ -76,7 +79,10 @@ impl fmt::Debug for Failure {
 impl<E: Into<anyhow::Error>> From<E> for Failure {
     fn from(error: E) -> Failure {
         let error = error.into();
-        Failure { kind: kind_of(&error), error }
+        Failure {
+            kind: kind_of(&error),
+            error,
+        }
     }
 }
 
@@ -105,7 +111,10 @@ pub trait OrKind<T> {
 
 impl<T, E: Into<anyhow::Error>> OrKind<T> for std::result::Result<T, E> {
     fn or_kind(self, kind: ErrorKind) -> Result<T> {
-        self.map_err(|error| Failure { kind, error: error.into() })
+        self.map_err(|error| Failure {
+            kind,
+            error: error.into(),
+        })
     }
 
     fn or_kind_with<M: fmt::Display + Send + Sync + 'static>(
@@ -113,7 +122,10 @@ impl<T, E: Into<anyhow::Error>> OrKind<T> for std::result::Result<T, E> {
         kind: ErrorKind,
         doing: impl FnOnce() -> M,
     ) -> Result<T> {
-        self.map_err(|error| Failure { kind, error: error.into().context(doing()) })
+        self.map_err(|error| Failure {
+            kind,
+            error: error.into().context(doing()),
+        })
     }
 }
 
@@ -125,7 +137,9 @@ mod tests {
     fn io_error_kinds_choose_the_kind() {
         let failure: Failure = io::Error::from(io::ErrorKind::PermissionDenied).into();
         assert_eq!(failure.kind, ErrorKind::NotPermitted);
-        let failure: Failure = anyhow::Error::from(io::Error::from(io::ErrorKind::TimedOut)).context("reading").into();
+        let failure: Failure = anyhow::Error::from(io::Error::from(io::ErrorKind::TimedOut))
+            .context("reading")
+            .into();
         assert_eq!(failure.kind, ErrorKind::TimedOut);
         let failure: Failure = anyhow::anyhow!("plain").into();
         assert_eq!(failure.kind, ErrorKind::Other);

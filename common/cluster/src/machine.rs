@@ -12,7 +12,9 @@ pub(crate) fn memory_share(divisor: u64, least: u64, most: u64) -> ByteSize {
         let system = rustix::system::sysinfo();
         let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let installed = system.totalram.saturating_mul(system.mem_unit.into());
-        cgroup_limit(&groups, Path::new("/sys/fs/cgroup")).unwrap_or(u64::MAX).min(installed)
+        cgroup_limit(&groups, Path::new("/sys/fs/cgroup"))
+            .unwrap_or(u64::MAX)
+            .min(installed)
     });
     ByteSize(((*BYTES / divisor) >> 20 << 20).clamp(least, most))
 }
@@ -30,7 +32,9 @@ fn cgroup_limit(groups: &str, mount: &Path) -> Option<u64> {
         };
         let directories = Path::new(group).ancestors().map(|group| top.join(group));
         let paths = directories.flat_map(|directory| files.iter().map(move |file| directory.join(file)));
-        paths.filter_map(|path| fs::read_to_string(path).ok()?.trim().parse().ok()).min()
+        paths
+            .filter_map(|path| fs::read_to_string(path).ok()?.trim().parse().ok())
+            .min()
     };
     groups.lines().filter_map(limit).min()
 }

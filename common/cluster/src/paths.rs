@@ -33,7 +33,12 @@ pub fn names_directory(path: impl AsRef<Path>) -> bool {
 /// link's target. For the same reason, callers must not resolve the result again.
 pub fn resolve(path: &Path, follows_last: bool) -> io::Result<PathBuf> {
     let mut real = PathBuf::new();
-    walk(&mut real, &std::path::absolute(path)?, follows_last || names_directory(path), &mut 0)?;
+    walk(
+        &mut real,
+        &std::path::absolute(path)?,
+        follows_last || names_directory(path),
+        &mut 0,
+    )?;
     Ok(real)
 }
 
@@ -64,7 +69,9 @@ fn walk(real: &mut PathBuf, path: &Path, follows_last: bool, links: &mut usize) 
 /// with `nosymfollow`.
 fn link_target(dir: &Path, name: &Path) -> io::Result<Option<PathBuf>> {
     let link = dir.join(name);
-    let Ok(target) = fs::read_link(&link) else { return Ok(None) };
+    let Ok(target) = fs::read_link(&link) else {
+        return Ok(None);
+    };
     if rustix::fs::statvfs(dir)?.f_flag.bits() & ST_NOSYMFOLLOW != 0 {
         let [link, target] = [&link, &target].map(|path| escaped(path.as_os_str().as_bytes()));
         return Err(io::Error::other(format!(

@@ -25,7 +25,10 @@ pub fn parallel_runtime() -> Result<Runtime> {
     allow_open_files();
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(datastore::workers::count());
-    builder.max_blocking_threads(BLOCKING_THREADS_MAX).thread_name("globalfs").enable_all();
+    builder
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
+        .thread_name("globalfs")
+        .enable_all();
     Ok(builder.build().context("starting the runtime")?)
 }
 
@@ -33,7 +36,13 @@ pub fn parallel_runtime() -> Result<Runtime> {
 fn allow_open_files() {
     let allowed = getrlimit(Resource::Nofile);
     if allowed.current != allowed.maximum
-        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: allowed.maximum, ..allowed })
+        && let Err(error) = setrlimit(
+            Resource::Nofile,
+            Rlimit {
+                current: allowed.maximum,
+                ..allowed
+            },
+        )
     {
         tracing::warn!(%error, allowed = allowed.current, "cannot raise the limit on open files; use `ulimit -n`");
     }
@@ -42,11 +51,17 @@ fn allow_open_files() {
 /// Installs handlers for the signals that end a service, and returns their names as they arrive. Needs a runtime.
 pub fn signals() -> Result<mpsc::Receiver<&'static str>> {
     let (sender, received) = mpsc::channel(4);
-    let ends =
-        [(SignalKind::terminate(), "SIGTERM"), (SignalKind::interrupt(), "SIGINT"), (SignalKind::hangup(), "SIGHUP")];
+    let ends = [
+        (SignalKind::terminate(), "SIGTERM"),
+        (SignalKind::interrupt(), "SIGINT"),
+        (SignalKind::hangup(), "SIGHUP"),
+    ];
     // Under `nohup` SIGHUP is ignored; a handler would undo that.
     let outlives = is_hangup_ignored(&fs::read_to_string("/proc/self/status").unwrap_or_default());
-    for (kind, name) in ends.into_iter().filter(|(kind, _)| !(outlives && *kind == SignalKind::hangup())) {
+    for (kind, name) in ends
+        .into_iter()
+        .filter(|(kind, _)| !(outlives && *kind == SignalKind::hangup()))
+    {
         let mut stream = signal(kind).with_context(|| format!("handling {name}"))?;
         let sender = sender.clone();
         tokio::spawn(async move {
@@ -62,7 +77,8 @@ pub fn signals() -> Result<mpsc::Receiver<&'static str>> {
 /// Parses `/proc/PID/status`, whose masks have signal 1 in the lowest bit: `proc_pid_status(5)`.
 fn is_hangup_ignored(status: &str) -> bool {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 != 0)
+    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
+        .is_some_and(|mask| mask & 1 != 0)
 }
 
 #[cfg(test)]

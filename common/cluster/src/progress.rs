@@ -47,13 +47,19 @@ pub struct Progress {
 impl Progress {
     /// Passes each event to `callback`.
     pub fn new(callback: impl Fn(Event<'_>) + Send + Sync + 'static) -> Progress {
-        Progress { callback: Some(Arc::new(callback)), question: None }
+        Progress {
+            callback: Some(Arc::new(callback)),
+            question: None,
+        }
     }
 
     /// Lets `question`, which may block, decide whether a procedure goes on after it has announced losses.
     #[must_use]
     pub fn asking(self, question: impl Fn() -> bool + Send + Sync + 'static) -> Progress {
-        Progress { question: Some(Arc::new(question)), ..self }
+        Progress {
+            question: Some(Arc::new(question)),
+            ..self
+        }
     }
 
     /// To be called before a procedure destroys something that the user may not expect to lose. Warns of each loss, and
@@ -61,7 +67,9 @@ impl Progress {
     pub async fn confirm(&self, losses: impl IntoIterator<Item = String>) -> Result {
         let losses = Vec::from_iter(losses);
         losses.iter().for_each(|loss| self.warn(loss));
-        let Some(question) = self.question.clone().filter(|_| !losses.is_empty()) else { return Ok(()) };
+        let Some(question) = self.question.clone().filter(|_| !losses.is_empty()) else {
+            return Ok(());
+        };
         // The question blocks, so it runs on another thread: the runtime must keep the procedure's sessions alive
         // meanwhile.
         match tokio::task::spawn_blocking(move || question()).await? {

@@ -30,7 +30,13 @@ pub enum UnitError {
 }
 
 /// The units in which sizes are shown.
-const SIZE_UNITS: [(&str, u64); 5] = [("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40)];
+const SIZE_UNITS: [(&str, u64); 5] = [
+    ("B", 1),
+    ("KiB", 1 << 10),
+    ("MiB", 1 << 20),
+    ("GiB", 1 << 30),
+    ("TiB", 1 << 40),
+];
 const SIZE_EXAMPLE: &str = "64MiB";
 const SIZE_KIND: &str = "a size such as 64MiB (units B; K, M, G, T, P or KiB to PiB; kB to PB for powers of 1000)";
 
@@ -66,12 +72,15 @@ impl FromStr for TimeSpan {
         let terms = terms(text, time_factor, TIME_EXAMPLE, TIME_KIND)?;
         // In `1y6m` the second term is hardly meant as minutes, so a unit below a day may not follow years. The units
         // must also be in descending order.
-        let has_minutes_for_months = terms.windows(2).any(|pair| pair[0].1 == 365 * DAY_NS && pair[1].1 < DAY_NS);
+        let has_minutes_for_months = terms
+            .windows(2)
+            .any(|pair| pair[0].1 == 365 * DAY_NS && pair[1].1 < DAY_NS);
         if has_minutes_for_months || !terms.is_sorted_by(|one, next| one.1 > next.1) {
             return Err(UnitError::Malformed(text.trim().into(), TIME_KIND));
         }
         let ns = terms.iter().try_fold(0_u64, |sum, (ns, _)| sum.checked_add(*ns));
-        ns.map(|ns| TimeSpan(Duration::from_nanos(ns))).ok_or_else(|| UnitError::TooLarge(text.trim().into()))
+        ns.map(|ns| TimeSpan(Duration::from_nanos(ns)))
+            .ok_or_else(|| UnitError::TooLarge(text.trim().into()))
     }
 }
 
@@ -86,7 +95,10 @@ fn size_factor(unit: &str) -> Option<u64> {
         return Some(1);
     }
     let (prefix, rest) = unit.split_at_checked(1)?;
-    let power = (1..).zip(["k", "m", "g", "t", "p"]).find(|(_, known)| *known == prefix)?.0;
+    let power = (1..)
+        .zip(["k", "m", "g", "t", "p"])
+        .find(|(_, known)| *known == prefix)?
+        .0;
     match rest {
         "" | "i" | "ib" => Some(1024_u64.pow(power)),
         "b" => Some(1000_u64.pow(power)),
@@ -113,7 +125,10 @@ fn time_factor(unit: &str) -> Option<u64> {
         "y" | "year" | "years" => return Some(365 * DAY_NS),
         other => other,
     };
-    TIME_UNITS_NS.iter().find(|(name, _)| *name == short).map(|(_, factor)| *factor)
+    TIME_UNITS_NS
+        .iter()
+        .find(|(name, _)| *name == short)
+        .map(|(_, factor)| *factor)
 }
 
 /// Splits a text such as `1h30m` into terms, each a number with a unit. Returns each term's value in bytes or
@@ -125,7 +140,10 @@ fn terms(
     kind: &'static str,
 ) -> Result<Vec<(u64, u64)>, UnitError> {
     let text = text.trim();
-    let (malformed, too_large) = (|| UnitError::Malformed(text.into(), kind), || UnitError::TooLarge(text.into()));
+    let (malformed, too_large) = (
+        || UnitError::Malformed(text.into(), kind),
+        || UnitError::TooLarge(text.into()),
+    );
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
     match text {
         "" => return Err(malformed()),
@@ -155,7 +173,11 @@ fn terms(
 impl fmt::Display for ByteSize {
     /// Uses the largest binary unit and rounds to one decimal, so the text may not parse back to the same value.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (unit, factor) = SIZE_UNITS.iter().rev().find(|(_, factor)| self.0 >= *factor).unwrap_or(&SIZE_UNITS[0]);
+        let (unit, factor) = SIZE_UNITS
+            .iter()
+            .rev()
+            .find(|(_, factor)| self.0 >= *factor)
+            .unwrap_or(&SIZE_UNITS[0]);
         if self.0.is_multiple_of(*factor) {
             write!(f, "{}{unit}", self.0 / factor)
         } else {
@@ -170,7 +192,11 @@ impl fmt::Display for TimeSpan {
         if ns == 0 {
             return f.write_str("0s");
         }
-        let (unit, factor) = TIME_UNITS_NS.iter().rev().find(|(_, factor)| ns >= *factor).unwrap_or(&TIME_UNITS_NS[0]);
+        let (unit, factor) = TIME_UNITS_NS
+            .iter()
+            .rev()
+            .find(|(_, factor)| ns >= *factor)
+            .unwrap_or(&TIME_UNITS_NS[0]);
         if ns.is_multiple_of(*factor) {
             write!(f, "{}{unit}", ns / factor)
         } else {
@@ -249,15 +275,26 @@ mod tests {
         assert_eq!(size("4kB").unwrap(), 4000);
         assert_eq!(size("7B").unwrap(), 7);
         assert_eq!(size("0").unwrap(), 0);
-        assert_eq!(["10G", "10g", "10Gi", "10 gib", "10GIB"].map(|text| size(text).unwrap()), [10 << 30; 5]);
-        assert_eq!(["10GB", "10gb", "10000000KB"].map(|text| size(text).unwrap()), [10_000_000_000; 3]);
-        assert_eq!(["1PiB", "1PB"].map(|text| size(text).unwrap()), [1 << 50, 1_000_000_000_000_000]);
+        assert_eq!(
+            ["10G", "10g", "10Gi", "10 gib", "10GIB"].map(|text| size(text).unwrap()),
+            [10 << 30; 5]
+        );
+        assert_eq!(
+            ["10GB", "10gb", "10000000KB"].map(|text| size(text).unwrap()),
+            [10_000_000_000; 3]
+        );
+        assert_eq!(
+            ["1PiB", "1PB"].map(|text| size(text).unwrap()),
+            [1 << 50, 1_000_000_000_000_000]
+        );
     }
 
     #[test]
     fn sizes_without_or_with_wrong_unit_are_refused() {
         assert!(matches!(size("64"), Err(UnitError::NoUnit(..))));
-        for text in ["64Mb", "1,5G", "1G 5M", "1é", "MiB", "", "-1MiB", "1..2MiB", "1MiB 2", "0x10MiB"] {
+        for text in [
+            "64Mb", "1,5G", "1G 5M", "1é", "MiB", "", "-1MiB", "1..2MiB", "1MiB 2", "0x10MiB",
+        ] {
             assert!(matches!(size(text), Err(UnitError::Malformed(..))), "{text}");
         }
         assert!(matches!(size("99999999TiB"), Err(UnitError::TooLarge(_))));
@@ -272,7 +309,10 @@ mod tests {
         assert_eq!(span("2h").unwrap(), Duration::from_secs(7200));
         assert!(matches!(span("30"), Err(UnitError::NoUnit(..))));
         let seconds = |text| span(text).unwrap().as_secs();
-        assert_eq!(["1h30m", "90min", "1 hour 30 minutes", "1.5H", "5400 sec"].map(seconds), [5400; 5]);
+        assert_eq!(
+            ["1h30m", "90min", "1 hour 30 minutes", "1.5H", "5400 sec"].map(seconds),
+            [5400; 5]
+        );
         assert_eq!(
             ["1w", "6mo", "1y", "1y6mo", "2 Days"].map(seconds),
             [7, 180, 365, 545, 2].map(|days| days * 86_400)

@@ -100,8 +100,12 @@ impl FrameSender {
             senders: 1,
             closed: None,
         };
-        let shared =
-            Arc::new(SenderInner { queue: Mutex::new(queue), work: Notify::new(), space: Notify::new(), limits });
+        let shared = Arc::new(SenderInner {
+            queue: Mutex::new(queue),
+            work: Notify::new(),
+            space: Notify::new(),
+            limits,
+        });
         tokio::spawn(write(shared.clone(), stream, first));
         FrameSender { shared }
     }
@@ -182,7 +186,10 @@ impl FrameSender {
 
     fn too_long(&self) -> Error {
         let len_bytes_max = self.shared.limits.frame_len_bytes_max;
-        Error::FrameTooLong { len_bytes: len_bytes_max + 1, len_bytes_max }
+        Error::FrameTooLong {
+            len_bytes: len_bytes_max + 1,
+            len_bytes_max,
+        }
     }
 
     fn lost(&self) -> Error {
@@ -194,7 +201,9 @@ impl FrameSender {
 impl Clone for FrameSender {
     fn clone(&self) -> Self {
         self.shared.queue.lock().senders += 1;
-        FrameSender { shared: self.shared.clone() }
+        FrameSender {
+            shared: self.shared.clone(),
+        }
     }
 }
 
@@ -237,7 +246,9 @@ enum WriterAction {
 async fn write(shared: Arc<SenderInner>, stream: impl OpenStream, first: Bytes) {
     let written = async {
         let mut stream = stream.await?;
-        write_batches(&shared, &mut stream, first).await.map(|()| stream.finish())
+        write_batches(&shared, &mut stream, first)
+            .await
+            .map(|()| stream.finish())
     };
     match written.await {
         Ok(()) => shared.close("finished"),
@@ -326,7 +337,10 @@ impl FrameReceiver {
             stream,
             decoder: Decoder::new(limits.frame_len_bytes_max),
             ready: VecDeque::new(),
-            hello: expect_hello.map(|expected| Hello { expected, received: BytesMut::new() }),
+            hello: expect_hello.map(|expected| Hello {
+                expected,
+                received: BytesMut::new(),
+            }),
         }
     }
 
@@ -357,7 +371,9 @@ impl FrameReceiver {
             if let Some(frame) = self.ready.pop_front() {
                 return Ok(Some(frame));
             }
-            let Some(bytes) = self.fill().await? else { return Ok(None) };
+            let Some(bytes) = self.fill().await? else {
+                return Ok(None);
+            };
             count(bytes);
         }
     }
@@ -393,14 +409,22 @@ impl FrameReceiver {
     /// Reads the available chunks, waiting for at least one, and returns their length; `None` at the end of the stream.
     async fn fill(&mut self) -> Result<Option<usize>> {
         let mut chunks: [Bytes; READ_CHUNKS] = Default::default();
-        let read = self.stream.read_chunks(&mut chunks).await.map_err(|error| match error {
-            ReadError::Reset(code) => Error::Lost(format!("channel reset by the peer, code {code}")),
-            ReadError::ConnectionLost(why) => why.into(),
-            other => Error::Lost(other.to_string()),
-        })?;
+        let read = self
+            .stream
+            .read_chunks(&mut chunks)
+            .await
+            .map_err(|error| match error {
+                ReadError::Reset(code) => Error::Lost(format!("channel reset by the peer, code {code}")),
+                ReadError::ConnectionLost(why) => why.into(),
+                other => Error::Lost(other.to_string()),
+            })?;
         let Some(count) = read else {
             let whole = self.decoder.is_between_frames() && self.hello.is_none();
-            return if whole { Ok(None) } else { Err(Error::Protocol("the stream ended inside a frame".into())) };
+            return if whole {
+                Ok(None)
+            } else {
+                Err(Error::Protocol("the stream ended inside a frame".into()))
+            };
         };
         let bytes = chunks[..count].iter().map(Bytes::len).sum();
         for chunk in &mut chunks[..count] {
@@ -408,7 +432,9 @@ impl FrameReceiver {
             if let Some(hello) = &mut self.hello {
                 let missing = (HELLO_LEN - hello.received.len()).min(chunk.len());
                 hello.received.extend_from_slice(&chunk.split_to(missing));
-                let Ok(whole) = <&[u8; HELLO_LEN]>::try_from(&hello.received[..]) else { continue };
+                let Ok(whole) = <&[u8; HELLO_LEN]>::try_from(&hello.received[..]) else {
+                    continue;
+                };
                 hello::decode(whole, &hello.expected)?;
                 self.hello = None;
             }

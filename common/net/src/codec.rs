@@ -14,7 +14,9 @@ pub fn encode<T: Serialize>(version: u8, value: &T) -> Result<Bytes> {
 pub fn encode_into<T: Serialize>(mut buffer: BytesMut, version: u8, value: &T) -> Result<Bytes> {
     buffer.put_u8(version);
     // `to_extend` would copy a blob byte by byte.
-    postcard::to_io(value, Vec::from(buffer)).map(Bytes::from).map_err(|error| Error::Encode(error.to_string()))
+    postcard::to_io(value, Vec::from(buffer))
+        .map(Bytes::from)
+        .map_err(|error| Error::Encode(error.to_string()))
 }
 
 /// Decodes what [`encode`] wrote with the same version, refusing more than `len_bytes_max` bytes, another
@@ -23,7 +25,10 @@ pub fn encode_into<T: Serialize>(mut buffer: BytesMut, version: u8, value: &T) -
 /// suitable: a long input would exhaust the stack.
 pub fn decode<'a, T: Deserialize<'a>>(version: u8, bytes: &'a [u8], len_bytes_max: usize) -> Result<T> {
     if bytes.len() > len_bytes_max {
-        return Err(Error::FrameTooLong { len_bytes: bytes.len(), len_bytes_max });
+        return Err(Error::FrameTooLong {
+            len_bytes: bytes.len(),
+            len_bytes_max,
+        });
     }
     let Some((&found, body)) = bytes.split_first() else {
         return Err(Error::Decode("empty".into()));

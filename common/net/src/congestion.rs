@@ -100,7 +100,10 @@ impl Controller for FlooredCubic {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(FlooredCubic { cubic: self.cubic.clone_box(), floor: self.floor.clone() })
+        Box::new(FlooredCubic {
+            cubic: self.cubic.clone_box(),
+            floor: self.floor.clone(),
+        })
     }
 
     fn initial_window(&self) -> u64 {
@@ -186,7 +189,9 @@ impl Floor {
         // A window below one datagram would never open again: nothing is sent, so nothing is acknowledged.
         let cap = self.cap.max(ALLOWANCE_BYTES as u64);
         let window = of_cubic.min(cap).max(self.overflows.limit(self.bytes));
-        let Some(share) = self.base_rtt.drain_share() else { return window };
+        let Some(share) = self.base_rtt.drain_share() else {
+            return window;
+        };
 
         let drained = share * window as f64;
         window.min(drained.max(ALLOWANCE_BYTES) as u64)
@@ -240,7 +245,10 @@ impl Floor {
         let is_filled = round.acknowledged + round.lost >= self.overflows.limit(self.bytes) / 2;
         let is_telling = round.was_limited && length < 2 * rtt && is_filled && self.base_rtt.drain_share().is_none();
 
-        if self.base_rtt.end_round(now, round.least_rtt, is_telling.then_some(rate)) {
+        if self
+            .base_rtt
+            .end_round(now, round.least_rtt, is_telling.then_some(rate))
+        {
             // The old round trip has held the rate down.
             self.startup = Some((0.0, 0));
         }
@@ -252,8 +260,9 @@ impl Floor {
 
         // Update the estimate of the rate. An overrun replaces all earlier samples, and ends startup.
         if is_overrun {
-            let remaining =
-                rate.max(self.best_rate() * BACKOFF).min(self.bytes as f64 / self.base_rtt.get().as_secs_f64());
+            let remaining = rate
+                .max(self.best_rate() * BACKOFF)
+                .min(self.bytes as f64 / self.base_rtt.get().as_secs_f64());
             (self.rates, self.rounds, self.startup) = ([remaining].into(), 0, None);
         } else if is_telling || rate > self.best_rate() {
             self.rates.push_front(rate);
@@ -266,7 +275,11 @@ impl Floor {
         // Begin a contest if a long queue persists.
         let best = self.best_rate();
         let is_queued = is_telling && queue > FOREIGN_QUEUE.0;
-        self.queued_rounds = if is_queued && now >= self.contest_ends { self.queued_rounds + 1 } else { 0 };
+        self.queued_rounds = if is_queued && now >= self.contest_ends {
+            self.queued_rounds + 1
+        } else {
+            0
+        };
         if self.queued_rounds > FOREIGN_QUEUE.1 {
             self.contest_ends = now + CONTEST;
         }
@@ -282,7 +295,11 @@ impl Floor {
         // `held` is the bandwidth-delay product, from which the cap and the floor follow.
         let held = best * self.base_rtt.get().as_secs_f64();
         let is_alone = self.startup.is_none() && now >= self.contest_ends;
-        self.cap = if is_alone { (held + best * QUEUE_MAX.as_secs_f64()) as u64 } else { u64::MAX };
+        self.cap = if is_alone {
+            (held + best * QUEUE_MAX.as_secs_f64()) as u64
+        } else {
+            u64::MAX
+        };
         self.bytes = match self.startup {
             Some(_) => self.bytes.max((STARTUP_GAIN * held + ALLOWANCE_BYTES) as u64),
             None if is_overrun => held as u64,

@@ -68,7 +68,10 @@ impl Denylist {
         *self.0.denied.write() = denied;
         let open: Vec<_> = self.0.open.lock().iter().filter_map(Weak::upgrade).collect();
         for transport in open.iter().filter(|transport| transport.close_reason().is_none()) {
-            if let Err(problem) = transport.peer_chain().and_then(|chain| self.check(&chain, transport.side())) {
+            if let Err(problem) = transport
+                .peer_chain()
+                .and_then(|chain| self.check(&chain, transport.side()))
+            {
                 tracing::warn!(
                     address = %transport.remote_address(),
                     problem,
@@ -90,7 +93,10 @@ impl Denylist {
     /// Refuses a removed node.
     pub(crate) fn check_name(&self, peer: &PeerName) -> Result<(), String> {
         if peer.role == Role::Node && self.0.denied.read().nodes.contains(&peer.name) {
-            return Err(format!("node {} was removed from the cluster; stop its process", peer.name));
+            return Err(format!(
+                "node {} was removed from the cluster; stop its process",
+                peer.name
+            ));
         }
         Ok(())
     }

@@ -20,7 +20,10 @@ impl Endpoint {
 
     /// The addresses of `host:port` that this socket can reach: at least one.
     pub(crate) async fn resolve(&self, address: &str) -> Result<Vec<SocketAddr>> {
-        let failed = |source| Error::Resolve { address: address.into(), source };
+        let failed = |source| Error::Resolve {
+            address: address.into(),
+            source,
+        };
         let local = self.local_addr();
 
         let found = tokio::net::lookup_host(address).await.map_err(failed)?;

@@ -167,7 +167,10 @@ impl EndpointConfig {
 
     /// A client's endpoint: only dials, from any IPv4 address. Bind to `[::]:0` to reach IPv6 as well.
     pub fn client(identity: Identity) -> Self {
-        EndpointConfig { accepts: false, ..Self::node((Ipv4Addr::UNSPECIFIED, 0).into(), identity) }
+        EndpointConfig {
+            accepts: false,
+            ..Self::node((Ipv4Addr::UNSPECIFIED, 0).into(), identity)
+        }
     }
 }
 
@@ -189,14 +192,23 @@ struct TlsState {
 
 #[derive(Debug)]
 enum Socket {
-    Udp { quic: quinn::Endpoint, tunnels: Arc<TunnelSocket> },
+    Udp {
+        quic: quinn::Endpoint,
+        tunnels: Arc<TunnelSocket>,
+    },
     Simulated(Box<dyn simulated::Socket>),
 }
 
 impl Socket {
     /// Also returns the address bound.
     fn bind(config: &EndpointConfig, server: Option<ServerConfig>) -> Result<(Socket, SocketAddr)> {
-        let EndpointConfig { bind, identity, tuning, wan, .. } = config;
+        let EndpointConfig {
+            bind,
+            identity,
+            tuning,
+            wan,
+            ..
+        } = config;
         let failed = |source| Error::Socket { address: *bind, source };
         if let Some(bind) = simulated::NETWORK.get() {
             let socket = bind(config).map_err(failed)?;
@@ -205,8 +217,9 @@ impl Socket {
         }
 
         let socket = socket::bind(*bind, tuning.socket_buffer_bytes)?;
-        let tunnels =
-            SplittingSocket::wrap(socket).and_then(|udp| TunnelSocket::wrap(udp, identity.clone())).map_err(failed)?;
+        let tunnels = SplittingSocket::wrap(socket)
+            .and_then(|udp| TunnelSocket::wrap(udp, identity.clone()))
+            .map_err(failed)?;
         let mut socket: Arc<dyn quinn::AsyncUdpSocket> = tunnels.clone();
         if let Some(side) = wan {
             socket = WanSocket::new(socket, side.clone())?;
@@ -214,7 +227,8 @@ impl Socket {
 
         let mut quic = QuicEndpointConfig::new(Arc::new(ResetKey::of(identity)));
         quic.cid_generator(|| Box::new(RandomIds::new()));
-        quic.max_udp_payload_size(tuning.mtu_bytes_max.max(1472)).map_err(|error| Error::Invalid(error.to_string()))?;
+        quic.max_udp_payload_size(tuning.mtu_bytes_max.max(1472))
+            .map_err(|error| Error::Invalid(error.to_string()))?;
         let quic =
             quinn::Endpoint::new_with_abstract_socket(quic, server, socket, Arc::new(TokioRuntime)).map_err(failed)?;
         let local = quic.local_addr().map_err(failed)?;
@@ -249,9 +263,19 @@ struct EndpointInner {
 impl Endpoint {
     /// Binds the socket and begins to accept. Must be called inside a tokio runtime.
     pub fn bind(config: EndpointConfig) -> Result<Self> {
-        let EndpointConfig { accepts, identity, limits, tuning, overflow, .. } = config.clone();
+        let EndpointConfig {
+            accepts,
+            identity,
+            limits,
+            tuning,
+            overflow,
+            ..
+        } = config.clone();
         if accepts && !matches!(identity.peer_name().role, Role::Node | Role::Client) {
-            return Err(Error::Invalid(format!("{} may not accept connections", identity.peer_name())));
+            return Err(Error::Invalid(format!(
+                "{} may not accept connections",
+                identity.peer_name()
+            )));
         }
         if limits.frame_len_bytes_max > u32::MAX as usize / 2 {
             return Err(Error::Invalid("the frame size limit must be below 2 GiB".into()));
@@ -263,7 +287,10 @@ impl Endpoint {
         let shared = Arc::new(EndpointInner {
             local,
             socket,
-            tls_state: RwLock::new(TlsState { client, trust: identity.trust.clone() }),
+            tls_state: RwLock::new(TlsState {
+                client,
+                trust: identity.trust.clone(),
+            }),
             denylist: identity.denylist.clone(),
             open: Mutex::default(),
             has_heard: AtomicBool::new(false),
@@ -283,7 +310,10 @@ impl Endpoint {
         if accepts {
             tokio::spawn(admission::accept_connections(shared.clone(), overflow, accepted, ended));
         }
-        Ok(Endpoint { shared, _alive: Arc::new(alive) })
+        Ok(Endpoint {
+            shared,
+            _alive: Arc::new(alive),
+        })
     }
 
     /// The fingerprint that identifies the cluster.
@@ -294,13 +324,17 @@ impl Endpoint {
     /// Also accepts peers by TCP on the same port, for networks that block UDP.
     pub fn listen_tcp(&self) -> Result<()> {
         let failed = |error| Error::Invalid(format!("TCP socket on {}: {error}", self.shared.local));
-        let Socket::Udp { tunnels, .. } = &self.shared.socket else { return Ok(()) };
+        let Socket::Udp { tunnels, .. } = &self.shared.socket else {
+            return Ok(());
+        };
         tunnels.listen(&self.shared.limits).map_err(failed)
     }
 
     /// The names of the nodes that this endpoint reaches only by TCP.
     pub fn tunnelled(&self) -> Vec<String> {
-        let Socket::Udp { tunnels, .. } = &self.shared.socket else { return Vec::new() };
+        let Socket::Udp { tunnels, .. } = &self.shared.socket else {
+            return Vec::new();
+        };
         tunnels.tunnelled()
     }
 
@@ -323,7 +357,11 @@ impl Endpoint {
     /// As [`Endpoint::connect`], also to a client that accepts connections.
     pub async fn connect_to(&self, address: SocketAddr, expected: &PeerName) -> Result<Connection> {
         let shared = &self.shared;
-        let failed = |problem: String| Error::Connect { node: expected.name.clone(), address, problem };
+        let failed = |problem: String| Error::Connect {
+            node: expected.name.clone(),
+            address,
+            problem,
+        };
         shared.denylist.check_name(expected).map_err(failed)?;
 
         let limit = shared.limits.handshake_timeout;
@@ -377,8 +415,11 @@ impl Endpoint {
     pub fn renew(&self, identity: &Identity) -> Result<()> {
         let shared = &self.shared;
         if (identity.peer_name(), identity.fingerprint()) != (&shared.own, shared.fingerprint) {
-            let problem =
-                format!("the new certificate belongs to {}, but this endpoint is {}", identity.peer_name(), shared.own);
+            let problem = format!(
+                "the new certificate belongs to {}, but this endpoint is {}",
+                identity.peer_name(),
+                shared.own
+            );
             return Err(Error::Invalid(problem));
         }
         let (client, server) = configs(identity, shared.accepts, &shared.limits, &shared.tuning)?;
@@ -391,7 +432,10 @@ impl Endpoint {
             }
             Socket::Simulated(socket) => socket.renew(identity),
         }
-        *shared.tls_state.write() = TlsState { client, trust: identity.trust.clone() };
+        *shared.tls_state.write() = TlsState {
+            client,
+            trust: identity.trust.clone(),
+        };
         let open: Vec<_> = shared.open.lock().iter().filter_map(Weak::upgrade).collect();
         for transport in open {
             let chain = transport.peer_chain().unwrap_or_default();
@@ -436,7 +480,11 @@ impl EndpointInner {
         let chain = transport.peer_chain()?;
         let first = chain.first().ok_or("the peer presented no certificate")?;
         let (peer, cluster) = pki::verified_name(first)?;
-        self.tls_state.read().trust.check(first).map_err(|problem| format!("{peer}: {problem}"))?;
+        self.tls_state
+            .read()
+            .trust
+            .check(first)
+            .map_err(|problem| format!("{peer}: {problem}"))?;
         self.denylist.check(&chain, transport.side())?;
         if cluster != self.cluster {
             return Err(format!("{peer} belongs to cluster {cluster:?}"));
@@ -465,7 +513,15 @@ impl EndpointInner {
         };
         let dialect = transport.dialect();
         let (fingerprint, timeout) = (self.fingerprint, self.limits.handshake_timeout);
-        Connection { transport, peer, dialect, limits, fingerprint, timeout, runtime: Handle::current() }
+        Connection {
+            transport,
+            peer,
+            dialect,
+            limits,
+            fingerprint,
+            timeout,
+            runtime: Handle::current(),
+        }
     }
 }
 
@@ -499,7 +555,9 @@ impl Connection {
 
     /// The reason, if the peer has closed the connection because it does not accept this side's certificate.
     pub fn refusal(&self) -> Option<String> {
-        let quinn::ConnectionError::ApplicationClosed(close) = self.transport.close_reason()? else { return None };
+        let quinn::ConnectionError::ApplicationClosed(close) = self.transport.close_reason()? else {
+            return None;
+        };
         (close.error_code == REFUSED).then(|| String::from_utf8_lossy(&close.reason).into())
     }
 
@@ -543,7 +601,9 @@ impl Connection {
     /// Opens a channel. Frames may be sent at once; the peer's acceptance shows at the first receive.
     pub async fn open(&self, kind: ChannelKind) -> Result<(FrameSender, FrameReceiver)> {
         let open = tokio::time::timeout(self.timeout, self.transport.open_bi());
-        let (send, receive) = open.await.map_err(|_| Error::Full("the connection's set of channels"))??;
+        let (send, receive) = open
+            .await
+            .map_err(|_| Error::Full("the connection's set of channels"))??;
         let first = Bytes::copy_from_slice(&hello::encode(kind, &self.fingerprint));
         Ok((
             FrameSender::spawn(send, first, self.limits),
@@ -570,7 +630,11 @@ impl Connection {
     }
 
     pub(crate) async fn accept_lane(&self) -> Result<FrameReceiver> {
-        Ok(FrameReceiver::new(self.transport.accept_lane().await?, self.limits, None))
+        Ok(FrameReceiver::new(
+            self.transport.accept_lane().await?,
+            self.limits,
+            None,
+        ))
     }
 
     /// Waits until the connection is gone and says why.
@@ -636,7 +700,11 @@ fn configs(
     let transport = transport(limits, tuning)?;
     let mut client = ClientConfig::new(Arc::new(tls::client(identity)?));
     client.transport_config(transport.clone());
-    let server = if accepts { Some(server_config(identity, limits, transport)?) } else { None };
+    let server = if accepts {
+        Some(server_config(identity, limits, transport)?)
+    } else {
+        None
+    };
     Ok((client, server))
 }
 

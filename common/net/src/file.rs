@@ -14,5 +14,6 @@ pub fn replace_file(path: &Path, unfinished: &Path, bytes: &[u8], permissions: O
     }
     file.sync_all()?;
     fs::rename(unfinished, path)?;
-    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+    path.parent()
+        .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }

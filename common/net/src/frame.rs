@@ -86,7 +86,10 @@ impl Decoder {
         }
         let len_bytes = u32::from_le_bytes(self.header) as usize;
         if len_bytes > self.len_bytes_max {
-            return Err(Error::FrameTooLong { len_bytes, len_bytes_max: self.len_bytes_max });
+            return Err(Error::FrameTooLong {
+                len_bytes,
+                len_bytes_max: self.len_bytes_max,
+            });
         }
         self.missing = len_bytes;
         Ok(true)
@@ -126,8 +129,16 @@ mod tests {
     #[test]
     fn decoder_of_oversized_header_refuses_before_the_body() {
         let mut decoder = Decoder::new(100);
-        let error = decoder.push(Bytes::from_static(&[101, 0, 0, 0]), &mut VecDeque::new()).unwrap_err();
-        assert!(matches!(error, Error::FrameTooLong { len_bytes: 101, len_bytes_max: 100 }));
+        let error = decoder
+            .push(Bytes::from_static(&[101, 0, 0, 0]), &mut VecDeque::new())
+            .unwrap_err();
+        assert!(matches!(
+            error,
+            Error::FrameTooLong {
+                len_bytes: 101,
+                len_bytes_max: 100
+            }
+        ));
     }
 
     #[test]
@@ -135,15 +146,25 @@ mod tests {
         let mut decoder = Decoder::new(100);
         decoder.limit(50);
         decoder.limit(200);
-        let error = decoder.push(Bytes::from_static(&[51, 0, 0, 0]), &mut VecDeque::new()).unwrap_err();
-        assert!(matches!(error, Error::FrameTooLong { len_bytes: 51, len_bytes_max: 50 }));
+        let error = decoder
+            .push(Bytes::from_static(&[51, 0, 0, 0]), &mut VecDeque::new())
+            .unwrap_err();
+        assert!(matches!(
+            error,
+            Error::FrameTooLong {
+                len_bytes: 51,
+                len_bytes_max: 50
+            }
+        ));
     }
 
     #[test]
     fn decoder_of_large_announcement_allocates_as_bytes_arrive() {
         let mut decoder = Decoder::new(1 << 30);
         let mut frames = VecDeque::new();
-        decoder.push(Bytes::copy_from_slice(&(1u32 << 30).to_le_bytes()), &mut frames).unwrap();
+        decoder
+            .push(Bytes::copy_from_slice(&(1u32 << 30).to_le_bytes()), &mut frames)
+            .unwrap();
         decoder.push(Bytes::from(vec![1; 1000]), &mut frames).unwrap();
         assert!(decoder.body.capacity() < 10_000 && frames.is_empty());
         assert!(!decoder.is_between_frames());

@@ -37,7 +37,11 @@ impl HandshakeLimiter {
     /// A limiter for these totals. One host may use half of the slots that others leave free, and a quarter of the
     /// rate.
     pub fn new(busy_max: usize, per_s_max: u32) -> Arc<HandshakeLimiter> {
-        Arc::new(HandshakeLimiter { hosts: Mutex::default(), busy_max, per_s_max: f64::from(per_s_max) / 4.0 })
+        Arc::new(HandshakeLimiter {
+            hosts: Mutex::default(),
+            busy_max,
+            per_s_max: f64::from(per_s_max) / 4.0,
+        })
     }
 
     /// Admits a handshake; `None` if its host exceeds its concurrency or rate limit.
@@ -48,13 +52,19 @@ impl HandshakeLimiter {
             hosts.retain(|_, host| host.busy > 0 || host.rate.is_half_used());
         }
         let all: usize = hosts.values().map(|host| host.busy).sum();
-        let known = hosts.entry(host).or_insert_with(|| Host { busy: 0, rate: TokenBucket::new(self.per_s_max) });
+        let known = hosts.entry(host).or_insert_with(|| Host {
+            busy: 0,
+            rate: TokenBucket::new(self.per_s_max),
+        });
         let left = self.busy_max.saturating_sub(all - known.busy);
         if known.busy >= left.div_ceil(2) || !known.rate.take() {
             return None;
         }
         known.busy += 1;
-        Some(HandshakePermit { limiter: self.clone(), host })
+        Some(HandshakePermit {
+            limiter: self.clone(),
+            host,
+        })
     }
 }
 
@@ -85,7 +95,11 @@ pub struct TokenBucket {
 impl TokenBucket {
     /// A full bucket that gains `per_s` tokens a second.
     pub fn new(per_s: f64) -> Self {
-        TokenBucket { per_s, tokens: 2.0 * per_s, at: Instant::now() }
+        TokenBucket {
+            per_s,
+            tokens: 2.0 * per_s,
+            at: Instant::now(),
+        }
     }
 
     /// True if less than half of the tokens are left.
@@ -141,9 +155,14 @@ mod tests {
     fn one_host_cannot_take_the_whole_rate() {
         let started = Instant::now();
         let limiter = HandshakeLimiter::new(100, 20);
-        let begun = (0..100).filter(|_| limiter.admit("192.0.2.1:1".parse().unwrap()).is_some()).count();
+        let begun = (0..100)
+            .filter(|_| limiter.admit("192.0.2.1:1".parse().unwrap()).is_some())
+            .count();
         let earned = (5.0 * started.elapsed().as_secs_f64()) as usize;
-        assert!((10..=10 + earned).contains(&begun), "{begun}: two seconds' worth of a quarter");
+        assert!(
+            (10..=10 + earned).contains(&begun),
+            "{begun}: two seconds' worth of a quarter"
+        );
         assert!(limiter.admit("192.0.2.2:1".parse().unwrap()).is_some());
     }
 }

@@ -43,7 +43,9 @@ pub(crate) fn encode(kind: ChannelKind, fingerprint: &Fingerprint) -> [u8; HELLO
 
 pub(crate) fn decode(hello: &[u8; HELLO_LEN], fingerprint: &Fingerprint) -> Result<ChannelKind> {
     if hello[..4] != MAGIC {
-        return Err(Error::Protocol("the channel does not begin with a hello message".into()));
+        return Err(Error::Protocol(
+            "the channel does not begin with a hello message".into(),
+        ));
     }
     let version = u16::from_le_bytes([hello[4], hello[5]]);
     if version != WIRE_VERSION {
@@ -54,7 +56,10 @@ pub(crate) fn decode(hello: &[u8; HELLO_LEN], fingerprint: &Fingerprint) -> Resu
     if hello[8..] != fingerprint.0[..FINGERPRINT_LEN] {
         return Err(Error::Refused("the peer belongs to another cluster".into()));
     }
-    Ok(ChannelKind { kind: hello[6], version: hello[7] })
+    Ok(ChannelKind {
+        kind: hello[6],
+        version: hello[7],
+    })
 }
 
 #[cfg(test)]

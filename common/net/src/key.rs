@@ -29,7 +29,9 @@ impl PrivateKey {
 
     /// Reads a PEM file.
     pub fn load(path: &Path) -> Result<PrivateKey> {
-        KeyPair::from_pem(&pki::read_text(path)?).map(PrivateKey).map_err(|error| pki::bad(path, error.to_string()))
+        KeyPair::from_pem(&pki::read_text(path)?)
+            .map(PrivateKey)
+            .map_err(|error| pki::bad(path, error.to_string()))
     }
 
     /// The key as the text of a PEM file.
@@ -53,13 +55,18 @@ pub struct Succession {
 impl Succession {
     /// Signs, with `old`, the statement that `new` replaces it.
     pub fn sign(old: &PrivateKey, new: &PublicKey) -> Result<Succession> {
-        Ok(Succession { old: old.public(), signature: old.0.sign(&[SUCCESSION_CONTEXT, &new.0].concat())? })
+        Ok(Succession {
+            old: old.public(),
+            signature: old.0.sign(&[SUCCESSION_CONTEXT, &new.0].concat())?,
+        })
     }
 
     /// The id of the old key, if the signature is valid and names `new` as the successor.
     pub fn verify(&self, new: &PublicKey) -> Option<Serial> {
         let message = [SUCCESSION_CONTEXT, &new.0].concat();
-        webpki::ring::ECDSA_P256_SHA256.verify_signature(self.old.der_bytes(), &message, &self.signature).ok()?;
+        webpki::ring::ECDSA_P256_SHA256
+            .verify_signature(self.old.der_bytes(), &message, &self.signature)
+            .ok()?;
         Some(self.old.id())
     }
 }

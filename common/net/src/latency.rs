@@ -6,8 +6,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// The inclusive upper bounds of the histogram's buckets, in microseconds. One more bucket counts all longer requests.
-pub const BOUNDS_US: [u64; 14] =
-    [10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 100_000, 300_000, 1_000_000, 3_000_000, 10_000_000, 30_000_000];
+pub const BOUNDS_US: [u64; 14] = [
+    10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 100_000, 300_000, 1_000_000, 3_000_000, 10_000_000, 30_000_000,
+];
 
 /// A latency histogram of one kind of request.
 #[derive(Debug, Default)]
@@ -41,9 +42,18 @@ impl Meter {
 
     /// The totals so far.
     pub fn read(&self) -> Reading {
-        let buckets: Vec<u64> = self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).collect();
+        let buckets: Vec<u64> = self
+            .buckets
+            .iter()
+            .map(|bucket| bucket.load(Ordering::Relaxed))
+            .collect();
         let seconds = self.nanoseconds.load(Ordering::Relaxed) as f64 / 1e9;
-        Reading { count: buckets.iter().sum(), seconds, bytes: self.bytes.load(Ordering::Relaxed), buckets }
+        Reading {
+            count: buckets.iter().sum(),
+            seconds,
+            bytes: self.bytes.load(Ordering::Relaxed),
+            buckets,
+        }
     }
 }
 
@@ -54,8 +64,15 @@ mod tests {
     #[test]
     fn a_bound_belongs_to_its_bucket_and_the_last_takes_the_rest() {
         let meter = Meter::default();
-        [10_000, 10_001, 31_000_000_000].into_iter().for_each(|ns| meter.record(Duration::from_nanos(ns), 2));
-        let Reading { count, bytes, buckets, .. } = meter.read();
-        assert_eq!((count, bytes, buckets[0], buckets[1], buckets[BOUNDS_US.len()]), (3, 6, 1, 1, 1));
+        [10_000, 10_001, 31_000_000_000]
+            .into_iter()
+            .for_each(|ns| meter.record(Duration::from_nanos(ns), 2));
+        let Reading {
+            count, bytes, buckets, ..
+        } = meter.read();
+        assert_eq!(
+            (count, bytes, buckets[0], buckets[1], buckets[BOUNDS_US.len()]),
+            (3, 6, 1, 1, 1)
+        );
     }
 }

@@ -24,7 +24,10 @@ pub(crate) struct LineMeter(VecDeque<(Instant, [u64; 3])>);
 impl LineMeter {
     pub(crate) fn sample(&mut self, now: Instant, stats: &quinn::ConnectionStats) {
         self.0.drain(..self.0.len().saturating_sub(SAMPLES_MAX - 1));
-        self.0.push_back((now, [stats.udp_tx.bytes, stats.path.sent_packets, stats.path.lost_packets]));
+        self.0.push_back((
+            now,
+            [stats.udp_tx.bytes, stats.path.sent_packets, stats.path.lost_packets],
+        ));
     }
 
     /// `None` before the second sample.
@@ -32,7 +35,10 @@ impl LineMeter {
         let ((began, first), (ended, last)) = (self.0.front()?, self.0.back()?);
         let [bytes, sent, lost] = std::array::from_fn(|at| last[at].saturating_sub(first[at]) as f64);
         let bytes_per_second = (bytes / ended.duration_since(*began).as_secs_f64()) as u64;
-        (ended > began).then_some(LineUse { bytes_per_second, loss: (lost / sent.max(1.0)).min(1.0) })
+        (ended > began).then_some(LineUse {
+            bytes_per_second,
+            loss: (lost / sent.max(1.0)).min(1.0),
+        })
     }
 }
 
@@ -50,6 +56,12 @@ mod tests {
             stats.path.sent_packets += 100;
             stats.path.lost_packets += if step < 10 { 50 } else { 1 };
         }
-        assert_eq!(meter.recent(), Some(LineUse { bytes_per_second: 3000, loss: 0.01 }));
+        assert_eq!(
+            meter.recent(),
+            Some(LineUse {
+                bytes_per_second: 3000,
+                loss: 0.01
+            })
+        );
     }
 }

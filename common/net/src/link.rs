@@ -165,7 +165,13 @@ impl PeerLink {
     /// Takes over a channel opened by the peer, in place of the one before. False, and the connection is
     /// closed, if the peer is not this link's node.
     pub fn attach(&self, incoming: Incoming) -> bool {
-        let Incoming { peer, sender, receiver, connection, .. } = incoming;
+        let Incoming {
+            peer,
+            sender,
+            receiver,
+            connection,
+            ..
+        } = incoming;
         if peer != PeerName::node(&self.shared.node) {
             tracing::warn!(
                 peer = self.shared.node,
@@ -264,8 +270,20 @@ impl PeerLink {
     fn new(node: String, config: LinkConfig) -> (PeerLink, LinkReceiver, watch::Receiver<()>) {
         let (alive, ended) = watch::channel(());
         let (state, dropped, next, redial) = (Mutex::default(), AtomicU64::new(0), Notify::new(), Notify::new());
-        let shared = Arc::new(LinkInner { node, config, state, dropped, next, redial, runtime: Handle::current() });
-        let receiver = LinkReceiver { shared: shared.clone(), streams: Vec::new(), ended: ended.clone() };
+        let shared = Arc::new(LinkInner {
+            node,
+            config,
+            state,
+            dropped,
+            next,
+            redial,
+            runtime: Handle::current(),
+        });
+        let receiver = LinkReceiver {
+            shared: shared.clone(),
+            streams: Vec::new(),
+            ended: ended.clone(),
+        };
         (PeerLink { shared, _alive: alive }, receiver, ended)
     }
 }
@@ -288,7 +306,11 @@ impl LinkReceiver {
                         polled => !matches!(polled, Some(Poll::Ready(Ok(0)))),
                     }
                 });
-                if frames.len() > before { Poll::Ready(()) } else { Poll::Pending }
+                if frames.len() > before {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
+                }
             });
             tokio::select! {
                 biased;
@@ -360,7 +382,10 @@ impl LinkInner {
             let mut state = self.state.lock();
             match lane {
                 // This connection is no longer the one in use.
-                _ if state.current.as_ref().is_none_or(|(_, current)| !current.is_same(connection)) => {}
+                _ if state
+                    .current
+                    .as_ref()
+                    .is_none_or(|(_, current)| !current.is_same(connection)) => {}
                 None => state.meter.sample(Instant::now(), &connection.stats()),
                 Some(_) if state.unread => {}
                 Some(lane) => {
@@ -374,7 +399,11 @@ impl LinkInner {
     fn become_disconnected(&self, connection: &Connection, error: &Error) {
         let mut state = self.state.lock();
         // An older connection's end does not concern the one in use.
-        if state.current.as_ref().is_some_and(|(_, current)| current.is_same(connection)) {
+        if state
+            .current
+            .as_ref()
+            .is_some_and(|(_, current)| current.is_same(connection))
+        {
             (state.current, state.lanes, state.meter) = Default::default();
             state.since = None;
             state.last_error = Some(error.to_string());
@@ -452,10 +481,15 @@ async fn establish(shared: &LinkInner, endpoint: &Endpoint, address: &str, kind:
     let timeout = shared.config.connect_timeout;
     let late = |_| {
         let problem = format!("no answer within {timeout:?}");
-        Error::Connect { node: shared.node.clone(), address: addresses[0], problem }
+        Error::Connect {
+            node: shared.node.clone(),
+            address: addresses[0],
+            problem,
+        }
     };
-    let connection =
-        tokio::time::timeout(timeout, endpoint.connect_any(&addresses, &shared.node)).await.map_err(late)??;
+    let connection = tokio::time::timeout(timeout, endpoint.connect_any(&addresses, &shared.node))
+        .await
+        .map_err(late)??;
     // The peer has answered, so it is up, however distant: the next round trips get a fresh timeout.
     let open = async {
         let (sender, mut receiver) = connection.open(kind).await?;
@@ -470,7 +504,10 @@ async fn establish(shared: &LinkInner, endpoint: &Endpoint, address: &str, kind:
 
 /// Doubles with each failure; half of it is random, so that peers do not return in step.
 fn pause(config: &LinkConfig, failures: u32, seed: u64) -> Duration {
-    let doubled = config.pause_min.saturating_mul(1 << (failures - 1).min(16)).min(config.pause_max);
+    let doubled = config
+        .pause_min
+        .saturating_mul(1 << (failures - 1).min(16))
+        .min(config.pause_max);
     let chance = (crate::mix(seed.wrapping_add(failures.into())) >> 11) as f64 / (1u64 << 53) as f64;
     doubled.mul_f64(0.5 + 0.5 * chance)
 }

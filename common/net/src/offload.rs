@@ -38,8 +38,12 @@ impl SplittingSocket {
 
 impl AsyncUdpSocket for SplittingSocket {
     fn try_send(&self, transmit: &Transmit) -> io::Result<()> {
-        let Some(segment_size) = transmit.segment_size else { return self.inner.try_send(transmit) };
-        let Err(error) = self.state.try_send((&self.raw).into(), transmit) else { return Ok(()) };
+        let Some(segment_size) = transmit.segment_size else {
+            return self.inner.try_send(transmit);
+        };
+        let Err(error) = self.state.try_send((&self.raw).into(), transmit) else {
+            return Ok(());
+        };
 
         // quinn handles all other errors: it waits while the buffer is full, and ends the offload on the `EINVAL` of
         // older kernels.
@@ -48,7 +52,11 @@ impl AsyncUdpSocket for SplittingSocket {
         }
 
         for contents in transmit.contents.chunks(segment_size) {
-            self.inner.try_send(&Transmit { contents, segment_size: None, ..*transmit })?;
+            self.inner.try_send(&Transmit {
+                contents,
+                segment_size: None,
+                ..*transmit
+            })?;
         }
         Ok(())
     }

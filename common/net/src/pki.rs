@@ -62,12 +62,18 @@ pub struct PeerName {
 impl PeerName {
     /// Name of a node.
     pub fn node(name: impl Into<String>) -> Self {
-        PeerName { role: Role::Node, name: name.into() }
+        PeerName {
+            role: Role::Node,
+            name: name.into(),
+        }
     }
 
     /// Name of a client.
     pub fn client(name: impl Into<String>) -> Self {
-        PeerName { role: Role::Client, name: name.into() }
+        PeerName {
+            role: Role::Client,
+            name: name.into(),
+        }
     }
 }
 
@@ -101,10 +107,15 @@ impl FromStr for PeerName {
             _ => return Err(Error::Invalid(format!("{text:?} names no node, client or tenant"))),
         };
         let (Some(name), Some(DOMAIN)) = (parts.next(), parts.next()) else {
-            return Err(Error::Invalid(format!("{text:?} is not of the form {role}.NAME.{DOMAIN}")));
+            return Err(Error::Invalid(format!(
+                "{text:?} is not of the form {role}.NAME.{DOMAIN}"
+            )));
         };
         check_name(name)?;
-        Ok(PeerName { role, name: name.into() })
+        Ok(PeerName {
+            role,
+            name: name.into(),
+        })
     }
 }
 
@@ -112,7 +123,9 @@ impl FromStr for PeerName {
 pub fn check_name(name: &str) -> Result<()> {
     let label = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     if name.is_empty() || name.len() > NAME_LEN_MAX {
-        return Err(Error::Invalid(format!("name {name:?}: 1 to {NAME_LEN_MAX} characters are allowed")));
+        return Err(Error::Invalid(format!(
+            "name {name:?}: 1 to {NAME_LEN_MAX} characters are allowed"
+        )));
     }
     if !name.chars().all(label) || name.starts_with('-') || name.ends_with('-') {
         return Err(Error::Invalid(format!(
@@ -177,13 +190,18 @@ impl ClusterCa {
         check_name(cluster)?;
         let key = new_key()?;
         let certificate = ca_params(cluster)?.self_signed(&key)?;
-        Ok(ClusterCa { trust: Trust::founding(cluster, certificate.der().clone()), key })
+        Ok(ClusterCa {
+            trust: Trust::founding(cluster, certificate.der().clone()),
+            key,
+        })
     }
 
     /// Makes an additional authority for a cluster. Members trust it once they have loaded its [`ClusterCa::trust`].
     pub fn succeed(mut trust: Trust) -> Result<Self> {
         let key = new_key()?;
-        trust.authorities.push(ca_params(trust.cluster())?.self_signed(&key)?.der().clone());
+        trust
+            .authorities
+            .push(ca_params(trust.cluster())?.self_signed(&key)?.der().clone());
         Ok(ClusterCa { trust, key })
     }
 
@@ -195,7 +213,10 @@ impl ClusterCa {
         for authority in &trust.authorities {
             let holder = EndEntityCert::try_from(authority).map_err(|error| bad(certificate, error.to_string()))?;
             if holder.valid_dns_names().next().is_some() {
-                return Err(bad(certificate, "is a member's certificate, not the authority's".into()));
+                return Err(bad(
+                    certificate,
+                    "is a member's certificate, not the authority's".into(),
+                ));
             }
             is_among |= holder.subject_public_key_info().as_ref() == key_pair.subject_public_key_info();
         }
@@ -236,7 +257,10 @@ impl ClusterCa {
 
     /// Issues a certificate with a new key.
     pub fn issue(&self, role: Role, name: &str) -> Result<Identity> {
-        let peer = PeerName { role, name: name.into() };
+        let peer = PeerName {
+            role,
+            name: name.into(),
+        };
         let key = new_key()?;
         let certificate = self.sign(&peer, &PublicKey(key.subject_public_key_info()))?;
         Ok(Identity {
@@ -286,11 +310,16 @@ impl Identity {
         let chain = CertificateDer::pem_slice_iter(certificate_pem.as_bytes())
             .collect::<std::result::Result<Vec<_>, _>>()
             .map_err(|error| bad(certificate, error.to_string()))?;
-        let first = chain.first().ok_or_else(|| bad(certificate, "contains no certificate".into()))?;
+        let first = chain
+            .first()
+            .ok_or_else(|| bad(certificate, "contains no certificate".into()))?;
         let (peer, cluster) = verified_name(first).map_err(|problem| bad(certificate, problem))?;
         if cluster != trust.cluster() {
-            let problem =
-                format!("belongs to cluster {cluster:?}, but {} belongs to {:?}", ca.display(), trust.cluster());
+            let problem = format!(
+                "belongs to cluster {cluster:?}, but {} belongs to {:?}",
+                ca.display(),
+                trust.cluster()
+            );
             return Err(bad(certificate, problem));
         }
         trust.check(first).map_err(|problem| bad(certificate, problem))?;
@@ -341,7 +370,10 @@ impl Identity {
 
     /// Serial number and expiry of the certificate.
     pub fn facts(&self) -> Result<CertificateInfo> {
-        let first = self.chain.first().ok_or_else(|| Error::Invalid("no certificate".into()))?;
+        let first = self
+            .chain
+            .first()
+            .ok_or_else(|| Error::Invalid("no certificate".into()))?;
         CertificateInfo::of(first).map_err(Error::Invalid)
     }
 }
@@ -388,7 +420,10 @@ pub fn describe(path: &Path, trust: &Trust) -> Result<(PeerName, CertificateInfo
 
 pub(crate) fn cluster_of(certificate: &CertificateDer<'_>) -> std::result::Result<String, String> {
     let parsed = EndEntityCert::try_from(certificate).map_err(|error| error.to_string())?;
-    let cluster = parsed.valid_uri_names().find_map(|uri| uri.strip_prefix(CLUSTER_URI)).map(str::to_owned);
+    let cluster = parsed
+        .valid_uri_names()
+        .find_map(|uri| uri.strip_prefix(CLUSTER_URI))
+        .map(str::to_owned);
     cluster.ok_or_else(|| "not a certificate of a GlobalFS cluster".into())
 }
 
@@ -422,7 +457,9 @@ fn base_params(cluster: &str, common_name: &str, years: i32) -> Result<Certifica
     params.distinguished_name = subject;
     params.subject_alt_names = vec![SanType::URI(format!("{CLUSTER_URI}{cluster}").try_into()?)];
     // This clock may be years off, and the certificate must still be valid once it has been corrected.
-    let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+    let seconds = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_secs());
     // 31,556,952 seconds are an average Gregorian year.
     let year = 1970 + i32::try_from(seconds / 31_556_952).unwrap_or(60);
     params.not_before = rcgen::date_time_ymd(VALID_FROM_YEAR, 1, 1);
@@ -468,11 +505,17 @@ pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
 }
 
 pub(crate) fn file_error(path: &Path, source: io::Error) -> Error {
-    Error::File { path: path.into(), source }
+    Error::File {
+        path: path.into(),
+        source,
+    }
 }
 
 pub(crate) fn bad(path: &Path, problem: String) -> Error {
-    Error::BadFile { path: path.into(), problem }
+    Error::BadFile {
+        path: path.into(),
+        problem,
+    }
 }
 
 #[cfg(test)]
@@ -484,6 +527,9 @@ mod tests {
     fn new_keys_use_p256_whatever_the_default_of_rcgen() {
         let authority = ClusterCa::create("test").unwrap();
         let member = KeyPair::from_pem(&authority.issue(Role::Client, "eu").unwrap().key_pem).unwrap();
-        assert_eq!([authority.key.algorithm(), member.algorithm()], [&rcgen::PKCS_ECDSA_P256_SHA256; 2]);
+        assert_eq!(
+            [authority.key.algorithm(), member.algorithm()],
+            [&rcgen::PKCS_ECDSA_P256_SHA256; 2]
+        );
     }
 }

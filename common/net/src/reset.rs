@@ -24,7 +24,10 @@ pub(crate) struct ResetKey([u8; 32]);
 
 impl ResetKey {
     pub(crate) fn of(identity: &Identity) -> Self {
-        ResetKey(blake3::derive_key("GlobalFS stateless reset key", identity.key.secret_der()))
+        ResetKey(blake3::derive_key(
+            "GlobalFS stateless reset key",
+            identity.key.secret_der(),
+        ))
     }
 }
 

@@ -11,5 +11,9 @@ use tokio::runtime::{Builder, Runtime};
 /// frames over loopback, two processors). Keep work that computes or blocks off it: other threads hand frames
 /// over by [`crate::FrameSender::try_send`] and [`crate::PeerLink::send`].
 pub fn runtime(name: &str) -> io::Result<Runtime> {
-    Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build()
+    Builder::new_multi_thread()
+        .worker_threads(1)
+        .thread_name(name)
+        .enable_all()
+        .build()
 }

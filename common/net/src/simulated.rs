@@ -40,7 +40,10 @@ pub fn chain_of(identity: &Identity) -> &Chain {
 
 /// Whether TLS would accept these certificates. Revocations are checked after the handshake.
 pub fn passes_handshake(own: &Identity, peer: &Chain) -> bool {
-    matches!(tls::standing(&own.trust, peer), Ok(CertificateStatus::Valid | CertificateStatus::Revoked))
+    matches!(
+        tls::standing(&own.trust, peer),
+        Ok(CertificateStatus::Valid | CertificateStatus::Revoked)
+    )
 }
 
 /// In place of `quinn::Endpoint`.

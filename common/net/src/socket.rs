@@ -133,7 +133,11 @@ impl WanSocket {
             regions.insert(canonical(*address), region(name)?);
         }
         let seed = u64::from(inner.local_addr().map_or(0, |address| address.port())) + 1;
-        let randomness = Mutex::new(Randomness { seed, last_due: BTreeMap::new(), busy_until: BTreeMap::new() });
+        let randomness = Mutex::new(Randomness {
+            seed,
+            last_due: BTreeMap::new(),
+            busy_until: BTreeMap::new(),
+        });
         Ok(Arc::new_cyclic(|this| WanSocket {
             inner,
             side,
@@ -158,7 +162,11 @@ impl WanSocket {
         }
         if shape.loss == 0.0 && shape.jitter.is_zero() && shape.bandwidth.is_none() {
             let hold = matrix.hold(shape.one_way);
-            return if hold.is_zero() { Delivery::Direct } else { Delivery::Hold(Instant::now() + hold) };
+            return if hold.is_zero() {
+                Delivery::Direct
+            } else {
+                Delivery::Hold(Instant::now() + hold)
+            };
         }
         let mut randomness = self.randomness.lock();
         if randomness.unit() < shape.loss {
@@ -225,7 +233,9 @@ impl WanSocket {
         // The same slack as the timer that wakes us: what it counted as due must be due here.
         let (horizon, mut count) = (Instant::now() + SLACK, 0);
         while count < bufs.len() && inbox.held.peek().is_some_and(|Reverse(first)| first.due <= horizon) {
-            let Some(Reverse(received)) = inbox.held.pop() else { break };
+            let Some(Reverse(received)) = inbox.held.pop() else {
+                break;
+            };
             inbox.bytes -= received.contents.len();
             let fits = received.contents.len() <= bufs[count].len();
             if fits && !self.is_cut(received.from, self.own) {
@@ -268,7 +278,13 @@ impl WanSocket {
         inbox.bytes += contents.len();
         inbox.sequence += 1;
         let sequence = inbox.sequence;
-        inbox.held.push(Reverse(InboundDatagram { due, sequence, from, meta, contents: contents.into() }));
+        inbox.held.push(Reverse(InboundDatagram {
+            due,
+            sequence,
+            from,
+            meta,
+            contents: contents.into(),
+        }));
         drop(inbox);
         self.side.wan.queue().schedule(due, Box::new(WakeUp(self.this.clone())));
     }
@@ -280,7 +296,9 @@ impl AsyncUdpSocket for WanSocket {
     }
 
     fn try_send(&self, transmit: &Transmit) -> io::Result<()> {
-        let Some(to) = self.region(transmit.destination) else { return self.inner.try_send(transmit) };
+        let Some(to) = self.region(transmit.destination) else {
+            return self.inner.try_send(transmit);
+        };
         let segment = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
         if segment >= transmit.contents.len() || !self.is_lossy(to) {
             return self.send_one(transmit, to);

@@ -34,7 +34,10 @@ const TUNNEL_ALPN: &[u8] = b"globalfs-tunnel/1";
 
 /// The ALPN names, highest first: the acceptor picks the first that the peer also offers.
 fn dialects() -> Vec<Vec<u8>> {
-    (1..=NEWEST_DIALECT).rev().map(|dialect| [ALPN, dialect.to_string().as_bytes()].concat()).collect()
+    (1..=NEWEST_DIALECT)
+        .rev()
+        .map(|dialect| [ALPN, dialect.to_string().as_bytes()].concat())
+        .collect()
 }
 
 /// The dialect of a connection, from the ALPN name that the handshake has agreed on. Without a valid name it is the
@@ -78,13 +81,21 @@ pub async fn accept_https(
     stream: TcpStream,
 ) -> Result<impl AsyncRead + AsyncWrite + Unpin + use<>> {
     let acceptor = TlsAcceptor::from(Arc::new(server_config(identity, vec![b"http/1.1".to_vec()])?));
-    let secured = acceptor.accept(stream).await.map_err(|error| Error::Lost(error.to_string()))?;
+    let secured = acceptor
+        .accept(stream)
+        .await
+        .map_err(|error| Error::Lost(error.to_string()))?;
     let chain = secured.get_ref().1.peer_certificates().unwrap_or_default();
-    identity.denylist.check(chain, quinn::Side::Server).map_err(Error::Refused)?;
+    identity
+        .denylist
+        .check(chain, quinn::Side::Server)
+        .map_err(Error::Refused)?;
     if !chain.first().is_some_and(|first| {
         crate::pki::verified_name(first).is_ok_and(|(peer, _)| matches!(peer.role, Role::Node | Role::Client))
     }) {
-        return Err(Error::Refused("the certificate of a tenant or a token does not open the console".into()));
+        return Err(Error::Refused(
+            "the certificate of a tenant or a token does not open the console".into(),
+        ));
     }
     match standing(&identity.trust, chain)? {
         CertificateStatus::Valid => Ok(secured),
@@ -108,7 +119,10 @@ fn server_config(identity: &Identity, protocols: Vec<Vec<u8>>) -> Result<ServerC
 pub(crate) fn check_identity(identity: &Identity) -> Result<()> {
     let provider = provider();
     CertifiedKey::from_der(identity.chain.clone(), identity.key.clone_key(), &provider)?.keys_match()?;
-    let (first, rest) = identity.chain.split_first().ok_or_else(|| Error::Invalid("no certificate".into()))?;
+    let (first, rest) = identity
+        .chain
+        .split_first()
+        .ok_or_else(|| Error::Invalid("no certificate".into()))?;
     let now = UnixTime::now();
     client_verifier(&identity.trust)?.verify_client_cert(first, rest, now)?;
     if identity.peer_name().role == Role::Node {
@@ -121,7 +135,9 @@ pub(crate) fn check_identity(identity: &Identity) -> Result<()> {
 
 /// The status of a certificate chain under `trust`.
 pub(crate) fn standing(trust: &Trust, chain: &[CertificateDer<'static>]) -> Result<CertificateStatus> {
-    let (first, rest) = chain.split_first().ok_or_else(|| Error::Invalid("no certificate".into()))?;
+    let (first, rest) = chain
+        .split_first()
+        .ok_or_else(|| Error::Invalid("no certificate".into()))?;
     if trust.check(first).is_err() {
         return Ok(CertificateStatus::Revoked);
     }
@@ -150,7 +166,10 @@ struct MemberVerifier {
 
 impl MemberVerifier {
     fn new(trust: &Trust) -> Result<MemberVerifier> {
-        Ok(MemberVerifier { of_nodes: node_verifier(trust)?, of_clients: client_verifier(trust)? })
+        Ok(MemberVerifier {
+            of_nodes: node_verifier(trust)?,
+            of_clients: client_verifier(trust)?,
+        })
     }
 }
 
@@ -163,8 +182,14 @@ impl ServerCertVerifier for MemberVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        if !dialled.to_str().parse().is_ok_and(|peer: PeerName| peer.role == Role::Client) {
-            return self.of_nodes.verify_server_cert(certificate, issuers, dialled, ocsp, now);
+        if !dialled
+            .to_str()
+            .parse()
+            .is_ok_and(|peer: PeerName| peer.role == Role::Client)
+        {
+            return self
+                .of_nodes
+                .verify_server_cert(certificate, issuers, dialled, ocsp, now);
         }
 
         self.of_clients.verify_client_cert(certificate, issuers, now)?;
@@ -216,7 +241,10 @@ fn roots(trust: &Trust) -> Result<RootCertStore> {
 }
 
 /// The cryptography provider. It is passed to rustls explicitly, so the process's default provider does not matter.
-#[expect(deprecated, reason = "post-quantum key exchange would cost each connection another packet")]
+#[expect(
+    deprecated,
+    reason = "post-quantum key exchange would cost each connection another packet"
+)]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -35,8 +35,12 @@ impl Transport {
 
     /// The protocol version that the handshake has negotiated by ALPN. A simulated connection has the newest.
     pub(crate) fn dialect(&self) -> u16 {
-        let Transport::Quic(quic) = self else { return tls::NEWEST_DIALECT };
-        let handshake = quic.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
+        let Transport::Quic(quic) = self else {
+            return tls::NEWEST_DIALECT;
+        };
+        let handshake = quic
+            .handshake_data()
+            .and_then(|data| data.downcast::<HandshakeData>().ok());
         tls::dialect(handshake.and_then(|data| data.protocol).as_deref())
     }
 
@@ -106,9 +110,11 @@ impl Transport {
     pub(crate) async fn accept_lane(&self) -> Result<RecvStream, ConnectionError> {
         match self {
             Transport::Quic(quic) => quic.accept_uni().await.map(RecvStream::Quic),
-            Transport::Simulated(session) => {
-                session.clone().accept(Dir::Uni).await.map(|(_, reader)| RecvStream::Simulated(reader))
-            }
+            Transport::Simulated(session) => session
+                .clone()
+                .accept(Dir::Uni)
+                .await
+                .map(|(_, reader)| RecvStream::Simulated(reader)),
         }
     }
 
@@ -165,7 +171,9 @@ impl SendStream {
             SendStream::Quic(stream) => {
                 let stopped = stream.stopped();
                 Box::pin(async {
-                    stopped.await.map_or_else(WriteError::from, |code| WriteError::Stopped(code.unwrap_or_default()))
+                    stopped
+                        .await
+                        .map_or_else(WriteError::from, |code| WriteError::Stopped(code.unwrap_or_default()))
                 })
             }
             SendStream::Simulated(writer) => writer.stopped(),

@@ -44,7 +44,9 @@ impl FromStr for Serial {
     fn from_str(text: &str) -> Result<Self> {
         let digits: String = text.chars().filter(|c| *c != ':').collect();
         let wrong = || {
-            Error::Invalid(format!("{text:?} is not a serial number: expected an even number of hexadecimal digits"))
+            Error::Invalid(format!(
+                "{text:?} is not a serial number: expected an even number of hexadecimal digits"
+            ))
         };
         let is_one =
             !digits.is_empty() && digits.len().is_multiple_of(2) && digits.bytes().all(|c| c.is_ascii_hexdigit());
@@ -60,7 +62,11 @@ impl FromStr for Serial {
 impl Serial {
     /// Strips leading zeros, which DER uses to mark a number as non-negative.
     pub(crate) fn of_bytes(bytes: &[u8]) -> Serial {
-        let zeros = bytes.iter().take_while(|byte| **byte == 0).count().min(bytes.len().saturating_sub(1));
+        let zeros = bytes
+            .iter()
+            .take_while(|byte| **byte == 0)
+            .count()
+            .min(bytes.len().saturating_sub(1));
         Serial(bytes[zeros..].to_vec())
     }
 }
@@ -80,12 +86,22 @@ impl CertificateInfo {
         let parsed = EndEntityCert::try_from(certificate).map_err(|error| error.to_string())?;
         // webpki reveals the expiry only in an error, so verify at a time far in the future.
         let late = UnixTime::since_unix_epoch(Duration::from_secs(u64::from(u32::MAX) * 50));
-        let asked =
-            parsed.verify_for_usage(webpki::ALL_VERIFICATION_ALGS, &[], &[], late, KeyUsage::client_auth(), None, None);
+        let asked = parsed.verify_for_usage(
+            webpki::ALL_VERIFICATION_ALGS,
+            &[],
+            &[],
+            late,
+            KeyUsage::client_auth(),
+            None,
+            None,
+        );
         let Err(webpki::Error::CertExpired { not_after, .. }) = asked else {
             return Err("cannot determine the certificate's expiry date".into());
         };
-        Ok(CertificateInfo { serial: Serial::of_bytes(parsed.serial()), expires_unix_s: not_after.as_secs() })
+        Ok(CertificateInfo {
+            serial: Serial::of_bytes(parsed.serial()),
+            expires_unix_s: not_after.as_secs(),
+        })
     }
 }
 
@@ -127,7 +143,12 @@ impl Trust {
     /// The trust store of a new cluster with this one authority.
     pub(crate) fn founding(cluster: &str, authority: CertificateDer<'static>) -> Trust {
         let fingerprint = Fingerprint::of(&authority);
-        Trust { cluster: cluster.into(), fingerprint, authorities: vec![authority], revoked: BTreeMap::new() }
+        Trust {
+            cluster: cluster.into(),
+            fingerprint,
+            authorities: vec![authority],
+            revoked: BTreeMap::new(),
+        }
     }
 
     /// Reads `ca.crt` and the revocation list beside it.
@@ -136,13 +157,18 @@ impl Trust {
         let authorities = CertificateDer::pem_slice_iter(text.as_bytes())
             .collect::<std::result::Result<Vec<_>, _>>()
             .map_err(|error| bad(ca, error.to_string()))?;
-        let first = authorities.first().ok_or_else(|| bad(ca, "contains no certificate".into()))?;
+        let first = authorities
+            .first()
+            .ok_or_else(|| bad(ca, "contains no certificate".into()))?;
         let cluster = pki::cluster_of(first).map_err(|problem| bad(ca, problem))?;
         for authority in &authorities {
             match pki::cluster_of(authority) {
                 Ok(other) if other == cluster => {}
                 Ok(other) => {
-                    return Err(bad(ca, format!("contains authorities of two clusters, {cluster:?} and {other:?}")));
+                    return Err(bad(
+                        ca,
+                        format!("contains authorities of two clusters, {cluster:?} and {other:?}"),
+                    ));
                 }
                 Err(problem) => return Err(bad(ca, problem)),
             }
@@ -153,7 +179,12 @@ impl Trust {
             None => Fingerprint::of(first),
         };
         let revoked = read_revoked(&ca.with_file_name(REVOKED))?;
-        Ok(Trust { cluster, fingerprint, authorities, revoked })
+        Ok(Trust {
+            cluster,
+            fingerprint,
+            authorities,
+            revoked,
+        })
     }
 
     /// Writes `ca.crt`, through a rename.
@@ -171,8 +202,15 @@ impl Trust {
     /// Writes the revocation list beside `ca.crt`, through a rename. Returns its path.
     pub fn save_revoked(&self, ca: &Path) -> Result<PathBuf> {
         let path = ca.with_file_name(REVOKED);
-        let lines = self.revoked.iter().map(|(serial, whose)| format!("{serial} {whose}").trim_end().to_owned() + "\n");
-        pki::replace(&path, (REVOKED_HEAD.to_owned() + &lines.collect::<String>()).as_bytes(), 0o644)?;
+        let lines = self
+            .revoked
+            .iter()
+            .map(|(serial, whose)| format!("{serial} {whose}").trim_end().to_owned() + "\n");
+        pki::replace(
+            &path,
+            (REVOKED_HEAD.to_owned() + &lines.collect::<String>()).as_bytes(),
+            0o644,
+        )?;
         Ok(path)
     }
 
@@ -191,7 +229,11 @@ impl Trust {
         let facts = |authority: &CertificateDer<'static>| {
             CertificateInfo::of(authority).map(|facts| (Fingerprint::of(authority), facts))
         };
-        self.authorities.iter().map(facts).collect::<std::result::Result<_, _>>().map_err(Error::Invalid)
+        self.authorities
+            .iter()
+            .map(facts)
+            .collect::<std::result::Result<_, _>>()
+            .map_err(Error::Invalid)
     }
 
     /// Stops trusting an authority. Fails for the last one.
@@ -231,7 +273,11 @@ impl Trust {
             return Ok(());
         }
         let CertificateInfo { serial, .. } = CertificateInfo::of(certificate)?;
-        if self.is_revoked(&serial) { Err(format!("the certificate {serial} was revoked")) } else { Ok(()) }
+        if self.is_revoked(&serial) {
+            Err(format!("the certificate {serial} was revoked"))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -248,7 +294,9 @@ fn read_revoked(path: &Path) -> Result<BTreeMap<Serial, String>> {
             continue;
         }
         let (serial, whose) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
-        let serial = serial.parse().map_err(|error: Error| bad(path, format!("line {}: {error}", at + 1)))?;
+        let serial = serial
+            .parse()
+            .map_err(|error: Error| bad(path, format!("line {}: {error}", at + 1)))?;
         revoked.insert(serial, whose.trim().to_owned());
     }
     Ok(revoked)

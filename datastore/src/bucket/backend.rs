@@ -39,7 +39,13 @@ impl BlobStore {
     /// generation zero. If `open` gives no bucket, the region is left without one: writes must not go on into the old
     /// bucket.
     pub fn replace(&self, region: Region, generation: usize, open: impl FnOnce() -> Option<Bucket>) {
-        let StoreInner { backends, local, link, limits, .. } = &*self.shared;
+        let StoreInner {
+            backends,
+            local,
+            link,
+            limits,
+            ..
+        } = &*self.shared;
         let mut generations = backends.generations.lock();
         if generation <= generations.get(&region).copied().unwrap_or(0) {
             return;
@@ -59,7 +65,10 @@ impl Backends {
 
     /// True unless the backend's region has got another bucket since it was taken.
     pub(crate) fn is_present(&self, backend: &Arc<Backend>) -> bool {
-        self.present.read().get(&backend.region).is_some_and(|present| Arc::ptr_eq(present, backend))
+        self.present
+            .read()
+            .get(&backend.region)
+            .is_some_and(|present| Arc::ptr_eq(present, backend))
     }
 
     pub(crate) fn has(&self, region: Region) -> bool {
@@ -167,7 +176,10 @@ impl Backend {
         let queued = Progress::default();
         let turn = self.requests.turn(|| deadline + queued.time());
         let Some(slot) = queued.record(transfers.follow(turn)).await else {
-            return Err(Failure::new(FailureKind::Transient, "too many requests are waiting for the bucket"));
+            return Err(Failure::new(
+                FailureKind::Transient,
+                "too many requests are waiting for the bucket",
+            ));
         };
         if bytes > 0 && permit.is_outdated() {
             // The breaker has opened during the wait. Fail the read early: another bucket may have the blob.
@@ -192,8 +204,12 @@ impl Backend {
 
         // The timeout also stands still while other transfers make progress. An attempt that they starve of bandwidth
         // may fail, but does not use up its caller's deadline.
-        let result =
-            transfers.follow(timed).await.unwrap_or_else(|_| Err(Failure { cut_short, ..Failure::slow(allowed) }));
+        let result = transfers.follow(timed).await.unwrap_or_else(|_| {
+            Err(Failure {
+                cut_short,
+                ..Failure::slow(allowed)
+            })
+        });
         {
             let mut traffic = self.traffic.lock();
             traffic.requests += 1;
@@ -250,6 +266,9 @@ impl Backend {
     }
 
     pub(crate) fn last_reason(&self) -> String {
-        self.last_failure.lock().clone().unwrap_or_else(|| "no answer before the deadline".to_owned())
+        self.last_failure
+            .lock()
+            .clone()
+            .unwrap_or_else(|| "no answer before the deadline".to_owned())
     }
 }

@@ -43,8 +43,16 @@ pub(crate) enum Admission<'a> {
 
 impl Breaker {
     pub(crate) fn new() -> Breaker {
-        let state = State { failures: 0, answered: None, open_until: None, probing: false, pause: PAUSE_FIRST };
-        Breaker { state: Mutex::new(state) }
+        let state = State {
+            failures: 0,
+            answered: None,
+            open_until: None,
+            probing: false,
+            pause: PAUSE_FIRST,
+        };
+        Breaker {
+            state: Mutex::new(state),
+        }
     }
 
     /// May the bucket be asked now?
@@ -52,13 +60,21 @@ impl Breaker {
         let mut state = self.state.lock();
         let now = Instant::now();
         match state.open_until {
-            None => Admission::Go(Permit { breaker: self, probe: false, since: now }),
+            None => Admission::Go(Permit {
+                breaker: self,
+                probe: false,
+                since: now,
+            }),
             Some(until) if until > now => Admission::Wait(until),
             // The probe's end is not known; look again soon.
             Some(_) if state.probing => Admission::Wait(now + PAUSE_FIRST / 4),
             Some(_) => {
                 state.probing = true;
-                Admission::Go(Permit { breaker: self, probe: true, since: now })
+                Admission::Go(Permit {
+                    breaker: self,
+                    probe: true,
+                    since: now,
+                })
             }
         }
     }

@@ -23,7 +23,11 @@ impl Bucket {
     /// The highest number that a restore has claimed; zero if none has.
     pub async fn last_restore_claim(&self) -> Result<u64> {
         let claims = self.list_named(FOLDER).await?;
-        Ok(claims.iter().filter_map(|(name, _)| name.rsplit('/').next()?.parse().ok()).max().unwrap_or(0))
+        Ok(claims
+            .iter()
+            .filter_map(|(name, _)| name.rsplit('/').next()?.parse().ok())
+            .max()
+            .unwrap_or(0))
     }
 
     /// Claims `number` for `claimant`. Returns false if another claimant has that number.
@@ -44,9 +48,17 @@ impl Bucket {
     /// cluster from deleting. Returns false, and leaves the stamp, if a later restore has claimed the bucket.
     pub async fn hand_over(&self, successor: &Owner, epoch: u64, number: u64) -> Result<bool> {
         let path = Path::from(STAMP);
-        let seen = self.check_step("read from it", async || Ok(self.store.head(&path).await?)).await.ok();
+        let seen = self
+            .check_step("read from it", async || Ok(self.store.head(&path).await?))
+            .await
+            .ok();
         let stamp = Stamp::succeeding(self.stamp().await?.as_deref(), successor);
-        let encoded = || stamp.encode().map(Bytes::from).map_err(|error| Failure::corrupt(error.to_string()));
+        let encoded = || {
+            stamp
+                .encode()
+                .map(Bytes::from)
+                .map_err(|error| Failure::corrupt(error.to_string()))
+        };
         if self.last_restore_claim().await? > number {
             return Ok(false);
         }
@@ -54,11 +66,18 @@ impl Bucket {
         // The write is conditional on the stamp seen above, so it fails if a restore that has claimed the bucket since
         // the check has stamped it too.
         let mode = seen.map_or(PutMode::Create, |seen| {
-            PutMode::Update(UpdateVersion { e_tag: seen.e_tag, version: seen.version })
+            PutMode::Update(UpdateVersion {
+                e_tag: seen.e_tag,
+                version: seen.version,
+            })
         });
         let write_if_unchanged = async || {
             fence::write_epoch(self, epoch).await?;
-            Ok(self.store.put_opts(&path, encoded()?.into(), mode.clone().into()).await.is_ok())
+            Ok(self
+                .store
+                .put_opts(&path, encoded()?.into(), mode.clone().into())
+                .await
+                .is_ok())
         };
         if self.check_step("write to it", write_if_unchanged).await? {
             return Ok(true);
@@ -69,7 +88,8 @@ impl Bucket {
 
         // No later claim exists, so either an earlier restore has changed the stamp, or the store has no conditional
         // writes. In both cases the stamp is overwritten.
-        self.check_step("write to it", async || self.put_over(&path, encoded()?).await).await?;
+        self.check_step("write to it", async || self.put_over(&path, encoded()?).await)
+            .await?;
         Ok(true)
     }
 }

@@ -30,7 +30,12 @@ const OF_AMAZON: [&str; 2] = ["amazonaws.com", "amazonaws.com.cn"];
 const OF_GOOGLE: [&str; 1] = ["googleapis.com"];
 const OF_MICROSOFT: [&str; 3] = ["core.windows.net", "core.chinacloudapi.cn", "core.usgovcloudapi.net"];
 /// Domains of other stores that are known to verify uploads.
-const OF_OTHERS: [&str; 4] = ["r2.cloudflarestorage.com", "backblazeb2.com", "wasabisys.com", "digitaloceanspaces.com"];
+const OF_OTHERS: [&str; 4] = [
+    "r2.cloudflarestorage.com",
+    "backblazeb2.com",
+    "wasabisys.com",
+    "digitaloceanspaces.com",
+];
 /// Domains of stores that refuse a bucket's name in the path.
 const WITHOUT_PATH_STYLE: [&str; 2] = ["aliyuncs.com", "myqcloud.com"];
 /// Subdomains of `WITHOUT_PATH_STYLE` that do need the bucket's name in the path.
@@ -76,7 +81,9 @@ impl CloudBucket {
         let endpoint = self.config.endpoint_in_use();
         let is_at = |domains: &[&str]| endpoint.as_deref().is_none_or(|url| is_of(url, domains));
         let is_s3 = self.shown.starts_with("s3:");
-        let is_known = [&OF_AMAZON[..], &OF_GOOGLE, &OF_MICROSOFT, &OF_OTHERS].into_iter().any(is_at);
+        let is_known = [&OF_AMAZON[..], &OF_GOOGLE, &OF_MICROSOFT, &OF_OTHERS]
+            .into_iter()
+            .any(is_at);
         ServerTraits {
             checks_uploads: is_known.then_some(true),
             // A CRC is worth trying only for S3 over TLS. For all other buckets the answer is known to be no.
@@ -87,7 +94,12 @@ impl CloudBucket {
 
     /// Whether requests use TLS. Without TLS, only the signed SHA-256 keeps a forger from replacing an upload.
     fn is_encrypted(&self) -> bool {
-        !self.config.allow_http || self.config.endpoint.as_deref().is_some_and(|url| url.starts_with("https:"))
+        !self.config.allow_http
+            || self
+                .config
+                .endpoint
+                .as_deref()
+                .is_some_and(|url| url.starts_with("https:"))
     }
 
     fn uses_environment(&self) -> bool {
@@ -146,7 +158,10 @@ impl CloudBucket {
 
     fn retry(&self) -> RetryConfig {
         if self.contents == Contents::Foreign {
-            RetryConfig { retry_timeout: 2 * REQUEST_TIMEOUT, ..RetryConfig::default() }
+            RetryConfig {
+                retry_timeout: 2 * REQUEST_TIMEOUT,
+                ..RetryConfig::default()
+            }
         } else {
             no_retries()
         }
@@ -168,9 +183,15 @@ impl CloudBucket {
 /// Builds the clients for S3 and compatible servers. `region`, as reported by the server, overrides the configured one.
 pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
     let config = &cloud.config;
-    let mut builder = if cloud.uses_environment() { AmazonS3Builder::from_env() } else { AmazonS3Builder::new() };
+    let mut builder = if cloud.uses_environment() {
+        AmazonS3Builder::from_env()
+    } else {
+        AmazonS3Builder::new()
+    };
     if cloud.uses_environment() {
-        let found = builder.get_config_value(&S3Key::S3Endpoint).or_else(|| builder.get_config_value(&S3Key::Endpoint));
+        let found = builder
+            .get_config_value(&S3Key::S3Endpoint)
+            .or_else(|| builder.get_config_value(&S3Key::Endpoint));
         cloud.refuse_endpoint_of_environment(found, "AWS_ENDPOINT_URL")?;
     }
     if let Some(file) = &config.credentials_file {
@@ -185,7 +206,9 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
 
     let endpoint = match &config.endpoint {
         Some(endpoint) => Some(endpoint.clone()),
-        None => builder.get_config_value(&S3Key::S3Endpoint).or_else(|| builder.get_config_value(&S3Key::Endpoint)),
+        None => builder
+            .get_config_value(&S3Key::S3Endpoint)
+            .or_else(|| builder.get_config_value(&S3Key::Endpoint)),
     };
     let has = |key: S3Key| builder.get_config_value(&key).is_some();
     let has_keys = has(S3Key::AccessKeyId)
@@ -204,9 +227,15 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
             || is_of(endpoint, &ONLY_PATH_STYLE)
             || endpoint.contains(&format!("://{}.", cloud.name))
     };
-    let path_style = config.path_style.unwrap_or(endpoint.as_deref().map_or(cloud.name.contains('.'), needs_path));
+    let path_style = config
+        .path_style
+        .unwrap_or(endpoint.as_deref().map_or(cloud.name.contains('.'), needs_path));
     if let Some(endpoint) = &endpoint {
-        let endpoint = if path_style { endpoint.clone() } else { with_bucket_in_host(cloud, endpoint)? };
+        let endpoint = if path_style {
+            endpoint.clone()
+        } else {
+            with_bucket_in_host(cloud, endpoint)?
+        };
         builder = builder.with_config(S3Key::S3Endpoint, endpoint);
     }
 
@@ -215,10 +244,20 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
         builder = builder.with_checksum_algorithm(Checksum::SHA256);
     }
     // If no region is configured, the first response reports it.
-    let configured = config.region.clone().or_else(|| builder.get_config_value(&S3Key::Region));
-    let region = region.map(str::to_owned).or(configured).unwrap_or_else(|| "us-east-1".to_owned());
+    let configured = config
+        .region
+        .clone()
+        .or_else(|| builder.get_config_value(&S3Key::Region));
+    let region = region
+        .map(str::to_owned)
+        .or(configured)
+        .unwrap_or_else(|| "us-east-1".to_owned());
     let (credentials, region_hint) = (LateCredentials::new(), cloud.region_hint.clone());
-    let protocol = Protocol::S3 { credentials: credentials.clone(), region: region.clone(), region_hint };
+    let protocol = Protocol::S3 {
+        credentials: credentials.clone(),
+        region: region.clone(),
+        region_hint,
+    };
     let connector = Connector::new(protocol, cloud.contents != Contents::Blobs);
     builder = builder
         .with_bucket_name(&cloud.name)
@@ -240,10 +279,15 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
     credentials.set(store.credentials());
 
     // The variants of the client share the first one's credentials and connections.
-    let builder = builder.with_credentials(Arc::clone(store.credentials())).with_http_connector(connector.reusing());
+    let builder = builder
+        .with_credentials(Arc::clone(store.credentials()))
+        .with_http_connector(connector.reusing());
     // `single` deletes one object per request. `by_crc` puts with a CRC in place of the much slower SHA-256.
     let variant = |builder: AmazonS3Builder| Ok(Arc::new(cloud.built(builder.build())?) as Arc<dyn ObjectStore>);
-    let by_crc = builder.clone().with_unsigned_payload(true).with_checksum_algorithm(Checksum::CRC64NVME);
+    let by_crc = builder
+        .clone()
+        .with_unsigned_payload(true)
+        .with_checksum_algorithm(Checksum::CRC64NVME);
     Ok(Clients {
         single: Some(variant(builder.with_disable_bulk_delete(true))?),
         by_crc: (!has_checksum).then(|| variant(by_crc)).transpose()?,
@@ -254,8 +298,11 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
 
 pub(crate) fn gs(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
     let config = &cloud.config;
-    let mut builder =
-        if cloud.uses_environment() { GoogleCloudStorageBuilder::from_env() } else { GoogleCloudStorageBuilder::new() };
+    let mut builder = if cloud.uses_environment() {
+        GoogleCloudStorageBuilder::from_env()
+    } else {
+        GoogleCloudStorageBuilder::new()
+    };
     cloud.refuse_endpoint_of_environment(builder.get_config_value(&GoogleKey::BaseUrl), "GOOGLE_BASE_URL")?;
     if let Some(file) = &config.credentials_file {
         // Read here, so that a missing file is our clear error and not a later one.
@@ -263,9 +310,18 @@ pub(crate) fn gs(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
         credentials::check_google_key(&cloud.shown, file, &key)?;
         builder = builder.with_service_account_key(key);
     }
-    let keys = [GoogleKey::ServiceAccount, GoogleKey::ServiceAccountKey, GoogleKey::ApplicationCredentials];
+    let keys = [
+        GoogleKey::ServiceAccount,
+        GoogleKey::ServiceAccountKey,
+        GoogleKey::ApplicationCredentials,
+    ];
     let has_keys = keys.iter().any(|key| builder.get_config_value(key).is_some());
-    cloud.require_keys(config.endpoint.as_deref(), &OF_GOOGLE, has_keys, "GOOGLE_APPLICATION_CREDENTIALS")?;
+    cloud.require_keys(
+        config.endpoint.as_deref(),
+        &OF_GOOGLE,
+        has_keys,
+        "GOOGLE_APPLICATION_CREDENTIALS",
+    )?;
     if let Some(endpoint) = &config.endpoint {
         builder = builder.with_base_url(endpoint);
     }
@@ -280,8 +336,11 @@ pub(crate) fn gs(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
 
 pub(crate) fn az(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
     let config = &cloud.config;
-    let mut builder =
-        if cloud.uses_environment() { MicrosoftAzureBuilder::from_env() } else { MicrosoftAzureBuilder::new() };
+    let mut builder = if cloud.uses_environment() {
+        MicrosoftAzureBuilder::from_env()
+    } else {
+        MicrosoftAzureBuilder::new()
+    };
     cloud.refuse_endpoint_of_environment(builder.get_config_value(&AzureKey::Endpoint), "AZURE_STORAGE_ENDPOINT")?;
     if let Some(file) = &config.credentials_file {
         let pairs = Pairs::read(&cloud.shown, file, config)?;
@@ -303,7 +362,9 @@ pub(crate) fn az(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
         AzureKey::FederatedTokenFile,
         AzureKey::UseAzureCli,
     ];
-    let has_keys = keys.iter().any(|key| builder.get_config_value(key).is_some_and(|value| value != "false"));
+    let has_keys = keys
+        .iter()
+        .any(|key| builder.get_config_value(key).is_some_and(|value| value != "false"));
     let how = "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY";
     cloud.require_keys(config.endpoint.as_deref(), &OF_MICROSOFT, has_keys, how)?;
     if let Some(endpoint) = &config.endpoint {
@@ -317,7 +378,9 @@ pub(crate) fn az(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
         .with_client_options(cloud.client_options())
         .with_skip_signature(config.anonymous)
         .with_http_connector(Connector::new(
-            Protocol::Azure { credentials: credentials.clone() },
+            Protocol::Azure {
+                credentials: credentials.clone(),
+            },
             cloud.contents != Contents::Blobs,
         ));
     let store = cloud.built(builder.build())?;
@@ -327,13 +390,25 @@ pub(crate) fn az(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
 
 /// One attempt is one request: retries, deadlines and back-off are in one place, the blob store.
 fn no_retries() -> RetryConfig {
-    RetryConfig { backoff: BackoffConfig::default(), max_retries: 0, retry_timeout: Duration::from_secs(60) }
+    RetryConfig {
+        backoff: BackoffConfig::default(),
+        max_retries: 0,
+        retry_timeout: Duration::from_secs(60),
+    }
 }
 
 /// Whether a URL's host is one of these domains or below one.
 fn is_of(url: &str, domains: &[&str]) -> bool {
-    let Some(host) = Url::parse(url).ok().and_then(|url| url.host_str().map(str::to_lowercase)) else { return false };
-    domains.iter().any(|domain| host.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.')))
+    let Some(host) = Url::parse(url)
+        .ok()
+        .and_then(|url| url.host_str().map(str::to_lowercase))
+    else {
+        return false;
+    };
+    domains.iter().any(|domain| {
+        host.strip_suffix(domain)
+            .is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+    })
 }
 
 /// A canonical spelling of an endpoint's server. `None` for Amazon's and Microsoft's servers, which have many endpoints

@@ -56,7 +56,10 @@ impl BucketConfig {
     /// The bucket at `url` with everything else as by default.
     #[must_use]
     pub fn new(url: impl Into<String>) -> BucketConfig {
-        BucketConfig { url: url.into(), ..BucketConfig::default() }
+        BucketConfig {
+            url: url.into(),
+            ..BucketConfig::default()
+        }
     }
 
     /// Whether it is a directory, where requests cost nothing.
@@ -76,8 +79,13 @@ impl BucketConfig {
     /// path stands for the account.
     #[must_use]
     pub fn account(&self) -> Option<String> {
-        let file = self.credentials_file.as_deref().filter(|_| self.url.starts_with("az://"))?;
-        let name = self.pairs().and_then(|pairs| pairs.ok()?.value(AzureConfigKey::AccountName));
+        let file = self
+            .credentials_file
+            .as_deref()
+            .filter(|_| self.url.starts_with("az://"))?;
+        let name = self
+            .pairs()
+            .and_then(|pairs| pairs.ok()?.value(AzureConfigKey::AccountName));
         name.or_else(|| Some(file.display().to_string()))
     }
 
@@ -104,9 +112,9 @@ impl BucketConfig {
             let pairs = self.pairs()?.ok()?;
             match self.url.starts_with("az://") {
                 true => pairs.value(AzureConfigKey::Endpoint),
-                false => {
-                    pairs.value(AmazonS3ConfigKey::S3Endpoint).or_else(|| pairs.value(AmazonS3ConfigKey::Endpoint))
-                }
+                false => pairs
+                    .value(AmazonS3ConfigKey::S3Endpoint)
+                    .or_else(|| pairs.value(AmazonS3ConfigKey::Endpoint)),
             }
         })
     }

@@ -19,7 +19,10 @@ use crate::{Bucket, BucketConfig, Error, Result};
 /// See [`Bucket::configure`].
 pub(crate) fn connect(config: &BucketConfig) -> Result<Bucket> {
     if config.url.is_empty() {
-        return Err(invalid("(none)", "the URL is empty; specify a directory, s3://, gs:// or az://"));
+        return Err(invalid(
+            "(none)",
+            "the URL is empty; specify a directory, s3://, gs:// or az://",
+        ));
     }
     if config.url == BucketConfig::UNCHOSEN {
         let example = r#"{ url = "s3://my-bucket/us", region = "us-east-1" }"#;
@@ -33,7 +36,9 @@ pub(crate) fn connect(config: &BucketConfig) -> Result<Bucket> {
     }
     let (url, shown) = parse(config)?;
     if url.scheme() == "file" {
-        let path = url.to_file_path().map_err(|()| invalid(&shown, "a file:// URL needs an absolute path"))?;
+        let path = url
+            .to_file_path()
+            .map_err(|()| invalid(&shown, "a file:// URL needs an absolute path"))?;
         return folder(config, path, &shown);
     }
     let (store, traits) = cloud(config, &url, shown.clone(), Contents::Blobs)?;
@@ -56,9 +61,17 @@ pub(super) fn source(config: &BucketConfig) -> Result<Bucket> {
 /// The bucket's URL, and its form for messages, which has no secrets.
 pub(super) fn parse(config: &BucketConfig) -> Result<(Url, String)> {
     let Ok(url) = Url::parse(&config.url) else {
-        return Err(invalid("(unreadable URL)", "not a URL; specify a directory, s3://, gs:// or az://"));
+        return Err(invalid(
+            "(unreadable URL)",
+            "not a URL; specify a directory, s3://, gs:// or az://",
+        ));
     };
-    let shown = format!("{}://{}{}", url.scheme(), url.host_str().unwrap_or_default(), url.path());
+    let shown = format!(
+        "{}://{}{}",
+        url.scheme(),
+        url.host_str().unwrap_or_default(),
+        url.path()
+    );
     if !url.username().is_empty() || url.password().is_some() || url.query().is_some() || url.fragment().is_some() {
         return Err(invalid(
             &shown,
@@ -114,7 +127,11 @@ fn cloud(
     })?;
     let store: Arc<dyn ObjectStore> = Arc::new(store);
     let prefix = Path::from_url_path(url.path()).map_err(|error| invalid(&shown, error.to_string()))?;
-    let store = if prefix.as_ref().is_empty() { store } else { Arc::new(PrefixStore::new(store, prefix)) };
+    let store = if prefix.as_ref().is_empty() {
+        store
+    } else {
+        Arc::new(PrefixStore::new(store, prefix))
+    };
     Ok((store, traits))
 }
 
@@ -128,7 +145,10 @@ fn folder(config: &BucketConfig, path: PathBuf, shown: &str) -> Result<Bucket> {
     let metadata = match std::fs::metadata(&path) {
         Ok(metadata) => metadata,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return Err(invalid(shown, "the directory does not exist; create it (or mount its disk)"));
+            return Err(invalid(
+                shown,
+                "the directory does not exist; create it (or mount its disk)",
+            ));
         }
         Err(error) => return Err(cannot("open", error)),
     };
@@ -149,7 +169,9 @@ fn check_endpoint(config: &BucketConfig, shown: &str) -> Result<()> {
         return Err(invalid(shown, problem));
     }
 
-    let Some(endpoint) = &config.endpoint else { return Ok(()) };
+    let Some(endpoint) = &config.endpoint else {
+        return Ok(());
+    };
     let Ok(url) = Url::parse(endpoint) else {
         return Err(invalid(shown, "`endpoint` is not a URL such as https://host:9000"));
     };
@@ -176,7 +198,10 @@ pub fn install_tls_provider() {
 }
 
 pub(crate) fn invalid(shown: &str, reason: impl Into<String>) -> Error {
-    Error::Config { url: shown.to_owned(), reason: reason.into() }
+    Error::Config {
+        url: shown.to_owned(),
+        reason: reason.into(),
+    }
 }
 
 #[cfg(test)]

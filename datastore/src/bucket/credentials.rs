@@ -38,7 +38,10 @@ pub(crate) struct Pairs<'a> {
 
 pub(crate) fn read(shown: &str, file: &FilePath) -> Result<String> {
     let cannot = |reason: &dyn std::fmt::Display| {
-        invalid(shown, format!("cannot read credentials file {}: {reason}", file.display()))
+        invalid(
+            shown,
+            format!("cannot read credentials file {}: {reason}", file.display()),
+        )
     };
     let metadata = std::fs::metadata(file).map_err(|error| cannot(&error))?;
     if metadata.len() > CREDENTIALS_LEN_MAX {
@@ -68,7 +71,10 @@ fn section_of(line: &str) -> Option<&str> {
 /// secret they begin a comment only between blanks. Every setting whose key does not end in `_id` counts as a secret.
 fn value_of<'t>(key: &str, text: &'t str) -> &'t str {
     let (text, is_secret) = (text.trim(), !key.ends_with("_id"));
-    let quote = text.chars().next().filter(|first| *first == '"' || (*first == '\'' && text[1..].contains('\'')));
+    let quote = text
+        .chars()
+        .next()
+        .filter(|first| *first == '"' || (*first == '\'' && text[1..].contains('\'')));
     let is_comment = |at: &usize| {
         let (before, after) = (&text[..*at], &text[at + 1..]);
         match quote {
@@ -96,7 +102,10 @@ pub(super) fn flaw_of(key: &str, value: &str) -> Option<String> {
         }
         _ => None,
     }?;
-    Some(format!("`{key}` has the character U+{:04X}, perhaps from pasting: remove it", u32::from(odd)))
+    Some(format!(
+        "`{key}` has the character U+{:04X}, perhaps from pasting: remove it",
+        u32::from(odd)
+    ))
 }
 
 impl<'a> Pairs<'a> {
@@ -128,7 +137,10 @@ impl<'a> Pairs<'a> {
 
             // The line may hold a secret: report only its number.
             let refused = |problem: &str| {
-                invalid(shown, format!("credentials file {} line {}: {problem}", file.display(), number + 1))
+                invalid(
+                    shown,
+                    format!("credentials file {} line {}: {problem}", file.display(), number + 1),
+                )
             };
             let (key, value) = line
                 .split_once('=')
@@ -139,13 +151,26 @@ impl<'a> Pairs<'a> {
                 if let Some(flaw) = flaw_of(&key, &value) {
                     return Err(refused(&flaw));
                 }
-                let line = if value_of(&key, &value) == value { format!("{key} = {value}") } else { line.into() };
+                let line = if value_of(&key, &value) == value {
+                    format!("{key} = {value}")
+                } else {
+                    line.into()
+                };
                 pairs.push(Pair { key, value, line });
             }
         }
 
-        let pairs = Pairs { shown, file, pairs, others };
-        if found { Ok(pairs) } else { Err(pairs.lacks(&format!("section [{wanted}]"))) }
+        let pairs = Pairs {
+            shown,
+            file,
+            pairs,
+            others,
+        };
+        if found {
+            Ok(pairs)
+        } else {
+            Err(pairs.lacks(&format!("section [{wanted}]")))
+        }
     }
 
     fn lacks(&self, what: &str) -> crate::Error {
@@ -153,7 +178,9 @@ impl<'a> Pairs<'a> {
             return self.refused(&format!("has no {what}"));
         }
         let others = self.others.join(", ");
-        self.refused(&format!("has no {what}; to use another section, name it as the `profile`: {others}"))
+        self.refused(&format!(
+            "has no {what}; to use another section, name it as the `profile`: {others}"
+        ))
     }
 
     pub(crate) fn has(&self, key: &str) -> bool {
@@ -162,14 +189,26 @@ impl<'a> Pairs<'a> {
 
     /// A setting under any of its names. The last line counts, as it does for the client.
     pub(crate) fn value<K: FromStr + PartialEq>(&self, wanted: K) -> Option<String> {
-        let found = self.pairs.iter().rfind(|pair| K::from_str(&pair.key).is_ok_and(|key| key == wanted));
+        let found = self
+            .pairs
+            .iter()
+            .rfind(|pair| K::from_str(&pair.key).is_ok_and(|key| key == wanted));
         found.map(|pair| pair.value.clone())
     }
 
     /// Fails unless these are keys or a role for S3.
     pub(super) fn require_for_s3(&self) -> Result<()> {
-        let unsupported = ["credential_process", "sso_session", "sso_start_url", "source_profile", "credential_source"];
-        if let Some(key) = unsupported.iter().find(|key| self.has(key) && !self.has("aws_access_key_id")) {
+        let unsupported = [
+            "credential_process",
+            "sso_session",
+            "sso_start_url",
+            "source_profile",
+            "credential_source",
+        ];
+        if let Some(key) = unsupported
+            .iter()
+            .find(|key| self.has(key) && !self.has("aws_access_key_id"))
+        {
             return Err(self.refused(&format!(
                 "has `{key}`, which GlobalFS does not support: write keys to the file (it is reloaded whenever it \
                  changes), or use `role_arn` with `web_identity_token_file`"
@@ -177,7 +216,11 @@ impl<'a> Pairs<'a> {
         }
 
         let is_role = self.has("role_arn") && self.has("web_identity_token_file");
-        if is_role { Ok(()) } else { self.require(&["aws_access_key_id", "aws_secret_access_key"]) }
+        if is_role {
+            Ok(())
+        } else {
+            self.require(&["aws_access_key_id", "aws_secret_access_key"])
+        }
     }
 
     /// Fails with the first of these keys that is missing.
@@ -189,7 +232,10 @@ impl<'a> Pairs<'a> {
     }
 
     pub(crate) fn refused(&self, problem: &str) -> crate::Error {
-        invalid(self.shown, format!("credentials file {} {problem}", self.file.display()))
+        invalid(
+            self.shown,
+            format!("credentials file {} {problem}", self.file.display()),
+        )
     }
 
     pub(crate) fn into_pairs(self) -> Vec<Pair> {
@@ -207,8 +253,14 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let values = |text: &str| {
             std::fs::write(file.path(), text).unwrap();
-            let pairs = Pairs::read("bucket", file.path(), &BucketConfig::new("s3://bucket")).unwrap().into_pairs();
-            Vec::from_iter(pairs.into_iter().map(|Pair { key, value, .. }| format!("{key}={value}")))
+            let pairs = Pairs::read("bucket", file.path(), &BucketConfig::new("s3://bucket"))
+                .unwrap()
+                .into_pairs();
+            Vec::from_iter(
+                pairs
+                    .into_iter()
+                    .map(|Pair { key, value, .. }| format!("{key}={value}")),
+            )
         };
         for text in [
             "\u{feff}key_id = a\r\nsecret = b\r\n",
@@ -219,7 +271,10 @@ mod tests {
             assert_eq!(values(text), ["key_id=a", "secret=b"], "{text}");
         }
         for secret in ["a#b;c", "#a", "our #1 secret", "a #", "'a", "'", "\"'a'\"", "\"a # b\""] {
-            assert_eq!(values(&format!("secret = {secret}")), [format!("secret={}", secret.trim_matches('"'))]);
+            assert_eq!(
+                values(&format!("secret = {secret}")),
+                [format!("secret={}", secret.trim_matches('"'))]
+            );
         }
     }
 }

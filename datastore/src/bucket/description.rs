@@ -43,7 +43,10 @@ impl From<&Attributes> for Description {
                 Vec::from_iter(encodings.split(',').filter(|encoding| encoding.trim() != "aws-chunked")).join(",");
             headers.extend((!own.is_empty()).then(|| (ENCODING.to_owned(), own)));
         }
-        Description { headers, metadata: metadata.collect() }
+        Description {
+            headers,
+            metadata: metadata.collect(),
+        }
     }
 }
 
@@ -51,7 +54,9 @@ impl Description {
     /// Removes the largest items of metadata until the others fit, and returns their names.
     pub(super) fn shrink_to(&mut self, bytes_max: usize) -> Vec<String> {
         let mut items = Vec::from_iter(
-            self.metadata.iter().map(|(name, value)| (name.len() + in_ascii(value).len(), name.clone())),
+            self.metadata
+                .iter()
+                .map(|(name, value)| (name.len() + in_ascii(value).len(), name.clone())),
         );
         items.sort();
         let mut total = 0;
@@ -59,23 +64,35 @@ impl Description {
             total += bytes;
             total > bytes_max
         });
-        items.into_iter().filter_map(|(_, name)| Some(self.metadata.remove_entry(&name)?.0)).collect()
+        items
+            .into_iter()
+            .filter_map(|(_, name)| Some(self.metadata.remove_entry(&name)?.0))
+            .collect()
     }
 
     /// The description as attributes of a put. Users of mounts can put any text here, and the client library panics at
     /// text that is not a valid header. So values are encoded, and invalid names are left out. Azure's names must also
     /// be identifiers.
     pub(super) fn attributes(&self, is_for_azure: bool) -> Attributes {
-        let headers = HEADERS.into_iter().filter_map(|(name, attribute)| Some((attribute, self.headers.get(name)?)));
+        let headers = HEADERS
+            .into_iter()
+            .filter_map(|(name, attribute)| Some((attribute, self.headers.get(name)?)));
         let metadata = self.metadata.iter().filter_map(|(name, value)| {
             let mut name = HeaderName::try_from(name).ok()?.to_string();
             if is_for_azure {
-                let start = if name.starts_with(|c: char| c.is_ascii_digit()) { "_" } else { "" };
+                let start = if name.starts_with(|c: char| c.is_ascii_digit()) {
+                    "_"
+                } else {
+                    ""
+                };
                 name = start.to_owned() + &name.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
             }
             Some((Attribute::Metadata(name.into()), value))
         });
-        headers.chain(metadata).map(|(attribute, value)| (attribute, in_ascii(value))).collect()
+        headers
+            .chain(metadata)
+            .map(|(attribute, value)| (attribute, in_ascii(value)))
+            .collect()
     }
 }
 
@@ -92,7 +109,10 @@ pub(super) fn disguise(headers: &mut HeaderMap) {
 
 /// Undoes `disguise`. Bytes that are not UTF-8 are read as Latin-1, the old encoding of HTTP.
 fn revealed(value: &str) -> String {
-    let Some(Ok(bytes)) = value.strip_prefix(DISGUISE).map(|encoded| BASE64_STANDARD.decode(encoded)) else {
+    let Some(Ok(bytes)) = value
+        .strip_prefix(DISGUISE)
+        .map(|encoded| BASE64_STANDARD.decode(encoded))
+    else {
         return value.to_owned();
     };
     String::from_utf8(bytes).unwrap_or_else(|error| error.into_bytes().into_iter().map(char::from).collect())
@@ -111,14 +131,21 @@ mod tests {
     use super::*;
 
     fn described(headers: &[(&str, &str)], metadata: &[(&str, &str)]) -> Description {
-        let [headers, metadata] = [headers, metadata]
-            .map(|pairs| pairs.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect());
+        let [headers, metadata] = [headers, metadata].map(|pairs| {
+            pairs
+                .iter()
+                .map(|(name, value)| (name.to_string(), value.to_string()))
+                .collect()
+        });
         Description { headers, metadata }
     }
 
     #[test]
     fn transfer_encoding_and_items_beyond_the_limit_stay_behind() {
-        let mut large = described(&[(ENCODING, "gzip,aws-chunked")], &[("a", "long value"), ("b", "1"), ("c", "2")]);
+        let mut large = described(
+            &[(ENCODING, "gzip,aws-chunked")],
+            &[("a", "long value"), ("b", "1"), ("c", "2")],
+        );
         assert_eq!(large.shrink_to(12), ["a"]);
         assert_eq!(
             Description::from(&large.attributes(false)),
@@ -128,9 +155,18 @@ mod tests {
 
     #[test]
     fn any_text_becomes_a_header_or_is_left_out() {
-        let odd = described(&[("content-type", "a\r\nb"), ("host", "x")], &[("1-by", "é"), ("a b", "c")]);
+        let odd = described(
+            &[("content-type", "a\r\nb"), ("host", "x")],
+            &[("1-by", "é"), ("a b", "c")],
+        );
         let headers = [("content-type", "=?UTF-8?B?YQ0KYg==?=")];
-        assert_eq!(Description::from(&odd.attributes(false)), described(&headers, &[("1-by", "=?UTF-8?B?w6k=?=")]));
-        assert_eq!(Description::from(&odd.attributes(true)), described(&headers, &[("_1_by", "=?UTF-8?B?w6k=?=")]));
+        assert_eq!(
+            Description::from(&odd.attributes(false)),
+            described(&headers, &[("1-by", "=?UTF-8?B?w6k=?=")])
+        );
+        assert_eq!(
+            Description::from(&odd.attributes(true)),
+            described(&headers, &[("_1_by", "=?UTF-8?B?w6k=?=")])
+        );
     }
 }

@@ -35,7 +35,13 @@ const FULL_CODES: [&str; 2] = ["XMinioStorageFull", "InsufficientStorage"];
 /// Error codes for an exceeded quota.
 const QUOTA_CODES: [&str; 3] = ["QuotaExceeded", "XMinioAdminBucketQuotaExceeded", "BucketQuotaExceeded"];
 /// Error codes for throttling, besides statuses 429 and 503.
-const THROTTLED_CODES: [&str; 5] = ["SlowDown", "ServerBusy", "RequestLimitExceeded", "Throttling", "TooManyRequests"];
+const THROTTLED_CODES: [&str; 5] = [
+    "SlowDown",
+    "ServerBusy",
+    "RequestLimitExceeded",
+    "Throttling",
+    "TooManyRequests",
+];
 /// Error codes for objects that were moved to an archive tier and cannot be read.
 const ARCHIVED_CODES: [&str; 2] = ["InvalidObjectState", "BlobArchived"];
 /// Appended to the reason of a failure with one of `ARCHIVED_CODES`.
@@ -107,7 +113,15 @@ pub(crate) struct Failure {
 impl Failure {
     pub(crate) fn new(kind: FailureKind, reason: impl Into<String>) -> Failure {
         let reason = reason.into();
-        Failure { kind, reason, slow: false, cut_short: false, throttled: false, unsupported: false, cause: None }
+        Failure {
+            kind,
+            reason,
+            slow: false,
+            cut_short: false,
+            throttled: false,
+            unsupported: false,
+            cause: None,
+        }
     }
 
     pub(crate) fn corrupt(reason: impl Into<String>) -> Failure {
@@ -116,14 +130,20 @@ impl Failure {
 
     pub(crate) fn slow(waited: Duration) -> Failure {
         let reason = format!("no answer within {:.1} s", waited.as_secs_f64());
-        Failure { slow: true, ..Failure::new(FailureKind::Transient, reason) }
+        Failure {
+            slow: true,
+            ..Failure::new(FailureKind::Transient, reason)
+        }
     }
 
     /// Classifies a put's error. "Not found" is transient here: it comes from a proxy or a partly available store.
     pub(crate) fn of_put(error: object_store::Error) -> Failure {
         let failure = Failure::from(error);
         match failure.kind {
-            FailureKind::Missing => Failure { kind: FailureKind::Transient, ..failure },
+            FailureKind::Missing => Failure {
+                kind: FailureKind::Transient,
+                ..failure
+            },
             _ => failure,
         }
     }
@@ -131,7 +151,10 @@ impl Failure {
     /// Turns `Denied` into `Revoked` if the same kind of request has succeeded before.
     pub(crate) fn after(self, worked_before: bool) -> Failure {
         match self.kind {
-            FailureKind::Denied if worked_before => Failure { kind: FailureKind::Revoked, ..self },
+            FailureKind::Denied if worked_before => Failure {
+                kind: FailureKind::Revoked,
+                ..self
+            },
             _ => self,
         }
     }
@@ -219,8 +242,16 @@ impl From<object_store::Error> for Failure {
 pub(crate) fn ignore_missing(error: object_store::Error) -> Result<(), Failure> {
     // "Not found" for a whole bulk delete is not about an object: it comes from a proxy in front of the store.
     let is_of_all = error.to_string().contains("Error performing POST ");
-    let failure = if is_of_all { Failure::of_put(error) } else { Failure::from(error) };
-    if failure.kind == FailureKind::Missing { Ok(()) } else { Err(failure) }
+    let failure = if is_of_all {
+        Failure::of_put(error)
+    } else {
+        Failure::from(error)
+    };
+    if failure.kind == FailureKind::Missing {
+        Ok(())
+    } else {
+        Err(failure)
+    }
 }
 
 /// Whether the server lacks put-if-absent. S3 has had it only since 2024, and some compatible servers do not.
@@ -244,7 +275,9 @@ pub(crate) fn may_be_checksum_mismatch(error: &object_store::Error) -> bool {
 
 /// The HTTP status in an error's text, or zero.
 fn status(text: &str) -> u16 {
-    between(text, "status code: ", " ").and_then(|status| status.parse().ok()).unwrap_or(0)
+    between(text, "status code: ", " ")
+        .and_then(|status| status.parse().ok())
+        .unwrap_or(0)
 }
 
 /// Classifies the I/O error in the source chain, as a folder produces it. `Transient` if there is none.
@@ -272,7 +305,10 @@ fn code(text: &str) -> Option<&str> {
 
 /// A store's error in one short line: of an XML answer its code and message, URLs without their queries (signatures).
 pub(crate) fn explain(text: &str) -> String {
-    let line = match (between(text, "<Code>", "</Code>"), between(text, "<Message>", "</Message>")) {
+    let line = match (
+        between(text, "<Code>", "</Code>"),
+        between(text, "<Message>", "</Message>"),
+    ) {
         (Some(code), Some(message)) => format!("{code}: {message}"),
         (Some(code), None) => code.to_owned(),
         (None, _) => text.to_owned(),
@@ -310,5 +346,9 @@ pub(crate) fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a s
 }
 
 fn without_query(word: &str) -> &str {
-    if word.contains("://") { word.split('?').next().unwrap_or(word) } else { word }
+    if word.contains("://") {
+        word.split('?').next().unwrap_or(word)
+    } else {
+        word
+    }
 }

@@ -80,9 +80,16 @@ impl FolderStore {
         let root = root.canonicalize()?;
         let local = LocalFileSystem::new_with_prefix(&root).map_err(io::Error::other)?;
         let identity = Mutex::new(Identity::of(&root)?);
-        let folder = Folder { root, identity, durable: Mutex::new(BTreeSet::new()) };
+        let folder = Folder {
+            root,
+            identity,
+            durable: Mutex::new(BTreeSet::new()),
+        };
         folder.remove_leftovers();
-        Ok(FolderStore { local, folder: Arc::new(folder) })
+        Ok(FolderStore {
+            local,
+            folder: Arc::new(folder),
+        })
     }
 }
 
@@ -114,7 +121,11 @@ impl Folder {
             let _ = fsetxattr(&temporary.file, TABLE_XATTR, table.as_bytes(), XattrFlags::empty());
         }
         temporary.file.sync_data()?;
-        let renamed = if overwrite { std::fs::rename(&temporary.path, target) } else { temporary.rename_new(target) };
+        let renamed = if overwrite {
+            std::fs::rename(&temporary.path, target)
+        } else {
+            temporary.rename_new(target)
+        };
         match renamed {
             Ok(()) => flush_folder(parent),
             Err(error) => {
@@ -142,7 +153,9 @@ impl Folder {
                 known.numbers = found.numbers;
                 Ok(())
             }
-            _ => Err(io::Error::other("the directory was removed or replaced; check that its disk is mounted")),
+            _ => Err(io::Error::other(
+                "the directory was removed or replaced; check that its disk is mounted",
+            )),
         }
     }
 
@@ -174,11 +187,19 @@ impl Folder {
         // files are removed.
         let Ok(gate) = File::open(&folder) else { return };
         let is_gated = flock(&gate, FlockOperation::LockExclusive).is_ok();
-        let Ok(entries) = std::fs::read_dir(&folder) else { return };
+        let Ok(entries) = std::fs::read_dir(&folder) else {
+            return;
+        };
         for entry in entries.flatten() {
             // On NFS an exclusive lock needs a file that is open for writing.
-            let Ok(file) = OpenOptions::new().write(true).open(entry.path()) else { continue };
-            let is_old = || file.metadata().and_then(|found| found.modified()).is_ok_and(is_leftover);
+            let Ok(file) = OpenOptions::new().write(true).open(entry.path()) else {
+                continue;
+            };
+            let is_old = || {
+                file.metadata()
+                    .and_then(|found| found.modified())
+                    .is_ok_and(is_leftover)
+            };
             if (is_gated || is_old()) && flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
                 tracing::debug!(path = %entry.path().display(), "removing a crashed writer's temporary file");
                 let _ = std::fs::remove_file(entry.path());
@@ -200,7 +221,9 @@ fn with_table(mut found: GetResult) -> GetResult {
         && let Ok(len) = fgetxattr(file, TABLE_XATTR, &mut table[..])
     {
         let table = String::from_utf8_lossy(&table[..len]).into_owned();
-        found.attributes.insert(Attribute::Metadata(TABLE_ATTRIBUTE.into()), table.into());
+        found
+            .attributes
+            .insert(Attribute::Metadata(TABLE_ATTRIBUTE.into()), table.into());
     }
     found
 }
@@ -229,7 +252,11 @@ impl Temporary {
         let _ = flock(&gate, FlockOperation::LockShared);
         let path = folder.join(format!("{:032x}", rand::random::<u128>()));
         let parent = gate.metadata()?;
-        let file = OpenOptions::new().write(true).create_new(true).mode(parent.mode() & 0o666).open(&path)?;
+        let file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(parent.mode() & 0o666)
+            .open(&path)?;
         inherit_owner(&file, &parent);
         let _ = flock(&file, FlockOperation::LockExclusive);
         Ok(Temporary { file, path })
@@ -284,7 +311,10 @@ impl Identity {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
-        Ok(Identity { numbers: (metadata.dev(), metadata.ino()), stamp })
+        Ok(Identity {
+            numbers: (metadata.dev(), metadata.ino()),
+            stamp,
+        })
     }
 
     /// Whether this folder, as found now, is the bucket that `other` has described before.
@@ -329,17 +359,29 @@ impl ObjectStore for FolderStore {
         // Also refuses names that would leave the folder.
         let path = self.local.path_to_filesystem(location)?;
         let folder = Arc::clone(&self.folder);
-        let table = options.attributes.get(&Attribute::Metadata(TABLE_ATTRIBUTE.into())).map(|table| table.to_string());
+        let table = options
+            .attributes
+            .get(&Attribute::Metadata(TABLE_ATTRIBUTE.into()))
+            .map(|table| table.to_string());
         let put = tokio::task::spawn_blocking(move || folder.put(&path, &Object { payload, table }, overwrite)).await?;
         match put {
-            Ok(()) => Ok(PutResult { e_tag: None, version: None, extensions: Default::default() }),
-            Err(source) if source.kind() == ErrorKind::AlreadyExists => {
-                Err(object_store::Error::AlreadyExists { path: location.to_string(), source: source.into() })
-            }
-            Err(source) if source.kind() == ErrorKind::PermissionDenied => {
-                Err(object_store::Error::PermissionDenied { path: location.to_string(), source: source.into() })
-            }
-            Err(source) => Err(object_store::Error::Generic { store: STORE, source: source.into() }),
+            Ok(()) => Ok(PutResult {
+                e_tag: None,
+                version: None,
+                extensions: Default::default(),
+            }),
+            Err(source) if source.kind() == ErrorKind::AlreadyExists => Err(object_store::Error::AlreadyExists {
+                path: location.to_string(),
+                source: source.into(),
+            }),
+            Err(source) if source.kind() == ErrorKind::PermissionDenied => Err(object_store::Error::PermissionDenied {
+                path: location.to_string(),
+                source: source.into(),
+            }),
+            Err(source) => Err(object_store::Error::Generic {
+                store: STORE,
+                source: source.into(),
+            }),
         }
     }
 
@@ -367,7 +409,10 @@ impl ObjectStore for FolderStore {
             // A disk that is not mounted any more is an outage and says nothing about the blob.
             Err(error @ object_store::Error::NotFound { .. }) => match self.folder.ensure_present() {
                 Ok(()) => Err(error),
-                Err(source) => Err(object_store::Error::Generic { store: STORE, source: source.into() }),
+                Err(source) => Err(object_store::Error::Generic {
+                    store: STORE,
+                    source: source.into(),
+                }),
             },
             other => other,
         }
@@ -389,7 +434,10 @@ impl ObjectStore for FolderStore {
     }
 
     async fn copy_opts(&self, _from: &Path, _to: &Path, _options: CopyOptions) -> object_store::Result<()> {
-        Err(object_store::Error::NotImplemented { operation: "copy".to_owned(), implementer: self.to_string() })
+        Err(object_store::Error::NotImplemented {
+            operation: "copy".to_owned(),
+            implementer: self.to_string(),
+        })
     }
 }
 

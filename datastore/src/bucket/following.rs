@@ -46,11 +46,19 @@ pub(crate) struct Clients {
 impl Clients {
     /// For a store with one way to do everything.
     pub(super) fn only(store: impl ObjectStore) -> Clients {
-        Clients { store: Arc::new(store), single: None, by_crc: None, region: None }
+        Clients {
+            store: Arc::new(store),
+            single: None,
+            by_crc: None,
+            region: None,
+        }
     }
 
     fn for_put(&self, options: &PutOptions) -> &dyn ObjectStore {
-        self.by_crc.as_deref().filter(|_| options.extensions.get::<VerifyByCrc>().is_some()).unwrap_or(&*self.store)
+        self.by_crc
+            .as_deref()
+            .filter(|_| options.extensions.get::<VerifyByCrc>().is_some())
+            .unwrap_or(&*self.store)
     }
 }
 
@@ -96,7 +104,12 @@ impl ReloadingStore {
     ) -> crate::Result<ReloadingStore> {
         // Taken before the file is read, so that the next poll sees a concurrent change.
         let version = version(file);
-        let state = State { clients: make(None)?, version, last_poll: Instant::now(), complaint: String::new() };
+        let state = State {
+            clients: make(None)?,
+            version,
+            last_poll: Instant::now(),
+            complaint: String::new(),
+        };
         Ok(ReloadingStore {
             shown: shown.to_owned(),
             make: Arc::new(make),
@@ -135,7 +148,12 @@ impl ReloadingStore {
                         "switched to the cloud region that the bucket reports"
                     );
                 }
-                *state = State { clients, version: found, last_poll: state.last_poll, complaint: String::new() };
+                *state = State {
+                    clients,
+                    version: found,
+                    last_poll: state.last_poll,
+                    complaint: String::new(),
+                };
             }
             // The file may be half written: keep the old credentials and try again at the next poll.
             Err(error) => {
@@ -184,7 +202,9 @@ impl ReloadingStore {
 
 impl fmt::Debug for ReloadingStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReloadingStore").field("bucket", &self.shown).finish_non_exhaustive()
+        f.debug_struct("ReloadingStore")
+            .field("bucket", &self.shown)
+            .finish_non_exhaustive()
     }
 }
 
@@ -198,7 +218,11 @@ impl fmt::Display for ReloadingStore {
 impl ObjectStore for ReloadingStore {
     async fn put_opts(&self, location: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
         let clients = self.current();
-        match clients.for_put(&options).put_opts(location, payload.clone(), options.clone()).await {
+        match clients
+            .for_put(&options)
+            .put_opts(location, payload.clone(), options.clone())
+            .await
+        {
             Err(error) => match self.redirected(&clients, &error) {
                 Some(clients) => clients.for_put(&options).put_opts(location, payload, options).await,
                 None => Err(error),
@@ -229,7 +253,9 @@ impl ObjectStore for ReloadingStore {
     /// Uses a plain delete for a single object, which every server supports.
     fn delete_stream(&self, mut locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
         let Clients { store, single, .. } = self.current();
-        let Some(single) = single else { return store.delete_stream(locations) };
+        let Some(single) = single else {
+            return store.delete_stream(locations);
+        };
         let deleted = async move {
             let first: Vec<_> = locations.by_ref().take(2).collect().await;
             let store = if first.len() < 2 { single } else { store };

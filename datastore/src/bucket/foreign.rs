@@ -62,7 +62,12 @@ pub struct ForeignPiece {
 impl From<ObjectMeta> for ForeignObject {
     fn from(meta: ObjectMeta) -> Self {
         let name = name_of(&meta.location);
-        ForeignObject { name, size: meta.size, modified: meta.last_modified.into(), etag: meta.e_tag }
+        ForeignObject {
+            name,
+            size: meta.size,
+            modified: meta.last_modified.into(),
+            etag: meta.e_tag,
+        }
     }
 }
 
@@ -70,8 +75,17 @@ impl ForeignBucket {
     /// Sends no request.
     pub fn open(config: &BucketConfig) -> crate::Result<ForeignBucket> {
         let (requests, is_azure) = (Arc::new(Semaphore::new(REQUESTS_MAX)), config.url.starts_with("az:"));
-        let metadata_bytes_max = if config.url.starts_with("s3:") { 2 << 10 } else { 8 << 10 };
-        Ok(ForeignBucket { store: connect::foreign(config)?, requests, is_azure, metadata_bytes_max })
+        let metadata_bytes_max = if config.url.starts_with("s3:") {
+            2 << 10
+        } else {
+            8 << 10
+        };
+        Ok(ForeignBucket {
+            store: connect::foreign(config)?,
+            requests,
+            is_azure,
+            metadata_bytes_max,
+        })
     }
 
     async fn send<T>(&self, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
@@ -143,14 +157,22 @@ impl ForeignBucket {
     /// object no longer has this ETag.
     pub async fn read(&self, key: &str, etag: Option<String>, range: Range<u64>) -> io::Result<ForeignPiece> {
         let (key, head) = (path(key)?, range.is_empty());
-        let options =
-            GetOptions { if_match: etag.clone(), head, range: (!head).then(|| range.into()), ..GetOptions::default() };
+        let options = GetOptions {
+            if_match: etag.clone(),
+            head,
+            range: (!head).then(|| range.into()),
+            ..GetOptions::default()
+        };
         let read = async {
             let found = self.store.get_opts(&key, options).await?;
             let description = Description::from(&found.attributes);
             let object = found.meta.clone().into();
             let bytes = if head { Bytes::new() } else { found.bytes().await? };
-            Ok(ForeignPiece { bytes, description, object })
+            Ok(ForeignPiece {
+                bytes,
+                description,
+                object,
+            })
         };
         let piece = self.send(read).await?;
 
@@ -187,7 +209,11 @@ impl ForeignBucket {
     /// Begins an object of about `size` bytes.
     pub fn upload(&self, key: &str, size: u64, mut description: Description) -> io::Result<ForeignUpload> {
         for name in description.shrink_to(self.metadata_bytes_max) {
-            tracing::warn!(key, name, "the object's metadata exceed the store's limit, so this item is left out");
+            tracing::warn!(
+                key,
+                name,
+                "the object's metadata exceed the store's limit, so this item is left out"
+            );
         }
         Ok(ForeignUpload {
             bucket: self.clone(),
@@ -217,7 +243,8 @@ impl ForeignUpload {
     /// Appends bytes, and waits while several parts are under way.
     pub async fn write(&mut self, mut bytes: Bytes) -> io::Result<()> {
         while self.buffer.content_length() + bytes.len() > self.part_bytes {
-            self.buffer.push(bytes.split_to(self.part_bytes - self.buffer.content_length()));
+            self.buffer
+                .push(bytes.split_to(self.part_bytes - self.buffer.content_length()));
             self.send_part(PARTS_AT_ONCE - 1).await?;
         }
         self.buffer.push(bytes);
@@ -229,8 +256,15 @@ impl ForeignUpload {
         let bucket = self.bucket.clone();
         let multipart = match &mut self.multipart {
             Some(begun) => begun,
-            none => none
-                .insert(bucket.send(bucket.store.put_multipart_opts(&self.key, self.attributes.clone().into())).await?),
+            none => none.insert(
+                bucket
+                    .send(
+                        bucket
+                            .store
+                            .put_multipart_opts(&self.key, self.attributes.clone().into()),
+                    )
+                    .await?,
+            ),
         };
         let part = multipart.put_part(std::mem::take(&mut self.buffer).freeze());
         self.parts.spawn(async move { bucket.send(part).await });
@@ -245,17 +279,26 @@ impl ForeignUpload {
         if self.multipart.is_some() {
             self.send_part(0).await?;
         }
-        let (whole, options) = (std::mem::take(&mut self.buffer).freeze(), self.attributes.clone().into());
+        let (whole, options) = (
+            std::mem::take(&mut self.buffer).freeze(),
+            self.attributes.clone().into(),
+        );
         match &mut self.multipart {
             Some(multipart) => self.bucket.send(multipart.complete()).await.map(drop),
-            None => self.bucket.send(self.bucket.store.put_opts(&self.key, whole, options)).await.map(drop),
+            None => self
+                .bucket
+                .send(self.bucket.store.put_opts(&self.key, whole, options))
+                .await
+                .map(drop),
         }
     }
 
     /// Deletes the parts, which a store would otherwise keep and charge for.
     pub async fn abort(&mut self) -> io::Result<()> {
         self.parts.shutdown().await;
-        let Some(multipart) = &mut self.multipart else { return Ok(()) };
+        let Some(multipart) = &mut self.multipart else {
+            return Ok(());
+        };
         self.bucket.send(multipart.abort()).await
     }
 }
@@ -272,7 +315,9 @@ fn name_of(path: &Path) -> String {
 pub(super) fn path(key: &str) -> io::Result<Path> {
     // The library would drop the slash, and so address another object.
     if key.starts_with('/') {
-        return Err(to_io(object_store::path::Error::EmptySegment { path: key.into() }.into()));
+        return Err(to_io(
+            object_store::path::Error::EmptySegment { path: key.into() }.into(),
+        ));
     }
     Path::parse(key).map_err(|source| to_io(source.into()))
 }

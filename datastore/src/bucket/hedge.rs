@@ -72,7 +72,11 @@ impl Hedge {
         };
         if answer.is_ok() {
             let (mut state, took) = (self.0.lock(), began.elapsed());
-            state.usual = Some(state.usual.map_or(took, |usual| (usual * SMOOTHING + took) / (SMOOTHING + 1)));
+            state.usual = Some(
+                state
+                    .usual
+                    .map_or(took, |usual| (usual * SMOOTHING + took) / (SMOOTHING + 1)),
+            );
             state.credit = (state.credit + 1).min(HEDGES_MAX * REQUESTS_PER_HEDGE);
         }
         answer
@@ -95,7 +99,11 @@ impl Hedge {
 
     fn spend(&self) -> bool {
         let mut state = self.0.lock();
-        state.credit.checked_sub(REQUESTS_PER_HEDGE).map(|left| state.credit = left).is_some()
+        state
+            .credit
+            .checked_sub(REQUESTS_PER_HEDGE)
+            .map(|left| state.credit = left)
+            .is_some()
     }
 }
 
@@ -110,7 +118,12 @@ mod tests {
         let (hedge, sent, began) = (Hedge::default(), Cell::new(0_u32), Instant::now());
         let request = || async {
             sent.set(sent.get() + 1);
-            tokio::time::sleep(Duration::from_millis(if sent.get().is_multiple_of(nth) { 1000 } else { 20 })).await;
+            tokio::time::sleep(Duration::from_millis(if sent.get().is_multiple_of(nth) {
+                1000
+            } else {
+                20
+            }))
+            .await;
             Ok::<(), ()>(())
         };
         for _ in 0..1000 {

@@ -44,9 +44,15 @@ pub(super) fn connect(options: &ClientOptions) -> object_store::Result<HttpClien
         builder = builder.connect_timeout(timeout);
     }
 
-    let inner =
-        builder.build().map_err(|error| object_store::Error::Generic { store: "HTTP client", source: error.into() })?;
-    Ok(HttpClient::new(Client { inner, queues, timeout: duration(ClientConfigKey::Timeout) }))
+    let inner = builder.build().map_err(|error| object_store::Error::Generic {
+        store: "HTTP client",
+        source: error.into(),
+    })?;
+    Ok(HttpClient::new(Client {
+        inner,
+        queues,
+        timeout: duration(ClientConfigKey::Timeout),
+    }))
 }
 
 /// Tells `queues` the addresses of a new connection, so that its send queue can be found.
@@ -88,7 +94,9 @@ impl HttpService for Client {
             exchange = Box::pin(self.queues.watch(exchange));
         }
 
-        let Some(timeout) = self.timeout else { return exchange.await };
+        let Some(timeout) = self.timeout else {
+            return exchange.await;
+        };
         let response = progress::timeout(timeout, exchange).await.map_err(timed_out)??;
         Ok(response.map(|body| with_stall_timeout(body, timeout)))
     }

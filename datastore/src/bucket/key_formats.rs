@@ -5,8 +5,10 @@
 //! never guessed at.
 
 /// The column titles of Amazon's CSV file, each with the name of the setting that it becomes.
-const COLUMNS: [(&str, &str); 2] =
-    [("access key id", "aws_access_key_id"), ("secret access key", "aws_secret_access_key")];
+const COLUMNS: [(&str, &str); 2] = [
+    ("access key id", "aws_access_key_id"),
+    ("secret access key", "aws_secret_access_key"),
+];
 
 /// The file's text, with a CSV file turned into `key = value` lines. The error quotes nothing of the file, which holds
 /// secrets.
@@ -17,15 +19,22 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, &'static str> {
         [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => from_utf16(bytes, u16::from_be_bytes),
         _ => String::from_utf8(bytes.into()).ok(),
     };
-    let text = text.filter(|text| !text.contains('\0')).ok_or("it is not text in UTF-8 or UTF-16; save it as UTF-8")?;
-    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
+    let text = text
+        .filter(|text| !text.contains('\0'))
+        .ok_or("it is not text in UTF-8 or UTF-16; save it as UTF-8")?;
+    let text = text
+        .trim_start_matches('\u{feff}')
+        .replace("\r\n", "\n")
+        .replace('\r', "\n");
 
     from_csv(&text).unwrap_or(Ok(text))
 }
 
 fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
     let (pairs, []) = bytes.as_chunks() else { return None };
-    char::decode_utf16(pairs.iter().copied().map(unit)).map(Result::ok).collect()
+    char::decode_utf16(pairs.iter().copied().map(unit))
+        .map(Result::ok)
+        .collect()
 }
 
 /// Turns Amazon's CSV file into `key = value` lines. `None` if the text lacks that file's header.
@@ -37,8 +46,15 @@ fn from_csv(text: &str) -> Option<Result<String, &'static str>> {
     let column = |(title, key)| Some((header.iter().position(|cell| cell.eq_ignore_ascii_case(title))?, key));
     let columns = COLUMNS.into_iter().map(column).collect::<Option<Vec<_>>>()?;
 
-    let row = rows.next().filter(|row| row.len() == header.len() && rows.next().is_none());
-    let lines = row.map(|row| columns.iter().map(|(at, key)| [key, " = ", row[*at], "\n"].concat()).collect());
+    let row = rows
+        .next()
+        .filter(|row| row.len() == header.len() && rows.next().is_none());
+    let lines = row.map(|row| {
+        columns
+            .iter()
+            .map(|(at, key)| [key, " = ", row[*at], "\n"].concat())
+            .collect()
+    });
     Some(lines.ok_or("a CSV file must have exactly one row of keys, with one value for each column"))
 }
 
@@ -65,7 +81,10 @@ mod tests {
     #[test]
     fn ambiguous_table_of_keys_is_refused() {
         for rows in ["", "a", "a,b,c", "a,b\nc,d"] {
-            assert!(decode(format!("Access key ID,Secret access key\n{rows}").as_bytes()).is_err(), "{rows}");
+            assert!(
+                decode(format!("Access key ID,Secret access key\n{rows}").as_bytes()).is_err(),
+                "{rows}"
+            );
         }
     }
 }

@@ -36,8 +36,12 @@ impl BucketKeys {
         }
 
         let (url, shown) = connect::parse(bucket)?;
-        let unreadable =
-            |problem| invalid(&shown, format!("cannot read credentials file {}: {problem}", file.display()));
+        let unreadable = |problem| {
+            invalid(
+                &shown,
+                format!("cannot read credentials file {}: {problem}", file.display()),
+            )
+        };
         let text = key_formats::decode(bytes).map_err(unreadable)?;
         if text.trim().is_empty() {
             return Err(unreadable("it is empty"));
@@ -57,7 +61,12 @@ impl BucketKeys {
         let pairs = Pairs::parse(&shown, file, &text, bucket)?;
         if url.scheme() == "az" {
             pairs.require(&["azure_storage_account_name"])?;
-            let secrets = [AzureKey::Token, AzureKey::AccessKey, AzureKey::ClientSecret, AzureKey::SasKey];
+            let secrets = [
+                AzureKey::Token,
+                AzureKey::AccessKey,
+                AzureKey::ClientSecret,
+                AzureKey::SasKey,
+            ];
             let identity = secrets.into_iter().find_map(|key| pairs.value(key));
             return Ok(BucketKeys::of::<AzureKey>(bucket, pairs, identity));
         }
@@ -66,13 +75,24 @@ impl BucketKeys {
         let identity = pairs.value(S3Key::AccessKeyId);
         let line = |key: S3Key| Some((key, format!("{} = {}\n", key.as_ref(), pairs.value(key)?)));
         let location = [S3Key::Endpoint, S3Key::Region].into_iter().filter_map(line).collect();
-        Ok(BucketKeys { location, ..BucketKeys::of::<S3Key>(bucket, pairs, identity) })
+        Ok(BucketKeys {
+            location,
+            ..BucketKeys::of::<S3Key>(bucket, pairs, identity)
+        })
     }
 
     /// Keeps the last line of each setting that `K`, the store's type of configuration keys, knows.
     fn of<K: FromStr>(bucket: &BucketConfig, pairs: Pairs<'_>, identity: Option<String>) -> BucketKeys {
-        let text = bucket.profile.as_ref().map(|profile| format!("[{profile}]\n")).unwrap_or_default();
-        let mut keys = BucketKeys { text, identity, ..BucketKeys::default() };
+        let text = bucket
+            .profile
+            .as_ref()
+            .map(|profile| format!("[{profile}]\n"))
+            .unwrap_or_default();
+        let mut keys = BucketKeys {
+            text,
+            identity,
+            ..BucketKeys::default()
+        };
         let pairs = pairs.into_pairs();
         for (index, Pair { key, value, line }) in pairs.iter().enumerate() {
             let is_overridden = pairs[index + 1..].iter().any(|later| later.key == *key);
@@ -88,7 +108,10 @@ impl BucketKeys {
     /// Adds the endpoint and region of `old`, the keys that these replace, where these have none. Without an endpoint,
     /// requests would go to Amazon.
     pub fn inherit_location(&mut self, old: &BucketKeys) {
-        let lacking = old.location.iter().filter(|(key, _)| self.location.iter().all(|(own, _)| own != key));
+        let lacking = old
+            .location
+            .iter()
+            .filter(|(key, _)| self.location.iter().all(|(own, _)| own != key));
         self.text.extend(lacking.map(|(_, line)| line.as_str()));
     }
 
@@ -96,6 +119,8 @@ impl BucketKeys {
     /// short to give a generated secret away.
     #[must_use]
     pub fn checksum(&self) -> Option<u32> {
-        self.identity.as_ref().map(|identity| crc32c::crc32c(identity.as_bytes()))
+        self.identity
+            .as_ref()
+            .map(|identity| crc32c::crc32c(identity.as_bytes()))
     }
 }

@@ -22,7 +22,12 @@ impl ConcurrencyLimiter {
     /// At most `max` at once, and at least one.
     pub(crate) fn new(max: usize) -> ConcurrencyLimiter {
         let max = max.clamp(1, Semaphore::MAX_PERMITS);
-        ConcurrencyLimiter { turns: Semaphore::new(max), now: Mutex::new(max), max, last_success: Mutex::default() }
+        ConcurrencyLimiter {
+            turns: Semaphore::new(max),
+            now: Mutex::new(max),
+            max,
+            last_success: Mutex::default(),
+        }
     }
 
     /// Waits for a permit. `until` gives the deadline, which may move while other requests succeed.
@@ -97,7 +102,10 @@ mod tests {
         assert_eq!((*limiter.now.lock(), limiter.turns.available_permits()), (1, 1));
         for expected in [2, 3, 4] {
             limiter.increase(limiter.turn(until).await.unwrap());
-            assert_eq!((*limiter.now.lock(), limiter.turns.available_permits()), (expected, expected));
+            assert_eq!(
+                (*limiter.now.lock(), limiter.turns.available_permits()),
+                (expected, expected)
+            );
         }
         for _ in 0..100 {
             limiter.increase(limiter.turn(until).await.unwrap());

@@ -33,7 +33,9 @@ impl BlobStore {
     /// As [`BlobStore::list`], for one shard after the other from `first_shard` on, and with as few requests as
     /// possible.
     pub fn list_from(&self, region: Region, first_shard: u8) -> Objects {
-        let Some(backend) = self.shared.backends.get(region) else { return self.list(region, None) };
+        let Some(backend) = self.shared.backends.get(region) else {
+            return self.list(region, None);
+        };
         if backend.bucket.lists_in_order() {
             // One listing covers all shards. It starts after the bare name of the first shard, which sorts before that
             // shard's objects.
@@ -46,7 +48,13 @@ impl BlobStore {
     }
 
     fn listing(&self, region: Region, shard: Option<u8>, last: Option<Path>) -> Objects {
-        let listing = Listing { store: self.clone(), region, shard, last, objects: None };
+        let listing = Listing {
+            store: self.clone(),
+            region,
+            shard,
+            last,
+            objects: None,
+        };
         stream::unfold(Some(listing), async |listing: Option<Listing>| listing?.next().await).boxed()
     }
 }

@@ -160,8 +160,14 @@ impl Bucket {
     /// Sets the expected owner. It is verified by [`Bucket::check`], or else before anything is written or deleted.
     #[must_use]
     pub fn owned_by(self, owner: Owner) -> Bucket {
-        let ownership = Ownership { owner, is_confirmed: AtomicBool::new(false) };
-        Bucket { ownership: Some(Arc::new(ownership)), ..self }
+        let ownership = Ownership {
+            owner,
+            is_confirmed: AtomicBool::new(false),
+        };
+        Bucket {
+            ownership: Some(Arc::new(ownership)),
+            ..self
+        }
     }
 
     pub(crate) fn from_store(url: &str, store: Arc<dyn ObjectStore>, traits: ServerTraits) -> Bucket {
@@ -185,8 +191,15 @@ impl Bucket {
 
     pub(crate) fn from_folder(url: &str, store: Arc<dyn ObjectStore>, folder: &FilePath) -> Bucket {
         // This process flushes the files itself.
-        let traits = ServerTraits { checks_uploads: Some(true), checks_crc: Some(false), deletes_singly: false };
-        Bucket { folder: Some(folder.into()), ..Bucket::from_store(url, store, traits) }
+        let traits = ServerTraits {
+            checks_uploads: Some(true),
+            checks_crc: Some(false),
+            deletes_singly: false,
+        };
+        Bucket {
+            folder: Some(folder.into()),
+            ..Bucket::from_store(url, store, traits)
+        }
     }
 
     pub(crate) fn with_new_allowed(self, may_be_new: bool) -> Bucket {
@@ -196,7 +209,10 @@ impl Bucket {
     /// The same bucket with another store in front of its own.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn behind(&self, front: impl FnOnce(Arc<dyn ObjectStore>) -> Arc<dyn ObjectStore>) -> Bucket {
-        Bucket { store: front(Arc::clone(&self.store)), ..self.clone() }
+        Bucket {
+            store: front(Arc::clone(&self.store)),
+            ..self.clone()
+        }
     }
 
     /// The bucket as configured; holds no secrets.
@@ -207,7 +223,11 @@ impl Bucket {
 
     /// The bucket's own limit on concurrent puts.
     pub(crate) fn puts_max(&self) -> usize {
-        if self.folder.is_some() { FOLDER_PUTS_MAX } else { usize::MAX }
+        if self.folder.is_some() {
+            FOLDER_PUTS_MAX
+        } else {
+            usize::MAX
+        }
     }
 
     /// Writes, reads back and deletes a small object. The error names the bucket, the step and what to do.
@@ -215,7 +235,10 @@ impl Bucket {
     /// A bucket with an expected owner must also have a matching stamp, or be unused and allowed to be new, or come
     /// from a release that wrote no stamps. In the last two cases the stamp is written now.
     pub async fn check(&self) -> Result<()> {
-        self.inspect(false).await?.iter().for_each(|warning| tracing::warn!("{warning}"));
+        self.inspect(false)
+            .await?
+            .iter()
+            .for_each(|warning| tracing::warn!("{warning}"));
         Ok(())
     }
 
@@ -245,7 +268,12 @@ impl Bucket {
             };
             if let Some(full) = self.check_step("write to it", write).await? {
                 self.capabilities.is_nearly_full.store(true, Ordering::Relaxed);
-                return Ok(vec![format!("bucket {} is full ({}); {}", self.url, full.reason, full.advice(&self.url))]);
+                return Ok(vec![format!(
+                    "bucket {} is full ({}); {}",
+                    self.url,
+                    full.reason,
+                    full.advice(&self.url)
+                )]);
             }
 
             // Read the probe back, and delete it even if the read fails.
@@ -278,14 +306,23 @@ impl Bucket {
             if let Some(ownership) = self.ownership.as_ref().filter(|_| !is_marked) {
                 self.mark(ownership, &mut warnings).await?;
             }
-            Ok(warnings.iter().map(|warning| format!("bucket {} {warning}", self.url)).collect())
+            Ok(warnings
+                .iter()
+                .map(|warning| format!("bucket {} {warning}", self.url))
+                .collect())
         })
     }
 
     async fn delete_probe(&self) -> Result<()> {
-        let Some(path) = self.capabilities.undeleted_probe.lock().clone() else { return Ok(()) };
-        self.check_step("delete from it", async || self.delete_one(&path).await).await?;
-        self.capabilities.undeleted_probe.lock().take_if(|undeleted| *undeleted == path);
+        let Some(path) = self.capabilities.undeleted_probe.lock().clone() else {
+            return Ok(());
+        };
+        self.check_step("delete from it", async || self.delete_one(&path).await)
+            .await?;
+        self.capabilities
+            .undeleted_probe
+            .lock()
+            .take_if(|undeleted| *undeleted == path);
         Ok(())
     }
 
@@ -297,7 +334,9 @@ impl Bucket {
     /// The store's reason, if it refuses the credentials.
     pub async fn denial(&self) -> Option<String> {
         let failure = timeout(CHECK_STEP_TIMEOUT, self.read_stamp()).await.ok()?.err()?;
-        [FailureKind::Denied, FailureKind::Revoked].contains(&failure.kind).then_some(failure.reason)
+        [FailureKind::Denied, FailureKind::Revoked]
+            .contains(&failure.kind)
+            .then_some(failure.reason)
     }
 
     /// Fails unless the store says that a missing object is missing. Restores and the claim of a bucket depend on that.
@@ -318,7 +357,10 @@ impl Bucket {
 
     /// Whether there is any object in the blobs' folder.
     pub async fn has_blobs(&self) -> Result<bool> {
-        self.check_step("list it", async || Ok(self.list(None).next().await.transpose()?.is_some())).await
+        self.check_step("list it", async || {
+            Ok(self.list(None).next().await.transpose()?.is_some())
+        })
+        .await
     }
 
     /// As [`Bucket::check`], for credentials that may only read: compares the stamp, if there is one.
@@ -365,13 +407,21 @@ impl Bucket {
 
     fn unusable(&self, step: &'static str, failure: Failure) -> Error {
         let (advice, class) = (failure.advice(&self.url), failure.kind.class());
-        Error::Unusable { url: self.url.to_string(), step, reason: failure.reason, advice, class }
+        Error::Unusable {
+            url: self.url.to_string(),
+            step,
+            reason: failure.reason,
+            advice,
+            class,
+        }
     }
 
     /// Whether the bucket has its owner's stamp; true if no owner is expected. Fails on any other stamp, and on an
     /// unused folder unless the configuration allows a new bucket.
     async fn is_marked(&self) -> Result<bool> {
-        let Some(ownership) = &self.ownership else { return Ok(true) };
+        let Some(ownership) = &self.ownership else {
+            return Ok(true);
+        };
         let stamp = self.check_step("read from it", async || match self.read_stamp().await {
             // The next step gives a better diagnosis. Also, without list permission S3 reports a missing object as
             // denied.
@@ -380,7 +430,9 @@ impl Bucket {
         });
         match stamp.await? {
             Some(stamp) => self.compare(ownership, &stamp).map(|()| true),
-            None if self.is_bare() && !self.may_be_new => Err(Error::Absent { url: self.url.to_string() }),
+            None if self.is_bare() && !self.may_be_new => Err(Error::Absent {
+                url: self.url.to_string(),
+            }),
             None => Ok(false),
         }
     }
@@ -467,11 +519,14 @@ impl Bucket {
     }
 
     async fn read_up_to(&self, name: &str, bytes_max: u64) -> Result<Option<Bytes>, Failure> {
-        let found =
-            match self.answer(&Path::from(name), object_store::GetOptions::default()).await.map_err(Failure::from) {
-                Err(failure) if failure.kind == FailureKind::Missing => return Ok(None),
-                found => found?,
-            };
+        let found = match self
+            .answer(&Path::from(name), object_store::GetOptions::default())
+            .await
+            .map_err(Failure::from)
+        {
+            Err(failure) if failure.kind == FailureKind::Missing => return Ok(None),
+            found => found?,
+        };
 
         // An oversized object is returned as empty, and so reported as damaged.
         let len_bytes = found.meta.size;
@@ -483,8 +538,10 @@ impl Bucket {
 
     /// Fails if the stamp names another owner. Sends no request once the owner is confirmed.
     pub(crate) async fn verify(&self) -> Result<(), Failure> {
-        let Some(ownership) =
-            self.ownership.as_ref().filter(|ownership| !ownership.is_confirmed.load(Ordering::Relaxed))
+        let Some(ownership) = self
+            .ownership
+            .as_ref()
+            .filter(|ownership| !ownership.is_confirmed.load(Ordering::Relaxed))
         else {
             return Ok(());
         };
@@ -523,7 +580,9 @@ impl Bucket {
 
     /// False until the bucket's stamp has named the expected owner.
     pub(crate) fn is_confirmed(&self) -> bool {
-        self.ownership.as_ref().is_none_or(|ownership| ownership.is_confirmed.load(Ordering::Relaxed))
+        self.ownership
+            .as_ref()
+            .is_none_or(|ownership| ownership.is_confirmed.load(Ordering::Relaxed))
     }
 
     /// As [`Bucket::verify`], but also fails without a stamp: an empty folder of the same path may be on any machine.
@@ -531,7 +590,11 @@ impl Bucket {
         self.verify().await?;
         let reason = "the bucket has no readable owner stamp, so it may not belong to the region: check its `url` and \
             credentials; an empty bucket gets its stamp from the region's first mount";
-        if self.is_confirmed() { Ok(()) } else { Err(Failure::new(FailureKind::Foreign, reason)) }
+        if self.is_confirmed() {
+            Ok(())
+        } else {
+            Err(Failure::new(FailureKind::Foreign, reason))
+        }
     }
 
     /// Whether this is a folder that was never used as a bucket: its disk is not mounted, or it is local to this
@@ -594,7 +657,11 @@ impl Bucket {
 
     /// The objects that [`Bucket::delete_all`] deletes in the time of one request.
     pub(crate) fn deletions_at_once(&self) -> usize {
-        if self.capabilities.deletes_singly.load(Ordering::Relaxed) { DELETIONS_AT_ONCE } else { BULK_DELETIONS }
+        if self.capabilities.deletes_singly.load(Ordering::Relaxed) {
+            DELETIONS_AT_ONCE
+        } else {
+            BULK_DELETIONS
+        }
     }
 
     /// Deletes many objects in as few requests as the store allows. `Ok` when none of them exists any more.
@@ -616,7 +683,9 @@ impl Bucket {
     }
 
     async fn delete_together(&self, paths: Vec<Path>) -> Result<(), Failure> {
-        let mut stream = self.store.delete_stream(futures::stream::iter(paths.into_iter().map(Ok)).boxed());
+        let mut stream = self
+            .store
+            .delete_stream(futures::stream::iter(paths.into_iter().map(Ok)).boxed());
         let mut first = Ok(());
         while let Some(deleted) = stream.next().await {
             first = first.and(deleted.map(|_| ()).or_else(ignore_missing));
@@ -626,8 +695,12 @@ impl Bucket {
 
     async fn delete_each(&self, paths: Vec<Path>) -> Result<(), Failure> {
         let delete = |path: Path| async move { self.delete_one(&path).await };
-        let deletions = futures::stream::iter(paths).map(delete).buffer_unordered(DELETIONS_AT_ONCE);
-        deletions.fold(Ok(()), async |first: Result<(), Failure>, deleted| first.and(deleted)).await
+        let deletions = futures::stream::iter(paths)
+            .map(delete)
+            .buffer_unordered(DELETIONS_AT_ONCE);
+        deletions
+            .fold(Ok(()), async |first: Result<(), Failure>, deleted| first.and(deleted))
+            .await
     }
 
     /// Whether a listing can resume after its last object: object stores sort by name, folders do not.
@@ -637,7 +710,9 @@ impl Bucket {
 
     /// The objects below `blobs/`, or below one shard of it.
     pub(crate) fn list(&self, shard: Option<u8>) -> BoxStream<'static, Result<ListedObject, Failure>> {
-        self.list_behind(shard, None).map(|found| found.map(|(_, listed)| listed)).boxed()
+        self.list_behind(shard, None)
+            .map(|found| found.map(|(_, listed)| listed))
+            .boxed()
     }
 
     /// As [`Bucket::list`], with the objects' paths. Resumes after `last`, if that is given and the store sorts.
@@ -657,8 +732,14 @@ impl Bucket {
         let listed = |found: object_store::Result<ObjectMeta>| -> Result<(Path, ListedObject), Failure> {
             let meta = found?;
             let listed = match BlobId::from_object_path(meta.location.as_ref()) {
-                Ok(id) => ListedObject::Blob { id, len_bytes: meta.size, modified: meta.last_modified.into() },
-                Err(_) => ListedObject::Foreign { path: meta.location.to_string() },
+                Ok(id) => ListedObject::Blob {
+                    id,
+                    len_bytes: meta.size,
+                    modified: meta.last_modified.into(),
+                },
+                Err(_) => ListedObject::Foreign {
+                    path: meta.location.to_string(),
+                },
             };
             Ok((meta.location, listed))
         };
@@ -667,7 +748,10 @@ impl Bucket {
             (Ok((path, _)), Some(last)) => path > last,
             _ => true,
         };
-        found.map(listed).filter(move |found| futures::future::ready(is_new(found))).boxed()
+        found
+            .map(listed)
+            .filter(move |found| futures::future::ready(is_new(found)))
+            .boxed()
     }
 }
 

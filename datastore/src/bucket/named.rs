@@ -28,7 +28,9 @@ impl BlobStore {
     /// Whether any bucket has an object below a folder. Fails if none is found and some bucket has not answered.
     pub async fn has_named(&self, folder: &str) -> Result<bool> {
         let backends = self.shared.backends.all();
-        let ask = backends.iter().map(|one| self.shared.ask_once(one, "list", 0, one.bucket.has_below(folder)));
+        let ask = backends
+            .iter()
+            .map(|one| self.shared.ask_once(one, "list", 0, one.bucket.has_below(folder)));
         let answers = join_all(ask).await;
         if answers.iter().any(|found| matches!(found, Ok(true))) {
             return Ok(true);
@@ -51,7 +53,8 @@ impl Bucket {
 
     /// Reads an object; `None` if there is none. One that is too long comes back empty.
     pub async fn get_named(&self, name: &str) -> Result<Option<Bytes>> {
-        self.check_step("read from it", async || self.read_up_to(name, NAMED_BYTES_MAX).await).await
+        self.check_step("read from it", async || self.read_up_to(name, NAMED_BYTES_MAX).await)
+            .await
     }
 
     /// The names and lengths of all objects below a folder, in no particular order.
@@ -76,7 +79,13 @@ impl Bucket {
     }
 
     async fn has_below(&self, folder: &str) -> Result<bool, Failure> {
-        Ok(self.store.list(Some(&Path::from(folder))).next().await.transpose()?.is_some())
+        Ok(self
+            .store
+            .list(Some(&Path::from(folder)))
+            .next()
+            .await
+            .transpose()?
+            .is_some())
     }
 
     /// Deletes objects. The bucket must have its owner's stamp.
@@ -84,7 +93,8 @@ impl Bucket {
         for some in names.chunks(self.deletions_at_once()) {
             let delete = async || {
                 self.confirm().await?;
-                self.delete_all(some.iter().map(|name| Path::from(name.as_str())).collect()).await
+                self.delete_all(some.iter().map(|name| Path::from(name.as_str())).collect())
+                    .await
             };
             self.check_step("delete from it", delete).await?;
         }
@@ -93,7 +103,9 @@ impl Bucket {
 
     /// The id in the bucket's stamp, if it has one. Fails if that is another owner's.
     pub async fn stamp_id(&self, owner: &Owner) -> Result<Option<String>> {
-        let Some(stamp) = self.stamp().await? else { return Ok(None) };
+        let Some(stamp) = self.stamp().await? else {
+            return Ok(None);
+        };
         match owner.objection(&stamp) {
             Some(reason) => Err(self.unusable("use it for this region", Failure::new(FailureKind::Foreign, reason))),
             None => Ok(Stamp::id_of(&stamp)),
@@ -113,7 +125,10 @@ impl Bucket {
     pub async fn is_visible_through(&self, other: &Bucket) -> Result<bool> {
         let name = format!("{}/{:032x}", super::PROBE_FOLDER, rand::random::<u128>());
         let path = Path::from(name.as_str());
-        self.check_step("write to it", async || self.put_over(&path, Bytes::from_static(b"probe")).await).await?;
+        self.check_step("write to it", async || {
+            self.put_over(&path, Bytes::from_static(b"probe")).await
+        })
+        .await?;
 
         let is_visible = other.has_object(&name).await;
         let _harmless = self.delete_one(&path).await;
@@ -131,7 +146,10 @@ impl Bucket {
 
             let stored = SystemTime::from(self.store.head(&path).await?.last_modified);
             self.delete_one(&path).await?;
-            Ok(before.duration_since(stored).or(stored.duration_since(after)).unwrap_or_default())
+            Ok(before
+                .duration_since(stored)
+                .or(stored.duration_since(after))
+                .unwrap_or_default())
         };
         self.check_step("write to it", measure).await
     }
@@ -139,10 +157,15 @@ impl Bucket {
     /// The bucket's epoch, which each failover raises. Fails if the bucket's stamp names another region than that of
     /// `successor`, in whichever cluster.
     pub async fn epoch_for(&self, successor: &Owner) -> Result<u64> {
-        if let Some(reason) = self.stamp().await?.and_then(|stamp| successor.objection_to_region(&stamp)) {
+        if let Some(reason) = self
+            .stamp()
+            .await?
+            .and_then(|stamp| successor.objection_to_region(&stamp))
+        {
             return Err(self.unusable("use it for this region", Failure::new(FailureKind::Foreign, reason)));
         }
-        self.check_step("read from it", async || fence::read_epoch(self).await).await
+        self.check_step("read from it", async || fence::read_epoch(self).await)
+            .await
     }
 
     /// Whether a restore has taken the bucket from this owner's cluster. The bucket of an unrelated cluster does not

@@ -53,7 +53,11 @@ impl Bucket {
             let put = || self.store.put_opts(path, data.clone().into(), options.clone());
             let put = match self.folder {
                 Some(_) => put().await,
-                None => self.transfers().record(self.capabilities.hedges.of_puts(data.len()).run(None, put)).await,
+                None => {
+                    self.transfers()
+                        .record(self.capabilities.hedges.of_puts(data.len()).run(None, put))
+                        .await
+                }
             };
             match put {
                 Err(error) if is_not_implemented(&error) => {
@@ -86,9 +90,10 @@ impl Bucket {
     fn put_options(&self, mode: PutMode, data: &[u8]) -> PutOptions {
         let mut options = PutOptions::from(mode);
         if has_blocks(data.len()) {
-            options
-                .attributes
-                .insert(Attribute::Metadata(TABLE_ATTRIBUTE.into()), BlockTable::of(data).encode().into());
+            options.attributes.insert(
+                Attribute::Metadata(TABLE_ATTRIBUTE.into()),
+                BlockTable::of(data).encode().into(),
+            );
         }
         if self.capabilities.checks_crc.get() == Some(&true) {
             options.extensions.insert(VerifyByCrc);
@@ -99,10 +104,21 @@ impl Bucket {
     /// Finds out which checksums the server compares with the body, by repeating a put that has just succeeded with a
     /// damaged body. Returns `None` if the server was too busy to tell; the bucket's next check then tries again.
     pub(super) async fn test_upload_checksums(&self, path: &Path, content: &Bytes) -> Option<()> {
-        let Capabilities { checks_crc, checks_uploads, lacks_conditional_put, .. } = &*self.capabilities;
-        let mode = if lacks_conditional_put.load(Ordering::Relaxed) { PutMode::Overwrite } else { PutMode::Create };
+        let Capabilities {
+            checks_crc,
+            checks_uploads,
+            lacks_conditional_put,
+            ..
+        } = &*self.capabilities;
+        let mode = if lacks_conditional_put.load(Ordering::Relaxed) {
+            PutMode::Overwrite
+        } else {
+            PutMode::Create
+        };
         let put = async |options: PutOptions| {
-            self.retry("write to it", || self.put_on_trial(path, content, options.clone())).await.ok()
+            self.retry("write to it", || self.put_on_trial(path, content, options.clone()))
+                .await
+                .ok()
         };
         let refuses_damage = async |mut options: PutOptions| {
             options.extensions.insert(DamageInTransit);
@@ -133,18 +149,26 @@ impl Bucket {
     async fn put_on_trial(&self, beside: &Path, content: &Bytes, options: PutOptions) -> Result<Verdict, Failure> {
         // Some stores allow one write a second to each key.
         let path = Path::from(format!("{beside}-{:08x}", rand::random::<u32>()));
-        let verdict =
-            match timeout(CHECK_STEP_TIMEOUT, self.store.put_opts(&path, content.clone().into(), options)).await {
-                Ok(Ok(_)) => Verdict::Stored,
-                Ok(Err(error)) if may_be_checksum_mismatch(&error) => return Ok(Verdict::Mismatch),
-                Ok(Err(error)) => match Failure::from(error) {
-                    failure if failure.throttled => return Err(failure),
-                    _ => Verdict::Other,
-                },
-                Err(_) => Verdict::Other,
-            };
+        let verdict = match timeout(
+            CHECK_STEP_TIMEOUT,
+            self.store.put_opts(&path, content.clone().into(), options),
+        )
+        .await
+        {
+            Ok(Ok(_)) => Verdict::Stored,
+            Ok(Err(error)) if may_be_checksum_mismatch(&error) => return Ok(Verdict::Mismatch),
+            Ok(Err(error)) => match Failure::from(error) {
+                failure if failure.throttled => return Err(failure),
+                _ => Verdict::Other,
+            },
+            Err(_) => Verdict::Other,
+        };
 
-        let _ = timeout(CHECK_STEP_TIMEOUT, self.retry("delete from it", || self.delete_one(&path))).await;
+        let _ = timeout(
+            CHECK_STEP_TIMEOUT,
+            self.retry("delete from it", || self.delete_one(&path)),
+        )
+        .await;
         Ok(verdict)
     }
 
@@ -164,7 +188,9 @@ impl Bucket {
         if stored == len_bytes {
             return Ok(());
         }
-        Err(Failure::corrupt(format!("the bucket stored {stored} of {len_bytes} bytes")))
+        Err(Failure::corrupt(format!(
+            "the bucket stored {stored} of {len_bytes} bytes"
+        )))
     }
 
     /// Starts a get and waits for the response to begin.
@@ -179,9 +205,14 @@ impl Bucket {
     /// The whole object, which must be `len_bytes` long. Never holds more than that; fails when nothing arrives for
     /// `stall_timeout`.
     pub(crate) async fn read(&self, path: &Path, len_bytes: u64, stall_timeout: Duration) -> Result<Bytes, Failure> {
-        let found = self.unless_stalled(stall_timeout, self.answer(path, GetOptions::default())).await??;
+        let found = self
+            .unless_stalled(stall_timeout, self.answer(path, GetOptions::default()))
+            .await??;
         if found.meta.size != len_bytes {
-            return Err(Failure::corrupt(format!("the object has {} bytes instead of {len_bytes}", found.meta.size)));
+            return Err(Failure::corrupt(format!(
+                "the object has {} bytes instead of {len_bytes}",
+                found.meta.size
+            )));
         }
         self.receive(found, len_bytes, stall_timeout).await
     }
@@ -200,7 +231,13 @@ impl Bucket {
         stall_timeout: Duration,
     ) -> Result<Option<(BlockTable, Bytes)>, Failure> {
         let bounds = GetRange::Bounded(range.start.into()..range.end.into());
-        let answer = self.answer(path, GetOptions { range: Some(bounds), ..GetOptions::default() });
+        let answer = self.answer(
+            path,
+            GetOptions {
+                range: Some(bounds),
+                ..GetOptions::default()
+            },
+        );
         let found = match self.unless_stalled(stall_timeout, answer).await? {
             Err(error) if is_range_ignored(&error) => {
                 if !self.capabilities.ignores_ranges.swap(true, Ordering::Relaxed) {
@@ -215,10 +252,16 @@ impl Bucket {
             found => found?,
         };
         let table = found.attributes.get(&Attribute::Metadata(TABLE_ATTRIBUTE.into()));
-        let Some(table) = table.and_then(|text| BlockTable::decode(text)).filter(|table| table.describes(blob)) else {
+        let Some(table) = table
+            .and_then(|text| BlockTable::decode(text))
+            .filter(|table| table.describes(blob))
+        else {
             return Ok(None);
         };
-        Ok(Some((table, self.receive(found, range.len() as u64, stall_timeout).await?)))
+        Ok(Some((
+            table,
+            self.receive(found, range.len() as u64, stall_timeout).await?,
+        )))
     }
 
     /// Awaits the next part of a response. On a saturated link, TCP lets some connections starve for a while, so a
@@ -251,7 +294,11 @@ impl Bucket {
         if let GetResultPayload::File(..) = found.payload {
             // Read the file in one call: as a stream it comes in small pieces, each through another thread.
             let whole = found.bytes().await?;
-            return if whole.len() as u64 == len_bytes { Ok(whole) } else { Err(short(whole.len())) };
+            return if whole.len() as u64 == len_bytes {
+                Ok(whole)
+            } else {
+                Err(short(whole.len()))
+            };
         }
         let mut stream = found.into_stream();
         let mut whole = Buffer::default();
@@ -262,7 +309,9 @@ impl Bucket {
                 self.transfers().add(since);
             }
             if whole.len() as u64 + piece.len() as u64 > len_bytes {
-                return Err(Failure::corrupt(format!("the bucket returned more than {len_bytes} bytes")));
+                return Err(Failure::corrupt(format!(
+                    "the bucket returned more than {len_bytes} bytes"
+                )));
             }
             if piece.len() as u64 == len_bytes {
                 return Ok(piece);
@@ -272,6 +321,10 @@ impl Bucket {
             }
             whole.extend_from_slice(&piece);
         }
-        if whole.len() as u64 == len_bytes { Ok(whole.freeze()) } else { Err(short(whole.len())) }
+        if whole.len() as u64 == len_bytes {
+            Ok(whole.freeze())
+        } else {
+            Err(short(whole.len()))
+        }
     }
 }

@@ -23,21 +23,34 @@ pub(super) fn is_listing(request: &HttpRequest) -> bool {
 
 /// True for a listing of the keys at any depth. It has no prefixes that would tell a folder's marker from an empty file.
 pub(super) fn is_recursive(request: &HttpRequest) -> bool {
-    request.uri().query().unwrap_or_default().split('&').all(|parameter| !parameter.starts_with("delimiter="))
+    request
+        .uri()
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .all(|parameter| !parameter.starts_with("delimiter="))
 }
 
 /// Disguises the odd keys of a listing.
 pub(super) async fn disguise(listing: HttpResponse, is_recursive: bool) -> Result<HttpResponse, HttpError> {
     let (mut head, body) = listing.into_parts();
     let body = body.bytes().await?;
-    let Ok(text) = str::from_utf8(&body) else { return Ok(HttpResponse::from_parts(head, body.into())) };
+    let Ok(text) = str::from_utf8(&body) else {
+        return Ok(HttpResponse::from_parts(head, body.into()));
+    };
     head.headers.remove(CONTENT_LENGTH);
-    let text = ELEMENTS.iter().fold(text.to_owned(), |text, element| disguise_in(&text, element, is_recursive));
+    let text = ELEMENTS.iter().fold(text.to_owned(), |text, element| {
+        disguise_in(&text, element, is_recursive)
+    });
     Ok(HttpResponse::from_parts(head, text.into()))
 }
 
 fn disguise_in(mut rest: &str, element: &str, marks_folders: bool) -> String {
-    let (start, end, mut done) = (format!("<{element}>"), format!("</{element}>"), String::with_capacity(rest.len()));
+    let (start, end, mut done) = (
+        format!("<{element}>"),
+        format!("</{element}>"),
+        String::with_capacity(rest.len()),
+    );
     while let Some((before, inside)) = rest.split_once(&start)
         && let Some((key, after)) = inside.split_once(&end)
     {
@@ -61,15 +74,25 @@ fn disguised(key: &str, marks_folders: bool) -> String {
         return String::new();
     }
 
-    let (stem, slash) = key.strip_suffix('/').filter(|_| !marks_folders).map_or((key, ""), |stem| (stem, "/"));
-    let components = Vec::from_iter(stem.split('/').map(|component| disguise(component).unwrap_or(component.into())));
+    let (stem, slash) = key
+        .strip_suffix('/')
+        .filter(|_| !marks_folders)
+        .map_or((key, ""), |stem| (stem, "/"));
+    let components = Vec::from_iter(
+        stem.split('/')
+            .map(|component| disguise(component).unwrap_or(component.into())),
+    );
     components.join("/") + slash
 }
 
 /// The true form of a listed component.
 pub(super) fn revealed(name: &str) -> String {
-    let decoded = name.strip_prefix(MARK).and_then(|encoded| BASE64_URL_SAFE_NO_PAD.decode(encoded).ok());
-    decoded.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_else(|| name.to_owned())
+    let decoded = name
+        .strip_prefix(MARK)
+        .and_then(|encoded| BASE64_URL_SAFE_NO_PAD.decode(encoded).ok());
+    decoded
+        .and_then(|bytes| String::from_utf8(bytes).ok())
+        .unwrap_or_else(|| name.to_owned())
 }
 
 /// What stands for a folder's marker in a deletion.
@@ -83,8 +106,13 @@ pub(super) fn address_marker(request: &mut HttpRequest) -> bool {
         return false;
     }
     let url = request.uri().to_string();
-    let of_marker = url.strip_suffix(MARK_IN_URL).filter(|folder| folder.ends_with('/') || folder.ends_with("%2F"));
-    of_marker.and_then(|url| url.parse().ok()).map(|url| *request.uri_mut() = url).is_some()
+    let of_marker = url
+        .strip_suffix(MARK_IN_URL)
+        .filter(|folder| folder.ends_with('/') || folder.ends_with("%2F"));
+    of_marker
+        .and_then(|url| url.parse().ok())
+        .map(|url| *request.uri_mut() = url)
+        .is_some()
 }
 
 #[cfg(test)]
@@ -96,7 +124,13 @@ mod tests {
 
     #[test]
     fn odd_keys_become_paths_that_reveal_their_names() {
-        let keys = [("d//", ""), ("/", ""), ("d/../", ".."), ("d/Icon&#13;", "Icon\r"), ("a\t&amp;b", "a\t&b")];
+        let keys = [
+            ("d//", ""),
+            ("/", ""),
+            ("d/../", ".."),
+            ("d/Icon&#13;", "Icon\r"),
+            ("a\t&amp;b", "a\t&b"),
+        ];
         for (key, name) in keys.into_iter().chain([("\u{10fffd}YQ", "\u{10fffd}YQ")]) {
             let path = Path::parse(disguised(key, false)).unwrap();
             assert_eq!(revealed(path.filename().unwrap()), name);
@@ -114,6 +148,9 @@ mod tests {
     #[test]
     fn ordinary_keys_and_markers_stay() {
         let listing = "<Prefix></Prefix><Key>d/</Key><Key>d/a &amp; b</Key><Key>d/...</Key><KeyCount>3</KeyCount>";
-        assert_eq!(ELEMENTS.map(|element| disguise_in(listing, element, false)), [listing; 3]);
+        assert_eq!(
+            ELEMENTS.map(|element| disguise_in(listing, element, false)),
+            [listing; 3]
+        );
     }
 }

@@ -59,7 +59,11 @@ impl Server {
         let address = listener.local_addr().unwrap();
         let mut stop = tokio::task::JoinSet::new();
         stop.spawn(serve(listener, service, Arc::new(rule)));
-        Server { address, folder, _stop: stop }
+        Server {
+            address,
+            folder,
+            _stop: stop,
+        }
     }
 
     fn config(&self, bucket: &str) -> BucketConfig {
@@ -68,8 +72,11 @@ impl Server {
 
     fn config_at(&self, address: SocketAddr, bucket: &str, secret: &str) -> BucketConfig {
         let file = self.folder.path().join(format!("credentials-{}", secret.len()));
-        std::fs::write(&file, format!("[default]\naws_access_key_id = {KEY}\naws_secret_access_key = {secret}\n"))
-            .unwrap();
+        std::fs::write(
+            &file,
+            format!("[default]\naws_access_key_id = {KEY}\naws_secret_access_key = {secret}\n"),
+        )
+        .unwrap();
         BucketConfig {
             endpoint: Some(format!("http://{address}")),
             allow_http: true,
@@ -97,7 +104,9 @@ async fn serve(listener: TcpListener, service: S3Service, rule: Rule) {
             }
         });
         connections.spawn(async move {
-            let _ = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), answer).await;
+            let _ = hyper::server::conn::http1::Builder::new()
+                .serve_connection(TokioIo::new(stream), answer)
+                .await;
         });
     }
 }
@@ -106,7 +115,9 @@ fn answer(status: StatusCode, headers: &[(&'static str, &'static str)], body: &s
     let mut answer = Response::new(s3s::Body::from(Bytes::from(body.to_owned())));
     *answer.status_mut() = status;
     for (name, value) in headers {
-        answer.headers_mut().insert(*name, hyper::header::HeaderValue::from_static(value));
+        answer
+            .headers_mut()
+            .insert(*name, hyper::header::HeaderValue::from_static(value));
     }
     Some(answer)
 }
@@ -160,7 +171,11 @@ impl Proxy {
                 }
             }
         });
-        Proxy { address, line, _stop: stop }
+        Proxy {
+            address,
+            line,
+            _stop: stop,
+        }
     }
 
     fn set(&self, line: Line) {
@@ -176,7 +191,10 @@ async fn forward(mut client: TcpStream, server: SocketAddr, line: Arc<Mutex<Line
     let (mut from_client, mut to_client) = client.split();
     let (mut from_server, mut to_server) = server.split();
     if matches!(*line.lock(), Line::Slow | Line::Deaf) {
-        tokio::join!(copy_slowly(from_client, to_server, &line), copy_slowly(from_server, to_client, &line));
+        tokio::join!(
+            copy_slowly(from_client, to_server, &line),
+            copy_slowly(from_server, to_client, &line)
+        );
         return;
     }
 
@@ -185,7 +203,9 @@ async fn forward(mut client: TcpStream, server: SocketAddr, line: Arc<Mutex<Line
         let mut buffer = vec![0; 16 << 10];
         let mut seen = 0;
         loop {
-            let Ok(read @ 1..) = from_server.read(&mut buffer).await else { return };
+            let Ok(read @ 1..) = from_server.read(&mut buffer).await else {
+                return;
+            };
             let mut piece = buffer[..read].to_vec();
             match *line.lock() {
                 Line::Good | Line::Slow | Line::Deaf => {}
@@ -242,7 +262,11 @@ fn limits() -> StoreLimits {
 
 /// A request that stalls is soon given up, and repeated.
 fn hasty_limits() -> StoreLimits {
-    StoreLimits { attempt_timeout: Duration::from_secs(2), stall_timeout: Duration::from_millis(700), ..limits() }
+    StoreLimits {
+        attempt_timeout: Duration::from_secs(2),
+        stall_timeout: Duration::from_millis(700),
+        ..limits()
+    }
 }
 
 fn store(local: Region, buckets: [Bucket; 2], cache: Option<Cache>) -> BlobStore {
@@ -250,7 +274,14 @@ fn store(local: Region, buckets: [Bucket; 2], cache: Option<Cache>) -> BlobStore
 }
 
 fn hasty_store(local: Region, buckets: [Bucket; 2]) -> BlobStore {
-    BlobStore::new(local, (0..).map(Region).zip(buckets), None, Arc::new(Direct), hasty_limits()).unwrap()
+    BlobStore::new(
+        local,
+        (0..).map(Region).zip(buckets),
+        None,
+        Arc::new(Direct),
+        hasty_limits(),
+    )
+    .unwrap()
 }
 
 /// Waits for a condition, or repeats a trial that a busy machine can spoil.
@@ -265,8 +296,14 @@ async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
 #[tokio::test]
 async fn s3_put_get_list_delete() {
     let server = Server::start().await;
-    let store = store(Region(0), [server.bucket("data-us").await, server.bucket("data-eu").await], None);
-    let blobs: Vec<_> = (0..20).map(|sequence| blob(0, sequence, 1 + 10_000 * sequence as usize)).collect();
+    let store = store(
+        Region(0),
+        [server.bucket("data-us").await, server.bucket("data-eu").await],
+        None,
+    );
+    let blobs: Vec<_> = (0..20)
+        .map(|sequence| blob(0, sequence, 1 + 10_000 * sequence as usize))
+        .collect();
     for (blob, data) in &blobs {
         assert_eq!(store.put(blob.id, data.clone()).await.unwrap(), blob.crc32c);
         assert_eq!(store.get(blob, 0..blob.len_bytes).await.unwrap(), data);
@@ -285,7 +322,10 @@ async fn s3_put_get_list_delete() {
         .collect()
         .await;
     listed.sort_unstable();
-    let expected: Vec<_> = blobs.iter().map(|(blob, _)| (blob.id, u64::from(blob.len_bytes))).collect();
+    let expected: Vec<_> = blobs
+        .iter()
+        .map(|(blob, _)| (blob.id, u64::from(blob.len_bytes)))
+        .collect();
     assert_eq!(listed, expected);
     assert_eq!(store.list(Region(1), None).count().await, 0);
     let (gone, kept) = blobs.split_at(12);
@@ -314,7 +354,11 @@ async fn s3_large_blobs_in_parallel_and_across_regions() {
     }
     drop(server);
     for (blob, data) in &blobs {
-        assert_eq!(eu.get(blob, 2_000_000..4 << 20).await.unwrap(), data[2_000_000..], "from the cache");
+        assert_eq!(
+            eu.get(blob, 2_000_000..4 << 20).await.unwrap(),
+            data[2_000_000..],
+            "from the cache"
+        );
     }
 }
 
@@ -325,18 +369,39 @@ async fn s3_unusable_bucket_is_a_clear_error() {
     let error = Bucket::open(&wrong).await.unwrap_err();
     assert_eq!(error.class(), ErrorClass::Caller);
     let text = error.to_string();
-    assert!(text.contains("s3://data-us/some/prefix") && text.contains("write to it"), "{text}");
-    assert!(text.contains("SignatureDoesNotMatch") && text.contains("check the credentials"), "{text}");
-    assert!(!text.contains("wrong secret") && !format!("{error:?}").contains("wrong secret"), "{error:?}");
+    assert!(
+        text.contains("s3://data-us/some/prefix") && text.contains("write to it"),
+        "{text}"
+    );
+    assert!(
+        text.contains("SignatureDoesNotMatch") && text.contains("check the credentials"),
+        "{text}"
+    );
+    assert!(
+        !text.contains("wrong secret") && !format!("{error:?}").contains("wrong secret"),
+        "{error:?}"
+    );
     let error = Bucket::open(&server.config("x")).await.unwrap_err();
     let text = error.to_string();
-    assert!(text.contains("InvalidBucketName") && text.contains("create the bucket"), "{text}");
+    assert!(
+        text.contains("InvalidBucketName") && text.contains("create the bucket"),
+        "{text}"
+    );
     let proxy = Proxy::start(server.address).await;
     proxy.set(Line::Refuse);
-    let error = Bucket::open(&server.config_at(proxy.address, "data-us", SECRET)).await.unwrap_err();
+    let error = Bucket::open(&server.config_at(proxy.address, "data-us", SECRET))
+        .await
+        .unwrap_err();
     assert_eq!(error.class(), ErrorClass::Retry);
-    assert!(error.to_string().contains("check that the server is running"), "{error}");
-    let anonymous = BucketConfig { anonymous: true, credentials_file: None, ..server.config("data-us") };
+    assert!(
+        error.to_string().contains("check that the server is running"),
+        "{error}"
+    );
+    let anonymous = BucketConfig {
+        anonymous: true,
+        credentials_file: None,
+        ..server.config("data-us")
+    };
     let error = Bucket::open(&anonymous).await.unwrap_err();
     assert_eq!(error.class(), ErrorClass::Caller, "{error}");
 }
@@ -346,8 +411,16 @@ async fn s3_behind_a_bad_line_never_gives_wrong_data() {
     let server = Server::start().await;
     let proxy = Proxy::start(server.address).await;
     let own = Bucket::configure(&server.config_at(proxy.address, "data-eu", SECRET)).unwrap();
-    let writer = store(Region(0), [server.bucket("data-us").await, server.bucket("data-eu").await], None);
-    let copier = store(Region(1), [server.bucket("data-us").await, server.bucket("data-eu").await], None);
+    let writer = store(
+        Region(0),
+        [server.bucket("data-us").await, server.bucket("data-eu").await],
+        None,
+    );
+    let copier = store(
+        Region(1),
+        [server.bucket("data-us").await, server.bucket("data-eu").await],
+        None,
+    );
     let (blob, data) = blob(0, 1, 300_000);
     writer.put(blob.id, data.clone()).await.unwrap();
     copier.put(blob.id, data.clone()).await.unwrap();
@@ -365,7 +438,10 @@ async fn s3_behind_a_bad_line_never_gives_wrong_data() {
         let reader = hasty_store(Region(1), [server.bucket("data-us").await, own.clone()]);
         let got = reader.get(&blob, 10..299_990).await;
         assert_eq!(got.unwrap(), data[10..299_990], "{line:?}: the origin's bucket helps");
-        let short = StoreLimits { deadline: Duration::from_secs(1), ..hasty_limits() };
+        let short = StoreLimits {
+            deadline: Duration::from_secs(1),
+            ..hasty_limits()
+        };
         let alone = BlobStore::new(Region(1), [(Region(1), own)], None, Arc::new(Direct), short).unwrap();
         let corrupt = matches!(line, Line::FlipEvery(_));
         // The deadline may pass before the damaged bytes have come.
@@ -394,7 +470,10 @@ async fn s3_behind_a_bad_line_never_gives_wrong_data() {
         let (alone, data) = (alone.clone(), data.clone());
         async move { alone.put(late.id, data).await }
     });
-    until("the put is refused repeatedly", async || alone.status()[0].traffic.failures >= 4).await;
+    until("the put is refused repeatedly", async || {
+        alone.status()[0].traffic.failures >= 4
+    })
+    .await;
     proxy.set(Line::Good);
     put.await.unwrap().unwrap();
     assert_eq!(alone.get(&late, 0..100_000).await.unwrap(), data);
@@ -410,7 +489,9 @@ async fn transfers_on_a_slow_line() -> bool {
     let server = Server::start().await;
     let proxy = Proxy::start(server.address).await;
     proxy.set(Line::Slow);
-    let bucket = Bucket::open(&server.config_at(proxy.address, "data-us", SECRET)).await.unwrap();
+    let bucket = Bucket::open(&server.config_at(proxy.address, "data-us", SECRET))
+        .await
+        .unwrap();
     let limits = StoreLimits {
         deadline: Duration::from_secs(4),
         fetch_bytes_max: 0,
@@ -421,7 +502,11 @@ async fn transfers_on_a_slow_line() -> bool {
 
     // The budgets hold only the large blob, so the small one waits for it.
     let blobs = [blob(0, 1, 4 << 20), blob(0, 2, 100_000)];
-    let config = UploaderConfig { buffer_bytes_max: 0, parallel_max: 2, submit_deadline: Duration::from_secs(4) };
+    let config = UploaderConfig {
+        buffer_bytes_max: 0,
+        parallel_max: 2,
+        submit_deadline: Duration::from_secs(4),
+    };
     let uploader = Uploader::new(store.clone(), config);
     for (blob, data) in &blobs {
         if uploader.submit(blob.id, data.clone()).await.is_err() {
@@ -432,8 +517,9 @@ async fn transfers_on_a_slow_line() -> bool {
         return false;
     }
 
-    let gets =
-        blobs.iter().map(async |(blob, data)| store.get(blob, 0..blob.len_bytes).await.map(|got| assert!(got == data)));
+    let gets = blobs
+        .iter()
+        .map(async |(blob, data)| store.get(blob, 0..blob.len_bytes).await.map(|got| assert!(got == data)));
     if futures::future::try_join_all(gets).await.is_err() || store.status()[0].traffic.failures > 0 {
         return false;
     }
@@ -451,7 +537,11 @@ async fn s3_with_a_faulty_store_in_front_falls_back() {
     let server = Server::start().await;
     // Not checked, so it counts as a server that may store less than it was sent.
     let (own, faults) = with_faults(&Bucket::configure(&server.config("data-eu")).unwrap());
-    let us = store(Region(0), [server.bucket("data-us").await, server.bucket("data-eu").await], None);
+    let us = store(
+        Region(0),
+        [server.bucket("data-us").await, server.bucket("data-eu").await],
+        None,
+    );
     let eu = hasty_store(Region(1), [server.bucket("data-us").await, own]);
     for (sequence, fault) in (0..).zip([
         Fault::Fail,
@@ -488,12 +578,20 @@ async fn s3_bucket_in_another_region_is_found_by_its_answers() {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&requests);
     let server = Server::with_rule(move |request| {
-        let signed = request.headers().get("authorization").and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let signed = request
+            .headers()
+            .get("authorization")
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or_default();
         let is_right = signed.contains("/eu-central-1/s3/");
         seen.lock().push(is_right);
         // As S3 does: without a place to go to.
         let told = [("x-amz-bucket-region", "eu-central-1")];
-        if is_right { None } else { answer(StatusCode::MOVED_PERMANENTLY, &told, "") }
+        if is_right {
+            None
+        } else {
+            answer(StatusCode::MOVED_PERMANENTLY, &told, "")
+        }
     })
     .await;
     let bucket = server.bucket("data-eu").await;
@@ -506,11 +604,25 @@ async fn s3_bucket_in_another_region_is_found_by_its_answers() {
 
     let config = server.config("data-eu");
     assert_eq!(
-        Bucket::configure(&config).unwrap().list_named("blobs").await.unwrap().len(),
+        Bucket::configure(&config)
+            .unwrap()
+            .list_named("blobs")
+            .await
+            .unwrap()
+            .len(),
         1,
         "a listing comes first"
     );
-    assert_eq!(crate::ForeignBucket::open(&config).unwrap().list("blobs").await.unwrap().1.len(), 1);
+    assert_eq!(
+        crate::ForeignBucket::open(&config)
+            .unwrap()
+            .list("blobs")
+            .await
+            .unwrap()
+            .1
+            .len(),
+        1
+    );
 }
 
 #[tokio::test]
@@ -531,7 +643,11 @@ async fn s3_listing_of_named_objects_outlasts_a_busy_server() {
 async fn s3_credentials_are_read_again_when_their_file_changes() {
     let server = Server::start().await;
     let config = server.config("data-eu");
-    let eu = store(Region(1), [server.bucket("data-us").await, Bucket::open(&config).await.unwrap()], None);
+    let eu = store(
+        Region(1),
+        [server.bucket("data-us").await, Bucket::open(&config).await.unwrap()],
+        None,
+    );
     let (first, data) = blob(1, 1, 1000);
     eu.put(first.id, data).await.unwrap();
     let file = config.credentials_file.unwrap();
@@ -544,8 +660,12 @@ async fn s3_credentials_are_read_again_when_their_file_changes() {
         let (eu, data) = (eu.clone(), data.clone());
         async move { eu.put(second.id, data).await }
     });
-    let is_refused =
-        async || eu.status()[1].last_failure.as_ref().is_some_and(|why| why.contains("SignatureDoesNotMatch"));
+    let is_refused = async || {
+        eu.status()[1]
+            .last_failure
+            .as_ref()
+            .is_some_and(|why| why.contains("SignatureDoesNotMatch"))
+    };
     until("the wrong keys are refused", is_refused).await;
     // Half written: the keys that it had go on.
     std::fs::write(&file, "[default]\naws_access").unwrap();
@@ -563,12 +683,24 @@ async fn s3_server_that_deletes_one_object_at_a_time_is_asked_so() {
     let server = Server::with_rule(move |request| {
         is_bulk_deletion(request).then(|| {
             counter.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-            answer(StatusCode::NOT_IMPLEMENTED, &[], "<Error><Code>NotImplemented</Code></Error>")
+            answer(
+                StatusCode::NOT_IMPLEMENTED,
+                &[],
+                "<Error><Code>NotImplemented</Code></Error>",
+            )
         })?
     })
     .await;
-    let store = store(Region(0), [server.bucket("data-us").await, server.bucket("data-eu").await], None);
-    assert_eq!(asked.load(std::sync::atomic::Ordering::Relaxed), 0, "opening it deletes one object");
+    let store = store(
+        Region(0),
+        [server.bucket("data-us").await, server.bucket("data-eu").await],
+        None,
+    );
+    assert_eq!(
+        asked.load(std::sync::atomic::Ordering::Relaxed),
+        0,
+        "opening it deletes one object"
+    );
     for round in 0..2 {
         let blobs: Vec<_> = (0..40).map(|sequence| blob(0, round * 100 + sequence, 10)).collect();
         for (blob, data) in &blobs {
@@ -578,7 +710,11 @@ async fn s3_server_that_deletes_one_object_at_a_time_is_asked_so() {
         assert!(store.delete(&ids).await.is_empty());
         assert_eq!(store.list(Region(0), None).count().await, 0);
     }
-    assert_eq!(asked.load(std::sync::atomic::Ordering::Relaxed), 2, "once in each bucket");
+    assert_eq!(
+        asked.load(std::sync::atomic::Ordering::Relaxed),
+        2,
+        "once in each bucket"
+    );
 }
 
 #[tokio::test]
@@ -619,7 +755,10 @@ async fn s3_bucket_that_keeps_versions_is_noticed() {
         .await;
         let bucket = Bucket::configure(&server.config("data-us")).unwrap();
         assert!(!bucket.keeps_versions());
-        bucket.put_new(&object_store::path::Path::from("x"), Bytes::new()).await.unwrap();
+        bucket
+            .put_new(&object_store::path::Path::from("x"), Bytes::new())
+            .await
+            .unwrap();
         assert_eq!(bucket.keeps_versions(), keeps);
     }
 }
@@ -634,14 +773,27 @@ async fn s3_serves_verified_blocks_or_else_whole_blobs() {
             is_ignored.then(|| Response::new(s3s::Body::from(whole.clone())))
         })
         .await;
-        let open = async || store(Region(0), [server.bucket("data-us").await, server.bucket("data-eu").await], None);
+        let open = async || {
+            store(
+                Region(0),
+                [server.bucket("data-us").await, server.bucket("data-eu").await],
+                None,
+            )
+        };
         open().await.put(blob.id, data.clone()).await.unwrap();
         let reader = open().await;
         for at in [70_000, 900_000] {
-            assert_eq!(reader.get_scattered(&blob, at..at + 10).await.unwrap(), data[at as usize..][..10]);
+            assert_eq!(
+                reader.get_scattered(&blob, at..at + 10).await.unwrap(),
+                data[at as usize..][..10]
+            );
         }
         let traffic = reader.status()[0].traffic;
-        assert_eq!((traffic.requests, traffic.read_bytes), (requests, bytes), "ignores ranges: {ignores_ranges}");
+        assert_eq!(
+            (traffic.requests, traffic.read_bytes),
+            (requests, bytes),
+            "ignores ranges: {ignores_ranges}"
+        );
     }
 }
 
@@ -655,7 +807,10 @@ async fn s3_trial_of_checksums_outlasts_throttling_and_writes_no_key_twice() {
         is_throttled.then(|| answer(StatusCode::TOO_MANY_REQUESTS, &[], ""))?
     })
     .await;
-    assert_eq!(server.bucket("data-us").await.capabilities.checks_uploads.get(), Some(&true));
+    assert_eq!(
+        server.bucket("data-us").await.capabilities.checks_uploads.get(),
+        Some(&true)
+    );
 }
 
 #[tokio::test]
@@ -664,13 +819,23 @@ async fn s3_put_needs_no_head_if_the_server_checks_bodies() {
         let heads = Arc::new(std::sync::atomic::AtomicU32::new(0));
         let counter = Arc::clone(&heads);
         let server = Server::with_rule(move |request| {
-            counter.fetch_add((request.method() == Method::HEAD).into(), std::sync::atomic::Ordering::Relaxed);
+            counter.fetch_add(
+                (request.method() == Method::HEAD).into(),
+                std::sync::atomic::Ordering::Relaxed,
+            );
             (is_put_on_trial(request) && !checks_bodies).then(|| answer(StatusCode::OK, &[("etag", "\"1\"")], ""))?
         })
         .await;
-        let store = store(Region(0), [server.bucket("data-us").await, server.bucket("data-eu").await], None);
+        let store = store(
+            Region(0),
+            [server.bucket("data-us").await, server.bucket("data-eu").await],
+            None,
+        );
         let (blob, data) = blob(0, 1, 1000);
         store.put(blob.id, data).await.unwrap();
-        assert_eq!(heads.load(std::sync::atomic::Ordering::Relaxed), u32::from(!checks_bodies));
+        assert_eq!(
+            heads.load(std::sync::atomic::Ordering::Relaxed),
+            u32::from(!checks_bodies)
+        );
     }
 }

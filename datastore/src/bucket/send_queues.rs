@@ -72,12 +72,19 @@ impl SendQueues {
         }
 
         let candidates = state.queues.values().filter(|queue| queue.appeared < began + START_MAX);
-        candidates.filter_map(|queue| queue.moved).max().filter(|moved| *moved > began)
+        candidates
+            .filter_map(|queue| queue.moved)
+            .max()
+            .filter(|moved| *moved > began)
     }
 
     fn sample(&self) {
         let tables = TABLES.map(|table| std::fs::read_to_string(table).unwrap_or_default());
-        let rows: Vec<_> = tables.iter().flat_map(|table| table.lines()).filter_map(parse_row).collect();
+        let rows: Vec<_> = tables
+            .iter()
+            .flat_map(|table| table.lines())
+            .filter_map(parse_row)
+            .collect();
         let now = Instant::now();
 
         let mut state = self.0.lock();
@@ -89,8 +96,16 @@ impl SendQueues {
 
             let queue = match before.get(&port) {
                 Some(queue) if queue.bytes == bytes => *queue,
-                Some(queue) => Queue { bytes, moved: Some(now), ..*queue },
-                None => Queue { bytes, appeared: now, moved: None },
+                Some(queue) => Queue {
+                    bytes,
+                    moved: Some(now),
+                    ..*queue
+                },
+                None => Queue {
+                    bytes,
+                    appeared: now,
+                    moved: None,
+                },
             };
             state.queues.insert(port, queue);
         }
@@ -114,7 +129,12 @@ fn as_in_table(address: SocketAddr) -> String {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
     };
-    let words: Vec<_> = octets.as_chunks().0.iter().map(|word| format!("{:08X}", u32::from_ne_bytes(*word))).collect();
+    let words: Vec<_> = octets
+        .as_chunks()
+        .0
+        .iter()
+        .map(|word| format!("{:08X}", u32::from_ne_bytes(*word)))
+        .collect();
 
     format!("{}:{:04X}", words.concat(), address.port())
 }

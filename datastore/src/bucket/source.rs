@@ -40,19 +40,32 @@ impl Source {
     /// Sends no request.
     pub(crate) fn open(config: &BucketConfig, store: &StoreInner) -> Result<Arc<Source>> {
         // A source belongs to no region, so it counts as local: no emulated link leads to it.
-        let backend = Backend::new(store.local, connect::source(config)?, store.local, &store.link, &store.limits);
-        Ok(Arc::new(Source { config: config.clone(), backend, skips_left: AtomicU32::new(0) }))
+        let backend = Backend::new(
+            store.local,
+            connect::source(config)?,
+            store.local,
+            &store.link,
+            &store.limits,
+        );
+        Ok(Arc::new(Source {
+            config: config.clone(),
+            backend,
+            skips_left: AtomicU32::new(0),
+        }))
     }
 
     /// Whether the next fetch is to ask the source before the local bucket. Asking a bucket that lacks the slice would
     /// waste a round trip. Each call uses up one of `skips_left`.
     pub(crate) fn goes_first(&self) -> bool {
-        self.skips_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
+        self.skips_left
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+            .is_ok()
     }
 
     /// Records whether the local bucket had the slice for which it was asked.
     pub(crate) fn note_local_answer(&self, had_slice: bool) {
-        self.skips_left.store(if had_slice { 0 } else { PROBE_EVERY }, Ordering::Relaxed);
+        self.skips_left
+            .store(if had_slice { 0 } else { PROBE_EVERY }, Ordering::Relaxed);
     }
 
     /// Asks the source's circuit breaker for the permit that a read needs.
@@ -73,7 +86,9 @@ impl Source {
         deadline: Instant,
         stall_timeout: Duration,
     ) -> Result<Bytes, Failure> {
-        let content = self.read(permit, (slice, 0..blob.content_len()), deadline, stall_timeout).await?;
+        let content = self
+            .read(permit, (slice, 0..blob.content_len()), deadline, stall_timeout)
+            .await?;
         let mut object = Buffer::with_capacity(blob.len_bytes as usize);
         object.extend_from_slice(&content);
         object.extend_from_slice(&blob::trailer(&content, blob.crc32c));
@@ -91,7 +106,10 @@ impl Source {
         let Backend { bucket, traffic, .. } = &self.backend;
         let wanted = slice.offset + u64::from(range.start)..slice.offset + u64::from(range.end);
         let attempt = self.read_version(&slice.object, wanted, stall_timeout);
-        let read = self.backend.request_admitted(permit, deadline, range.len(), attempt).await;
+        let read = self
+            .backend
+            .request_admitted(permit, deadline, range.len(), attempt)
+            .await;
 
         // A denial after earlier reads have succeeded is reported as revoked access.
         let content = read.map_err(|failure| failure.after(bucket.has_read()))?;
@@ -115,13 +133,20 @@ impl Source {
             ..GetOptions::default()
         };
 
-        let found = match bucket.unless_stalled(stall_timeout, bucket.answer(&path, options)).await? {
+        let found = match bucket
+            .unless_stalled(stall_timeout, bucket.answer(&path, options))
+            .await?
+        {
             Ok(found) => found,
             Err(object_store::Error::Precondition { .. }) => return Err(changed()),
             Err(error) if is_range_ignored(&error) => return Err(unusable("the server ignores `Range`".into())),
             Err(error) => return Err(error.into()),
         };
-        let has_etag = found.meta.e_tag.as_deref().is_some_and(|etag| bare(etag) == object.etag);
+        let has_etag = found
+            .meta
+            .e_tag
+            .as_deref()
+            .is_some_and(|etag| bare(etag) == object.etag);
         if !has_etag || found.meta.size != object.size || found.range != range {
             return Err(changed());
         }
@@ -131,5 +156,8 @@ impl Source {
 
 /// The kind is `Exists` because another object now has the name. Callers treat that as corrupt data.
 fn changed() -> Failure {
-    Failure::new(FailureKind::Exists, "the object has changed since its import: repeat `globalfs import`")
+    Failure::new(
+        FailureKind::Exists,
+        "the object has changed since its import: repeat `globalfs import`",
+    )
 }

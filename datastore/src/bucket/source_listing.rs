@@ -56,7 +56,12 @@ impl SourceListing {
         if self.0.is_azure && meta.size == 0 && self.0.is_azure_marker(&key).await {
             key.push('/');
         }
-        Ok(ListedSourceObject { key, size: meta.size, modified: meta.last_modified.into(), etag: strong(meta.e_tag) })
+        Ok(ListedSourceObject {
+            key,
+            size: meta.size,
+            modified: meta.last_modified.into(),
+            etag: strong(meta.e_tag),
+        })
     }
 
     /// The ETag that a read of an object would be answered with; `None` if it is missing or has no strong one. This

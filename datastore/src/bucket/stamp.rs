@@ -73,7 +73,10 @@ impl Owner {
         if (&stamp.cluster, &stamp.authority) != (&self.cluster, &self.authority) {
             let (theirs, ours) = (short(&stamp.authority), short(&self.authority));
             let cluster = format!("{} of cluster {:?} (authority {theirs})", stamp.whose(), stamp.cluster);
-            return Some(format!("{cluster}, not to cluster {:?} (authority {ours})", self.cluster));
+            return Some(format!(
+                "{cluster}, not to cluster {:?} (authority {ours})",
+                self.cluster
+            ));
         }
         self.objection_to_region(bytes)
     }
@@ -120,9 +123,16 @@ impl Stamp {
     /// The stamp of a restored cluster, in place of the encoded one.
     pub(crate) fn succeeding(old: Option<&[u8]>, successor: &Owner) -> Stamp {
         let old = old.and_then(|bytes| Stamp::decode(bytes).ok());
-        let earlier = old.into_iter().flat_map(|old| std::iter::once(old.authority).chain(old.predecessors));
-        let predecessors = earlier.filter(|authority| *authority != successor.authority).take(PREDECESSORS_MAX);
-        Stamp { predecessors: predecessors.collect(), ..Stamp::new(successor) }
+        let earlier = old
+            .into_iter()
+            .flat_map(|old| std::iter::once(old.authority).chain(old.predecessors));
+        let predecessors = earlier
+            .filter(|authority| *authority != successor.authority)
+            .take(PREDECESSORS_MAX);
+        Stamp {
+            predecessors: predecessors.collect(),
+            ..Stamp::new(successor)
+        }
     }
 
     /// Whether an encoded stamp is that of a successor of this owner's cluster.
@@ -138,7 +148,11 @@ impl Stamp {
     /// Whether two encoded stamps differ only in their ids: one bucket is the other's successor.
     pub(crate) fn have_one_owner(one: &[u8], other: &[u8]) -> bool {
         let owner = |bytes| {
-            Stamp::decode(bytes).ok().map(|stamp| Stamp { id: String::new(), predecessors: Vec::new(), ..stamp })
+            Stamp::decode(bytes).ok().map(|stamp| Stamp {
+                id: String::new(),
+                predecessors: Vec::new(),
+                ..stamp
+            })
         };
         owner(one).is_some_and(|one| Some(one) == owner(other))
     }

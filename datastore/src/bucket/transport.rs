@@ -60,17 +60,33 @@ impl<T> LateCredentials<T> {
     }
 
     async fn get(&self) -> Result<Arc<T>, HttpError> {
-        let gone = || failure(std::io::Error::other("the credentials were replaced during the request"));
-        self.0.get().and_then(Weak::upgrade).ok_or_else(gone)?.get_credential().await.map_err(failure)
+        let gone = || {
+            failure(std::io::Error::other(
+                "the credentials were replaced during the request",
+            ))
+        };
+        self.0
+            .get()
+            .and_then(Weak::upgrade)
+            .ok_or_else(gone)?
+            .get_credential()
+            .await
+            .map_err(failure)
     }
 }
 
 /// The kind of server, with what it takes to sign a changed request again.
 #[derive(Clone, Debug)]
 pub(super) enum Protocol {
-    S3 { credentials: Arc<LateCredentials<AwsCredential>>, region: String, region_hint: RegionHint },
+    S3 {
+        credentials: Arc<LateCredentials<AwsCredential>>,
+        region: String,
+        region_hint: RegionHint,
+    },
     Google,
-    Azure { credentials: Arc<LateCredentials<AzureCredential>> },
+    Azure {
+        credentials: Arc<LateCredentials<AzureCredential>>,
+    },
 }
 
 /// Makes the HTTP clients of one bucket.
@@ -86,12 +102,20 @@ pub(super) struct Connector {
 
 impl Connector {
     pub(super) fn new(protocol: Protocol, is_foreign: bool) -> Connector {
-        Connector { protocol, is_foreign, last: Arc::default(), reuses_last: false }
+        Connector {
+            protocol,
+            is_foreign,
+            last: Arc::default(),
+            reuses_last: false,
+        }
     }
 
     /// A connector that reuses the most recent HTTP client and its connections.
     pub(super) fn reusing(&self) -> Connector {
-        Connector { reuses_last: true, ..self.clone() }
+        Connector {
+            reuses_last: true,
+            ..self.clone()
+        }
     }
 }
 
@@ -102,8 +126,12 @@ impl HttpConnector for Connector {
             return Ok(client.clone());
         }
         let inner = http_client::connect(options)?;
-        let transport =
-            Transport { inner, protocol: self.protocol.clone(), is_foreign: self.is_foreign, needs_md5: false.into() };
+        let transport = Transport {
+            inner,
+            protocol: self.protocol.clone(),
+            is_foreign: self.is_foreign,
+            needs_md5: false.into(),
+        };
         Ok(last.insert(HttpClient::new(transport)).clone())
     }
 }
@@ -146,7 +174,9 @@ impl Transport {
         let is_download = [Method::GET, Method::HEAD].contains(request.method()) && request.uri().query().is_none();
         if self.is_foreign && matches!(self.protocol, Protocol::Google) && is_download {
             // Otherwise Google unpacks an object whose encoding is gzip, and ignores ranges.
-            request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
+            request
+                .headers_mut()
+                .insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
         }
         // A connection that a small request opens may carry blobs later.
         let mut response = workers::with_their_sockets(self.inner.execute(request)).await?;
@@ -154,9 +184,16 @@ impl Transport {
             if self.is_foreign {
                 description::disguise(response.headers_mut());
             }
-            return if is_listing { odd_keys::disguise(response, is_recursive).await } else { Ok(response) };
+            return if is_listing {
+                odd_keys::disguise(response, is_recursive).await
+            } else {
+                Ok(response)
+            };
         }
-        let region = response.headers().get(REGION_HEADER).and_then(|region| region.to_str().ok());
+        let region = response
+            .headers()
+            .get(REGION_HEADER)
+            .and_then(|region| region.to_str().ok());
         if let (Protocol::S3 { region_hint, .. }, Some(region)) = (&self.protocol, region) {
             region_hint.set(region);
         }
@@ -165,7 +202,10 @@ impl Transport {
 
     /// Google and Azure verify an upload only against a checksum that it brings. True if one was added.
     async fn add_checksum(&self, request: &mut HttpRequest) -> Result<bool, HttpError> {
-        let is_block_list = request.uri().query().is_some_and(|query| query.contains("comp=blocklist"));
+        let is_block_list = request
+            .uri()
+            .query()
+            .is_some_and(|query| query.contains("comp=blocklist"));
         if request.method() != Method::PUT || request.body().content_length() == 0 || is_block_list {
             return Ok(false);
         }
@@ -173,7 +213,10 @@ impl Transport {
             Protocol::S3 { .. } => return Ok(false),
             Protocol::Google => {
                 let crc = crc_of(request, CrcAlgorithm::Crc32Iscsi).await? as u32;
-                ("x-goog-hash", format!("crc32c={}", BASE64_STANDARD.encode(crc.to_be_bytes())))
+                (
+                    "x-goog-hash",
+                    format!("crc32c={}", BASE64_STANDARD.encode(crc.to_be_bytes())),
+                )
             }
             Protocol::Azure { .. } if self.needs_md5.load(Ordering::Relaxed) => {
                 let digest = pieces_of(request).await?.iter().fold(Md5::new(), Md5::chain_update);
@@ -184,25 +227,42 @@ impl Transport {
                 ("x-ms-content-crc64", BASE64_STANDARD.encode(crc.to_le_bytes()))
             }
         };
-        request.headers_mut().insert(name, HeaderValue::try_from(value).map_err(failure)?);
+        request
+            .headers_mut()
+            .insert(name, HeaderValue::try_from(value).map_err(failure)?);
         Ok(true)
     }
 
     /// Renews the signature of a changed request. A bearer token stays valid, because it does not depend on the
     /// request.
     async fn sign_again(&self, request: &mut HttpRequest) -> Result<(), HttpError> {
-        let signature = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        let account = signature.strip_prefix("SharedKey ").and_then(|rest| Some(rest.split_once(':')?.0.to_owned()));
+        let signature = request
+            .headers()
+            .get(AUTHORIZATION)
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or_default();
+        let account = signature
+            .strip_prefix("SharedKey ")
+            .and_then(|rest| Some(rest.split_once(':')?.0.to_owned()));
         match (&self.protocol, account) {
-            (Protocol::S3 { credentials, region, .. }, _) if !signature.is_empty() => {
+            (
+                Protocol::S3 {
+                    credentials, region, ..
+                },
+                _,
+            ) if !signature.is_empty() => {
                 let credential = credentials.get().await?;
                 request.headers_mut().remove(AUTHORIZATION);
-                AwsAuthorizer::new(&credential, "s3", region).try_authorize(request, None).map_err(failure)
+                AwsAuthorizer::new(&credential, "s3", region)
+                    .try_authorize(request, None)
+                    .map_err(failure)
             }
             (Protocol::Azure { credentials }, Some(account)) => {
                 let credential = credentials.get().await?;
                 request.headers_mut().remove(AUTHORIZATION);
-                AzureAuthorizer::new(&credential, &account).try_authorize(request).map_err(failure)
+                AzureAuthorizer::new(&credential, &account)
+                    .try_authorize(request)
+                    .map_err(failure)
             }
             _ => Ok(()),
         }
@@ -215,7 +275,10 @@ async fn pieces_of(request: &HttpRequest) -> Result<Vec<Bytes>, HttpError> {
 
 async fn crc_of(request: &HttpRequest, algorithm: CrcAlgorithm) -> Result<u64, HttpError> {
     let mut digest = Digest::new(algorithm);
-    pieces_of(request).await?.iter().for_each(|piece| Digest::update(&mut digest, piece));
+    pieces_of(request)
+        .await?
+        .iter()
+        .for_each(|piece| Digest::update(&mut digest, piece));
     Ok(Digest::finalize(&digest))
 }
 

@@ -48,10 +48,18 @@ mod tests {
     #[test]
     fn cache_takes_half_of_an_empty_disk_and_shrinks_as_others_fill_it() {
         let capacity_mib = |free_gib: u64, cached_gib: u64| {
-            Disk { total_bytes: 100 << 30, free_bytes: free_gib << 30 }.capacity(cached_gib << 30) >> 20
+            Disk {
+                total_bytes: 100 << 30,
+                free_bytes: free_gib << 30,
+            }
+            .capacity(cached_gib << 30)
+                >> 20
         };
         assert_eq!([capacity_mib(100, 0), capacity_mib(50, 50)], [50 << 10; 2]);
         assert_eq!(capacity_mib(10, 50), 40 << 10);
-        assert_eq!([capacity_mib(15, 0), capacity_mib(1, 0), capacity_mib(0, 1)], [1024, 512, 512]);
+        assert_eq!(
+            [capacity_mib(15, 0), capacity_mib(1, 0), capacity_mib(0, 1)],
+            [1024, 512, 512]
+        );
     }
 }

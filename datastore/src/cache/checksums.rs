@@ -14,13 +14,19 @@ const CHUNKS_MAX: u64 = 4 << 20;
 
 /// The chunk size for a cache of this capacity.
 pub(super) fn chunk_bytes(capacity: u64) -> usize {
-    (capacity / CHUNKS_MAX).next_power_of_two().clamp(CHUNK_BYTES_MIN, crate::FULL_BLOB_BYTES.into()) as usize
+    (capacity / CHUNKS_MAX)
+        .next_power_of_two()
+        .clamp(CHUNK_BYTES_MIN, crate::FULL_BLOB_BYTES.into()) as usize
 }
 
 /// The chunk size for a new blob. A large cache that is mostly empty can afford the smallest, with which a random read
 /// verifies no more than it needs.
 pub(super) fn chunk_bytes_at(cached_bytes: u64, when_full: usize) -> usize {
-    if cached_bytes <= CHUNKS_MAX / 2 * CHUNK_BYTES_MIN { CHUNK_BYTES_MIN as usize } else { when_full }
+    if cached_bytes <= CHUNKS_MAX / 2 * CHUNK_BYTES_MIN {
+        CHUNK_BYTES_MIN as usize
+    } else {
+        when_full
+    }
 }
 
 /// Whether a read may wait for the disk.
@@ -41,7 +47,11 @@ pub(super) struct Checksums {
 impl Checksums {
     /// `blob` must have been verified as a whole.
     pub(super) fn of(blob: &[u8], chunk_bytes: usize) -> Checksums {
-        Checksums { sums: blob.chunks(chunk_bytes).map(crc32c::crc32c).collect(), chunk_bytes, blob_bytes: blob.len() }
+        Checksums {
+            sums: blob.chunks(chunk_bytes).map(crc32c::crc32c).collect(),
+            chunk_bytes,
+            blob_bytes: blob.len(),
+        }
     }
 
     /// Fills `buffer` with the bytes at `offset`, which lie within the blob, and verifies every chunk that they touch.
@@ -51,7 +61,12 @@ impl Checksums {
         let mut head = vec![0; offset % self.chunk_bytes];
         let mut tail = vec![0; end.next_multiple_of(self.chunk_bytes).min(self.blob_bytes) - end];
         let start = offset - head.len();
-        fill(file, start, &mut [&mut head[..], buffer, &mut tail[..]].map(IoSliceMut::new), source)?;
+        fill(
+            file,
+            start,
+            &mut [&mut head[..], buffer, &mut tail[..]].map(IoSliceMut::new),
+            source,
+        )?;
 
         // A chunk may span several of the three buffers, so `sum` accumulates until the chunk ends.
         let (mut position, mut sum) = (start, 0);
@@ -62,7 +77,10 @@ impl Checksums {
                 let (piece, rest) = part.split_at(part.len().min(chunk_end - position));
                 (part, position, sum) = (rest, position + piece.len(), crc32c::crc32c_append(sum, piece));
                 if position == chunk_end && std::mem::take(&mut sum) != self.sums[chunk] {
-                    return Err(io::Error::new(ErrorKind::InvalidData, format!("chunk {chunk} has a wrong checksum")));
+                    return Err(io::Error::new(
+                        ErrorKind::InvalidData,
+                        format!("chunk {chunk} has a wrong checksum"),
+                    ));
                 }
             }
         }
@@ -79,7 +97,12 @@ fn fill(file: &File, mut offset: usize, mut parts: &mut [IoSliceMut<'_>], source
             Source::PageCache => preadv2(file, parts, offset as u64, ReadWriteFlags::NOWAIT),
         };
         match read {
-            Ok(0) => return Err(io::Error::new(ErrorKind::UnexpectedEof, "the cached blob's file is truncated")),
+            Ok(0) => {
+                return Err(io::Error::new(
+                    ErrorKind::UnexpectedEof,
+                    "the cached blob's file is truncated",
+                ));
+            }
             Ok(read) => {
                 IoSliceMut::advance_slices(&mut parts, read);
                 offset += read;

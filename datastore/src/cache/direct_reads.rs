@@ -18,10 +18,14 @@ impl Cache {
     /// which reading piece by piece costs less. Blocks on the disk.
     pub(super) fn read_direct(&self, blob: &BlobRef) -> Option<Bytes> {
         let part = Part::from(blob);
-        let read = self.shared.directory.open(&part).and_then(|file| match has_last_page(&file, blob) {
-            true => Ok(None),
-            false => read_verified(&file, blob).map(Some),
-        });
+        let read = self
+            .shared
+            .directory
+            .open(&part)
+            .and_then(|file| match has_last_page(&file, blob) {
+                true => Ok(None),
+                false => read_verified(&file, blob).map(Some),
+            });
         read.unwrap_or_else(|error| {
             self.drop_unreadable(&part, &error);
             None
@@ -50,6 +54,9 @@ fn read_verified(file: &File, blob: &BlobRef) -> io::Result<Bytes> {
 
     match blob.matches(buffer.as_ref()) {
         true => Ok(buffer.freeze()),
-        false => Err(io::Error::new(ErrorKind::InvalidData, "the cached blob has a wrong checksum")),
+        false => Err(io::Error::new(
+            ErrorKind::InvalidData,
+            "the cached blob has a wrong checksum",
+        )),
     }
 }

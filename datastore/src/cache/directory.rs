@@ -62,14 +62,21 @@ impl Directory {
         fs::DirBuilder::new().recursive(true).mode(OWNER_ONLY).create(&self.0)?;
         let path = self.0.join(LOCK);
         move_aside_unless(&path, fs::Metadata::is_file)?;
-        OpenOptions::new().create(true).truncate(false).write(true).open(path).map(LockFile)
+        OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(path)
+            .map(LockFile)
     }
 
     /// False if the directory was removed, emptied or replaced since `lock` was opened.
     pub(super) fn has(&self, lock: &LockFile) -> bool {
         let identity = |found: fs::Metadata| (found.dev(), found.ino());
         let held = lock.0.metadata().map(identity);
-        fs::metadata(self.0.join(LOCK)).map(identity).is_ok_and(|found| held.is_ok_and(|held| held == found))
+        fs::metadata(self.0.join(LOCK))
+            .map(identity)
+            .is_ok_and(|found| held.is_ok_and(|held| held == found))
     }
 
     /// Removes the unfinished files of an earlier process.
@@ -83,14 +90,22 @@ impl Directory {
     /// Adds one sub-folder's files to `listing`. Removes the files with a blob's name that lack the length in that name.
     /// What cannot be listed is skipped.
     pub(super) fn scan(&self, shard: u8, listing: &mut Listing) {
-        for entry in fs::read_dir(self.shard(shard)).into_iter().flatten().map_while(Result::ok) {
+        for entry in fs::read_dir(self.shard(shard))
+            .into_iter()
+            .flatten()
+            .map_while(Result::ok)
+        {
             // Files with other names do not belong to the cache.
-            let Some(part) = entry.file_name().to_str().and_then(parse_file_name) else { continue };
+            let Some(part) = entry.file_name().to_str().and_then(parse_file_name) else {
+                continue;
+            };
             let is_in_place = part.blob().id.shard() == shard;
             match entry.metadata() {
                 _ if is_in_place && part.block.is_some() => listing.blocks.push(part),
                 Ok(metadata) if is_in_place && fits(&metadata, &part) => {
-                    listing.blobs.push((metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH), part));
+                    listing
+                        .blobs
+                        .push((metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH), part));
                 }
                 _ => {
                     listing.torn += u64::from(part.block.is_none());
@@ -114,10 +129,23 @@ impl Directory {
     /// Writes a part's file, and returns it open for reading. `is_direct`: bypass the page cache, if possible.
     pub(super) fn write(&self, part: &Part, data: &[u8], is_direct: bool) -> io::Result<File> {
         let folder = self.0.join(TEMPORARY);
-        let (temporary, path) = (folder.join(format!("{:032x}", rand::random::<u128>())), self.path(*part));
-        let create = || OpenOptions::new().read(true).write(true).create_new(true).open(&temporary);
+        let (temporary, path) = (
+            folder.join(format!("{:032x}", rand::random::<u128>())),
+            self.path(*part),
+        );
+        let create = || {
+            OpenOptions::new()
+                .read(true)
+                .write(true)
+                .create_new(true)
+                .open(&temporary)
+        };
         let mut file = create().or_else(|_| repair_directory(&folder).and_then(|()| create()))?;
-        let direct = if is_direct { write_direct(&mut file, data) } else { Ok(0) };
+        let direct = if is_direct {
+            write_direct(&mut file, data)
+        } else {
+            Ok(0)
+        };
         let written = direct.and_then(|done| file.write_all(&data[done..])).and_then(|()| {
             fs::rename(&temporary, &path).or_else(|_| {
                 repair_directory(&self.shard(part.blob().id.shard()))?;
@@ -180,7 +208,10 @@ fn repair_directory(path: &Path) -> io::Result<()> {
 /// Renames what is in the way. It is not the cache's, so it is not deleted.
 fn move_aside_unless(path: &Path, is_expected: fn(&fs::Metadata) -> bool) -> io::Result<()> {
     if fs::symlink_metadata(path).is_ok_and(|found| !is_expected(&found)) {
-        fs::rename(path, path.with_extension(format!("displaced-{:08x}", rand::random::<u32>())))?;
+        fs::rename(
+            path,
+            path.with_extension(format!("displaced-{:08x}", rand::random::<u32>())),
+        )?;
     }
     Ok(())
 }
@@ -198,7 +229,10 @@ fn parse_file_name(name: &str) -> Option<Part> {
     };
     let (rest, len_bytes) = rest.rsplit_once('-')?;
     let (id, crc32c) = rest.rsplit_once('-')?;
-    let blob =
-        BlobRef::new(id.parse().ok()?, u32::from_str_radix(len_bytes, 16).ok()?, u32::from_str_radix(crc32c, 16).ok()?);
+    let blob = BlobRef::new(
+        id.parse().ok()?,
+        u32::from_str_radix(len_bytes, 16).ok()?,
+        u32::from_str_radix(crc32c, 16).ok()?,
+    );
     Some(Part::from(&blob).with_block(block)).filter(|part| file_name(part) == name)
 }

@@ -19,7 +19,11 @@ pub(crate) struct Lru<K, V> {
 
 impl<K: Hash + Eq + Clone, V> Lru<K, V> {
     pub(crate) fn new() -> Lru<K, V> {
-        Lru { entries: HashMap::new(), order: BTreeMap::new(), next_tick: 0 }
+        Lru {
+            entries: HashMap::new(),
+            order: BTreeMap::new(),
+            next_tick: 0,
+        }
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -31,8 +31,19 @@ pub(crate) struct MemoryCache {
 
 impl MemoryCache {
     pub(crate) fn new(bytes_max: usize, has_disk: bool) -> MemoryCache {
-        let unread_timeout = if has_disk { UNREAD_TIMEOUT_WITH_DISK } else { UNREAD_TIMEOUT };
-        MemoryCache { blobs: Lru::new(), read: Lru::new(), bytes: 0, read_bytes: 0, bytes_max, unread_timeout }
+        let unread_timeout = if has_disk {
+            UNREAD_TIMEOUT_WITH_DISK
+        } else {
+            UNREAD_TIMEOUT
+        };
+        MemoryCache {
+            blobs: Lru::new(),
+            read: Lru::new(),
+            bytes: 0,
+            read_bytes: 0,
+            bytes_max,
+            unread_timeout,
+        }
     }
 
     /// A range of a blob.

@@ -102,7 +102,10 @@ impl CacheConfig {
     /// Keeps as many blobs as an index of this many bytes can list, if that is more than the default.
     #[must_use]
     pub fn with_index_memory(self, bytes: usize) -> CacheConfig {
-        CacheConfig { blobs_max: BLOBS_MIN.max(bytes / ENTRY_BYTES), ..self }
+        CacheConfig {
+            blobs_max: BLOBS_MIN.max(bytes / ENTRY_BYTES),
+            ..self
+        }
     }
 }
 
@@ -174,8 +177,11 @@ impl Cache {
         lock.acquire().map_err(cannot(&config, "lock it"))?;
         directory.clean().map_err(cannot(&config, "clean it"))?;
         if config.follows_disk {
-            let disk =
-                Disk::from(fstatvfs(&lock.0).map_err(io::Error::from).map_err(cannot(&config, "measure its disk"))?);
+            let disk = Disk::from(
+                fstatvfs(&lock.0)
+                    .map_err(io::Error::from)
+                    .map_err(cannot(&config, "measure its disk"))?,
+            );
             config.bytes_max = config.bytes_max.min(disk.cache_bytes_max());
         }
 
@@ -252,16 +258,21 @@ impl Cache {
         debug_assert_eq!(data.len() as u64, u64::from(part.len_bytes()));
         let config = &self.shared.config;
         self.follow_disk();
-        let inserted = self.follow_directory().and_then(|()| match self.insert_once(part, data, purpose) {
-            Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-                let bytes = (self.bytes_max() / FULL_DISK_SHARE).max(part.len_bytes().into());
-                self.with_index(|index, victims| index.give_back(bytes, victims));
-                self.insert_once(part, data, purpose)
-            }
-            inserted => inserted,
-        });
+        let inserted = self
+            .follow_directory()
+            .and_then(|()| match self.insert_once(part, data, purpose) {
+                Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+                    let bytes = (self.bytes_max() / FULL_DISK_SHARE).max(part.len_bytes().into());
+                    self.with_index(|index, victims| index.give_back(bytes, victims));
+                    self.insert_once(part, data, purpose)
+                }
+                inserted => inserted,
+            });
         let inserted = inserted.map_err(cannot(config, "write to it"));
-        match (&inserted, self.shared.is_failing.swap(inserted.is_err(), Ordering::Relaxed)) {
+        match (
+            &inserted,
+            self.shared.is_failing.swap(inserted.is_err(), Ordering::Relaxed),
+        ) {
             (Err(error), false) => tracing::warn!(%error, "blobs are cached only in memory; check the cache's disk"),
             (Ok(()), true) => tracing::info!(folder = %config.folder.display(), "the disk cache works again"),
             _ => {}
@@ -331,7 +342,8 @@ impl Cache {
     pub fn try_read(&self, part: impl Into<Part>, range: Range<u32>) -> Option<Bytes> {
         let part = &part.into();
         let (mut data, start) = buffer_for(part, &range)?;
-        self.try_read_into(*part, range.start, &mut data[start..]).then(|| Bytes::from(data).slice(start..))
+        self.try_read_into(*part, range.start, &mut data[start..])
+            .then(|| Bytes::from(data).slice(start..))
     }
 
     /// As [`Cache::try_read`], into a buffer that is filled whole or not at all (its content is then undefined). A
@@ -339,10 +351,14 @@ impl Cache {
     #[must_use]
     pub fn try_read_into(&self, part: impl Into<Part>, offset: u32, buffer: &mut [u8]) -> bool {
         let part = &part.into();
-        let Some((Some(file), Some(checksums))) = self.find(part) else { return false };
+        let Some((Some(file), Some(checksums))) = self.find(part) else {
+            return false;
+        };
         // Damage is left to the blocking read that follows, which may remove files.
         if !inside(part, offset, buffer.len())
-            || checksums.read(&file, offset as usize, buffer, Source::PageCache).is_err()
+            || checksums
+                .read(&file, offset as usize, buffer, Source::PageCache)
+                .is_err()
         {
             return false;
         }
@@ -363,7 +379,12 @@ impl Cache {
         let mut index = self.shared.index.lock();
         let now = index.opened_at.elapsed();
         if index.entry(part).is_some() {
-            index.policy.insert(part.id(), footprint(part, self.shared.config.block_bytes), Queue::Protected, now);
+            index.policy.insert(
+                part.id(),
+                footprint(part, self.shared.config.block_bytes),
+                Queue::Protected,
+                now,
+            );
         }
     }
 
@@ -378,7 +399,8 @@ impl Cache {
     pub fn read(&self, part: impl Into<Part>, range: Range<u32>) -> Option<Bytes> {
         let part = &part.into();
         let (mut data, start) = buffer_for(part, &range)?;
-        self.read_into(*part, range.start, &mut data[start..]).then(|| Bytes::from(data).slice(start..))
+        self.read_into(*part, range.start, &mut data[start..])
+            .then(|| Bytes::from(data).slice(start..))
     }
 
     /// As [`Cache::read`], into a buffer that is filled whole or not at all (its content is then undefined).
@@ -402,7 +424,12 @@ impl Cache {
     #[must_use]
     pub fn contains(&self, part: impl Into<Part>) -> bool {
         let part = &part.into();
-        self.shared.index.lock().blobs.get(&part.id()).is_some_and(|entry| entry.part == *part)
+        self.shared
+            .index
+            .lock()
+            .blobs
+            .get(&part.id())
+            .is_some_and(|entry| entry.part == *part)
     }
 
     /// As [`Cache::contains`], but forgets the blob if its file is gone or truncated.
@@ -432,7 +459,11 @@ impl Cache {
     #[must_use]
     pub fn status(&self) -> CacheStatus {
         let index = self.shared.index.lock();
-        CacheStatus { blobs: index.blobs.len(), open_files: index.open.len(), ..index.status }
+        CacheStatus {
+            blobs: index.blobs.len(),
+            open_files: index.open.len(),
+            ..index.status
+        }
     }
 
     /// Changes the index, and then removes the files of the blobs that `change` has listed.
@@ -452,7 +483,9 @@ impl Cache {
 
     /// False if the blob is not kept.
     fn read_verified(&self, part: &Part, offset: u32, buffer: &mut [u8]) -> io::Result<bool> {
-        let Some((file, checksums)) = self.find(part) else { return Ok(false) };
+        let Some((file, checksums)) = self.find(part) else {
+            return Ok(false);
+        };
         let file = file.map_or_else(|| self.shared.directory.open(part).map(Arc::new), Ok)?;
         let checksums = checksums.map_or_else(|| self.verify_whole(&file, part), Ok)?;
         checksums.read(&file, offset as usize, buffer, Source::Disk)?;
@@ -469,7 +502,10 @@ impl Cache {
         let mut whole = vec![0; part.len_bytes() as usize];
         file.read_exact_at(&mut whole, 0)?;
         if !part.blob().matches(&whole) {
-            return Err(io::Error::new(ErrorKind::InvalidData, "the cached blob has a wrong checksum"));
+            return Err(io::Error::new(
+                ErrorKind::InvalidData,
+                "the cached blob has a wrong checksum",
+            ));
         }
         Ok(self.checksums_of(&whole))
     }
@@ -512,7 +548,12 @@ impl Index {
             self.status.bytes -= u64::from(footprint(&twin.part, self.block_bytes));
             victims.extend(Some(twin.part).filter(|twin| *twin != part));
         }
-        self.policy.insert(part.id(), footprint(&part, self.block_bytes), queue, self.opened_at.elapsed());
+        self.policy.insert(
+            part.id(),
+            footprint(&part, self.block_bytes),
+            queue,
+            self.opened_at.elapsed(),
+        );
         self.make_room(config, 0, queue, victims);
     }
 
@@ -532,7 +573,10 @@ impl Index {
     }
 
     fn evict_for(&mut self, arriving: Queue, victims: &mut Vec<Part>) -> bool {
-        let Some(id) = self.policy.evict_for(arriving, self.status.bytes, self.opened_at.elapsed()) else {
+        let Some(id) = self
+            .policy
+            .evict_for(arriving, self.status.bytes, self.opened_at.elapsed())
+        else {
             return false;
         };
         self.status.evicted += 1;
@@ -567,11 +611,17 @@ impl Index {
 
 /// The bytes that a part's file takes from the disk.
 fn footprint(part: &Part, block_bytes: u32) -> u32 {
-    part.len_bytes().checked_next_multiple_of(block_bytes).unwrap_or(part.len_bytes())
+    part.len_bytes()
+        .checked_next_multiple_of(block_bytes)
+        .unwrap_or(part.len_bytes())
 }
 
 fn cannot(config: &CacheConfig, step: &'static str) -> impl FnOnce(io::Error) -> Error {
-    move |source| Error::Cache { folder: config.folder.display().to_string(), step, source: Arc::new(source) }
+    move |source| Error::Cache {
+        folder: config.folder.display().to_string(),
+        step,
+        source: Arc::new(source),
+    }
 }
 
 fn inside(part: &Part, offset: u32, len: usize) -> bool {

@@ -67,7 +67,13 @@ pub(super) struct Policy {
 
 impl Policy {
     pub(super) fn new() -> Policy {
-        Policy { queues: QUEUES.map(|_| Lru::new()), bytes: [0; 3], ghosts: Lru::new(), tick: 0, old_read_tick: 0 }
+        Policy {
+            queues: QUEUES.map(|_| Lru::new()),
+            bytes: [0; 3],
+            ghosts: Lru::new(),
+            tick: 0,
+            old_read_tick: 0,
+        }
     }
 
     /// The queue for a part that arrives at a full cache.
@@ -84,14 +90,24 @@ impl Policy {
         self.ghosts.remove(&id);
         self.tick += 1;
         self.bytes[queue as usize] += u64::from(bytes);
-        self.queues[queue as usize].insert(id, Resident { bytes, passes: 0, tick: self.tick, used_at: now });
+        self.queues[queue as usize].insert(
+            id,
+            Resident {
+                bytes,
+                passes: 0,
+                tick: self.tick,
+                used_at: now,
+            },
+        );
     }
 
     /// Notes a read. A pass over a part may take many reads, of which only the first has `is_at_start`.
     pub(super) fn read(&mut self, id: &PartId, is_at_start: bool, now: Duration) {
         let Some(queue) = self.queue_of(id) else { return };
         let oldest_age = self.tick - self.oldest_tick();
-        let Some(resident) = self.queues[queue as usize].get(id) else { return };
+        let Some(resident) = self.queues[queue as usize].get(id) else {
+            return;
+        };
         if queue != Queue::Overflow && 4 * (self.tick - resident.tick) >= 3 * oldest_age {
             self.old_read_tick = self.tick;
         }
@@ -158,22 +174,29 @@ impl Policy {
 
     /// Whether the queue is empty, or its oldest part has not been used for `IDLE_MAX`.
     fn is_idle(&self, queue: Queue, now: Duration) -> bool {
-        self.queues[queue as usize].oldest().is_none_or(|(_, oldest)| now.saturating_sub(oldest.used_at) >= IDLE_MAX)
+        self.queues[queue as usize]
+            .oldest()
+            .is_none_or(|(_, oldest)| now.saturating_sub(oldest.used_at) >= IDLE_MAX)
     }
 
     fn queue_of(&self, id: &PartId) -> Option<Queue> {
-        QUEUES.into_iter().find(|queue| self.queues[*queue as usize].peek(id).is_some())
+        QUEUES
+            .into_iter()
+            .find(|queue| self.queues[*queue as usize].peek(id).is_some())
     }
 
     /// The least recently used part of these queues, with the tick of that use.
     fn oldest(&self, queues: &[Queue]) -> Option<(PartId, u64)> {
         let heads = queues.iter().filter_map(|queue| self.queues[*queue as usize].oldest());
-        heads.map(|(id, resident)| (*id, resident.tick)).min_by_key(|(_, tick)| *tick)
+        heads
+            .map(|(id, resident)| (*id, resident.tick))
+            .min_by_key(|(_, tick)| *tick)
     }
 
     /// The tick of the least recently used part outside the overflow queue.
     fn oldest_tick(&self) -> u64 {
-        self.oldest(&[Queue::Probation, Queue::Protected]).map_or(0, |(_, tick)| tick)
+        self.oldest(&[Queue::Probation, Queue::Protected])
+            .map_or(0, |(_, tick)| tick)
     }
 }
 
@@ -219,7 +242,10 @@ mod tests {
                     }
                     misses(&mut policy, blobs.clone(), Duration::ZERO)
                 });
-                assert!(epochs[2..].iter().all(|misses| *misses <= misses_max), "{is_shuffled}: {epochs:?}");
+                assert!(
+                    epochs[2..].iter().all(|misses| *misses <= misses_max),
+                    "{is_shuffled}: {epochs:?}"
+                );
             }
         }
     }
@@ -230,6 +256,9 @@ mod tests {
         misses(&mut policy, (0..700).chain(0..700).chain(1000..20_000), Duration::ZERO);
         assert_eq!(misses(&mut policy, 0..700, Duration::ZERO), 0);
         assert!(!policy.has_room(CAPACITY, Duration::ZERO) && policy.has_room(CAPACITY, IDLE_MAX));
-        assert_eq!(misses(&mut policy, (30_000..30_700).chain(30_000..30_700), IDLE_MAX), 700);
+        assert_eq!(
+            misses(&mut policy, (30_000..30_700).chain(30_000..30_700), IDLE_MAX),
+            700
+        );
     }
 }

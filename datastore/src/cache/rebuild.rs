@@ -44,7 +44,10 @@ impl Cache {
         self.with_index(|index, _| {
             index.open = Lru::new();
             index.policy = Policy::new();
-            let forgotten = index.blobs.drain().map(|(_, entry)| u64::from(footprint(&entry.part, index.block_bytes)));
+            let forgotten = index
+                .blobs
+                .drain()
+                .map(|(_, entry)| u64::from(footprint(&entry.part, index.block_bytes)));
             index.status.bytes -= forgotten.sum::<u64>();
         });
         self.add_listed(listing);
@@ -54,7 +57,9 @@ impl Cache {
     /// Adds the blobs that the index lacks, oldest first, and removes the blocks of earlier processes.
     fn add_listed(&self, mut listing: Listing) {
         let config = &self.shared.config;
-        listing.blobs.sort_unstable_by_key(|(time, part)| (*time, part.blob().id));
+        listing
+            .blobs
+            .sort_unstable_by_key(|(time, part)| (*time, part.blob().id));
         for batch in listing.blobs.chunks(BLOBS_PER_LOCK) {
             self.with_index(|index, victims| {
                 for &(_, part) in batch {
@@ -103,12 +108,16 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let cache = Cache::open(CacheConfig::new(folder.path())).unwrap();
         let blobs = Vec::from_iter((0..100).map(|sequence| blob(0, sequence, 100)));
-        blobs[..90].iter().for_each(|(blob, data)| cache.insert(blob, data).unwrap());
+        blobs[..90]
+            .iter()
+            .for_each(|(blob, data)| cache.insert(blob, data).unwrap());
 
         let left = cache.begin_rebuild(10);
         assert!((10..20).contains(&cache.status().blobs));
         // Some of these have files that are not listed yet, and some have none.
-        blobs[80..].iter().for_each(|(blob, data)| cache.insert(blob, data).unwrap());
+        blobs[80..]
+            .iter()
+            .for_each(|(blob, data)| cache.insert(blob, data).unwrap());
 
         finish_rebuild(&Arc::downgrade(&cache.shared), left);
         assert_eq!((cache.status().blobs, cache.status().bytes), (100, 100 * 4096));

@@ -69,7 +69,9 @@ impl StoreInner {
     pub(crate) async fn fetch_shared(&self, blob: &BlobRef, blocks: Option<Range<u32>>) -> Option<SharedData> {
         let trial = || {
             let deadline = Instant::now() + self.limits.deadline;
-            self.fetch_verified(blob, None, deadline).map(|fetched| fetched.is_ok()).boxed()
+            self.fetch_verified(blob, None, deadline)
+                .map(|fetched| fetched.is_ok())
+                .boxed()
         };
         let asking = self.shared_cache.get()?.get(blob, blocks.clone(), &trial);
         let reply = progress::timeout(self.limits.deadline / 2, asking).await.ok()??;
@@ -120,7 +122,9 @@ impl BlobStore {
     /// Acts on the shared cache if there is one, else on the local one. Returns whether the blob is in it afterwards;
     /// after [`Warm::Evict`], whether it was.
     pub async fn warm(&self, blob: &BlobRef, action: Warm) -> Result<bool, String> {
-        let Some(shared) = self.shared.shared_cache.get() else { return self.warm_here(blob, action).await };
+        let Some(shared) = self.shared.shared_cache.get() else {
+            return self.warm_here(blob, action).await;
+        };
         match shared.warm(blob, action).await {
             Some(done) if action == Warm::Evict => Ok(self.warm_here(blob, action).await.unwrap_or(false) | done?),
             Some(done) => done,
@@ -142,7 +146,8 @@ impl BlobStore {
         let was_there = was_there.await.map_err(|error| error.to_string())?;
         match action {
             Warm::Load if !was_there => {
-                self.check_range(blob, &(0..blob.len_bytes)).map_err(|error| error.to_string())?;
+                self.check_range(blob, &(0..blob.len_bytes))
+                    .map_err(|error| error.to_string())?;
                 let flight = self.shared.fetch(blob, Purpose::Warmup);
                 let data = flight.clone().wait().await.map_err(|error| error.to_string())?;
                 flight.wait_until_stored().await;
@@ -157,7 +162,9 @@ impl BlobStore {
             Warm::Evict => {
                 self.shared.memory.lock().remove(&blob.into());
                 let (cache, id) = (cache.clone(), blob.id);
-                tokio::task::spawn_blocking(move || cache.remove(id)).await.map_err(|error| error.to_string())?;
+                tokio::task::spawn_blocking(move || cache.remove(id))
+                    .await
+                    .map_err(|error| error.to_string())?;
                 Ok(was_there)
             }
             Warm::Load => {
@@ -206,10 +213,16 @@ mod tests {
         let (supplied, data) = blob(0, 1, 1000);
         let (other, other_data) = blob(0, 2, 2000);
         let buckets = [(Region(0), memory_bucket("b").0)];
-        let limits = StoreLimits { cache_writes: false, ..StoreLimits::default() };
+        let limits = StoreLimits {
+            cache_writes: false,
+            ..StoreLimits::default()
+        };
         let store = BlobStore::new(Region(0), buckets, None, Arc::new(Direct), limits).unwrap();
         store.put(other.id, other_data).await.unwrap();
-        store.share_cache(Arc::new(OneBlob { data: data.clone(), has_this_process: false }));
+        store.share_cache(Arc::new(OneBlob {
+            data: data.clone(),
+            has_this_process: false,
+        }));
 
         store.shared.fetch_budget.forget_permits(usize::MAX);
         assert_eq!(store.get(&supplied, 0..1000).await.unwrap(), data);
@@ -220,10 +233,16 @@ mod tests {
     async fn a_mount_keeps_what_a_cache_node_has_sent_and_another_cache_node_does_not() {
         for has_this_process in [false, true] {
             let (folder, (blob, data)) = (tempfile::tempdir().unwrap(), blob(0, 1, 1000));
-            let (buckets, cache) = ([(Region(0), memory_bucket("b").0)], Cache::open(CacheConfig::new(folder.path())));
+            let (buckets, cache) = (
+                [(Region(0), memory_bucket("b").0)],
+                Cache::open(CacheConfig::new(folder.path())),
+            );
             let store =
                 BlobStore::new(Region(0), buckets, cache.ok(), Arc::new(Direct), StoreLimits::default()).unwrap();
-            store.share_cache(Arc::new(OneBlob { data: data.clone(), has_this_process }));
+            store.share_cache(Arc::new(OneBlob {
+                data: data.clone(),
+                has_this_process,
+            }));
             assert_eq!(store.get(&blob, 0..1000).await.unwrap(), data);
             assert_eq!(store.warm_here(&blob, Warm::Check).await, Ok(!has_this_process));
         }

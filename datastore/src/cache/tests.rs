@@ -13,13 +13,26 @@ use crate::BlobRef;
 use crate::testing::blob;
 
 fn config(folder: &Path) -> CacheConfig {
-    CacheConfig { bytes_max: 1 << 20, blobs_max: 1000, block_bytes: 1, open_files_max: 4, ..CacheConfig::new(folder) }
+    CacheConfig {
+        bytes_max: 1 << 20,
+        blobs_max: 1000,
+        block_bytes: 1,
+        open_files_max: 4,
+        ..CacheConfig::new(folder)
+    }
 }
 
 fn disk_bytes(folder: &Path) -> u64 {
     let mut bytes = 0;
-    for shard in fs::read_dir(folder).unwrap().flatten().filter(|entry| entry.path().is_dir()) {
-        bytes += fs::read_dir(shard.path()).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum::<u64>();
+    for shard in fs::read_dir(folder)
+        .unwrap()
+        .flatten()
+        .filter(|entry| entry.path().is_dir())
+    {
+        bytes += fs::read_dir(shard.path())
+            .unwrap()
+            .map(|file| file.unwrap().metadata().unwrap().len())
+            .sum::<u64>();
     }
     bytes
 }
@@ -70,8 +83,18 @@ fn cache_restart_keeps_good_files_and_drops_torn_ones() {
         cache.insert(blob, data).unwrap();
     }
     let path = |n: usize| cache.shared.directory.path(&blobs[n].0);
-    OpenOptions::new().write(true).open(path(1)).unwrap().set_len(4999).unwrap();
-    OpenOptions::new().write(true).open(path(2)).unwrap().write_all_at(b"?", 2500).unwrap();
+    OpenOptions::new()
+        .write(true)
+        .open(path(1))
+        .unwrap()
+        .set_len(4999)
+        .unwrap();
+    OpenOptions::new()
+        .write(true)
+        .open(path(2))
+        .unwrap()
+        .write_all_at(b"?", 2500)
+        .unwrap();
     fs::write(path(3), vec![0; 5000]).unwrap();
     fs::write(folder.path().join(TEMPORARY).join("half"), b"half").unwrap();
     fs::write(path(4).with_file_name("no blob"), b"no blob").unwrap();
@@ -102,9 +125,15 @@ fn cache_read_verifies_the_blocks_that_it_touches_and_no_others() {
     for (at, block) in [(0, 0..4096), (8191, 4096..8192), (19_999, 16_384..20_000)] {
         for range in [0..20_000, at..at + 1, block.start + 7..block.start + 8, block.clone()] {
             cache.insert(&blob, &data).unwrap();
-            let file = OpenOptions::new().write(true).open(cache.shared.directory.path(&blob)).unwrap();
+            let file = OpenOptions::new()
+                .write(true)
+                .open(cache.shared.directory.path(&blob))
+                .unwrap();
             file.write_all_at(&[data[at as usize] ^ 1], at.into()).unwrap();
-            for intact in [0..block.start, block.end..20_000].into_iter().filter(|range| !range.is_empty()) {
+            for intact in [0..block.start, block.end..20_000]
+                .into_iter()
+                .filter(|range| !range.is_empty())
+            {
                 assert_eq!(
                     cache.read(&blob, intact.clone()).unwrap(),
                     data[intact.start as usize..intact.end as usize]
@@ -119,7 +148,10 @@ fn cache_read_verifies_the_blocks_that_it_touches_and_no_others() {
 
 #[test]
 fn cache_blocks_grow_only_to_bound_checksum_memory() {
-    assert_eq!([0, 16 << 30, 100 << 30, u64::MAX].map(checksums::chunk_bytes), [4096, 4096, 32 << 10, 4 << 20]);
+    assert_eq!(
+        [0, 16 << 30, 100 << 30, u64::MAX].map(checksums::chunk_bytes),
+        [4096, 4096, 32 << 10, 4 << 20]
+    );
 }
 
 #[test]
@@ -137,25 +169,40 @@ fn cache_resumes_whatever_happens_to_its_files_and_directories() {
             let flags = rustix::fs::RenameFlags::EXCHANGE;
             rustix::fs::renameat_with(rustix::fs::CWD, file, rustix::fs::CWD, other, flags).unwrap();
         }),
-        ("directory for a file", |_, file, _| fs::remove_file(file).and_then(|()| fs::create_dir(file)).unwrap()),
+        ("directory for a file", |_, file, _| {
+            fs::remove_file(file).and_then(|()| fs::create_dir(file)).unwrap()
+        }),
         ("pipe for a file", |_, file, _| {
             fs::remove_file(file).unwrap();
             rustix::fs::mkfifoat(rustix::fs::CWD, file, rustix::fs::Mode::RWXU).unwrap();
         }),
-        ("file for a shard", |_, file, _| replace_with_file(file.parent().unwrap())),
-        ("temporary folder removed", |folder, _, _| fs::remove_dir(folder.join(TEMPORARY)).unwrap()),
-        ("file for the temporary folder", |folder, _, _| replace_with_file(&folder.join(TEMPORARY))),
+        ("file for a shard", |_, file, _| {
+            replace_with_file(file.parent().unwrap())
+        }),
+        ("temporary folder removed", |folder, _, _| {
+            fs::remove_dir(folder.join(TEMPORARY)).unwrap()
+        }),
+        ("file for the temporary folder", |folder, _, _| {
+            replace_with_file(&folder.join(TEMPORARY))
+        }),
         ("folder removed", |folder, _, _| fs::remove_dir_all(folder).unwrap()),
         ("folder replaced", |folder, _, _| {
-            fs::rename(folder, folder.with_extension("old")).and_then(|()| fs::create_dir(folder)).unwrap();
+            fs::rename(folder, folder.with_extension("old"))
+                .and_then(|()| fs::create_dir(folder))
+                .unwrap();
         }),
     ];
     for ((name, mishap), open_files_max) in mishaps.into_iter().flat_map(|mishap| [(mishap, 0), (mishap, 4)]) {
         let parent = tempfile::tempdir().unwrap();
-        let limits = CacheConfig { open_files_max, ..config(&parent.path().join("cache")) };
+        let limits = CacheConfig {
+            open_files_max,
+            ..config(&parent.path().join("cache"))
+        };
         let cache = Cache::open(limits.clone()).unwrap();
         let blobs = [1, 2, 3].map(|sequence| blob(0, sequence, 10_000));
-        blobs[..2].iter().for_each(|(blob, data)| cache.insert(blob, data).unwrap());
+        blobs[..2]
+            .iter()
+            .for_each(|(blob, data)| cache.insert(blob, data).unwrap());
         let path = |at: usize| cache.shared.directory.path(&blobs[at].0);
         mishap(&limits.folder, &path(0), &path(1));
         for (blob, data) in blobs.iter().rev() {
@@ -174,9 +221,15 @@ fn cache_resumes_whatever_happens_to_its_files_and_directories() {
 fn cache_counts_the_blobs_of_a_folder_that_has_replaced_its_own() {
     let parent = tempfile::tempdir().unwrap();
     let [own, other] = ["own", "other"].map(|name| parent.path().join(name));
-    let cache = Cache::open(CacheConfig { bytes_max: 3000, ..config(&own) }).unwrap();
+    let cache = Cache::open(CacheConfig {
+        bytes_max: 3000,
+        ..config(&own)
+    })
+    .unwrap();
     let stranger = Cache::open(config(&other)).unwrap();
-    (0..10).map(|sequence| blob(0, sequence, 1000)).for_each(|(blob, data)| stranger.insert(&blob, &data).unwrap());
+    (0..10)
+        .map(|sequence| blob(0, sequence, 1000))
+        .for_each(|(blob, data)| stranger.insert(&blob, &data).unwrap());
     fs::remove_dir_all(&own).unwrap();
     fs::write(&own, "in the way").unwrap();
     let (blob, data) = blob(0, 10, 1000);
@@ -184,7 +237,10 @@ fn cache_counts_the_blobs_of_a_folder_that_has_replaced_its_own() {
     fs::remove_file(&own).unwrap();
     fs::rename(&other, &own).unwrap();
     cache.insert(&blob, &data).unwrap();
-    assert_eq!((cache.is_failing(), cache.is_on_disk(&blob), disk_bytes(&own)), (false, true, 3000));
+    assert_eq!(
+        (cache.is_failing(), cache.is_on_disk(&blob), disk_bytes(&own)),
+        (false, true, 3000)
+    );
     fs::remove_file(cache.shared.directory.path(&blob)).unwrap();
     assert!(!cache.is_on_disk(&blob));
 }
@@ -192,7 +248,10 @@ fn cache_counts_the_blobs_of_a_folder_that_has_replaced_its_own() {
 #[test]
 fn cache_limits_hold_and_the_recently_used_stay() {
     let folder = tempfile::tempdir().unwrap();
-    let limits = CacheConfig { bytes_max: 100_000, ..config(folder.path()) };
+    let limits = CacheConfig {
+        bytes_max: 100_000,
+        ..config(folder.path())
+    };
     let cache = Cache::open(limits.clone()).unwrap();
     let (often, data) = blob(0, 1000, 1000);
     cache.insert(&often, &data).unwrap();
@@ -210,7 +269,11 @@ fn cache_limits_hold_and_the_recently_used_stay() {
     assert!(!cache.contains(&large));
     assert_eq!(cache.status().blobs, 100);
     drop(cache);
-    let cache = Cache::open(CacheConfig { blobs_max: 10, ..limits }).unwrap();
+    let cache = Cache::open(CacheConfig {
+        blobs_max: 10,
+        ..limits
+    })
+    .unwrap();
     assert_eq!(cache.status().blobs, 10);
     assert_eq!(disk_bytes(folder.path()), 10_000);
 }
@@ -237,7 +300,11 @@ fn closed_cache_is_unlocked_despite_a_forked_child() {
 #[test]
 fn cache_used_by_many_threads_stays_whole() {
     let folder = tempfile::tempdir().unwrap();
-    let cache = Cache::open(CacheConfig { bytes_max: 50_000, ..config(folder.path()) }).unwrap();
+    let cache = Cache::open(CacheConfig {
+        bytes_max: 50_000,
+        ..config(folder.path())
+    })
+    .unwrap();
     std::thread::scope(|scope| {
         for thread in 0..4_u64 {
             let cache = cache.clone();
@@ -269,7 +336,11 @@ fn cache_used_by_many_threads_stays_whole() {
 #[ignore = "a measurement"]
 fn cache_read_throughput() {
     let folder = tempfile::tempdir().unwrap();
-    let cache = Cache::open(CacheConfig { bytes_max: 1 << 30, ..CacheConfig::new(folder.path()) }).unwrap();
+    let cache = Cache::open(CacheConfig {
+        bytes_max: 1 << 30,
+        ..CacheConfig::new(folder.path())
+    })
+    .unwrap();
     let blobs: Vec<_> = (0..16).map(|n| blob(0, n, 4 << 20)).collect();
     let started = Instant::now();
     for (blob, data) in &blobs {
@@ -422,7 +493,9 @@ fn direct_write_keeps_every_byte_at_any_address_and_length() {
     for (number, start, len) in [(1, page, 2 << 20), (2, page, (2 << 20) + 77), (3, page + 1, 2 << 20)] {
         let (blob, data) = crate::testing::blob(0, number, len);
         buffer[start..][..len].copy_from_slice(&data);
-        cache.insert_for(&(&blob).into(), &buffer[start..][..len], Purpose::Later).unwrap();
+        cache
+            .insert_for(&(&blob).into(), &buffer[start..][..len], Purpose::Later)
+            .unwrap();
         assert!(cache.read(&blob, 3..blob.len_bytes).unwrap() == data[3..]);
     }
 }
@@ -457,7 +530,13 @@ async fn read_that_hangs_is_a_miss_and_stalls_the_cache_until_it_ends() {
 #[test]
 fn small_blobs_count_as_whole_blocks_also_after_a_restart() {
     let folder = tempfile::tempdir().unwrap();
-    let open = || Cache::open(CacheConfig { bytes_max: 10 * 8192, ..CacheConfig::new(folder.path()) }).unwrap();
+    let open = || {
+        Cache::open(CacheConfig {
+            bytes_max: 10 * 8192,
+            ..CacheConfig::new(folder.path())
+        })
+        .unwrap()
+    };
     let cache = open();
     for sequence in 1..=30 {
         let (blob, data) = blob(0, sequence, 4097);

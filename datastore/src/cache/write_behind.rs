@@ -51,7 +51,11 @@ impl WriteBehind {
             _ if self.is_lagging.load(Ordering::Relaxed) => Duration::ZERO,
             _ => PERMIT_TIMEOUT,
         };
-        let permit = timeout(wait_max, self.byte_permits.acquire_many(bytes.min(self.bytes_max) as u32)).await;
+        let permit = timeout(
+            wait_max,
+            self.byte_permits.acquire_many(bytes.min(self.bytes_max) as u32),
+        )
+        .await;
         self.is_lagging.store(permit.is_err(), Ordering::Relaxed);
         let Ok(_permit) = permit else {
             self.note_skipped();
@@ -60,7 +64,11 @@ impl WriteBehind {
 
         // `Later` asks for a direct write, and `Soon` for one through the page cache.
         let direct_permit = (purpose == Purpose::Later).then(|| self.direct_permits.try_acquire());
-        let purpose = if matches!(direct_permit, Some(Err(_))) { Purpose::Soon } else { purpose };
+        let purpose = if matches!(direct_permit, Some(Err(_))) {
+            Purpose::Soon
+        } else {
+            purpose
+        };
         let cache = cache.clone();
         let mut refused = parts.clone();
         let insert = move || {

@@ -35,7 +35,13 @@ struct State {
 
 impl ReadAhead {
     pub(crate) fn new() -> ReadAhead {
-        ReadAhead(Mutex::new(State { blobs: 1, may_grow: true, best: None, last: Duration::ZERO, is_far: false }))
+        ReadAhead(Mutex::new(State {
+            blobs: 1,
+            may_grow: true,
+            best: None,
+            last: Duration::ZERO,
+            is_far: false,
+        }))
     }
 
     /// The window in blobs, after raising it to at least `least`.

@@ -70,7 +70,9 @@ impl BlobStore {
         let unread_bytes = self.shared.usage.lock().recent_unread_bytes();
 
         let mut backlog = self.shared.backlog.lock();
-        let has_ended = last_read_at.max(backlog.last_queued_at).is_none_or(|at| at.elapsed() > PAUSE_MAX);
+        let has_ended = last_read_at
+            .max(backlog.last_queued_at)
+            .is_none_or(|at| at.elapsed() > PAUSE_MAX);
         if has_ended || unread_bytes >= self.cache_bytes() / 2 {
             backlog.clear();
         }
@@ -98,7 +100,10 @@ mod tests {
     async fn fetched_of_100(cached_blobs_max: u64, delay: Duration) -> u64 {
         let (bucket, faults) = memory_bucket("origin");
         let buckets = [(Region(0), bucket)];
-        let limits = StoreLimits { requests_max: 2, ..StoreLimits::default() };
+        let limits = StoreLimits {
+            requests_max: 2,
+            ..StoreLimits::default()
+        };
         let writer = BlobStore::new(Region(0), buckets.clone(), None, Arc::new(Direct), limits.clone()).unwrap();
         let blobs = Vec::from_iter((0..100).map(|number| blob(0, number, LEN as usize)));
         for (blob, data) in &blobs {
@@ -107,7 +112,10 @@ mod tests {
         faults.always(Operation::Get, Some(Fault::Delay(delay)));
 
         let folder = tempfile::tempdir().unwrap();
-        let cache = Cache::open(CacheConfig { bytes_max: cached_blobs_max * LEN, ..CacheConfig::new(folder.path()) });
+        let cache = Cache::open(CacheConfig {
+            bytes_max: cached_blobs_max * LEN,
+            ..CacheConfig::new(folder.path())
+        });
         let store = BlobStore::new(Region(0), buckets, Some(cache.unwrap()), Arc::new(Direct), limits).unwrap();
         for (blob, _) in &blobs {
             store.load_later(blob);

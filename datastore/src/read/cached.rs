@@ -23,8 +23,15 @@ impl BlobStore {
     /// if it would push out what is in use, or if its bucket is a directory, and so as quick to read.
     #[must_use]
     pub fn has_room_for_written(&self, file_bytes: u64) -> bool {
-        let is_folder = self.shared.backends.get(self.shared.local).is_some_and(|backend| backend.bucket.is_folder());
-        !is_folder && self.cache().is_some_and(|cache| file_bytes <= cache.bytes_max() / 2 && cache.has_room())
+        let is_folder = self
+            .shared
+            .backends
+            .get(self.shared.local)
+            .is_some_and(|backend| backend.bucket.is_folder());
+        !is_folder
+            && self
+                .cache()
+                .is_some_and(|cache| file_bytes <= cache.bytes_max() / 2 && cache.has_room())
     }
 }
 
@@ -45,7 +52,9 @@ impl StoreInner {
     /// As [`StoreInner::read_cached`], without waiting for the disk.
     pub(crate) fn try_read_cached(&self, blob: &BlobRef, range: Range<u32>) -> Option<Bytes> {
         self.try_read_part(blob.into(), range.clone()).or_else(|| {
-            let pieces = self.cached_blocks(blob, &range)?.map(|block| self.try_read_part(block, block.clip(&range)));
+            let pieces = self
+                .cached_blocks(blob, &range)?
+                .map(|block| self.try_read_part(block, block.clip(&range)));
             pieces.collect::<Option<_>>().map(join)
         })
     }
@@ -61,7 +70,12 @@ impl StoreInner {
         if let Some(data) = self.try_read_part(part, range.clone()) {
             return Some(data);
         }
-        Box::pin(self.disk().filter(|cache| cache.contains(part))?.read_in_time(part, range)).await
+        Box::pin(
+            self.disk()
+                .filter(|cache| cache.contains(part))?
+                .read_in_time(part, range),
+        )
+        .await
     }
 
     /// The disk cache, unless it hangs.
@@ -74,7 +88,13 @@ impl StoreInner {
         let Some(cache) = self.disk() else { return in_memory };
         let offset = range.start;
         // A blob that is being preloaded from the disk into memory would otherwise be read twice.
-        let from_disk = || if self.is_preloading(&part.blob()) { None } else { cache.try_read(part, range) };
+        let from_disk = || {
+            if self.is_preloading(&part.blob()) {
+                None
+            } else {
+                cache.try_read(part, range)
+            }
+        };
         // A hit in memory also counts as a use for the disk cache's eviction policy.
         in_memory.inspect(|_| cache.note_hit(&part, offset)).or_else(from_disk)
     }
@@ -99,7 +119,11 @@ impl StoreInner {
 
     /// Beside a disk cache the memory cache is small, and borrows half of what fetches leave of their budget.
     pub(crate) fn spare_bytes(&self) -> usize {
-        if self.cache.is_some() { self.fetch_budget.available_permits() / 2 } else { 0 }
+        if self.cache.is_some() {
+            self.fetch_budget.available_permits() / 2
+        } else {
+            0
+        }
     }
 
     /// Caches a blob that this process has written, if its limits say so.
@@ -122,7 +146,11 @@ impl StoreInner {
             }
             for (part, data) in parts {
                 // A slice would keep its neighbours in memory after their eviction.
-                let data = if part.block.is_some() { Bytes::copy_from_slice(&data) } else { data };
+                let data = if part.block.is_some() {
+                    Bytes::copy_from_slice(&data)
+                } else {
+                    data
+                };
                 self.keep_in_memory(part, data, false);
             }
         })
@@ -130,5 +158,9 @@ impl StoreInner {
 }
 
 pub(super) fn join(mut pieces: Vec<Bytes>) -> Bytes {
-    if pieces.len() == 1 { pieces.swap_remove(0) } else { pieces.concat().into() }
+    if pieces.len() == 1 {
+        pieces.swap_remove(0)
+    } else {
+        pieces.concat().into()
+    }
 }

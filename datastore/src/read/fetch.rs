@@ -71,7 +71,11 @@ impl StoreInner {
     pub(crate) fn has_room(&self, bytes: usize) -> bool {
         let unread = self.memory.lock().unread_bytes();
         // Beside a disk cache, the memory cache may borrow up to half of the fetch budget.
-        let borrowed = if self.cache.is_some() { self.limits.fetch_bytes_max / 2 } else { 0 };
+        let borrowed = if self.cache.is_some() {
+            self.limits.fetch_bytes_max / 2
+        } else {
+            0
+        };
         unread + self.bytes_in_flight() + self.preloading_bytes() + bytes <= self.limits.memory_bytes_max + borrowed
     }
 
@@ -92,14 +96,21 @@ impl StoreInner {
                 return flight.clone();
             }
             let landed = receiver.map(move |landed| landed.unwrap_or(Err(Error::ShuttingDown { id })));
-            let flight =
-                Flight { landed: landed.boxed().shared(), stored: stored.shared(), progress: Progress::default() };
+            let flight = Flight {
+                landed: landed.boxed().shared(),
+                stored: stored.shared(),
+                progress: Progress::default(),
+            };
             flights.insert(blob.clone(), flight.clone());
             flight
         };
         // Not under the lock: a runtime that is shutting down drops the task at once, and the guard then takes the
         // lock.
-        let guard = FlightGuard { shared: Arc::clone(self), blob: blob.clone(), _storing: storing };
+        let guard = FlightGuard {
+            shared: Arc::clone(self),
+            blob: blob.clone(),
+            _storing: storing,
+        };
         let shared = Arc::clone(self);
         let progress = flight.progress.clone();
         workers::spawn(blob.len_bytes as usize, async move {
@@ -136,23 +147,37 @@ impl StoreInner {
         let budget = self.fetches.follow(self.acquire_budget(blob, blob.len_bytes));
         let Ok(Ok(budget)) = timeout_at(deadline, budget).await else {
             let tried = Arc::from(Vec::new());
-            return Err(Error::Get { id: blob.id, tried, class: ErrorClass::Retry });
+            return Err(Error::Get {
+                id: blob.id,
+                tried,
+                class: ErrorClass::Retry,
+            });
         };
         self.memory.lock().trim(self.spare_bytes());
 
         let started = Instant::now();
         let shared = match self.relay() {
             Some(relay) => Some(self.fetches.record(self.fetch_relayed(relay, blob)).await?),
-            None => self.fetches.record(self.fetch_shared(blob, None)).await.map(SharedData::into_bytes),
+            None => self
+                .fetches
+                .record(self.fetch_shared(blob, None))
+                .await
+                .map(SharedData::into_bytes),
         };
         // A second copy among the cache nodes would push out another blob's only one.
         let is_kept_by_peer = shared.is_some() && self.is_cache_node();
         let data = match shared {
             Some(data) => data,
-            None => self.fetches.record(self.fetch_from_buckets(blob, deadline + progress.time())).await?,
+            None => {
+                self.fetches
+                    .record(self.fetch_from_buckets(blob, deadline + progress.time()))
+                    .await?
+            }
         };
         // The latency adapts the read-ahead window, and the share of unread bytes limits speculative prefetches.
-        self.with_ahead(Region(blob.id.origin), |ahead| ahead.arrived(blob.len_bytes, started.elapsed()));
+        self.with_ahead(Region(blob.id.origin), |ahead| {
+            ahead.arrived(blob.len_bytes, started.elapsed())
+        });
         self.usage.lock().fetched(blob, &(0..blob.len_bytes));
         Ok((data, (!is_kept_by_peer).then_some(budget)))
     }
@@ -250,7 +275,9 @@ impl StoreInner {
             (Holder::Bucket(backend), _) => {
                 let path = Path::from(blob.id.object_path());
                 let attempt = self.fetch_once(backend, &path, blob);
-                let fetched = backend.request_admitted(permit, deadline, blob.len_bytes as usize, attempt).await;
+                let fetched = backend
+                    .request_admitted(permit, deadline, blob.len_bytes as usize, attempt)
+                    .await;
 
                 self.note_answer(blob, backend, fetched.is_ok());
                 backend.traffic.lock().read_bytes += fetched.as_ref().map_or(0, |data| data.len() as u64);
@@ -268,15 +295,27 @@ impl StoreInner {
             Some(KnownSource::Unusable(error)) => error.to_string(),
             None => "the cluster's topology does not list it: repeat `globalfs import`".to_owned(),
         };
-        Some(BucketAttempt { region: None, url: format!("source {name}"), attempts: 0, reason })
+        Some(BucketAttempt {
+            region: None,
+            url: format!("source {name}"),
+            attempts: 0,
+            reason,
+        })
     }
 
     async fn fetch_once(&self, backend: &Backend, path: &Path, blob: &BlobRef) -> Result<Bytes, Failure> {
-        let data = match backend.bucket.read(path, u64::from(blob.len_bytes), self.limits.stall_timeout).await {
+        let data = match backend
+            .bucket
+            .read(path, u64::from(blob.len_bytes), self.limits.stall_timeout)
+            .await
+        {
             // The blob may be missing because the URL names another owner's bucket.
             Err(missing) if missing.kind == FailureKind::Missing => {
                 let verified = backend.bucket.verify().await;
-                return Err(verified.err().filter(|failure| failure.kind == FailureKind::Foreign).unwrap_or(missing));
+                return Err(verified
+                    .err()
+                    .filter(|failure| failure.kind == FailureKind::Foreign)
+                    .unwrap_or(missing));
             }
             read => read?,
         };
@@ -285,7 +324,10 @@ impl StoreInner {
             return Ok(data);
         }
         let found = crc32c::crc32c(&data);
-        let reason = format!("the bucket returned data with checksum {found:08x} instead of {:08x}", blob.crc32c);
+        let reason = format!(
+            "the bucket returned data with checksum {found:08x} instead of {:08x}",
+            blob.crc32c
+        );
         Err(Failure::corrupt(reason))
     }
 }
@@ -313,7 +355,12 @@ struct Candidate {
 
 impl Candidate {
     fn new(holder: Holder) -> Candidate {
-        Candidate { holder, attempts: 0, corrupt: 0, last: None }
+        Candidate {
+            holder,
+            attempts: 0,
+            corrupt: 0,
+            last: None,
+        }
     }
 
     fn region(&self) -> Option<Region> {
@@ -368,8 +415,14 @@ impl Candidate {
     /// Records that the holder was skipped because its breaker is open.
     fn paused(&mut self) {
         if self.last.is_none() {
-            let cause = self.status().last_failure.unwrap_or_else(|| "no answer before the deadline".to_owned());
-            self.last = Some(Failure::new(FailureKind::Transient, format!("skipped after repeated failures: {cause}")));
+            let cause = self
+                .status()
+                .last_failure
+                .unwrap_or_else(|| "no answer before the deadline".to_owned());
+            self.last = Some(Failure::new(
+                FailureKind::Transient,
+                format!("skipped after repeated failures: {cause}"),
+            ));
         }
     }
 
@@ -383,7 +436,12 @@ impl Candidate {
             Some(failure) => failure.reason.clone(),
             None => "not tried before the deadline".to_owned(),
         };
-        BucketAttempt { region: self.region(), url, attempts: self.attempts, reason }
+        BucketAttempt {
+            region: self.region(),
+            url,
+            attempts: self.attempts,
+            reason,
+        }
     }
 }
 
@@ -393,8 +451,11 @@ fn get_error(blob: &BlobRef, candidates: &[Candidate], unusable_source: Option<B
     // A slice's source comes first: its answer explains the most, and long messages are cut.
     tried.sort_by_key(|attempt| attempt.region.is_some());
 
-    let any =
-        |kind| candidates.iter().any(|candidate| candidate.last.as_ref().is_some_and(|failure| failure.kind == kind));
+    let any = |kind| {
+        candidates
+            .iter()
+            .any(|candidate| candidate.last.as_ref().is_some_and(|failure| failure.kind == kind))
+    };
     // As long as one bucket may hold it, the blob is only out of reach.
     let class = if candidates.iter().any(|candidate| candidate.last.is_none())
         || any(FailureKind::Transient)
@@ -409,5 +470,9 @@ fn get_error(blob: &BlobRef, candidates: &[Candidate], unusable_source: Option<B
     } else {
         ErrorClass::Missing
     };
-    Error::Get { id: blob.id, tried: tried.into(), class }
+    Error::Get {
+        id: blob.id,
+        tried: tried.into(),
+        class,
+    }
 }

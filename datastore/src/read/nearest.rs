@@ -45,16 +45,27 @@ impl Sightings {
     }
 
     pub(crate) fn note(&self, origin: Region, latency: Option<Duration>) {
-        self.0.lock().entry(origin).and_modify(|sighting| sighting.latency = latency);
+        self.0
+            .lock()
+            .entry(origin)
+            .and_modify(|sighting| sighting.latency = latency);
     }
 
     /// Returns true if a probe for this origin is due, and then records it as begun.
     fn begin_probe(&self, origin: Region) -> bool {
         let mut all = self.0.lock();
-        let is_due = all.get(&origin).is_none_or(|last| last.asked.elapsed() >= PROBE_INTERVAL);
+        let is_due = all
+            .get(&origin)
+            .is_none_or(|last| last.asked.elapsed() >= PROBE_INTERVAL);
         if is_due {
             let latency = all.get(&origin).and_then(|last| last.latency);
-            all.insert(origin, Sighting { asked: Instant::now(), latency });
+            all.insert(
+                origin,
+                Sighting {
+                    asked: Instant::now(),
+                    latency,
+                },
+            );
         }
         is_due
     }
@@ -74,8 +85,19 @@ impl BlobStore {
 
     /// Whether a region's bucket has an object of this name, whatever its bytes are.
     pub async fn has_object(&self, id: BlobId, region: Region) -> Result<bool> {
-        let backend = self.shared.backends.get(region).ok_or(crate::Error::NoBucket { region })?;
-        self.shared.ask_once(&backend, "read", 0, backend.bucket.exists(&Path::from(id.object_path()))).await
+        let backend = self
+            .shared
+            .backends
+            .get(region)
+            .ok_or(crate::Error::NoBucket { region })?;
+        self.shared
+            .ask_once(
+                &backend,
+                "read",
+                0,
+                backend.bucket.exists(&Path::from(id.object_path())),
+            )
+            .await
     }
 }
 
@@ -87,7 +109,12 @@ impl StoreInner {
         let same_cloud = &self.locality.lock().same_cloud;
         backends.sort_by_cached_key(|backend| {
             let latency = backend.sightings.latency(origin).unwrap_or(Duration::MAX);
-            (backend.region != self.local, !same_cloud.contains(&backend.region), latency, backend.region != origin)
+            (
+                backend.region != self.local,
+                !same_cloud.contains(&backend.region),
+                latency,
+                backend.region != origin,
+            )
         });
         backends
     }
@@ -113,11 +140,19 @@ impl StoreInner {
         if far.len() < 2 {
             return;
         }
-        for backend in far.into_iter().filter(|backend| backend.sightings.begin_probe(Region(id.origin))) {
+        for backend in far
+            .into_iter()
+            .filter(|backend| backend.sightings.begin_probe(Region(id.origin)))
+        {
             tokio::spawn(async move {
                 let (began, path) = (Instant::now(), Path::from(id.object_path()));
-                let found = backend.request(began + PROBE_INTERVAL, 0, backend.bucket.exists(&path)).await;
-                backend.sightings.note(Region(id.origin), matches!(found, Some(Ok(true))).then(|| began.elapsed()));
+                let found = backend
+                    .request(began + PROBE_INTERVAL, 0, backend.bucket.exists(&path))
+                    .await;
+                backend.sightings.note(
+                    Region(id.origin),
+                    matches!(found, Some(Ok(true))).then(|| began.elapsed()),
+                );
             });
         }
     }

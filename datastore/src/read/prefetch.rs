@@ -16,8 +16,10 @@ impl BlobStore {
     /// where that helps.
     #[must_use]
     pub fn window_bytes(&self, blob: &BlobRef, blobs_min: usize) -> u64 {
-        let blobs =
-            (blobs_min > 0).then(|| self.shared.with_ahead(Region(blob.id.origin), |ahead| ahead.blobs(blobs_min)));
+        let blobs = (blobs_min > 0).then(|| {
+            self.shared
+                .with_ahead(Region(blob.id.origin), |ahead| ahead.blobs(blobs_min))
+        });
         blobs.flatten().unwrap_or(blobs_min) as u64 * u64::from(FULL_BLOB_BYTES)
     }
 
@@ -58,7 +60,11 @@ impl BlobStore {
 
         // With a disk cache, a guess can wait there, so it leaves most of the memory to sequential readers.
         let has_disk = self.cache().is_some_and(|cache| !cache.is_failing());
-        let reserved = if has_disk { self.shared.limits.fetch_bytes_max / 4 } else { 0 };
+        let reserved = if has_disk {
+            self.shared.limits.fetch_bytes_max / 4
+        } else {
+            0
+        };
         let purpose = match self.shared.has_room(blob.len_bytes as usize + reserved) {
             true => Purpose::Later,
             false if has_disk => Purpose::Soon,

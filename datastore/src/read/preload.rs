@@ -30,14 +30,20 @@ impl BlobStore {
     pub fn preload(&self, blob: &BlobRef) -> bool {
         let shared = &self.shared;
         let is_wanted = blob.len_bytes >= LEN_BYTES_MIN && !shared.is_preloading(blob) && !shared.is_in_memory(blob);
-        let Some(cache) = shared.disk().filter(|cache| is_wanted && cache.contains(blob)).cloned() else { return true };
+        let Some(cache) = shared.disk().filter(|cache| is_wanted && cache.contains(blob)).cloned() else {
+            return true;
+        };
         if !shared.has_room(blob.len_bytes as usize) {
             return false;
         }
 
         let (ending, ended) = oneshot::channel();
         shared.preloads.lock().insert(blob.into(), ended.shared());
-        let preload = Preload { shared: shared.clone(), blob: blob.without_source(), _ending: ending };
+        let preload = Preload {
+            shared: shared.clone(),
+            blob: blob.without_source(),
+            _ending: ending,
+        };
         tokio::spawn(async move {
             // The task owns the whole guard, so the blob counts as preloading until the task ends.
             let preload = preload;
@@ -98,7 +104,10 @@ mod tests {
     const LEN: u32 = (2 << 20) + 1234;
 
     fn only_blob_in(folder: &std::path::Path) -> PathBuf {
-        let shards = fs::read_dir(folder).unwrap().flat_map(|shard| fs::read_dir(shard.unwrap().path())).flatten();
+        let shards = fs::read_dir(folder)
+            .unwrap()
+            .flat_map(|shard| fs::read_dir(shard.unwrap().path()))
+            .flatten();
         shards.map(|file| file.unwrap().path()).next().unwrap()
     }
 
@@ -110,8 +119,14 @@ mod tests {
             let cache = Cache::open(CacheConfig::new(folder.path())).unwrap();
             let (bucket, faults) = memory_bucket("b");
             let buckets = [(Region(0), bucket)];
-            let store =
-                BlobStore::new(Region(0), buckets, Some(cache), Arc::new(Direct), StoreLimits::default()).unwrap();
+            let store = BlobStore::new(
+                Region(0),
+                buckets,
+                Some(cache),
+                Arc::new(Direct),
+                StoreLimits::default(),
+            )
+            .unwrap();
             let data = Bytes::from_iter((0..LEN).map(|at| (at % 251) as u8));
             let blob = store.describe(BlobId::new(0, 1, 1), &data).unwrap();
             store.put(blob.id, data.clone()).await.unwrap();

@@ -65,7 +65,10 @@ struct BlockFlightGuard(Arc<StoreInner>, BlockFlight);
 impl Drop for BlockFlightGuard {
     fn drop(&mut self) {
         let BlockFlightGuard(store, own) = self;
-        store.block_flights.lock().retain(|other| other.blob != own.blob || other.range != own.range);
+        store
+            .block_flights
+            .lock()
+            .retain(|other| other.blob != own.blob || other.range != own.range);
     }
 }
 
@@ -89,7 +92,10 @@ impl History {
     /// it would be evicted before its next use.
     pub(crate) fn new(cache_bytes: u64) -> History {
         let blobs_max = (cache_bytes / u64::from(FULL_BLOB_BYTES)).clamp(BLOBS_MIN, BLOBS_MAX) as usize;
-        History { blobs: Mutex::new(Lru::new()), blobs_max }
+        History {
+            blobs: Mutex::new(Lru::new()),
+            blobs_max,
+        }
     }
 
     fn with<T>(&self, blob: &BlobRef, change: impl FnOnce(&mut BlobHistory) -> T) -> T {
@@ -118,7 +124,9 @@ impl BlobStore {
             found = self.shared.read_blocks(&flights, blob, &range).await;
         }
 
-        let Some(data) = found else { return self.get(blob, range).await };
+        let Some(data) = found else {
+            return self.get(blob, range).await;
+        };
         self.shared.usage.lock().read(blob, &range);
         Ok(data)
     }
@@ -145,7 +153,10 @@ impl BlobStore {
         if !has_blocks(blob.len_bytes as usize) || !self.lacks(blob) || self.shared.is_fetching(blob) {
             return false;
         }
-        let missing = |range: &Range<u32>| self.shared.missing_blocks(&self.shared.block_flights.lock(), blob, range);
+        let missing = |range: &Range<u32>| {
+            self.shared
+                .missing_blocks(&self.shared.block_flights.lock(), blob, range)
+        };
         let needed: usize = missing(range).iter().map(Range::len).sum();
         if needed == 0 {
             return true;
@@ -174,7 +185,9 @@ impl BlobStore {
             return Ok((table, data));
         }
         let table = BlockTable::of(&self.get(blob, 0..blob.len_bytes).await?);
-        self.shared.history.with(blob, |history| history.table = Some(table.clone()));
+        self.shared
+            .history
+            .with(blob, |history| history.table = Some(table.clone()));
         Ok((table, data))
     }
 }
@@ -200,7 +213,11 @@ impl StoreInner {
         let mut started = Vec::new();
         for range in self.missing_blocks(&flights, blob, range) {
             let (sender, receiver) = oneshot::channel();
-            let flight = BlockFlight { blob: blob.clone(), range, landed: receiver.shared() };
+            let flight = BlockFlight {
+                blob: blob.clone(),
+                range,
+                landed: receiver.shared(),
+            };
             flights.push(flight.clone());
             started.push((BlockFlightGuard(self.clone(), flight), sender));
         }
@@ -219,7 +236,13 @@ impl StoreInner {
 
     /// A range of which every block is cached or under way. `None` if the whole blob is to be fetched instead.
     pub(crate) async fn read_arriving(&self, blob: &BlobRef, range: &Range<u32>) -> Option<Bytes> {
-        let flights = Vec::from_iter(self.block_flights.lock().iter().filter(|flight| flight.blob == *blob).cloned());
+        let flights = Vec::from_iter(
+            self.block_flights
+                .lock()
+                .iter()
+                .filter(|flight| flight.blob == *blob)
+                .cloned(),
+        );
         if !has_blocks(blob.len_bytes as usize) || !self.missing_blocks(&flights, blob, range).is_empty() {
             return None;
         }
@@ -231,11 +254,16 @@ impl StoreInner {
         let mut at = range.start;
         while at < range.end {
             let piece = match flights.iter().find(|flight| flight.range.contains(&at)) {
-                Some(BlockFlight { range: fetched, landed, .. }) => {
+                Some(BlockFlight {
+                    range: fetched, landed, ..
+                }) => {
                     let data = self.fetches.follow(landed.clone()).await.ok()?;
                     data.slice((at - fetched.start) as usize..(range.end.min(fetched.end) - fetched.start) as usize)
                 }
-                None => self.read_cached(blob, at..range.end.min((at + 1).next_multiple_of(BLOCK_BYTES))).await?,
+                None => {
+                    self.read_cached(blob, at..range.end.min((at + 1).next_multiple_of(BLOCK_BYTES)))
+                        .await?
+                }
             };
             at += piece.len() as u32;
             pieces.push(piece);
@@ -256,26 +284,36 @@ impl StoreInner {
         let is_kept_by_peer = shared.is_some() && self.is_cache_node();
         let (table, data, whole) = match shared {
             Some(SharedData::Blocks(table, data)) => (Some(table), data, None),
-            Some(SharedData::Whole(whole)) => {
-                (Some(BlockTable::of(&whole)), whole.slice(blocks.start as usize..blocks.end as usize), Some(whole))
-            }
+            Some(SharedData::Whole(whole)) => (
+                Some(BlockTable::of(&whole)),
+                whole.slice(blocks.start as usize..blocks.end as usize),
+                Some(whole),
+            ),
             None => {
-                let (table, data) =
-                    self.fetches.record(self.fetch_blocks_from_buckets(blob, &blocks, deadline)).await?;
+                let (table, data) = self
+                    .fetches
+                    .record(self.fetch_blocks_from_buckets(blob, &blocks, deadline))
+                    .await?;
                 (table, data, None)
             }
         };
 
         self.history.with(blob, |history| history.table = table);
-        self.usage.lock().fetched(blob, &whole.as_ref().map_or(blocks.clone(), |_| 0..blob.len_bytes));
+        self.usage
+            .lock()
+            .fetched(blob, &whole.as_ref().map_or(blocks.clone(), |_| 0..blob.len_bytes));
         let _ = readers.send(data.clone());
 
-        let bytes_of =
-            |block: Part| data.slice((block.start() - blocks.start) as usize..).slice(..block.len_bytes() as usize);
+        let bytes_of = |block: Part| {
+            data.slice((block.start() - blocks.start) as usize..)
+                .slice(..block.len_bytes() as usize)
+        };
         let parts = match whole {
             _ if is_kept_by_peer => return Some(()),
             Some(whole) => vec![(blob.into(), whole)],
-            None => Part::blocks(blob, &blocks).map(|block| (block, bytes_of(block))).collect(),
+            None => Part::blocks(blob, &blocks)
+                .map(|block| (block, bytes_of(block)))
+                .collect(),
         };
         self.cache_parts(parts, Purpose::Soon).await;
         Some(())
@@ -294,16 +332,24 @@ impl StoreInner {
                 let backend = match holder {
                     Holder::Bucket(backend) => backend,
                     Holder::Source(source) => {
-                        return Some((None, self.fetch_blocks_from_source(&source, blob, blocks, deadline).await?));
+                        return Some((
+                            None,
+                            self.fetch_blocks_from_source(&source, blob, blocks, deadline).await?,
+                        ));
                     }
                 };
                 // A near bucket's whole blob is better than a far one's block.
                 if !backend.bucket.serves_blocks() {
                     return None;
                 }
-                let Admission::Go(permit) = backend.breaker.admit() else { continue };
+                let Admission::Go(permit) = backend.breaker.admit() else {
+                    continue;
+                };
                 let attempt = async {
-                    let read = backend.bucket.read_blocks(&path, blob, blocks, self.limits.stall_timeout).await?;
+                    let read = backend
+                        .bucket
+                        .read_blocks(&path, blob, blocks, self.limits.stall_timeout)
+                        .await?;
                     match read {
                         Some((table, data)) if !table.matches(blocks, &data) => {
                             Err(Failure::corrupt("the bucket returned a block with a wrong checksum"))
@@ -340,9 +386,16 @@ impl StoreInner {
         blocks: &Range<u32>,
         deadline: Instant,
     ) -> Option<Bytes> {
-        let slice = blob.slice().filter(|_| blocks.end <= blob.content_len() && !self.has_other_readers(blob))?;
-        let Admission::Go(permit) = source.admit() else { return None };
-        let data = source.read(permit, (slice, blocks.clone()), deadline, self.limits.stall_timeout).await.ok()?;
+        let slice = blob
+            .slice()
+            .filter(|_| blocks.end <= blob.content_len() && !self.has_other_readers(blob))?;
+        let Admission::Go(permit) = source.admit() else {
+            return None;
+        };
+        let data = source
+            .read(permit, (slice, blocks.clone()), deadline, self.limits.stall_timeout)
+            .await
+            .ok()?;
         self.note_sender(blob.id, None);
         Some(data)
     }

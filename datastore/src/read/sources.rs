@@ -70,7 +70,10 @@ impl StoreInner {
     /// The places that may have a blob, in the order in which they are asked.
     pub(super) fn holders(&self, blob: &BlobRef) -> Vec<Holder> {
         let buckets = self.ranked(Region(blob.id.origin));
-        let local_buckets = buckets.iter().take_while(|backend| backend.region == self.local).count();
+        let local_buckets = buckets
+            .iter()
+            .take_while(|backend| backend.region == self.local)
+            .count();
         let mut holders = Vec::from_iter(buckets.into_iter().map(Holder::Bucket));
         if let Some(source) = self.usable_source(blob) {
             let position = if source.goes_first() { 0 } else { local_buckets };

@@ -62,7 +62,9 @@ impl Usage {
 
     /// Notes a read. A whole block counts as read as soon as any of its bytes is.
     pub(crate) fn read(&mut self, blob: &BlobRef, range: &Range<u32>) {
-        let Some(unread) = self.unread.get(&blob.id) else { return };
+        let Some(unread) = self.unread.get(&blob.id) else {
+            return;
+        };
         let fresh = *unread & blocks_of(range);
         *unread &= !fresh;
         if *unread == 0 {

@@ -52,7 +52,10 @@ impl World {
 
 /// Nothing stays in memory, so every get shows what the buckets do.
 fn limits() -> StoreLimits {
-    StoreLimits { memory_bytes_max: 0, ..StoreLimits::default() }
+    StoreLimits {
+        memory_bytes_max: 0,
+        ..StoreLimits::default()
+    }
 }
 
 fn whole(blob: &BlobRef) -> Range<u32> {
@@ -108,10 +111,24 @@ async fn put_again_equal_is_fine_and_different_is_refused() {
 #[tokio::test(start_paused = true)]
 async fn too_long_is_refused_before_anything_is_asked() {
     let world = World::new();
-    let store = world.store_with(US, None, Arc::new(Direct), StoreLimits { blob_len_bytes_max: 100, ..limits() });
+    let store = world.store_with(
+        US,
+        None,
+        Arc::new(Direct),
+        StoreLimits {
+            blob_len_bytes_max: 100,
+            ..limits()
+        },
+    );
     let (blob, data) = blob(0, 1, 101);
-    assert!(matches!(store.put(blob.id, data).await.unwrap_err(), Error::TooLong { .. }));
-    assert!(matches!(store.get(&blob, 0..1).await.unwrap_err(), Error::TooLong { .. }));
+    assert!(matches!(
+        store.put(blob.id, data).await.unwrap_err(),
+        Error::TooLong { .. }
+    ));
+    assert!(matches!(
+        store.get(&blob, 0..1).await.unwrap_err(),
+        Error::TooLong { .. }
+    ));
     store.prefetch(&blob);
     assert_eq!(world.gets(), [0; 3]);
 }
@@ -161,9 +178,15 @@ async fn get_of_a_blob_that_is_nowhere_says_so_at_once() {
     assert!(started.elapsed() < Duration::from_secs(1));
     let (tried, class) = get_error(&error);
     assert_eq!(class, ErrorClass::Missing);
-    assert_eq!(tried.iter().map(|tried| tried.region).collect::<Vec<_>>(), [US, EU, AP].map(Some));
+    assert_eq!(
+        tried.iter().map(|tried| tried.region).collect::<Vec<_>>(),
+        [US, EU, AP].map(Some)
+    );
     let text = error.to_string();
-    assert!(text.contains(&blob.id.to_string()) && text.contains("memory://eu"), "{text}");
+    assert!(
+        text.contains(&blob.id.to_string()) && text.contains("memory://eu"),
+        "{text}"
+    );
     assert!(text.contains("object not found"), "{text}");
 }
 
@@ -190,8 +213,16 @@ async fn get_from_a_faulty_bucket_takes_the_next_one() {
         world.place(EU, &blob, &data).await;
         world.faults[0].always_all(Some(fault));
         let started = Instant::now();
-        assert_eq!(world.store(US).get(&blob, 5..9_000).await.unwrap(), data[5..9_000], "{fault:?}");
-        assert!(started.elapsed() <= Duration::from_secs(10), "{fault:?} {:?}", started.elapsed());
+        assert_eq!(
+            world.store(US).get(&blob, 5..9_000).await.unwrap(),
+            data[5..9_000],
+            "{fault:?}"
+        );
+        assert!(
+            started.elapsed() <= Duration::from_secs(10),
+            "{fault:?} {:?}",
+            started.elapsed()
+        );
     }
 }
 
@@ -206,7 +237,11 @@ async fn faulty_get_ends_by_the_deadline_without_wrong_data() {
         }
         let started = Instant::now();
         let error = world.store(US).get(&blob, 5..9_000).await.unwrap_err();
-        assert!(started.elapsed() <= limits().deadline, "{fault:?} {:?}", started.elapsed());
+        assert!(
+            started.elapsed() <= limits().deadline,
+            "{fault:?} {:?}",
+            started.elapsed()
+        );
         let (tried, class) = get_error(&error);
         assert_eq!(tried.len(), 3, "{error}");
         let expected = match fault {
@@ -236,7 +271,12 @@ async fn get_started_in_a_short_outage_succeeds_when_it_ends() {
     let started = Instant::now();
     assert_eq!(store.get(&blob, whole(&blob)).await.unwrap(), data);
     assert!(started.elapsed() < Duration::from_secs(21), "{:?}", started.elapsed());
-    assert!(store.status().iter().all(|status| status.region != US || status.failures == 0));
+    assert!(
+        store
+            .status()
+            .iter()
+            .all(|status| status.region != US || status.failures == 0)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -326,7 +366,11 @@ async fn readers_share_one_fetch_that_survives_a_cancellation() {
 #[tokio::test(start_paused = true)]
 async fn fetches_wait_for_their_share_of_memory() {
     let world = World::new();
-    let limits = StoreLimits { blob_len_bytes_max: 1000, fetch_bytes_max: 2000, ..limits() };
+    let limits = StoreLimits {
+        blob_len_bytes_max: 1000,
+        fetch_bytes_max: 2000,
+        ..limits()
+    };
     let store = world.store_with(US, None, Arc::new(Direct), limits);
     for sequence in 0..10 {
         let (blob, data) = blob(0, sequence, 1000);
@@ -402,7 +446,11 @@ async fn put_survives_lost_answers_and_short_outages() {
         world.faults[0].next(Operation::Put, [Some(fault), Some(fault), None]);
         let (blob, data) = blob(0, 1, 1000);
         store.put(blob.id, data.clone()).await.unwrap();
-        assert_eq!(world.store(US).get(&blob, whole(&blob)).await.unwrap(), data, "{fault:?}");
+        assert_eq!(
+            world.store(US).get(&blob, whole(&blob)).await.unwrap(),
+            data,
+            "{fault:?}"
+        );
     }
 }
 
@@ -422,21 +470,35 @@ async fn put_that_failed_does_not_stand_in_the_way_of_the_next() {
     let store = world.store(US);
     world.faults[0].always(Operation::Put, Some(Fault::Grow));
     let (blob, data) = blob(0, 1, 1000);
-    assert_eq!(store.put(blob.id, data.clone()).await.unwrap_err().class(), ErrorClass::Corrupt);
+    assert_eq!(
+        store.put(blob.id, data.clone()).await.unwrap_err().class(),
+        ErrorClass::Corrupt
+    );
     world.faults[0].heal();
     store.put(blob.id, data).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn put_into_a_faulty_bucket_ends_by_the_deadline() {
-    for fault in [Fault::Fail, Fault::LoseAnswer, Fault::Deny, Fault::Hang, Fault::Truncate, Fault::Grow] {
+    for fault in [
+        Fault::Fail,
+        Fault::LoseAnswer,
+        Fault::Deny,
+        Fault::Hang,
+        Fault::Truncate,
+        Fault::Grow,
+    ] {
         let world = World::new();
         let store = world.store(US);
         world.faults[0].always_all(Some(fault));
         let (blob, data) = blob(0, 1, 1000);
         let started = Instant::now();
         let error = store.put(blob.id, data).await.unwrap_err();
-        assert!(started.elapsed() <= limits().deadline, "{fault:?} {:?}", started.elapsed());
+        assert!(
+            started.elapsed() <= limits().deadline,
+            "{fault:?} {:?}",
+            started.elapsed()
+        );
         let expected = match fault {
             Fault::Deny => ErrorClass::Caller,
             Fault::Truncate | Fault::Grow => ErrorClass::Corrupt,
@@ -449,7 +511,11 @@ async fn put_into_a_faulty_bucket_ends_by_the_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_bucket_without_bulk_deletes_gets_through_all_and_a_dead_one_is_given_up() {
-    let traits = ServerTraits { checks_uploads: Some(true), checks_crc: Some(false), deletes_singly: true };
+    let traits = ServerTraits {
+        checks_uploads: Some(true),
+        checks_crc: Some(false),
+        deletes_singly: true,
+    };
     let (bucket, faults) = with_faults(&Bucket::from_store("gs://slow", Arc::new(InMemory::new()), traits));
     let store = BlobStore::new(US, [(US, bucket)], None, Arc::new(Direct), limits()).unwrap();
     let ids: Vec<BlobId> = (0..700).map(|sequence| blob(0, sequence, 1).0.id).collect();
@@ -471,7 +537,10 @@ async fn listing_from_a_shard_is_one_request() {
     }
     let first = blobs[0].0.id.shard();
     let later = blobs.iter().filter(|(blob, _)| blob.id.shard() >= first).count();
-    assert_eq!(world.store(US).list_from(US, first).map(Result::unwrap).count().await, later);
+    assert_eq!(
+        world.store(US).list_from(US, first).map(Result::unwrap).count().await,
+        later
+    );
     assert_eq!(world.faults[0].requests(Operation::List), 1);
 }
 
@@ -508,8 +577,14 @@ async fn list_names_blobs_and_strangers_by_shard() {
         world.place(US, &blob, &data).await;
     }
     let stranger = Path::from("blobs/00/stranger");
-    world.buckets[0].put_new(&stranger, Bytes::from_static(b"?")).await.unwrap();
-    world.buckets[0].put_new(&Path::from("probe/other"), Bytes::from_static(b"?")).await.unwrap();
+    world.buckets[0]
+        .put_new(&stranger, Bytes::from_static(b"?"))
+        .await
+        .unwrap();
+    world.buckets[0]
+        .put_new(&Path::from("probe/other"), Bytes::from_static(b"?"))
+        .await
+        .unwrap();
     let mut all = Vec::new();
     for shard in 0..=u8::MAX {
         let listed: Vec<_> = store.list(US, Some(shard)).collect().await;
@@ -541,8 +616,14 @@ async fn temporary_denial_after_success_is_retried() {
     let (first, data) = blob(0, 1, 1000);
     world.faults[0].always_all(Some(Fault::Deny));
     let started = Instant::now();
-    assert_eq!(store.put(first.id, data.clone()).await.unwrap_err().class(), ErrorClass::Caller);
-    assert!(started.elapsed() < Duration::from_secs(1), "a denial without earlier success is reported at once");
+    assert_eq!(
+        store.put(first.id, data.clone()).await.unwrap_err().class(),
+        ErrorClass::Caller
+    );
+    assert!(
+        started.elapsed() < Duration::from_secs(1),
+        "a denial without earlier success is reported at once"
+    );
     world.faults[0].heal();
     store.put(first.id, data.clone()).await.unwrap();
     store.get(&first, 0..10).await.unwrap();
@@ -557,9 +638,16 @@ async fn temporary_denial_after_success_is_retried() {
     put.unwrap();
     assert_eq!(got.unwrap(), data);
     world.faults[0].always_all(Some(Fault::Deny));
-    let error = store.put(blob(0, 3, 10).0.id, Bytes::from_static(b"0123456789")).await.unwrap_err();
+    let error = store
+        .put(blob(0, 3, 10).0.id, Bytes::from_static(b"0123456789"))
+        .await
+        .unwrap_err();
     assert_eq!(error.class(), ErrorClass::Retry, "kept like in an outage: {error}");
-    assert_eq!(store.delete(&[first.id]).await[0].1.class(), ErrorClass::Caller, "the collector comes back anyway");
+    assert_eq!(
+        store.delete(&[first.id]).await[0].1.class(),
+        ErrorClass::Caller,
+        "the collector comes back anyway"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -593,7 +681,11 @@ async fn slow_request_has_a_second_one_beside_it() {
     let store = world.store(US);
     let started = Instant::now();
     assert_eq!(store.get(&blob, whole(&blob)).await.unwrap(), data);
-    assert!(started.elapsed() < Duration::from_millis(2100), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_millis(2100),
+        "{:?}",
+        started.elapsed()
+    );
     assert!(!store.status()[0].paused);
 }
 
@@ -626,7 +718,11 @@ impl Link for TestLink {
         assert_ne!(from, to);
         self.crossings.fetch_add(1, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_millis(70)).await;
-        if self.cut.load(Ordering::Relaxed) { Err(Unreachable { from, to }) } else { Ok(()) }
+        if self.cut.load(Ordering::Relaxed) {
+            Err(Unreachable { from, to })
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -644,11 +740,18 @@ async fn link_delays_other_regions_only_and_a_healed_cut_is_noticed() {
     let (remote, data) = blob(1, 2, 1000);
     world.place(EU, &remote, &data).await;
     store.get(&remote, 0..10).await.unwrap();
-    assert_eq!(link.crossings.load(Ordering::Relaxed), 3, "one fetch, and a probe of each far bucket");
+    assert_eq!(
+        link.crossings.load(Ordering::Relaxed),
+        3,
+        "one fetch, and a probe of each far bucket"
+    );
     link.cut.store(true, Ordering::Relaxed);
     let error = store.get(&remote, 0..10).await.unwrap_err();
     assert_eq!(error.class(), ErrorClass::Retry);
-    assert!(error.to_string().contains("region 1 is unreachable from region 0"), "{error}");
+    assert!(
+        error.to_string().contains("region 1 is unreachable from region 0"),
+        "{error}"
+    );
     assert!(!store.status()[1].paused);
     assert!(store.list(EU, None).next().await.unwrap().is_err());
     assert_eq!(store.delete(&[remote.id]).await.len(), 1);
@@ -664,13 +767,24 @@ async fn attempt_cut_short_by_deadline_does_not_blame_the_bucket() {
     let link = Arc::new(TestLink::default());
     // A crossing takes 70 ms; the second one has at most 20.
     let (deadline, pause_first) = (Duration::from_millis(100), Duration::from_millis(20));
-    let limits = StoreLimits { deadline, pause_first, ..limits() };
+    let limits = StoreLimits {
+        deadline,
+        pause_first,
+        ..limits()
+    };
     let store = world.store_with(US, None, Arc::clone(&link) as Arc<dyn Link>, limits);
     link.cut.store(true, Ordering::Relaxed);
     let error = store.get(&blob(1, 1, 1000).0, 0..10).await.unwrap_err();
     let (tried, _) = get_error(&error);
     assert_eq!(tried[1].reason, "region 1 is unreachable from region 0", "{error}");
-    assert!(store.status().iter().all(|bucket| !bucket.paused && bucket.failures == 0), "{:?}", store.status());
+    assert!(
+        store
+            .status()
+            .iter()
+            .all(|bucket| !bucket.paused && bucket.failures == 0),
+        "{:?}",
+        store.status()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -680,7 +794,16 @@ async fn put_cut_short_by_deadline_reports_the_earlier_failure() {
     let (deadline, pause_first) = (Duration::from_millis(100), Duration::from_millis(120));
     for sequence in 0..20 {
         // Another one each time: failures of earlier ones would have it leave the bucket alone.
-        let store = world.store_with(US, None, Arc::new(Direct), StoreLimits { deadline, pause_first, ..limits() });
+        let store = world.store_with(
+            US,
+            None,
+            Arc::new(Direct),
+            StoreLimits {
+                deadline,
+                pause_first,
+                ..limits()
+            },
+        );
         world.faults[0].next(Operation::Put, [Some(Fault::Fail), Some(Fault::Hang)]);
         let (blob, data) = blob(0, sequence, 1000);
         let error = store.put(blob.id, data).await.unwrap_err();
@@ -704,7 +827,10 @@ fn runtime_that_shuts_down_leaves_no_flight_behind() {
     let world = World::new();
     let store = world.store(US);
     world.faults[0].always_all(Some(Fault::Hang));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .unwrap();
     let flight = {
         let _inside = runtime.enter();
         store.shared.fetch(&blob(0, 1, 10).0, Purpose::Later).wait()
@@ -721,7 +847,9 @@ fn runtime_that_shuts_down_leaves_no_flight_behind() {
 async fn folder_put_throughput() {
     for with_cache in [false, true] {
         let (folder, cache_folder) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let bucket = Bucket::open(&crate::BucketConfig::new(folder.path().to_str().unwrap())).await.unwrap();
+        let bucket = Bucket::open(&crate::BucketConfig::new(folder.path().to_str().unwrap()))
+            .await
+            .unwrap();
         let cache = with_cache.then(|| Cache::open(CacheConfig::new(cache_folder.path())).unwrap());
         let store = BlobStore::new(US, [(US, bucket)], cache, Arc::new(Direct), limits()).unwrap();
         let uploader = crate::Uploader::new(store, crate::UploaderConfig::default());
@@ -732,7 +860,10 @@ async fn folder_put_throughput() {
             uploader.submit(*id, data.clone()).await.unwrap();
         }
         uploader.flush(&ids).await.unwrap();
-        println!("with cache {with_cache}: {:.0} MiB/s", 256.0 / started.elapsed().as_secs_f64());
+        println!(
+            "with cache {with_cache}: {:.0} MiB/s",
+            256.0 / started.elapsed().as_secs_f64()
+        );
     }
 }
 

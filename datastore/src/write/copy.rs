@@ -46,7 +46,9 @@ impl BlobStore {
             let blob = &blob;
             store.check_range(blob, &(0..blob.len_bytes))?;
             if let Some(relay) = shared.relay() {
-                return shared.repeat_relayed(blob, || relay.put_copy(blob, data.clone(), target)).await;
+                return shared
+                    .repeat_relayed(blob, || relay.put_copy(blob, data.clone(), target))
+                    .await;
             }
             // Remembered, so that the copy is deleted if the blob is abandoned.
             shared.offers.note(blob.id, target);
@@ -82,7 +84,10 @@ impl BlobStore {
                     shared.put(&backend, blob, data, false).await
                 }
             };
-            futures::future::join_all(regions.iter().map(put)).await.into_iter().collect::<Result<()>>()?;
+            futures::future::join_all(regions.iter().map(put))
+                .await
+                .into_iter()
+                .collect::<Result<()>>()?;
             shared.cache_written(blob, &data).await;
             Ok(())
         })
@@ -94,7 +99,11 @@ impl BlobStore {
         let backend = self.shared.backends.get(region).ok_or(Error::NoBucket { region })?;
         let shared = self.shared.clone();
         let blob = blob.clone();
-        workers::run(blob.len_bytes as usize, async move { shared.has(&backend, &blob).await }).await
+        workers::run(
+            blob.len_bytes as usize,
+            async move { shared.has(&backend, &blob).await },
+        )
+        .await
     }
 
     /// Reads an object of this length, and returns it as a blob with its actual checksum. `None` if there is no such
@@ -111,14 +120,22 @@ impl BlobStore {
     pub async fn are_separate(&self, one: Region, other: Region) -> bool {
         let stamp = async |region| {
             let backend = self.shared.backends.get(region)?;
-            self.shared.ask_once(&backend, "verify", 0, backend.bucket.read_stamp()).await.ok()?
+            self.shared
+                .ask_once(&backend, "verify", 0, backend.bucket.read_stamp())
+                .await
+                .ok()?
         };
-        stamp(one).await.zip(stamp(other).await).is_some_and(|(one, other)| one != other)
+        stamp(one)
+            .await
+            .zip(stamp(other).await)
+            .is_some_and(|(one, other)| one != other)
     }
 
     /// Fails unless a region's bucket has that region's stamp.
     pub async fn confirm(&self, region: Region) -> Result<()> {
-        self.shared.confirm(&*self.shared.backends.get(region).ok_or(Error::NoBucket { region })?).await
+        self.shared
+            .confirm(&*self.shared.backends.get(region).ok_or(Error::NoBucket { region })?)
+            .await
     }
 }
 
@@ -175,7 +192,11 @@ impl StoreInner {
     async fn read_stored(&self, backend: &Backend, id: BlobId, len_bytes: u32) -> Result<Option<BlobRef>> {
         let path = Path::from(id.object_path());
         let read = async {
-            match backend.bucket.read(&path, u64::from(len_bytes), self.limits.stall_timeout).await {
+            match backend
+                .bucket
+                .read(&path, u64::from(len_bytes), self.limits.stall_timeout)
+                .await
+            {
                 Ok(data) => Ok(BlobRef::of(id, &data)),
                 Err(failure) if [FailureKind::Missing, FailureKind::Corrupt].contains(&failure.kind) => Ok(None),
                 Err(failure) => Err(failure),
@@ -193,7 +214,9 @@ impl StoreInner {
         bytes: usize,
         request: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T> {
-        let answer = backend.request(Instant::now() + self.limits.deadline, bytes, request).await;
+        let answer = backend
+            .request(Instant::now() + self.limits.deadline, bytes, request)
+            .await;
         let answer = answer.unwrap_or_else(|| Err(Failure::new(FailureKind::Transient, backend.last_reason())));
         answer.map_err(|failure| bucket_error(backend, doing, failure))
     }
@@ -225,14 +248,22 @@ mod tests {
         /// Only the origin has the blob.
         async fn new() -> World {
             let blob = BlobRef::of(BlobId::new(ORIGIN.0, 1, 1), DATA).unwrap();
-            let world = World { buckets: ["origin", "target", "third"].map(memory_bucket), blob };
+            let world = World {
+                buckets: ["origin", "target", "third"].map(memory_bucket),
+                blob,
+            };
             world.plant(ORIGIN, DATA).await;
             world
         }
 
         fn store(&self, local: Region) -> BlobStore {
-            let buckets = (0..).map(Region).zip(self.buckets.iter().map(|(bucket, _)| bucket.clone()));
-            let limits = StoreLimits { deadline: Duration::from_millis(500), ..StoreLimits::default() };
+            let buckets = (0..)
+                .map(Region)
+                .zip(self.buckets.iter().map(|(bucket, _)| bucket.clone()));
+            let limits = StoreLimits {
+                deadline: Duration::from_millis(500),
+                ..StoreLimits::default()
+            };
             BlobStore::new(local, buckets, None, Arc::new(Direct), limits).unwrap()
         }
 
@@ -242,12 +273,20 @@ mod tests {
 
         async fn plant(&self, region: Region, data: &'static [u8]) {
             let path = Path::from(self.blob.id.object_path());
-            self.buckets[usize::from(region.0)].0.put_over(&path, Bytes::from_static(data)).await.unwrap();
+            self.buckets[usize::from(region.0)]
+                .0
+                .put_over(&path, Bytes::from_static(data))
+                .await
+                .unwrap();
         }
 
         async fn target_has_it(&self) -> bool {
             let store = self.store(TARGET);
-            store.shared.has(&store.shared.backends.get(TARGET).unwrap(), &self.blob).await.unwrap()
+            store
+                .shared
+                .has(&store.shared.backends.get(TARGET).unwrap(), &self.blob)
+                .await
+                .unwrap()
         }
     }
 
@@ -257,7 +296,11 @@ mod tests {
         world.plant(TARGET, DATA).await;
         world.store(TARGET).copy(&world.blob, TARGET, true).await.unwrap();
         assert_eq!(world.faults(ORIGIN).requests(Operation::Get), 0);
-        for (seed, may_exist) in [(&b"the content of a blot"[..], true), (b"the con", true), (b"the con", false)] {
+        for (seed, may_exist) in [
+            (&b"the content of a blot"[..], true),
+            (b"the con", true),
+            (b"the con", false),
+        ] {
             world.plant(TARGET, seed).await;
             world.store(THIRD).copy(&world.blob, TARGET, may_exist).await.unwrap();
             assert!(world.target_has_it().await, "{seed:?}");
@@ -269,7 +312,10 @@ mod tests {
         let world = World::new().await;
         world.plant(ORIGIN, b"the content of a blot").await;
         let error = world.store(TARGET).copy(&world.blob, TARGET, false).await.unwrap_err();
-        assert!(error.to_string().contains("checksum") && !world.target_has_it().await, "{error}");
+        assert!(
+            error.to_string().contains("checksum") && !world.target_has_it().await,
+            "{error}"
+        );
         world.plant(THIRD, DATA).await;
         world.store(TARGET).copy(&world.blob, TARGET, false).await.unwrap();
         assert!(world.target_has_it().await);
@@ -277,10 +323,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_target_that_refuses_or_lies_has_no_copy_until_it_is_mended() {
-        for fault in [Fault::Full, Fault::Deny, Fault::Hang, Fault::Claim, Fault::Flip, Fault::Truncate] {
+        for fault in [
+            Fault::Full,
+            Fault::Deny,
+            Fault::Hang,
+            Fault::Claim,
+            Fault::Flip,
+            Fault::Truncate,
+        ] {
             let world = World::new().await;
             world.faults(TARGET).always(Operation::Put, Some(fault));
-            assert!(world.store(TARGET).copy(&world.blob, TARGET, false).await.is_err(), "{fault:?}");
+            assert!(
+                world.store(TARGET).copy(&world.blob, TARGET, false).await.is_err(),
+                "{fault:?}"
+            );
             world.faults(TARGET).heal();
             world.store(TARGET).copy(&world.blob, TARGET, false).await.unwrap();
             assert!(world.target_has_it().await, "{fault:?}");
@@ -315,7 +371,9 @@ mod tests {
     async fn reader_learns_to_use_only_the_nearest_copy() {
         for has_copies in [true, false] {
             let world = World::new().await;
-            world.faults(ORIGIN).always(Operation::Get, Some(Fault::Delay(Duration::from_millis(50))));
+            world
+                .faults(ORIGIN)
+                .always(Operation::Get, Some(Fault::Delay(Duration::from_millis(50))));
             if has_copies {
                 world.plant(THIRD, DATA).await;
             }
@@ -337,9 +395,15 @@ mod tests {
                 let id = BlobId::new(ORIGIN.0, 1, sequence);
                 let is_diverted = regions.len() > 1;
                 let fallback: Fallback = Arc::new(move || Box::pin(std::future::ready(regions.clone())));
-                let blob = uploader.submit_with(id, Bytes::from_static(DATA), Some(fallback)).await.unwrap();
+                let blob = uploader
+                    .submit_with(id, Bytes::from_static(DATA), Some(fallback))
+                    .await
+                    .unwrap();
                 assert_eq!(uploader.flush(&[id]).await.is_ok(), is_diverted, "{fault:?}");
-                let stored = BlobRef { id: uploader.stored_as(id), ..blob };
+                let stored = BlobRef {
+                    id: uploader.stored_as(id),
+                    ..blob
+                };
                 assert_eq!(stored.id.origin == THIRD.0, is_diverted);
                 assert_eq!(world.store(THIRD).verify(&stored, THIRD).await.unwrap(), is_diverted);
             }
@@ -355,13 +419,22 @@ mod tests {
         let uploader = Uploader::new(world.store(ORIGIN), UploaderConfig::default());
         let fallback: Fallback = Arc::new(|| Box::pin(std::future::ready(vec![THIRD])));
         let id = BlobId::new(ORIGIN.0, 1, 2);
-        let blob = uploader.submit_with(id, Bytes::from_static(DATA), Some(fallback)).await.unwrap();
+        let blob = uploader
+            .submit_with(id, Bytes::from_static(DATA), Some(fallback))
+            .await
+            .unwrap();
         uploader.flush(&[id]).await.unwrap();
         let stored = async || {
             let has = async |origin: Region| {
                 world
                     .store(origin)
-                    .verify(&BlobRef { id: BlobId { origin: origin.0, ..id }, ..blob.clone() }, origin)
+                    .verify(
+                        &BlobRef {
+                            id: BlobId { origin: origin.0, ..id },
+                            ..blob.clone()
+                        },
+                        origin,
+                    )
                     .await
                     .unwrap()
             };
@@ -416,7 +489,10 @@ mod tests {
         };
         world.buckets[1].0 = world.buckets[1].0.clone().owned_by(owner);
         let error = world.store(TARGET).copy(&world.blob, TARGET, false).await.unwrap_err();
-        assert!(error.to_string().contains("no readable owner stamp") && !world.target_has_it().await, "{error}");
+        assert!(
+            error.to_string().contains("no readable owner stamp") && !world.target_has_it().await,
+            "{error}"
+        );
         world.buckets[1].0.check().await.unwrap();
         world.store(TARGET).copy(&world.blob, TARGET, false).await.unwrap();
     }

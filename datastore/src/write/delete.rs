@@ -75,7 +75,9 @@ impl StoreInner {
                 "the directory has never been a bucket: mount its disk, and use the same directory on every machine";
             let failure = Failure::new(FailureKind::Foreign, reason);
             let own = ids.iter().filter(|id| id.origin == backend.region.0);
-            return own.map(|id| (*id, bucket_error(backend, "delete", failure.clone()))).collect();
+            return own
+                .map(|id| (*id, bucket_error(backend, "delete", failure.clone())))
+                .collect();
         }
         let paths: Vec<Path> = ids.iter().map(|id| Path::from(id.object_path())).collect();
         let deadline = Instant::now() + self.limits.deadline;
@@ -84,14 +86,22 @@ impl StoreInner {
             backend.bucket.verify().await?;
             backend.bucket.delete_all(paths.clone()).await
         };
-        let Err(failure) = self.try_to_delete(backend, deadline, all).await else { return Vec::new() };
+        let Err(failure) = self.try_to_delete(backend, deadline, all).await else {
+            return Vec::new();
+        };
         // Single deletions would fail in the same way in these cases.
         if [FailureKind::Unreachable, FailureKind::Foreign].contains(&failure.kind) || ids.len() == 1 {
-            return ids.iter().map(|id| (*id, bucket_error(backend, "delete", failure.clone()))).collect();
+            return ids
+                .iter()
+                .map(|id| (*id, bucket_error(backend, "delete", failure.clone())))
+                .collect();
         }
         let one = |id: BlobId| async move {
             let path = Path::from(id.object_path());
-            let failure = self.try_to_delete(backend, deadline, || backend.bucket.delete_one(&path)).await.err()?;
+            let failure = self
+                .try_to_delete(backend, deadline, || backend.bucket.delete_one(&path))
+                .await
+                .err()?;
             Some((id, bucket_error(backend, "delete", failure)))
         };
         let each = stream::iter(ids.to_vec()).map(one).buffer_unordered(DELETIONS_AT_ONCE);

@@ -64,7 +64,13 @@ struct Queue {
 impl Discards {
     pub(crate) fn new(store: BlobStore) -> Arc<Discards> {
         let (queue, deleting, has_warned) = Default::default();
-        Arc::new(Discards { store, runtime: Handle::current(), queue, deleting, has_warned })
+        Arc::new(Discards {
+            store,
+            runtime: Handle::current(),
+            queue,
+            deleting,
+            has_warned,
+        })
     }
 
     /// Queues an object, which must never be put again.
@@ -89,13 +95,22 @@ impl Discards {
         }
 
         // A far put may still be under way, so its object is deleted a second time.
-        let offered = self.store.shared.offers.take(&objects.iter().map(|(id, _)| *id).collect());
+        let offered = self
+            .store
+            .shared
+            .offers
+            .take(&objects.iter().map(|(id, _)| *id).collect());
         let again = Instant::now() + self.store.shared.limits.stall_timeout;
-        self.queue.lock().due.extend(offered.iter().map(|object| (*object, again)));
+        self.queue
+            .lock()
+            .due
+            .extend(offered.iter().map(|object| (*object, again)));
         objects.extend(offered);
 
         let mut by_region: BTreeMap<Region, Vec<BlobId>> = BTreeMap::new();
-        objects.into_iter().for_each(|(id, region)| by_region.entry(region).or_default().push(id));
+        objects
+            .into_iter()
+            .for_each(|(id, region)| by_region.entry(region).or_default().push(id));
         for (region, ids) in by_region {
             let backend = self.store.shared.backends.get(region);
             for (id, error) in self.store.delete_in(&ids, backend.as_slice()).await {

@@ -54,14 +54,21 @@ impl BlobStore {
     /// True if the local bucket has so little room that a put may find it full.
     #[must_use]
     pub fn is_local_nearly_full(&self) -> bool {
-        self.shared.backends.get(self.shared.local).is_some_and(|backend| backend.bucket.is_nearly_full())
+        self.shared
+            .backends
+            .get(self.shared.local)
+            .is_some_and(|backend| backend.bucket.is_nearly_full())
     }
 
     /// True while the local bucket is skipped after failures, or has not been usable yet.
     #[must_use]
     pub fn is_local_away(&self) -> bool {
         self.shared.relay().is_none()
-            && self.shared.backends.get(self.shared.local).is_none_or(|backend| backend.breaker.is_open())
+            && self
+                .shared
+                .backends
+                .get(self.shared.local)
+                .is_none_or(|backend| backend.breaker.is_open())
     }
 
     /// True if two regions are known to have one bucket.
@@ -72,7 +79,11 @@ impl BlobStore {
                 let bucket_region = |region| relay.describe(region).map(|(_name, bucket_region)| bucket_region);
                 bucket_region(one).is_some_and(|region| bucket_region(other) == Some(region))
             }
-            None => self.shared.backends.get(one).is_some_and(|backend| backend.bucket.is_home_of(other)),
+            None => self
+                .shared
+                .backends
+                .get(one)
+                .is_some_and(|backend| backend.bucket.is_home_of(other)),
         };
         one == other || holds(one, other) || holds(other, one)
     }
@@ -96,8 +107,13 @@ impl BlobStore {
         Handling { fallback, is_cached }: Handling,
         targets: &Targets,
     ) -> Result<Region> {
-        let local = pin!(targets.record(Region(blob.id.origin), self.put_described(blob, data.clone(), is_cached)));
-        let Some(fallback) = fallback.filter(|_| self.shared.relay().is_none()) else { return local.await };
+        let local = pin!(targets.record(
+            Region(blob.id.origin),
+            self.put_described(blob, data.clone(), is_cached)
+        ));
+        let Some(fallback) = fallback.filter(|_| self.shared.relay().is_none()) else {
+            return local.await;
+        };
         let away = pin!(async {
             while !self.is_local_away() {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -128,16 +144,30 @@ impl BlobStore {
     async fn divert(&self, blob: &BlobRef, data: &Bytes, fallback: &Fallback, targets: &Targets) -> Option<Region> {
         let shared = &self.shared;
         let regions = self.with_other_buckets(&fallback().await);
-        let mut backends: Vec<_> = regions.into_iter().filter_map(|region| shared.backends.get(region)).collect();
+        let mut backends: Vec<_> = regions
+            .into_iter()
+            .filter_map(|region| shared.backends.get(region))
+            .collect();
         backends.sort_by_cached_key(|backend| {
-            (backend.breaker.failures(), backend.sightings.latency(backend.region).unwrap_or(Duration::MAX))
+            (
+                backend.breaker.failures(),
+                backend.sightings.latency(backend.region).unwrap_or(Duration::MAX),
+            )
         });
         for backend in backends {
-            let renamed = BlobRef { id: BlobId { origin: backend.region.0, ..blob.id }, ..blob.clone() };
+            let renamed = BlobRef {
+                id: BlobId {
+                    origin: backend.region.0,
+                    ..blob.id
+                },
+                ..blob.clone()
+            };
             let put = async {
                 // Fails unless the bucket is marked as that region's. In the put, `false` forbids replacing an object.
                 shared.confirm(&backend).await?;
-                targets.record(backend.region, shared.put(&backend, &renamed, data.clone(), false)).await
+                targets
+                    .record(backend.region, shared.put(&backend, &renamed, data.clone(), false))
+                    .await
             };
             match put.await {
                 Ok(region) => {

@@ -21,7 +21,10 @@ impl BlobStore {
         let write = async {
             backend.bucket.verify().await?;
             if backend.bucket.is_bare() {
-                return Err(Failure::new(FailureKind::Foreign, "the directory has never been a bucket"));
+                return Err(Failure::new(
+                    FailureKind::Foreign,
+                    "the directory has never been a bucket",
+                ));
             }
             if read_epoch(&backend.bucket).await? >= epoch {
                 return Ok(());
@@ -38,7 +41,9 @@ impl BlobStore {
         let mut backends = self.shared.backends.all();
         backends.retain(|backend| !ids.is_empty() && only.is_none_or(|only| only == backend.region));
         let epochs = join_all(
-            backends.iter().map(|backend| self.shared.ask_once(backend, "delete", 0, read_epoch(&backend.bucket))),
+            backends
+                .iter()
+                .map(|backend| self.shared.ask_once(backend, "delete", 0, read_epoch(&backend.bucket))),
         )
         .await;
         let (mut readable, mut unread) = (Vec::new(), None);
@@ -46,7 +51,11 @@ impl BlobStore {
             match epoch {
                 Ok(epoch) if epoch > known => {
                     let reason = "a failover or restore has begun that this process does not know about: see `globalfs region list`";
-                    return all_fail(bucket_error(&backend, "delete", Failure::new(FailureKind::Transient, reason)));
+                    return all_fail(bucket_error(
+                        &backend,
+                        "delete",
+                        Failure::new(FailureKind::Transient, reason),
+                    ));
                 }
                 Ok(_) => readable.push(backend),
                 Err(error) => unread = unread.or(Some(error)),
@@ -74,8 +83,12 @@ pub(crate) async fn read_epoch(bucket: &Bucket) -> Result<u64, Failure> {
         }
         Err(failure) => return Err(failure),
     };
-    let epoch = std::str::from_utf8(&text).ok().and_then(|text| text.trim().parse().ok());
+    let epoch = std::str::from_utf8(&text)
+        .ok()
+        .and_then(|text| text.trim().parse().ok());
     epoch.ok_or_else(|| {
-        Failure::corrupt(format!("the object `{EPOCH}` does not contain a number: copy it from another bucket"))
+        Failure::corrupt(format!(
+            "the object `{EPOCH}` does not contain a number: copy it from another bucket"
+        ))
     })
 }

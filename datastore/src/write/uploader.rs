@@ -35,7 +35,11 @@ pub struct UploaderConfig {
 
 impl Default for UploaderConfig {
     fn default() -> UploaderConfig {
-        UploaderConfig { buffer_bytes_max: 64 << 20, parallel_max: 64, submit_deadline: Duration::from_secs(30) }
+        UploaderConfig {
+            buffer_bytes_max: 64 << 20,
+            parallel_max: 64,
+            submit_deadline: Duration::from_secs(30),
+        }
     }
 }
 
@@ -75,7 +79,10 @@ impl UploaderInner {
     fn discard_attempts(&self, id: BlobId, targets: &Targets, keeper: Option<Region>) {
         for origin in targets.take().into_iter().filter(|origin| Some(*origin) != keeper) {
             // A request that was given up may still arrive.
-            self.discards.add(BlobId { origin: origin.0, ..id }, self.store.shared.limits.stall_timeout);
+            self.discards.add(
+                BlobId { origin: origin.0, ..id },
+                self.store.shared.limits.stall_timeout,
+            );
         }
     }
 }
@@ -112,10 +119,16 @@ impl Uploader {
     #[must_use]
     pub fn new(store: BlobStore, config: UploaderConfig) -> Uploader {
         // One blob must always fit.
-        let buffer_bytes_max =
-            config.buffer_bytes_max.max(store.shared.limits.blob_len_bytes_max as usize).min(u32::MAX as usize);
+        let buffer_bytes_max = config
+            .buffer_bytes_max
+            .max(store.shared.limits.blob_len_bytes_max as usize)
+            .min(u32::MAX as usize);
         let parallel_max = config.parallel_max.clamp(1, u16::MAX.into());
-        let config = UploaderConfig { buffer_bytes_max, parallel_max, ..config };
+        let config = UploaderConfig {
+            buffer_bytes_max,
+            parallel_max,
+            ..config
+        };
         Uploader {
             shared: Arc::new(UploaderInner {
                 discards: Discards::new(store.clone()),
@@ -146,7 +159,14 @@ impl Uploader {
 
     /// As [`Uploader::submit`]. With a `fallback` the blob may get another name: commit [`Uploader::stored_as`].
     pub fn submit_with(&self, id: BlobId, data: Bytes, fallback: Option<Fallback>) -> BoxFuture<'_, Result<BlobRef>> {
-        self.enqueue(id, data, Handling { fallback, is_cached: true })
+        self.enqueue(
+            id,
+            data,
+            Handling {
+                fallback,
+                is_cached: true,
+            },
+        )
     }
 
     /// As [`Uploader::submit_with`], but the cache gets no copy.
@@ -156,7 +176,14 @@ impl Uploader {
         data: Bytes,
         fallback: Option<Fallback>,
     ) -> BoxFuture<'_, Result<BlobRef>> {
-        self.enqueue(id, data, Handling { fallback, is_cached: false })
+        self.enqueue(
+            id,
+            data,
+            Handling {
+                fallback,
+                is_cached: false,
+            },
+        )
     }
 
     fn enqueue(&self, id: BlobId, data: Bytes, handling: Handling) -> BoxFuture<'_, Result<BlobRef>> {
@@ -167,11 +194,21 @@ impl Uploader {
             let room = timeout(shared.config.submit_deadline, room).await.unwrap_or(Ok(None))?;
             let Some(room) = room else {
                 let failed = self.status().failed;
-                return Err(Error::BufferFull { bytes_max: shared.config.buffer_bytes_max, failed });
+                return Err(Error::BufferFull {
+                    bytes_max: shared.config.buffer_bytes_max,
+                    failed,
+                });
             };
             let (state, _) = watch::channel(State::Pending);
             let targets = Arc::<Targets>::default();
-            let upload = Upload { blob: blob.clone(), data, handling, targets: targets.clone(), state, _room: room };
+            let upload = Upload {
+                blob: blob.clone(),
+                data,
+                handling,
+                targets: targets.clone(),
+                state,
+                _room: room,
+            };
             if shared.uploads.lock().insert(id, upload).is_some() {
                 tracing::error!(blob = %id, "a blob id was submitted twice; report this as a bug");
             }
@@ -209,7 +246,9 @@ impl Uploader {
         Box::pin(async move {
             let watching: Vec<(BlobId, watch::Receiver<State>)> = {
                 let uploads = self.shared.uploads.lock();
-                ids.iter().filter_map(|id| Some((*id, uploads.get(id)?.state.subscribe()))).collect()
+                ids.iter()
+                    .filter_map(|id| Some((*id, uploads.get(id)?.state.subscribe())))
+                    .collect()
             };
             let mut first = Ok(());
             for (id, mut state) in watching {
@@ -234,10 +273,13 @@ impl Uploader {
         for id in ids {
             let again = {
                 let uploads = self.shared.uploads.lock();
-                uploads.get(id).filter(|upload| matches!(*upload.state.borrow(), State::Failed(_))).map(|upload| {
-                    upload.state.send_replace(State::Pending);
-                    (upload.blob.clone(), upload.targets.clone())
-                })
+                uploads
+                    .get(id)
+                    .filter(|upload| matches!(*upload.state.borrow(), State::Failed(_)))
+                    .map(|upload| {
+                        upload.state.send_replace(State::Pending);
+                        (upload.blob.clone(), upload.targets.clone())
+                    })
             };
             if let Some((blob, targets)) = again {
                 self.start(blob, targets);
@@ -263,21 +305,33 @@ impl Uploader {
 
     /// Waits for the running puts, and then tries once to delete all abandoned blobs. For the end of a process.
     pub async fn delete_abandoned(&self) {
-        drop(self.shared.parallel.acquire_many(self.shared.config.parallel_max as u32).await);
+        drop(
+            self.shared
+                .parallel
+                .acquire_many(self.shared.config.parallel_max as u32)
+                .await,
+        );
         self.shared.discards.delete(None).await;
     }
 
     /// The name of an uploaded blob in its bucket.
     #[must_use]
     pub fn stored_as(&self, id: BlobId) -> BlobId {
-        self.shared.diverted.lock().origins.get(&id).map_or(id, |&origin| BlobId { origin: origin.0, ..id })
+        self.shared
+            .diverted
+            .lock()
+            .origins
+            .get(&id)
+            .map_or(id, |&origin| BlobId { origin: origin.0, ..id })
     }
 
     /// Nothing will be committed under these submitted names, so [`Uploader::stored_as`] may forget them.
     pub fn release(&self, ids: &[BlobId]) {
         let Diverted { origins, released } = &mut *self.shared.diverted.lock();
         released.extend(ids.iter().filter(|id| origins.contains_key(id)));
-        released.drain(..released.len().saturating_sub(RELEASED_MAX)).for_each(|id| _ = origins.remove(&id));
+        released
+            .drain(..released.len().saturating_sub(RELEASED_MAX))
+            .for_each(|id| _ = origins.remove(&id));
     }
 
     /// The data of a blob that is not uploaded yet: writers read what they wrote.
@@ -312,7 +366,12 @@ impl Uploader {
         workers::spawn(blob.len_bytes as usize, async move {
             // Declared first, so that it is returned only after the completion.
             let _turn;
-            let mut completion = CompletionGuard { shared: &shared, id: blob.id, targets: &targets, result: None };
+            let mut completion = CompletionGuard {
+                shared: &shared,
+                id: blob.id,
+                targets: &targets,
+                result: None,
+            };
             // A queued task holds no reference to the data, so abandoning the blob frees its memory at once.
             _turn = shared.parallel.acquire().await;
             if let Some((data, handling)) = completion.wanted() {
@@ -335,7 +394,11 @@ struct CompletionGuard<'a> {
 impl CompletionGuard<'_> {
     /// The data, unless the blob was abandoned while it was queued.
     fn wanted(&self) -> Option<(Bytes, Handling)> {
-        self.shared.uploads.lock().get(&self.id).map(|upload| (upload.data.clone(), upload.handling.clone()))
+        self.shared
+            .uploads
+            .lock()
+            .get(&self.id)
+            .map(|upload| (upload.data.clone(), upload.handling.clone()))
     }
 }
 
@@ -364,7 +427,9 @@ impl Drop for CompletionGuard<'_> {
 
 impl fmt::Debug for Uploader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Uploader").field("status", &self.status()).finish_non_exhaustive()
+        f.debug_struct("Uploader")
+            .field("status", &self.status())
+            .finish_non_exhaustive()
     }
 }
 

@@ -42,7 +42,11 @@ impl<K: Ord, V> AppendOnlyMap<K, V> {
         if self.first.binary_search_by(|(known, _)| known.cmp(&key)).is_ok() {
             return false;
         }
-        let mut adding = Box::new(ListNode { key, value, next: OnceLock::new() });
+        let mut adding = Box::new(ListNode {
+            key,
+            value,
+            next: OnceLock::new(),
+        });
         let mut slot = &self.added;
         // Walk the list and try to set each link. Of concurrent callers only one succeeds; the others check its key and
         // move on.
@@ -84,7 +88,10 @@ impl<K: Ord, V> FromIterator<(K, V)> for AppendOnlyMap<K, V> {
     /// The last value of a duplicate key wins.
     fn from_iter<T: IntoIterator<Item = (K, V)>>(entries: T) -> Self {
         let sorted: std::collections::BTreeMap<K, V> = entries.into_iter().collect();
-        AppendOnlyMap { first: sorted.into_iter().collect(), added: OnceLock::new() }
+        AppendOnlyMap {
+            first: sorted.into_iter().collect(),
+            added: OnceLock::new(),
+        }
     }
 }
 
@@ -98,7 +105,10 @@ mod tests {
         let one = map.get(&1);
         assert!(map.add(2, "two") && map.add(0, "zero"));
         assert!(!map.add(1, "another") && !map.add(2, "another"));
-        assert_eq!((one, map.get(&2), map.get(&0), map.get(&4)), (Some(&"one"), Some(&"two"), Some(&"zero"), None));
+        assert_eq!(
+            (one, map.get(&2), map.get(&0), map.get(&4)),
+            (Some(&"one"), Some(&"two"), Some(&"zero"), None)
+        );
         assert_eq!(map.keys().copied().collect::<Vec<_>>(), [1, 3, 2, 0]);
         assert!(map.contains_key(&0) && !map.contains_key(&7));
     }

@@ -101,7 +101,10 @@ pub trait DownstreamCache: Send + Sync {
 
 impl std::fmt::Debug for Cache {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Cache").field("names", &self.names.len()).field("inodes", &self.inodes.len()).finish()
+        f.debug_struct("Cache")
+            .field("names", &self.names.len())
+            .field("inodes", &self.inodes.len())
+            .finish()
     }
 }
 
@@ -227,7 +230,11 @@ impl Cache {
     /// The condition that entries of `group` must meet to be served now; `None` if none may be.
     #[must_use]
     pub fn usable(&self, group: GroupId) -> Option<Usable> {
-        if self.is_mute { None } else { self.progress.usable(group) }
+        if self.is_mute {
+            None
+        } else {
+            self.progress.usable(group)
+        }
     }
 
     /// The epoch of the current stream of `group`, however far that lags.
@@ -251,7 +258,10 @@ impl Cache {
     /// Looks up `name` in a directory of `group`. `Some(None)` means that the name is known not to exist.
     #[must_use]
     pub fn dirent(&self, group: GroupId, parent: InodeId, name: &[u8]) -> Option<Option<Dirent>> {
-        let lookup = || ReadOp::Lookup { parent, name: Bytes::copy_from_slice(name) };
+        let lookup = || ReadOp::Lookup {
+            parent,
+            name: Bytes::copy_from_slice(name),
+        };
         if let Some(ReadAnswer::Lookup(found)) = self.leased(group, lookup) {
             return Some(found.map(|(dirent, _)| dirent));
         }
@@ -263,9 +273,12 @@ impl Cache {
 
     /// True if the directory's complete listing is cached and lacks the name.
     fn is_absent(&self, group: GroupId, parent: InodeId, name: &[u8]) -> bool {
-        let is_absent =
-            |dir: &Attr| self.listings.is_absent((group, key_inode(parent)), parent, dir.data_version, name);
-        self.committed_attr(group, parent).is_some_and(|dir| dir.nlink > 0 && is_absent(&dir))
+        let is_absent = |dir: &Attr| {
+            self.listings
+                .is_absent((group, key_inode(parent)), parent, dir.data_version, name)
+        };
+        self.committed_attr(group, parent)
+            .is_some_and(|dir| dir.nlink > 0 && is_absent(&dir))
     }
 
     /// Records a lookup of an absent name in `parent`. True if the caller should now fetch the complete listing.
@@ -277,12 +290,26 @@ impl Cache {
     /// As [`Cache::dirent`], but only if a [`DownstreamCache`] will hear of its change.
     #[must_use]
     pub fn noted_dirent(&self, group: GroupId, parent: InodeId, name: &[u8]) -> Option<NotedName> {
-        let lookup = || (ReadOp::Lookup { parent, name: Bytes::copy_from_slice(name) }, key_dirent(parent, name));
+        let lookup = || {
+            (
+                ReadOp::Lookup {
+                    parent,
+                    name: Bytes::copy_from_slice(name),
+                },
+                key_dirent(parent, name),
+            )
+        };
         if let Some(ReadAnswer::Lookup(Some((dirent, _)))) = self.lend_leased(group, lookup) {
-            return Some(NotedName { dirent: Some(dirent), is_listed: false });
+            return Some(NotedName {
+                dirent: Some(dirent),
+                is_listed: false,
+            });
         }
         let slot = self.name(group, parent, name).filter(|slot| slot.stamp.subscribed)?;
-        Some(NotedName { dirent: slot.dirent, is_listed: slot.is_listed })
+        Some(NotedName {
+            dirent: slot.dirent,
+            is_listed: slot.is_listed,
+        })
     }
 
     /// The cached entry of a name, if it may be served now.
@@ -293,7 +320,14 @@ impl Cache {
         if !self.is_valid(group, usable, &slot.stamp) || slot.parent != parent || slot.name != name {
             return None;
         }
-        let home = self.homes.get(&(group, if slot.is_listed { key_inode(parent) } else { key_home(parent) }))?;
+        let home = self.homes.get(&(
+            group,
+            if slot.is_listed {
+                key_inode(parent)
+            } else {
+                key_home(parent)
+            },
+        ))?;
         Arc::ptr_eq(&home, &slot.home).then_some(slot)
     }
 
@@ -394,7 +428,12 @@ impl Cache {
         (as_of >= position && asked >= floor).then_some(Fill {
             cache: self,
             group,
-            stamp: Stamp { epoch, as_of, asked, subscribed: source.is_some() },
+            stamp: Stamp {
+                epoch,
+                as_of,
+                asked,
+                subscribed: source.is_some(),
+            },
             in_order: source.is_some(),
             subscribed_keys: None,
             guard,
@@ -415,7 +454,12 @@ impl Cache {
         ((subscribed || index >= position) && index >= floor).then_some(Fill {
             cache: self,
             group,
-            stamp: Stamp { epoch, as_of: index, asked: index, subscribed },
+            stamp: Stamp {
+                epoch,
+                as_of: index,
+                asked: index,
+                subscribed,
+            },
             in_order: false,
             subscribed_keys: Some(changed),
             guard,
@@ -533,7 +577,11 @@ impl Cache {
     /// floor. An unsubscribed entry gets no invalidation, so it is valid only while neither the clock nor the stream
     /// shows a newer state of the group.
     fn is_valid(&self, group: GroupId, usable: Usable, stamp: &Stamp) -> bool {
-        let newest = || self.progress.stream(group).is_some_and(|(_, position)| position <= stamp.as_of);
+        let newest = || {
+            self.progress
+                .stream(group)
+                .is_some_and(|(_, position)| position <= stamp.as_of)
+        };
         let is_current = stamp.epoch == usable.epoch && stamp.asked >= usable.floor;
         is_current && (stamp.subscribed || (self.progress.seen(group) <= stamp.as_of && newest()))
     }
@@ -547,7 +595,10 @@ impl Cache {
         let slot = self.inodes.peek(&cache_key);
         let stale = |stamp: &Stamp| stamp.as_of < index;
         // If the cached attributes already reflect this change, the listener need not hear of it.
-        let is_known = slot.as_ref().and_then(|slot| slot.attr.as_ref()).is_some_and(|(stamp, _)| !stale(stamp));
+        let is_known = slot
+            .as_ref()
+            .and_then(|slot| slot.attr.as_ref())
+            .is_some_and(|(stamp, _)| !stale(stamp));
         if let Some(slot) = slot {
             let mut kept = InodeSlot::clone(&slot);
             kept.attr = kept.attr.filter(|(stamp, _)| !stale(stamp));
@@ -572,14 +623,21 @@ impl Cache {
         // A file may be open although it is no longer cached. Notify last, so that the listener finds nothing stale.
         if let Some(listener) = self.dropped.get().filter(|_| !is_known) {
             let (_, key) = cache_key;
-            listener(if has_same_content { Invalidation::Attributes(key) } else { Invalidation::Key(key) });
+            listener(if has_same_content {
+                Invalidation::Attributes(key)
+            } else {
+                Invalidation::Key(key)
+            });
         }
     }
 }
 
 impl RecentInvalidations {
     fn since(index: LogIndex) -> RecentInvalidations {
-        RecentInvalidations { since: index, keys: VecDeque::new() }
+        RecentInvalidations {
+            since: index,
+            keys: VecDeque::new(),
+        }
     }
 
     fn note(&mut self, index: LogIndex, keys: &[Key]) {
@@ -593,13 +651,23 @@ impl RecentInvalidations {
 
     /// True if `key` was invalidated after `index`.
     fn has_changed(&self, key: Key, index: LogIndex) -> bool {
-        self.keys.iter().rev().take_while(|(at, _)| *at > index).any(|(_, changed)| *changed == key)
+        self.keys
+            .iter()
+            .rev()
+            .take_while(|(at, _)| *at > index)
+            .any(|(_, changed)| *changed == key)
     }
 }
 
 impl InodeSlot {
     fn new(ino: InodeId) -> InodeSlot {
-        InodeSlot { ino, attr: None, map: None, target: None, xattrs: Vec::new() }
+        InodeSlot {
+            ino,
+            attr: None,
+            map: None,
+            target: None,
+            xattrs: Vec::new(),
+        }
     }
 
     fn is_empty(&self) -> bool {
@@ -612,13 +680,24 @@ impl Fill<'_> {
     pub fn dirent(&self, parent: InodeId, name: &Bytes, dirent: Option<Dirent>) {
         let cache_key = (self.group, key_dirent(parent, name));
         let home_key = (self.group, key_home(parent));
-        let is_older = self.cache.names.peek(&cache_key).is_some_and(|slot| !self.is_newer(&slot.stamp));
+        let is_older = self
+            .cache
+            .names
+            .peek(&cache_key)
+            .is_some_and(|slot| !self.is_newer(&slot.stamp));
         if is_older || [cache_key, home_key].iter().any(|(_, key)| self.is_late(*key)) {
             return;
         }
         // A name shares its frame's memory with others: a cache must not keep the frame alive.
         let (name, home) = (Bytes::copy_from_slice(name), self.mark(home_key));
-        let slot = NameSlot { stamp: self.stamp, parent, name, dirent, home, is_listed: false };
+        let slot = NameSlot {
+            stamp: self.stamp,
+            parent,
+            name,
+            dirent,
+            home,
+            is_listed: false,
+        };
         self.cache.names.insert(cache_key, Arc::new(slot));
     }
 
@@ -634,7 +713,9 @@ impl Fill<'_> {
     /// Caches an inode's attributes, if it is homed in this group.
     pub fn attr(&self, attr: &Attr) {
         if attr.home == self.group {
-            self.change(attr.ino, |slot, stamp| slot.attr = Some((stamp, Arc::new(attr.clone()))));
+            self.change(attr.ino, |slot, stamp| {
+                slot.attr = Some((stamp, Arc::new(attr.clone())))
+            });
         }
     }
 
@@ -653,7 +734,10 @@ impl Fill<'_> {
 
     /// Caches an xattr's value, or its absence.
     pub fn xattr(&self, ino: InodeId, name: &Bytes, value: Option<&Bytes>) {
-        let (name, value) = (Bytes::copy_from_slice(name), value.map(|value| Bytes::copy_from_slice(value)));
+        let (name, value) = (
+            Bytes::copy_from_slice(name),
+            value.map(|value| Bytes::copy_from_slice(value)),
+        );
         self.change(ino, |slot, stamp| {
             slot.xattrs.retain(|(_, known, _)| *known != name);
             if slot.xattrs.len() < XATTRS_MAX {
@@ -665,28 +749,36 @@ impl Fill<'_> {
     /// Caches a directory's complete listing, if its version is known for the same state.
     pub fn listing<'n>(&self, dir: InodeId, names: impl Iterator<Item = &'n Bytes>) {
         let cache_key = (self.group, key_inode(dir));
-        let Some(slot) = self.cache.inodes.peek(&cache_key).filter(|slot| slot.ino == dir) else { return };
+        let Some(slot) = self.cache.inodes.peek(&cache_key).filter(|slot| slot.ino == dir) else {
+            return;
+        };
         let Some((stamp, attr)) = &slot.attr else { return };
         // The attributes came from the same stream and have not been invalidated since.
         let is_same_state = stamp.epoch == self.stamp.epoch
             && (stamp.as_of == self.stamp.as_of || (stamp.subscribed && stamp.as_of < self.stamp.as_of));
         if is_same_state && self.stamp.subscribed {
             let names = names.map(|name| name[..].into()).collect();
-            self.cache.listings.put(cache_key, dir, attr.data_version, self.stamp.as_of, names);
+            self.cache
+                .listings
+                .put(cache_key, dir, attr.data_version, self.stamp.as_of, names);
         }
     }
 
     /// Applies this client's name changes to a listing. `now`: the directory's new attributes, if the reply has them.
     pub fn names(&self, dir: InodeId, changes: &[NameChange<'_>], now: Option<&Attr>) {
         let (cache_key, version) = ((self.group, key_inode(dir)), now.map(|attr| attr.data_version));
-        self.cache.listings.change(cache_key, changes, self.stamp.as_of, version, self.in_order);
+        self.cache
+            .listings
+            .change(cache_key, changes, self.stamp.as_of, version, self.in_order);
     }
 
     /// Caches the empty listing of a new directory.
     pub fn empty_directory(&self, attr: &Attr) {
         if attr.home == self.group {
             let cache_key = (self.group, key_inode(attr.ino));
-            self.cache.listings.put(cache_key, attr.ino, attr.data_version, self.stamp.as_of, HashSet::new());
+            self.cache
+                .listings
+                .put(cache_key, attr.ino, attr.data_version, self.stamp.as_of, HashSet::new());
         }
     }
 
@@ -711,7 +803,9 @@ impl Fill<'_> {
 
     /// True if the stream has invalidated `key` after the state that this fill reflects.
     fn is_late(&self, key: Key) -> bool {
-        self.guard.get(&self.group).is_some_and(|recent| recent.has_changed(key, self.stamp.as_of))
+        self.guard
+            .get(&self.group)
+            .is_some_and(|recent| recent.has_changed(key, self.stamp.as_of))
     }
 
     /// True if this fill may replace an entry with the stamp `than`, which is of another epoch or of no later index.
@@ -722,9 +816,20 @@ impl Fill<'_> {
     /// Applies `change` to a copy of the inode's slot and stores that, unless the fill is outdated for this inode.
     fn change(&self, ino: InodeId, change: impl FnOnce(&mut InodeSlot, Stamp)) {
         let cache_key = (self.group, key_inode(ino));
-        let is_subscribed = self.subscribed_keys.as_ref().is_none_or(|keys| keys.contains(&cache_key.1));
-        let stamp = Stamp { subscribed: self.stamp.subscribed && is_subscribed, ..self.stamp };
-        let is_newest = || self.cache.progress.stream(self.group).is_some_and(|(_, at)| at <= stamp.as_of);
+        let is_subscribed = self
+            .subscribed_keys
+            .as_ref()
+            .is_none_or(|keys| keys.contains(&cache_key.1));
+        let stamp = Stamp {
+            subscribed: self.stamp.subscribed && is_subscribed,
+            ..self.stamp
+        };
+        let is_newest = || {
+            self.cache
+                .progress
+                .stream(self.group)
+                .is_some_and(|(_, at)| at <= stamp.as_of)
+        };
         if self.is_late(cache_key.1) || !(stamp.subscribed || is_newest()) {
             return;
         }
@@ -756,7 +861,12 @@ impl InodeSlot {
             self.map.as_ref().map(|(stamp, _)| stamp),
             self.target.as_ref().map(|(stamp, _)| stamp),
         ];
-        stamps.into_iter().flatten().filter(|stamp| stamp.epoch == epoch).map(|stamp| stamp.as_of).max()
+        stamps
+            .into_iter()
+            .flatten()
+            .filter(|stamp| stamp.epoch == epoch)
+            .map(|stamp| stamp.as_of)
+            .max()
     }
 }
 

@@ -46,9 +46,22 @@ pub struct Call {
 
 #[derive(Debug)]
 enum Kind {
-    Register { label: String, start: RegistrationStart, probe: Probe, is_renewal: bool },
-    Read { op: ReadOp, linearizable: bool, behind: Option<VectorClock> },
-    Update { update: Update, groups: Vec<GroupId>, sent: Option<Arc<SentCommand>> },
+    Register {
+        label: String,
+        start: RegistrationStart,
+        probe: Probe,
+        is_renewal: bool,
+    },
+    Read {
+        op: ReadOp,
+        linearizable: bool,
+        behind: Option<VectorClock>,
+    },
+    Update {
+        update: Update,
+        groups: Vec<GroupId>,
+        sent: Option<Arc<SentCommand>>,
+    },
 }
 
 /// How far a registration has checked whether the session has expired; see [`crate::fence`].
@@ -131,33 +144,70 @@ pub enum CallError {
 
 impl Call {
     fn new(group: GroupId, kind: Kind) -> Call {
-        Call { group, kind, failures: 0, failed_reader: None, unregistered: None, hints: Hints::default() }
+        Call {
+            group,
+            kind,
+            failures: 0,
+            failed_reader: None,
+            unregistered: None,
+            hints: Hints::default(),
+        }
     }
 
     /// Registers the session in a group. That changes nothing where it is registered already.
     pub fn register(session: &Session, group: GroupId, label: String, now_ms: u64) -> Result<Call, CallError> {
         let start = session.group(group)?.start_registration(now_ms);
-        Ok(Call::new(group, Kind::Register { label, start, probe: Probe::None, is_renewal: false }))
+        Ok(Call::new(
+            group,
+            Kind::Register {
+                label,
+                start,
+                probe: Probe::None,
+                is_renewal: false,
+            },
+        ))
     }
 
     /// As [`Call::register`], for a session that has nothing new to tell the group. If a probe succeeds, the group
     /// still knows the session, and the call ends without registering it again.
     pub fn renew(session: &Session, group: GroupId, label: String, now_ms: u64) -> Result<Call, CallError> {
         let start = session.group(group)?.start_registration(now_ms);
-        Ok(Call::new(group, Kind::Register { label, start, probe: Probe::None, is_renewal: true }))
+        Ok(Call::new(
+            group,
+            Kind::Register {
+                label,
+                start,
+                probe: Probe::None,
+                is_renewal: true,
+            },
+        ))
     }
 
     /// Reads a state that includes the client's causal past and, if given, the clock `behind`. The read goes to the
     /// primary if `linearizable`, else to a nearby replica.
     #[must_use]
     pub fn read(group: GroupId, op: ReadOp, linearizable: bool, behind: Option<VectorClock>) -> Call {
-        Call::new(group, Kind::Read { op, linearizable, behind })
+        Call::new(
+            group,
+            Kind::Read {
+                op,
+                linearizable,
+                behind,
+            },
+        )
     }
 
     /// Executes an update, under the id of an earlier call if that has left its fate unknown.
     #[must_use]
     pub fn update(coordinator: GroupId, update: Update) -> Call {
-        Call::new(coordinator, Kind::Update { groups: update.groups(), update, sent: None })
+        Call::new(
+            coordinator,
+            Kind::Update {
+                groups: update.groups(),
+                update,
+                sent: None,
+            },
+        )
     }
 
     /// The group that is asked.
@@ -173,7 +223,13 @@ impl Call {
     }
 
     fn is_causal_read(&self) -> bool {
-        matches!(self.kind, Kind::Read { linearizable: false, .. })
+        matches!(
+            self.kind,
+            Kind::Read {
+                linearizable: false,
+                ..
+            }
+        )
     }
 
     /// The next step. `is_up` is false for nodes that the driver cannot reach.
@@ -189,8 +245,14 @@ impl Call {
         let route = session.group(self.group)?.route();
         let step = if self.is_causal_read() {
             // After a failure, try another replica once, without moving the group's stream there.
-            let other = self.failed_reader.take().and_then(|failed| route.other_reader(failed, &is_up));
-            other.filter(|id| is_up(*id)).map(Step::Send).or_else(|| route.reader(&is_up).map(Step::FollowAndSend))
+            let other = self
+                .failed_reader
+                .take()
+                .and_then(|failed| route.other_reader(failed, &is_up));
+            other
+                .filter(|id| is_up(*id))
+                .map(Step::Send)
+                .or_else(|| route.reader(&is_up).map(Step::FollowAndSend))
         } else {
             route.target(self.failures, is_up).map(Step::Send)
         };
@@ -199,11 +261,16 @@ impl Call {
 
     /// Decides whether a registration's next attempt is a probe.
     fn plan_probe(&mut self, session: &Session) {
-        let Kind::Register { probe, .. } = &mut self.kind else { return };
+        let Kind::Register { probe, .. } = &mut self.kind else {
+            return;
+        };
         *probe = if matches!(probe, Probe::Answered) || !session.fences().needs_probe(self.group) {
             Probe::None
         } else {
-            let nothing = Update::new(FsOp::ReleaseOrphans { home: self.group, inodes: Vec::new() });
+            let nothing = Update::new(FsOp::ReleaseOrphans {
+                home: self.group,
+                inodes: Vec::new(),
+            });
             Probe::Sent(command(session, &nothing, &[self.group]))
         };
     }
@@ -212,7 +279,9 @@ impl Call {
     /// has a valid command id when this returns.
     fn missing_registration(&mut self, session: &Session) -> Result<Option<GroupId>, CallError> {
         loop {
-            let Kind::Update { update, groups, sent } = &mut self.kind else { return Ok(self.unregistered.take()) };
+            let Kind::Update { update, groups, sent } = &mut self.kind else {
+                return Ok(self.unregistered.take());
+            };
             match sent {
                 // The id stays valid as long as none of the update's groups has denied knowing the session.
                 Some(sent) if session.registrations(groups) == sent.registrations => return Ok(None),
@@ -238,28 +307,69 @@ impl Call {
     pub fn request(&self, session: &Session) -> (Request, Expect) {
         let group = self.group;
         match &self.kind {
-            Kind::Register { probe: Probe::Sent(sent), .. } => {
-                (Request::Update { group, command: sent.command.clone() }, Expect::Other)
-            }
+            Kind::Register {
+                probe: Probe::Sent(sent),
+                ..
+            } => (
+                Request::Update {
+                    group,
+                    command: sent.command.clone(),
+                },
+                Expect::Other,
+            ),
             Kind::Register { label, .. } => (
-                Request::OpenSession { group, session: session.id(), label: label.clone() },
+                Request::OpenSession {
+                    group,
+                    session: session.id(),
+                    label: label.clone(),
+                },
                 Expect::Registration(group),
             ),
-            Kind::Read { op, linearizable, behind } => {
+            Kind::Read {
+                op,
+                linearizable,
+                behind,
+            } => {
                 let mut clock = session.progress().clock();
                 if let Some(behind) = behind {
                     clock.merge(behind);
                 }
-                let expect = Expect::Read { group, op: op.clone(), effects: clock.effects(group) };
+                let expect = Expect::Read {
+                    group,
+                    op: op.clone(),
+                    effects: clock.effects(group),
+                };
                 let (session, linearizable) = (session.id(), *linearizable);
-                (Request::Read { group, session, clock, linearizable, op: op.clone() }, expect)
+                (
+                    Request::Read {
+                        group,
+                        session,
+                        clock,
+                        linearizable,
+                        op: op.clone(),
+                    },
+                    expect,
+                )
             }
             Kind::Update { update, groups, sent } => {
-                let command = sent.clone().unwrap_or_else(|| command(session, update, groups)).command.clone();
+                let command = sent
+                    .clone()
+                    .unwrap_or_else(|| command(session, update, groups))
+                    .command
+                    .clone();
                 let (destinations, op) = (update.destinations.clone(), update.op.clone());
                 let (sequence, clock) = (command.id.sequence, command.clock.clone());
                 session.multi_group.lock().expect(sequence, &op, &destinations);
-                (Request::Update { group, command }, Expect::Update { group, destinations, op, sequence, clock })
+                (
+                    Request::Update { group, command },
+                    Expect::Update {
+                        group,
+                        destinations,
+                        op,
+                        sequence,
+                        clock,
+                    },
+                )
             }
         }
     }
@@ -274,12 +384,23 @@ impl Call {
     ) -> Result<Option<Retry>, CallError> {
         match (&mut self.kind, reply) {
             // The probe has executed, so the group still knows the session: the renewal is complete.
-            (Kind::Register { start, probe: Probe::Sent(_), is_renewal: true, .. }, Reply::Updated { .. }) => {
+            (
+                Kind::Register {
+                    start,
+                    probe: Probe::Sent(_),
+                    is_renewal: true,
+                    ..
+                },
+                Reply::Updated { .. },
+            ) => {
                 session.group(self.group)?.finish_registration(*start);
                 self.learn_primary(session, self.group, node);
             }
             (
-                Kind::Register { probe: probe @ Probe::Sent(_), .. },
+                Kind::Register {
+                    probe: probe @ Probe::Sent(_),
+                    ..
+                },
                 Reply::Updated { .. } | Reply::UnknownSession { .. },
             ) => {
                 // The probe has shown whether the session had expired. The next attempt registers it.
@@ -289,7 +410,10 @@ impl Call {
                     self.hints.has_expired = true;
                 }
                 self.learn_primary(session, self.group, node);
-                return Ok(Some(Retry { why: "the session is not registered yet".into(), at_once: true }));
+                return Ok(Some(Retry {
+                    why: "the session is not registered yet".into(),
+                    at_once: true,
+                }));
             }
             (Kind::Register { start, .. }, Reply::Session(_)) => session.group(self.group)?.finish_registration(*start),
             (Kind::Read { linearizable: true, .. }, Reply::Read { .. }) => {
@@ -361,7 +485,10 @@ impl Call {
             | Reply::Room(_)
             | Reply::Writers(_)
             | Reply::Operated(_) => {
-                return Err(CallError::Refused(node, format!("unexpected type of reply about group {}", self.group)));
+                return Err(CallError::Refused(
+                    node,
+                    format!("unexpected type of reply about group {}", self.group),
+                ));
             }
         };
         Ok(Retry { why, at_once })
@@ -379,7 +506,10 @@ impl Call {
         } else {
             self.suspect(session, self.group, node);
         }
-        Retry { why: failure.to_string(), at_once: is_lost && self.is_causal_read() }
+        Retry {
+            why: failure.to_string(),
+            at_once: is_lost && self.is_causal_read(),
+        }
     }
 
     /// The hints that have gathered since the last time.
@@ -391,7 +521,11 @@ impl Call {
     fn handle_expiry(&mut self, session: &Session, id: GroupId) -> Result<(), CallError> {
         let group = session.group(id)?;
         match &self.kind {
-            Kind::Update { groups, sent: Some(sent), .. } => group.end_registration(sent.registration(groups, id)),
+            Kind::Update {
+                groups,
+                sent: Some(sent),
+                ..
+            } => group.end_registration(sent.registration(groups, id)),
             Kind::Read { .. } => {
                 group.end_registration(group.registration());
                 self.unregistered = Some(id);
@@ -403,9 +537,15 @@ impl Call {
 
     /// The groups no longer know the update's id. A new id is safe only if no attempt can have been logged.
     fn abandon_id(&mut self) -> Result<(), CallError> {
-        let Kind::Update { update, sent, .. } = &mut self.kind else { return Ok(()) };
+        let Kind::Update { update, sent, .. } = &mut self.kind else {
+            return Ok(());
+        };
         update.forget_id();
-        if sent.take().is_some_and(|sent| sent.is_uncertain()) { Err(CallError::SessionLost) } else { Ok(()) }
+        if sent.take().is_some_and(|sent| sent.is_uncertain()) {
+            Err(CallError::SessionLost)
+        } else {
+            Ok(())
+        }
     }
 
     /// Records that an attempt of the update may have reached a log, which rules out a new id.

@@ -100,9 +100,18 @@ impl Batch {
     pub fn rewrite(&self, node: NodeRef, blob: BlobRef) -> Rewrite {
         // A piece with storage is no longer than a blob.
         let range = |piece: &StoredPiece| {
-            Some(MovedRange { offset: piece.offset, len: piece.len as u32, from: Found::of(&piece.source)? })
+            Some(MovedRange {
+                offset: piece.offset,
+                len: piece.len as u32,
+                from: Found::of(&piece.source)?,
+            })
         };
-        Rewrite { node, blob, places: self.places.clone(), ranges: self.pieces.iter().filter_map(range).collect() }
+        Rewrite {
+            node,
+            blob,
+            places: self.places.clone(),
+            ranges: self.pieces.iter().filter_map(range).collect(),
+        }
     }
 }
 
@@ -122,8 +131,15 @@ pub struct Regions<'a> {
 /// The rewrites that a part of a file needs, by offset. Once they are done, the same part needs none.
 #[must_use]
 pub fn plan(layout: &Layout, scope: Scope, regions: Regions<'_>) -> Vec<Batch> {
-    let pieces: Vec<&StoredPiece> = layout.pieces.iter().filter(|piece| piece.source != Source::Zero).collect();
-    let mut chosen: Vec<bool> = pieces.iter().map(|piece| layout.has_tails && blob_of(piece).is_none()).collect();
+    let pieces: Vec<&StoredPiece> = layout
+        .pieces
+        .iter()
+        .filter(|piece| piece.source != Source::Zero)
+        .collect();
+    let mut chosen: Vec<bool> = pieces
+        .iter()
+        .map(|piece| layout.has_tails && blob_of(piece).is_none())
+        .collect();
     if scope == Scope::All {
         choose_fragments(&pieces, &mut chosen);
         for _ in 0..ROUNDS_MAX {
@@ -151,7 +167,10 @@ pub fn plan(layout: &Layout, scope: Scope, regions: Regions<'_>) -> Vec<Batch> {
         bytes += piece.len;
     }
 
-    batches.into_iter().map(|pieces| place(pieces, &layout.regions, regions)).collect()
+    batches
+        .into_iter()
+        .map(|pieces| place(pieces, &layout.regions, regions))
+        .collect()
 }
 
 fn zone(piece: &StoredPiece) -> u64 {
@@ -159,7 +178,11 @@ fn zone(piece: &StoredPiece) -> u64 {
 }
 
 fn blob_of(piece: &StoredPiece) -> Option<BlobRef> {
-    if let Source::Blob(range) = &piece.source { Some(range.blob.clone()) } else { None }
+    if let Source::Blob(range) = &piece.source {
+        Some(range.blob.clone())
+    } else {
+        None
+    }
 }
 
 /// Chooses the short pieces of each zone where joining them is worth their bytes.
@@ -171,7 +194,11 @@ fn choose_fragments(pieces: &[&StoredPiece], chosen: &mut [bool]) {
         // An update takes at most `RANGES_MAX` ranges, and each update makes one blob.
         let blobs_after = in_zone.len().div_ceil(RANGES_MAX);
         // Each pair of adjacent pieces becomes one piece. The saving is that in pieces or that in blobs, if greater.
-        let saved = in_zone.windows(2).filter(touches).count().max(blobs.len().saturating_sub(blobs_after)) as u64;
+        let saved = in_zone
+            .windows(2)
+            .filter(touches)
+            .count()
+            .max(blobs.len().saturating_sub(blobs_after)) as u64;
         let bytes: u64 = in_zone.iter().map(|&at| pieces[at].len).sum();
         if saved >= SAVED_MIN && bytes <= saved * BYTES_PER_SAVED_MAX {
             for &at in in_zone {
@@ -201,7 +228,10 @@ fn choose_remnants(pieces: &[&StoredPiece], chosen: &mut [bool]) {
     for (piece, is_chosen) in pieces.iter().zip(chosen) {
         if let Some((blob, used)) = blob_of(piece).and_then(|blob| Some((blob.clone(), uses.get(&blob.id)?))) {
             // Pieces of other files, or of other parts of this one, are taken to be as long as these.
-            let elsewhere = piece.references.saturating_sub(used.pieces).saturating_mul(used.bytes / used.pieces);
+            let elsewhere = piece
+                .references
+                .saturating_sub(used.pieces)
+                .saturating_mul(used.bytes / used.pieces);
             *is_chosen |= used.staying_bytes.saturating_add(elsewhere) < u64::from(blob.content_len()) * 2 / 3;
         }
     }
@@ -222,10 +252,16 @@ fn place(pieces: Vec<StoredPiece>, policy: &[u16], regions: Regions<'_>) -> Batc
 
     // In order of preference: an old origin (one outside the policies first, then the one with most bytes), the
     // writer's region, the compactor's region if the policies name it or are empty, and the policies' first region.
-    let old = bytes_by_origin.into_iter().max_by_key(|(origin, bytes)| (!policy.contains(origin), *bytes));
+    let old = bytes_by_origin
+        .into_iter()
+        .max_by_key(|(origin, bytes)| (!policy.contains(origin), *bytes));
     let writer = regions.writer.filter(|writer| (regions.is_in_use)(*writer));
     let named = policy.first().copied().filter(|_| !policy.contains(&regions.local));
-    let mut origin = old.map(|(origin, _)| origin).or(writer).or(named).unwrap_or(regions.local);
+    let mut origin = old
+        .map(|(origin, _)| origin)
+        .or(writer)
+        .or(named)
+        .unwrap_or(regions.local);
 
     // A policy with no more regions than its `sync` does not survive that many losses by itself. Tails were in the
     // replicas of more regions, so the compactor's region keeps them too.
@@ -234,7 +270,11 @@ fn place(pieces: Vec<StoredPiece>, policy: &[u16], regions: Regions<'_>) -> Batc
         origin = regions.local;
     }
     let places: BTreeSet<u16> = policy.iter().copied().chain([origin]).collect();
-    Batch { pieces, origin, places: places.into_iter().collect() }
+    Batch {
+        pieces,
+        origin,
+        places: places.into_iter().collect(),
+    }
 }
 
 #[cfg(test)]
@@ -246,13 +286,27 @@ mod tests {
 
     const KIB: u64 = 1 << 10;
     const MIB: u64 = 1 << 20;
-    const ALL: Regions<'_> = Regions { local: 9, writer: None, is_in_use: &|region| region != 5, sync: 0 };
+    const ALL: Regions<'_> = Regions {
+        local: 9,
+        writer: None,
+        is_in_use: &|region| region != 5,
+        sync: 0,
+    };
 
     /// A piece that is the only one of its blob.
     fn piece(offset: u64, len: u64, blob_len: u64, origin: u16) -> StoredPiece {
-        let blob = BlobId { origin, writer: 1, sequence: offset };
+        let blob = BlobId {
+            origin,
+            writer: 1,
+            sequence: offset,
+        };
         let source = Source::Blob(BlobRange::from(BlobRef::new(blob, blob_len as u32, 0)));
-        StoredPiece { offset, len, source, references: 1 }
+        StoredPiece {
+            offset,
+            len,
+            source,
+            references: 1,
+        }
     }
 
     fn layout(pieces: impl IntoIterator<Item = StoredPiece>) -> Layout {
@@ -272,7 +326,10 @@ mod tests {
     #[test]
     fn short_pieces_are_joined_by_zone_where_that_pays() {
         let file = |count, len| layout((0..count).map(|at| piece(at * len, len, len, 0)));
-        assert_eq!(sizes(&file(300, 32 * KIB), Scope::All), [4 * MIB, 4 * MIB, 44 * 32 * KIB]);
+        assert_eq!(
+            sizes(&file(300, 32 * KIB), Scope::All),
+            [4 * MIB, 4 * MIB, 44 * 32 * KIB]
+        );
         assert_eq!(sizes(&file(2048, 300), Scope::All), [1024 * 300; 2]);
         for tidy in [file(7, KIB), file(16, 512 * KIB), file(100, 4 * MIB)] {
             assert_eq!(sizes(&tidy, Scope::All), [0; 0]);
@@ -282,42 +339,93 @@ mod tests {
     #[test]
     fn mostly_unused_blob_is_emptied_unless_others_use_it() {
         let remnant = piece(0, MIB, 4 * MIB, 0);
-        assert_eq!(sizes(&layout([remnant.clone(), piece(MIB, 3 * MIB, 4 * MIB, 0)]), Scope::All), [MIB]);
-        assert_eq!(sizes(&layout([StoredPiece { references: 3, ..remnant }]), Scope::All), [0; 0]);
+        assert_eq!(
+            sizes(&layout([remnant.clone(), piece(MIB, 3 * MIB, 4 * MIB, 0)]), Scope::All),
+            [MIB]
+        );
+        assert_eq!(
+            sizes(
+                &layout([StoredPiece {
+                    references: 3,
+                    ..remnant
+                }]),
+                Scope::All
+            ),
+            [0; 0]
+        );
     }
 
     #[test]
     fn only_tails_are_folded_by_a_writer() {
-        let tail = StoredPiece { offset: MIB, len: 3, source: Source::Inline("abc".into()), references: 0 };
+        let tail = StoredPiece {
+            offset: MIB,
+            len: 3,
+            source: Source::Inline("abc".into()),
+            references: 0,
+        };
         let file = layout([piece(0, MIB, 4 * MIB, 0), tail]);
         assert_eq!(sizes(&file, Scope::Tails), [0; 0], "ordinary inline bytes stay");
-        assert_eq!(sizes(&Layout { has_tails: true, ..file }, Scope::Tails), [3]);
+        assert_eq!(
+            sizes(
+                &Layout {
+                    has_tails: true,
+                    ..file
+                },
+                Scope::Tails
+            ),
+            [3]
+        );
     }
 
     #[test]
     fn tails_of_a_file_with_sync_are_not_folded_into_too_few_regions() {
-        let tail = StoredPiece { offset: 0, len: 3, source: Source::Inline("abc".into()), references: 0 };
+        let tail = StoredPiece {
+            offset: 0,
+            len: 3,
+            source: Source::Inline("abc".into()),
+            references: 0,
+        };
         let places = |policy: &[u16], sync| place(vec![tail.clone()], policy, Regions { sync, ..ALL }).places;
-        assert_eq!([places(&[1], 0), places(&[1], 1), places(&[1, 2], 1)], [vec![1], vec![1, 9], vec![1, 2]]);
+        assert_eq!(
+            [places(&[1], 0), places(&[1], 1), places(&[1, 2], 1)],
+            [vec![1], vec![1, 9], vec![1, 2]]
+        );
     }
 
     #[test]
     fn tails_are_kept_where_they_were_written() {
-        let tail = StoredPiece { offset: 0, len: 3, source: Source::Inline("abc".into()), references: 0 };
+        let tail = StoredPiece {
+            offset: 0,
+            len: 3,
+            source: Source::Inline("abc".into()),
+            references: 0,
+        };
         let places = |writer| place(vec![tail.clone()], &[1], Regions { writer, ..ALL }).places;
         assert_eq!([places(Some(9)), places(Some(3))], [[1, 9], [1, 3]]);
-        assert_eq!([places(None), places(Some(5))], [[1], [1]], "the writer's region is unknown, or lost");
+        assert_eq!(
+            [places(None), places(Some(5))],
+            [[1], [1]],
+            "the writer's region is unknown, or lost"
+        );
     }
 
     #[test]
     fn new_blob_is_in_as_many_regions_as_the_old_ones() {
         let places = |origins: &[u16], policy: &[u16]| {
-            let batch = place(origins.iter().map(|&origin| piece(0, 1, 1, origin)).collect(), policy, ALL);
+            let batch = place(
+                origins.iter().map(|&origin| piece(0, 1, 1, origin)).collect(),
+                policy,
+                ALL,
+            );
             (batch.origin, batch.places)
         };
         assert_eq!(places(&[1, 2, 1], &[]), (1, vec![1]));
         assert_eq!(places(&[1, 2, 1], &[1, 3]), (2, vec![1, 2, 3]));
-        assert_eq!(places(&[5], &[1, 3]), (1, vec![1, 3]), "the origin is lost, and the compactor is elsewhere");
+        assert_eq!(
+            places(&[5], &[1, 3]),
+            (1, vec![1, 3]),
+            "the origin is lost, and the compactor is elsewhere"
+        );
         assert_eq!(places(&[], &[1, 9]), (9, vec![1, 9]));
         assert_eq!(places(&[], &[]), (9, vec![9]));
     }
@@ -326,18 +434,40 @@ mod tests {
     fn file_is_due_when_quiet_or_very_wasteful() {
         let second = |count: i64| TimeNs(count * 1_000_000_000);
         let due = |wasted_bytes, tails, changed, now| {
-            let wear = Wear { short_pieces: 0, wasted_bytes };
-            let candidate = Candidate { since: second(0), changed: second(changed), wear, tails };
-            is_due(&Listed { ino: InodeId(7), candidate, pieces: 20_000, bytes: 8 * MIB }, second(now))
+            let wear = Wear {
+                short_pieces: 0,
+                wasted_bytes,
+            };
+            let candidate = Candidate {
+                since: second(0),
+                changed: second(changed),
+                wear,
+                tails,
+            };
+            is_due(
+                &Listed {
+                    ino: InodeId(7),
+                    candidate,
+                    pieces: 20_000,
+                    bytes: 8 * MIB,
+                },
+                second(now),
+            )
         };
         assert!(!due(MIB, 0, 50, 59) && due(MIB, 0, 50, 60) && due(MIB, 0, 600, 600));
-        assert!(due(8 * MIB, 0, 2, 2) && !due(8 * MIB, 0, 1, 1), "a long map is not read again at once");
+        assert!(
+            due(8 * MIB, 0, 2, 2) && !due(8 * MIB, 0, 1, 1),
+            "a long map is not read again at once"
+        );
         assert!(!due(0, 1, 0, 599) && due(0, 1, 0, 600) && due(0, TAIL_ROWS_MAX, 5, 5));
     }
 
     #[test]
     fn file_in_the_log_is_left_to_its_mount_for_a_while() {
-        let file = LoggedFile { origin: 0, since: TimeNs(0) };
+        let file = LoggedFile {
+            origin: 0,
+            since: TimeNs(0),
+        };
         let abandoned = [-10, -9, 9, 10].map(|second| is_abandoned(file, TimeNs(second * 1_000_000_000)));
         assert_eq!(abandoned, [true, false, false, true]);
     }

@@ -40,11 +40,18 @@ impl Piece {
         let skipped = from - self.offset;
         let source = match &self.source {
             // A piece of a blob is never longer than a blob.
-            Source::Blob(range) => Source::Blob(BlobRange { start: range.start + skipped as u32, ..range.clone() }),
+            Source::Blob(range) => Source::Blob(BlobRange {
+                start: range.start + skipped as u32,
+                ..range.clone()
+            }),
             Source::Inline(bytes) => Source::Inline(bytes.slice(skipped as usize..(to - self.offset) as usize)),
             Source::Zeros => Source::Zeros,
         };
-        Piece { offset: from, len: to - from, source }
+        Piece {
+            offset: from,
+            len: to - from,
+            source,
+        }
     }
 }
 
@@ -68,10 +75,19 @@ impl FileMap {
         let asked = offset.saturating_add(len);
         let (mut pieces, more) = match content {
             Content::Inline(bytes) => {
-                let piece = Piece { offset: 0, len: bytes.len() as u64, source: Source::Inline(bytes) };
+                let piece = Piece {
+                    offset: 0,
+                    len: bytes.len() as u64,
+                    source: Source::Inline(bytes),
+                };
                 let pieces = if piece.len == 0 { Vec::new() } else { vec![piece] };
                 // All bytes are there, whatever was asked for.
-                return Some(FileMap { attr, from: 0, to: u64::MAX, pieces });
+                return Some(FileMap {
+                    attr,
+                    from: 0,
+                    to: u64::MAX,
+                    pieces,
+                });
             }
             Content::Extents { extents, more } => (from_extents(&extents), more),
             Content::Mixed { extents, inline, more } => {
@@ -102,10 +118,19 @@ impl FileMap {
         }
 
         // A reply that was cut at its limit describes the file only up to its last piece.
-        let to = if more { pieces.last().map_or(offset, Piece::end).min(asked) } else { asked };
+        let to = if more {
+            pieces.last().map_or(offset, Piece::end).min(asked)
+        } else {
+            asked
+        };
         // A reply that reaches the end of the file also shows that nothing follows.
         let to = if !more && to >= attr.size { u64::MAX } else { to };
-        Some(FileMap { attr, from: offset, to, pieces })
+        Some(FileMap {
+            attr,
+            from: offset,
+            to,
+            pieces,
+        })
     }
 
     /// The exclusive end of the mapped range; `u64::MAX` if the map covers the rest of the file.
@@ -124,7 +149,10 @@ impl FileMap {
     pub fn pieces(&self, from: u64, to: u64) -> impl Iterator<Item = Piece> + '_ {
         let to = if from < to { to } else { 0 };
         let first = self.pieces.partition_point(|piece| piece.end() <= from);
-        self.pieces[first..].iter().take_while(move |piece| piece.offset < to).map(move |piece| piece.slice(from, to))
+        self.pieces[first..]
+            .iter()
+            .take_while(move |piece| piece.offset < to)
+            .map(move |piece| piece.slice(from, to))
     }
 
     /// The whole pieces that begin at or after `from`.
@@ -164,12 +192,47 @@ mod tests {
 
     #[test]
     fn extents_that_overflow_are_refused() {
-        let attr = Attr::blank(NodeRef { ino: InodeId(7), kind: FileKind::File, home: GroupId::GLOBAL });
+        let attr = Attr::blank(NodeRef {
+            ino: InodeId(7),
+            kind: FileKind::File,
+            home: GroupId::GLOBAL,
+        });
         let map = |extents| FileMap::new(attr.clone(), Content::Extents { extents, more: false }, 0, 1);
-        assert!(map(vec![Extent { offset: u64::MAX - 1, len: 5, source: None }; 2]).is_none());
-        let blob = BlobId { origin: 0, writer: 1, sequence: 1 };
-        let source = Some(BlobRange { blob: BlobRef::new(blob, 9, 0), start: 1 });
-        assert!(map(vec![Extent { offset: 0, len: u64::MAX, source: source.clone() }]).is_none());
-        assert!(map(vec![Extent { offset: 0, len: 8, source }]).is_some());
+        assert!(
+            map(vec![
+                Extent {
+                    offset: u64::MAX - 1,
+                    len: 5,
+                    source: None
+                };
+                2
+            ])
+            .is_none()
+        );
+        let blob = BlobId {
+            origin: 0,
+            writer: 1,
+            sequence: 1,
+        };
+        let source = Some(BlobRange {
+            blob: BlobRef::new(blob, 9, 0),
+            start: 1,
+        });
+        assert!(
+            map(vec![Extent {
+                offset: 0,
+                len: u64::MAX,
+                source: source.clone()
+            }])
+            .is_none()
+        );
+        assert!(
+            map(vec![Extent {
+                offset: 0,
+                len: 8,
+                source
+            }])
+            .is_some()
+        );
     }
 }

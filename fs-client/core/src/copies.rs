@@ -31,7 +31,11 @@ impl Buckets<'_> {
     fn apart(self, known: &[u16], regions: impl IntoIterator<Item = u16>) -> Vec<u16> {
         let mut distinct = Vec::new();
         for region in regions {
-            if !known.iter().chain(&distinct).any(|other| (self.are_same)(*other, region)) {
+            if !known
+                .iter()
+                .chain(&distinct)
+                .any(|other| (self.are_same)(*other, region))
+            {
                 distinct.push(region);
             }
         }
@@ -42,7 +46,10 @@ impl Buckets<'_> {
     #[must_use]
     pub fn further(self, policy: &InodePolicy) -> Need<u16> {
         let among = self.apart(&[self.local], policy.regions.iter().copied());
-        Need { count: among.len().min(policy.sync.into()), among }
+        Need {
+            count: among.len().min(policy.sync.into()),
+            among,
+        }
     }
 }
 
@@ -54,11 +61,20 @@ pub fn blob_need(policy: &InodePolicy, buckets: Buckets<'_>, holders: &[u16], is
     // Only copies in the writer's or the policy's buckets count: a failover may have given up any other region.
     let counts = |region: &u16| is_local(region) || policy.regions.iter().any(|one| (buckets.are_same)(*one, *region));
     let held = buckets.apart(&[], holders.iter().copied().filter(counts)).len();
-    let among = buckets.apart(holders, policy.regions.iter().copied().filter(|region| !(is_new && is_local(region))));
+    let among = buckets.apart(
+        holders,
+        policy
+            .regions
+            .iter()
+            .copied()
+            .filter(|region| !(is_new && is_local(region))),
+    );
     // In all, the blob needs one bucket more than the further regions that the writer waits for.
     let count = match policy.sync {
         0 => 0,
-        _ => (buckets.further(policy).count + 1).saturating_sub(held).min(among.len()),
+        _ => (buckets.further(policy).count + 1)
+            .saturating_sub(held)
+            .min(among.len()),
     };
     Need { among, count }
 }
@@ -94,13 +110,23 @@ fn outlives<R: Ord>(voters: &[R], losses: usize) -> bool {
 #[must_use]
 pub fn log_need<R: Ord + Clone>(writer: &Writer<'_, R>, voters: &[R]) -> Need<R> {
     if writer.losses == 0 || outlives(voters, writer.losses) {
-        return Need { among: Vec::new(), count: 0 };
+        return Need {
+            among: Vec::new(),
+            count: 0,
+        };
     }
 
     // A region without which the group has no quorum has all its commits. It is one copy, so `losses` other regions are
     // needed. If there is no such region, one more is needed.
-    let source = std::iter::once(writer.local).chain(voters).find(|region| depends_on(voters, *region));
-    let mut among: Vec<R> = writer.policy.iter().filter(|region| Some(*region) != source).cloned().collect();
+    let source = std::iter::once(writer.local)
+        .chain(voters)
+        .find(|region| depends_on(voters, *region));
+    let mut among: Vec<R> = writer
+        .policy
+        .iter()
+        .filter(|region| Some(*region) != source)
+        .cloned()
+        .collect();
     let count = (writer.losses + usize::from(source.is_none())).min(among.len());
     // A replica in the writer's region counts too, even if the policy does not name that region.
     if Some(writer.local) != source && !among.contains(writer.local) {
@@ -114,7 +140,9 @@ pub fn log_need<R: Ord + Clone>(writer: &Writer<'_, R>, voters: &[R]) -> Need<R>
 /// its replicas may never get its last entries. `voters` has the region of each voter of the other group.
 #[must_use]
 pub fn may_give_up<R: PartialEq>(writer: &Writer<'_, R>, voters: &[R]) -> bool {
-    !voters.iter().any(|region| depends_on(writer.home, region) && depends_on(voters, region))
+    !voters
+        .iter()
+        .any(|region| depends_on(writer.home, region) && depends_on(voters, region))
 }
 
 /// What has become of one region of a [`Need`].
@@ -142,7 +170,12 @@ impl Tally {
     /// Before the first answer.
     #[must_use]
     pub fn new<R>(need: &Need<R>) -> Tally {
-        Tally { count: need.count, open: need.among.len(), done: 0, failed: 0 }
+        Tally {
+            count: need.count,
+            open: need.among.len(),
+            done: 0,
+            failed: 0,
+        }
     }
 
     /// Records the end of one attempt.
@@ -157,7 +190,11 @@ impl Tally {
     pub fn verdict(&self) -> Option<bool> {
         // Exempt regions are in none of these counts, so they lower the need if too few others remain.
         let needed = self.count.min(self.done + self.failed + self.open);
-        if self.done >= needed { Some(true) } else { (self.done + self.open < needed).then_some(false) }
+        if self.done >= needed {
+            Some(true)
+        } else {
+            (self.done + self.open < needed).then_some(false)
+        }
     }
 }
 
@@ -166,17 +203,32 @@ mod tests {
     use super::*;
 
     /// The writer is in region 0, and regions 2 and 3 share a bucket.
-    const BUCKETS: Buckets<'_> = Buckets { local: 0, are_same: &|one, other| one == other || one * other == 6 };
+    const BUCKETS: Buckets<'_> = Buckets {
+        local: 0,
+        are_same: &|one, other| one == other || one * other == 6,
+    };
 
     fn blob(regions: &[u16], sync: u8, holders: &[u16], is_new: bool) -> (usize, Vec<u16>) {
-        let need = blob_need(&InodePolicy { regions: regions.to_vec(), sync }, BUCKETS, holders, is_new);
+        let need = blob_need(
+            &InodePolicy {
+                regions: regions.to_vec(),
+                sync,
+            },
+            BUCKETS,
+            holders,
+            is_new,
+        );
         (need.count, need.among)
     }
 
     #[test]
     fn blob_needs_one_bucket_more_than_the_regions_that_may_be_lost() {
         assert_eq!(blob(&[0, 1, 2], 1, &[0], true), (1, vec![1, 2]));
-        assert_eq!(blob(&[1, 2, 3], 3, &[0], true), (2, vec![1, 2]), "a shared bucket counts once");
+        assert_eq!(
+            blob(&[1, 2, 3], 3, &[0], true),
+            (2, vec![1, 2]),
+            "a shared bucket counts once"
+        );
         assert_eq!(blob(&[0, 1, 2], 2, &[0, 3], true), (1, vec![1]));
         assert_eq!(blob(&[0, 1], 0, &[0], true).0, 0);
         assert_eq!(blob(&[0], 1, &[0], true).0, 0);
@@ -193,11 +245,23 @@ mod tests {
     #[test]
     fn log_must_leave_the_region_that_has_its_quorum() {
         let log = |policy: &[&'static str], losses, voters: &[&'static str]| {
-            let need = log_need(&Writer { local: &"eu", policy, losses, home: voters }, voters);
+            let need = log_need(
+                &Writer {
+                    local: &"eu",
+                    policy,
+                    losses,
+                    home: voters,
+                },
+                voters,
+            );
             (need.count, need.among)
         };
         assert_eq!(log(&["eu", "us", "ap"], 1, &["eu"]), (1, vec!["us", "ap"]));
-        assert_eq!(log(&["eu", "us"], 1, &["us", "us", "ap"]), (1, vec!["eu"]), "the far home is no second copy");
+        assert_eq!(
+            log(&["eu", "us"], 1, &["us", "us", "ap"]),
+            (1, vec!["eu"]),
+            "the far home is no second copy"
+        );
         assert_eq!(log(&["ap"], 1, &["us"]), (1, vec!["ap", "eu"]));
         assert_eq!(log(&["us"], 1, &["us"]).0, 0);
         assert_eq!(log(&["eu", "us"], 1, &["us", "eu"]), (1, vec!["us"]));
@@ -207,14 +271,25 @@ mod tests {
 
     #[test]
     fn only_a_group_that_the_files_group_outlives_is_given_up() {
-        let writer = &Writer { local: &"eu", policy: &["eu", "ap"], losses: 1, home: &["ap"] };
-        assert_eq!(["eu", "ap", "us"].map(|region| may_give_up(writer, &[region])), [true, false, true]);
+        let writer = &Writer {
+            local: &"eu",
+            policy: &["eu", "ap"],
+            losses: 1,
+            home: &["ap"],
+        };
+        assert_eq!(
+            ["eu", "ap", "us"].map(|region| may_give_up(writer, &[region])),
+            [true, false, true]
+        );
     }
 
     #[test]
     fn tally_decides_as_early_as_possible() {
         let verdict = |count, attempts: &[Attempt]| {
-            let mut tally = Tally::new(&Need { among: vec![(); 3], count });
+            let mut tally = Tally::new(&Need {
+                among: vec![(); 3],
+                count,
+            });
             attempts.iter().for_each(|attempt| tally.note(*attempt));
             tally.verdict()
         };
@@ -222,7 +297,13 @@ mod tests {
         assert_eq!(verdict(1, &[Attempt::Failed, Attempt::Exempt]), None);
         assert_eq!(verdict(1, &[Attempt::Failed, Attempt::Done]), Some(true));
         assert_eq!(verdict(2, &[Attempt::Failed, Attempt::Failed]), Some(false));
-        assert_eq!(verdict(2, &[Attempt::Exempt, Attempt::Exempt, Attempt::Done]), Some(true));
-        assert_eq!(verdict(1, &[Attempt::Exempt, Attempt::Exempt, Attempt::Failed]), Some(false));
+        assert_eq!(
+            verdict(2, &[Attempt::Exempt, Attempt::Exempt, Attempt::Done]),
+            Some(true)
+        );
+        assert_eq!(
+            verdict(1, &[Attempt::Exempt, Attempt::Exempt, Attempt::Failed]),
+            Some(false)
+        );
     }
 }

@@ -43,13 +43,20 @@ impl Fences {
     /// The fence for a lock that is requested now.
     pub fn current(&self, group: GroupId) -> Fence {
         let first = self.inherited(group);
-        Fence { expiries_at_issue: first.expiries.load(Ordering::SeqCst), ..first }
+        Fence {
+            expiries_at_issue: first.expiries.load(Ordering::SeqCst),
+            ..first
+        }
     }
 
     /// The fence for the locks of the mount's previous process. Ask for it before the first registration.
     pub fn inherited(&self, group: GroupId) -> Fence {
         let expiries = self.0.lock().entry(group).or_default().clone();
-        Fence { group, expiries, expiries_at_issue: 0 }
+        Fence {
+            group,
+            expiries,
+            expiries_at_issue: 0,
+        }
     }
 
     /// Whether a registration in this group must begin with a probe.

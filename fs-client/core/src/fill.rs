@@ -44,7 +44,9 @@ pub struct Question<'a> {
 /// Caches the result of a read. `stream` carried the reply and will invalidate its keys.
 pub fn read(cache: &Cache, stream: StreamId, question: &Question<'_>, result: &ReadResult, as_of: LogIndex) {
     let Question { group, op, asked } = *question;
-    let Some(fill) = cache.fill(group, Some(stream), as_of, asked) else { return };
+    let Some(fill) = cache.fill(group, Some(stream), as_of, asked) else {
+        return;
+    };
     match (op, result) {
         (ReadOp::Lookup { parent, name }, Ok(ReadAnswer::Lookup(found))) => {
             fill.dirent(*parent, name, found.as_ref().map(|(dirent, _)| *dirent));
@@ -177,7 +179,9 @@ pub fn elsewhere(
 
 /// The keys that an update changes in one of its groups.
 pub fn changed(destinations: &[Destination], group: GroupId) -> impl Iterator<Item = Key> {
-    let footprints = destinations.iter().filter(move |destination| destination.group == group);
+    let footprints = destinations
+        .iter()
+        .filter(move |destination| destination.group == group);
     let keys = footprints.flat_map(|destination| &destination.footprint);
     keys.filter(|(_, mode)| mode.changes()).map(|(key, _)| *key)
 }
@@ -185,7 +189,13 @@ pub fn changed(destinations: &[Destination], group: GroupId) -> impl Iterator<It
 /// Caches the names and inodes of `group` as the update has left them. `is_counted`: its name changes have already been
 /// applied to the listings.
 fn apply_outcome(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_counted: bool) {
-    let there = |attr: &Attr| Some(Dirent { ino: attr.ino, kind: attr.kind, home: attr.home });
+    let there = |attr: &Attr| {
+        Some(Dirent {
+            ino: attr.ino,
+            kind: attr.kind,
+            home: attr.home,
+        })
+    };
     match (op, done) {
         // `fill.attr` updates only the attributes. `fill.replace` also drops the cached content map and xattrs.
         (FsOp::Create { parent, name, node, .. }, Done::Node { attr, .. }) => {
@@ -226,7 +236,17 @@ fn apply_outcome(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_cou
                 fill.attr(attr);
             }
         }
-        (FsOp::Rename { from_parent, from_name, to_parent, to_name, mode, .. }, Done::Renamed { attr, target, .. }) => {
+        (
+            FsOp::Rename {
+                from_parent,
+                from_name,
+                to_parent,
+                to_name,
+                mode,
+                ..
+            },
+            Done::Renamed { attr, target, .. },
+        ) => {
             let exchanged = *mode == RenameMode::Exchange;
             // A rename between two names of one inode changes nothing: both names stay.
             let idle = target.as_ref().is_some_and(|target| target.ino == attr.ino);
@@ -261,7 +281,11 @@ fn apply_outcome(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_cou
         }
         (FsOp::SetAttr { set, .. }, Done::Node { attr, .. }) => {
             // A new size invalidates the cached content.
-            if set.size.is_some() { fill.replace(attr) } else { fill.attr(attr) }
+            if set.size.is_some() {
+                fill.replace(attr)
+            } else {
+                fill.attr(attr)
+            }
         }
         (
             FsOp::Write { .. } | FsOp::WriteAndSet { .. } | FsOp::SetXattr { .. } | FsOp::RemoveXattr { .. },
@@ -303,9 +327,17 @@ fn apply_name_changes(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, i
         ) => {
             changes.push((*parent, went(name)));
         }
-        (FsOp::Rename { from_parent, from_name, to_parent, to_name, mode, .. }, Done::Renamed { attr, target, .. })
-            if *mode != RenameMode::Exchange && target.as_ref().is_none_or(|target| target.ino != attr.ino) =>
-        {
+        (
+            FsOp::Rename {
+                from_parent,
+                from_name,
+                to_parent,
+                to_name,
+                mode,
+                ..
+            },
+            Done::Renamed { attr, target, .. },
+        ) if *mode != RenameMode::Exchange && target.as_ref().is_none_or(|target| target.ino != attr.ino) => {
             if !matches!(mode, RenameMode::Whiteout { .. }) {
                 changes.push((*from_parent, went(from_name)));
             }
@@ -319,8 +351,10 @@ fn apply_name_changes(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, i
     // Apply all changes of one directory together, because its new version includes them all.
     changes.retain(|(dir, _)| dir.home == group);
     while let Some((dir, _)) = changes.first().copied() {
-        let same: Vec<_> =
-            changes.extract_if(.., |(other, _)| other.ino == dir.ino).map(|(_, change)| change).collect();
+        let same: Vec<_> = changes
+            .extract_if(.., |(other, _)| other.ino == dir.ino)
+            .map(|(_, change)| change)
+            .collect();
         let now = done.directories().iter().find(|attr| attr.ino == dir.ino);
         // Counting a change twice could hide another client's change.
         let news = if is_counted { &[][..] } else { &same[..] };
@@ -344,32 +378,71 @@ mod tests {
     const OWN: SessionId = SessionId(5);
 
     fn attr(ino: u64, kind: FileKind, home: GroupId) -> Attr {
-        Attr::blank(NodeRef { ino: InodeId(ino), kind, home })
+        Attr::blank(NodeRef {
+            ino: InodeId(ino),
+            kind,
+            home,
+        })
     }
 
     fn told(cache: &Cache, stream: StreamId, attr: &Attr) {
         let op = ReadOp::GetAttr { ino: attr.ino };
-        let question = Question { group: THERE, op: &op, asked: LogIndex::ZERO };
-        read(cache, stream, &question, &Ok(ReadAnswer::Attr(Box::new(attr.clone()))), LogIndex(10));
+        let question = Question {
+            group: THERE,
+            op: &op,
+            asked: LogIndex::ZERO,
+        };
+        read(
+            cache,
+            stream,
+            &question,
+            &Ok(ReadAnswer::Attr(Box::new(attr.clone()))),
+            LogIndex(10),
+        );
     }
 
     #[test]
     fn listed_names_last_until_their_directory_changes_and_displace_no_subscribed_name() {
         let cache = Cache::new(Arc::new(Progress::new(OWN, [THERE])), 100);
         let (stream, dir) = (cache.begin_stream(THERE, LogIndex(10)), InodeId(7));
-        let dirent = NodeRef { ino: InodeId(8), kind: FileKind::File, home: THERE };
+        let dirent = NodeRef {
+            ino: InodeId(8),
+            kind: FileKind::File,
+            home: THERE,
+        };
         let tell = |op, answer, index| {
-            let question = Question { group: THERE, op: &op, asked: LogIndex::ZERO };
+            let question = Question {
+                group: THERE,
+                op: &op,
+                asked: LogIndex::ZERO,
+            };
             read(&cache, stream, &question, &Ok(answer), LogIndex(index));
         };
         let list = |names: &[&'static str], index| {
-            let entry = |name: &&'static str| ListEntry { cookie: 3, name: (*name).into(), dirent, attr: None };
+            let entry = |name: &&'static str| ListEntry {
+                cookie: 3,
+                name: (*name).into(),
+                dirent,
+                attr: None,
+            };
             let entries = names.iter().map(entry).collect();
-            let op = ReadOp::ReadDir { dir, after: 0, limit: 2, plus: true };
+            let op = ReadOp::ReadDir {
+                dir,
+                after: 0,
+                limit: 2,
+                plus: true,
+            };
             tell(op, ReadAnswer::Entries { entries, end: false }, index);
         };
         let known = || ["asked", "listed"].map(|name| cache.dirent(THERE, dir, name.as_bytes()).is_some());
-        tell(ReadOp::Lookup { parent: dir, name: "asked".into() }, ReadAnswer::Lookup(Some((dirent, None))), 10);
+        tell(
+            ReadOp::Lookup {
+                parent: dir,
+                name: "asked".into(),
+            },
+            ReadAnswer::Lookup(Some((dirent, None))),
+            10,
+        );
         list(&["asked", "listed"], 10);
         assert_eq!(known(), [true, true]);
         cache.invalidate(THERE, stream, &[key_inode(dir)], (LogIndex(11), LogIndex(11)));
@@ -397,7 +470,11 @@ mod tests {
         let (dir, bystander) = (attr(7, FileKind::Directory, THERE), attr(8, FileKind::File, THERE));
         told(&cache, stream, &dir);
         told(&cache, stream, &bystander);
-        let node = |ino, kind, home| NodeRef { ino: InodeId(ino), kind, home };
+        let node = |ino, kind, home| NodeRef {
+            ino: InodeId(ino),
+            kind,
+            home,
+        };
         let op = FsOp::Rename {
             from_parent: node(5, FileKind::Directory, HERE),
             from_name: "f".into(),
@@ -409,21 +486,42 @@ mod tests {
             ancestors: Vec::new(),
             keep_open: false,
         };
-        let grown = Attr { size: 1, data_version: 1, ..dir };
+        let grown = Attr {
+            size: 1,
+            data_version: 1,
+            ..dir
+        };
         let moved = Box::new(attr(6, FileKind::File, THERE));
-        let done = Done::Renamed { attr: moved, target: None, directories: vec![grown] };
+        let done = Done::Renamed {
+            attr: moved,
+            target: None,
+            directories: vec![grown],
+        };
         let mut dependencies = VectorClock::new();
         dependencies.advance_effects(THERE, LogIndex(12), OWN);
         dependencies.advance_effects(THERE, LogIndex(prior), SessionId(9));
         cache.invalidate(THERE, stream, &[], (LogIndex(12), LogIndex(10)));
         before(&cache, stream);
-        let own = [Elsewhere { group: THERE, index: LogIndex(12) }];
+        let own = [Elsewhere {
+            group: THERE,
+            index: LogIndex(12),
+        }];
         let others: Vec<Destination> = op.destinations().into_iter().filter(|to| to.group == THERE).collect();
-        elsewhere(&cache, &others, (&op, &Ok(done.clone())), &own, (&VectorClock::new(), &[]));
+        elsewhere(
+            &cache,
+            &others,
+            (&op, &Ok(done.clone())),
+            &own,
+            (&VectorClock::new(), &[]),
+        );
         let _ = cache.progress().depend(&dependencies);
         then(&cache, stream, &op, &done);
         let is_named = cache.dirent(THERE, InodeId(7), b"g").is_some();
-        (cache.attr(THERE, InodeId(8)).is_some(), cache.attr(THERE, InodeId(7)).map(|dir| dir.size), is_named)
+        (
+            cache.attr(THERE, InodeId(8)).is_some(),
+            cache.attr(THERE, InodeId(7)).map(|dir| dir.size),
+            is_named,
+        )
     }
 
     fn renamed(prior: u64, then: impl FnOnce(&Cache, StreamId, &FsOp, &Done)) -> (bool, Option<u64>, bool) {
@@ -435,7 +533,11 @@ mod tests {
         assert_eq!(renamed(0, |_, _, _, _| {}), (true, Some(1), true));
         // The stream had passed everything up to 10.
         assert_eq!(renamed(10, |_, _, _, _| {}), (true, Some(1), true));
-        assert_eq!(renamed(11, |_, _, _, _| {}), (false, Some(1), true), "another's effect came before it");
+        assert_eq!(
+            renamed(11, |_, _, _, _| {}),
+            (false, Some(1), true),
+            "another's effect came before it"
+        );
     }
 
     #[test]
@@ -465,26 +567,69 @@ mod tests {
         let stream = cache.begin_stream(THERE, LogIndex(10));
         let dir = attr(7, FileKind::Directory, THERE);
         told(&cache, stream, &dir);
-        let op = ReadOp::ReadDir { dir: dir.ino, after: 0, limit: 1000, plus: false };
-        let question = Question { group: THERE, op: &op, asked: LogIndex::ZERO };
-        let nothing = Ok(ReadAnswer::Entries { entries: Vec::new(), end: true });
+        let op = ReadOp::ReadDir {
+            dir: dir.ino,
+            after: 0,
+            limit: 1000,
+            plus: false,
+        };
+        let question = Question {
+            group: THERE,
+            op: &op,
+            asked: LogIndex::ZERO,
+        };
+        let nothing = Ok(ReadAnswer::Entries {
+            entries: Vec::new(),
+            end: true,
+        });
         read(&cache, stream, &question, &nothing, LogIndex(10));
         assert_eq!(cache.dirent(THERE, dir.ino, b"x"), Some(None));
         assert!(cache.page(THERE, dir.ino, 0).is_some());
-        let node = NodeRef { ino: InodeId(6), kind: FileKind::File, home: HERE };
-        let parent = NodeRef { ino: dir.ino, kind: dir.kind, home: THERE };
-        let op = FsOp::Link { node, parent, name: "g".into() };
-        let link =
-            |directories| Done::Node { attr: Box::new(attr(6, node.kind, HERE)), appended_at: None, directories };
+        let node = NodeRef {
+            ino: InodeId(6),
+            kind: FileKind::File,
+            home: HERE,
+        };
+        let parent = NodeRef {
+            ino: dir.ino,
+            kind: dir.kind,
+            home: THERE,
+        };
+        let op = FsOp::Link {
+            node,
+            parent,
+            name: "g".into(),
+        };
+        let link = |directories| Done::Node {
+            attr: Box::new(attr(6, node.kind, HERE)),
+            appended_at: None,
+            directories,
+        };
         cache.invalidate(THERE, stream, &[], (LogIndex(12), LogIndex(10)));
-        let own = [Elsewhere { group: THERE, index: LogIndex(12) }];
+        let own = [Elsewhere {
+            group: THERE,
+            index: LogIndex(12),
+        }];
         let others: Vec<Destination> = op.destinations().into_iter().filter(|to| to.group == THERE).collect();
         let outcome = Ok(link(Vec::new()));
         let learned = elsewhere(&cache, &others, (&op, &outcome), &own, (&VectorClock::new(), &[]));
         assert_eq!(learned, [THERE]);
-        assert!(cache.page(THERE, dir.ino, 0).is_none(), "the page lacks the client's own new name");
-        let grown = Attr { size: 2, data_version: 2, ..dir };
-        executed(&cache, (THERE, stream), (&op, &link(vec![grown])), LogIndex(14), is_counted);
+        assert!(
+            cache.page(THERE, dir.ino, 0).is_none(),
+            "the page lacks the client's own new name"
+        );
+        let grown = Attr {
+            size: 2,
+            data_version: 2,
+            ..dir
+        };
+        executed(
+            &cache,
+            (THERE, stream),
+            (&op, &link(vec![grown])),
+            LogIndex(14),
+            is_counted,
+        );
         cache.invalidate(THERE, stream, &[], (LogIndex(14), LogIndex(14)));
         cache.dirent(THERE, InodeId(7), b"x").is_some()
     }
@@ -492,7 +637,10 @@ mod tests {
     #[test]
     fn own_name_that_is_told_twice_does_not_hide_a_stranger_s() {
         assert!(!is_absent_beside_a_stranger(true));
-        assert!(is_absent_beside_a_stranger(false), "the check detects the forbidden answer");
+        assert!(
+            is_absent_beside_a_stranger(false),
+            "the check detects the forbidden answer"
+        );
     }
 
     #[test]
@@ -501,9 +649,27 @@ mod tests {
         let dir = attr(7, FileKind::Directory, THERE);
         let stream = cache.begin_stream(THERE, LogIndex(10));
         told(&cache, stream, &dir);
-        let op = ReadOp::ReadDir { dir: dir.ino, after: 0, limit: 1000, plus: false };
-        let nothing = Ok(ReadAnswer::Entries { entries: Vec::new(), end: true });
-        read(&cache, stream, &Question { group: THERE, op: &op, asked: LogIndex::ZERO }, &nothing, LogIndex(10));
+        let op = ReadOp::ReadDir {
+            dir: dir.ino,
+            after: 0,
+            limit: 1000,
+            plus: false,
+        };
+        let nothing = Ok(ReadAnswer::Entries {
+            entries: Vec::new(),
+            end: true,
+        });
+        read(
+            &cache,
+            stream,
+            &Question {
+                group: THERE,
+                op: &op,
+                asked: LogIndex::ZERO,
+            },
+            &nothing,
+            LogIndex(10),
+        );
         cache.end_stream(HERE);
         assert_eq!(cache.dirent(THERE, dir.ino, b"x"), Some(None));
         cache.end_stream(THERE);

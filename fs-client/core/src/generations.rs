@@ -45,7 +45,9 @@ impl Generations {
 
     /// False while the session knows only the group's members from before its latest force.
     pub(crate) fn knows_current_members(&self, group: GroupId) -> bool {
-        self.newest.get(&group).is_none_or(|newest| newest.number <= self.of_members.get(&group).copied().unwrap_or(0))
+        self.newest
+            .get(&group)
+            .is_none_or(|newest| newest.number <= self.of_members.get(&group).copied().unwrap_or(0))
     }
 
     pub(crate) fn newest(&self) -> impl Iterator<Item = (GroupId, Generation)> {
@@ -72,7 +74,11 @@ impl Generations {
 
     /// Whether this position of the node's replica is known to lie beyond a fork.
     pub(crate) fn is_discarded(&self, node: ReplicaId, group: GroupId, index: LogIndex) -> bool {
-        let fork = || self.newest.get(&group)?.fork_from(*self.of_replicas.get(&(node, group))?);
+        let fork = || {
+            self.newest
+                .get(&group)?
+                .fork_from(*self.of_replicas.get(&(node, group))?)
+        };
         fork().is_some_and(|fork| index >= fork)
     }
 }
@@ -99,10 +105,20 @@ struct Positions {
 
 impl Positions {
     fn summarise_old_updates(&mut self) {
-        let Positions { last_updates, last_batches, summaries, now, .. } = self;
+        let Positions {
+            last_updates,
+            last_batches,
+            summaries,
+            now,
+            ..
+        } = self;
         for ((ino, group), last) in last_updates.extract_if(.., |_, last| *now - last.at > REMEMBERED_UPDATES) {
             // A journal holds far fewer entries than `REMEMBERED_UPDATES`, so this update is in a batch by now.
-            let batch = last_batches.get(&group).filter(|_| last.is_journaled).copied().unwrap_or_default();
+            let batch = last_batches
+                .get(&group)
+                .filter(|_| last.is_journaled)
+                .copied()
+                .unwrap_or_default();
             let (inodes, index) = summaries.entry(group).or_insert((ino..=ino, LogIndex::ZERO));
             *inodes = ino.min(*inodes.start())..=ino.max(*inodes.end());
             *index = last.index.max(batch).max(*index);
@@ -177,7 +193,12 @@ impl UpdatePositions {
             positions.mark_discarded(inodes);
         }
 
-        let Positions { last_updates, last_batches, discarded, .. } = &mut *positions;
+        let Positions {
+            last_updates,
+            last_batches,
+            discarded,
+            ..
+        } = &mut *positions;
         let has_lost_batch = last_batches.remove(&group).is_some_and(|index| index >= fork);
         let lost = last_updates.extract_if(.., |(_, home), last| {
             *home == group && (last.index >= fork || (last.is_journaled && has_lost_batch))
@@ -187,7 +208,13 @@ impl UpdatePositions {
 
     /// Records that the mount's previous process may have updated this inode, at this index or before.
     pub fn inherit_update(&self, ino: InodeId, group: GroupId, index: LogIndex) {
-        self.0.lock().last_updates.insert((ino, group), LastUpdate { index, ..LastUpdate::default() });
+        self.0.lock().last_updates.insert(
+            (ino, group),
+            LastUpdate {
+                index,
+                ..LastUpdate::default()
+            },
+        );
     }
 
     /// Takes over one of the previous process's [`UpdatePositions::unreported`].
@@ -199,7 +226,10 @@ impl UpdatePositions {
     pub fn unreported(&self) -> Vec<RangeInclusive<InodeId>> {
         let positions = self.0.lock();
         let single = positions.discarded.iter().filter(|(_, reported)| reported.is_none());
-        single.map(|(ino, _)| *ino..=*ino).chain(positions.doubtful.iter().cloned()).collect()
+        single
+            .map(|(ino, _)| *ino..=*ino)
+            .chain(positions.doubtful.iter().cloned())
+            .collect()
     }
 
     /// Whether the inode's next wait would fail.
@@ -220,12 +250,19 @@ impl UpdatePositions {
     /// after it, and to all waits that were under way by then. `on_first` runs at the first report of a loss, before
     /// any later wait can start.
     pub fn report_loss(&self, ino: InodeId, start: WaitStart, on_first: impl FnOnce()) -> bool {
-        let Positions { discarded, doubtful, now, .. } = &mut *self.0.lock();
+        let Positions {
+            discarded,
+            doubtful,
+            now,
+            ..
+        } = &mut *self.0.lock();
         if doubtful.iter().any(|inodes| inodes.contains(&ino)) {
             discarded.entry(ino).or_default();
         }
 
-        let Some(reported) = discarded.get_mut(&ino) else { return false };
+        let Some(reported) = discarded.get_mut(&ino) else {
+            return false;
+        };
         if reported.is_none() {
             on_first();
         }
@@ -246,8 +283,21 @@ mod tests {
     #[test]
     fn older_generation_is_valid_only_below_the_fork() {
         let mut known = Generations::default();
-        let second = Generation { number: 2, first: LogIndex(50) };
-        assert_eq!(known.learn(ReplicaId(1), GROUP, Generation { number: 1, first: LogIndex(9) }), None);
+        let second = Generation {
+            number: 2,
+            first: LogIndex(50),
+        };
+        assert_eq!(
+            known.learn(
+                ReplicaId(1),
+                GROUP,
+                Generation {
+                    number: 1,
+                    first: LogIndex(9)
+                }
+            ),
+            None
+        );
         assert_eq!(known.learn(ReplicaId(2), GROUP, second), Some(LogIndex(50)));
         assert_eq!(known.learn(ReplicaId(2), GROUP, second), None);
         assert_eq!(known.learn(ReplicaId(3), GROUP, Generation::default()), None);
@@ -261,7 +311,11 @@ mod tests {
     fn loss_fails_the_waits_that_are_under_way_and_no_later_one() {
         let positions = UpdatePositions::default();
         for (ino, index, is_journaled) in [(1, 49, false), (2, 50, false), (3, 0, true)] {
-            let last = LastUpdate { at: 0, index: LogIndex(index), is_journaled };
+            let last = LastUpdate {
+                at: 0,
+                index: LogIndex(index),
+                is_journaled,
+            };
             positions.0.lock().last_updates.insert((InodeId(ino), GROUP), last);
         }
         positions.0.lock().last_batches.insert(GROUP, LogIndex(51));

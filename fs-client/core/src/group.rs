@@ -106,7 +106,10 @@ impl Group {
     }
 
     pub(crate) fn start_registration(&self, now_ms: u64) -> RegistrationStart {
-        RegistrationStart { at_ms: now_ms, doubts: self.registration.lock().doubts }
+        RegistrationStart {
+            at_ms: now_ms,
+            doubts: self.registration.lock().doubts,
+        }
     }
 
     pub(crate) fn finish_registration(&self, start: RegistrationStart) {

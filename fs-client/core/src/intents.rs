@@ -21,7 +21,10 @@ pub fn inherited(top: NodeRef, path: &str, outer: Option<&Intent>) -> Intent {
         top,
         path: path.into(),
         policy: outer.map(|outer| outer.policy.clone()).unwrap_or_default(),
-        survival: survival.map(|survival| Survival { is_inherited: true, ..survival }),
+        survival: survival.map(|survival| Survival {
+            is_inherited: true,
+            ..survival
+        }),
         groups: [top.home].into(),
         groups_above: [GroupId::GLOBAL].into(),
         state: IntentState::Applying,
@@ -52,10 +55,16 @@ pub fn is_shielded(intent: &Intent) -> bool {
 /// The policy nearest to `old` under which files outlive the loss of any one of these regions.
 #[must_use]
 pub fn surviving_policy(old: &InodePolicy, regions: &[u16]) -> InodePolicy {
-    let wide = old.union(&InodePolicy { regions: regions.to_vec(), sync: 1 });
+    let wide = old.union(&InodePolicy {
+        regions: regions.to_vec(),
+        sync: 1,
+    });
     // `sync` counts regions other than the writer's, and writes must go on while one further region is lost.
     let sync_max = u8::try_from(wide.regions.len().saturating_sub(2)).unwrap_or(u8::MAX);
-    InodePolicy { sync: wide.sync.min(sync_max).max(1), ..wide }
+    InodePolicy {
+        sync: wide.sync.min(sync_max).max(1),
+        ..wide
+    }
 }
 
 /// The policy that a shielded tree gets when a command asks to change `old` to `new`. The command may add regions, but
@@ -64,20 +73,35 @@ pub fn surviving_policy(old: &InodePolicy, regions: &[u16]) -> InodePolicy {
 pub fn shielded_policy(old: &InodePolicy, new: &InodePolicy, is_in_use: impl Fn(u16) -> bool) -> InodePolicy {
     let kept = old.filtered(is_in_use);
     // `filtered` caps `sync` at the number of regions.
-    InodePolicy { sync: old.sync, ..kept.union(new) }.filtered(|_| true)
+    InodePolicy {
+        sync: old.sync,
+        ..kept.union(new)
+    }
+    .filtered(|_| true)
 }
 
 /// The intent with another policy. The tree's survival ends unless the new policy meets the needs of survival.
 #[must_use]
 pub fn with_policy(intent: &Intent, policy: InodePolicy) -> Intent {
-    let survival = intent.survival.clone().filter(|survival| surviving_policy(&policy, &survival.regions) == policy);
-    Intent { policy, survival, state: IntentState::Applying, ..intent.clone() }
+    let survival = intent
+        .survival
+        .clone()
+        .filter(|survival| surviving_policy(&policy, &survival.regions) == policy);
+    Intent {
+        policy,
+        survival,
+        state: IntentState::Applying,
+        ..intent.clone()
+    }
 }
 
 /// The intent of a tree that is placed on `group`. The tree's survival ends unless `group` is the survival's group.
 #[must_use]
 pub fn placed_on(intent: &Intent, group: GroupId) -> Intent {
-    let mut next = Intent { state: IntentState::Applying, ..intent.clone() };
+    let mut next = Intent {
+        state: IntentState::Applying,
+        ..intent.clone()
+    };
     next.survival.take_if(|survival| survival.group != group);
     next.groups.insert(group);
     next
@@ -95,15 +119,30 @@ mod tests {
 
     use super::*;
 
-    const TOP: NodeRef = NodeRef { ino: InodeId(9), kind: FileKind::Directory, home: GroupId(4) };
+    const TOP: NodeRef = NodeRef {
+        ino: InodeId(9),
+        kind: FileKind::Directory,
+        home: GroupId(4),
+    };
 
     fn policy(regions: &[u16], sync: u8) -> InodePolicy {
-        InodePolicy { regions: regions.to_vec(), sync }
+        InodePolicy {
+            regions: regions.to_vec(),
+            sync,
+        }
     }
 
     fn surviving() -> Intent {
-        let survival = Some(Survival { regions: vec![1, 0, 2], group: TOP.home, is_inherited: false });
-        Intent { policy: policy(&[0, 1, 2], 1), survival, ..inherited(TOP, "/orders", None) }
+        let survival = Some(Survival {
+            regions: vec![1, 0, 2],
+            group: TOP.home,
+            is_inherited: false,
+        });
+        Intent {
+            policy: policy(&[0, 1, 2], 1),
+            survival,
+            ..inherited(TOP, "/orders", None)
+        }
     }
 
     #[test]
@@ -125,8 +164,14 @@ mod tests {
     fn parent_adds_regions_to_a_shielded_tree_and_takes_only_lost_ones() {
         let old = surviving().policy;
         assert_eq!(shielded_policy(&old, &policy(&[], 0), |_| true), old);
-        assert_eq!(shielded_policy(&old, &policy(&[0, 3], 2), |_| true), policy(&[0, 1, 2, 3], 1));
-        assert_eq!(shielded_policy(&old, &policy(&[1], 0), |region| region != 0), policy(&[1, 2], 1));
+        assert_eq!(
+            shielded_policy(&old, &policy(&[0, 3], 2), |_| true),
+            policy(&[0, 1, 2, 3], 1)
+        );
+        assert_eq!(
+            shielded_policy(&old, &policy(&[1], 0), |region| region != 0),
+            policy(&[1, 2], 1)
+        );
     }
 
     #[test]

@@ -113,7 +113,17 @@ impl Journals {
     #[must_use]
     pub fn new(session: SessionId, copy_bytes_max: usize) -> Journals {
         let (running, policy, losses, next, paused_until, outdated) = Default::default();
-        Journals { session, copy_bytes_max, running, policy, losses, last_id: 0, next, paused_until, outdated }
+        Journals {
+            session,
+            copy_bytes_max,
+            running,
+            policy,
+            losses,
+            last_id: 0,
+            next,
+            paused_until,
+            outdated,
+        }
     }
 
     /// Continues the session of a previous process, which used no journal id above `last_id`. The other arguments are
@@ -127,12 +137,24 @@ impl Journals {
     /// An empty journal that ends those of the previous process, whose leases would otherwise have to time out.
     #[must_use]
     pub fn closing_batch(home: GroupId, last_id: u64) -> Batch {
-        Batch { home, journal: last_id, begins: true, entries: Vec::new(), requests: Vec::new(), ends: true }
+        Batch {
+            home,
+            journal: last_id,
+            begins: true,
+            entries: Vec::new(),
+            requests: Vec::new(),
+            ends: true,
+        }
     }
 
     /// The origins that must be stopped if the process dies now.
     pub fn origins_at_risk(&self) -> impl Iterator<Item = Origin> {
-        self.running.values().filter_map(Journal::origins_at_risk).chain([self.losses.origins()]).flatten().copied()
+        self.running
+            .values()
+            .filter_map(Journal::origins_at_risk)
+            .chain([self.losses.origins()])
+            .flatten()
+            .copied()
     }
 
     /// The position after all entries so far.
@@ -174,7 +196,11 @@ impl Journals {
     pub fn update(&mut self, now: Duration, progress: &Progress, op: &FsOp, caller: Caller) -> UpdateStep {
         let inodes = op.guarded_inodes();
         // An update that needs no lease is never stopped, so that locks are still released.
-        if !inodes.is_empty() && caller.origin.is_some_and(|origin| self.losses.stops(origin, caller.losses)) {
+        if !inodes.is_empty()
+            && caller
+                .origin
+                .is_some_and(|origin| self.losses.stops(origin, caller.losses))
+        {
             return UpdateStep::Stop;
         }
 
@@ -182,13 +208,17 @@ impl Journals {
         // overtake the entries, unless one of them changes a released file.
         if let FsOp::ReleaseOrphans { inodes: orphans, .. } = op
             && self.waiting_for_room().is_some()
-            && self.commit_before(caller.after, |_, changed| changed.iter().any(|ino| orphans.contains(ino)))
+            && self.commit_before(caller.after, |_, changed| {
+                changed.iter().any(|ino| orphans.contains(ino))
+            })
         {
             return UpdateStep::Send;
         }
 
         // Earlier entries of other groups' journals must be committed first, to keep the order.
-        let home = op.journal_home().filter(|_| caller.may_journal && now >= self.paused_until);
+        let home = op
+            .journal_home()
+            .filter(|_| caller.may_journal && now >= self.paused_until);
         if !self.commit_before(caller.after, |group, _| Some(group) != home) {
             return UpdateStep::Wait;
         }
@@ -200,10 +230,15 @@ impl Journals {
         // that holds one of its inodes, because the group would refuse it until then.
         let mut may_send = self.commit_before(caller.after, |_, _| true);
         for node in &inodes {
-            let Some(journal) = self.running.get_mut(&node.home).filter(|journal| journal.holds(node.ino)) else {
+            let Some(journal) = self
+                .running
+                .get_mut(&node.home)
+                .filter(|journal| journal.holds(node.ino))
+            else {
                 continue;
             };
-            self.policy.note_obstacle(now, inodes.iter().map(|node| node.ino), journal.accepted());
+            self.policy
+                .note_obstacle(now, inodes.iter().map(|node| node.ino), journal.accepted());
             journal.end();
             may_send = false;
         }
@@ -221,8 +256,12 @@ impl Journals {
         caller: Caller,
     ) -> Option<UpdateStep> {
         let is_held = |ino: &InodeId| self.holds(home, *ino);
-        let missing: Vec<InodeId> =
-            op.guarded_inodes().iter().map(|node| node.ino).filter(|ino| !is_held(ino)).collect();
+        let missing: Vec<InodeId> = op
+            .guarded_inodes()
+            .iter()
+            .map(|node| node.ino)
+            .filter(|ino| !is_held(ino))
+            .collect();
         if !missing.is_empty() {
             let request = self.policy.request(now, op, missing)?;
             let journal = self.running.entry(home).or_insert_with(|| {
@@ -259,7 +298,9 @@ impl Journals {
     /// The bucket has no room for the blobs of the entry at `position`. Its journal waits, and asks to keep its leases
     /// even if they are recalled. False if the entry is lost already.
     pub fn handle_full_bucket(&mut self, position: Position) -> bool {
-        self.running.values_mut().any(|journal| journal.handle_full_bucket(position))
+        self.running
+            .values_mut()
+            .any(|journal| journal.handle_full_bucket(position))
     }
 
     /// The entry that keeps a journal from committing anything until the bucket has room.
@@ -320,7 +361,11 @@ impl Journals {
     /// As [`Journals::read`], for a caller that will not wait.
     #[must_use]
     pub fn peek(&self, progress: &Progress, group: GroupId, op: &ReadOp) -> ReadStep {
-        match self.running.get(&group).map_or(ReadStep::Send, |journal| journal.read(progress, op)) {
+        match self
+            .running
+            .get(&group)
+            .map_or(ReadStep::Send, |journal| journal.read(progress, op))
+        {
             // Nobody may see a change while the kernel can still show the state before it.
             ReadStep::Answer(_) if !self.outdated.is_empty() => ReadStep::Wait,
             step => step,
@@ -330,7 +375,9 @@ impl Journals {
     /// As [`Journals::peek`], but only if the kernel may cache the answer. Before the answer changes, its `key` will be
     /// in [`Journals::outdated`], or else the group's stream invalidates everything.
     pub fn lend(&mut self, progress: &Progress, group: GroupId, op: &ReadOp, key: Key) -> Option<ReadAnswer> {
-        let ReadStep::Answer(Ok(answer)) = self.peek(progress, group, op) else { return None };
+        let ReadStep::Answer(Ok(answer)) = self.peek(progress, group, op) else {
+            return None;
+        };
         // A missing name is not lent, because most such names are created next.
         let exists = answer != ReadAnswer::Lookup(None);
         (exists && self.running.get_mut(&group)?.lend(progress, key)).then_some(answer)
@@ -388,7 +435,9 @@ impl Journals {
     pub fn poll(&mut self, now: Duration, progress: &Progress) -> Vec<Batch> {
         let mut batches = Vec::new();
         for journal in self.running.values_mut() {
-            let Some(batch) = journal.poll(now, progress) else { continue };
+            let Some(batch) = journal.poll(now, progress) else {
+                continue;
+            };
             if batch.ends {
                 // No replica will invalidate what the kernel has from the copy, so it must go before the leases do.
                 self.outdated.append(&mut journal.take_lent(None));
@@ -409,7 +458,8 @@ impl Journals {
         let mut journal = self.running.remove(&group)?;
         if let Ok(Ok(Done::Batch(outcome))) = &reply {
             // The kernel must drop what it has of newly leased inodes: the stream would report their changes too late.
-            self.outdated.extend(outcome.granted.iter().map(|ino| (group, key_inode(*ino))));
+            self.outdated
+                .extend(outcome.granted.iter().map(|ino| (group, key_inode(*ino))));
         }
         let answered = journal.handle_reply(now, self.session, reply);
         self.policy.note_reply(now, answered.refused, answered.is_recalled);

@@ -87,7 +87,9 @@ impl Default for Listings {
 impl Listings {
     /// True if this version of the directory is known to lack the name.
     pub fn is_absent(&self, cache_key: CacheKey, dir: InodeId, version: u64, name: &[u8]) -> bool {
-        let Some(slot) = self.slots.get(&cache_key) else { return false };
+        let Some(slot) = self.slots.get(&cache_key) else {
+            return false;
+        };
         let mut listing = slot.lock();
         let knows = listing.dir == dir && listing.version == version && listing.pending == 0;
         let is_absent = knows && !listing.names.contains(name);
@@ -99,17 +101,28 @@ impl Listings {
     /// each fetch unless the listing proves useful.
     pub fn miss(&self, cache_key: CacheKey) -> bool {
         let counter = self.miss_counters.get(&cache_key).unwrap_or_else(|| {
-            let new = Arc::new(Mutex::new(MissCounter { misses: 0, threshold: 1 }));
+            let new = Arc::new(Mutex::new(MissCounter {
+                misses: 0,
+                threshold: 1,
+            }));
             self.miss_counters.insert(cache_key, new.clone());
             new
         });
-        let was_useful = || self.slots.get(&cache_key).is_some_and(|slot| slot.lock().hits >= USEFUL_HITS);
+        let was_useful = || {
+            self.slots
+                .get(&cache_key)
+                .is_some_and(|slot| slot.lock().hits >= USEFUL_HITS)
+        };
         let mut counter = counter.lock();
         counter.misses += 1;
         if counter.misses < counter.threshold && !was_useful() {
             return false;
         }
-        counter.threshold = if was_useful() { 1 } else { (counter.threshold * 2).min(MISS_THRESHOLD_MAX) };
+        counter.threshold = if was_useful() {
+            1
+        } else {
+            (counter.threshold * 2).min(MISS_THRESHOLD_MAX)
+        };
         counter.misses = 0;
         true
     }
@@ -121,7 +134,15 @@ impl Listings {
             return;
         }
         let total = self.total.clone();
-        let listing = Listing { dir, version, as_of, pending: 0, names, hits: 0, total };
+        let listing = Listing {
+            dir,
+            version,
+            as_of,
+            pending: 0,
+            names,
+            hits: 0,
+            total,
+        };
         self.slots.insert(cache_key, Arc::new(Mutex::new(listing)));
     }
 
@@ -268,7 +289,10 @@ mod tests {
         listings.put(PLACE, DIR, 3, LogIndex(10), [name(0)[..].into()].into());
         let absent = |version, number| listings.is_absent(PLACE, DIR, version, &name(number));
         let came = |number, index, version| {
-            let changes = [NameChange { name: &name(number), is_there: true }];
+            let changes = [NameChange {
+                name: &name(number),
+                is_there: true,
+            }];
             listings.change(PLACE, &changes, LogIndex(index), version, true);
         };
         assert!(absent(3, 1) && !absent(3, 0) && !absent(4, 1));

@@ -108,7 +108,10 @@ mod tests {
 
     /// The bytes that are admitted of a long series at this second.
     fn admitted(budget: &mut Budget, second: u64) -> u64 {
-        (0..1000).filter(|_| budget.admit(FILE_BYTES, Duration::from_secs(second))).count() as u64 * FILE_BYTES
+        (0..1000)
+            .filter(|_| budget.admit(FILE_BYTES, Duration::from_secs(second)))
+            .count() as u64
+            * FILE_BYTES
     }
 
     #[test]

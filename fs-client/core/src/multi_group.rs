@@ -46,7 +46,11 @@ impl MultiGroupUpdates {
         if destinations.len() < 2 || self.answered.contains_key(&sequence) {
             return;
         }
-        let update = || TrackedUpdate { op: op.clone(), destinations: destinations.clone(), counted: Vec::new() };
+        let update = || TrackedUpdate {
+            op: op.clone(),
+            destinations: destinations.clone(),
+            counted: Vec::new(),
+        };
         self.open.entry(sequence).or_insert_with(update);
         if self.open.len() > OPEN_MAX {
             self.open.pop_first();
@@ -75,7 +79,9 @@ impl MultiGroupUpdates {
     /// Fills the cache from a group's report that it executed the update at `index`.
     pub fn execute(&mut self, cache: &Cache, group: GroupId, stream: StreamId, executed: &Executed, index: LogIndex) {
         let Executed { sequence, done } = executed;
-        let Some(update) = self.answered.get_mut(sequence).or_else(|| self.open.get_mut(sequence)) else { return };
+        let Some(update) = self.answered.get_mut(sequence).or_else(|| self.open.get_mut(sequence)) else {
+            return;
+        };
         let is_counted = update.counted.contains(&group);
         // The update stays tracked: a later stream may come from a replica that has yet to execute it.
         // `fill::executed` returns true if the cache has accepted the outcome.

@@ -52,13 +52,22 @@ impl Update {
     #[must_use]
     pub fn new(op: FsOp) -> Update {
         let (destinations, payload) = (op.destinations().into(), encode_op(&op));
-        Update { op: Arc::new(op), destinations, fence: None, payload, sent: Arc::default() }
+        Update {
+            op: Arc::new(op),
+            destinations,
+            fence: None,
+            payload,
+            sent: Arc::default(),
+        }
     }
 
     /// As `new`, for an update that may rely on a lock.
     #[must_use]
     pub fn fenced(op: FsOp, fence: Option<Fence>) -> Update {
-        Update { fence, ..Update::new(op) }
+        Update {
+            fence,
+            ..Update::new(op)
+        }
     }
 
     /// True if the lock on which the update relies is gone.
@@ -93,14 +102,22 @@ impl Update {
         }
         let sequence_guard = begin();
         let command = Command {
-            id: CommandId { session, sequence: sequence_guard.sequence },
+            id: CommandId {
+                session,
+                sequence: sequence_guard.sequence,
+            },
             acknowledged_below: sequence_guard.acknowledged_below,
             clock: claimed(&self.op, clock()),
             destinations: self.destinations.to_vec(),
             payload: self.payload.clone(),
         };
         let registrations = registrations();
-        let new = Arc::new(SentCommand { command, registrations, uncertain: AtomicBool::new(false), sequence_guard });
+        let new = Arc::new(SentCommand {
+            command,
+            registrations,
+            uncertain: AtomicBool::new(false),
+            sequence_guard,
+        });
         *sent = Some(new.clone());
         new
     }
@@ -145,7 +162,9 @@ impl SentCommand {
     #[must_use]
     pub fn registration(&self, groups: &[GroupId], group: GroupId) -> u64 {
         let at = groups.iter().position(|known| *known == group);
-        at.and_then(|at| self.registrations.get(at)).copied().unwrap_or(u64::MAX)
+        at.and_then(|at| self.registrations.get(at))
+            .copied()
+            .unwrap_or(u64::MAX)
     }
 
     /// A new call takes the command up. False if its groups may have forgotten its reply.
@@ -165,9 +184,18 @@ mod tests {
     fn who_gives_orphans_up_claims_nothing_of_other_groups() {
         let (home, other) = (GroupId(1), GroupId(2));
         let clock: VectorClock = [(home, LogIndex(4)), (other, LogIndex(9))].into_iter().collect();
-        let release = FsOp::ReleaseOrphans { home, inodes: Vec::new() };
-        assert_eq!(claimed(&release, clock.clone()), [(home, LogIndex(4))].into_iter().collect());
-        let collected = FsOp::Collected { home, blobs: Vec::new() };
+        let release = FsOp::ReleaseOrphans {
+            home,
+            inodes: Vec::new(),
+        };
+        assert_eq!(
+            claimed(&release, clock.clone()),
+            [(home, LogIndex(4))].into_iter().collect()
+        );
+        let collected = FsOp::Collected {
+            home,
+            blobs: Vec::new(),
+        };
         assert_eq!(claimed(&collected, clock.clone()), clock);
     }
 }

@@ -77,7 +77,12 @@ impl Progress {
     /// A clock at zero for these groups. Effects of `session` itself do not make cached entries unusable.
     pub fn new(session: SessionId, groups: impl IntoIterator<Item = GroupId>) -> Progress {
         let groups = groups.into_iter().map(|id| (id, GroupProgress::default())).collect();
-        Progress { session, groups, forwarded: Mutex::default(), moment: AtomicU64::new(0) }
+        Progress {
+            session,
+            groups,
+            forwarded: Mutex::default(),
+            moment: AtomicU64::new(0),
+        }
     }
 
     /// Starts tracking a group, from the clock components already received for it.
@@ -123,12 +128,15 @@ impl Progress {
     /// True if `stream` has begun and not ended. Callers that rely on it must exclude concurrent begins and ends.
     #[must_use]
     pub fn is_current(&self, group: GroupId, stream: StreamId) -> bool {
-        self.group(group).is_some_and(|group| group.stream.load(Ordering::Acquire) == stream.0)
+        self.group(group)
+            .is_some_and(|group| group.stream.load(Ordering::Acquire) == stream.0)
     }
 
     /// Starts a stream that carries every invalidation from `position` on. Older entries become invalid.
     pub fn begin_stream(&self, group: GroupId, position: LogIndex) -> StreamId {
-        let Some(group) = self.group(group) else { return StreamId(0) };
+        let Some(group) = self.group(group) else {
+            return StreamId(0);
+        };
         group.position.store(0, Ordering::Release);
         group.settled.store(0, Ordering::Release);
         group.epoch.fetch_add(1, Ordering::AcqRel);
@@ -249,7 +257,9 @@ impl Progress {
     /// the keys that it changes there; [`Progress::depend`] handles the reply's other dependencies.
     pub fn see_own(&self, own: &Elsewhere) {
         if let Some(group) = self.group(own.group) {
-            self.forwarded.lock().advance_effects(own.group, own.index, self.session);
+            self.forwarded
+                .lock()
+                .advance_effects(own.group, own.index, self.session);
             group.effects.fetch_max(own.index.0, Ordering::AcqRel);
             group.seen.fetch_max(own.index.0, Ordering::AcqRel);
         }
@@ -258,15 +268,24 @@ impl Progress {
     /// The lowest [`Progress::effects`] with which a request must have been sent for its reply to be cached.
     #[must_use]
     pub fn floor(&self, group: GroupId) -> LogIndex {
-        let Some(group) = self.group(group) else { return LogIndex::ZERO };
+        let Some(group) = self.group(group) else {
+            return LogIndex::ZERO;
+        };
         let effects = group.effects.load(Ordering::Acquire);
-        if effects <= group.settled.load(Ordering::Acquire) { LogIndex::ZERO } else { LogIndex(effects) }
+        if effects <= group.settled.load(Ordering::Acquire) {
+            LogIndex::ZERO
+        } else {
+            LogIndex(effects)
+        }
     }
 
     /// Commands that `group` has prepared up to the returned index may have been seen executed elsewhere.
     #[must_use]
     pub fn effects(&self, group: GroupId) -> LogIndex {
-        LogIndex(self.group(group).map_or(0, |group| group.effects.load(Ordering::Acquire)))
+        LogIndex(
+            self.group(group)
+                .map_or(0, |group| group.effects.load(Ordering::Acquire)),
+        )
     }
 
     /// The highest log index of `group` that this client has seen.
@@ -311,7 +330,10 @@ mod tests {
         assert_eq!(progress.usable(G), Some(epoch));
         progress.void(G);
         assert_ne!(progress.usable(G), Some(epoch));
-        assert!(progress.is_current(G, first), "the entries are invalid, but the stream continues");
+        assert!(
+            progress.is_current(G, first),
+            "the entries are invalid, but the stream continues"
+        );
         progress.end_stream(G);
         assert_eq!(progress.usable(G), None);
         assert!(!progress.is_current(G, first));
@@ -334,7 +356,10 @@ mod tests {
         assert!(progress.depend(&dependencies).is_empty());
         let after = progress.usable(G).unwrap();
         assert_eq!((after.epoch, after.floor), (before.epoch, LogIndex(7)));
-        assert_eq!((progress.effects(G), progress.effects(GroupId(0))), (LogIndex(7), LogIndex(0)));
+        assert_eq!(
+            (progress.effects(G), progress.effects(GroupId(0))),
+            (LogIndex(7), LogIndex(0))
+        );
         assert!(progress.depend(&dependencies).is_empty());
         assert_eq!(progress.usable(G), Some(after), "no news");
         assert_eq!(progress.seen(G), LogIndex(7));
@@ -348,7 +373,9 @@ mod tests {
     /// Dependencies on these effects, each with its session.
     fn shows(effects: &[(u64, SessionId)]) -> VectorClock {
         let mut dependencies = VectorClock::new();
-        effects.iter().for_each(|&(index, by)| dependencies.advance_effects(G, LogIndex(index), by));
+        effects
+            .iter()
+            .for_each(|&(index, by)| dependencies.advance_effects(G, LogIndex(index), by));
         dependencies
     }
 
@@ -358,7 +385,10 @@ mod tests {
         progress.begin_stream(G, LogIndex(10));
         assert!(progress.depend(&shows(&[(4, OTHER)])).is_empty());
         let before = progress.usable(G).unwrap();
-        progress.see_own(&Elsewhere { group: G, index: LogIndex(7) });
+        progress.see_own(&Elsewhere {
+            group: G,
+            index: LogIndex(7),
+        });
         let _ = progress.depend(&shows(&[(4, OTHER), (7, OWN)]));
         assert_eq!((progress.usable(G), progress.effects(G)), (Some(before), LogIndex(7)));
         for (effects, floor) in [([(7, OWN), (6, OTHER)], 6), ([(7, OWN), (8, OTHER)], 8)] {
@@ -366,21 +396,39 @@ mod tests {
             assert_eq!(progress.usable(G).unwrap().floor, LogIndex(floor));
         }
         let _ = progress.depend(&shows(&[(9, OWN)]));
-        assert_eq!(progress.usable(G).unwrap().floor, LogIndex(9), "no reply has reported the effect");
+        assert_eq!(
+            progress.usable(G).unwrap().floor,
+            LogIndex(9),
+            "no reply has reported the effect"
+        );
     }
 
     #[test]
     fn own_update_hides_nothing_that_came_before_it() {
         let progress = Progress::new(OWN, [G]);
         progress.begin_stream(G, LogIndex(10));
-        progress.see_own(&Elsewhere { group: G, index: LogIndex(7) });
-        assert_eq!(progress.depend(&shows(&[(7, OWN)])), [G], "of older own ones it cannot be known");
+        progress.see_own(&Elsewhere {
+            group: G,
+            index: LogIndex(7),
+        });
+        assert_eq!(
+            progress.depend(&shows(&[(7, OWN)])),
+            [G],
+            "of older own ones it cannot be known"
+        );
         assert_eq!(progress.usable(G).unwrap().floor, LogIndex::ZERO);
         let _ = progress.depend(&shows(&[(7, OWN), (5, OTHER)]));
         assert_eq!(progress.usable(G).unwrap().floor, LogIndex(5));
-        assert_eq!(progress.clock(), shows(&[(7, OWN), (5, OTHER)]), "the clock must carry both effects");
+        assert_eq!(
+            progress.clock(),
+            shows(&[(7, OWN), (5, OTHER)]),
+            "the clock must carry both effects"
+        );
         progress.settle(G, LogIndex(7));
-        assert!(progress.depend(&shows(&[(7, OWN)])).is_empty(), "the changes were reported meanwhile");
+        assert!(
+            progress.depend(&shows(&[(7, OWN)])).is_empty(),
+            "the changes were reported meanwhile"
+        );
     }
 
     #[test]
@@ -416,7 +464,10 @@ mod tests {
         progress.see(G, LogIndex(9));
         let before = progress.clock();
         progress.add_group(G);
-        assert_eq!((progress.clock(), progress.seen(G), progress.effects(G)), (before, LogIndex(9), LogIndex(7)));
+        assert_eq!(
+            (progress.clock(), progress.seen(G), progress.effects(G)),
+            (before, LogIndex(9), LogIndex(7))
+        );
         progress.begin_stream(G, LogIndex(8));
         assert_eq!(progress.usable(G), None, "the stream is behind an observed effect");
         progress.advance_stream(G, LogIndex(9));

@@ -34,7 +34,14 @@ impl Route {
     #[must_use]
     pub fn new(voters: Vec<Member>) -> Route {
         let (ready, lagging) = (BTreeSet::new(), BTreeSet::new());
-        Route { version: 0, voters, learners: Vec::new(), ready, lagging, primary: None }
+        Route {
+            version: 0,
+            voters,
+            learners: Vec::new(),
+            ready,
+            lagging,
+            primary: None,
+        }
     }
 
     /// Learns who the members are; true if that was news.
@@ -43,9 +50,13 @@ impl Route {
         if version < self.version || (version == self.version && !knows_more) || voters.is_empty() {
             return false;
         }
-        self.ready.retain(|ready| learners.iter().any(|learner| learner.id == *ready));
-        self.lagging.retain(|lagging| voters.iter().any(|voter| voter.id == *lagging));
-        self.primary = self.primary.filter(|primary| voters.iter().any(|voter| voter.id == *primary));
+        self.ready
+            .retain(|ready| learners.iter().any(|learner| learner.id == *ready));
+        self.lagging
+            .retain(|lagging| voters.iter().any(|voter| voter.id == *lagging));
+        self.primary = self
+            .primary
+            .filter(|primary| voters.iter().any(|voter| voter.id == *primary));
         (self.version, self.voters, self.learners) = (version, voters, learners);
         true
     }
@@ -79,7 +90,11 @@ impl Route {
     /// All voters and learners.
     #[must_use]
     pub fn members(&self) -> Vec<ReplicaId> {
-        self.voters.iter().chain(&self.learners).map(|member| member.id).collect()
+        self.voters
+            .iter()
+            .chain(&self.learners)
+            .map(|member| member.id)
+            .collect()
     }
 
     /// All voters.
@@ -91,7 +106,11 @@ impl Route {
     /// The learners in the client's region.
     #[must_use]
     pub fn near_learners(&self) -> Vec<ReplicaId> {
-        self.learners.iter().filter(|learner| learner.local).map(|learner| learner.id).collect()
+        self.learners
+            .iter()
+            .filter(|learner| learner.local)
+            .map(|learner| learner.id)
+            .collect()
     }
 
     /// True if a voter is in the client's region.
@@ -103,7 +122,9 @@ impl Route {
     /// True if the last known primary is in the client's region.
     #[must_use]
     pub fn has_local_primary(&self) -> bool {
-        self.voters.iter().any(|voter| voter.local && Some(voter.id) == self.primary)
+        self.voters
+            .iter()
+            .any(|voter| voter.local && Some(voter.id) == self.primary)
     }
 
     /// The last known primary.
@@ -127,8 +148,14 @@ impl Route {
     #[must_use]
     pub fn reader(&self, is_up: impl Fn(ReplicaId) -> bool) -> Option<ReplicaId> {
         let guess = self.primary.or_else(|| self.voters.first().map(|voter| voter.id));
-        let rank =
-            |member: &&Member| (is_up(member.id), !self.is_lagging(member.id), member.local, Some(member.id) == guess);
+        let rank = |member: &&Member| {
+            (
+                is_up(member.id),
+                !self.is_lagging(member.id),
+                member.local,
+                Some(member.id) == guess,
+            )
+        };
         self.readers().max_by_key(rank).map(|member| member.id)
     }
 
@@ -136,9 +163,18 @@ impl Route {
     #[must_use]
     pub fn other_reader(&self, instead: ReplicaId, is_up: impl Fn(ReplicaId) -> bool) -> Option<ReplicaId> {
         let is_primary = |id| Some(id) == self.primary;
-        let rank =
-            |member: &&Member| (is_up(member.id), !self.is_lagging(member.id), is_primary(member.id), member.local);
-        self.readers().filter(|member| member.id != instead).max_by_key(rank).map(|member| member.id)
+        let rank = |member: &&Member| {
+            (
+                is_up(member.id),
+                !self.is_lagging(member.id),
+                is_primary(member.id),
+                member.local,
+            )
+        };
+        self.readers()
+            .filter(|member| member.id != instead)
+            .max_by_key(rank)
+            .map(|member| member.id)
     }
 
     /// The readable members in reverse order, because `max_by_key` takes the last of equals.
@@ -156,8 +192,17 @@ impl Route {
         {
             return Some(primary);
         }
-        let up: Vec<ReplicaId> = self.voters.iter().map(|voter| voter.id).filter(|id| is_up(*id)).collect();
-        let candidates = if up.is_empty() { self.voters.iter().map(|voter| voter.id).collect() } else { up };
+        let up: Vec<ReplicaId> = self
+            .voters
+            .iter()
+            .map(|voter| voter.id)
+            .filter(|id| is_up(*id))
+            .collect();
+        let candidates = if up.is_empty() {
+            self.voters.iter().map(|voter| voter.id).collect()
+        } else {
+            up
+        };
         candidates.get(attempt as usize % candidates.len().max(1)).copied()
     }
 
@@ -179,7 +224,13 @@ mod tests {
     }
 
     fn members(members: &[(u32, bool)]) -> Vec<Member> {
-        members.iter().map(|&(id, local)| Member { id: ReplicaId(id), local }).collect()
+        members
+            .iter()
+            .map(|&(id, local)| Member {
+                id: ReplicaId(id),
+                local,
+            })
+            .collect()
     }
 
     #[test]
@@ -193,7 +244,11 @@ mod tests {
         ));
         assert_eq!(route.reader(|_| true), Some(ReplicaId(1)));
         route.note_ready(ReplicaId(9), true);
-        assert_eq!(route.reader(|_| true), Some(ReplicaId(1)), "the replica has caught up with the primary");
+        assert_eq!(
+            route.reader(|_| true),
+            Some(ReplicaId(1)),
+            "the replica has caught up with the primary"
+        );
         route.note_ready(ReplicaId(8), true);
         assert_eq!(route.reader(|_| true), Some(ReplicaId(8)));
         assert_eq!(route.other_reader(ReplicaId(8), |_| true), Some(ReplicaId(1)));
@@ -207,12 +262,26 @@ mod tests {
     fn voter_that_is_behind_is_read_only_if_there_is_no_other_until_it_shows_that_it_is_not() {
         let mut route = route(&[(1, true), (2, false), (3, false)]);
         route.note_ready(ReplicaId(1), false);
-        assert_eq!((route.reader(|_| true), route.lagging()), (Some(ReplicaId(2)), vec![ReplicaId(1)]));
+        assert_eq!(
+            (route.reader(|_| true), route.lagging()),
+            (Some(ReplicaId(2)), vec![ReplicaId(1)])
+        );
         assert_eq!(route.other_reader(ReplicaId(2), |_| true), Some(ReplicaId(3)));
-        assert_eq!(route.reader(|id| id == ReplicaId(1)), Some(ReplicaId(1)), "late is better than never");
-        assert_eq!(route.target(0, |_| true), Some(ReplicaId(1)), "the replica may be the primary nevertheless");
+        assert_eq!(
+            route.reader(|id| id == ReplicaId(1)),
+            Some(ReplicaId(1)),
+            "late is better than never"
+        );
+        assert_eq!(
+            route.target(0, |_| true),
+            Some(ReplicaId(1)),
+            "the replica may be the primary nevertheless"
+        );
         route.note_ready(ReplicaId(1), true);
-        assert_eq!((route.reader(|_| true), route.lagging()), (Some(ReplicaId(1)), Vec::new()));
+        assert_eq!(
+            (route.reader(|_| true), route.lagging()),
+            (Some(ReplicaId(1)), Vec::new())
+        );
         route.note_ready(ReplicaId(7), false);
         assert_eq!(route.lagging(), Vec::new(), "a stranger");
     }
@@ -255,12 +324,23 @@ mod tests {
     #[test]
     fn target_asks_around_without_a_primary() {
         let mut route = route(&[(1, true), (2, true), (3, true)]);
-        let asked: Vec<_> = (0..4).filter_map(|attempt| route.target(attempt, |_| true)).map(|id| id.0).collect();
+        let asked: Vec<_> = (0..4)
+            .filter_map(|attempt| route.target(attempt, |_| true))
+            .map(|id| id.0)
+            .collect();
         assert_eq!(asked, [1, 2, 3, 1]);
         route.learn_primary(ReplicaId(3));
         assert_eq!(route.target(0, |_| true), Some(ReplicaId(3)));
-        assert_eq!(route.target(1, |id| id != ReplicaId(3)), Some(ReplicaId(2)), "the primary is down");
-        assert_eq!(route.target(0, |_| false), Some(ReplicaId(1)), "no node is known to be up");
+        assert_eq!(
+            route.target(1, |id| id != ReplicaId(3)),
+            Some(ReplicaId(2)),
+            "the primary is down"
+        );
+        assert_eq!(
+            route.target(0, |_| false),
+            Some(ReplicaId(1)),
+            "no node is known to be up"
+        );
         route.forget_primary(ReplicaId(3));
         assert_eq!(route.target(1, |_| true), Some(ReplicaId(2)));
     }

@@ -147,27 +147,42 @@ impl ScanDetector {
             self.trim();
         }
         if let Some(scan) = self.scans.back_mut() {
-            scan.credit = scan.credit.saturating_add(size.saturating_mul(CREDIT_PER_BYTE)).min(CREDIT_MAX);
+            scan.credit = scan
+                .credit
+                .saturating_add(size.saturating_mul(CREDIT_PER_BYTE))
+                .min(CREDIT_MAX);
             (scan.files, scan.bytes) = (scan.files + 1, scan.bytes.saturating_add(size));
         }
     }
 
     /// A program starts to read a file of `dir`.
     pub fn began(&mut self, dir: InodeId, file: Sibling, room: Room, now: Duration) -> Plan {
-        let Some(scan) = self.touch(dir, now) else { return Plan::default() };
+        let Some(scan) = self.touch(dir, now) else {
+            return Plan::default();
+        };
         let place = scan.listing.places.get(&file.node.ino).copied();
-        let before = scan.previous.replace(file.node.ino).and_then(|ino| scan.listing.places.get(&ino).copied());
+        let before = scan
+            .previous
+            .replace(file.node.ino)
+            .and_then(|ino| scan.listing.places.get(&ino).copied());
         let state = place.map(|place| std::mem::replace(&mut scan.listing.files[place.listed].1, FileState::Read));
 
         // The file itself is fetched whole if it was paid for as a prefetch, or if the credit covers it now.
         let is_expected_whole = state == Some(FileState::Planned) || scan.spend(file.size.min(room.window));
-        let Some((place, before)) = place.zip(before) else { return Plan { is_expected_whole, siblings: Vec::new() } };
+        let Some((place, before)) = place.zip(before) else {
+            return Plan {
+                is_expected_whole,
+                siblings: Vec::new(),
+            };
+        };
 
         // A step backwards wraps to a huge gap, and so counts as out of order.
         let gap = |order: Order| place.index(order).wrapping_sub(before.index(order));
         // Where the orders agree, the one that has been right so far is kept.
         let orders = [scan.order, Order::Listing, Order::Names].into_iter();
-        let siblings = match orders.filter(|&order| (1..=GAP_MAX).contains(&gap(order))).min_by_key(|&order| gap(order))
+        let siblings = match orders
+            .filter(|&order| (1..=GAP_MAX).contains(&gap(order)))
+            .min_by_key(|&order| gap(order))
         {
             Some(order) => {
                 scan.order = order;
@@ -175,7 +190,10 @@ impl ScanDetector {
             }
             None => scan.plan_rest(room),
         };
-        Plan { is_expected_whole, siblings }
+        Plan {
+            is_expected_whole,
+            siblings,
+        }
     }
 
     /// A program has to wait for the start of a file in `dir`, which has `entries` entries. True if the driver should
@@ -199,13 +217,29 @@ impl ScanDetector {
         let entries: Vec<_> = entries.iter().filter(is_wanted).collect();
         let mut by_name: Vec<usize> = (0..entries.len()).collect();
         by_name.sort_unstable_by_key(|&at| &entries[at].name);
-        let untouched = |entry: &&ListEntry| (Sibling { node: entry.dirent, size: size(entry) }, FileState::Untouched);
+        let untouched = |entry: &&ListEntry| {
+            (
+                Sibling {
+                    node: entry.dirent,
+                    size: size(entry),
+                },
+                FileState::Untouched,
+            )
+        };
         scan.listing = Listing {
             files: entries.iter().map(untouched).collect(),
             places: by_name
                 .iter()
                 .enumerate()
-                .map(|(rank, &at)| (entries[at].dirent.ino, Place { listed: at, by_name: rank }))
+                .map(|(rank, &at)| {
+                    (
+                        entries[at].dirent.ino,
+                        Place {
+                            listed: at,
+                            by_name: rank,
+                        },
+                    )
+                })
                 .collect(),
             by_name,
             bytes: entries.iter().fold(0, |bytes, entry| size(entry).saturating_add(bytes)),
@@ -217,13 +251,17 @@ impl ScanDetector {
     /// False once the program has stopped reading in `dir`: the rest of a plan is then of no use.
     #[must_use]
     pub fn is_running(&self, dir: InodeId, now: Duration) -> bool {
-        self.scans.iter().any(|scan| scan.dir == dir && now.saturating_sub(scan.used_at) <= PAUSE_MAX)
+        self.scans
+            .iter()
+            .any(|scan| scan.dir == dir && now.saturating_sub(scan.used_at) <= PAUSE_MAX)
     }
 
     /// Makes a directory's scan the most recent one.
     fn touch(&mut self, dir: InodeId, now: Duration) -> Option<&mut Scan> {
         self.scans.retain(|scan| now.saturating_sub(scan.used_at) <= AGE_MAX);
-        let scan = self.scans.remove(self.scans.iter().rposition(|scan| scan.dir == dir)?)?;
+        let scan = self
+            .scans
+            .remove(self.scans.iter().rposition(|scan| scan.dir == dir)?)?;
         self.scans.push_back(Scan { used_at: now, ..scan });
         self.scans.back_mut()
     }
@@ -276,7 +314,11 @@ impl Scan {
             return Vec::new();
         }
         let mut planned = Vec::new();
-        for (sibling, state) in listing.files.iter_mut().filter(|(_, state)| *state == FileState::Untouched) {
+        for (sibling, state) in listing
+            .files
+            .iter_mut()
+            .filter(|(_, state)| *state == FileState::Untouched)
+        {
             *state = FileState::Planned;
             planned.push(*sibling);
         }
@@ -294,11 +336,18 @@ mod tests {
     const DIR: InodeId = InodeId::ROOT;
     const FILES: u64 = 200;
     const SIZE: u64 = 100_000;
-    const ROOM: Room = Room { window: 20 * SIZE, cache: 1000 * SIZE };
+    const ROOM: Room = Room {
+        window: 20 * SIZE,
+        cache: 1000 * SIZE,
+    };
 
     fn file(number: u64) -> Sibling {
         Sibling {
-            node: NodeRef { ino: InodeId(100 + number), kind: FileKind::File, home: GroupId::GLOBAL },
+            node: NodeRef {
+                ino: InodeId(100 + number),
+                kind: FileKind::File,
+                home: GroupId::GLOBAL,
+            },
             size: SIZE,
         }
     }
@@ -306,8 +355,16 @@ mod tests {
     /// Reads files that are named by their numbers. Returns how many were not prefetched, and how many were in vain.
     fn scan(order: impl IntoIterator<Item = u64>, room: Room, is_whole: bool) -> (usize, usize) {
         let entry = |number: u64| {
-            let attr = Some(Box::new(Attr { size: SIZE, ..Attr::blank(file(number).node) }));
-            ListEntry { cookie: 3 + number, name: number.to_string().into(), dirent: file(number).node, attr }
+            let attr = Some(Box::new(Attr {
+                size: SIZE,
+                ..Attr::blank(file(number).node)
+            }));
+            ListEntry {
+                cookie: 3 + number,
+                name: number.to_string().into(),
+                dirent: file(number).node,
+                attr,
+            }
         };
         let (mut detector, mut fetched, mut waits) = (ScanDetector::default(), Vec::new(), 0);
         for file in order.into_iter().map(file) {
@@ -336,7 +393,17 @@ mod tests {
     fn shuffled_scan_gets_the_rest_only_if_it_fits() {
         let shuffled = || (0..FILES).map(|at| at * 77 % FILES);
         assert!(scan(shuffled(), ROOM, true).0 <= 22);
-        assert!(scan(shuffled(), Room { cache: FILES * SIZE, ..ROOM }, true).0 > 150);
+        assert!(
+            scan(
+                shuffled(),
+                Room {
+                    cache: FILES * SIZE,
+                    ..ROOM
+                },
+                true
+            )
+            .0 > 150
+        );
     }
 
     #[test]

@@ -159,7 +159,10 @@ impl Session {
             began_ms: now_ms,
             cache: Arc::new(if config.answers_from_cache { cache } else { cache.mute() }),
             progress,
-            groups: groups.into_iter().map(|(id, voters)| (id, Group::new(voters))).collect(),
+            groups: groups
+                .into_iter()
+                .map(|(id, voters)| (id, Group::new(voters)))
+                .collect(),
             window: Arc::new(Mutex::new(SequenceWindow::beginning_at(config.first_sequence))),
             multi_group: Mutex::default(),
             fences: Fences::default(),
@@ -208,7 +211,11 @@ impl Session {
     /// A group that can be asked.
     pub fn group(&self, id: GroupId) -> Result<&Group, CallError> {
         let group = self.groups.get(&id).ok_or(CallError::UnknownGroup(id))?;
-        if group.is_deleted() { Err(CallError::DeletedGroup) } else { Ok(group) }
+        if group.is_deleted() {
+            Err(CallError::DeletedGroup)
+        } else {
+            Ok(group)
+        }
     }
 
     /// The newest level that a node has reported for the group.
@@ -222,20 +229,27 @@ impl Session {
             let route = self.groups.get(id).map(Group::route);
             route.map_or((true, true), |route| (!route.has_local_primary(), !route.is_local()))
         };
-        destinations.iter().map(|destination| destination.group).min_by_key(distance)
+        destinations
+            .iter()
+            .map(|destination| destination.group)
+            .min_by_key(distance)
     }
 
     /// True if the session is registered in the group, but should be registered again to be sure.
     pub fn may_have_expired(&self, group: GroupId, now_ms: u64) -> bool {
         let since_ms = now_ms.saturating_sub(self.config.silence_max_ms);
-        self.groups.get(&group).is_some_and(|group| group.is_registered() && !group.is_confirmed_since(since_ms))
+        self.groups
+            .get(&group)
+            .is_some_and(|group| group.is_registered() && !group.is_confirmed_since(since_ms))
     }
 
     /// The positions for a [`metadata::wire::protocol::Holding`], the session's promise that of the inodes removed up
     /// to there it needs only those that it lists as open. Read them before listing the open inodes.
     pub fn holding_positions(&self) -> Vec<(GroupId, LogIndex)> {
         let registered = self.groups.iter().filter(|(_, group)| group.is_registered());
-        registered.filter_map(|(&id, _)| Some((id, self.progress.stream(id)?.1))).collect()
+        registered
+            .filter_map(|(&id, _)| Some((id, self.progress.stream(id)?.1)))
+            .collect()
     }
 
     /// Adds `dependencies` to the client's causal past.
@@ -255,7 +269,13 @@ impl Session {
 
     /// The request for a group's stream.
     pub fn subscription(&self, group: GroupId) -> (Request, Expect) {
-        (Request::Subscribe { group, session: self.id() }, Expect::Stream(group))
+        (
+            Request::Subscribe {
+                group,
+                session: self.id(),
+            },
+            Expect::Stream(group),
+        )
     }
 
     /// Gives up the group's stream if it comes from this connection. The next read asks for a new one.
@@ -266,7 +286,9 @@ impl Session {
     /// Ends the group's stream and sets its state to `new`, if `applies` accepts the stream's present connection.
     /// Returns whether it did.
     fn replace_stream(&self, id: GroupId, new: Stream, applies: impl FnOnce(Option<ConnectionId>) -> bool) -> bool {
-        let Some(group) = self.groups.get(&id) else { return false };
+        let Some(group) = self.groups.get(&id) else {
+            return false;
+        };
         let mut stream = group.stream.lock();
         let applies = applies(stream.connection());
         if applies {
@@ -315,7 +337,10 @@ impl Session {
         let is_older = |old: Option<ConnectionId>| old.is_some_and(|old| old.node == node && old != connection);
         let moved = |id: &GroupId| self.replace_stream(*id, Stream::Requested(connection), is_older);
         let subscribe = self.groups.keys().copied().filter(moved).collect();
-        Connected { subscribe, keep_alive: was_long_away || lost_ms.is_some() }
+        Connected {
+            subscribe,
+            keep_alive: was_long_away || lost_ms.is_some(),
+        }
     }
 
     /// A connection has ended, and with it the streams on it.
@@ -337,8 +362,13 @@ impl Session {
         let mut generations = self.generations.write();
         let mut forks = Vec::new();
         for &(group, generation) in announced {
-            let Some(fork) = generations.learn(node, group, generation) else { continue };
-            forks.push(Fork { group, has_seen_discarded: self.progress.seen(group) >= fork.max(LogIndex(1)) });
+            let Some(fork) = generations.learn(node, group, generation) else {
+                continue;
+            };
+            forks.push(Fork {
+                group,
+                has_seen_discarded: self.progress.seen(group) >= fork.max(LogIndex(1)),
+            });
 
             self.update_positions.discard_from(group, fork);
             self.replace_stream(group, Stream::None, |_| true);
@@ -364,7 +394,9 @@ impl Session {
                 Reply::Updated { position, .. } | Reply::Session(position),
             ) if is_discarded(group, position) => Reply::NotPrimary { group, primary: None },
             (&Expect::Confirmation(group), Reply::Read { position, .. }) if is_discarded(group, position) => {
-                Reply::Behind { applied: LogIndex::ZERO }
+                Reply::Behind {
+                    applied: LogIndex::ZERO,
+                }
             }
             (
                 &(Expect::Read { group, .. } | Expect::Stream(group)),
@@ -391,14 +423,29 @@ impl Session {
             (Expect::Read { group, op, effects }, Reply::Read { result, position }) => {
                 self.observe(group, position, || {
                     if let Some(stream) = self.stream_on(group, connection) {
-                        let question = fill::Question { group, op: &op, asked: effects };
+                        let question = fill::Question {
+                            group,
+                            op: &op,
+                            asked: effects,
+                        };
                         fill::read(&self.cache, stream, &question, result, position.index);
                     }
                 });
             }
             (
-                Expect::Update { group, destinations, op, sequence, clock },
-                Reply::Updated { outcome, position, is_noted, elsewhere },
+                Expect::Update {
+                    group,
+                    destinations,
+                    op,
+                    sequence,
+                    clock,
+                },
+                Reply::Updated {
+                    outcome,
+                    position,
+                    is_noted,
+                    elsewhere,
+                },
             ) => {
                 self.learn_primary(group, connection.node);
                 if let Ok(done) = outcome {
@@ -411,14 +458,31 @@ impl Session {
                     // `is_noted`: the replica has subscribed the session to the outcome's keys. Without that, the
                     // cached outcome holds only until a newer state of the group is seen.
                     let stream = self.stream_on(group, connection).filter(|_| *is_noted);
-                    let validity = stream.map_or(Validity::Unnoted { asked: clock.effects(group) }, Validity::Noted);
+                    let validity = stream.map_or(
+                        Validity::Unnoted {
+                            asked: clock.effects(group),
+                        },
+                        Validity::Noted,
+                    );
                     let multi_group = (destinations.len() > 1).then(|| self.multi_group.lock());
-                    let here = fill::update(&self.cache, group, &destinations, &op, outcome, position.index, validity);
+                    let here = fill::update(
+                        &self.cache,
+                        group,
+                        &destinations,
+                        &op,
+                        outcome,
+                        position.index,
+                        validity,
+                    );
                     let Some(mut multi_group) = multi_group else { return };
 
                     // Cache the outcome for the other destinations too, except for those whose streams have already
                     // delivered it (`counted`).
-                    let others: Vec<_> = destinations.iter().filter(|other| other.group != group).cloned().collect();
+                    let others: Vec<_> = destinations
+                        .iter()
+                        .filter(|other| other.group != group)
+                        .cloned()
+                        .collect();
                     let counted = multi_group.counted(sequence);
                     let learned = fill::elsewhere(&self.cache, &others, (&op, outcome), elsewhere, (&clock, counted));
                     multi_group.answer(sequence, learned.into_iter().chain(here.then_some(group)));
@@ -448,21 +512,28 @@ impl Session {
     /// everything may have been closed to readers, and has then forgotten its subscribers.
     #[must_use]
     pub fn handle_event(&self, connection: ConnectionId, event: &Event) -> bool {
-        let Event { group, index, settled, .. } = *event;
+        let Event {
+            group, index, settled, ..
+        } = *event;
         let generations = self.generations.read();
         if generations.is_discarded(connection.node, group, index) {
             self.end_stream(group, connection);
         }
-        let Some(stream) = self.stream_on(group, connection) else { return false };
+        let Some(stream) = self.stream_on(group, connection) else {
+            return false;
+        };
         self.progress.see_causes(&event.dependencies);
         if event.invalidate_all {
             self.cache.invalidate_all(group, stream, index);
         }
         // Outcomes replace their entries before the invalidation, so that no lookup misses in between.
         for executed in &event.executed {
-            self.multi_group.lock().execute(&self.cache, group, stream, executed, index);
+            self.multi_group
+                .lock()
+                .execute(&self.cache, group, stream, executed, index);
         }
-        self.cache.invalidate_keeping_pages(group, stream, &event.invalidated, &event.same_content, (index, settled));
+        self.cache
+            .invalidate_keeping_pages(group, stream, &event.invalidated, &event.same_content, (index, settled));
         self.depend(&event.dependencies);
         event.invalidate_all
     }
@@ -485,16 +556,28 @@ impl Session {
         is_local: impl Fn(ReplicaId) -> Option<bool>,
     ) -> bool {
         let [voters, learners] = [true, false].map(|votes| {
-            let ids = members.members.iter().filter(|member| member.is_voter() == votes).map(|member| member.replica);
-            ids.filter_map(|id| Some(Member { id, local: is_local(id)? })).collect::<Vec<_>>()
+            let ids = members
+                .members
+                .iter()
+                .filter(|member| member.is_voter() == votes)
+                .map(|member| member.replica);
+            ids.filter_map(|id| {
+                Some(Member {
+                    id,
+                    local: is_local(id)?,
+                })
+            })
+            .collect::<Vec<_>>()
         });
         let is_new = !voters.is_empty() && !self.groups.contains_key(&id) && {
             // The clock must know the group before anything can be asked of it.
             self.progress.add_group(id);
             self.groups.add(id, Group::new(voters.clone()))
         };
-        let is_changed =
-            self.groups.get(&id).is_some_and(|group| group.route().learn_members(members.version, voters, learners));
+        let is_changed = self
+            .groups
+            .get(&id)
+            .is_some_and(|group| group.route().learn_members(members.version, voters, learners));
         if members.follows_force() {
             self.generations.write().note_members(id, members.times_forced());
         }
@@ -512,18 +595,26 @@ impl Session {
         let Some(group) = self.groups.get(&id) else { return };
         let mut route = group.route();
         // A voter that has made a read wait must catch up fully, or it would do so again.
-        let needed =
-            if route.is_lagging(node) { seen_before.0 } else { self.progress.seen(id).0.saturating_sub(LAG_MAX) };
+        let needed = if route.is_lagging(node) {
+            seen_before.0
+        } else {
+            self.progress.seen(id).0.saturating_sub(LAG_MAX)
+        };
         route.note_ready(node, applied.is_some_and(|applied| applied.0 >= needed));
     }
 
     /// Records that `node` is the group's primary. True if the route did not know that.
     pub(crate) fn learn_primary(&self, group: GroupId, node: ReplicaId) -> bool {
-        self.groups.get(&group).is_some_and(|group| group.route().learn_primary(node))
+        self.groups
+            .get(&group)
+            .is_some_and(|group| group.route().learn_primary(node))
     }
 
     /// The number of the session's registration in each of these groups.
     pub(crate) fn registrations(&self, groups: &[GroupId]) -> Vec<u64> {
-        groups.iter().map(|id| self.groups.get(id).map_or(0, Group::registration)).collect()
+        groups
+            .iter()
+            .map(|id| self.groups.get(id).map_or(0, Group::registration))
+            .collect()
     }
 }

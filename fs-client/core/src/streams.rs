@@ -121,7 +121,11 @@ impl Streams {
         };
         let mut stream = match self.streams.iter().rposition(continues) {
             Some(at) => self.streams.remove(at),
-            None => Stream { start: read.start, first_read: self.reads, ..Stream::default() },
+            None => Stream {
+                start: read.start,
+                first_read: self.reads,
+                ..Stream::default()
+            },
         };
         (stream.start, stream.end) = (stream.start.min(read.start), stream.end.max(read.end));
         stream.bytes = stream.bytes.saturating_add(read.end - read.start);
@@ -147,7 +151,10 @@ impl Streams {
         let run_ahead = stream.bytes / 4 * 3;
         let (is_sequential, ahead_bytes) = match expected_end {
             _ if !is_dense => (false, 0),
-            Some(end) => (end.saturating_sub(read.end) > LONG_RUN_BYTES, end.saturating_sub(read.end)),
+            Some(end) => (
+                end.saturating_sub(read.end) > LONG_RUN_BYTES,
+                end.saturating_sub(read.end),
+            ),
             None if is_from_start => (true, window),
             None if stream.bytes > LONG_RUN_BYTES => (true, run_ahead),
             // Refill only when half is used up, to make a few long requests rather than one for each read.
@@ -214,7 +221,10 @@ mod tests {
         let strides = (0..900).map(|at| (10 * MIB + at * MIB, 4 * KIB));
         for (offset, len) in reads.into_iter().chain(strides) {
             let step = read(&mut streams, offset, len);
-            assert!(!step.is_sequential && step.ahead.is_empty() && !step.finishes_file, "at {offset}: {step:?}");
+            assert!(
+                !step.is_sequential && step.ahead.is_empty() && !step.finishes_file,
+                "at {offset}: {step:?}"
+            );
         }
     }
 
@@ -256,13 +266,20 @@ mod tests {
     #[test]
     fn small_or_expected_file_is_sequential_at_once() {
         assert_eq!(Streams::default().read(0..KIB, MIB, 12 * MIB, false).ahead, KIB..MIB);
-        assert_eq!(Streams::default().read(0..KIB, 99 * MIB, 12 * MIB, true).ahead, KIB..12 * MIB + KIB);
+        assert_eq!(
+            Streams::default().read(0..KIB, 99 * MIB, 12 * MIB, true).ahead,
+            KIB..12 * MIB + KIB
+        );
     }
 
     #[test]
     fn file_is_finished_once_in_any_order_of_requests() {
         let mut streams = Streams::default();
-        let mut finishes = |at: u64| streams.read(at * KIB..(at + 1) * KIB, 3 * KIB, MIB, false).finishes_file;
+        let mut finishes = |at: u64| {
+            streams
+                .read(at * KIB..(at + 1) * KIB, 3 * KIB, MIB, false)
+                .finishes_file
+        };
         assert_eq!([1, 2, 0, 2].map(&mut finishes), [false, false, true, false]);
     }
 

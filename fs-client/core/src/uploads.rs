@@ -34,7 +34,12 @@ impl Uploads {
 
     /// Takes these blobs out of the ledger, because an update that names them is about to be sent.
     pub fn claim(&mut self, named: impl IntoIterator<Item = BlobId>) -> Claim {
-        Claim(named.into_iter().filter_map(|blob| self.unclaimed.remove(&key(blob))).collect())
+        Claim(
+            named
+                .into_iter()
+                .filter_map(|blob| self.unclaimed.remove(&key(blob)))
+                .collect(),
+        )
     }
 
     /// Puts blobs back into the ledger, because the claim's update has had no effect, and never will.
@@ -73,7 +78,11 @@ mod tests {
     use super::*;
 
     fn blob(sequence: u64) -> BlobId {
-        BlobId { origin: 0, writer: 7, sequence }
+        BlobId {
+            origin: 0,
+            writer: 7,
+            sequence,
+        }
     }
 
     #[test]
@@ -93,7 +102,10 @@ mod tests {
     fn a_diverted_blob_is_recognised_under_its_new_name() {
         let mut uploads = Uploads::default();
         [1, 2].map(blob).into_iter().for_each(|blob| uploads.add(blob));
-        let diverted = |sequence| BlobId { origin: 5, ..blob(sequence) };
+        let diverted = |sequence| BlobId {
+            origin: 5,
+            ..blob(sequence)
+        };
         let _committed = uploads.claim([diverted(1)]);
         assert_eq!(uploads.take_unused([diverted(2)]), []);
     }

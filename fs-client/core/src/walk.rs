@@ -52,7 +52,9 @@ pub struct Chunk {
 
 impl Chunk {
     fn keys(&self) -> impl Iterator<Item = Key> {
-        self.entries.iter().flat_map(|(name, dirent)| [key_dirent(self.dir.ino, name), key_inode(dirent.ino)])
+        self.entries
+            .iter()
+            .flat_map(|(name, dirent)| [key_dirent(self.dir.ino, name), key_inode(dirent.ino)])
     }
 }
 
@@ -93,7 +95,10 @@ impl WalkDetector {
     /// A detector that remembers at most `entries_max` listed entries.
     #[must_use]
     pub fn new(entries_max: usize) -> WalkDetector {
-        WalkDetector { entries_max, ..WalkDetector::default() }
+        WalkDetector {
+            entries_max,
+            ..WalkDetector::default()
+        }
     }
 
     /// Records a page of a listing. Returns its first chunk.
@@ -102,13 +107,20 @@ impl WalkDetector {
         for entries in entries.chunks(CHUNK_ENTRIES) {
             let after = entries[0].cookie.saturating_sub(1);
             // Copies, because a name keeps its reply's whole frame alive.
-            let entries = entries.iter().map(|entry| (Bytes::copy_from_slice(&entry.name), entry.dirent)).collect();
+            let entries = entries
+                .iter()
+                .map(|entry| (Bytes::copy_from_slice(&entry.name), entry.dirent))
+                .collect();
             let chunk = Arc::new(Chunk { dir, after, entries });
             let number = self.dropped + self.chunks.len();
             self.numbers.extend(chunk.keys().map(|key| (key, number)));
             self.entries += chunk.entries.len();
             first.get_or_insert_with(|| chunk.clone());
-            self.chunks.push_back(TrackedChunk { chunk, listed_at: now, states: [ChunkState::Untouched; 4] });
+            self.chunks.push_back(TrackedChunk {
+                chunk,
+                listed_at: now,
+                states: [ChunkState::Untouched; 4],
+            });
         }
         self.trim(now);
         first
@@ -163,7 +175,11 @@ impl WalkDetector {
 
     /// True if the driver should prefetch `demand` for a chunk that the walk has not reached yet.
     pub fn continues_in(&mut self, demand: Demand, chunk: &Chunk, now: Duration) -> bool {
-        self.is_walking(demand, now) && chunk.keys().next().is_some_and(|key| self.missed(demand, key, now).is_some())
+        self.is_walking(demand, now)
+            && chunk
+                .keys()
+                .next()
+                .is_some_and(|key| self.missed(demand, key, now).is_some())
     }
 
     fn is_walking(&self, demand: Demand, now: Duration) -> bool {
@@ -216,20 +232,41 @@ mod tests {
 
     use super::*;
 
-    const DIR: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
+    const DIR: NodeRef = NodeRef {
+        ino: InodeId::ROOT,
+        kind: FileKind::Directory,
+        home: GroupId::GLOBAL,
+    };
 
     fn list(detector: &mut WalkDetector, count: u64, second: u64) {
         let entry = |number: u64| {
-            let dirent = NodeRef { ino: InodeId(100 + number), kind: FileKind::File, ..DIR };
-            ListEntry { cookie: 3 + number, name: number.to_string().into(), dirent, attr: None }
+            let dirent = NodeRef {
+                ino: InodeId(100 + number),
+                kind: FileKind::File,
+                ..DIR
+            };
+            ListEntry {
+                cookie: 3 + number,
+                name: number.to_string().into(),
+                dirent,
+                attr: None,
+            }
         };
-        detector.listed(DIR, &(0..count).map(entry).collect::<Vec<_>>(), Duration::from_secs(second));
+        detector.listed(
+            DIR,
+            &(0..count).map(entry).collect::<Vec<_>>(),
+            Duration::from_secs(second),
+        );
     }
 
     /// The number of entries to prefetch.
     fn miss(detector: &mut WalkDetector, number: u64, second: u64) -> usize {
-        let chunk =
-            detector.name_missed(Demand::Name, DIR.ino, number.to_string().as_bytes(), Duration::from_secs(second));
+        let chunk = detector.name_missed(
+            Demand::Name,
+            DIR.ino,
+            number.to_string().as_bytes(),
+            Duration::from_secs(second),
+        );
         chunk.map_or(0, |chunk| chunk.entries.len())
     }
 
@@ -237,10 +274,22 @@ mod tests {
     fn second_name_starts_a_walk_and_each_chunk_is_prefetched_once() {
         let mut detector = WalkDetector::new(1000);
         list(&mut detector, 600, 0);
-        assert_eq!([7, 7, 9999, 8, 9].map(|number| miss(&mut detector, number, 0)), [0, 0, 0, 256, 0]);
-        assert!(detector.inode_missed(Demand::Content, InodeId(100), Duration::ZERO).is_none(), "another demand");
+        assert_eq!(
+            [7, 7, 9999, 8, 9].map(|number| miss(&mut detector, number, 0)),
+            [0, 0, 0, 256, 0]
+        );
+        assert!(
+            detector
+                .inode_missed(Demand::Content, InodeId(100), Duration::ZERO)
+                .is_none(),
+            "another demand"
+        );
         assert_eq!(miss(&mut detector, 300, 1), 256, "the walk continues");
-        assert_eq!([520, 521].map(|number| miss(&mut detector, number, 10)), [0, 88], "the walk had ended");
+        assert_eq!(
+            [520, 521].map(|number| miss(&mut detector, number, 10)),
+            [0, 88],
+            "the walk had ended"
+        );
     }
 
     #[test]
@@ -248,7 +297,10 @@ mod tests {
         let mut detector = WalkDetector::new(150);
         list(&mut detector, 100, 0);
         list(&mut detector, 60, 0);
-        assert_eq!([80, 81, 1, 2].map(|number| miss(&mut detector, number, 0)), [0, 0, 0, 60]);
+        assert_eq!(
+            [80, 81, 1, 2].map(|number| miss(&mut detector, number, 0)),
+            [0, 0, 0, 60]
+        );
         list(&mut detector, 60, 0);
         assert_eq!([1, 2].map(|number| miss(&mut detector, number, 61)), [0, 0]);
         assert_eq!((detector.entries, detector.numbers.len()), (0, 0));

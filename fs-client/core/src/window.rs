@@ -45,7 +45,12 @@ impl Default for SequenceWindow {
 impl SequenceWindow {
     /// Nothing is under way, and this is the next command's sequence.
     pub fn beginning_at(next: u64) -> SequenceWindow {
-        SequenceWindow { next, open: BTreeMap::new(), parked: BTreeSet::new(), begun: BTreeMap::new() }
+        SequenceWindow {
+            next,
+            open: BTreeMap::new(),
+            parked: BTreeSet::new(),
+            begun: BTreeMap::new(),
+        }
     }
 
     /// The next command's sequence.
@@ -102,7 +107,9 @@ impl SequenceWindow {
         let (open, begun) = (&self.open, &self.begun);
         let is_overtaken = |sequence: &u64| {
             let groups = open.get(sequence).map_or(&[][..], |open| &open.groups);
-            groups.iter().any(|(group, before)| begun.get(group).copied().unwrap_or(0) - before > OVERTAKEN_MAX)
+            groups
+                .iter()
+                .any(|(group, before)| begun.get(group).copied().unwrap_or(0) - before > OVERTAKEN_MAX)
         };
         let overtaken: Vec<u64> = self.parked.iter().copied().filter(is_overtaken).collect();
         for sequence in overtaken {
@@ -134,7 +141,11 @@ impl SequenceGuard {
         let sequence = open.begin(groups.iter().copied());
         let acknowledged_below = open.acknowledged_below(groups);
         drop(open);
-        SequenceGuard { window: window.clone(), sequence, acknowledged_below }
+        SequenceGuard {
+            window: window.clone(),
+            sequence,
+            acknowledged_below,
+        }
     }
 
     /// See [`SequenceWindow::park`].
@@ -182,7 +193,10 @@ mod tests {
         let far = window.begin([B]);
         let near = window.begin([A]);
         window.finish(near);
-        assert_eq!((window.acknowledged_below(&[A]), window.acknowledged_below(&[B])), (3, far));
+        assert_eq!(
+            (window.acknowledged_below(&[A]), window.acknowledged_below(&[B])),
+            (3, far)
+        );
         assert_eq!(window.acknowledged_below(&[A, B]), far);
     }
 
@@ -200,7 +214,11 @@ mod tests {
         window.park(kept);
         (0..OVERTAKEN_MAX).for_each(|_| pass(&mut window, B));
         assert!(!window.resume(kept), "the reply may have been forgotten");
-        assert_eq!(window.acknowledged_below(&[B]), asked, "a sequence that is still awaited is not acknowledged");
+        assert_eq!(
+            window.acknowledged_below(&[B]),
+            asked,
+            "a sequence that is still awaited is not acknowledged"
+        );
     }
 
     proptest! {

@@ -54,7 +54,9 @@ impl FuseFilesystem {
             let _current = timing::resume(timing);
             give(result);
         };
-        workers::handle_for(bytes).unwrap_or(&self.runtime).spawn(answered.in_current_span());
+        workers::handle_for(bytes)
+            .unwrap_or(&self.runtime)
+            .spawn(answered.in_current_span());
     }
 
     /// As [`Self::answer`], but also waits for page invalidations, and can be interrupted. An interrupt drops `work`:
@@ -157,7 +159,9 @@ impl EntryReplier {
     pub(super) fn reply_new(&self, attr: &Attr, reply: ReplyEntry) {
         self.caches.note_created(attr);
         self.fs.table().remember(attr);
-        self.fs.table().note_name(attr.ino, self.aliases.inode(self.parent.0), &self.name);
+        self.fs
+            .table()
+            .note_name(attr.ino, self.aliases.inode(self.parent.0), &self.name);
         reply.entry(&NO_TTL, &self.attr(attr), GENERATION);
     }
 
@@ -174,7 +178,12 @@ impl EntryReplier {
                     self.fs.table().note_name(attr.ino, dir, &self.name);
                 }
                 let shown = self.attr(&attr);
-                let found = FoundEntry { place: self.place(), attr: &attr, shown: &shown, was_known };
+                let found = FoundEntry {
+                    place: self.place(),
+                    attr: &attr,
+                    shown: &shown,
+                    was_known,
+                };
                 let (attr_ttl, name_ttl) = found.lease(&self.fs, &self.caches, self.asker);
                 reply.entry_with_ttls(&attr_ttl, &name_ttl, &shown, GENERATION);
             }
@@ -203,7 +212,11 @@ impl EntryReplier {
 
     pub(super) fn place(&self) -> Place<'_> {
         let dir = self.fs.table().directory(self.aliases.inode(self.parent.0));
-        Place { number: self.parent.0, dir, name: &self.name }
+        Place {
+            number: self.parent.0,
+            dir,
+            name: &self.name,
+        }
     }
 
     /// The attributes for the reply. For a directory this counts one lookup of its number.
@@ -233,8 +246,17 @@ pub(super) struct FoundEntry<'a> {
 impl FoundEntry<'_> {
     /// Leases the attributes and the name to `thread` if possible, and returns their TTLs in that order.
     pub(super) fn lease(&self, fs: &Arc<Fs>, caches: &KernelCaches, thread: Thread) -> (Duration, Duration) {
-        let FoundEntry { place, attr, shown, was_known } = *self;
-        let dirent = Dirent { ino: attr.ino, kind: attr.kind, home: attr.home };
+        let FoundEntry {
+            place,
+            attr,
+            shown,
+            was_known,
+        } = *self;
+        let dirent = Dirent {
+            ino: attr.ino,
+            kind: attr.kind,
+            home: attr.home,
+        };
         let name_ttl = caches.name_ttl(place, Some(dirent), thread);
 
         let is_alias = shown.ino.0 != attr.ino.0;

@@ -62,7 +62,10 @@ impl FuseFilesystem {
             && self.pages.may_tell_size(&self.fs, ino, &shown)
         {
             let shown = file_attr(&self.fs, &shown);
-            return give(Ok((attr_ttl(&self.fs, &self.caches, number, &attr, &shown, InKernel::Known), shown)));
+            return give(Ok((
+                attr_ttl(&self.fs, &self.caches, number, &attr, &shown, InKernel::Known),
+                shown,
+            )));
         }
 
         let (fs, caches) = (self.fs.clone(), self.caches.clone());
@@ -75,7 +78,11 @@ impl FuseFilesystem {
             // A draft (a new file that only this mount knows) has its own attributes. If it has become another file,
             // that file lacks the draft's data until a flush.
             let is_other = asker.table().stands_for(ino).is_some();
-            let node = if is_other { asker.writes().settled_node(ino).await? } else { asker.node(ino) };
+            let node = if is_other {
+                asker.writes().settled_node(ino).await?
+            } else {
+                asker.node(ino)
+            };
             let seen = asker.attrs().seen_attr(node).await;
             if matches!(seen, Err(Errno::ESTALE)) {
                 // After `ESTALE` the kernel looks the name up again. That lookup should find a file that stays.
@@ -153,11 +160,18 @@ impl FuseFilesystem {
         reply: ReplyEmpty,
     ) {
         let (request, thread) = (self.begin_locked(ino), req.pid());
-        let (fs, ino, name, value) = (self.fs.clone(), self.ino(ino), to_name(name), Bytes::copy_from_slice(value));
+        let (fs, ino, name, value) = (
+            self.fs.clone(),
+            self.ino(ino),
+            to_name(name),
+            Bytes::copy_from_slice(value),
+        );
         let work = async move {
             let _request = request;
             let node = fs.writes().settled_node(ino).await?;
-            fs.attrs().clear_set_group_id_for_acl(node, &name, |attr| may_keep_set_group_id(thread, attr)).await?;
+            fs.attrs()
+                .clear_set_group_id_for_acl(node, &name, |attr| may_keep_set_group_id(thread, attr))
+                .await?;
             fs.attrs().set_xattr(node, name, value, condition).await
         };
         self.answer_to(req, work, move |set| reply_empty(set, reply));
@@ -176,7 +190,9 @@ impl FuseFilesystem {
             return self.control(req, ino, control, size, reply);
         }
         // Answers a request for the mount's activity, and gives the reply back for any other name.
-        let Some(reply) = self.tell_activity(req, name, size, reply) else { return };
+        let Some(reply) = self.tell_activity(req, name, size, reply) else {
+            return;
+        };
         if let Some((action, offset)) = Warmed::parse_attribute(name.as_bytes()) {
             let fs = self.fs.clone();
             let work = async move { Ok(fs.reads().warm(fs.node(ino), action, offset).await?.encode().into()) };
@@ -205,7 +221,13 @@ pub(super) fn reply_statx(result: FsResult<(Duration, FileAttr)>, reply: ReplySt
         Ok((ttl, shown)) => {
             // The root has no birth time.
             let btime = Some(shown.crtime).filter(|born| *born != SystemTime::UNIX_EPOCH);
-            reply.statx(&ttl, &StatxAttr { btime, ..StatxAttr::from(shown) });
+            reply.statx(
+                &ttl,
+                &StatxAttr {
+                    btime,
+                    ..StatxAttr::from(shown)
+                },
+            );
         }
         Err(error) => reply.error(errno(error)),
     }
@@ -218,9 +240,20 @@ pub(super) fn reply_statfs(usage: FsResult<Usage>, reply: ReplyStatfs) {
     };
     let capacity = quota.bytes.unwrap_or(VOLUME_BLOCKS * STATFS_BLOCK_BYTES);
     // A small quota needs small blocks.
-    let block = (capacity / VOLUME_BLOCKS).next_power_of_two().clamp(STATFS_BLOCK_BYTES_MIN, STATFS_BLOCK_BYTES);
+    let block = (capacity / VOLUME_BLOCKS)
+        .next_power_of_two()
+        .clamp(STATFS_BLOCK_BYTES_MIN, STATFS_BLOCK_BYTES);
     let (blocks, free) = (capacity.div_ceil(block), capacity.saturating_sub(bytes) / block);
     let files = quota.inodes.unwrap_or(VOLUME_INODES);
     let name_max = u32::try_from(NAME_BYTES_MAX).unwrap_or(u32::MAX);
-    reply.statfs(blocks, free, free, files, files.saturating_sub(inodes), block as u32, name_max, block as u32);
+    reply.statfs(
+        blocks,
+        free,
+        free,
+        files,
+        files.saturating_sub(inodes),
+        block as u32,
+        name_max,
+        block as u32,
+    );
 }

@@ -53,8 +53,11 @@ impl Filesystem for FuseFilesystem {
         // The flag asks the kernel to pass lock requests on. In a read-only mirror region, or if a tenant may only read
         // the mounted directory, the kernel keeps the locks by itself.
         let missing = configure(config, !self.fs.is_mirror() && !self.fs.is_top_read_only());
-        let kernel =
-            Kernel { minor: config.kernel_abi().1, capabilities: config.capabilities().bits(), can_resend: false };
+        let kernel = Kernel {
+            minor: config.kernel_abi().1,
+            capabilities: config.capabilities().bits(),
+            can_resend: false,
+        };
         *self.handshake.lock() = (kernel, missing);
         Ok(())
     }
@@ -125,7 +128,15 @@ impl Filesystem for FuseFilesystem {
             Err(error) => return reply.error(errno(error)),
         };
         let (mode, atime, mtime) = (mode.map(permissions), atime.map(set_time), mtime.map(set_time));
-        let set = SetAttr { mode, uid, gid, size, atime, mtime, kill_privileges: drops_privileges };
+        let set = SetAttr {
+            mode,
+            uid,
+            gid,
+            size,
+            atime,
+            mtime,
+            kill_privileges: drops_privileges,
+        };
         self.set_attr(req, ino, set, fence, reply);
     }
 
@@ -133,7 +144,9 @@ impl Filesystem for FuseFilesystem {
         let _span = self.begin(RequestKind::Other, req, ino);
         let node = self.fs.node(InodeId(ino.0));
         let fs = self.fs.clone();
-        self.answer_to(req, async move { fs.attrs().read_link(node).await }, move |target| reply_data(target, reply));
+        self.answer_to(req, async move { fs.attrs().read_link(node).await }, move |target| {
+            reply_data(target, reply)
+        });
     }
 
     fn mknod(
@@ -199,7 +212,9 @@ impl Filesystem for FuseFilesystem {
         let parent = self.number(parent);
         let _span = self.begin_at(RequestKind::Make, req, parent, link_name);
         refuse_if_ending!(self, reply);
-        let node = NewNode::Symlink { target: to_name(target.as_os_str()) };
+        let node = NewNode::Symlink {
+            target: to_name(target.as_os_str()),
+        };
         self.make(req, parent, link_name, new_entry(node, 0o777, 0, owner), reply);
     }
 
@@ -222,7 +237,10 @@ impl Filesystem for FuseFilesystem {
             Ok(mode) => self.rename_entry(
                 req,
                 KernelName { parent, name },
-                KernelName { parent: newparent, name: newname },
+                KernelName {
+                    parent: newparent,
+                    name: newname,
+                },
                 mode,
                 reply,
             ),
@@ -441,7 +459,9 @@ impl Filesystem for FuseFilesystem {
         let (request, fs, ino, name) = (self.begin_locked(ino), self.fs.clone(), self.ino(ino), to_name(name));
         let work = async move {
             let _request = request;
-            fs.attrs().remove_xattr(fs.writes().settled_node(ino).await?, name).await
+            fs.attrs()
+                .remove_xattr(fs.writes().settled_node(ino).await?, name)
+                .await
         };
         self.answer_to(req, work, move |removed| reply_empty(removed, reply));
     }
@@ -467,7 +487,18 @@ impl Filesystem for FuseFilesystem {
         let _span = self.begin(RequestKind::Lock, req, ino);
         let (owner, range) = (lock_owner.0, LockRange { start, end });
         match lock_kind(typ) {
-            Ok(kind) => self.test_lock(req, ino, LockRequest { owner, handle: fh.0, pid, range, kind }, reply),
+            Ok(kind) => self.test_lock(
+                req,
+                ino,
+                LockRequest {
+                    owner,
+                    handle: fh.0,
+                    pid,
+                    range,
+                    kind,
+                },
+                reply,
+            ),
             Err(error) => reply.error(errno(error)),
         }
     }
@@ -489,7 +520,19 @@ impl Filesystem for FuseFilesystem {
         let _span = self.begin(RequestKind::Lock, req, ino);
         let (owner, range) = (lock_owner.0, LockRange { start, end });
         match lock_kind(typ) {
-            Ok(kind) => self.set_lock(req, ino, LockRequest { owner, handle: fh.0, pid, range, kind }, sleep, reply),
+            Ok(kind) => self.set_lock(
+                req,
+                ino,
+                LockRequest {
+                    owner,
+                    handle: fh.0,
+                    pid,
+                    range,
+                    kind,
+                },
+                sleep,
+                reply,
+            ),
             Err(error) => reply.error(errno(error)),
         }
     }
@@ -531,8 +574,16 @@ impl Filesystem for FuseFilesystem {
         refuse_if_ending!(self, reply);
         self.copy_range(
             req,
-            FileOffset { ino: ino_in, fh: fh_in, offset: offset_in },
-            FileOffset { ino: ino_out, fh: fh_out, offset: offset_out },
+            FileOffset {
+                ino: ino_in,
+                fh: fh_in,
+                offset: offset_in,
+            },
+            FileOffset {
+                ino: ino_out,
+                fh: fh_out,
+                offset: offset_out,
+            },
             len,
             reply,
         );

@@ -107,7 +107,9 @@ impl FuseFilesystem {
         let locked = self.fs.node(ino).ino;
         let mut owners = self.fs.locks().lock_owners(locked, fh.0);
         // The handle's flock(2) owner may be about to acquire a lock.
-        let flock = lock_owner.map(|owner| owner.0).filter(|owner| self.fs.locks().holds_locks(locked, *owner));
+        let flock = lock_owner
+            .map(|owner| owner.0)
+            .filter(|owner| self.fs.locks().holds_locks(locked, *owner));
         owners.extend(flock.filter(|owner| !owners.contains(owner)));
         if file.is_none() && owners.is_empty() {
             self.fs.close_handle(ino);
@@ -143,15 +145,24 @@ impl FuseFilesystem {
     }
 
     pub(super) fn sync_file(&self, req: &Request, ino: INodeNo, fh: FileHandle, reply: ReplyEmpty) {
-        let Some(file) = self.fs.table().file(InodeId(ino.0)).filter(|file| self.fs.writes().needs_sync(file)) else {
+        let Some(file) = self
+            .fs
+            .table()
+            .file(InodeId(ino.0))
+            .filter(|file| self.fs.writes().needs_sync(file))
+        else {
             return reply.ok();
         };
         let (fs, recipient) = (self.fs.clone(), self.recipient(fh));
         // Tells a successor, after a crash, that this fsync had no reply.
         let syncing = fs.handover().record(Record::Syncing(file.ino));
-        self.answer_to(req, async move { fs.writes().sync_file(&file, recipient).await }, move |flushed| {
-            reply_empty(flushed, reply);
-            drop(syncing);
-        });
+        self.answer_to(
+            req,
+            async move { fs.writes().sync_file(&file, recipient).await },
+            move |flushed| {
+                reply_empty(flushed, reply);
+                drop(syncing);
+            },
+        );
     }
 }

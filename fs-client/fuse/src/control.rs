@@ -127,7 +127,9 @@ impl Control {
             FLUSH => Some(Control::Flush),
             READ_ONLY => Some(Control::Remounted { is_read_only: true }),
             WRITABLE => Some(Control::Remounted { is_read_only: false }),
-            name => Some(Control::Commit { wait: Duration::from_millis(name.strip_prefix(COMMIT)?.parse().ok()?) }),
+            name => Some(Control::Commit {
+                wait: Duration::from_millis(name.strip_prefix(COMMIT)?.parse().ok()?),
+            }),
         }
     }
 }
@@ -152,8 +154,11 @@ impl FuseFilesystem {
                     if control == Control::Reload && outcome.take().is_some() {
                         reloads.requested.notify_one();
                     }
-                    let (pid, version, problem) =
-                        (std::process::id(), env!("CARGO_PKG_VERSION").into(), outcome.clone().and_then(Result::err));
+                    let (pid, version, problem) = (
+                        std::process::id(),
+                        env!("CARGO_PKG_VERSION").into(),
+                        outcome.clone().and_then(Result::err),
+                    );
                     let report = ProcessReport {
                         pid,
                         version,
@@ -173,7 +178,11 @@ impl FuseFilesystem {
                     if let Some(uncommitted) = uncommitted.as_mut().filter(|_| !is_trusted) {
                         uncommitted.paths.clear();
                     }
-                    let report = CommitReport { pid: std::process::id(), patience, uncommitted };
+                    let report = CommitReport {
+                        pid: std::process::id(),
+                        patience,
+                        uncommitted,
+                    };
                     serde_json::to_vec(&report).map(Bytes::from).map_err(|_| Errno::EIO)
                 }
                 Control::Remounted { is_read_only: false } if fs.is_read_only() => Err(Errno::EROFS),

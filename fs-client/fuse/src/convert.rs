@@ -80,13 +80,19 @@ pub fn system_time(time: i128) -> SystemTime {
     let size = time.unsigned_abs();
     let (seconds, nanos) = (size / NANOS_PER_SECOND, size % NANOS_PER_SECOND);
     let span = Duration::new(u64::try_from(seconds).unwrap_or(u64::MAX), nanos as u32);
-    if time >= 0 { UNIX_EPOCH + span } else { UNIX_EPOCH - span }
+    if time >= 0 {
+        UNIX_EPOCH + span
+    } else {
+        UNIX_EPOCH - span
+    }
 }
 
 /// Converts a time to set. Times above the range of `i64` nanoseconds use `SetTime::Next`, which covers the following
 /// 2^64 ns. Times outside both ranges are clamped.
 pub fn set_time(time: TimeOrNow) -> SetTime {
-    let TimeOrNow::SpecificTime(time) = time else { return SetTime::Now };
+    let TimeOrNow::SpecificTime(time) = time else {
+        return SetTime::Now;
+    };
     let nanos = match time.duration_since(UNIX_EPOCH) {
         Ok(after) => i128::try_from(after.as_nanos()).unwrap_or(i128::MAX),
         Err(before) => i128::try_from(before.duration().as_nanos()).map_or(i128::MIN, |nanos| -nanos),
@@ -100,7 +106,13 @@ pub fn set_time(time: TimeOrNow) -> SetTime {
 
 /// The kind, mode and owner of an inode to create.
 pub fn new_entry(node: NewNode, mode: u32, umask: u32, owner: Owner) -> NewEntry {
-    NewEntry { node, mode: permissions(mode), umask: permissions(umask), uid: owner.uid, gid: owner.gid }
+    NewEntry {
+        node,
+        mode: permissions(mode),
+        umask: permissions(umask),
+        uid: owner.uid,
+        gid: owner.gid,
+    }
 }
 
 /// The kind of inode that mknod(2) asks for.
@@ -168,15 +180,27 @@ mod tests {
     #[test]
     fn time_before_1970_keeps_its_fraction() {
         let early = UNIX_EPOCH - Duration::from_millis(250);
-        assert_eq!(set_time(TimeOrNow::SpecificTime(early)), SetTime::At(TimeNs(-250_000_000)));
+        assert_eq!(
+            set_time(TimeOrNow::SpecificTime(early)),
+            SetTime::At(TimeNs(-250_000_000))
+        );
         assert_eq!(system_time(-250_000_000), early);
         let after = UNIX_EPOCH + Duration::new(5, 6);
-        assert_eq!(set_time(TimeOrNow::SpecificTime(after)), SetTime::At(TimeNs(5_000_000_006)));
+        assert_eq!(
+            set_time(TimeOrNow::SpecificTime(after)),
+            SetTime::At(TimeNs(5_000_000_006))
+        );
         assert_eq!(set_time(TimeOrNow::Now), SetTime::Now);
         let centuries = Duration::from_secs(400 * 365 * 86_400);
-        assert_eq!(set_time(TimeOrNow::SpecificTime(UNIX_EPOCH - centuries)), SetTime::At(TimeNs(i64::MIN)));
+        assert_eq!(
+            set_time(TimeOrNow::SpecificTime(UNIX_EPOCH - centuries)),
+            SetTime::At(TimeNs(i64::MIN))
+        );
         let millennia = Duration::from_secs(4000 * 365 * 86_400);
-        assert_eq!(set_time(TimeOrNow::SpecificTime(UNIX_EPOCH + millennia)), SetTime::Next(TimeNs(i64::MAX)));
+        assert_eq!(
+            set_time(TimeOrNow::SpecificTime(UNIX_EPOCH + millennia)),
+            SetTime::Next(TimeNs(i64::MAX))
+        );
     }
 
     #[test]

@@ -41,7 +41,10 @@ impl RequestKind {
 
     /// True if the calling thread waits for the answer. False if the kernel may send such a request in the background.
     pub fn is_awaited(self) -> bool {
-        !matches!(self, RequestKind::Forget | RequestKind::Read | RequestKind::Write | RequestKind::Release)
+        !matches!(
+            self,
+            RequestKind::Forget | RequestKind::Read | RequestKind::Write | RequestKind::Release
+        )
     }
 
     /// True if such a request may be answered before its change is committed.
@@ -53,7 +56,10 @@ impl RequestKind {
     /// True if executing such a request a second time does no harm.
     pub fn is_repeatable(self) -> bool {
         use RequestKind::{Flush, Fsync, GetAttr, Lock, Lookup, Open, OpenDir, Read, ReadDir, Release};
-        matches!(self, Lookup | GetAttr | Open | Read | Flush | Release | Fsync | OpenDir | ReadDir | Lock)
+        matches!(
+            self,
+            Lookup | GetAttr | Open | Read | Flush | Release | Fsync | OpenDir | ReadDir | Lock
+        )
     }
 }
 

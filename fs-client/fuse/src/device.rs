@@ -28,7 +28,10 @@ pub struct Device {
 impl Device {
     /// Shares a session's descriptor.
     pub fn of(session: &impl AsFd, top: InodeId) -> std::io::Result<Device> {
-        Ok(Device { descriptor: session.as_fd().try_clone_to_owned()?, top })
+        Ok(Device {
+            descriptor: session.as_fd().try_clone_to_owned()?,
+            top,
+        })
     }
 
     /// An inode's number as the kernel knows it: the mounted directory, `top`, has the root's number.
@@ -55,7 +58,15 @@ impl Device {
     pub fn expire_name(&self, parent: u64, name: &[u8]) -> Result<()> {
         let len = u32::try_from(name.len()).map_err(|_| Errno::TOOBIG)?;
         let (header, flags) = ([0; HEADER_BYTES], EXPIRE_ONLY.to_ne_bytes());
-        let mut message = [&header[..], &self.encode(parent), &len.to_ne_bytes(), &flags, name, &[0]].concat();
+        let mut message = [
+            &header[..],
+            &self.encode(parent),
+            &len.to_ne_bytes(),
+            &flags,
+            name,
+            &[0],
+        ]
+        .concat();
         match self.send(INVAL_ENTRY, &mut message) {
             Err(Errno::NOENT) => Ok(()),
             sent => sent,

@@ -60,15 +60,35 @@ struct Number {
 impl DirectoryAliases {
     /// The numbers that the previous process has issued. Each directory keeps its latest, wherever it is found next.
     pub fn restore(handover: Handover) -> DirectoryAliases {
-        let mut known = AliasTable { handover, ..AliasTable::default() };
+        let mut known = AliasTable {
+            handover,
+            ..AliasTable::default()
+        };
         for record in handover.inherited() {
-            let Record::Alias { number, ino: InodeId(ino), lookups } = record else { continue };
+            let Record::Alias {
+                number,
+                ino: InodeId(ino),
+                lookups,
+            } = record
+            else {
+                continue;
+            };
             known.set_lookups(number, ino, lookups);
             if known.aliases.get(&ino).is_none_or(|place| place.number < number) {
-                known.settle(ino, Location { number, parent: NOWHERE, name: Bytes::new() });
+                known.settle(
+                    ino,
+                    Location {
+                        number,
+                        parent: NOWHERE,
+                        name: Bytes::new(),
+                    },
+                );
             }
         }
-        DirectoryAliases { table: Mutex::new(known), issued: Counter::new(handover, Series::Alias) }
+        DirectoryAliases {
+            table: Mutex::new(known),
+            issued: Counter::new(handover, Series::Alias),
+        }
     }
 
     /// The inode behind a number of the kernel's.
@@ -92,7 +112,14 @@ impl DirectoryAliases {
         };
         known.leave(ino.0);
         // Copied, so that the name does not keep a whole network frame alive.
-        known.settle(ino.0, Location { number, parent, name: Bytes::copy_from_slice(name) });
+        known.settle(
+            ino.0,
+            Location {
+                number,
+                parent,
+                name: Bytes::copy_from_slice(name),
+            },
+        );
         known.count_lookup(number, ino.0);
         number
     }
@@ -114,7 +141,14 @@ impl DirectoryAliases {
         let place = known.aliases.get(&ino.0).map(|place| place.number);
         let number = kept.or(place).unwrap_or(ino.0);
         if place.is_none() {
-            known.settle(ino.0, Location { number, parent: NOWHERE, name: Bytes::new() });
+            known.settle(
+                ino.0,
+                Location {
+                    number,
+                    parent: NOWHERE,
+                    name: Bytes::new(),
+                },
+            );
         }
         known.count_lookup(number, ino.0);
         number
@@ -132,7 +166,9 @@ impl DirectoryAliases {
     /// The kernel drops `count` lookups of a number. Returns the number's inode.
     pub fn forget(&self, number: u64, count: u64) -> InodeId {
         let mut known = self.table.lock();
-        let Some(handed) = known.numbers.get(&number) else { return InodeId(number) };
+        let Some(handed) = known.numbers.get(&number) else {
+            return InodeId(number);
+        };
         let (ino, lookups) = (handed.ino, handed.lookups.saturating_sub(count));
         if lookups > 0 {
             known.set_lookups(number, ino, lookups);
@@ -161,19 +197,41 @@ impl DirectoryAliases {
         // In an exchange the directory at `to` moves to `from`. Otherwise it is gone.
         let back = replaced.filter(|_| exchanged).map(|known| (known, from));
         for ((ino, number), (parent, name)) in moved.map(|known| (known, to)).into_iter().chain(back) {
-            known.settle(ino, Location { number, parent, name: Bytes::copy_from_slice(name) });
+            known.settle(
+                ino,
+                Location {
+                    number,
+                    parent,
+                    name: Bytes::copy_from_slice(name),
+                },
+            );
         }
     }
 }
 
 impl AliasTable {
     fn count_lookup(&mut self, number: u64, ino: u64) {
-        self.set_lookups(number, ino, self.numbers.get(&number).map_or(0, |known| known.lookups) + 1);
+        self.set_lookups(
+            number,
+            ino,
+            self.numbers.get(&number).map_or(0, |known| known.lookups) + 1,
+        );
     }
 
     fn set_lookups(&mut self, number: u64, ino: u64, lookups: u64) {
-        let _recorded = self.handover.record(Record::Alias { number, ino: InodeId(ino), lookups });
-        self.numbers.insert(number, Number { ino, lookups, _recorded });
+        let _recorded = self.handover.record(Record::Alias {
+            number,
+            ino: InodeId(ino),
+            lookups,
+        });
+        self.numbers.insert(
+            number,
+            Number {
+                ino,
+                lookups,
+                _recorded,
+            },
+        );
     }
 
     /// Removes a directory's location, and returns it.
@@ -228,7 +286,11 @@ mod tests {
         assert_eq!(aliases.forget(DIR.0, 1), DIR);
         assert_eq!(aliases.show(DIR, 2, &name("b")), aliases_issued);
         assert_eq!(aliases.forget(aliases_issued, 3), DIR);
-        assert_eq!(aliases.show(DIR, 3, &name("c")), DIR.0, "nothing of it is known any more");
+        assert_eq!(
+            aliases.show(DIR, 3, &name("c")),
+            DIR.0,
+            "nothing of it is known any more"
+        );
     }
 
     #[test]
@@ -251,9 +313,16 @@ mod tests {
         assert_ne!(aliases_issued, DIR.0);
         assert_eq!(aliases.find(DIR, None), aliases_issued);
         aliases.forget(aliases_issued, 2);
-        assert_eq!(aliases.kept_inode(aliases_issued), Some(DIR), "an NFS client may know it still");
+        assert_eq!(
+            aliases.kept_inode(aliases_issued),
+            Some(DIR),
+            "an NFS client may know it still"
+        );
         assert_eq!(aliases.find(DIR, Some(aliases_issued)), aliases_issued);
-        assert_eq!((aliases.inode(aliases_issued), aliases.kept_inode(aliases_issued + 1)), (DIR, None));
+        assert_eq!(
+            (aliases.inode(aliases_issued), aliases.kept_inode(aliases_issued + 1)),
+            (DIR, None)
+        );
     }
 
     #[test]

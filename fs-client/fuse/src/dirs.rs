@@ -28,13 +28,21 @@ impl FuseFilesystem {
             return self.open_newest_dir(req, node, reply);
         }
         self.fs.table().open(node.ino, FileKind::Directory, node.home);
-        let handle = self.handles.add_directory(node.ino, FileHandle(self.next_handle(0).number));
+        let handle = self
+            .handles
+            .add_directory(node.ino, FileHandle(self.next_handle(0).number));
         let give = move |()| reply.opened(handle, FopenFlags::empty());
-        if self.caches.is_settled() { give(()) } else { self.answer(async {}, give) }
+        if self.caches.is_settled() {
+            give(())
+        } else {
+            self.answer(async {}, give)
+        }
     }
 
     pub(super) fn list(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        let Some(dir) = self.handles.directory(fh) else { return reply.error(errno(Errno::EBADF)) };
+        let Some(dir) = self.handles.directory(fh) else {
+            return reply.error(errno(Errno::EBADF));
+        };
         let (fs, request) = (self.fs.clone(), self.caches.begin_request(ino.0, None));
         let work = async move {
             let _request = request;
@@ -64,50 +72,73 @@ impl FuseFilesystem {
         offset: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        let Some(dir) = self.handles.directory(fh) else { return reply.error(errno(Errno::EBADF)) };
+        let Some(dir) = self.handles.directory(fh) else {
+            return reply.error(errno(Errno::EBADF));
+        };
         let (fs, aliases, pages) = (self.fs.clone(), self.aliases.clone(), self.pages.clone());
         let (asker, caches, thread) = (fs.clone(), self.caches.clone(), req.pid());
         let request = caches.begin_request(ino.0, Some(thread));
-        self.answer_to(req, async move { asker.names().read_dir(&dir, offset, true).await }, move |listed| {
-            let (_request, dir) = (request, fs.table().directory(aliases.inode(ino.0)));
-            let entries = match listed {
-                Ok(entries) => entries,
-                Err(error) => return reply.error(errno(error)),
-            };
-            for entry in entries {
-                let name = OsStr::from_bytes(&entry.name);
-                // The kernel uses nothing of `.` and `..` but their numbers.
-                let dot = entry.attr.is_none();
-                let attr = entry.attr.as_deref().cloned().unwrap_or_else(|| entry.placeholder());
-                // A directory that has moved gets a new number, an alias, because the kernel keeps one location for
-                // each.
-                let counts = !dot && attr.kind == FileKind::Directory;
-                let number = if counts { aliases.show(attr.ino, ino.0, &entry.name) } else { entry.ino.0 };
-                let shown = FileAttr { ino: INodeNo(number), ..file_attr(&fs, &attr) };
-                let (attr_ttl, name_ttl) = if dot {
-                    (NO_TTL, NO_TTL)
-                } else {
-                    // A listing does not wait for page invalidations. If the size needs one, the kernel must ignore it.
-                    pages.withhold_size(&fs, &attr);
-                    let was_known = fs.table().remember(&attr);
-                    fs.table().note_name(attr.ino, dir.ino, &entry.name);
-
-                    let place = Place { number: ino.0, dir, name: &entry.name };
-                    FoundEntry { place, attr: &attr, shown: &shown, was_known }.lease(&fs, &caches, thread)
+        self.answer_to(
+            req,
+            async move { asker.names().read_dir(&dir, offset, true).await },
+            move |listed| {
+                let (_request, dir) = (request, fs.table().directory(aliases.inode(ino.0)));
+                let entries = match listed {
+                    Ok(entries) => entries,
+                    Err(error) => return reply.error(errno(error)),
                 };
+                for entry in entries {
+                    let name = OsStr::from_bytes(&entry.name);
+                    // The kernel uses nothing of `.` and `..` but their numbers.
+                    let dot = entry.attr.is_none();
+                    let attr = entry.attr.as_deref().cloned().unwrap_or_else(|| entry.placeholder());
+                    // A directory that has moved gets a new number, an alias, because the kernel keeps one location for
+                    // each.
+                    let counts = !dot && attr.kind == FileKind::Directory;
+                    let number = if counts {
+                        aliases.show(attr.ino, ino.0, &entry.name)
+                    } else {
+                        entry.ino.0
+                    };
+                    let shown = FileAttr {
+                        ino: INodeNo(number),
+                        ..file_attr(&fs, &attr)
+                    };
+                    let (attr_ttl, name_ttl) = if dot {
+                        (NO_TTL, NO_TTL)
+                    } else {
+                        // A listing does not wait for page invalidations. If the size needs one, the kernel must ignore it.
+                        pages.withhold_size(&fs, &attr);
+                        let was_known = fs.table().remember(&attr);
+                        fs.table().note_name(attr.ino, dir.ino, &entry.name);
 
-                let is_full =
-                    reply.add_with_ttls(shown.ino, entry.offset, name, &attr_ttl, &name_ttl, &shown, GENERATION);
-                // The kernel does not get this entry, so take back the lookup that was counted for it.
-                if is_full {
-                    if !dot {
-                        forget(&fs, &aliases, &caches, number, 1);
+                        let place = Place {
+                            number: ino.0,
+                            dir,
+                            name: &entry.name,
+                        };
+                        FoundEntry {
+                            place,
+                            attr: &attr,
+                            shown: &shown,
+                            was_known,
+                        }
+                        .lease(&fs, &caches, thread)
+                    };
+
+                    let is_full =
+                        reply.add_with_ttls(shown.ino, entry.offset, name, &attr_ttl, &name_ttl, &shown, GENERATION);
+                    // The kernel does not get this entry, so take back the lookup that was counted for it.
+                    if is_full {
+                        if !dot {
+                            forget(&fs, &aliases, &caches, number, 1);
+                        }
+                        break;
                     }
-                    break;
                 }
-            }
-            reply.ok();
-        });
+                reply.ok();
+            },
+        );
     }
 
     pub(super) fn release_directory(&self, ino: INodeNo, fh: FileHandle) {

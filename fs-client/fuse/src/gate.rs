@@ -54,7 +54,11 @@ pub struct Paused(Arc<Gate>);
 
 impl Gate {
     pub fn new(handover: Handover, threads: usize) -> Gate {
-        Gate { handover, threads, ..Gate::default() }
+        Gate {
+            handover,
+            threads,
+            ..Gate::default()
+        }
     }
 
     /// Call it before the request has any effect. Returns `None` for a FORGET, which has no reply, and must not stop
@@ -74,11 +78,22 @@ impl Gate {
             self.pending_changes.fetch_add(1, Ordering::SeqCst);
         }
         let recorded = self.handover.record(Record::Request { id, is_repeatable });
-        Some((Pending { gate: self.clone(), kind, recorded }, Passage(self)))
+        Some((
+            Pending {
+                gate: self.clone(),
+                kind,
+                recorded,
+            },
+            Passage(self),
+        ))
     }
 
     fn pending(&self, kind: RequestKind) -> &AtomicUsize {
-        if matches!(kind, RequestKind::Lock) { &self.pending_locks } else { &self.pending_others }
+        if matches!(kind, RequestKind::Lock) {
+            &self.pending_locks
+        } else {
+            &self.pending_others
+        }
     }
 
     /// Stops the threads, and returns once all requests that were taken are answered. If the kernel can resend them,

@@ -40,7 +40,11 @@ impl Interrupts {
         }
         let (request, signalled) = (request.request_id(), Arc::new(Notify::new()));
         self.watched.lock().insert(request, signalled.clone());
-        Some(InterruptWatch { interrupts: self.clone(), request, signalled })
+        Some(InterruptWatch {
+            interrupts: self.clone(),
+            request,
+            signalled,
+        })
     }
 
     /// Returns once a visible thread has a signal that asks it to end.
@@ -58,7 +62,10 @@ impl Interrupts {
 
     /// True if a signal has just ended a wait of this thread, so that it is probably closing its files.
     pub(super) fn is_cleaning_up(&self, thread: u32) -> bool {
-        self.recent.lock().get(&thread).is_some_and(|at| at.elapsed() < CLEANUP_WINDOW)
+        self.recent
+            .lock()
+            .get(&thread)
+            .is_some_and(|at| at.elapsed() < CLEANUP_WINDOW)
     }
 
     /// Wakes the request that an INTERRUPT names, if it is watched.

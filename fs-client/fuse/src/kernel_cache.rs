@@ -152,12 +152,21 @@ struct Lease {
 impl Lease {
     /// Stands for an inode's attributes in an invalidation, whether they are leased or not.
     fn placeholder(number: u64, is_file: bool) -> Lease {
-        Lease { number, is_file, until: 0, delivery: None, ctime: TimeNs(0) }
+        Lease {
+            number,
+            is_file,
+            until: 0,
+            delivery: None,
+            ctime: TimeNs(0),
+        }
     }
 
     /// The placeholders of these directories.
     fn of_directories(numbers: impl IntoIterator<Item = u64>) -> Vec<Lease> {
-        numbers.into_iter().map(|number| Lease::placeholder(number, false)).collect()
+        numbers
+            .into_iter()
+            .map(|number| Lease::placeholder(number, false))
+            .collect()
     }
 }
 
@@ -204,12 +213,23 @@ struct Item {
 impl Queue {
     fn put(&mut self, number: u64, pause: Duration, delivery: Option<Delivery>) {
         self.sequence += 1;
-        self.waiting.push_back(Item { sequence: self.sequence, number, pause, delivery });
+        self.waiting.push_back(Item {
+            sequence: self.sequence,
+            number,
+            pause,
+            delivery,
+        });
     }
 
     /// The lowest sequence number that is not finished.
     fn first(&self) -> Option<u64> {
-        self.in_flight.keys().next().copied().into_iter().chain(self.waiting.front().map(|item| item.sequence)).min()
+        self.in_flight
+            .keys()
+            .next()
+            .copied()
+            .into_iter()
+            .chain(self.waiting.front().map(|item| item.sequence))
+            .min()
     }
 }
 
@@ -264,7 +284,10 @@ impl KernelCaches {
 
     fn start_thread(self: &Arc<Self>) -> std::io::Result<()> {
         let caches = self.clone();
-        std::thread::Builder::new().name("fuse-lent".into()).spawn(move || caches.run()).map(|_| ())
+        std::thread::Builder::new()
+            .name("fuse-lent".into())
+            .spawn(move || caches.run())
+            .map(|_| ())
     }
 
     /// True if names get short leases.
@@ -290,13 +313,23 @@ impl KernelCaches {
         let Some(usable) = self.cache.usable(attr.home).filter(|_| self.device.get().is_some()) else {
             return Duration::ZERO;
         };
-        let is_current = || self.cache.noted_attr(attr.home, attr.ino).is_some_and(|now| *now == *attr);
+        let is_current = || {
+            self.cache
+                .noted_attr(attr.home, attr.ino)
+                .is_some_and(|now| *now == *attr)
+        };
         if !is_current() {
             return Duration::ZERO;
         }
 
         let until = self.seconds_after(2 * ttl).saturating_add(1);
-        let lease = Lease { number, is_file: attr.kind == FileKind::File, until, delivery, ctime: attr.ctime };
+        let lease = Lease {
+            number,
+            is_file: attr.kind == FileKind::File,
+            until,
+            delivery,
+            ctime: attr.ctime,
+        };
         let is_recorded = self.leases_of(attr.home).change(|table| {
             self.enqueue_leases(&table.make_room(|| self.seconds_after(Duration::ZERO)));
             table.lease_attr(usable, key_inode(attr.ino).0, lease)
@@ -304,7 +337,11 @@ impl KernelCaches {
 
         // Any change from here on finds the lease.
         let is_valid = is_recorded && is_current() && self.cache.usable(attr.home) == Some(usable);
-        if is_valid && !self.is_closed(number) { ttl } else { Duration::ZERO }
+        if is_valid && !self.is_closed(number) {
+            ttl
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// The kernel has forgotten an inode. Its lease stays if it `is_known` again: another reply may have introduced it.
@@ -317,7 +354,10 @@ impl KernelCaches {
     /// True if all leases are valid and no invalidation is pending: a reply computed before this call may be sent.
     pub fn is_settled(&self) -> bool {
         // Tables first: a revocation raises the pending counts before its leases disappear from a table.
-        self.groups.read().iter().all(|(group, leases)| leases.holds(self.cache.usable(*group)))
+        self.groups
+            .read()
+            .iter()
+            .all(|(group, leases)| leases.holds(self.cache.usable(*group)))
             && self.direct_pending.load(Ordering::Acquire) == 0
             && self.queued_pending.load(Ordering::Acquire) == 0
     }
@@ -331,7 +371,12 @@ impl KernelCaches {
         // First, each group's leases must be valid: wait briefly for a stream that is behind, or else revoke them all.
         let now = tokio::time::Instant::now;
         let until = now() + STREAM_PATIENCE;
-        let groups: Vec<_> = self.groups.read().iter().map(|(group, leases)| (*group, leases.clone())).collect();
+        let groups: Vec<_> = self
+            .groups
+            .read()
+            .iter()
+            .map(|(group, leases)| (*group, leases.clone()))
+            .collect();
         for (group, leases) in groups {
             loop {
                 let progress = self.progress.notified();
@@ -364,8 +409,11 @@ impl KernelCaches {
             return false;
         }
 
-        let stalled =
-            queue.in_flight.iter().find(|(_, since)| since.elapsed() >= STALL_TIMEOUT).map(|(sequence, _)| *sequence);
+        let stalled = queue
+            .in_flight
+            .iter()
+            .find(|(_, since)| since.elapsed() >= STALL_TIMEOUT)
+            .map(|(sequence, _)| *sequence);
         let Some(sequence) = stalled else { return true };
         if queue.stalled >= STALLED_MAX || self.start_thread().is_err() {
             return false;
@@ -427,7 +475,10 @@ impl KernelCaches {
         let (queued, others): (Vec<Lease>, Vec<Lease>) = revoked.into_iter().partition(may_block);
         self.enqueue_leases(&queued);
 
-        let invalidation = Invalidation { numbers: others.into_iter().map(|lease| lease.number).collect(), names };
+        let invalidation = Invalidation {
+            numbers: others.into_iter().map(|lease| lease.number).collect(),
+            names,
+        };
         if invalidation.is_any() {
             self.direct_pending.fetch_add(1, Ordering::AcqRel);
         }
@@ -464,7 +515,11 @@ impl KernelCaches {
         }
         for &number in &invalidation.numbers {
             if !self.invalidate_attr(number) {
-                self.schedule_retry(Retry { number, due: Instant::now() + RETRY_PAUSE_MIN, pause: RETRY_PAUSE_MIN });
+                self.schedule_retry(Retry {
+                    number,
+                    due: Instant::now() + RETRY_PAUSE_MIN,
+                    pause: RETRY_PAUSE_MIN,
+                });
             }
         }
         self.direct_pending.fetch_sub(1, Ordering::AcqRel);
@@ -521,7 +576,15 @@ impl KernelCaches {
     }
 
     /// Invalidates an inode's attributes, if possible after the kernel has applied the reply that introduces the inode.
-    fn invalidate_item(&self, Item { number, pause, delivery, .. }: Item) {
+    fn invalidate_item(
+        &self,
+        Item {
+            number,
+            pause,
+            delivery,
+            ..
+        }: Item,
+    ) {
         // Stays set while that reply is not known to be applied: the invalidation may then have overtaken it.
         let mut overtaken = delivery;
         let mut is_known = false;
@@ -535,7 +598,11 @@ impl KernelCaches {
         }
 
         if (!is_known || overtaken.is_some()) && pause <= RETRY_PAUSE_MAX {
-            self.schedule_retry(Retry { number, due: Instant::now() + pause, pause });
+            self.schedule_retry(Retry {
+                number,
+                due: Instant::now() + pause,
+                pause,
+            });
         }
 
         // The stale attributes are still to arrive. Revoking their name makes paths to them wait.
@@ -586,7 +653,12 @@ impl KernelCaches {
     /// Revokes the leases that are no longer valid, and drops the records of those that have ended.
     fn sweep(&self) {
         let now = self.seconds_after(Duration::ZERO);
-        let groups: Vec<_> = self.groups.read().iter().map(|(group, leases)| (*group, leases.clone())).collect();
+        let groups: Vec<_> = self
+            .groups
+            .read()
+            .iter()
+            .map(|(group, leases)| (*group, leases.clone()))
+            .collect();
         for (group, leases) in groups {
             if !leases.holds(self.cache.usable(group)) {
                 self.revoke_all(group, &leases);
@@ -692,7 +764,8 @@ impl LeaseTable {
 
     /// True if the table's leases are valid under `usable`.
     fn is_within(&self, usable: Usable) -> bool {
-        self.from.is_some_and(|from| from.epoch == usable.epoch && from.floor >= usable.floor)
+        self.from
+            .is_some_and(|from| from.epoch == usable.epoch && from.floor >= usable.floor)
     }
 }
 

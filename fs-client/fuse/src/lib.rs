@@ -163,7 +163,11 @@ impl FuseFilesystem {
             self.caches.heard_from(request.pid());
         }
         let span = tracing::debug_span!("fuse", request = request.request_id().0, op = kind.name(), ino = ino.0);
-        (span.entered(), self.time(kind, request, pending, || self.ino(ino)), passage)
+        (
+            span.entered(),
+            self.time(kind, request, pending, || self.ino(ino)),
+            passage,
+        )
     }
 
     fn file(&self, ino: INodeNo) -> Result<Arc<OpenFile>, Errno> {
@@ -172,7 +176,11 @@ impl FuseFilesystem {
 
     /// The kernel calls the mount's top 1, whichever directory that is. [`Device`] translates in the other direction.
     fn number(&self, sent: INodeNo) -> INodeNo {
-        if sent == INodeNo::ROOT { INodeNo(self.fs.table().top().0) } else { sent }
+        if sent == INodeNo::ROOT {
+            INodeNo(self.fs.table().top().0)
+        } else {
+            sent
+        }
     }
 
     /// The inode behind the kernel's number of what may be a directory.
@@ -182,7 +190,10 @@ impl FuseFilesystem {
 
     /// The handle as the recipient of write errors.
     fn recipient(&self, handle: FileHandle) -> ErrorRecipient {
-        ErrorRecipient { handle: handle.0, next: self.fs.next_handle().clone() }
+        ErrorRecipient {
+            handle: handle.0,
+            next: self.fs.next_handle().clone(),
+        }
     }
 }
 

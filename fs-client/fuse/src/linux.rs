@@ -13,7 +13,10 @@ pub fn check_nosymfollow(point: &Path) -> Result<()> {
         return Ok(());
     }
 
-    let problem = format!("this kernel ignores nosymfollow on {}: use Linux 5.10 or newer", point.display());
+    let problem = format!(
+        "this kernel ignores nosymfollow on {}: use Linux 5.10 or newer",
+        point.display()
+    );
     Err(Failure::new(ErrorKind::Config, problem))
 }
 
@@ -36,7 +39,10 @@ mod tests {
     #[test]
     fn only_old_kernels_get_a_warning() {
         let releases = ["4.18.0-553.el8", "5.4.0-42-generic", "5.8-rc1", "5.10.0", "6.1.0+"];
-        assert_eq!(releases.map(|release| invalidation_warning(release).is_some()), [true, true, false, false, false]);
+        assert_eq!(
+            releases.map(|release| invalidation_warning(release).is_some()),
+            [true, true, false, false, false]
+        );
     }
 
     #[test]

@@ -19,7 +19,9 @@ impl FuseFilesystem {
     pub(super) fn check_handle(&self, ino: INodeNo, fh: impl Into<Option<FileHandle>>) -> FsResult<()> {
         let Some(fh) = fh.into() else { return Ok(()) };
         self.handles.check(fh)?;
-        self.fs.locks().check_handle(InodeId(ino.0), fh.0, OpenHandle::may_write(fh))
+        self.fs
+            .locks()
+            .check_handle(InodeId(ino.0), fh.0, OpenHandle::may_write(fh))
     }
 
     /// As [`FuseFilesystem::check_handle`], for a change of the contents, which must run under the returned fence.
@@ -41,7 +43,12 @@ impl FuseFilesystem {
     pub(super) fn test_lock(&self, req: &Request, ino: INodeNo, request: LockRequest, reply: ReplyLock) {
         let (fs, ino) = (self.fs.clone(), self.ino(ino));
         let asker = fs.clone();
-        let work = async move { asker.locks().test_lock(asker.writes().settled_node(ino).await?, request).await };
+        let work = async move {
+            asker
+                .locks()
+                .test_lock(asker.writes().settled_node(ino).await?, request)
+                .await
+        };
         self.answer_to(req, work, move |found| match found {
             Ok(None) => reply.locked(request.range.start, request.range.end, libc::F_UNLCK, 0),
             // A process of another mount means nothing here.
@@ -68,7 +75,13 @@ impl FuseFilesystem {
         let work = async move {
             // Any signal ends the wait: programs limit it with `alarm(2)`.
             let is_interrupted: &(dyn Fn() -> bool + Sync) = &|| has_signal(thread);
-            fs.locks().lock_for(fs.writes().settled_node(ino).await?, request, sleep.then_some(is_interrupted)).await
+            fs.locks()
+                .lock_for(
+                    fs.writes().settled_node(ino).await?,
+                    request,
+                    sleep.then_some(is_interrupted),
+                )
+                .await
         };
         self.answer_to(req, work, done);
     }

@@ -91,7 +91,11 @@ impl Mount {
             check_mountpoint(mountpoint)?;
         }
         let filesystem = KernelMount::start(client.fs().clone(), options, mountpoint, inherited, store).await?;
-        Ok(Mount { client, filesystem, drained: OnceCell::new() })
+        Ok(Mount {
+            client,
+            filesystem,
+            drained: OnceCell::new(),
+        })
     }
 
     /// The requests to replace this process.
@@ -134,7 +138,10 @@ impl Mount {
     /// A view of what the mount does.
     #[must_use]
     pub fn observer(&self) -> Observer {
-        Observer { fs: self.client.fs().clone(), requests: self.filesystem.served.requests.clone() }
+        Observer {
+            fs: self.client.fs().clone(),
+            requests: self.filesystem.served.requests.clone(),
+        }
     }
 
     /// Limitations of this mount that are due to the kernel, for the user.
@@ -152,7 +159,9 @@ impl Mount {
         // does not keep the process from ending then.
         let (sender, checked) = tokio::sync::oneshot::channel();
         let check = move || _ = sender.send(clear_aborted(&path));
-        std::thread::Builder::new().spawn(check).map_err(kernel_error("checking the mount point"))?;
+        std::thread::Builder::new()
+            .spawn(check)
+            .map_err(kernel_error("checking the mount point"))?;
         match tokio::time::timeout(self.client.fs().writes().commit_patience(), checked).await {
             Ok(Ok(checked)) => checked,
             _ => Ok(()),
@@ -161,9 +170,15 @@ impl Mount {
 
     /// Refuses further changes for good, and commits all earlier ones. Each step waits up to `wait`. Safe to cancel.
     pub async fn commit(&self, wait: Duration) -> Option<Uncommitted> {
-        let has_pending = tokio::time::timeout(wait, self.drained.get_or_init(|| self.drain())).await.is_err();
+        let has_pending = tokio::time::timeout(wait, self.drained.get_or_init(|| self.drain()))
+            .await
+            .is_err();
         let left = self.client.fs().writes().commit_for_unmount(wait).await;
-        left.or(has_pending.then(|| Uncommitted { cause: fs_client::Cause::Waiting, count: 0, paths: Vec::new() }))
+        left.or(has_pending.then(|| Uncommitted {
+            cause: fs_client::Cause::Waiting,
+            count: 0,
+            paths: Vec::new(),
+        }))
     }
 
     /// Refuses further changes, and collects those that the kernel still holds in writable mappings.
@@ -190,7 +205,11 @@ impl Mount {
     /// Returns once `limit` has passed, not counting the time in which uploads make progress. The future that it passes
     /// on never finishes, so only that time limit ends the wait.
     pub async fn exhaust_patience(&self, limit: Duration) {
-        self.client.fs().writes().unless_stalled(limit, std::future::pending::<()>()).await;
+        self.client
+            .fs()
+            .writes()
+            .unless_stalled(limit, std::future::pending::<()>())
+            .await;
     }
 
     /// Unmounts (lazily if the mount is in use), flushes, closes the sessions. Ends within the configured time and
@@ -214,7 +233,8 @@ impl KernelMount {
         let (options, path, runtime) = (options.clone(), mountpoint.clone(), Handle::current());
         // A remount may have changed whether an inherited mount is read-only, so the mount table decides.
         let entry = mounts::mounted_at(&path)?.filter(|_| inherited.is_some());
-        fs.attrs().suspend_access_times(entry.map_or(options.read_only, |entry| entry.is_read_only));
+        fs.attrs()
+            .suspend_access_times(entry.map_or(options.read_only, |entry| entry.is_read_only));
         // The kernel's handshake blocks.
         let served = tokio::task::spawn_blocking(move || {
             if let Some(inherited) = inherited {
@@ -356,10 +376,20 @@ pub fn unmount(point: &Path, flags: UnmountFlags) -> std::io::Result<()> {
         Err(rustix::io::Errno::PERM) => {}
         unmounted => return Ok(unmounted?),
     }
-    let options = if flags.contains(UnmountFlags::DETACH) { "-uz" } else { "-u" };
-    let output =
-        Command::new(HELPER).args([options, "--"]).arg(point).env("LC_ALL", "C").output().map_err(|error| {
-            std::io::Error::other(format!("users other than root need {HELPER}, from the package fuse3: {error}"))
+    let options = if flags.contains(UnmountFlags::DETACH) {
+        "-uz"
+    } else {
+        "-u"
+    };
+    let output = Command::new(HELPER)
+        .args([options, "--"])
+        .arg(point)
+        .env("LC_ALL", "C")
+        .output()
+        .map_err(|error| {
+            std::io::Error::other(format!(
+                "users other than root need {HELPER}, from the package fuse3: {error}"
+            ))
         })?;
     match String::from_utf8_lossy(&output.stderr).trim() {
         _ if output.status.success() => Ok(()),
@@ -375,7 +405,11 @@ pub fn unmount(point: &Path, flags: UnmountFlags) -> std::io::Result<()> {
 fn clear_aborted(point: &Path) -> Result<()> {
     // A forced unmount aborts the connection a moment before it removes the mount.
     let until = Instant::now() + LET_GO_PATIENCE;
-    while mounted_at(point).ok().flatten().is_some_and(|mounted| mounted.is_ours_and_dead(point)) {
+    while mounted_at(point)
+        .ok()
+        .flatten()
+        .is_some_and(|mounted| mounted.is_ours_and_dead(point))
+    {
         if Instant::now() >= until {
             let why = match unmount(point, UnmountFlags::DETACH) {
                 Ok(()) => "the FUSE connection was aborted, for example by `umount -f`; remount it".into(),
@@ -405,7 +439,10 @@ pub fn check_mountpoint(path: &Path) -> Result<()> {
             return Err(fail(problem.into()));
         }
         if !mounted.is_ours_and_dead(&at) {
-            return Err(fail(format!("{} ({}) is mounted there already", mounted.source, mounted.fs_type)));
+            return Err(fail(format!(
+                "{} ({}) is mounted there already",
+                mounted.source, mounted.fs_type
+            )));
         }
         tracing::info!(path = %at.display(), "detaching a dead mount");
         unmount(&at, UnmountFlags::DETACH).map_err(failed)?;
@@ -457,7 +494,10 @@ impl MountInfo {
 /// The topmost mount at exactly this path.
 fn mounted_at(path: &Path) -> std::io::Result<Option<MountInfo>> {
     // Paths of other mounts need not be UTF-8.
-    Ok(find_mount(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?), path))
+    Ok(find_mount(
+        &String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?),
+        path,
+    ))
 }
 
 fn find_mount(mountinfo: &str, path: &Path) -> Option<MountInfo> {
@@ -466,8 +506,10 @@ fn find_mount(mountinfo: &str, path: &Path) -> Option<MountInfo> {
         let at = unescape(before.split(' ').nth(4)?);
         let mut after = after.split(' ');
         let fs_type = after.next()?.to_owned();
-        (at == path.to_string_lossy())
-            .then(|| MountInfo { source: after.next().map(unescape).unwrap_or_default(), fs_type })
+        (at == path.to_string_lossy()).then(|| MountInfo {
+            source: after.next().map(unescape).unwrap_or_default(),
+            fs_type,
+        })
     };
     mountinfo.lines().filter_map(parse).next_back()
 }
@@ -478,7 +520,9 @@ fn unescape(field: &str) -> String {
     let mut rest = field;
     while let Some(at) = rest.find('\\') {
         plain.push_str(&rest[..at]);
-        let code = rest.get(at + 1..at + 4).and_then(|digits| u8::from_str_radix(digits, 8).ok());
+        let code = rest
+            .get(at + 1..at + 4)
+            .and_then(|digits| u8::from_str_radix(digits, 8).ok());
         let (character, skip) = code.map_or(('\\', 1), |code| (char::from(code), 4));
         plain.push(character);
         rest = &rest[at + skip..];
@@ -509,7 +553,13 @@ mod tests {
     #[test]
     fn mount_is_found_by_its_exact_path_and_the_topmost_counts() {
         let found = find_mount(MOUNTS, Path::new("/mnt/a b")).unwrap();
-        assert_eq!(found, MountInfo { source: "none".into(), fs_type: "tmpfs".into() });
+        assert_eq!(
+            found,
+            MountInfo {
+                source: "none".into(),
+                fs_type: "tmpfs".into()
+            }
+        );
         assert!(!found.is_ours());
         assert!(find_mount(MOUNTS, Path::new("/mnt/c")).unwrap().is_ours());
         assert_eq!(find_mount(MOUNTS, Path::new("/mnt")), None);

@@ -70,7 +70,9 @@ impl MountEntry {
 
         // A thread of its own, because the call may block for ever, and may change the thread's ids.
         let (sender, answered) = std::sync::mpsc::channel();
-        std::thread::Builder::new().spawn(move || sender.send(ask())).map_err(|_| Errno::AGAIN)?;
+        std::thread::Builder::new()
+            .spawn(move || sender.send(ask()))
+            .map_err(|_| Errno::AGAIN)?;
         answered.recv_timeout(timeout).unwrap_or(Err(Errno::TIMEDOUT))
     }
 
@@ -146,7 +148,9 @@ pub fn holding(path: &Path) -> anyhow::Result<Option<MountEntry>> {
 pub fn holding_resolved(path: &Path) -> anyhow::Result<Option<MountEntry>> {
     let table = table()?;
     let held = table.into_iter().filter(|entry| path.starts_with(&entry.point));
-    Ok(held.max_by_key(|entry| entry.point.as_os_str().len()).filter(|entry| entry.fs_type == FS_TYPE))
+    Ok(held
+        .max_by_key(|entry| entry.point.as_os_str().len())
+        .filter(|entry| entry.fs_type == FS_TYPE))
 }
 
 /// Unmounts every GlobalFS mount at this point, even dead and busy ones, and makes the calls on them fail. Returns
@@ -195,7 +199,9 @@ pub fn note_unfinished(point: &Path) -> io::Result<fs::File> {
 
 /// Waits until the process of an unmounted mount has finished its work. Returns false on timeout.
 pub fn wait_finished(point: &Path, timeout: Duration) -> bool {
-    let (Ok(covered), until) = (fs::File::open(point), Instant::now() + timeout) else { return true };
+    let (Ok(covered), until) = (fs::File::open(point), Instant::now() + timeout) else {
+        return true;
+    };
     while matches!(covered.try_lock(), Err(fs::TryLockError::WouldBlock)) {
         if Instant::now() >= until {
             return false;
@@ -230,7 +236,11 @@ fn parse_line(line: &[u8]) -> Option<MountEntry> {
     let fs_type = String::from_utf8_lossy(rest.next()?).into_owned();
     let source = unescape(rest.next()?);
     let options = String::from_utf8_lossy(rest.next()?);
-    let id = |key: &str| options.split(',').find_map(|option| option.strip_prefix(key)?.parse().ok());
+    let id = |key: &str| {
+        options
+            .split(',')
+            .find_map(|option| option.strip_prefix(key)?.parse().ok())
+    };
     let owner = id("user_id=").zip(id("group_id="));
     let is_partial = options.split(',').any(|option| option == read_option(true));
     let is_read_only = flags.starts_with("ro") || options.starts_with("ro");
@@ -278,7 +288,10 @@ pub fn is_empty(folder: &Path) -> io::Result<bool> {
 /// in it is followed.
 pub fn volume_path(entry: &MountEntry, path: &Path) -> anyhow::Result<String> {
     let inside = any_volume_path(entry, path)?;
-    Ok(inside.to_str().with_context(|| format!("{inside:?} is not UTF-8"))?.into())
+    Ok(inside
+        .to_str()
+        .with_context(|| format!("{inside:?} is not UTF-8"))?
+        .into())
 }
 
 /// As [`volume_path`], also for one that is not UTF-8.
@@ -311,7 +324,10 @@ mod tests {
             br"36 35 0:57 / /mnt/a\040b rw,nosuid shared:1 - fuse.globalfs eu@/etc/x\040y.toml rw,user_id=7,group_id=8";
         let entry = parse_line(line).unwrap();
         assert_eq!(entry.point, Path::new("/mnt/a b"));
-        assert_eq!((entry.minor, entry.flags.as_str(), entry.owner), (57, "rw,nosuid", Some((7, 8))));
+        assert_eq!(
+            (entry.minor, entry.flags.as_str(), entry.owner),
+            (57, "rw,nosuid", Some((7, 8)))
+        );
         assert_eq!(entry.origin().unwrap(), ("eu".into(), PathBuf::from("/etc/x y.toml")));
         assert!(parse_line(b"garbage").is_none());
     }
@@ -319,7 +335,10 @@ mod tests {
     #[test]
     fn source_reads_back() {
         let source = source("eu", Path::new("/etc/globalfs/cluster.toml"));
-        assert_eq!(parse_source(&source), Some(("eu".into(), "/etc/globalfs/cluster.toml".into())));
+        assert_eq!(
+            parse_source(&source),
+            Some(("eu".into(), "/etc/globalfs/cluster.toml".into()))
+        );
         assert_eq!(parse_source("no-region"), None);
         assert_eq!(parse_source("/x@y"), None);
     }
@@ -330,7 +349,10 @@ mod tests {
         assert_eq!(volume_path(&entry, Path::new("/usr/share")).unwrap(), "/usr/share");
         assert_eq!(volume_path(&entry, Path::new("/")).unwrap(), "/");
         let bound = parse_line(b"36 35 0:57 /volumes/a /usr rw - fuse.globalfs eu@/c.toml rw").unwrap();
-        assert_eq!(volume_path(&bound, Path::new("/usr/share")).unwrap(), "/volumes/a/share");
+        assert_eq!(
+            volume_path(&bound, Path::new("/usr/share")).unwrap(),
+            "/volumes/a/share"
+        );
         assert_eq!(volume_path(&bound, Path::new("/usr")).unwrap(), "/volumes/a");
     }
 }

@@ -239,14 +239,20 @@ impl NameLeases {
         if let Some(thread) = asker {
             *table.requests_by_thread.entry(thread.into()).or_default() += 1;
         }
-        DirectoryRequest { leases: self.clone(), number, asker }
+        DirectoryRequest {
+            leases: self.clone(),
+            number,
+            asker,
+        }
     }
 
     /// A thread waits for a new request, so it has applied all earlier replies. Returns the inodes whose attributes the
     /// caller must invalidate again before it answers: see [`NameLeases::await_delivery`].
     pub fn heard_from(&self, thread: Thread) -> Vec<u64> {
         let applied = (thread != 0).then(|| self.table.lock().applying.remove(&thread));
-        let Some(applied) = applied.flatten() else { return Vec::new() };
+        let Some(applied) = applied.flatten() else {
+            return Vec::new();
+        };
 
         self.note_progress();
         applied.overtaken
@@ -275,7 +281,10 @@ impl NameLeases {
             Term::New { unchanged_for } => {
                 let open_for = known.and_then(|dir| dir.closed_at).map_or(Duration::MAX, |at| now - at);
                 let lifetime = (unchanged_for.min(open_for) / 2).min(LIFETIME_MAX);
-                (Some(lifetime).filter(|lifetime| *lifetime >= LIFETIME_MIN)?, now + lifetime + MARGIN)
+                (
+                    Some(lifetime).filter(|lifetime| *lifetime >= LIFETIME_MIN)?,
+                    now + lifetime + MARGIN,
+                )
             }
             Term::Until(until) => (until - now, until),
         };
@@ -287,7 +296,13 @@ impl NameLeases {
         }
         table.numbers.extend(keys.map(|key| (key.0, place.number)));
         let leases = &mut table.directory(place).leases;
-        let lease = Lease { name: place.name.into(), ino: Some(ino), home: place.dir.home, is_listed, until };
+        let lease = Lease {
+            name: place.name.into(),
+            ino: Some(ino),
+            home: place.dir.home,
+            is_listed,
+            until,
+        };
         let lease = lease.joined(leases.get(&keys[0]));
         leases.insert(keys[0], lease);
         table.note_reply(thread, place.number, now);
@@ -300,8 +315,12 @@ impl NameLeases {
         let mut table = self.table.lock();
         let mut closed = Vec::new();
         for key in keys {
-            let Some(&number) = table.numbers.get(&key.0) else { continue };
-            let Some(dir) = table.directories.get_mut(&number) else { continue };
+            let Some(&number) = table.numbers.get(&key.0) else {
+                continue;
+            };
+            let Some(dir) = table.directories.get_mut(&number) else {
+                continue;
+            };
             // The directory's home key revokes all its names, its inode key the listed ones, and a name's key that
             // name.
             let is_home = *key == key_home(dir.ino);
@@ -320,7 +339,10 @@ impl NameLeases {
         let mut table = self.table.lock();
         let of_group = |(number, dir): (&u64, &mut Directory)| (*number, dir.take_leases(|lease| lease.home == group));
         let revoked: Vec<_> = table.directories.iter_mut().map(of_group).collect();
-        revoked.into_iter().filter_map(|(number, leases)| self.close(&mut table, number, leases)).collect()
+        revoked
+            .into_iter()
+            .filter_map(|(number, leases)| self.close(&mut table, number, leases))
+            .collect()
     }
 
     /// As [`NameLeases::revoke`], for a name that gets an unrecorded lease when `thread` applies its reply.
@@ -328,7 +350,13 @@ impl NameLeases {
         let mut table = self.table.lock();
         table.directory(place);
         table.note_reply(thread, place.number, Instant::now());
-        let lease = Lease { name: place.name.into(), ino: None, home: place.dir.home, is_listed: false, until };
+        let lease = Lease {
+            name: place.name.into(),
+            ino: None,
+            home: place.dir.home,
+            is_listed: false,
+            until,
+        };
         self.close(&mut table, place.number, vec![(place.key(), lease)])
     }
 
@@ -342,12 +370,20 @@ impl NameLeases {
             &stale.lease
         });
         let lease = dir.leases.get(&key).or(stale)?.clone().joined(stale);
-        let held = Some(HeldName { ino: lease.ino, until: lease.until }).filter(|held| held.until > now)?;
+        let held = Some(HeldName {
+            ino: lease.ino,
+            until: lease.until,
+        })
+        .filter(|held| held.until > now)?;
         if thread != 0 {
             table.note_reply(thread, place.number, now);
         }
         // A lookup's reply that is applied late renews the lease at the new place.
-        for applying in table.applying.values_mut().filter(|applying| applying.numbers.contains(&place.number)) {
+        for applying in table
+            .applying
+            .values_mut()
+            .filter(|applying| applying.numbers.contains(&place.number))
+        {
             applying.numbers.extend(to.filter(|to| !applying.numbers.contains(to)));
         }
         Some(held)
@@ -361,7 +397,14 @@ impl NameLeases {
         table.serial += 1;
         for (key, lease) in revoked {
             let lease = lease.joined(dir.stale.get(&key).map(|earlier| &earlier.lease));
-            dir.stale.insert(key, StaleName { lease, serial: table.serial, is_removed: false });
+            dir.stale.insert(
+                key,
+                StaleName {
+                    lease,
+                    serial: table.serial,
+                    is_removed: false,
+                },
+            );
         }
         dir.closed_at = Some(now);
         if !std::mem::replace(&mut dir.is_closed, true) {
@@ -374,7 +417,12 @@ impl NameLeases {
     /// True if the kernel may have stale names in this directory, and must not get its attributes.
     pub fn is_closed(&self, number: u64) -> bool {
         self.closed.load(Ordering::Acquire) > 0
-            && self.table.lock().directories.get(&number).is_some_and(|dir| dir.is_closed)
+            && self
+                .table
+                .lock()
+                .directories
+                .get(&number)
+                .is_some_and(|dir| dir.is_closed)
     }
 
     /// Returns when the directory is not closed. That is within [`LIFETIME_MAX`] and [`MARGIN`] of its closing, because
@@ -424,7 +472,10 @@ impl NameLeases {
         // A thread also sleeps while it waits for the reply. So sleep counts only if the thread has no open request,
         // before and after the look at its state.
         let answered = |table: &Table, thread: Thread| {
-            let applying = table.applying.get(&thread).filter(|applying| !applying.numbers.is_empty())?;
+            let applying = table
+                .applying
+                .get(&thread)
+                .filter(|applying| !applying.numbers.is_empty())?;
             (!table.requests_by_thread.contains_key(&thread.into())).then_some(applying.since)
         };
         for thread in threads {
@@ -443,7 +494,9 @@ impl NameLeases {
         let (permit, leases) = (self.senders.clone().acquire_owned().await, self.clone());
         let send = move || {
             let _permit = permit;
-            let sent = names.iter().try_for_each(|name| leases.device.expire_name(number, name));
+            let sent = names
+                .iter()
+                .try_for_each(|name| leases.device.expire_name(number, name));
             sent.inspect_err(|error| tracing::debug!(ino = number, %error, "expiring the kernel's names failed"))
                 .is_ok()
         };
@@ -453,7 +506,12 @@ impl NameLeases {
 
 impl Directory {
     fn take_leases(&mut self, is_meant: impl Fn(&Lease) -> bool) -> Vec<(Key, Lease)> {
-        let keys: Vec<Key> = self.leases.iter().filter(|(_, lease)| is_meant(lease)).map(|(key, _)| *key).collect();
+        let keys: Vec<Key> = self
+            .leases
+            .iter()
+            .filter(|(_, lease)| is_meant(lease))
+            .map(|(key, _)| *key)
+            .collect();
         keys.iter().filter_map(|key| self.leases.remove_entry(key)).collect()
     }
 }
@@ -462,7 +520,13 @@ impl Table {
     fn directory(&mut self, place: Place<'_>) -> &mut Directory {
         self.directories.entry(place.number).or_insert_with(|| {
             let (leases, stale) = Default::default();
-            Directory { ino: place.dir.ino, leases, stale, is_closed: false, closed_at: None }
+            Directory {
+                ino: place.dir.ino,
+                leases,
+                stale,
+                is_closed: false,
+                closed_at: None,
+            }
         })
     }
 
@@ -470,7 +534,12 @@ impl Table {
     fn note_reply(&mut self, thread: Thread, number: u64, now: Instant) {
         let applying = self.applying.entry(thread).or_insert_with(|| {
             self.serial += 1;
-            Applying { numbers: Vec::new(), since: now, serial: self.serial, overtaken: Vec::new() }
+            Applying {
+                numbers: Vec::new(),
+                since: now,
+                serial: self.serial,
+                overtaken: Vec::new(),
+            }
         });
         applying.since = now;
         if !applying.numbers.contains(&number) {
@@ -488,13 +557,20 @@ impl Table {
 
     /// Decides what a closed directory needs next. Opens the directory if it has no stale names left.
     fn next_step(&mut self, number: u64, now: Instant) -> Step {
-        let Some(dir) = self.directories.get_mut(&number) else { return Step::Done };
+        let Some(dir) = self.directories.get_mut(&number) else {
+            return Step::Done;
+        };
         let is_awaited = |applying: &Applying| applying.numbers.contains(&number) && applying.is_recent(now);
-        let threads: Vec<Thread> =
-            self.applying.iter().filter(|(_, applying)| is_awaited(applying)).map(|(thread, _)| *thread).collect();
+        let threads: Vec<Thread> = self
+            .applying
+            .iter()
+            .filter(|(_, applying)| is_awaited(applying))
+            .map(|(thread, _)| *thread)
+            .collect();
 
         // A stale name is gone once its lease has ended, or the reply that removes it has been applied.
-        dir.stale.retain(|_, stale| stale.lease.until > now && !(stale.is_removed && threads.is_empty()));
+        dir.stale
+            .retain(|_, stale| stale.lease.until > now && !(stale.is_removed && threads.is_empty()));
         let Some(until) = dir.stale.values().map(|stale| stale.lease.until).max() else {
             dir.is_closed = false;
             return Step::Done;
@@ -503,7 +579,11 @@ impl Table {
             return Step::Wait(threads);
         }
         let names = dir.stale.values().map(|stale| stale.lease.name.clone()).collect();
-        Step::Expire { names, serial: self.serial, until }
+        Step::Expire {
+            names,
+            serial: self.serial,
+            until,
+        }
     }
 
     /// Now and then removes the records of leases that have ended.
@@ -516,8 +596,11 @@ impl Table {
         self.numbers.clear();
         self.directories.retain(|number, dir| {
             dir.leases.retain(|_, lease| lease.until > now);
-            let own = [key_home(dir.ino), key_inode(dir.ino)].into_iter().filter(|_| !dir.leases.is_empty());
-            self.numbers.extend(dir.leases.keys().copied().chain(own).map(|key| (key.0, *number)));
+            let own = [key_home(dir.ino), key_inode(dir.ino)]
+                .into_iter()
+                .filter(|_| !dir.leases.is_empty());
+            self.numbers
+                .extend(dir.leases.keys().copied().chain(own).map(|key| (key.0, *number)));
             !dir.leases.is_empty() || dir.is_closed || dir.closed_at.is_some_and(|at| now - at < 2 * LIFETIME_MAX)
         });
     }
@@ -527,7 +610,11 @@ impl Lease {
     /// Covers another lease on the same name, too: the kernel may apply their replies in any order.
     fn joined(self, other: Option<&Lease>) -> Lease {
         let Some(other) = other else { return self };
-        Lease { ino: self.ino.filter(|_| self.ino == other.ino), until: self.until.max(other.until), ..self }
+        Lease {
+            ino: self.ino.filter(|_| self.ino == other.ino),
+            until: self.until.max(other.until),
+            ..self
+        }
     }
 }
 

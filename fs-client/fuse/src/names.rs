@@ -111,9 +111,16 @@ impl FuseFilesystem {
         reply: ReplyEmpty,
     ) {
         let (parent, newparent) = (from.parent, to.parent);
-        let (fs, aliases, name, newname) =
-            (self.fs.clone(), self.aliases.clone(), to_name(from.name), to_name(to.name));
-        let (old, new) = (self.entry_replier(req, parent, &name), self.entry_replier(req, newparent, &newname));
+        let (fs, aliases, name, newname) = (
+            self.fs.clone(),
+            self.aliases.clone(),
+            to_name(from.name),
+            to_name(to.name),
+        );
+        let (old, new) = (
+            self.entry_replier(req, parent, &name),
+            self.entry_replier(req, newparent, &newname),
+        );
         let work = async move {
             let from = (fs.table().directory(aliases.inode(parent.0)), &name);
             let to = (fs.table().directory(aliases.inode(newparent.0)), &newname);
@@ -124,7 +131,8 @@ impl FuseFilesystem {
         };
         self.answer_to(req, work, move |renamed| {
             if renamed.is_ok() {
-                old.caches.name_renamed(old.place(), new.place(), mode == RenameMode::Exchange, old.asker);
+                old.caches
+                    .name_renamed(old.place(), new.place(), mode == RenameMode::Exchange, old.asker);
             }
             reply_empty(renamed, reply);
         });

@@ -21,7 +21,11 @@ pub const CLOCK_ATTRIBUTE: &str = "system.globalfs.clock";
 impl FuseFilesystem {
     /// opendir(3) on a close-to-open mount.
     pub(super) fn open_newest_dir(&self, req: &Request, node: NodeRef, reply: ReplyOpen) {
-        let (fs, handles, handle) = (self.fs.clone(), self.handles.clone(), FileHandle(self.next_handle(0).number));
+        let (fs, handles, handle) = (
+            self.fs.clone(),
+            self.handles.clone(),
+            FileHandle(self.next_handle(0).number),
+        );
         let opening = OpenGuard::begin(&fs, node, handle);
         let work = async move {
             fs.names().see_newest(node).await?;
@@ -49,7 +53,10 @@ impl FuseFilesystem {
                     let token = fs.clock_token().await;
                     Ok(fs.writes().report_losses().and(token)?.to_string().into())
                 }
-                Some(token) => fs.await_token(token.map_err(|_| Errno::EINVAL)?).await.map(|()| Bytes::new()),
+                Some(token) => fs
+                    .await_token(token.map_err(|_| Errno::EINVAL)?)
+                    .await
+                    .map(|()| Bytes::new()),
             }
         };
         self.answer_to(req, work, move |value| reply_xattr(value, size, reply));

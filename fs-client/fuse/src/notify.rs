@@ -46,13 +46,17 @@ pub fn notify_of_changes(fs: &Arc<Fs>, pages: Arc<Pages>) -> std::io::Result<()>
     let (open, changed_files) = (fs.table().open_keys().clone(), fs.attrs().changed_files().clone());
     fs.cache().on_drop(Box::new(move |dropped| match dropped {
         Invalidation::Key(key) => {
-            let Some(file) = open.lock().get(&key).cloned() else { return };
+            let Some(file) = open.lock().get(&key).cloned() else {
+                return;
+            };
             changed_files.note(file.ino);
             pages.file_changed(file);
         }
         Invalidation::Attributes(key) => {
             // A postponed extension of the kernel's size needs the cached attributes.
-            let Some(file) = open.lock().get(&key).cloned() else { return };
+            let Some(file) = open.lock().get(&key).cloned() else {
+                return;
+            };
             changed_files.note(file.ino);
         }
         Invalidation::Group(group) => {

@@ -44,11 +44,27 @@ impl OpenHandles {
         let lost: HashSet<u64> = lost.collect();
         if !lost.is_empty() {
             let (count, inodes) = (lost.len(), Vec::from_iter(lost.iter().take(LOGGED_MAX)));
-            tracing::error!(count, ?inodes, "the previous process has left changes uncommitted; check these files");
+            tracing::error!(
+                count,
+                ?inodes,
+                "the previous process has left changes uncommitted; check these files"
+            );
         }
-        let mut handles = OpenHandles { handover, open: Mutex::default(), broken: HashSet::new() };
+        let mut handles = OpenHandles {
+            handover,
+            open: Mutex::default(),
+            broken: HashSet::new(),
+        };
         for record in handover.inherited() {
-            let Record::Handle { number, ino, may_write, is_broken } = record else { continue };
+            let Record::Handle {
+                number,
+                ino,
+                may_write,
+                is_broken,
+            } = record
+            else {
+                continue;
+            };
             if is_broken || (may_write && lost.contains(&ino.0)) {
                 handles.broken.insert(number);
             }
@@ -76,8 +92,20 @@ impl OpenHandles {
 
     fn add(&self, ino: InodeId, handle: FileHandle, directory: Option<Arc<Directory>>) -> FileHandle {
         let (may_write, is_broken) = (OpenHandle::may_write(handle), self.check(handle).is_err());
-        let _recorded = self.handover.record(Record::Handle { number: handle.0, ino, may_write, is_broken });
-        self.open.lock().insert(handle.0, Open { ino, directory, _recorded });
+        let _recorded = self.handover.record(Record::Handle {
+            number: handle.0,
+            ino,
+            may_write,
+            is_broken,
+        });
+        self.open.lock().insert(
+            handle.0,
+            Open {
+                ino,
+                directory,
+                _recorded,
+            },
+        );
         handle
     }
 
@@ -93,12 +121,18 @@ impl OpenHandles {
     /// The earliest handle through which the file may be mapped for writing.
     pub fn first_mapper(&self, ino: InodeId) -> Option<FileHandle> {
         let all = self.open.lock();
-        let mappers = all.iter().filter(|(number, open)| open.ino == ino && OpenHandle::may_map(FileHandle(**number)));
+        let mappers = all
+            .iter()
+            .filter(|(number, open)| open.ino == ino && OpenHandle::may_map(FileHandle(**number)));
         mappers.map(|(number, _)| *number).min().map(FileHandle)
     }
 
     /// Fails for a handle that has lost data.
     pub fn check(&self, handle: FileHandle) -> FsResult<()> {
-        if self.broken.contains(&handle.0) { Err(Errno::EIO) } else { Ok(()) }
+        if self.broken.contains(&handle.0) {
+            Err(Errno::EIO)
+        } else {
+            Ok(())
+        }
     }
 }

@@ -32,7 +32,10 @@ impl FuseFilesystem {
             return reply.error(errno(Errno::EROFS));
         }
         // Handles are counted under the kernel's number, even if that was a draft's and now stands for another file.
-        let node = NodeRef { ino: self.ino(ino), ..self.fs.node(self.ino(ino)) };
+        let node = NodeRef {
+            ino: self.ino(ino),
+            ..self.fs.node(self.ino(ino))
+        };
         if flags.0 & libc::O_ACCMODE != libc::O_RDONLY
             && let Err(error) = self.fs.check_writable(node)
         {
@@ -60,7 +63,10 @@ impl FuseFilesystem {
         let is_kept = self.fs.keeps_open_files(node.home);
         if is_kept && removal.is_none() && !asks && opening.is_settled() && self.caches.is_settled() {
             opening.end();
-            return reply.opened(self.handles.add_file(node.ino, handle), with_keep_cache(caching, &self.fs, node.ino));
+            return reply.opened(
+                self.handles.add_file(node.ino, handle),
+                with_keep_cache(caching, &self.fs, node.ino),
+            );
         }
 
         let fs = self.fs.clone();
@@ -107,7 +113,10 @@ impl FuseFilesystem {
         let context = self.runtime.enter();
         if may_be_draft(flags)
             && !self.fs.is_read_only()
-            && let Some(attr) = self.fs.writes().draft(req.pid(), dir, &name, &entry, flags & libc::O_TRUNC != 0)
+            && let Some(attr) = self
+                .fs
+                .writes()
+                .draft(req.pid(), dir, &name, &entry, flags & libc::O_TRUNC != 0)
         {
             self.fs.table().remember(&attr);
             self.fs.table().note_name(attr.ino, dir, &name);
@@ -122,9 +131,17 @@ impl FuseFilesystem {
         let work = async move {
             let _request = request;
             let (attr, is_new) = create_or_open(&fs, dir, &name, &entry, flags, caller).await?;
-            let node = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
+            let node = NodeRef {
+                ino: attr.ino,
+                kind: attr.kind,
+                home: attr.home,
+            };
             let opening = OpenGuard::begin(&fs, node, handle);
-            if let Some(file) = fs.table().file(attr.ino).filter(|_| is_new || flags & libc::O_TRUNC != 0) {
+            if let Some(file) = fs
+                .table()
+                .file(attr.ino)
+                .filter(|_| is_new || flags & libc::O_TRUNC != 0)
+            {
                 file.is_new.fetch_or(is_new, Ordering::Relaxed);
                 file.unsynced.lock().note_change(&attr);
             }
@@ -143,9 +160,13 @@ impl FuseFilesystem {
         };
         let handles = self.handles.clone();
         self.answer_to(req, work, move |shown| match shown {
-            Ok(shown) => {
-                reply.created(&NO_TTL, &shown, GENERATION, handles.add_file(InodeId(shown.ino.0), handle), caching)
-            }
+            Ok(shown) => reply.created(
+                &NO_TTL,
+                &shown,
+                GENERATION,
+                handles.add_file(InodeId(shown.ino.0), handle),
+                caching,
+            ),
             Err(error) => reply.error(errno(error)),
         });
     }
@@ -162,12 +183,19 @@ pub(super) struct Caller {
 
 impl Caller {
     pub(super) fn of(request: &Request) -> Caller {
-        Caller { uid: request.uid(), thread: request.pid(), drops_privileges: false }
+        Caller {
+            uid: request.uid(),
+            thread: request.pid(),
+            drops_privileges: false,
+        }
     }
 
     /// Adds the kernel's flag that truncation must clear the set-id bits.
     pub(super) fn dropping(self, drops_privileges: bool) -> Caller {
-        Caller { drops_privileges, ..self }
+        Caller {
+            drops_privileges,
+            ..self
+        }
     }
 
     /// With ID-mapped mounts enabled, requests carry no uid: then it is read from `/proc`.
@@ -248,7 +276,11 @@ const _: () = assert!(
 
 /// The open file of this handle, if programs can write to memory that they have mapped through it.
 fn mapped(fs: &Arc<Fs>, ino: InodeId, handle: FileHandle) -> Option<Arc<OpenFile>> {
-    if OpenHandle::may_map(handle) { fs.table().file(ino) } else { None }
+    if OpenHandle::may_map(handle) {
+        fs.table().file(ino)
+    } else {
+        None
+    }
 }
 
 /// Registers an inherited handle, or the first of a new file before the kernel gets it.
@@ -279,7 +311,11 @@ impl OpenGuard {
         if let Some(file) = &mapped {
             file.kernel_view.add_mapper();
         }
-        OpenGuard { fs: fs.clone(), ino: Some(node.ino), mapped }
+        OpenGuard {
+            fs: fs.clone(),
+            ino: Some(node.ino),
+            mapped,
+        }
     }
 
     /// True if the kernel may get the handle: the mount is not storing into pages that it could map.
@@ -322,7 +358,11 @@ impl Drop for OpenGuard {
 pub(super) fn caching_flags(flags: i32, fs: &Arc<Fs>) -> FopenFlags {
     let only_writes = flags & libc::O_ACCMODE == libc::O_WRONLY;
     let is_past_cache = only_writes || flags & libc::O_APPEND != 0 || fs.is_linearizable();
-    if is_past_cache { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::empty() }
+    if is_past_cache {
+        FopenFlags::FOPEN_DIRECT_IO
+    } else {
+        FopenFlags::empty()
+    }
 }
 
 /// Adds `FOPEN_KEEP_CACHE` if the kernel's pages of the file that was just opened are still valid.
@@ -368,8 +408,16 @@ async fn create_or_open(
         return Err(Errno::ESTALE);
     }
     if flags & libc::O_TRUNC != 0 {
-        let set = SetAttr { size: Some(0), kill_privileges: caller.is_unprivileged(), ..SetAttr::default() };
-        let node = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
+        let set = SetAttr {
+            size: Some(0),
+            kill_privileges: caller.is_unprivileged(),
+            ..SetAttr::default()
+        };
+        let node = NodeRef {
+            ino: attr.ino,
+            kind: attr.kind,
+            home: attr.home,
+        };
         return Ok((fs.attrs().set_attr(node, set).await?, false));
     }
     Ok(((*attr).clone(), false))

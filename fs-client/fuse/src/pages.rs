@@ -75,13 +75,19 @@ pub struct Outdated {
 impl Outdated {
     /// Drops the pages before this returns.
     pub async fn invalidate(self) {
-        let _ = self.pages.runtime.clone().spawn_blocking(move || self.invalidate_now()).await;
+        let _ = self
+            .pages
+            .runtime
+            .clone()
+            .spawn_blocking(move || self.invalidate_now())
+            .await;
     }
 
     /// May wait for reads that are under way.
     pub fn invalidate_now(self) {
         let from = self.from.min(self.padded.unwrap_or(u64::MAX));
-        self.pages.send_invalidation(self.file.ino, i64::try_from(from).unwrap_or(i64::MAX));
+        self.pages
+            .send_invalidation(self.file.ino, i64::try_from(from).unwrap_or(i64::MAX));
     }
 }
 
@@ -122,7 +128,13 @@ impl Pages {
     /// Sends no invalidations before [`Pages::start`].
     pub fn new(runtime: Handle) -> Arc<Pages> {
         let (pending, count) = (Mutex::default(), AtomicUsize::new(0));
-        Arc::new(Pages { runtime, notifier: OnceLock::new(), pending, count, ended: Notify::new() })
+        Arc::new(Pages {
+            runtime,
+            notifier: OnceLock::new(),
+            pending,
+            count,
+            ended: Notify::new(),
+        })
     }
 
     /// Connects to the kernel.
@@ -142,7 +154,13 @@ impl Pages {
             pending.again = true;
             return;
         }
-        pending.insert(ino, Invalidation { since: Instant::now(), again: false });
+        pending.insert(
+            ino,
+            Invalidation {
+                since: Instant::now(),
+                again: false,
+            },
+        );
         self.count.store(pending.len(), Ordering::Release);
         drop(pending);
         let pages = self.clone();
@@ -156,7 +174,12 @@ impl Pages {
             self.outdated(file, 0).invalidate_now();
             let mut pending = self.pending.lock();
             match pending.get_mut(&ino) {
-                Some(file) if file.again => *file = Invalidation { since: Instant::now(), again: false },
+                Some(file) if file.again => {
+                    *file = Invalidation {
+                        since: Instant::now(),
+                        again: false,
+                    }
+                }
                 _ => {
                     pending.remove(&ino);
                     self.count.store(pending.len(), Ordering::Release);
@@ -177,8 +200,15 @@ impl Pages {
         let until = Instant::now() + PATIENCE;
         while !self.are_settled() {
             let ended = self.ended.notified();
-            let left = self.pending.lock().values().map(|file| PATIENCE.saturating_sub(file.since.elapsed())).max();
-            let left = left.unwrap_or_default().min(until.saturating_duration_since(Instant::now()));
+            let left = self
+                .pending
+                .lock()
+                .values()
+                .map(|file| PATIENCE.saturating_sub(file.since.elapsed()))
+                .max();
+            let left = left
+                .unwrap_or_default()
+                .min(until.saturating_duration_since(Instant::now()));
             if left.is_zero() {
                 return;
             }
@@ -188,14 +218,24 @@ impl Pages {
 
     /// Makes the kernel write back what programs have changed in their mappings, and take the pages from them.
     pub async fn recall_mappings(self: &Arc<Self>, fs: &Fs) {
-        for file in fs.table().files().iter().filter(|file| file.kernel_view.may_be_mapped()) {
+        for file in fs
+            .table()
+            .files()
+            .iter()
+            .filter(|file| file.kernel_view.may_be_mapped())
+        {
             self.outdated(file, 0).invalidate().await;
         }
     }
 
     /// Begins to invalidate a file's pages from an offset on.
     pub fn outdated(self: &Arc<Self>, file: &Arc<OpenFile>, from: u64) -> Outdated {
-        Outdated { pages: self.clone(), file: file.clone(), from, padded: file.kernel_view.begin_drop() }
+        Outdated {
+            pages: self.clone(),
+            file: file.clone(),
+            from,
+            padded: file.kernel_view.begin_drop(),
+        }
     }
 
     /// Announces a size to the file's kernel view, and returns whether padding below it is still in the way.
@@ -236,9 +276,15 @@ impl Pages {
 
     /// Completes a raise that has begun: removes the padding and stores the last byte. False if the store timed out.
     async fn raise(self: &Arc<Self>, fs: &Arc<Fs>, file: &Arc<OpenFile>, size: u64) -> bool {
-        let _raising = Raising { pages: self, file, size };
+        let _raising = Raising {
+            pages: self,
+            file,
+            size,
+        };
         self.remove_padding(file, || file.kernel_view.padding_below(size)).await;
-        tokio::time::timeout(STORE_PATIENCE, self.extend(fs, file.clone(), size, true)).await.is_ok()
+        tokio::time::timeout(STORE_PATIENCE, self.extend(fs, file.clone(), size, true))
+            .await
+            .is_ok()
     }
 
     /// Waits for any other raise that is in the way. True if this size needs a raise, which the caller must complete.

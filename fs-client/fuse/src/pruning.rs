@@ -26,11 +26,16 @@ pub fn start(fs: &Arc<Fs>, device: Device, bytes_max: usize) -> std::io::Result<
     let (growth, fs) = (fs.table().watch_growth(bytes_max), Arc::downgrade(fs));
     let run = move || {
         for () in growth {
-            let Some(surplus) = fs.upgrade().map(|fs| fs.table().take_surplus(bytes_max)) else { return };
+            let Some(surplus) = fs.upgrade().map(|fs| fs.table().take_surplus(bytes_max)) else {
+                return;
+            };
             if let Err(error) = surplus.chunks(BATCH_MAX).try_for_each(|numbers| device.prune(numbers)) {
                 tracing::debug!(%error, "asking the kernel to evict inodes failed");
             }
         }
     };
-    std::thread::Builder::new().name("fuse-prune".into()).spawn(run).map(|_| ())
+    std::thread::Builder::new()
+        .name("fuse-prune".into())
+        .spawn(run)
+        .map(|_| ())
 }

@@ -27,6 +27,9 @@ pub fn set_read_ahead(mountpoint: &Path, chosen_bytes: Option<u64>) {
 fn write_setting(mountpoint: &Path, bytes: u64) -> io::Result<()> {
     // With `STATX_DONT_SYNC` the kernel sends no request to the mount, whose groups may not answer yet.
     let root = statx(CWD, mountpoint, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
-    let setting = format!("/sys/class/bdi/{}:{}/read_ahead_kb", root.stx_dev_major, root.stx_dev_minor);
+    let setting = format!(
+        "/sys/class/bdi/{}:{}/read_ahead_kb",
+        root.stx_dev_major, root.stx_dev_minor
+    );
     std::fs::write(setting, bytes.div_ceil(1024).to_string())
 }

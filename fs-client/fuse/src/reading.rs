@@ -36,15 +36,25 @@ impl PageRead {
     fn is_complete(&self, bytes: &[u8], announcements: u64) -> bool {
         let end = self.offset + bytes.len() as u64;
         bytes.len() >= self.size as usize
-            || self.file.as_ref().is_none_or(|file| file.kernel_view.admit_short_read(end, announcements))
+            || self
+                .file
+                .as_ref()
+                .is_none_or(|file| file.kernel_view.admit_short_read(end, announcements))
     }
 
     async fn fetch(&self, fs: &Arc<Fs>, node: NodeRef) -> FsResult<Bytes> {
         let mut bytes = Bytes::new();
         loop {
             let (announcements, len) = (self.announcements(), bytes.len() as u32);
-            let more = fs.reads().read(node, self.offset + u64::from(len), self.size - len).await?;
-            bytes = if bytes.is_empty() { more } else { [bytes, more].concat().into() };
+            let more = fs
+                .reads()
+                .read(node, self.offset + u64::from(len), self.size - len)
+                .await?;
+            bytes = if bytes.is_empty() {
+                more
+            } else {
+                [bytes, more].concat().into()
+            };
             if self.is_complete(&bytes, announcements) {
                 return Ok(bytes);
             }
@@ -98,10 +108,16 @@ impl FuseFilesystem {
             // The kernel does the others itself.
             _ => return reply.error(errno(Errno::EINVAL)),
         };
-        let Ok(offset) = u64::try_from(offset) else { return reply.error(errno(Errno::ENXIO)) };
+        let Ok(offset) = u64::try_from(offset) else {
+            return reply.error(errno(Errno::ENXIO));
+        };
         let ino = self.ino(ino);
         let fs = self.fs.clone();
-        let work = async move { fs.writes().seek(fs.writes().settled_node(ino).await?, offset, hole).await };
+        let work = async move {
+            fs.writes()
+                .seek(fs.writes().settled_node(ino).await?, offset, hole)
+                .await
+        };
         self.answer_to(req, work, move |found| match found {
             Ok(found) => reply.offset(i64::try_from(found).unwrap_or(i64::MAX)),
             Err(error) => reply.error(errno(error)),

@@ -129,7 +129,11 @@ pub(crate) fn serve(
     store: impl FnOnce(BorrowedFd<'_>) -> io::Result<()>,
 ) -> io::Result<FuseSession> {
     let mut config = fuser::Config::default();
-    config.acl = if options.allow_other { SessionACL::All } else { SessionACL::Owner };
+    config.acl = if options.allow_other {
+        SessionACL::All
+    } else {
+        SessionACL::Owner
+    };
     // The threads share one descriptor: only that on which a request was read can answer it, also in a successor.
     config.n_threads = Some(options.threads.max(1));
     // Must match the options with which the device was mounted.
@@ -138,9 +142,17 @@ pub(crate) fn serve(
     // The session takes ownership of `filesystem`, so the parts that are needed afterwards are cloned first.
     let filesystem = FuseFilesystem::new(fs.clone(), runtime.clone(), options);
     let (handshake, requests) = (filesystem.handshake.clone(), filesystem.requests.clone());
-    let (caches, pages, counts) = (filesystem.caches.clone(), filesystem.pages.clone(), filesystem.counts.clone());
-    let (gate, reloads, top, handover) =
-        (filesystem.gate.clone(), filesystem.reloads.clone(), fs.table().top(), fs.handover());
+    let (caches, pages, counts) = (
+        filesystem.caches.clone(),
+        filesystem.pages.clone(),
+        filesystem.counts.clone(),
+    );
+    let (gate, reloads, top, handover) = (
+        filesystem.gate.clone(),
+        filesystem.reloads.clone(),
+        fs.table().top(),
+        fs.handover(),
+    );
 
     // Each arm runs a handshake, whose `init` callback fills `handshake`. A successor replays the recorded one.
     let (session, inherited) = match target {

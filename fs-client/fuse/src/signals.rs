@@ -57,7 +57,9 @@ fn pending_signals(thread: u32) -> u64 {
 
 /// The pending signals that the thread neither blocks, handles nor ignores.
 fn fatal_signals(thread: u32) -> u64 {
-    masks(thread, |mask| (mask("SigPnd:") | mask("ShdPnd:")) & !(mask("SigBlk:") | mask("SigCgt:") | mask("SigIgn:")))
+    masks(thread, |mask| {
+        (mask("SigPnd:") | mask("ShdPnd:")) & !(mask("SigBlk:") | mask("SigCgt:") | mask("SigIgn:"))
+    })
 }
 
 /// Evaluates `of` over the signal masks of `proc_pid_status(5)`.
@@ -70,7 +72,8 @@ fn masks(thread: u32, of: impl FnOnce(&dyn Fn(&str) -> u64) -> u64) -> u64 {
     };
     of(&|field| {
         let line = status.lines().find_map(|line| line.strip_prefix(field));
-        line.and_then(|rest| u64::from_str_radix(rest.trim(), 16).ok()).unwrap_or(0)
+        line.and_then(|rest| u64::from_str_radix(rest.trim(), 16).ok())
+            .unwrap_or(0)
     })
 }
 
@@ -90,8 +93,12 @@ fn is_gone(thread: u32) -> bool {
 /// True if the thread is known to sleep interruptibly, to be stopped, or to be gone. The kernel does none of that
 /// between waking a thread for a reply and applying the reply.
 pub fn is_at_rest(thread: u32) -> bool {
-    let Ok(status) = std::fs::read(format!("/proc/{thread}/status")) else { return thread != 0 && is_gone(thread) };
-    let state = status.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"State:\t")?.first());
+    let Ok(status) = std::fs::read(format!("/proc/{thread}/status")) else {
+        return thread != 0 && is_gone(thread);
+    };
+    let state = status
+        .split(|byte| *byte == b'\n')
+        .find_map(|line| line.strip_prefix(b"State:\t")?.first());
     state.is_some_and(|state| b"STtZX".contains(state))
 }
 
@@ -139,7 +146,10 @@ mod tests {
     fn user_is_known_whatever_the_program_is_called() {
         let cut = std::thread::Builder::new().name("программа".into());
         let user = cut.spawn(|| user_of(rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs()));
-        assert_eq!(user.ok().and_then(|thread| thread.join().ok()), Some(Some(rustix::process::geteuid().as_raw())));
+        assert_eq!(
+            user.ok().and_then(|thread| thread.join().ok()),
+            Some(Some(rustix::process::geteuid().as_raw()))
+        );
     }
 
     #[test]
@@ -148,7 +158,13 @@ mod tests {
         for signal in ENDING {
             assert!(wants_end(bit(signal) | bit(libc::SIGCHLD)), "{signal}");
         }
-        for signal in [libc::SIGCHLD, libc::SIGALRM, libc::SIGURG, libc::SIGPROF, libc::SIGWINCH] {
+        for signal in [
+            libc::SIGCHLD,
+            libc::SIGALRM,
+            libc::SIGURG,
+            libc::SIGPROF,
+            libc::SIGWINCH,
+        ] {
             assert!(!wants_end(bit(signal)), "{signal}");
         }
     }

@@ -47,13 +47,29 @@ pub(crate) struct Kernel {
 
 impl Kernel {
     pub fn record(self, handover: Handover) {
-        let Kernel { minor, capabilities, can_resend } = self;
-        handover.record_permanently(Record::Kernel { minor, capabilities, can_resend });
+        let Kernel {
+            minor,
+            capabilities,
+            can_resend,
+        } = self;
+        handover.record_permanently(Record::Kernel {
+            minor,
+            capabilities,
+            can_resend,
+        });
     }
 
     pub fn inherited(handover: Handover) -> io::Result<Kernel> {
         let found = handover.inherited().find_map(|record| match record {
-            Record::Kernel { minor, capabilities, can_resend } => Some(Kernel { minor, capabilities, can_resend }),
+            Record::Kernel {
+                minor,
+                capabilities,
+                can_resend,
+            } => Some(Kernel {
+                minor,
+                capabilities,
+                can_resend,
+            }),
             _ => None,
         });
         found.ok_or_else(|| io::Error::other("the previous process has not recorded the FUSE handshake"))
@@ -66,7 +82,11 @@ impl Kernel {
         // `fuse_in_header`, and `fuse_init_in` from the eleventh word on.
         let (mut init, flags) = ([0_u32; 26], self.capabilities);
         (init[0], init[1]) = (size_of_val(&init) as u32, FUSE_INIT);
-        let extended = if flags >> 32 == 0 { 0 } else { fuser::InitFlags::FUSE_INIT_EXT.bits() };
+        let extended = if flags >> 32 == 0 {
+            0
+        } else {
+            fuser::InitFlags::FUSE_INIT_EXT.bits()
+        };
         init[10..15].copy_from_slice(&[
             7,
             self.minor,
@@ -118,19 +138,21 @@ pub(crate) fn invalidate(fs: &Arc<Fs>, device: Device, pages: Arc<Pages>) -> io:
     });
     let files = fs.table().files();
     let (progress, steps) = crossbeam_channel::bounded(1);
-    std::thread::Builder::new().name("fuse-takeover".into()).spawn(move || {
-        // The kernel may have forgotten an inode, which is harmless.
-        for (count, number) in [InodeId::ROOT.0].into_iter().chain(numbers).enumerate() {
-            let _ = device.forget_attributes(number);
-            if count.is_multiple_of(1024) {
-                let _ = progress.try_send(());
+    std::thread::Builder::new()
+        .name("fuse-takeover".into())
+        .spawn(move || {
+            // The kernel may have forgotten an inode, which is harmless.
+            for (count, number) in [InodeId::ROOT.0].into_iter().chain(numbers).enumerate() {
+                let _ = device.forget_attributes(number);
+                if count.is_multiple_of(1024) {
+                    let _ = progress.try_send(());
+                }
             }
-        }
-        drop(progress);
-        for file in files {
-            pages.outdated(&file, 0).invalidate_now();
-        }
-    })?;
+            drop(progress);
+            for file in files {
+                pages.outdated(&file, 0).invalidate_now();
+            }
+        })?;
 
     // Wait until the thread has done the attributes and drops `progress`, or until it stalls.
     while steps.recv_timeout(STALL_TIMEOUT).is_ok() {}

@@ -58,7 +58,11 @@ struct Variant {
 
 impl From<KernelCache> for Variant {
     fn from(kernel_cache: KernelCache) -> Variant {
-        Variant { kernel_cache, consistency: Consistency::Causal, creation: Creation::Immediate }
+        Variant {
+            kernel_cache,
+            consistency: Consistency::Causal,
+            creation: Creation::Immediate,
+        }
     }
 }
 
@@ -66,30 +70,57 @@ impl From<KernelCache> for Variant {
 fn require_linux(version: [u32; 2]) {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let numbers = release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
-    assert!(numbers.ge(version), "this test needs Linux {}.{}, and this is {release}", version[0], version[1]);
+    assert!(
+        numbers.ge(version),
+        "this test needs Linux {}.{}, and this is {release}",
+        version[0],
+        version[1]
+    );
 }
 
 impl Fixture {
     fn new(mounts: usize, mode: impl Into<Variant>) -> Fixture {
         let may_mount = rustix::process::geteuid().is_root() && Path::new("/dev/fuse").exists();
-        assert!(may_mount, "this test needs root and /dev/fuse; without them, `./x test` runs the others");
+        assert!(
+            may_mount,
+            "this test needs root and /dev/fuse; without them, `./x test` runs the others"
+        );
 
         let turn = TURN.lock();
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build()
+            .unwrap();
         let (cluster, folder) = (MemCluster::new(3), tempfile::tempdir().unwrap());
         let mode = mode.into();
-        let options = MountOptions { kernel_cache: mode.kernel_cache, ..MountOptions::default() };
+        let options = MountOptions {
+            kernel_cache: mode.kernel_cache,
+            ..MountOptions::default()
+        };
         (*cluster.consistency.lock(), *cluster.creation.lock()) = (mode.consistency, mode.creation);
-        let mut fixture = Fixture { runtime, cluster, folder, mounts: Vec::new(), _turn: turn };
+        let mut fixture = Fixture {
+            runtime,
+            cluster,
+            folder,
+            mounts: Vec::new(),
+            _turn: turn,
+        };
         for number in 0..mounts {
             let path = fixture.folder.path().join(format!("mount{number}"));
             fs::create_dir(&path).unwrap();
             let (fs, mounted) = fixture.runtime.block_on(async {
                 let fs = fixture.cluster.fs(fixture.folder.path()).await;
-                let mounted = KernelMount::start(fs.clone(), &options, &path, None, |_| Ok(())).await.unwrap();
+                let mounted = KernelMount::start(fs.clone(), &options, &path, None, |_| Ok(()))
+                    .await
+                    .unwrap();
                 (fs, mounted)
             });
-            fixture.mounts.push(TestMount { path, fs, mounted: Some(mounted) });
+            fixture.mounts.push(TestMount {
+                path,
+                fs,
+                mounted: Some(mounted),
+            });
         }
         fixture
     }
@@ -176,9 +207,17 @@ fn errno<T: std::fmt::Debug>(result: std::io::Result<T>) -> i32 {
 }
 
 fn sh(script: &str, folder: &Path) -> String {
-    let output = Command::new("sh").args(["-ec", script]).current_dir(folder).output().unwrap();
+    let output = Command::new("sh")
+        .args(["-ec", script])
+        .current_dir(folder)
+        .output()
+        .unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success(), "{script}: {text}{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{script}: {text}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     text
 }
 
@@ -222,7 +261,13 @@ fn mount_names_links_and_renames(mode: Variant) {
     assert_eq!(errno(File::create(at(&"x".repeat(256)))), libc::ENAMETOOLONG);
     fs::write(at("h"), "other").unwrap();
     fs::rename(at("h"), at("g")).unwrap();
-    assert_eq!((fs::read_to_string(at("g")).unwrap(), fs::metadata(at("d/f")).unwrap().nlink()), ("other".into(), 1));
+    assert_eq!(
+        (
+            fs::read_to_string(at("g")).unwrap(),
+            fs::metadata(at("d/f")).unwrap().nlink()
+        ),
+        ("other".into(), 1)
+    );
     fs::create_dir(at("d/e")).unwrap();
     assert_eq!(errno(fs::rename(at("d"), at("d/e/x"))), libc::EINVAL);
     let exchange = rustix::fs::RenameFlags::EXCHANGE;
@@ -231,7 +276,10 @@ fn mount_names_links_and_renames(mode: Variant) {
     let keep = rustix::fs::RenameFlags::NOREPLACE;
     let refused = rustix::fs::renameat_with(rustix::fs::CWD, at("g"), rustix::fs::CWD, at("d/f"), keep);
     assert_eq!(refused, Err(rustix::io::Errno::EXIST));
-    sh("mkfifo pipe && test -p pipe && mknod null c 1 3 && echo x > null && mv d/e e2 && rmdir e2", &at(""));
+    sh(
+        "mkfifo pipe && test -p pipe && mknod null c 1 3 && echo x > null && mv d/e e2 && rmdir e2",
+        &at(""),
+    );
     assert!(fs::metadata(at("null")).unwrap().file_type().is_char_device());
     let root = fs::metadata(at("")).unwrap();
     assert_eq!((root.ino(), root.nlink()), (1, 3));
@@ -241,7 +289,12 @@ fn mount_names_links_and_renames(mode: Variant) {
 fn mount_content_grows_shrinks_and_has_holes(mode: Variant) {
     let mut fixture = Fixture::new(1, mode);
     let path = fixture.path(0, "f");
-    let mut file = OpenOptions::new().read(true).write(true).create_new(true).open(&path).unwrap();
+    let mut file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .open(&path)
+        .unwrap();
     file.write_all_at(b"far", 100_000).unwrap();
     assert_eq!(file.metadata().unwrap().len(), 100_003);
     let mut head = [9; 4];
@@ -250,7 +303,10 @@ fn mount_content_grows_shrinks_and_has_holes(mode: Variant) {
     let fd = file.as_raw_fd();
     assert_eq!(file.seek(SeekFrom::Start(0)).unwrap(), 0);
     assert_eq!(rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(0)).unwrap(), 100_000);
-    assert_eq!(rustix::fs::seek(&file, rustix::fs::SeekFrom::Hole(100_000)).unwrap(), 100_003);
+    assert_eq!(
+        rustix::fs::seek(&file, rustix::fs::SeekFrom::Hole(100_000)).unwrap(),
+        100_003
+    );
     file.set_len(10).unwrap();
     file.set_len(20).unwrap();
     file.write_all_at(b"x", 15).unwrap();
@@ -268,8 +324,16 @@ fn mount_content_grows_shrinks_and_has_holes(mode: Variant) {
     let big: Vec<u8> = (0..9 << 20).map(|at: u32| (at / 4096) as u8).collect();
     fs::write(fixture.path(0, "big"), &big).unwrap();
     assert!(fs::read(fixture.path(0, "big")).unwrap() == big);
-    sh("cp big copy && cmp big copy && truncate -s 5M copy && test $(stat -c %s copy) = 5242880", &fixture.path(0, ""));
-    let out = OpenOptions::new().write(true).create(true).truncate(true).open(fixture.path(0, "copy")).unwrap();
+    sh(
+        "cp big copy && cmp big copy && truncate -s 5M copy && test $(stat -c %s copy) = 5242880",
+        &fixture.path(0, ""),
+    );
+    let out = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .open(fixture.path(0, "copy"))
+        .unwrap();
     let source = File::open(fixture.path(0, "big")).unwrap();
     let mut copied = 0;
     while copied < big.len() {
@@ -289,8 +353,14 @@ fn mount_attributes_times_and_xattrs(mode: Variant) {
     std::os::unix::fs::chown(&path, Some(7), Some(8)).unwrap();
     let attr = fs::metadata(&path).unwrap();
     assert_eq!((attr.uid(), attr.gid(), attr.mode() & 0o7777), (7, 8, 0o755));
-    let before = rustix::fs::Timespec { tv_sec: -2, tv_nsec: 250_000_000 };
-    let times = rustix::fs::Timestamps { last_access: before, last_modification: before };
+    let before = rustix::fs::Timespec {
+        tv_sec: -2,
+        tv_nsec: 250_000_000,
+    };
+    let times = rustix::fs::Timestamps {
+        last_access: before,
+        last_modification: before,
+    };
     rustix::fs::utimensat(rustix::fs::CWD, &path, &times, rustix::fs::AtFlags::empty()).unwrap();
     let attr = fs::metadata(&path).unwrap();
     assert_eq!((attr.mtime(), attr.mtime_nsec(), attr.atime()), (-2, 250_000_000, -2));
@@ -304,13 +374,24 @@ fn mount_attributes_times_and_xattrs(mode: Variant) {
     let len = rustix::fs::listxattr(&path, &mut names[..]).unwrap();
     assert_eq!(&names[..len], b"user.colour\0");
     rustix::fs::removexattr(&path, "user.colour").unwrap();
-    assert_eq!(rustix::fs::getxattr(&path, "user.colour", &mut value[..]), Err(rustix::io::Errno::NODATA));
+    assert_eq!(
+        rustix::fs::getxattr(&path, "user.colour", &mut value[..]),
+        Err(rustix::io::Errno::NODATA)
+    );
     let held = OpenOptions::new().read(true).write(true).open(&path).unwrap();
     held.write_all_at(b"longer", 0).unwrap();
     let stat = held.metadata().unwrap();
     drop(held);
     let after = fs::metadata(&path).unwrap();
-    let times = |attr: &fs::Metadata| (attr.len(), attr.mtime(), attr.mtime_nsec(), attr.ctime(), attr.ctime_nsec());
+    let times = |attr: &fs::Metadata| {
+        (
+            attr.len(),
+            attr.mtime(),
+            attr.mtime_nsec(),
+            attr.ctime(),
+            attr.ctime_nsec(),
+        )
+    };
     assert_eq!(times(&stat), times(&after), "fstat before close is final");
     assert!(rustix::fs::statvfs(fixture.path(0, "")).unwrap().f_blocks > 0);
     fixture.unmount_all();
@@ -320,7 +401,10 @@ fn mount_set_id_bits_go_when_an_unprivileged_process_writes(mode: Variant) {
     let mut fixture = Fixture::new(1, mode);
     let folder = fixture.path(0, "");
     fs::set_permissions(fixture.folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
-    sh("echo x > f && chmod 6777 f && mkdir open && chmod 1777 open && echo x > closed && chmod 600 closed", &folder);
+    sh(
+        "echo x > f && chmod 6777 f && mkdir open && chmod 1777 open && echo x > closed && chmod 600 closed",
+        &folder,
+    );
     let script = "
         import os
         os.setgroups([]); os.setgid(1000); os.setuid(1000)
@@ -332,8 +416,16 @@ fn mount_set_id_bits_go_when_an_unprivileged_process_writes(mode: Variant) {
         except PermissionError: print('refused')
     ";
     let script: String = script.lines().map(|line| line.trim_start().to_owned() + "\n").collect();
-    let output = Command::new("python3").args(["-c", &script]).current_dir(&folder).output().unwrap();
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "refused\nrefused\n", "{output:?}");
+    let output = Command::new("python3")
+        .args(["-c", &script])
+        .current_dir(&folder)
+        .output()
+        .unwrap();
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout),
+        "refused\nrefused\n",
+        "{output:?}"
+    );
     assert_eq!(fs::metadata(folder.join("f")).unwrap().mode() & 0o7777, 0o777);
     assert_eq!(fs::metadata(folder.join("open/mine")).unwrap().uid(), 1000);
     fixture.unmount_all();
@@ -342,7 +434,12 @@ fn mount_set_id_bits_go_when_an_unprivileged_process_writes(mode: Variant) {
 fn mount_unlinked_file_and_removed_directory(mode: Variant) {
     let mut fixture = Fixture::new(2, mode);
     let path = fixture.path(0, "f");
-    let mut file = OpenOptions::new().read(true).write(true).create_new(true).open(&path).unwrap();
+    let mut file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .open(&path)
+        .unwrap();
     file.write_all(b"kept").unwrap();
     fs::remove_file(fixture.path(1, "f")).unwrap();
     assert!(!path.exists());
@@ -375,7 +472,11 @@ fn mounts_see_each_other_at_once(mode: Variant) {
     }
     // What a reader has seen is seen by whoever hears of it, though its writer goes on.
     let writing = OpenOptions::new().write(true).open(fixture.path(0, "f")).unwrap();
-    let file = fixture.mounts[0].fs.table().file(InodeId(writing.metadata().unwrap().ino())).unwrap();
+    let file = fixture.mounts[0]
+        .fs
+        .table()
+        .file(InodeId(writing.metadata().unwrap().ino()))
+        .unwrap();
     writing.write_all_at(b"unsaved", 0).unwrap();
     assert!(file.is_dirty());
     assert!(fs::read_to_string(fixture.path(0, "f")).unwrap().starts_with("unsaved"));
@@ -427,8 +528,10 @@ fn mount_directory_that_others_have_moved_stays_where_it_is_listed(mode: Variant
     sh("mkdir -p a/x b && ls -lR . > /dev/null", &here);
     fs::rename(fixture.path(1, "a/x"), fixture.path(1, "b/y")).unwrap();
     // A listing must not tell the kernel that the directory where somebody works is another one.
-    let seen =
-        sh("cd b/y && for n in 1 2 3; do ls -l .. > /dev/null; ls -l ../../b > /dev/null; /bin/pwd; done", &here);
+    let seen = sh(
+        "cd b/y && for n in 1 2 3; do ls -l .. > /dev/null; ls -l ../../b > /dev/null; /bin/pwd; done",
+        &here,
+    );
     assert_eq!(seen.lines().filter(|line| line.ends_with("/b/y")).count(), 3, "{seen}");
     fixture.unmount_all();
 }
@@ -441,14 +544,20 @@ fn mount_directory_of_many_entries(mode: Variant) {
         File::create(dir.join(format!("entry number {number}"))).unwrap();
     }
     let names = |dir: &Path| {
-        let mut names: Vec<_> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        let mut names: Vec<_> = fs::read_dir(dir)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name())
+            .collect();
         names.sort();
         names.dedup();
         names.len()
     };
     assert_eq!(names(&dir), 1200);
     assert_eq!(sh("ls -lR . | grep -c number", &dir).trim(), "1200");
-    assert_eq!(sh("ls -ia . | head -2 | awk '{print $2}' | tr '\\n' ' '", &dir).trim(), ". ..");
+    assert_eq!(
+        sh("ls -ia . | head -2 | awk '{print $2}' | tr '\\n' ' '", &dir).trim(),
+        ". .."
+    );
     sh("rm -rf d", &fixture.path(0, ""));
     assert!(!dir.exists());
     fixture.unmount_all();
@@ -476,8 +585,10 @@ fn mount_locks_conflict_wait_and_are_interrupted(mode: Variant) {
         os.close(tell); os.read(interrupted, 1)
         time.sleep(0.1); a.close(); os.wait()
     "#;
-    let script: String =
-        script.lines().map(|line| line.strip_prefix("        ").unwrap_or(line).to_owned() + "\n").collect();
+    let script: String = script
+        .lines()
+        .map(|line| line.strip_prefix("        ").unwrap_or(line).to_owned() + "\n")
+        .collect();
     let output = python(&script, [&fixture.path(0, ""), &fixture.path(1, "")]);
     let said = String::from_utf8_lossy(&output.stdout);
     assert_eq!(said, "busy\nbeside\ninterrupted\ngot it\n", "{output:?}");
@@ -506,8 +617,10 @@ fn mount_mapped_files(mode: Variant) {
             m.close()
         assert open(sys.argv[2] + '/f', 'rb').read()[:3] == b'ab.'
     "#;
-    let script: String =
-        script.lines().map(|line| line.strip_prefix("        ").unwrap_or(line).to_owned() + "\n").collect();
+    let script: String = script
+        .lines()
+        .map(|line| line.strip_prefix("        ").unwrap_or(line).to_owned() + "\n")
+        .collect();
     let output = python(&script, [&fixture.path(0, ""), &fixture.path(1, "")]);
     assert!(output.status.success(), "{output:?}");
     fixture.unmount_all();
@@ -522,7 +635,10 @@ fn mount_survives_being_in_use_when_it_is_unmounted(mode: Variant) {
     drop(file);
     let other = fixture.runtime.block_on(fixture.cluster.fs(fixture.folder.path()));
     let root = other.table().directory(metadata::wire::types::InodeId::ROOT);
-    let attr = fixture.runtime.block_on(other.names().lookup(root, &bytes::Bytes::from_static(b"f"))).unwrap();
+    let attr = fixture
+        .runtime
+        .block_on(other.names().lookup(root, &bytes::Bytes::from_static(b"f")))
+        .unwrap();
     assert_eq!(attr.size, 13);
 }
 
@@ -533,12 +649,25 @@ fn mount_open_flags(mode: Variant) {
     exclusive().unwrap().write_all(b"12345").unwrap();
     assert_eq!(errno(exclusive()), libc::EEXIST);
     assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o640);
-    OpenOptions::new().write(true).create(true).truncate(false).open(&path).unwrap();
+    OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(&path)
+        .unwrap();
     assert_eq!(fs::read(&path).unwrap(), b"12345");
     File::create(&path).unwrap();
     assert_eq!(fs::read(&path).unwrap(), b"");
-    assert_eq!(errno(OpenOptions::new().write(true).open(fixture.path(0, ""))), libc::EISDIR);
-    let direct = OpenOptions::new().read(true).write(true).custom_flags(libc::O_DIRECT).open(&path).unwrap();
+    assert_eq!(
+        errno(OpenOptions::new().write(true).open(fixture.path(0, ""))),
+        libc::EISDIR
+    );
+    let direct = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .custom_flags(libc::O_DIRECT)
+        .open(&path)
+        .unwrap();
     direct.write_all_at(&[7; 8192], 0).unwrap();
     assert_eq!(fs::read(&path).unwrap(), [7; 8192]);
     fixture.unmount_all();
@@ -562,7 +691,11 @@ fn kernel_asks_for_known_attributes_and_names_only_once() {
         }
         let after = [RequestKind::GetAttr, RequestKind::Lookup].map(|asked| fixture.asked(0, asked));
         assert_eq!(after[0] - before[0], 0, "{mode:?}");
-        assert_eq!(after[1] - before[1], if mode == KernelCache::Names { 0 } else { 400 }, "{mode:?}");
+        assert_eq!(
+            after[1] - before[1],
+            if mode == KernelCache::Names { 0 } else { 400 },
+            "{mode:?}"
+        );
         fixture.unmount_all();
     }
 }
@@ -576,7 +709,13 @@ fn mounts_agree_on_modes_names_and_content(mode: Variant) {
     let reader = File::open(there.join("d/f")).unwrap();
     let as_user = |script: &str| {
         let script = format!("cd / && setpriv --reuid=1000 --regid=1000 --clear-groups sh -c '{script}'");
-        Command::new("sh").args(["-c", &script]).current_dir(&there).output().unwrap().status.success()
+        Command::new("sh")
+            .args(["-c", &script])
+            .current_dir(&there)
+            .output()
+            .unwrap()
+            .status
+            .success()
     };
     let can_read = || as_user(&format!("cat {} > /dev/null 2>&1", there.join("d/f").display()));
     for round in 0..20 {
@@ -623,7 +762,10 @@ fn mount_never_looks_back(mode: Variant) {
     let names = ["a", "b"].map(|name| (fixture.path(0, name), fixture.path(1, name)));
     let set_time = |path: &Path, tv_sec: i64| {
         let time = rustix::fs::Timespec { tv_sec, tv_nsec: 0 };
-        let times = rustix::fs::Timestamps { last_access: time, last_modification: time };
+        let times = rustix::fs::Timestamps {
+            last_access: time,
+            last_modification: time,
+        };
         rustix::fs::utimensat(rustix::fs::CWD, path, &times, rustix::fs::AtFlags::empty()).unwrap();
     };
     for (here, _) in &names {
@@ -669,7 +811,9 @@ fn mount_keeps_nothing_of_a_lost_stream(mode: Variant) {
     }
     fixture.mounts[1].fs.cache().end_stream(multicast::ids::GroupId::GLOBAL);
     fs::set_permissions(fixture.path(0, "f"), fs::Permissions::from_mode(0o604)).unwrap();
-    assert!(comes_soon(|| fs::metadata(fixture.path(1, "f")).unwrap().mode() & 0o777 == 0o604));
+    assert!(comes_soon(|| fs::metadata(fixture.path(1, "f")).unwrap().mode()
+        & 0o777
+        == 0o604));
     fs::rename(fixture.path(0, "f"), fixture.path(0, "g")).unwrap();
     assert!(!fixture.path(1, "f").exists());
 
@@ -702,7 +846,10 @@ fn what_is_mounted_on_top_outlives_changes_by_others_unless_names_are_kept() {
     for mode in [KernelCache::Off, KernelCache::Attributes, KernelCache::Names] {
         let mut fixture = Fixture::new(2, mode);
         let here = fixture.path(0, "");
-        sh("mkdir top in && touch f && mount -t tmpfs none top && touch top/inside && ls -l", &here);
+        sh(
+            "mkdir top in && touch f && mount -t tmpfs none top && touch top/inside && ls -l",
+            &here,
+        );
         fs::rename(fixture.path(1, "f"), fixture.path(1, "g")).unwrap();
         let seen = sh("ls top; stat -c %n g in > /dev/null; cd in; pwd", &here);
         let kept = seen.starts_with("inside");
@@ -725,7 +872,14 @@ struct Handle {
 #[allow(unsafe_code)]
 impl Handle {
     fn of(path: &Path) -> Handle {
-        let (mut handle, mut mount) = (Handle { bytes: libc::MAX_HANDLE_SZ as u32, kind: 0, data: [0; 128] }, 0);
+        let (mut handle, mut mount) = (
+            Handle {
+                bytes: libc::MAX_HANDLE_SZ as u32,
+                kind: 0,
+                data: [0; 128],
+            },
+            0,
+        );
         let path = std::ffi::CString::new(path.to_str().unwrap()).unwrap();
         // SAFETY: the kernel writes as many bytes as the handle says that it has room for.
         let made =
@@ -761,13 +915,19 @@ fn mounts_find_inodes_by_their_handles() {
     assert_eq!(content, "content");
     // A directory is found with its place in the tree.
     let opened = dir.open(&there).unwrap();
-    assert_eq!(fs::read_link(format!("/proc/self/fd/{}", opened.as_raw_fd())).unwrap(), fixture.path(1, "a/b"));
+    assert_eq!(
+        fs::read_link(format!("/proc/self/fd/{}", opened.as_raw_fd())).unwrap(),
+        fixture.path(1, "a/b")
+    );
     File::create(fixture.path(1, "a/b/new")).unwrap();
     assert!(rustix::fs::statat(&opened, "new", rustix::fs::AtFlags::empty()).is_ok());
     drop(opened);
     fs::remove_file(fixture.path(0, "g")).unwrap();
     // Once nobody holds it any more, a moment later.
-    assert!(comes_soon(|| file.open(&there).is_err()), "a removed file is still found");
+    assert!(
+        comes_soon(|| file.open(&there).is_err()),
+        "a removed file is still found"
+    );
     assert_eq!(errno(file.open(&there)), libc::ESTALE);
     fixture.unmount_all();
 }

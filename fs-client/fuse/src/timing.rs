@@ -37,7 +37,10 @@ pub struct Requests {
 impl Requests {
     /// All totals of the mount.
     pub fn report(&self, fs: &Arc<Fs>) -> MountReport {
-        let readings = NAMES.iter().zip(&self.meters).map(|(name, meter)| ((*name).to_owned(), meter.read()));
+        let readings = NAMES
+            .iter()
+            .zip(&self.meters)
+            .map(|(name, meter)| ((*name).to_owned(), meter.read()));
         MountReport {
             pid: std::process::id(),
             operations: readings.collect(),
@@ -62,10 +65,16 @@ pub struct Timing {
 
 impl Drop for Timing {
     fn drop(&mut self) {
-        let (Some(requests), took) = (&self.requests, self.began.elapsed()) else { return };
+        let (Some(requests), took) = (&self.requests, self.began.elapsed()) else {
+            return;
+        };
         requests.meters[self.kind as usize].record(took, self.bytes);
         if let Some(access) = self.access.take() {
-            requests.log.push(Access { seconds: took.as_secs_f64(), bytes: self.bytes, ..*access });
+            requests.log.push(Access {
+                seconds: took.as_secs_f64(),
+                bytes: self.bytes,
+                ..*access
+            });
         }
     }
 }
@@ -124,7 +133,10 @@ impl FuseFilesystem {
         ino: impl FnOnce() -> InodeId,
     ) -> Current {
         let access = self.requests.log.is_watched().then(|| {
-            let (pid, time) = (request.pid(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64());
+            let (pid, time) = (
+                request.pid(),
+                SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64(),
+            );
             let process = std::fs::read(format!("/proc/{pid}/comm")).unwrap_or_default();
             let process = String::from_utf8_lossy(process.trim_ascii_end()).into_owned();
             Box::new(Access {
@@ -172,8 +184,10 @@ impl FuseFilesystem {
         if !is_owner_or_root(request.pid()) {
             return Err(Errno::EACCES);
         }
-        let (lines, last) =
-            self.requests.log.read(std::str::from_utf8(after).ok().and_then(|after| after.parse().ok()));
+        let (lines, last) = self
+            .requests
+            .log
+            .read(std::str::from_utf8(after).ok().and_then(|after| after.parse().ok()));
         Ok([format!("{last}\n").into_bytes(), lines].concat())
     }
 }

@@ -27,15 +27,24 @@ impl EntryReplier {
             table.remember_again(ino);
             let node = table.directory(ino);
             let known = cache.attr_hint(node.home, ino);
-            let shown =
-                known.map_or_else(|| file_attr(&self.fs, &Attr::blank(node)), |known| file_attr(&self.fs, &known));
-            return Some(FileAttr { ino: INodeNo(number), ..shown });
+            let shown = known.map_or_else(
+                || file_attr(&self.fs, &Attr::blank(node)),
+                |known| file_attr(&self.fs, &known),
+            );
+            return Some(FileAttr {
+                ino: INodeNo(number),
+                ..shown
+            });
         }
         let dir = self.aliases.inode(self.parent.0);
         let known = cache.dirent_hint(table.home(dir), dir, &self.name)?;
         // If the kernel had a directory under this name, `aliases` would have found it. Unlike a directory, a file gets
         // no blank attributes: its cached pages depend on its size.
-        let attr = cache.attr_hint(known.home, known.ino).filter(|attr| attr.kind != FileKind::Directory)?;
-        table.remember_again(known.ino).then(|| file_attr(&self.fs, &self.fs.attrs().show(&attr)))
+        let attr = cache
+            .attr_hint(known.home, known.ino)
+            .filter(|attr| attr.kind != FileKind::Directory)?;
+        table
+            .remember_again(known.ino)
+            .then(|| file_attr(&self.fs, &self.fs.attrs().show(&attr)))
     }
 }

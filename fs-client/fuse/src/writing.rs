@@ -99,7 +99,11 @@ impl FuseFilesystem {
             self.check_mappers(file.ino)?;
         }
         let append = flags.0 & libc::O_APPEND != 0 && !mapped;
-        let other = self.fs.table().stands_for(file.ino).and_then(|ino| self.fs.table().file(ino));
+        let other = self
+            .fs
+            .table()
+            .stands_for(file.ino)
+            .and_then(|ino| self.fs.table().file(ino));
         let is_direct = OpenHandle::is_direct(fh) && !mapped;
         Ok(WriteRequest {
             fs: self.fs.clone(),
@@ -138,7 +142,10 @@ impl FuseFilesystem {
     ) {
         // Requests are never longer than their buffer.
         let count = data.len() as u32;
-        writing.file.kernel_view.note_reach(writing.offset.saturating_add(count.into()));
+        writing
+            .file
+            .kernel_view
+            .note_reach(writing.offset.saturating_add(count.into()));
         let written = match writing.take_now(data) {
             Ok(written) => written,
             Err(error) => return refuse_write(mapped, error, reply),
@@ -146,13 +153,21 @@ impl FuseFilesystem {
 
         // Reply at once if the data are buffered, and neither a commit nor a page invalidation must come first.
         let is_done = written == WriteOutcome::Done && !writing.is_synchronous;
-        let outdated = if is_done { writing.outdated_pages(&self.pages, count) } else { None };
+        let outdated = if is_done {
+            writing.outdated_pages(&self.pages, count)
+        } else {
+            None
+        };
         if is_done && outdated.is_none() {
             return reply.written(count);
         }
 
         // The task needs a copy of the data only if they are not buffered yet.
-        let data = if matches!(written, WriteOutcome::FlushFirst) { data.to_vec() } else { Vec::new() };
+        let data = if matches!(written, WriteOutcome::FlushFirst) {
+            data.to_vec()
+        } else {
+            Vec::new()
+        };
         let pages = self.pages.clone();
         let work = async move {
             let written = writing.finish(written, data).await;
@@ -179,8 +194,17 @@ impl FuseFilesystem {
         };
         let (fs, kill) = (self.fs.clone(), Caller::of(req).is_unprivileged());
         let work = async move {
-            let end = if mode & libc::FALLOC_FL_KEEP_SIZE == 0 { offset.saturating_add(length) } else { 0 };
-            extending(Some(&file), end, fs.writes().allocate(&file, offset, length, mode, kill)).await
+            let end = if mode & libc::FALLOC_FL_KEEP_SIZE == 0 {
+                offset.saturating_add(length)
+            } else {
+                0
+            };
+            extending(
+                Some(&file),
+                end,
+                fs.writes().allocate(&file, offset, length, mode, kill),
+            )
+            .await
         };
         self.answer_anyway(req, fenced(fence, work), move |allocated| reply_empty(allocated, reply));
     }
@@ -197,7 +221,9 @@ impl FuseFilesystem {
         let (fs, kill) = (self.fs.clone(), Caller::of(req).is_unprivileged());
         let work = async move {
             let source = fs.writes().settled_node(InodeId(from.ino.0)).await?;
-            let copying = fs.writes().copy_range((source, from.offset), (&target, to.offset), len, kill);
+            let copying = fs
+                .writes()
+                .copy_range((source, from.offset), (&target, to.offset), len, kill);
             extending(Some(&target), to.offset.saturating_add(len), copying).await
         };
         self.answer_anyway(req, fenced(fence, work), move |copied| match copied {
@@ -209,7 +235,12 @@ impl FuseFilesystem {
 
 impl WriteRequest {
     fn write<'b>(&self, bytes: &'b [u8]) -> Write<'b> {
-        Write { offset: self.offset, bytes, append: self.append, kill_privileges: self.kill_privileges }
+        Write {
+            offset: self.offset,
+            bytes,
+            append: self.append,
+            kill_privileges: self.kill_privileges,
+        }
     }
 
     /// Buffers the data, if that is possible without waiting.
@@ -217,7 +248,9 @@ impl WriteRequest {
         let written = match &self.other {
             // The other file's earlier writes must be committed first, or they would overwrite this one.
             Some(other) if other.is_dirty() => Ok(WriteOutcome::FlushFirst),
-            _ => fenced_now(self.fence.clone(), || self.fs.writes().write(&self.file, self.write(bytes))),
+            _ => fenced_now(self.fence.clone(), || {
+                self.fs.writes().write(&self.file, self.write(bytes))
+            }),
         };
         self.note_direct();
         written
@@ -253,7 +286,11 @@ impl WriteRequest {
                 flushed?;
             }
         }
-        fenced(self.fence.clone(), self.fs.writes().write_once_possible(&self.file, self.write(bytes))).await
+        fenced(
+            self.fence.clone(),
+            self.fs.writes().write_once_possible(&self.file, self.write(bytes)),
+        )
+        .await
     }
 
     /// Does what [`WriteRequest::take_now`] has left. `bytes`: needed only if nothing was taken yet.
@@ -270,7 +307,13 @@ impl WriteRequest {
         self.note_direct();
 
         // `Settle`: the data are buffered, but room must be made. That runs in a task, so it survives an interrupt.
-        let WriteRequest { append, is_synchronous, thread, ref interrupt, .. } = *self;
+        let WriteRequest {
+            append,
+            is_synchronous,
+            thread,
+            ref interrupt,
+            ..
+        } = *self;
         let (fs, file) = (self.fs.clone(), self.file.clone());
         let settling =
             (written == WriteOutcome::Settle).then(|| tokio::spawn(async move { fs.writes().settle(&file).await }));
@@ -280,7 +323,11 @@ impl WriteRequest {
             if let Some(settling) = settling {
                 settling.await.map_err(|_| Errno::EIO)?;
             }
-            if is_synchronous { self.fs.writes().sync_file(&self.file, self.recipient.clone()).await } else { Ok(()) }
+            if is_synchronous {
+                self.fs.writes().sync_file(&self.file, self.recipient.clone()).await
+            } else {
+                Ok(())
+            }
         };
         // The data are accepted, but perhaps not durable. After EINTR a program would append them again, so only a
         // fatal signal ends a synchronous append.

@@ -52,39 +52,58 @@ impl ConnectOptions {
     /// Uses the certificate `client.NAME.crt` instead of the region's.
     #[must_use]
     pub fn identity(self, name: impl Into<String>) -> ConnectOptions {
-        ConnectOptions { identity: Some(name.into()), ..self }
+        ConnectOptions {
+            identity: Some(name.into()),
+            ..self
+        }
     }
 
     /// Sets how long a call waits for nodes or buckets: at least 100 ms, and at most 100 years.
     #[must_use]
     pub fn deadline(self, deadline: Duration) -> ConnectOptions {
-        ConnectOptions { deadline: Some(deadline.clamp(Duration::from_millis(100), FOREVER)), ..self }
+        ConnectOptions {
+            deadline: Some(deadline.clamp(Duration::from_millis(100), FOREVER)),
+            ..self
+        }
     }
 
     /// Sets the memory for caches and write buffers.
     #[must_use]
     pub fn memory(self, bytes: u64) -> ConnectOptions {
-        ConnectOptions { memory: Some(bytes), ..self }
+        ConnectOptions {
+            memory: Some(bytes),
+            ..self
+        }
     }
 
     /// Caches up to `bytes` of file contents in a directory that no other process uses. By default there is no such
     /// cache.
     #[must_use]
     pub fn disk_cache(self, directory: impl Into<PathBuf>, bytes: u64) -> ConnectOptions {
-        ConnectOptions { disk_cache: Some((directory.into(), bytes)), ..self }
+        ConnectOptions {
+            disk_cache: Some((directory.into(), bytes)),
+            ..self
+        }
     }
 
     /// Makes every read include all updates that were acknowledged before it, at the cost of a request to the primary.
     #[must_use]
     pub fn linearizable(self) -> ConnectOptions {
-        ConnectOptions { consistency: Consistency::Linearizable, ..self }
+        ConnectOptions {
+            consistency: Consistency::Linearizable,
+            ..self
+        }
     }
 
     /// For GlobalFS's own programs.
     #[doc(hidden)]
     #[must_use]
     pub fn of_program(program: &'static str, region: String, identity: Option<String>) -> ConnectOptions {
-        ConnectOptions { program, identity, ..ConnectOptions::new(region) }
+        ConnectOptions {
+            program,
+            identity,
+            ..ConnectOptions::new(region)
+        }
     }
 
     fn for_cluster(self, file: &Cluster) -> cluster::error::Result<ClientOptions> {
@@ -93,9 +112,14 @@ impl ConnectOptions {
             identity: self.identity.unwrap_or_else(|| file.program_identity(&self.region)),
             region: self.region,
             label: format!("{host}:{} pid {}", self.program, std::process::id()),
-            settings: ClientSettings { consistency: self.consistency, ..ClientSettings::default() },
+            settings: ClientSettings {
+                consistency: self.consistency,
+                ..ClientSettings::default()
+            },
             memory: self.memory.map_or(file.limits.client_memory, ByteSize),
-            cache: self.disk_cache.map(|(directory, bytes)| (directory, Some(ByteSize(bytes)))),
+            cache: self
+                .disk_cache
+                .map(|(directory, bytes)| (directory, Some(ByteSize(bytes)))),
             ..ClientOptions::tool(file, None, self.deadline.unwrap_or(file.timeouts.deadline))?
         })
     }
@@ -131,14 +155,20 @@ impl Client {
     /// no node answers within the deadline. [`Error::Denied`] if the file is a tenant's, and the machine is locked out.
     pub async fn from_config(path: impl AsRef<Path>, options: ConnectOptions) -> Result<Client> {
         let began = Instant::now();
-        Client::attach(path.as_ref(), options).await.map_err(|failure| match failure.kind {
-            ErrorKind::Unavailable | ErrorKind::TimedOut => {
-                let elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-                Error::Timeout { group: GroupId::GLOBAL, elapsed_ms, why: failure.message() }
-            }
-            ErrorKind::NotPermitted => Error::Denied(failure.message()),
-            _ => Error::Config(failure.message()),
-        })
+        Client::attach(path.as_ref(), options)
+            .await
+            .map_err(|failure| match failure.kind {
+                ErrorKind::Unavailable | ErrorKind::TimedOut => {
+                    let elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+                    Error::Timeout {
+                        group: GroupId::GLOBAL,
+                        elapsed_ms,
+                        why: failure.message(),
+                    }
+                }
+                ErrorKind::NotPermitted => Error::Denied(failure.message()),
+                _ => Error::Config(failure.message()),
+            })
     }
 
     /// The file with which [`Client::from_config`] acts as a tenant that this machine has joined.
@@ -164,10 +194,15 @@ impl Client {
             let file = Cluster::load(path)?;
             let mut options = options.for_cluster(&file)?;
             let mut certificates = CertificateWatcher::watch(&file, options.role, &options.identity);
-            let cluster = file.clone().with_topology(&topology::fetch_newest(&file, &options).await?);
+            let cluster = file
+                .clone()
+                .with_topology(&topology::fetch_newest(&file, &options).await?);
             let region = cluster.region(&options.region)?;
             if !region.is_in_use() {
-                let problem = format!("region {} has failed over or is being removed; use another region", region.name);
+                let problem = format!(
+                    "region {} has failed over or is being removed; use another region",
+                    region.name
+                );
                 return Err(Failure::new(ErrorKind::Conflict, problem));
             }
             options.settings.is_mirror = region.is_read_only();
@@ -190,9 +225,19 @@ impl Client {
                     }
                     client.set_read_only(true);
                 };
-                tokio::join!(attachment.follow(file, || is_removed.notify_one()), certificates.poll(&endpoint), retire)
+                tokio::join!(
+                    attachment.follow(file, || is_removed.notify_one()),
+                    certificates.poll(&endpoint),
+                    retire
+                )
             });
-            Ok(Client { follower: Some(Arc::new(Follower { task: task.abort_handle(), cluster })), ..client })
+            Ok(Client {
+                follower: Some(Arc::new(Follower {
+                    task: task.abort_handle(),
+                    cluster,
+                })),
+                ..client
+            })
         })
     }
 }

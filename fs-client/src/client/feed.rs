@@ -77,9 +77,17 @@ impl ChangeBatch {
     /// Resumes the feed after the first `count` of the changes.
     #[must_use]
     pub fn cursor_after(&self, count: usize) -> Cursor {
-        let consumed = self.before.begun.map_or(0, |(_, consumed)| consumed).saturating_add(count);
+        let consumed = self
+            .before
+            .begun
+            .map_or(0, |(_, consumed)| consumed)
+            .saturating_add(count);
         let begun = Some((self.cursor.moment, consumed));
-        if count < self.changes.len() { Cursor { begun, ..self.before } } else { self.cursor }
+        if count < self.changes.len() {
+            Cursor { begun, ..self.before }
+        } else {
+            self.cursor
+        }
     }
 }
 
@@ -99,18 +107,37 @@ impl Feed {
         // A partly consumed batch is computed again between the same moments, so that its count still applies.
         let (to, consumed) = match before.begun {
             Some(begun) => begun,
-            None => (self.client.moment_after(from).await?.min(from.after_seconds(self.span_seconds)), 0),
+            None => (
+                self.client
+                    .moment_after(from)
+                    .await?
+                    .min(from.after_seconds(self.span_seconds)),
+                0,
+            ),
         };
         let mut changes = self.client.compare(&self.path, from, to, &|| {}).await?;
         changes.drain(..consumed.min(changes.len()));
 
-        self.span_seconds = if changes.is_empty() { self.span_seconds.saturating_mul(2) } else { SPAN_SECONDS };
+        self.span_seconds = if changes.is_empty() {
+            self.span_seconds.saturating_mul(2)
+        } else {
+            SPAN_SECONDS
+        };
         // The feed has caught up.
         if to.after_seconds(1) >= self.client.clock().moment() {
             self.span_seconds = SPAN_SECONDS;
         }
-        self.cursor = Cursor { moment: to, begun: None, ..before };
-        Ok(ChangeBatch { changes, cursor: self.cursor, token: self.client.engine.clock_token(), before })
+        self.cursor = Cursor {
+            moment: to,
+            begun: None,
+            ..before
+        };
+        Ok(ChangeBatch {
+            changes,
+            cursor: self.cursor,
+            token: self.client.engine.clock_token(),
+            before,
+        })
     }
 }
 
@@ -125,7 +152,10 @@ impl Client {
             return Err(Errno::EPERM.into());
         }
         let names = names_of(path.as_bytes())?;
-        let status = self.history(GroupId::GLOBAL).await?.filter(|status| status.catalog.is_complete);
+        let status = self
+            .history(GroupId::GLOBAL)
+            .await?
+            .filter(|status| status.catalog.is_complete);
         let horizon = status.ok_or(Errno::EOPNOTSUPP)?.retention.horizon;
         let feed = xxh3_64(&[&self.engine.clock_token().cluster[..], &names.join(&b'/')].concat());
         let cursor = match cursor {
@@ -137,10 +167,19 @@ impl Client {
                 let moment = self.moment_after(horizon).await?;
                 // Once all groups have closed the moment, no later change can fall into it.
                 self.compare(&names, moment, moment, &|| {}).await?;
-                Cursor { feed, moment, begun: None }
+                Cursor {
+                    feed,
+                    moment,
+                    begun: None,
+                }
             }
         };
-        Ok(Feed { client: self.clone(), path: names, cursor, span_seconds: SPAN_SECONDS })
+        Ok(Feed {
+            client: self.clone(),
+            path: names,
+            cursor,
+            span_seconds: SPAN_SECONDS,
+        })
     }
 
     /// The net changes of a path between two moments; `ESTALE` unless both are kept. The groups in `without` are
@@ -153,7 +192,14 @@ impl Client {
         without: &[GroupId],
         progress: &(dyn Fn() + Sync),
     ) -> Result<Vec<Change>> {
-        let (source, path) = (Reader { client: self, without, progress }, names_of(path)?);
+        let (source, path) = (
+            Reader {
+                client: self,
+                without,
+                progress,
+            },
+            names_of(path)?,
+        );
         once_indexed(|| changes::between(&source, &path, from, to)).await
     }
 
@@ -166,7 +212,14 @@ impl Client {
         without: &[GroupId],
         progress: &(dyn Fn() + Sync),
     ) -> Result<Vec<Removal>> {
-        let (source, path) = (Reader { client: self, without, progress }, names_of(path.as_bytes())?);
+        let (source, path) = (
+            Reader {
+                client: self,
+                without,
+                progress,
+            },
+            names_of(path.as_bytes())?,
+        );
         once_indexed(|| changes::removals(&source, &path, from, to)).await
     }
 
@@ -177,7 +230,11 @@ impl Client {
         to: Moment,
         progress: &(dyn Fn() + Sync),
     ) -> Result<Vec<Change>> {
-        let source = Reader { client: self, without: &[], progress };
+        let source = Reader {
+            client: self,
+            without: &[],
+            progress,
+        };
         once_indexed(|| changes::between(&source, path, from, to)).await
     }
 
@@ -186,13 +243,22 @@ impl Client {
         loop {
             // The answer advances this client's clock. It also shows whether `known` is still kept: with history off no
             // new moment begins, and the wait must end.
-            let op = ReadOp::Touched { from: known, to: known, position: Bytes::new() };
+            let op = ReadOp::Touched {
+                from: known,
+                to: known,
+                position: Bytes::new(),
+            };
             let is_kept = self.query(GroupId::GLOBAL, op).await?.is_ok();
             let latest = self.clock().moment().previous();
             if latest > known {
                 return Ok(latest);
             }
-            if !is_kept && self.history(GroupId::GLOBAL).await?.is_none_or(|status| !status.retention.is_on) {
+            if !is_kept
+                && self
+                    .history(GroupId::GLOBAL)
+                    .await?
+                    .is_none_or(|status| !status.retention.is_on)
+            {
                 return Err(Errno::ESTALE.into());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -236,7 +302,10 @@ impl Source<Error> for Reader<'_> {
             let mut all = match self.client.topology(0).await? {
                 Some(row) => {
                     let groups = (0..).zip(Topology::parse(&row).map_err(Error::Config)?.groups);
-                    groups.filter(|(_, group)| !group.removed).map(|(id, _)| GroupId(id)).collect()
+                    groups
+                        .filter(|(_, group)| !group.removed)
+                        .map(|(id, _)| GroupId(id))
+                        .collect()
                 }
                 None => self.client.engine.groups(),
             };

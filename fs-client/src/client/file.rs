@@ -34,7 +34,12 @@ pub struct OpenOptions {
 
 impl OpenOptions {
     const fn with_access(access: u16) -> OpenOptions {
-        OpenOptions { access, create: None, is_exclusive: false, truncates: false }
+        OpenOptions {
+            access,
+            create: None,
+            is_exclusive: false,
+            truncates: false,
+        }
     }
 
     /// Opens an existing file for reading.
@@ -58,19 +63,28 @@ impl OpenOptions {
     /// Creates the file with this mode if it does not exist. No umask applies.
     #[must_use]
     pub const fn create(self, mode: u16) -> OpenOptions {
-        OpenOptions { create: Some(mode), ..self }
+        OpenOptions {
+            create: Some(mode),
+            ..self
+        }
     }
 
     /// Creates the file with this mode, and fails with `EEXIST` if the name exists. Over all regions, one caller wins.
     #[must_use]
     pub const fn create_new(self, mode: u16) -> OpenOptions {
-        OpenOptions { is_exclusive: true, ..self.create(mode) }
+        OpenOptions {
+            is_exclusive: true,
+            ..self.create(mode)
+        }
     }
 
     /// Empties an existing file. The open fails with `EINVAL` unless it is for writing.
     #[must_use]
     pub const fn truncate(self) -> OpenOptions {
-        OpenOptions { truncates: true, ..self }
+        OpenOptions {
+            truncates: true,
+            ..self
+        }
     }
 }
 
@@ -132,22 +146,29 @@ impl Client {
         }
         let file = self.hold(attr.node(), options.access).await.map_err(gone_as_stale)?;
         // The file's updates count for this directory.
-        self.fs.table.note_name(attr.ino, dir, path.rsplit('/').next().unwrap_or_default().as_bytes());
+        self.fs
+            .table
+            .note_name(attr.ino, dir, path.rsplit('/').next().unwrap_or_default().as_bytes());
         Ok((file, attr, is_new))
     }
 
     /// Returns the file's directory, its attributes, and whether this call has created it.
     async fn find_or_create(&self, path: &str, options: OpenOptions) -> Result<(InodeId, Arc<Attr>, bool)> {
         let Some(mode) = options.create else {
-            return self.walk_with_parent(path.as_bytes()).await.map(|(dir, attr)| (dir, attr, false));
+            return self
+                .walk_with_parent(path.as_bytes())
+                .await
+                .map(|(dir, attr)| (dir, attr, false));
         };
         let (parent, name) = self.parent_of(path).await?;
         match self.create(&parent, &name, NewNode::File, mode).await? {
             CreateOutcome::New(attr) => Ok((parent.ino, Arc::new(attr), true)),
             CreateOutcome::Taken(_) if options.is_exclusive => Err(Errno::EEXIST.into()),
-            CreateOutcome::Taken(node) => {
-                Ok((parent.ino, self.fs.attrs().attr(node).await.map_err(gone_as_stale)?, false))
-            }
+            CreateOutcome::Taken(node) => Ok((
+                parent.ino,
+                self.fs.attrs().attr(node).await.map_err(gone_as_stale)?,
+                false,
+            )),
         }
     }
 
@@ -163,7 +184,10 @@ impl Client {
             client: self.clone(),
             file: fs.table().file(node.ino).ok_or(Errno::EBADF)?,
             access,
-            recipient: ErrorRecipient { handle, next: fs.next_handle().clone() },
+            recipient: ErrorRecipient {
+                handle,
+                next: fs.next_handle().clone(),
+            },
             runtime: Handle::current(),
         };
 
@@ -199,7 +223,12 @@ impl File {
         }
         let kill_privileges = !self.client.user.is_root();
         for (offset, bytes) in (offset..).step_by(PIECE_BYTES).zip(bytes.chunks(PIECE_BYTES)) {
-            let write = Write { offset, bytes, append: false, kill_privileges };
+            let write = Write {
+                offset,
+                bytes,
+                append: false,
+                kill_privileges,
+            };
             self.client.fs.writes().write_settled(&self.file, write).await?;
         }
         Ok(())
@@ -208,7 +237,11 @@ impl File {
     /// Shortens the file, or extends it with a hole.
     pub async fn set_len(&self, len: u64) -> Result<()> {
         self.check_mode(WRITE)?;
-        let set = SetAttr { size: Some(len), kill_privileges: !self.client.user.is_root(), ..SetAttr::default() };
+        let set = SetAttr {
+            size: Some(len),
+            kill_privileges: !self.client.user.is_root(),
+            ..SetAttr::default()
+        };
         let attr = self.client.fs.attrs().set_attr(self.node(), set).await?;
         self.file.unsynced.lock().note_change(&attr);
         Ok(())
@@ -221,17 +254,31 @@ impl File {
 
     /// Makes all writes so far durable and visible to other clients, as fsync(2) does.
     pub async fn sync(&self) -> Result<()> {
-        Ok(self.client.fs.writes().sync_file(&self.file, self.recipient.clone()).await?)
+        Ok(self
+            .client
+            .fs
+            .writes()
+            .sync_file(&self.file, self.recipient.clone())
+            .await?)
     }
 
     /// Commits the writes of a file that is open for writing, and closes it.
     pub async fn close(self) -> Result<()> {
-        if self.access & WRITE == 0 { Ok(()) } else { self.flush().await }
+        if self.access & WRITE == 0 {
+            Ok(())
+        } else {
+            self.flush().await
+        }
     }
 
     /// Commits the writes so far, as [`File::close`] does.
     pub(super) async fn flush(&self) -> Result<()> {
-        Ok(self.client.fs.writes().flush_for(&self.file, self.recipient.clone()).await?)
+        Ok(self
+            .client
+            .fs
+            .writes()
+            .flush_for(&self.file, self.recipient.clone())
+            .await?)
     }
 
     /// Looked up each time, because the file may move to another group.
@@ -247,7 +294,11 @@ impl File {
         if self.access & wanted == 0 {
             return Err(Errno::EBADF.into());
         }
-        if wanted == WRITE && self.client.fs.is_read_only() { Err(Errno::EROFS.into()) } else { Ok(()) }
+        if wanted == WRITE && self.client.fs.is_read_only() {
+            Err(Errno::EROFS.into())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -292,7 +343,10 @@ async fn read_range(fs: &Arc<Fs>, node: NodeRef, offset: u64, len: usize) -> Res
     let mut content = Vec::new();
     while content.len() < len && offset < FILE_BYTES_MAX {
         let wanted = (len - content.len()).min(PIECE_BYTES);
-        let piece = fs.reads().read(node, offset + content.len() as u64, wanted as u32).await?;
+        let piece = fs
+            .reads()
+            .read(node, offset + content.len() as u64, wanted as u32)
+            .await?;
         // A short piece is the file's end.
         let is_last = piece.len() < wanted || content.len() + piece.len() == len;
         if is_last && content.is_empty() {

@@ -45,7 +45,10 @@ pub trait Watcher: Sync {
 
     /// The global group has no quorum, so the change goes on without a record of this tree's new intent.
     fn unrecorded(&self, path: &str) {
-        tracing::warn!(tree = path, "group global cannot record this change; repeat it when the group has its quorum");
+        tracing::warn!(
+            tree = path,
+            "group global cannot record this change; repeat it when the group has its quorum"
+        );
     }
 
     /// False if the region is lost or removed.
@@ -59,7 +62,10 @@ pub(super) struct Log;
 
 impl Watcher for Log {
     fn weakening(&self, old: &Intent, _new: &Intent) {
-        tracing::warn!(tree = old.path, "this call weakens a tree's protection; see `globalfs doctor`");
+        tracing::warn!(
+            tree = old.path,
+            "this call weakens a tree's protection; see `globalfs doctor`"
+        );
     }
 }
 
@@ -98,7 +104,12 @@ impl Client {
         if !self.has_reached(GroupId::GLOBAL, REGISTRY_LEVEL).await? || !trees.has_registry() {
             return Ok((Arc::default(), true));
         }
-        match timeout(PATIENCE, trees.registry_by(|op| self.engine.read_newest(GroupId::GLOBAL, op))).await {
+        match timeout(
+            PATIENCE,
+            trees.registry_by(|op| self.engine.read_newest(GroupId::GLOBAL, op)),
+        )
+        .await
+        {
             Ok(Ok(registry)) => Ok((registry, true)),
             _ => Ok((trees.registry().await?, false)),
         }
@@ -107,7 +118,10 @@ impl Client {
     /// The registry in one node's replica. Unlike a linearizable read, this logs nothing.
     #[doc(hidden)]
     pub async fn registry_at(&self, node: ReplicaId) -> Result<Arc<Registry>> {
-        self.fs.trees().registry_by(|op| self.engine.read_at(node, GroupId::GLOBAL, op, REGISTRY_LEVEL)).await
+        self.fs
+            .trees()
+            .registry_by(|op| self.engine.read_at(node, GroupId::GLOBAL, op, REGISTRY_LEVEL))
+            .await
     }
 
     /// Waits until all that this client has done would outlive the loss of `losses` of these regions, as `fsync` of a
@@ -141,7 +155,8 @@ impl Client {
     /// Begins a change of a tree for a caller of the library, who must own the tree's top.
     pub(super) async fn change_own_tree(&self, path: &str) -> Result<TreeChange<'_>> {
         self.user.check_owner(&*self.walk(path).await?)?;
-        self.change_tree(self.fs.trees().resolve(path.as_bytes()).await?, &Log).await
+        self.change_tree(self.fs.trees().resolve(path.as_bytes()).await?, &Log)
+            .await
     }
 }
 
@@ -151,7 +166,12 @@ impl TreeChange<'_> {
         let Located { attr, path, .. } = &self.top;
         let own = self.registry.intent(attr.ino).cloned();
         let intent = own.unwrap_or_else(|| intents::inherited(attr.node(), path, self.top.outer(&self.registry)));
-        Intent { top: attr.node(), path: path.clone(), groups_above: self.top.groups_above(), ..intent }
+        Intent {
+            top: attr.node(),
+            path: path.clone(),
+            groups_above: self.top.groups_above(),
+            ..intent
+        }
     }
 
     /// The tops of the intents that this change has written. They are left as [`IntentState::Applying`].
@@ -246,7 +266,15 @@ impl TreeChange<'_> {
                 None => timeout(PATIENCE, finding).await.ok().and_then(Result::ok).flatten(),
             };
             let below = found.filter(|found| found.is_below(self.top.attr.ino));
-            Result::<_>::Ok(below.map(|found| (Intent { path: found.path.clone(), ..intent }, found)))
+            Result::<_>::Ok(below.map(|found| {
+                (
+                    Intent {
+                        path: found.path.clone(),
+                        ..intent
+                    },
+                    found,
+                )
+            }))
         };
 
         let all = Vec::from_iter(self.registry.intents().cloned());

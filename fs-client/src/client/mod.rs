@@ -61,7 +61,9 @@ impl Client {
         store: Option<datastore::BlobStore>,
     ) -> Result<Client> {
         if config.past.is_some() && store.is_some() {
-            return Err(Error::Config("a client that resumes a session cannot upload blobs".into()));
+            return Err(Error::Config(
+                "a client that resumes a session cannot upload blobs".into(),
+            ));
         }
         let engine = Engine::start(config.clone(), &endpoint)?;
         let volume: Arc<dyn Volume> = engine.clone();
@@ -73,7 +75,12 @@ impl Client {
         if config.settings.is_mirror && config.tenancy.is_none() {
             mirror::spawn_reporter(&fs, &engine, config.timeouts.keep_alive);
         }
-        Ok(Client { fs, engine, user: Arc::new(User::ROOT), follower: None })
+        Ok(Client {
+            fs,
+            engine,
+            user: Arc::new(User::ROOT),
+            follower: None,
+        })
     }
 
     /// The same connection, acting as `user`: calls by path check that user's permissions, and new files are theirs.
@@ -86,7 +93,10 @@ impl Client {
             Owners::Fixed(uid, gid) if !user.is_root() => User::new(uid, gid),
             _ => user,
         };
-        Client { user: Arc::new(user), ..self.clone() }
+        Client {
+            user: Arc::new(user),
+            ..self.clone()
+        }
     }
 
     /// The file system by inodes, for the mount.
@@ -164,7 +174,9 @@ impl Client {
 
     /// Commits all written data, and closes the session and the connections.
     pub async fn close(&self) -> Result<()> {
-        let Some(follower) = &self.follower else { return self.fs.close().await };
+        let Some(follower) = &self.follower else {
+            return self.fs.close().await;
+        };
         let flushed = self.flush().await;
         follower.stop();
         flushed.and(self.fs.close().await)

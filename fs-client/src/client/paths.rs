@@ -32,7 +32,10 @@ impl Client {
     /// Makes a directory. `placement` overrides the group that it would inherit.
     pub async fn mkdir(&self, path: &str, mode: u16, placement: Option<GroupId>) -> Result<Attr> {
         let (parent, name) = self.parent_of(path).await?;
-        match self.create(&parent, &name, NewNode::Directory { placement }, mode).await? {
+        match self
+            .create(&parent, &name, NewNode::Directory { placement }, mode)
+            .await?
+        {
             CreateOutcome::New(attr) => Ok(attr),
             CreateOutcome::Taken(_) => Err(Errno::EEXIST.into()),
         }
@@ -48,7 +51,9 @@ impl Client {
 
     /// Creates a file or replaces its content, which is durable when this returns.
     pub async fn write_file(&self, path: &str, content: &[u8]) -> Result<Attr> {
-        let file = self.open(path, OpenOptions::write_only().create(0o644).truncate()).await?;
+        let file = self
+            .open(path, OpenOptions::write_only().create(0o644).truncate())
+            .await?;
         file.write_at(0, content).await?;
         file.flush().await?;
         file.stat().await
@@ -56,7 +61,10 @@ impl Client {
 
     /// The whole content of a file.
     pub async fn read_file(&self, path: &str) -> Result<Bytes> {
-        self.open(path, OpenOptions::read_only()).await?.read_at(0, usize::MAX).await
+        self.open(path, OpenOptions::read_only())
+            .await?
+            .read_at(0, usize::MAX)
+            .await
     }
 
     /// Renames atomically, also between regions, and replaces the target as rename(2) does. Fails with `EXDEV` at the
@@ -79,7 +87,11 @@ impl Client {
             }
         }
         self.fs.names().check_border(from_node, to_node).await?;
-        Ok(self.fs.names().rename((from_node, &from_name), (to_node, &to_name), RenameMode::Replace).await?)
+        Ok(self
+            .fs
+            .names()
+            .rename((from_node, &from_name), (to_node, &to_name), RenameMode::Replace)
+            .await?)
     }
 
     /// Removes a file, a symbolic link or an empty directory.
@@ -87,7 +99,11 @@ impl Client {
         let (parent, name) = self.parent_of(path).await?;
         let attr = self.fs.names().lookup(parent.node(), &name).await?;
         self.check_removal(&parent, &attr).await?;
-        Ok(self.fs.names().remove(parent.node(), &name, attr.kind == FileKind::Directory).await?)
+        Ok(self
+            .fs
+            .names()
+            .remove(parent.node(), &name, attr.kind == FileKind::Directory)
+            .await?)
     }
 
     /// Creates an inode as this client's user. A name that is taken needs no permission to write.
@@ -96,7 +112,11 @@ impl Client {
             let taken = self.fs.names().lookup(parent.node(), name).await;
             return taken.map(|attr| CreateOutcome::Taken(attr.node())).map_err(|_| refusal);
         }
-        Ok(self.fs.names().create(parent.node(), name, &self.user.new_entry(parent, node, mode)).await?)
+        Ok(self
+            .fs
+            .names()
+            .create(parent.node(), name, &self.user.new_entry(parent, node, mode))
+            .await?)
     }
 
     pub(super) async fn walk(&self, path: impl AsRef<[u8]>) -> Result<Arc<Attr>> {
@@ -129,17 +149,27 @@ impl Client {
 }
 
 pub(super) fn check_is_directory(attr: &Attr) -> Result<()> {
-    if attr.kind == FileKind::Directory { Ok(()) } else { Err(Errno::ENOTDIR.into()) }
+    if attr.kind == FileKind::Directory {
+        Ok(())
+    } else {
+        Err(Errno::ENOTDIR.into())
+    }
 }
 
 pub(super) fn root() -> NodeRef {
-    NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL }
+    NodeRef {
+        ino: InodeId::ROOT,
+        kind: FileKind::Directory,
+        home: GroupId::GLOBAL,
+    }
 }
 
 /// The names of an absolute path.
 pub(crate) fn names_of(path: &[u8]) -> Result<Vec<Bytes>> {
     let rest = path.strip_prefix(b"/").ok_or(Errno::EINVAL)?;
-    let names = rest.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".");
+    let names = rest
+        .split(|byte| *byte == b'/')
+        .filter(|name| !name.is_empty() && *name != b".");
     if names.clone().any(|name| name == b"..") {
         return Err(Errno::EINVAL.into());
     }

@@ -80,7 +80,11 @@ pub struct Explanation {
 impl Client {
     /// Places a directory on a group, which becomes the home of inodes created below it from now on.
     pub async fn set_placement(&self, path: &str, group: GroupId) -> Result<()> {
-        self.change_own_tree(path).await?.place(group, false, drop).await.map(drop)
+        self.change_own_tree(path)
+            .await?
+            .place(group, false, drop)
+            .await
+            .map(drop)
     }
 
     /// As [`Client::set_placement`], and moves the directory and all that is below it to the group, calling `report`
@@ -99,7 +103,8 @@ impl Client {
     /// data policy gains the regions that its present group's policy has and that of `group` lacks. Returns all such
     /// regions.
     pub async fn keep_group_policies(&self, path: &str, group: GroupId, moves: bool) -> Result<BTreeSet<u16>> {
-        self.keep_policies(vec![self.own_directory(path).await?], group, moves).await
+        self.keep_policies(vec![self.own_directory(path).await?], group, moves)
+            .await
     }
 
     /// The regions of all data policies in a tree that have `sync`, under which `close` and `fsync` wait for copies.
@@ -115,7 +120,11 @@ impl Client {
             }
             Ok((!is_last).then_some(()))
         };
-        let how = if level.is_some() { Walk::DIRECTORIES } else { Walk::CONTENTS };
+        let how = if level.is_some() {
+            Walk::DIRECTORIES
+        } else {
+            Walk::CONTENTS
+        };
         self.fs.trees().walk(how, (top, ()), note, |_, _| {}).await?;
         Ok(std::mem::take(&mut regions.lock()))
     }
@@ -123,7 +132,10 @@ impl Client {
     /// Moves files, each with all its names, and keeps their groups' policies as [`Client::keep_group_policies`] does.
     #[doc(hidden)]
     pub async fn move_files(&self, files: Vec<NamedInode>, group: GroupId) -> Result<MoveProgress> {
-        let nodes = files.iter().map(|file| file.node).filter(|node| node.kind == FileKind::File);
+        let nodes = files
+            .iter()
+            .map(|file| file.node)
+            .filter(|node| node.kind == FileKind::File);
         self.keep_policies(nodes.collect(), group, true).await?;
         Ok(relocation::move_files(&self.fs, files, group).await?)
     }
@@ -139,7 +151,10 @@ impl Client {
             if node.kind == FileKind::Directory {
                 size.levels = size.levels.max(depth as u32 + 1);
             }
-            match attr.filter(|attr| attr.kind != FileKind::Directory).map_or(1, |attr| attr.nlink) {
+            match attr
+                .filter(|attr| attr.kind != FileKind::Directory)
+                .map_or(1, |attr| attr.nlink)
+            {
                 _ if Some(node.home) == group => {}
                 0 | 1 => size.inodes += 1,
                 links => {
@@ -148,7 +163,11 @@ impl Client {
                 }
             }
             // The error only ends the walk.
-            std::future::ready(if *seen > limit { Err(Errno::E2BIG.into()) } else { Ok(Some(())) })
+            std::future::ready(if *seen > limit {
+                Err(Errno::E2BIG.into())
+            } else {
+                Ok(Some(()))
+            })
         };
         let walked = self.fs.trees().walk(Walk::ALL, (top, ()), count, |_, _| {}).await;
 
@@ -181,8 +200,11 @@ impl Client {
         let (covered, kept) = (&regions_of(group).await?, &Mutex::new(BTreeSet::new()));
         let (regions_of, writes) = (&regions_of, self.fs.writes());
         let keep = |Visit { node, .. }| async move {
-            let old =
-                if node.kind == FileKind::Directory { self.fs.attrs().attr(node).await?.placement } else { node.home };
+            let old = if node.kind == FileKind::Directory {
+                self.fs.attrs().attr(node).await?.placement
+            } else {
+                node.home
+            };
             let mut lacking = regions_of(old).await?;
             lacking.retain(|region| !covered.contains(region));
             if lacking.is_empty() {
@@ -190,7 +212,15 @@ impl Client {
             }
             kept.lock().extend(lacking.iter().copied());
             let own = writes.inode_policy(node).await?;
-            writes.set_inode_policy(node, &own.union(&InodePolicy { regions: lacking, sync: 0 })).await?;
+            writes
+                .set_inode_policy(
+                    node,
+                    &own.union(&InodePolicy {
+                        regions: lacking,
+                        sync: 0,
+                    }),
+                )
+                .await?;
             Ok(moves.then_some(()))
         };
 
@@ -219,12 +249,19 @@ impl Client {
             if visit.above.1 != Some(attr.placement) {
                 found.lock().push((
                     (visit.depth, attr.btime),
-                    Placed { path: path.clone(), placement: attr.placement, home: attr.home },
+                    Placed {
+                        path: path.clone(),
+                        placement: attr.placement,
+                        home: attr.home,
+                    },
                 ));
             }
             Ok((visit.depth < depth).then(|| (path.into(), Some(attr.placement))))
         };
-        self.fs.trees().walk(Walk::DIRECTORIES, (root(), ("/".into(), None)), compare, |_, _| {}).await?;
+        self.fs
+            .trees()
+            .walk(Walk::DIRECTORIES, (root(), ("/".into(), None)), compare, |_, _| {})
+            .await?;
 
         let mut found = std::mem::take(&mut *found.lock());
         found.sort_by_key(|(order, _)| *order);
@@ -260,10 +297,20 @@ impl Client {
         }
 
         // The operation is built only to learn its destinations, and is never sent.
-        let groups = |op: FsOp| op.destinations().into_iter().map(|destination| destination.group).collect();
+        let groups = |op: FsOp| {
+            op.destinations()
+                .into_iter()
+                .map(|destination| destination.group)
+                .collect()
+        };
         let parent_node = parent.node();
         let name_groups = groups(match &found {
-            Some(attr) => FsOp::Unlink { parent: parent_node, name, target: attr.node(), keep_open: false },
+            Some(attr) => FsOp::Unlink {
+                parent: parent_node,
+                name,
+                target: attr.node(),
+                keep_open: false,
+            },
             None => FsOp::Create {
                 parent: parent_node,
                 name,
@@ -277,8 +324,18 @@ impl Client {
         let write_groups = vec![found.as_ref().map_or(parent.placement, |attr| attr.home)];
 
         let (mut content, mut pending) = (BTreeSet::new(), BTreeSet::new());
-        if let Some(file) = found.as_ref().filter(|attr| attr.kind == FileKind::File && attr.size > 0) {
-            let blobs: Vec<BlobId> = self.fs.reads().blobs_of(file.node()).await?.iter().map(|blob| blob.id).collect();
+        if let Some(file) = found
+            .as_ref()
+            .filter(|attr| attr.kind == FileKind::File && attr.size > 0)
+        {
+            let blobs: Vec<BlobId> = self
+                .fs
+                .reads()
+                .blobs_of(file.node())
+                .await?
+                .iter()
+                .map(|blob| blob.id)
+                .collect();
             for places in self.places(file.home, &blobs).await?.into_iter().flatten() {
                 pending.extend(places.pending.iter().map(|(region, _)| *region));
                 content.insert(places.stored);
@@ -303,7 +360,11 @@ impl TreeChange<'_> {
         let fs = &self.client.fs;
         let top = self.top.attr.node();
         check_is_directory(&self.top.attr)?;
-        let spared = if moves { self.place_nested(group).await? } else { Spared::default() };
+        let spared = if moves {
+            self.place_nested(group).await?
+        } else {
+            Spared::default()
+        };
 
         let old = self.intent();
         let new = intents::placed_on(&old, group);
@@ -311,11 +372,18 @@ impl TreeChange<'_> {
         // group to the intent of the tree around it.
         match self.registry.intent(top.ino).is_some() || intents::is_weakened(&old, &new) {
             true => self.rewrite(&old, new).await?,
-            false => self.record_if_possible(&old, fs.trees().note_groups(top, &[group].into())).await?,
+            false => {
+                self.record_if_possible(&old, fs.trees().note_groups(top, &[group].into()))
+                    .await?
+            }
         }
 
         fs.names().set_placement(top, group).await?;
-        if moves { self.move_to(group, spared, report).await } else { Ok(MoveProgress::default()) }
+        if moves {
+            self.move_to(group, spared, report).await
+        } else {
+            Ok(MoveProgress::default())
+        }
     }
 
     /// Rewrites the intents of the nested trees that move with the top, and returns what must stay: each tree whose own
@@ -335,7 +403,11 @@ impl TreeChange<'_> {
         }
 
         for (intent, found) in &nested {
-            if !spared.trees.iter().any(|top| found.attr.ino == *top || found.is_below(*top)) {
+            if !spared
+                .trees
+                .iter()
+                .any(|top| found.attr.ino == *top || found.is_below(*top))
+            {
                 self.rewrite(intent, intents::placed_on(intent, group)).await?;
             }
         }
@@ -344,12 +416,26 @@ impl TreeChange<'_> {
 
     /// Moves the top and its contents to a group, without the trees below it that have intents. Records nothing.
     pub async fn gather(&self, group: GroupId, report: impl FnMut(MoveProgress)) -> Result<MoveProgress> {
-        self.client.keep_policies(vec![self.top.attr.node()], group, true).await?;
+        self.client
+            .keep_policies(vec![self.top.attr.node()], group, true)
+            .await?;
         if self.top.attr.kind == FileKind::Directory {
-            self.client.fs.names().set_placement(self.top.attr.node(), group).await?;
+            self.client
+                .fs
+                .names()
+                .set_placement(self.top.attr.node(), group)
+                .await?;
         }
         let trees = self.registry.intents().map(|intent| intent.top.ino).collect();
-        self.move_to(group, Spared { trees, ..Spared::default() }, report).await
+        self.move_to(
+            group,
+            Spared {
+                trees,
+                ..Spared::default()
+            },
+            report,
+        )
+        .await
     }
 
     /// Moves the top itself, unless it is the root or is spared, and then everything below it.
@@ -360,13 +446,21 @@ impl TreeChange<'_> {
         if let Some(parent) = self.top.above.last().filter(|_| !spared.directories.contains(&top.ino)) {
             let mut name = Bytes::copy_from_slice(self.top.path.rsplit('/').next().unwrap_or_default().as_bytes());
             // A move needs the inode's present name, which may differ from the last name of `path`.
-            if !fs.names().lookup(parent.node(), &name).await.is_ok_and(|found| found.ino == top.ino) {
+            if !fs
+                .names()
+                .lookup(parent.node(), &name)
+                .await
+                .is_ok_and(|found| found.ino == top.ino)
+            {
                 name = fs.trees().name_in(parent, top.ino).await?;
             }
             if top.kind != FileKind::Directory {
                 return Ok(relocation::move_files(
                     fs,
-                    vec![NamedInode { node: top, names: vec![(parent.node(), name)] }],
+                    vec![NamedInode {
+                        node: top,
+                        names: vec![(parent.node(), name)],
+                    }],
                     group,
                 )
                 .await?);

@@ -56,7 +56,10 @@ impl Client {
             Ok((visit.depth < depth).then(|| Arc::new((path, policy))))
         };
         let above = Arc::new(("/".to_owned(), InodePolicy::default()));
-        self.fs.trees().walk(Walk::DIRECTORIES, (root(), above), compare, |_, _| {}).await?;
+        self.fs
+            .trees()
+            .walk(Walk::DIRECTORIES, (root(), above), compare, |_, _| {})
+            .await?;
 
         let mut found = std::mem::take(&mut *found.lock());
         found.sort_by(|one, other| one.0.cmp(&other.0));
@@ -74,7 +77,8 @@ impl TreeChange<'_> {
         let fs = &self.client.fs;
         let top = self.top.attr.node();
         let old = self.intent();
-        self.rewrite(&old, intents::with_policy(&old, change(&old.policy))).await?;
+        self.rewrite(&old, intents::with_policy(&old, change(&old.policy)))
+            .await?;
 
         // If the change clears a directory's policy, the top is cleared last. After an interruption, the top's policy
         // then shows that inodes below it may still have theirs.
@@ -107,11 +111,15 @@ impl TreeChange<'_> {
                 false => change(old),
             };
             if let Some(nested) = nested {
-                let nested = Intent { path: path.clone(), ..nested.clone() };
+                let nested = Intent {
+                    path: path.clone(),
+                    ..nested.clone()
+                };
                 if next(&nested.policy) != change(&nested.policy) {
                     self.watcher.sparing(&nested);
                 }
-                self.rewrite(&nested, intents::with_policy(&nested, next(&nested.policy))).await?;
+                self.rewrite(&nested, intents::with_policy(&nested, next(&nested.policy)))
+                    .await?;
             }
 
             let present = fs.writes().inode_policy(node).await?;
@@ -122,7 +130,10 @@ impl TreeChange<'_> {
                 // directories the file's group has had inodes. An *audit*, the walk that makes a tree follow its
                 // intent, would not restore a host's group policy. So the file keeps the regions of those policies.
                 let host_regions = self.registry.regions_of_hosts(node.home);
-                let kept = InodePolicy { sync: 0, ..present.filtered(|region| host_regions.contains(&region)) };
+                let kept = InodePolicy {
+                    sync: 0,
+                    ..present.filtered(|region| host_regions.contains(&region))
+                };
                 policy = policy.union(&kept);
             }
             self.note_dropped(&present, &policy);
@@ -149,7 +160,10 @@ impl TreeChange<'_> {
     fn note_dropped(&self, old: &InodePolicy, new: &InodePolicy) {
         let sync = if new.sync < old.sync { old.sync } else { 0 };
         let mut dropped = self.dropped.lock();
-        *dropped = dropped.union(&InodePolicy { sync, ..old.filtered(|region| !new.regions.contains(&region)) });
+        *dropped = dropped.union(&InodePolicy {
+            sync,
+            ..old.filtered(|region| !new.regions.contains(&region))
+        });
     }
 
     /// Marks the other trees' intents as to be applied again. A file whose policy was weakened may have further names
@@ -163,7 +177,16 @@ impl TreeChange<'_> {
         };
         let others = Vec::from_iter(self.registry.intents().filter(is_other));
         for intent in others {
-            match self.rewrite(intent, Intent { state: IntentState::Applying, ..intent.clone() }).await {
+            match self
+                .rewrite(
+                    intent,
+                    Intent {
+                        state: IntentState::Applying,
+                        ..intent.clone()
+                    },
+                )
+                .await
+            {
                 // On `EBUSY` another command has changed the intent, and that command also applies it.
                 Ok(()) | Err(crate::Error::Posix(crate::Errno::EBUSY)) => {}
                 Err(error) => return Err(error),

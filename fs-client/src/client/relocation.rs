@@ -83,7 +83,11 @@ fn unless_gone<T: Default>(result: FsResult<T>) -> FsResult<T> {
 
 /// The result of one task: a listing, a single move or a batch. Unrelated to the steps of a large file.
 enum Step {
-    Listed { dir: NodeRef, weight: usize, entries: Vec<ListEntry> },
+    Listed {
+        dir: NodeRef,
+        weight: usize,
+        entries: Vec<ListEntry>,
+    },
     Single(NamedInode, Fate),
     Batch(Vec<(NamedInode, Fate)>),
 }
@@ -139,15 +143,20 @@ pub(crate) async fn move_below(
     progress: MoveProgress,
     mut report: impl FnMut(MoveProgress),
 ) -> FsResult<MoveProgress> {
-    let mut mover = Mover { spared, ..Mover::new(fs, to, progress) };
+    let mut mover = Mover {
+        spared,
+        ..Mover::new(fs, to, progress)
+    };
     mover.add_listing(top, fs.names().list(top).await?);
     mover.run(&mut report).await?;
 
     // Only now are all names of a file known, so the kept files get a second pass.
     for mut file in std::mem::take(&mut mover.kept) {
-        file.names.extend(mover.further_names.remove(&file.node.ino).unwrap_or_default());
+        file.names
+            .extend(mover.further_names.remove(&file.node.ino).unwrap_or_default());
         // A listing may have seen an entry twice.
-        file.names.sort_by(|(dir, name), (other_dir, other)| (dir.ino, name).cmp(&(other_dir.ino, other)));
+        file.names
+            .sort_by(|(dir, name), (other_dir, other)| (dir.ino, name).cmp(&(other_dir.ino, other)));
         file.names.dedup();
         // The first pass has counted the file as kept and as done. Undo both, because this pass counts it again.
         (mover.progress.kept, mover.progress.done) = (mover.progress.kept - 1, mover.progress.done - 1);
@@ -159,7 +168,14 @@ pub(crate) async fn move_below(
 
 /// Moves files, each with all its names.
 pub(crate) async fn move_files(fs: &Arc<Fs>, files: Vec<NamedInode>, to: GroupId) -> FsResult<MoveProgress> {
-    let mut mover = Mover::new(fs, to, MoveProgress { found: files.len() as u64, ..MoveProgress::default() });
+    let mut mover = Mover::new(
+        fs,
+        to,
+        MoveProgress {
+            found: files.len() as u64,
+            ..MoveProgress::default()
+        },
+    );
     files.into_iter().for_each(|file| mover.add(file));
     mover.run(&mut drop).await?;
     mover.move_large_files(&mut drop).await
@@ -190,7 +206,9 @@ impl<'a> Mover<'a> {
         loop {
             self.spawn();
             report(self.progress);
-            let Some(finished) = self.steps.join_next().await else { return Ok(self.progress) };
+            let Some(finished) = self.steps.join_next().await else {
+                return Ok(self.progress);
+            };
             self.finish(finished.unwrap_or(Err(Errno::EIO))?);
             // Listings that have arrived together share a batch.
             while let Some(finished) = self.steps.try_join_next() {
@@ -208,7 +226,9 @@ impl<'a> Mover<'a> {
                 moves.spawn(move_in_steps(self.fs.clone(), file, self.to));
             }
 
-            let Some(finished) = moves.join_next().await else { return Ok(self.progress) };
+            let Some(finished) = moves.join_next().await else {
+                return Ok(self.progress);
+            };
             if unless_gone(finished.unwrap_or(Err(Errno::EIO)))? {
                 self.progress.kept -= 1;
                 self.progress.moved += 1;
@@ -227,7 +247,11 @@ impl<'a> Mover<'a> {
             let fs = self.fs.clone();
             self.listings += weight;
             self.steps.spawn(async move {
-                Ok(Step::Listed { dir, weight, entries: unless_gone(fs.names().list(dir).await)? })
+                Ok(Step::Listed {
+                    dir,
+                    weight,
+                    entries: unless_gone(fs.names().list(dir).await)?,
+                })
             });
         }
         while self.batches < BATCHES_MAX
@@ -289,7 +313,10 @@ impl<'a> Mover<'a> {
             match self.further_names.entry(node.ino) {
                 Entry::Vacant(entry) => {
                     entry.insert(Vec::new());
-                    self.add(NamedInode { node, names: vec![(dir, name)] });
+                    self.add(NamedInode {
+                        node,
+                        names: vec![(dir, name)],
+                    });
                 }
                 Entry::Occupied(mut entry) => {
                     entry.get_mut().push((dir, name));
@@ -311,9 +338,16 @@ impl<'a> Mover<'a> {
         if inode.node.home == self.to || self.spared.directories.contains(&inode.node.ino) {
             return self.apart.push_back(inode);
         }
-        let queue = self.waiting.entry([inode.node.home].into_iter().chain(others).collect()).or_default();
+        let queue = self
+            .waiting
+            .entry([inode.node.home].into_iter().chain(others).collect())
+            .or_default();
         // Directories go first, so that the total is known early.
-        if inode.node.kind == FileKind::Directory { queue.push_front(inode) } else { queue.push_back(inode) }
+        if inode.node.kind == FileKind::Directory {
+            queue.push_front(inode)
+        } else {
+            queue.push_back(inode)
+        }
     }
 
     /// Records an inode's fate: queues the inode again, or counts it as done. A directory then awaits its listing,
@@ -323,7 +357,10 @@ impl<'a> Mover<'a> {
             Fate::Postponed => return self.add(inode),
             Fate::Apart => return self.apart.push_back(inode),
             Fate::WasThere if self.spared.directories.contains(&inode.node.ino) => inode.node,
-            Fate::Moved | Fate::WasThere => NodeRef { home: self.to, ..inode.node },
+            Fate::Moved | Fate::WasThere => NodeRef {
+                home: self.to,
+                ..inode.node
+            },
             Fate::Kept | Fate::Gone => inode.node,
         };
         self.progress.done += 1;
@@ -352,7 +389,10 @@ async fn move_batch(fs: Arc<Fs>, groups: Vec<GroupId>, mut inodes: Vec<NamedInod
         if inodes.is_empty() || !is_possible {
             break;
         }
-        let op = FsOp::MoveInodes { inodes: inodes.clone(), to };
+        let op = FsOp::MoveInodes {
+            inodes: inodes.clone(),
+            to,
+        };
         match fs.volume.update(op).await.map_err(|error| log_errno(&error))? {
             Ok(Done::Moved(moved)) => {
                 // `moved` is in the batch's order. Inodes after the last moved one may only have exceeded the batch's
@@ -375,11 +415,19 @@ async fn move_batch(fs: Arc<Fs>, groups: Vec<GroupId>, mut inodes: Vec<NamedInod
             // The facts list the names that have changed. Their inodes move singly, and the rest is sent again. A
             // refusal without facts means that another mount's journal first had to give up its leases on these inodes.
             Err(OpError::Stale(facts)) => {
-                let name_of =
-                    |fact| if let Fact::Name { parent, name, .. } = fact { Some((parent, name)) } else { None };
+                let name_of = |fact| {
+                    if let Fact::Name { parent, name, .. } = fact {
+                        Some((parent, name))
+                    } else {
+                        None
+                    }
+                };
                 let changed = BTreeSet::from_iter(facts.into_iter().filter_map(name_of));
                 let has_changed = |inode: &mut NamedInode| {
-                    inode.names.iter().any(|(dir, name)| changed.contains(&(dir.ino, name.clone())))
+                    inode
+                        .names
+                        .iter()
+                        .any(|(dir, name)| changed.contains(&(dir.ino, name.clone())))
                 };
                 fates.extend(inodes.extract_if(.., has_changed).map(|inode| (inode, Fate::Apart)));
             }
@@ -399,7 +447,9 @@ async fn move_in_steps(fs: Arc<Fs>, file: NamedInode, to: GroupId) -> FsResult<b
     let groups = op.destinations();
     if !fits
         || groups.len() > DESTINATIONS_MAX
-        || groups.iter().any(|one| fs.volume.level(one.group) < FILE_TRANSFER_LEVEL)
+        || groups
+            .iter()
+            .any(|one| fs.volume.level(one.group) < FILE_TRANSFER_LEVEL)
     {
         return Ok(false);
     }
@@ -436,7 +486,12 @@ async fn move_single(fs: Arc<Fs>, inode: NamedInode, to: GroupId, stays: bool) -
         }
         // The listing is almost always still right, which saves a lookup. After a refusal, `move_inode` looks up the
         // name.
-        let op = FsOp::MoveInode { parent: *parent, name: name.clone(), node, to };
+        let op = FsOp::MoveInode {
+            parent: *parent,
+            name: name.clone(),
+            node,
+            to,
+        };
         match fs.volume.update(op).await.map_err(|error| log_errno(&error))? {
             Ok(_) => Ok(true),
             Err(_) => fs.names().move_inode(*parent, name, to).await,

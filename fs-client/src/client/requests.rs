@@ -43,7 +43,10 @@ impl Client {
     /// Sends an operator's request to a node and returns its reply unchecked.
     #[doc(hidden)]
     pub async fn operate(&self, node: ReplicaId, operation: Operation) -> Result<Reply> {
-        self.engine.operate(node, operation).await.inspect(|_| tracing::debug!(target: crate::STEP_TARGET, "operated"))
+        self.engine
+            .operate(node, operation)
+            .await
+            .inspect(|_| tracing::debug!(target: crate::STEP_TARGET, "operated"))
     }
 
     /// The groups' members, as far as a node knows them.
@@ -98,7 +101,11 @@ impl Client {
     /// node cannot be reached, and with [`crate::Error::Refused`] if it cannot tell.
     #[doc(hidden)]
     pub async fn topology_at(&self, node: ReplicaId) -> Result<Option<Topology>> {
-        match self.engine.read_at(node, GroupId::GLOBAL, ReadOp::Topology { known: 0 }, TOPOLOGY_LEVEL).await? {
+        match self
+            .engine
+            .read_at(node, GroupId::GLOBAL, ReadOp::Topology { known: 0 }, TOPOLOGY_LEVEL)
+            .await?
+        {
             Ok(ReadAnswer::Topology(found)) => Ok(found),
             _ => Err(Errno::EIO.into()),
         }
@@ -136,7 +143,12 @@ impl Client {
         if !self.has_reached(group, COPIES_LEVEL).await? {
             return Ok(blobs
                 .iter()
-                .map(|blob| Some(Places { stored: vec![blob.origin], pending: Vec::new() }))
+                .map(|blob| {
+                    Some(Places {
+                        stored: vec![blob.origin],
+                        pending: Vec::new(),
+                    })
+                })
                 .collect());
         }
         let mut all = Vec::new();
@@ -165,7 +177,11 @@ impl Client {
     ) -> Folded {
         match self.has_reached(group, LOG_FIRST_LEVEL).await {
             Ok(_) => self.fs.writes().fold_files(files, origin, is_in_use).await,
-            Err(error) => Folded { bytes: 0, failed: files.iter().map(|node| node.ino).collect(), error: Some(error) },
+            Err(error) => Folded {
+                bytes: 0,
+                failed: files.iter().map(|node| node.ino).collect(),
+                error: Some(error),
+            },
         }
     }
 
@@ -191,7 +207,10 @@ impl Client {
     /// Divides the free part of a quota among the groups that have inodes of the subvolume, and a `newcomer`.
     #[doc(hidden)]
     pub async fn rebalance(&self, label: Label, shares: &Shares, newcomer: Option<GroupId>) -> Result<()> {
-        self.engine.rebalance(label, shares, newcomer.map(|group| (group, Amount::ZERO))).await.map(drop)
+        self.engine
+            .rebalance(label, shares, newcomer.map(|group| (group, Amount::ZERO)))
+            .await
+            .map(drop)
     }
 
     /// Moves room of a quota to a group, on behalf of a tenant.
@@ -225,7 +244,10 @@ impl Client {
         if self.engine.level(group) < level {
             // The known level may be outdated, or not reported yet.
             self.engine.ask_levels();
-            let _ = self.engine.read_behind(group, ReadOp::GetAttr { ino: InodeId::ROOT }, None).await?;
+            let _ = self
+                .engine
+                .read_behind(group, ReadOp::GetAttr { ino: InodeId::ROOT }, None)
+                .await?;
         }
         Ok(self.engine.level(group) >= level)
     }

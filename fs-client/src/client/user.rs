@@ -38,13 +38,20 @@ impl User {
     /// A user with one group.
     #[must_use]
     pub const fn new(uid: u32, gid: u32) -> User {
-        User { uid, gid, groups: Vec::new() }
+        User {
+            uid,
+            gid,
+            groups: Vec::new(),
+        }
     }
 
     /// Sets the supplementary groups.
     #[must_use]
     pub fn with_groups(self, groups: impl IntoIterator<Item = u32>) -> User {
-        User { groups: groups.into_iter().collect(), ..self }
+        User {
+            groups: groups.into_iter().collect(),
+            ..self
+        }
     }
 
     /// True for user 0, who passes every permission check.
@@ -58,7 +65,11 @@ impl User {
     }
 
     pub(super) fn check_owner(&self, attr: &Attr) -> Result<()> {
-        if self.is_root() || self.uid == attr.uid { Ok(()) } else { Err(Errno::EPERM.into()) }
+        if self.is_root() || self.uid == attr.uid {
+            Ok(())
+        } else {
+            Err(Errno::EPERM.into())
+        }
     }
 
     pub(super) fn new_entry(&self, parent: &Attr, node: NewNode, mode: u16) -> NewEntry {
@@ -66,7 +77,13 @@ impl User {
         // a set-group-id file of it.
         let is_stranger = parent.mode & SET_GROUP_ID != 0 && !self.is_root() && !self.is_member(parent.gid);
         let mode = mode & 0o7777 & if is_stranger { !SET_GROUP_ID } else { !0 };
-        NewEntry { node, mode, umask: 0, uid: self.uid, gid: self.gid }
+        NewEntry {
+            node,
+            mode,
+            umask: 0,
+            uid: self.uid,
+            gid: self.gid,
+        }
     }
 }
 
@@ -90,7 +107,11 @@ impl Client {
     /// Fails unless the user may remove the name of `entry` from `dir`.
     pub(super) async fn check_removal(&self, dir: &Attr, entry: &Attr) -> Result<()> {
         self.check_access(dir, WRITE | SEARCH).await?;
-        if dir.mode & STICKY == 0 { Ok(()) } else { self.user.check_owner(dir).or(self.user.check_owner(entry)) }
+        if dir.mode & STICKY == 0 {
+            Ok(())
+        } else {
+            self.user.check_owner(dir).or(self.user.check_owner(entry))
+        }
     }
 
     async fn access_acl(&self, attr: &Attr) -> Result<Option<Bytes>> {
@@ -100,7 +121,12 @@ impl Client {
         }
         let list = match self.fs.attrs().xattr_cached(attr.ino, acl::ACCESS) {
             Some(cached) => cached,
-            None => self.fs.attrs().xattr(attr.node(), Bytes::from_static(acl::ACCESS)).await,
+            None => {
+                self.fs
+                    .attrs()
+                    .xattr(attr.node(), Bytes::from_static(acl::ACCESS))
+                    .await
+            }
         };
         match list {
             Ok(list) => Ok(Some(list)),

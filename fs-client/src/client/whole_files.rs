@@ -51,8 +51,17 @@ impl Client {
         self.check_publish_level().await?;
         let (parent, name) = self.parent_of(path).await?;
         self.check_access(&parent, WRITE | SEARCH).await?;
-        let content = self.fs.writes().unpublished(parent.node(), self.user.new_entry(&parent, NewNode::File, mode))?;
-        Ok(NewFile { client: self.clone(), parent, name, content, len: 0 })
+        let content = self
+            .fs
+            .writes()
+            .unpublished(parent.node(), self.user.new_entry(&parent, NewNode::File, mode))?;
+        Ok(NewFile {
+            client: self.clone(),
+            parent,
+            name,
+            content,
+            len: 0,
+        })
     }
 
     /// Opens the present version of a regular file. This client's own writes to it must have been flushed.
@@ -74,7 +83,10 @@ impl Client {
     pub async fn reader_of(&self, attr: &Attr) -> Result<Reader> {
         check_is_file(attr)?;
         self.check_access(attr, READ).await.map_err(gone_as_stale)?;
-        Ok(Reader { file: self.hold(attr.node(), READ).await.map_err(gone_as_stale)?, attr: attr.clone() })
+        Ok(Reader {
+            file: self.hold(attr.node(), READ).await.map_err(gone_as_stale)?,
+            attr: attr.clone(),
+        })
     }
 
     /// The next names of a directory after `after`, in the order of their bytes, with their attributes. The result is
@@ -85,7 +97,10 @@ impl Client {
         check_is_directory(&dir)?;
         self.check_access(&dir, READ | SEARCH).await?;
         // `after` with a zero byte appended is the smallest name that follows it.
-        let mut request = PageRequest { from: [after, &[0]].concat().into(), ..PageRequest::default() };
+        let mut request = PageRequest {
+            from: [after, &[0]].concat().into(),
+            ..PageRequest::default()
+        };
         loop {
             match self.fs.names().sorted(dir.node(), request).await? {
                 (page, Some(next)) if page.is_empty() => request = next,
@@ -116,15 +131,25 @@ impl Client {
 impl NewFile {
     /// Appends bytes, and waits while the client's buffer is full.
     pub async fn write(&mut self, bytes: &[u8]) -> Result<()> {
-        self.content.write_at(self.len, bytes).await.inspect_err(|_| self.content.spoil())?;
+        self.content
+            .write_at(self.len, bytes)
+            .await
+            .inspect_err(|_| self.content.spoil())?;
         self.len += bytes.len() as u64;
         Ok(())
     }
 
     /// Appends a file's content. Within one group, that copies no data.
     pub async fn append(&mut self, source: &Reader) -> Result<()> {
-        let shared = SharedRange { file: source.attr.clone(), range: 0..source.attr.size, to: self.len };
-        self.content.share(&[shared]).await.inspect_err(|_| self.content.spoil())?;
+        let shared = SharedRange {
+            file: source.attr.clone(),
+            range: 0..source.attr.size,
+            to: self.len,
+        };
+        self.content
+            .share(&[shared])
+            .await
+            .inspect_err(|_| self.content.spoil())?;
         self.len += source.attr.size;
         Ok(())
     }
@@ -137,7 +162,10 @@ impl NewFile {
                 found => self.client.check_removal(&self.parent, &*found?).await?,
             }
         }
-        Ok(self.content.publish((&self.parent, &self.name), condition, &FinalAttributes::default()).await?)
+        Ok(self
+            .content
+            .publish((&self.parent, &self.name), condition, &FinalAttributes::default())
+            .await?)
     }
 }
 
@@ -150,16 +178,27 @@ impl Reader {
 
     /// Reads from the start of `range`: at most 4 MiB, and nothing only at the end of the range or the file.
     pub async fn read(&self, range: Range<u64>) -> Result<Bytes> {
-        let (reads, node, end) = (self.file.client.fs.reads(), self.file.node(), range.end.min(self.attr.size));
+        let (reads, node, end) = (
+            self.file.client.fs.reads(),
+            self.file.node(),
+            range.end.min(self.attr.size),
+        );
         if range.start >= end {
             return Ok(Bytes::new());
         }
-        let bytes = reads.read(node, range.start, reads.cheapest_len(node, range.start..end).await?).await?;
+        let bytes = reads
+            .read(node, range.start, reads.cheapest_len(node, range.start..end).await?)
+            .await?;
         // Checked after the read, so that a write during the read is noticed too.
         if self.file.is_dirty() {
             return Err(Errno::ESTALE.into());
         }
-        reads.check_unchanged(&Attr { home: node.home, ..self.attr.clone() }).await?;
+        reads
+            .check_unchanged(&Attr {
+                home: node.home,
+                ..self.attr.clone()
+            })
+            .await?;
         Ok(bytes)
     }
 }

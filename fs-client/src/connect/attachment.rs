@@ -46,11 +46,20 @@ pub fn learn_rules(client: &Client, cluster: &Cluster, region: &str) {
     client.fs().writes().set_suspensions(cluster.suspensions());
 
     let surviving = cluster.groups.iter().filter(|group| !group.survives.is_empty());
-    client.fs().names().set_surviving_groups(surviving.map(|group| group.id).collect());
+    client
+        .fs()
+        .names()
+        .set_surviving_groups(surviving.map(|group| group.id).collect());
 
     let rules = cluster.rules.iter().filter(|_| cluster.tenant.is_none());
-    let own = |rule: &Rule| UnitRule { depth: rule.depth, group: rule.groups.get(region).copied() };
-    client.fs().names().set_unit_rules(rules.map(|rule| (rule.directory.ino, own(rule))).collect());
+    let own = |rule: &Rule| UnitRule {
+        depth: rule.depth,
+        group: rule.groups.get(region).copied(),
+    };
+    client
+        .fs()
+        .names()
+        .set_unit_rules(rules.map(|rule| (rule.directory.ino, own(rule))).collect());
 }
 
 impl Attachment {
@@ -59,10 +68,16 @@ impl Attachment {
     pub async fn connect(cluster: &Cluster, options: &ClientOptions) -> Result<(Attachment, Vec<String>)> {
         let (endpoint, wan) = super::endpoint(cluster, options)?;
         // Only this client inherits the previous process's session, not the helper clients with the same options.
-        let config = ClientConfig { handover: options.handover, ..super::client_config(cluster, options) };
+        let config = ClientConfig {
+            handover: options.handover,
+            ..super::client_config(cluster, options)
+        };
         // A tenant gets its session and its rights from a node. Without a token (`None`) it shows the machine's secret.
         let config = tenant::admitted(cluster, config, &endpoint, None).await?;
-        let ring = Ring::new(endpoint.clone(), config.tenancy.clone().map_or(Asker::Mount, Asker::Tenant));
+        let ring = Ring::new(
+            endpoint.clone(),
+            config.tenancy.clone().map_or(Asker::Mount, Asker::Tenant),
+        );
         let (store, warnings) = match cluster.tenant {
             Some(_) => relayed_store(cluster, options, ring.clone())?,
             None => super::store(cluster, options, wan).await?,
@@ -73,7 +88,15 @@ impl Attachment {
         let (client, region) = (client.map_err(super::client_failure)?, options.region.clone());
         let first_rank = (!cluster.is_topology_unknown).then_some((cluster.epoch, cluster.topology_version));
         let present = watch::Sender::new(cluster.clone());
-        let attachment = Attachment { client, endpoint, store, ring, region, present, first_rank };
+        let attachment = Attachment {
+            client,
+            endpoint,
+            store,
+            ring,
+            region,
+            present,
+            first_rank,
+        };
         learn_rules(&attachment.client, cluster, &attachment.region);
         Ok((attachment, warnings))
     }
@@ -142,7 +165,10 @@ impl Attachment {
             }
         };
         let live = LiveConfig::new(file, Topology::default());
-        tokio::join!(topology::follow(live, self.client.clone(), TOPOLOGY_INTERVAL, changed), retry);
+        tokio::join!(
+            topology::follow(live, self.client.clone(), TOPOLOGY_INTERVAL, changed),
+            retry
+        );
     }
 }
 

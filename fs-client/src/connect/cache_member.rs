@@ -104,7 +104,9 @@ impl Member {
             return Err("it is slow".into());
         }
 
-        let Some((tried, why)) = &mut *self.down.lock() else { return Ok(()) };
+        let Some((tried, why)) = &mut *self.down.lock() else {
+            return Ok(());
+        };
         if tried.elapsed() >= REDIAL_PAUSE {
             *tried = Instant::now();
             let member = self.clone();
@@ -157,7 +159,11 @@ impl Member {
         let was_down = std::mem::replace(&mut *self.down.lock(), down).is_some();
         match (&reply, was_down, &self.target) {
             (Err(why), false, Target::Node(CacheEntry { name, .. }, _)) => {
-                tracing::warn!(cache = name, why, "skipping an unreachable cache node; see `globalfs cache list`");
+                tracing::warn!(
+                    cache = name,
+                    why,
+                    "skipping an unreachable cache node; see `globalfs cache list`"
+                );
             }
             (Err(why), false, Target::Peer(Peer { client, offer })) => tracing::warn!(
                 client,
@@ -177,7 +183,11 @@ impl Member {
         let connection = self.connect().await?;
         // An older cache does not know *sources*, the outside buckets from which imported blobs are read. It can still
         // find such a blob in the cluster's buckets.
-        let request = if connection.dialect() < DIALECT_OF_SLICES { request.without_source() } else { request };
+        let request = if connection.dialect() < DIALECT_OF_SLICES {
+            request.without_source()
+        } else {
+            request
+        };
         let request = match request {
             Request::GetBlocks { blob, .. } if connection.dialect() < DIALECT_OF_BLOCKS => Request::Get(blob),
             Request::Copy { .. } if connection.dialect() < DIALECT_OF_COPIES => {
@@ -205,11 +215,18 @@ impl Member {
     /// A tenant's request to a cache node also identifies the tenant. It may carry a *voucher*: a node's proof that one
     /// of the tenant's files contains this blob of another subvolume, as the files of clones do.
     fn encode(&self, request: Request) -> net::Result<Bytes> {
-        let Target::Node(_, Some(tenancy)) = &self.target else { return codec::encode(VERSION, &request) };
+        let Target::Node(_, Some(tenancy)) = &self.target else {
+            return codec::encode(VERSION, &request);
+        };
         let voucher = request.blob().and_then(|blob| tenancy.voucher(blob.id));
         codec::encode(
             VERSION,
-            &TenantRequest { introduction: tenancy.introduction, version: tenancy.version(), voucher, request },
+            &TenantRequest {
+                introduction: tenancy.introduction,
+                version: tenancy.version(),
+                voucher,
+                request,
+            },
         )
     }
 
@@ -223,12 +240,16 @@ impl Member {
             let connection = match &self.target {
                 Target::Node(entry, _) => self.endpoint.dial(&entry.address, &entry.name).await?,
                 Target::Peer(peer) => {
-                    self.endpoint.connect_to(peer.offer.address, &PeerName::client(&peer.client)).await?
+                    self.endpoint
+                        .connect_to(peer.offer.address, &PeerName::client(&peer.client))
+                        .await?
                 }
             };
             Ok(kept.insert(connection).clone())
         };
-        tokio::time::timeout(CONNECT_TIMEOUT, dial).await.map_err(|_| net::Error::Lost("no answer".into()))?
+        tokio::time::timeout(CONNECT_TIMEOUT, dial)
+            .await
+            .map_err(|_| net::Error::Lost("no answer".into()))?
     }
 }
 

@@ -119,7 +119,10 @@ impl List {
         let mut ranked = Vec::from_iter(self.others.iter().map(|(peer, member)| (rank(peer.offer.id), member)));
         ranked.retain(|(rank, member)| Some(*rank) > own_rank && member.check_available().is_ok());
         ranked.sort_by_key(|(rank, _)| Reverse(*rank));
-        ranked.into_iter().map(|((_, id), member)| (id, member.clone())).collect()
+        ranked
+            .into_iter()
+            .map(|((_, id), member)| (id, member.clone()))
+            .collect()
     }
 }
 
@@ -203,8 +206,15 @@ mod tests {
     fn view(own: u64, ids: impl IntoIterator<Item = u64>) -> Peers {
         let identity = ClusterCa::create("test").unwrap().issue(Role::Client, "eu").unwrap();
         let address = "127.0.0.1:0".parse().unwrap();
-        let endpoint = Endpoint::bind(EndpointConfig { bind: address, ..EndpointConfig::client(identity) }).unwrap();
-        let peer = |id: u64| Peer { client: id.to_string(), offer: Offer { id, address } };
+        let endpoint = Endpoint::bind(EndpointConfig {
+            bind: address,
+            ..EndpointConfig::client(identity)
+        })
+        .unwrap();
+        let peer = |id: u64| Peer {
+            client: id.to_string(),
+            offer: Offer { id, address },
+        };
 
         let peers = Peers::default();
         peers.set(&Vec::from_iter(ids.into_iter().map(peer)), Some(own), &endpoint);
@@ -254,7 +264,9 @@ mod tests {
             trials.fetch_add(1, Ordering::Relaxed);
             sleep(Duration::from_secs(bucket_seconds)).map(|()| true).boxed()
         };
-        let answer = pace.unless_slow(seconds, sleep(Duration::from_secs(seconds)), &trial).await;
+        let answer = pace
+            .unless_slow(seconds, sleep(Duration::from_secs(seconds)), &trial)
+            .await;
         (answer.is_some(), trials.load(Ordering::Relaxed))
     }
 

@@ -98,17 +98,25 @@ impl TenantRequest {
     /// not be written to.
     pub fn check(&self, access: &Access, tenant: &str, writable: Option<Region>) -> Result<(), RelayError> {
         // A node whose document is older than the client's may lack new rights, so its refusal is only temporary.
-        let refuse = if access.version < self.version { RelayError::Unavailable } else { RelayError::Failed };
+        let refuse = if access.version < self.version {
+            RelayError::Unavailable
+        } else {
+            RelayError::Failed
+        };
         // At the latest possible time every token has expired, so only machines that have joined are admitted.
-        let admitted =
-            access.admit(tenant, &self.introduction, TimeNs(i64::MAX)).map_err(|denial| refuse(denial.to_string()))?;
+        let admitted = access
+            .admit(tenant, &self.introduction, TimeNs(i64::MAX))
+            .map_err(|denial| refuse(denial.to_string()))?;
         let is_allowed = match &self.request {
             // The node would read whatever object a slice names, with the cluster's credentials.
             request if request.blob().is_some_and(|blob| blob.slice().is_some()) => false,
-            Request::Copy { blob, is_sent: false, .. } => {
-                admitted.welcome.grant.check_write(blob.id.label()).is_ok() && writable.is_some()
-            }
-            Request::Put(blob) | Request::Copy { blob, is_sent: true, .. } => {
+            Request::Copy {
+                blob, is_sent: false, ..
+            } => admitted.welcome.grant.check_write(blob.id.label()).is_ok() && writable.is_some(),
+            Request::Put(blob)
+            | Request::Copy {
+                blob, is_sent: true, ..
+            } => {
                 admitted.welcome.may_put(blob.id)
                     && writable == Some(Region(blob.id.origin))
                     && blob.len_bytes <= BLOB_LEN_BYTES_MAX
@@ -122,7 +130,9 @@ impl TenantRequest {
         if is_allowed {
             Ok(())
         } else {
-            Err(refuse(format!("the rights of tenant {tenant} do not allow this request")))
+            Err(refuse(format!(
+                "the rights of tenant {tenant} do not allow this request"
+            )))
         }
     }
 }

@@ -71,10 +71,17 @@ impl Ring {
 
     /// Adopts a region's present cache nodes.
     pub fn follow(&self, cluster: &Cluster, region: &str) {
-        let tenancy = if let Asker::Tenant(tenancy) = &self.asker { Some(tenancy) } else { None };
+        let tenancy = if let Asker::Tenant(tenancy) = &self.asker {
+            Some(tenancy)
+        } else {
+            None
+        };
         if tenancy.is_some() {
             let describe = |one: &config::Region| {
-                (Region(one.number), (one.name.clone(), Region(cluster.host_of_bucket(one).number)))
+                (
+                    Region(one.number),
+                    (one.name.clone(), Region(cluster.host_of_bucket(one).number)),
+                )
             };
             *self.regions.write() = cluster.regions.iter().map(describe).collect();
         }
@@ -83,7 +90,12 @@ impl Ring {
             let known = members.iter().find(|(known, _)| known == entry).cloned();
             known.unwrap_or_else(|| (entry.clone(), Member::new(entry, &self.endpoint, tenancy.cloned())))
         };
-        *members = cluster.caches.iter().filter(|entry| entry.region == region).map(member).collect();
+        *members = cluster
+            .caches
+            .iter()
+            .filter(|entry| entry.region == region)
+            .map(member)
+            .collect();
     }
 
     /// The reply of the first node that can serve a tenant now.
@@ -103,8 +115,12 @@ impl Ring {
 
     /// The nodes in the order in which they are asked for this blob.
     fn ranked(&self, blob: BlobId) -> Vec<Arc<Member>> {
-        let mut scored: Vec<_> =
-            self.members.read().iter().map(|(entry, member)| (score(entry, blob), member.clone())).collect();
+        let mut scored: Vec<_> = self
+            .members
+            .read()
+            .iter()
+            .map(|(entry, member)| (score(entry, blob), member.clone()))
+            .collect();
         scored.sort_by(|one, other| other.0.total_cmp(&one.0));
         scored.into_iter().map(|(_, member)| member).collect()
     }
@@ -141,7 +157,11 @@ fn data_of(reply: Reply) -> Option<SharedData> {
 impl SharedCache for Ring {
     async fn get(&self, blob: &BlobRef, blocks: Option<Range<u32>>, trial: &Trial<'_>) -> Option<SharedData> {
         let request = match blocks {
-            Some(Range { start, end }) => Request::GetBlocks { blob: blob.clone(), start, end },
+            Some(Range { start, end }) => Request::GetBlocks {
+                blob: blob.clone(),
+                start,
+                end,
+            },
             None => Request::Get(blob.clone()),
         };
         if let Some(data) = self.peers.ask(blob.id, &request, trial).await.and_then(data_of) {
@@ -171,7 +191,11 @@ impl SharedCache for Ring {
         }
         // An eviction goes to all nodes: any of them may have cached the blob while a higher-ranked one was down.
         let replies = futures::future::join_all(members.chunks(1).map(|one| ask_first(one, request.clone()))).await;
-        Some(replies.into_iter().try_fold(false, |any, reply| Ok(outcome(reply)? || any)))
+        Some(
+            replies
+                .into_iter()
+                .try_fold(false, |any, reply| Ok(outcome(reply)? || any)),
+        )
     }
 
     fn has_this_process(&self) -> bool {
@@ -205,7 +229,11 @@ impl Relay for Ring {
         // The running copies `record` their progress, and a copy that waits for its turn counts that as its own.
         let _turn = progress.follow(turns.acquire()).await;
 
-        let request = Request::Copy { blob: blob.clone(), target, is_sent: data.is_some() };
+        let request = Request::Copy {
+            blob: blob.clone(),
+            target,
+            is_sent: data.is_some(),
+        };
         match progress.record(self.relay(blob, request, data)).await? {
             Reply::Stored => Ok(()),
             _ => Err(RelayError::Failed(UNEXPECTED.into())),
@@ -239,7 +267,10 @@ mod tests {
             first(3, blob).into_iter().for_each(|node| shares[node] += 1);
         }
         assert!(
-            shares.iter().zip([1000, 2000, 1000]).all(|(share, due): (&u32, u32)| share.abs_diff(due) < 120),
+            shares
+                .iter()
+                .zip([1000, 2000, 1000])
+                .all(|(share, due): (&u32, u32)| share.abs_diff(due) < 120),
             "{shares:?}"
         );
     }

@@ -19,10 +19,17 @@ pub fn place(cluster: &str, region: &str) -> Option<PathBuf> {
     let root = if rustix::process::geteuid().is_root() {
         PathBuf::from("/var/cache")
     } else {
-        let absolute = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+        let absolute = |name| {
+            std::env::var_os(name)
+                .map(PathBuf::from)
+                .filter(|path| path.is_absolute())
+        };
         absolute("XDG_CACHE_HOME").or_else(|| Some(absolute("HOME")?.join(".cache")))?
     };
-    Some(root.join("globalfs/blobs").join(format!("{region}@{cluster}").replace('/', "_")))
+    Some(
+        root.join("globalfs/blobs")
+            .join(format!("{region}@{cluster}").replace('/', "_")),
+    )
 }
 
 /// Whether a cache without a configured size may follow its disk, that is, take its size from the disk's free space.
@@ -41,16 +48,27 @@ pub fn open(config: &CacheConfig) -> anyhow::Result<Cache> {
     }
 
     let free_bytes = disk.f_bavail.saturating_mul(disk.f_bsize as u64);
-    let bytes_max = if config.follows_disk { config.bytes_max } else { config.bytes_max.min(free_bytes / 2) };
+    let bytes_max = if config.follows_disk {
+        config.bytes_max
+    } else {
+        config.bytes_max.min(free_bytes / 2)
+    };
     let open = |number: usize| {
-        Cache::open(CacheConfig { bytes_max, folder: place.join(number.to_string()), ..config.clone() })
+        Cache::open(CacheConfig {
+            bytes_max,
+            folder: place.join(number.to_string()),
+            ..config.clone()
+        })
     };
     Ok((1..FOLDERS_MAX).fold(open(0), |opened, number| opened.or_else(|_| open(number)))?)
 }
 
 /// The folder need not exist yet.
 fn file_system_of(folder: &Path) -> Option<StatFs> {
-    std::path::absolute(folder).ok()?.ancestors().find_map(|folder| rustix::fs::statfs(folder).ok())
+    std::path::absolute(folder)
+        .ok()?
+        .ancestors()
+        .find_map(|folder| rustix::fs::statfs(folder).ok())
 }
 
 fn is_local_disk(disk: &StatFs) -> bool {

@@ -35,11 +35,18 @@ pub enum Request {
     Fetch { has: Versions, renews: bool },
     /// Gives secrets to another server. The receiver accepts them only once its topology has reached
     /// `topology_version`, because with an older roster it might pass them to a removed machine.
-    Store { secrets: Vec<Secret>, topology_version: u64 },
+    Store {
+        secrets: Vec<Secret>,
+        topology_version: u64,
+    },
     /// Asks which [`Versions`] each machine had at its last fetch, by its name.
     Holders,
     /// Has a server try a region's next bucket or keys, with its own rights and environment.
-    Try { region: String, candidate: Box<BucketWithKeys>, is_same_bucket: bool },
+    Try {
+        region: String,
+        candidate: Box<BucketWithKeys>,
+        is_same_bucket: bool,
+    },
     /// Says that the sender, a client that expires when it is absent for too long, is still there.
     Heartbeat,
     /// Asks for how long each client that can expire has been silent, by the id of its key.
@@ -69,7 +76,9 @@ impl Files {
     pub fn install(&self, cluster: &Cluster) -> Result {
         for (peer, certificate) in &self.certificates {
             let PeerName { role, name } = peer.parse()?;
-            cluster.home().write(cluster.identity_files(role, &name).0, certificate)?;
+            cluster
+                .home()
+                .write(cluster.identity_files(role, &name).0, certificate)?;
         }
         cluster.home().install(&self.secrets)
     }
@@ -84,13 +93,19 @@ pub async fn ask<T: DeserializeOwned>(server: &Connection, request: &impl Serial
     let exchange = async {
         let (sender, mut receiver) = server.open(CHANNEL).await?;
         sender.send(frame.into()).await?;
-        receiver.recv().await?.ok_or_else(|| net::Error::Lost("no reply".into()))
+        receiver
+            .recv()
+            .await?
+            .ok_or_else(|| net::Error::Lost("no reply".into()))
     };
 
     let name = &server.peer().name;
     let frame = match (exchange.await, server.refusal()) {
         (Err(_), Some(reason)) => {
-            return Err(Failure::new(ErrorKind::NotPermitted, format!("server {name} refuses: {reason}")));
+            return Err(Failure::new(
+                ErrorKind::NotPermitted,
+                format!("server {name} refuses: {reason}"),
+            ));
         }
         (frame, _) => frame.or_kind_with(ErrorKind::Unavailable, || format!("server {name}"))?,
     };
@@ -100,17 +115,32 @@ pub async fn ask<T: DeserializeOwned>(server: &Connection, request: &impl Serial
 /// As [`ask`], on a new connection and with a short timeout. Only for requests that a server answers at once.
 pub async fn call<T: DeserializeOwned>(endpoint: &Endpoint, server: &Node, request: &Request) -> Result<T> {
     let calling = async {
-        ask(&endpoint.dial(&server.address, &server.name).await.or_kind(ErrorKind::Unavailable)?, request).await
+        ask(
+            &endpoint
+                .dial(&server.address, &server.name)
+                .await
+                .or_kind(ErrorKind::Unavailable)?,
+            request,
+        )
+        .await
     };
     let silent = |_| {
-        Failure::new(ErrorKind::Unavailable, format!("server {} does not answer at {}", server.name, server.address))
+        Failure::new(
+            ErrorKind::Unavailable,
+            format!("server {} does not answer at {}", server.name, server.address),
+        )
     };
     timeout(SERVER_TIMEOUT, calling).await.map_err(silent)?
 }
 
 /// The servers on the roster, those of this machine's region first.
 pub fn servers(cluster: &Cluster) -> Vec<&Node> {
-    let is_server = |node: &&Node| cluster.roster.as_ref().is_some_and(|roster| roster.is_server(&node.name));
+    let is_server = |node: &&Node| {
+        cluster
+            .roster
+            .as_ref()
+            .is_some_and(|roster| roster.is_server(&node.name))
+    };
     let mut servers = Vec::from_iter(cluster.nodes.iter().filter(is_server));
     servers.sort_by_key(|node| cluster.enrolment.as_ref().is_some_and(|own| own.region != node.region));
     servers
@@ -119,15 +149,24 @@ pub fn servers(cluster: &Cluster) -> Vec<&Node> {
 /// A network endpoint that authenticates with this machine's own key.
 pub fn endpoint(cluster: &Cluster) -> Result<Endpoint> {
     let options = ClientOptions::tool(cluster, None, SERVER_TIMEOUT)?;
-    let options = ClientOptions { identity: cluster.mount_identity(&options.region), emulated: false, ..options };
+    let options = ClientOptions {
+        identity: cluster.mount_identity(&options.region),
+        emulated: false,
+        ..options
+    };
     Ok(super::endpoint(cluster, &options)?.0)
 }
 
 /// Whether the roster has a secret for this machine that its directory lacks.
 pub fn lacks_secrets(cluster: &Cluster) -> bool {
-    let Some((own, roster)) = cluster.enrolment.as_ref().zip(cluster.roster.as_ref()) else { return false };
+    let Some((own, roster)) = cluster.enrolment.as_ref().zip(cluster.roster.as_ref()) else {
+        return false;
+    };
     let has = cluster.home().versions();
-    roster.secrets.iter().any(|(path, version)| home::is_for(own.machine.kind, path) && has.get(path) < Some(version))
+    roster
+        .secrets
+        .iter()
+        .any(|(path, version)| home::is_for(own.machine.kind, path) && has.get(path) < Some(version))
 }
 
 /// Whether this machine's client certificate expires within `RENEWAL_LEAD`. False if it cannot be read.
@@ -155,7 +194,10 @@ pub fn refresh(cluster: &Cluster) -> BoxFuture<'_, Result> {
         }
 
         let endpoint = endpoint(cluster)?;
-        let request = || Request::Fetch { has: cluster.home().versions(), renews: is_renewal_due(cluster) };
+        let request = || Request::Fetch {
+            has: cluster.home().versions(),
+            renews: is_renewal_due(cluster),
+        };
         let mut failure = Failure::new(ErrorKind::Unavailable, "no server has the newest keys");
         for server in servers(cluster) {
             match call::<Files>(&endpoint, server, &request()).await {

@@ -18,12 +18,26 @@ const HEARTBEATS: u32 = 10;
 
 /// The absence after which this machine expires, or `None` if it never does.
 fn absence_max(cluster: &Cluster) -> Option<Duration> {
-    cluster.enrolment.as_ref()?.machine.absence_max_s.map(Duration::from_secs)
+    cluster
+        .enrolment
+        .as_ref()?
+        .machine
+        .absence_max_s
+        .map(Duration::from_secs)
 }
 
 /// The time since a server has last answered.
 fn silence(cluster: &Cluster) -> Option<Duration> {
-    cluster.home().0.join(FILE_NAME).metadata().ok()?.modified().ok()?.elapsed().ok()
+    cluster
+        .home()
+        .0
+        .join(FILE_NAME)
+        .metadata()
+        .ok()?
+        .modified()
+        .ok()?
+        .elapsed()
+        .ok()
 }
 
 /// Records that a server has answered.
@@ -38,12 +52,19 @@ pub(super) async fn send_if_due(cluster: &Cluster) -> Result {
     }
 
     let endpoint = enrolment::endpoint(cluster)?;
-    let is_near = |server: &&Node| cluster.enrolment.as_ref().is_some_and(|own| own.region == server.region);
+    let is_near = |server: &&Node| {
+        cluster
+            .enrolment
+            .as_ref()
+            .is_some_and(|own| own.region == server.region)
+    };
     let (near, far): (Vec<_>, Vec<_>) = enrolment::servers(cluster).into_iter().partition(is_near);
     let mut result = Ok(());
     for servers in [near, far] {
         let calls = Vec::from_iter(
-            servers.into_iter().map(|server| enrolment::call::<()>(&endpoint, server, &Request::Heartbeat)),
+            servers
+                .into_iter()
+                .map(|server| enrolment::call::<()>(&endpoint, server, &Request::Heartbeat)),
         );
         for answer in join_all(calls).await {
             if answer.is_ok() {

@@ -24,7 +24,10 @@ pub struct Members<'a> {
 impl<'a> Members<'a> {
     /// The founding voters of the configuration.
     pub fn founding(cluster: &'a Cluster) -> Self {
-        Members { cluster, changed: BTreeMap::new() }
+        Members {
+            cluster,
+            changed: BTreeMap::new(),
+        }
     }
 
     /// Asks all nodes and keeps the newest memberships.
@@ -50,7 +53,11 @@ impl<'a> Members<'a> {
     /// Adopts a reported membership if it is newer than the known one.
     #[must_use]
     pub fn with(mut self, group: GroupId, reported: Membership) -> Self {
-        if self.changed.get(&group).is_none_or(|known| known.version < reported.version) {
+        if self
+            .changed
+            .get(&group)
+            .is_none_or(|known| known.version < reported.version)
+        {
             self.changed.insert(group, reported);
         }
         self
@@ -63,7 +70,9 @@ impl<'a> Members<'a> {
 
     /// The number of voters, including removed nodes that have no successor yet.
     pub fn seats(&self, group: GroupId) -> usize {
-        self.changed.get(&group).map_or_else(|| self.voters(group).len(), |known| known.voters().count())
+        self.changed
+            .get(&group)
+            .map_or_else(|| self.voters(group).len(), |known| known.voters().count())
     }
 
     /// Nodes that can answer reads: voters and learners.
@@ -90,9 +99,13 @@ impl<'a> Members<'a> {
     fn of(&self, group: GroupId, wanted: impl Fn(MemberRole) -> bool) -> Vec<&'a Node> {
         let Some(known) = self.changed.get(&group) else {
             let founded = self.cluster.groups.iter().find(|founded| founded.id == group);
-            return founded.map(|group| self.cluster.voters(group).collect()).unwrap_or_default();
+            return founded
+                .map(|group| self.cluster.voters(group).collect())
+                .unwrap_or_default();
         };
         let members = known.members.iter().filter(|member| wanted(member.role));
-        members.filter_map(|member| self.cluster.nodes.iter().find(|node| node.id == member.replica)).collect()
+        members
+            .filter_map(|member| self.cluster.nodes.iter().find(|node| node.id == member.replica))
+            .collect()
     }
 }

@@ -77,7 +77,10 @@ impl ClientOptions {
         let region = match region {
             Some(name) => cluster.region(name)?.name.clone(),
             None => {
-                let own = cluster.enrolment.as_ref().and_then(|own| cluster.region(&own.region).ok());
+                let own = cluster
+                    .enrolment
+                    .as_ref()
+                    .and_then(|own| cluster.region(&own.region).ok());
                 let first = cluster.regions.iter().find(|region| region.lost.is_none());
                 own.or(first).unwrap_or(&cluster.regions[0]).name.clone()
             }
@@ -105,8 +108,15 @@ impl ClientOptions {
         let has_key = |role, name: &str| std::fs::File::open(cluster.identity_files(role, name).1).is_ok();
         let node = cluster.nodes.iter().find(|node| has_key(Role::Node, &node.name));
         Ok(match node.filter(|_| !has_key(Role::Client, &identity)) {
-            Some(node) => ClientOptions { identity: node.name.clone(), role: Role::Node, ..client_options },
-            None => ClientOptions { identity, ..client_options },
+            Some(node) => ClientOptions {
+                identity: node.name.clone(),
+                role: Role::Node,
+                ..client_options
+            },
+            None => ClientOptions {
+                identity,
+                ..client_options
+            },
         })
     }
 
@@ -132,11 +142,19 @@ impl ClientOptions {
 pub fn endpoint(cluster: &Cluster, client_options: &ClientOptions) -> Result<(Endpoint, Option<Arc<Wan>>)> {
     let identity = cluster.identity(client_options.role, &client_options.identity)?;
     let mut config = EndpointConfig::client(identity);
-    let wan = if client_options.emulated { cluster.watch_wan()? } else { None };
+    let wan = if client_options.emulated {
+        cluster.watch_wan()?
+    } else {
+        None
+    };
     if let Some(wan) = &wan {
         let mut nodes = Vec::new();
         for node in &cluster.nodes {
-            nodes.extend(node.resolve()?.into_iter().map(|address| (address, node.region.clone())));
+            nodes.extend(
+                node.resolve()?
+                    .into_iter()
+                    .map(|address| (address, node.region.clone())),
+            );
         }
         config.wan = Some(WanSide::client(wan.clone(), client_options.region.clone(), nodes));
     }
@@ -146,7 +164,10 @@ pub fn endpoint(cluster: &Cluster, client_options: &ClientOptions) -> Result<(En
     let mut addresses = cluster.nodes.iter().map(|node| &node.address).chain(caches);
     let dual_stack = (std::net::Ipv6Addr::UNSPECIFIED, 0).into();
     if addresses.any(|address| address.parse::<std::net::SocketAddrV4>().is_err())
-        && let Ok(endpoint) = Endpoint::bind(EndpointConfig { bind: dual_stack, ..config.clone() })
+        && let Ok(endpoint) = Endpoint::bind(EndpointConfig {
+            bind: dual_stack,
+            ..config.clone()
+        })
     {
         return Ok((endpoint, wan));
     }
@@ -201,7 +222,9 @@ pub async fn with_any_client<T>(
 ) -> Result<T> {
     let client = connect_as_anybody(cluster, client_options).await?;
     let done = work(&client).await;
-    finish(&client, done).await.map_err(|failure| with_group_name(cluster, failure))
+    finish(&client, done)
+        .await
+        .map_err(|failure| with_group_name(cluster, failure))
 }
 
 /// Puts the group's name into a failure's message. A client's errors have only the group's number.
@@ -209,7 +232,10 @@ fn with_group_name(cluster: &Cluster, failure: Failure) -> Failure {
     use crate::Error::{Overtaken, SessionLost, Timeout, Unreachable};
     match failure.error.chain().find_map(|cause| cause.downcast_ref()) {
         Some(Timeout { group, .. } | Unreachable { group, .. } | SessionLost { group } | Overtaken { group }) => {
-            let (number, name) = (format!("group {group}"), format!("group {}", cluster.group_name(*group)));
+            let (number, name) = (
+                format!("group {group}"),
+                format!("group {}", cluster.group_name(*group)),
+            );
             Failure::new(failure.kind, failure.message().replacen(&number, &name, 1))
         }
         _ => failure,
@@ -247,7 +273,9 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
     // Committing small files to the log first needs a compactor, because nothing else uploads the files of a dead
     // mount. It gains nothing if the bucket is a directory, where a put takes no longer than a commit.
     settings.log_first &= cluster.limits.compact.0 > 0
-        && cluster.region(&client_options.region).is_ok_and(|region| !region.bucket.is_folder());
+        && cluster
+            .region(&client_options.region)
+            .is_ok_and(|region| !region.bucket.is_folder());
 
     ClientConfig {
         label: client_options.label.clone(),
@@ -289,7 +317,9 @@ pub async fn store(
 ) -> Result<(BlobStore, Vec<String>)> {
     let own = match client_options.handover.is_successor() {
         // This process continues a running mount. Programs are waiting, and need the mount even if its bucket is down.
-        true => configure(cluster, cluster.region(&client_options.region)?)?.err().map(OwnBucket::Down),
+        true => configure(cluster, cluster.region(&client_options.region)?)?
+            .err()
+            .map(OwnBucket::Down),
         false => Some(own_bucket::open_for_mount(cluster, client_options).await?),
     };
     let (store, warnings) = store_with(cluster, client_options, wan, own)?;
@@ -301,10 +331,17 @@ pub async fn store(
 
 /// Tells the store which regions are in its own cloud, and whether its region uses another region's bucket.
 fn learn_locality(cluster: &Cluster, store: &BlobStore) {
-    let numbers = cluster.regions.iter().filter(|region| region.is_in_use()).map(|region| region.number);
+    let numbers = cluster
+        .regions
+        .iter()
+        .filter(|region| region.is_in_use())
+        .map(|region| region.number);
     let own = store.local().0;
     store.set_locality(Locality {
-        same_cloud: numbers.filter(|other| cluster.is_in_cloud_of(own, *other)).map(Region).collect(),
+        same_cloud: numbers
+            .filter(|other| cluster.is_in_cloud_of(own, *other))
+            .map(Region)
+            .collect(),
         is_bucket_borrowed: cluster
             .numbered_region(own)
             .is_some_and(|region| cluster.host_of_bucket(region).number != own),
@@ -362,7 +399,10 @@ fn store_with(
 
     let (cache, limits) = cache_and_limits(client_options)?;
     let link: Arc<dyn Link> = match wan {
-        Some(wan) => Arc::new(EmulatedLink { wan, cluster: cluster.clone() }),
+        Some(wan) => Arc::new(EmulatedLink {
+            wan,
+            cluster: cluster.clone(),
+        }),
         None => Arc::new(Direct),
     };
     let local = Region(cluster.region_number(&client_options.region));
@@ -381,8 +421,16 @@ fn cache_and_limits(client_options: &ClientOptions) -> Result<(Option<Cache>, St
     let memory = usize::try_from(client_options.memory.0).unwrap_or(usize::MAX);
     let config_of = |folder: &PathBuf, size: &Option<ByteSize>| {
         let follows_disk = size.is_none() && default_cache::may_follow_disk(folder);
-        let bytes_max = if follows_disk { u64::MAX } else { size.unwrap_or(cluster::config::SMALL_CACHE).0 };
-        CacheConfig { bytes_max, follows_disk, ..CacheConfig::new(folder).with_index_memory(memory / 4) }
+        let bytes_max = if follows_disk {
+            u64::MAX
+        } else {
+            size.unwrap_or(cluster::config::SMALL_CACHE).0
+        };
+        CacheConfig {
+            bytes_max,
+            follows_disk,
+            ..CacheConfig::new(folder).with_index_memory(memory / 4)
+        }
     };
     let cache = match &client_options.cache {
         Some((folder, size)) if *size != Some(ByteSize(0)) => {
@@ -405,7 +453,11 @@ fn cache_and_limits(client_options: &ClientOptions) -> Result<(Option<Cache>, St
     };
 
     // Without a disk cache, fetched data must stay in memory until the kernel has read all its pieces.
-    let (fetched, kept) = if cache.is_some() { (memory / 4, memory / 16) } else { (memory / 8, memory / 16 * 3) };
+    let (fetched, kept) = if cache.is_some() {
+        (memory / 4, memory / 16)
+    } else {
+        (memory / 8, memory / 16 * 3)
+    };
     let limits = StoreLimits {
         deadline: client_options.deadline,
         fetch_bytes_max: fetched.clamp(8 << 20, 2 << 30),
@@ -431,7 +483,10 @@ pub fn diagnose_silence(client: &Client, failure: Failure) -> Failure {
 /// Gives the store the buckets from which files were imported.
 fn learn_sources(cluster: &Cluster, store: &BlobStore) {
     for (name, source) in &cluster.sources {
-        store.set_source(name, Some(&source.bucket).filter(|_| source.state != SourceState::Removed));
+        store.set_source(
+            name,
+            Some(&source.bucket).filter(|_| source.state != SourceState::Removed),
+        );
     }
 }
 
@@ -440,7 +495,9 @@ pub fn learn_replaced_buckets(cluster: &Cluster, store: &BlobStore) {
     learn_sources(cluster, store);
     learn_locality(cluster, store);
     for region in &cluster.regions {
-        store.replace(Region(region.number), region.history.replaced.len(), || configure(cluster, region).ok()?.ok());
+        store.replace(Region(region.number), region.history.replaced.len(), || {
+            configure(cluster, region).ok()?.ok()
+        });
     }
 }
 
@@ -495,7 +552,10 @@ pub fn client_failure(error: crate::Error) -> Failure {
         Error::Posix(errno) => return posix_failure(*errno, error),
         Error::AfterLoss => return Failure::from(error),
     };
-    Failure { kind, error: error.into() }
+    Failure {
+        kind,
+        error: error.into(),
+    }
 }
 
 /// A client's error about a path of the volume.
@@ -505,7 +565,14 @@ pub fn path_failure(path: &str, error: crate::Error) -> Failure {
         _ => return client_failure(error),
     };
     let exit = posix_failure(errno, error).kind;
-    Failure::new(exit, format!("{}: {}", cluster::text::plain(path), std::io::Error::from_raw_os_error(errno.0)))
+    Failure::new(
+        exit,
+        format!(
+            "{}: {}",
+            cluster::text::plain(path),
+            std::io::Error::from_raw_os_error(errno.0)
+        ),
+    )
 }
 
 fn posix_failure(errno: crate::Errno, error: crate::Error) -> Failure {
@@ -519,7 +586,10 @@ fn posix_failure(errno: crate::Errno, error: crate::Error) -> Failure {
         }
         _ => ErrorKind::Other,
     };
-    Failure { kind, error: error.into() }
+    Failure {
+        kind,
+        error: error.into(),
+    }
 }
 
 /// Applies the emulated network's delays and cuts to bucket requests.
@@ -531,10 +601,16 @@ struct EmulatedLink {
 #[async_trait]
 impl Link for EmulatedLink {
     async fn cross(&self, from: Region, to: Region, _bytes: usize) -> std::result::Result<(), Unreachable> {
-        let name = |region: Region| self.cluster.numbered_region(region.0).map_or("", |region| region.name.as_str());
+        let name = |region: Region| {
+            self.cluster
+                .numbered_region(region.0)
+                .map_or("", |region| region.name.as_str())
+        };
         let there = self.wan.one_way(name(from), name(to));
         let back = self.wan.one_way(name(to), name(from));
-        let (Some(there), Some(back)) = (there, back) else { return Err(Unreachable { from, to }) };
+        let (Some(there), Some(back)) = (there, back) else {
+            return Err(Unreachable { from, to });
+        };
         tokio::time::sleep(there + back).await;
         Ok(())
     }

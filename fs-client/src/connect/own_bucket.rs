@@ -47,7 +47,12 @@ pub fn open<'a>(
         // determined. Inner error: the bucket cannot be configured.
         let bucket = super::configure(cluster, region)?.or_kind_with(ErrorKind::Config, || doing(cluster, region))?;
         let mut warnings = Vec::from_iter(compare_with_topology(cluster, region, &bucket).await?);
-        warnings.extend(bucket.inspect(may_be_full).await.or_kind_with(ErrorKind::Config, || doing(cluster, region))?);
+        warnings.extend(
+            bucket
+                .inspect(may_be_full)
+                .await
+                .or_kind_with(ErrorKind::Config, || doing(cluster, region))?,
+        );
         Ok((bucket, warnings))
     })
 }
@@ -63,11 +68,18 @@ pub async fn open_for_mount(cluster: &Cluster, client_options: &ClientOptions) -
         Ok(opened) => opened,
         Err(_) if has_copies(cluster, client_options).await? => {
             let reason = format!("no answer within {PATIENCE:?}");
-            return Ok(OwnBucket::Down(datastore::Error::Config { url: region.bucket.url.clone(), reason }));
+            return Ok(OwnBucket::Down(datastore::Error::Config {
+                url: region.bucket.url.clone(),
+                reason,
+            }));
         }
         Err(_) => opening.await,
     };
-    match opened.as_ref().err().and_then(|failure| outage(cluster, region, failure)) {
+    match opened
+        .as_ref()
+        .err()
+        .and_then(|failure| outage(cluster, region, failure))
+    {
         Some(error) if has_copies(cluster, client_options).await? => Ok(OwnBucket::Down(error.clone())),
         _ => opened.map(|(bucket, warnings)| OwnBucket::Usable(bucket, warnings)),
     }
@@ -84,7 +96,11 @@ pub fn add_when_usable(cluster: &Cluster, region: &config::Region, store: &BlobS
                     for warning in &warnings {
                         tracing::warn!("{warning}");
                     }
-                    tracing::info!(region = region.name, bucket = bucket.url(), "the region's bucket works again");
+                    tracing::info!(
+                        region = region.name,
+                        bucket = bucket.url(),
+                        "the region's bucket works again"
+                    );
                     store.add(Region(region.number), bucket);
                 }
                 Err(failure) if outage(&cluster, &region, &failure).is_some() => {}
@@ -109,7 +125,9 @@ pub fn add_when_usable(cluster: &Cluster, region: &config::Region, store: &BlobS
         }
     };
 
-    let spawned = std::thread::Builder::new().name("bucket".into()).spawn(move || runtime.block_on(until_the_end()));
+    let spawned = std::thread::Builder::new()
+        .name("bucket".into())
+        .spawn(move || runtime.block_on(until_the_end()));
     Ok(spawned.map(drop).context("watching the region's bucket")?)
 }
 
@@ -124,7 +142,10 @@ async fn open_for_mirror(cluster: &Cluster, region: &config::Region) -> Result<O
             return Err(error).or_kind_with(ErrorKind::Config, || doing(cluster, region));
         }
         Ok(Err(error)) => vec![error.to_string()],
-        Err(_) => vec![format!("bucket {} has not answered within {PATIENCE:?}; check its server", bucket.url())],
+        Err(_) => vec![format!(
+            "bucket {} has not answered within {PATIENCE:?}; check its server",
+            bucket.url()
+        )],
     };
     Ok(OwnBucket::Usable(bucket, warnings))
 }
@@ -141,7 +162,9 @@ fn doing(cluster: &Cluster, region: &config::Region) -> String {
 /// - Their places differ: the URL or canonical path, or the server.
 fn overridden<'a>(cluster: &'a Cluster, region: &config::Region) -> Option<&'a BucketConfig> {
     // A command that gives the region a new bucket passes one that is in neither the file nor the topology.
-    let is_of_file = cluster.region(&region.name).is_ok_and(|known| known.bucket == region.bucket);
+    let is_of_file = cluster
+        .region(&region.name)
+        .is_ok_and(|known| known.bucket == region.bucket);
     let recorded = cluster.recorded_buckets.get(&region.number);
     // With equal URLs and endpoints, assume one bucket if this machine lacks the credentials that would tell.
     let recorded = recorded.filter(|recorded| {
@@ -153,7 +176,9 @@ fn overridden<'a>(cluster: &'a Cluster, region: &config::Region) -> Option<&'a B
 /// A file may name the topology's bucket by another path or endpoint, so only their stamps tell whether it is the same.
 /// Fails if blobs would go where other machines do not look, and returns a warning if that cannot be ruled out.
 async fn compare_with_topology(cluster: &Cluster, region: &config::Region, bucket: &Bucket) -> Result<Option<String>> {
-    let Some(recorded) = overridden(cluster, region) else { return Ok(None) };
+    let Some(recorded) = overridden(cluster, region) else {
+        return Ok(None);
+    };
     let owner = cluster.owner_of_bucket(region)?;
     let examine = async {
         let theirs = Bucket::configure(recorded)?.owned_by(owner);
@@ -164,8 +189,14 @@ async fn compare_with_topology(cluster: &Cluster, region: &config::Region, bucke
         Ok::<_, datastore::Error>((theirs.stamp().await?, theirs.has_blobs().await?))
     };
     // The stamp of the topology's bucket and whether it has blobs, or `None` if it cannot be examined from here.
-    let theirs = timeout(PATIENCE / 2, examine).await.ok().and_then(datastore::Result::ok);
-    let ours = bucket.stamp().await.or_kind_with(ErrorKind::Config, || doing(cluster, region))?;
+    let theirs = timeout(PATIENCE / 2, examine)
+        .await
+        .ok()
+        .and_then(datastore::Result::ok);
+    let ours = bucket
+        .stamp()
+        .await
+        .or_kind_with(ErrorKind::Config, || doing(cluster, region))?;
     let (file, name) = (cluster.file.display(), &region.name);
     let (here, there) = (describe(&region.bucket), describe(recorded));
     let difference = format!("{file} gives region {name:?} the bucket {here}, but the cluster has {there}");
@@ -177,12 +208,18 @@ async fn compare_with_topology(cluster: &Cluster, region: &config::Region, bucke
         (Some(_), None | Some((None, _) | (_, false))) if bucket.check_readable().await.is_ok() => Ok(Some(format!(
             "{difference}. If these are two buckets, other machines miss what is written here: {remedy}"
         ))),
-        _ => Err(Failure::new(ErrorKind::Config, format!("{difference}, where other machines would look: {remedy}"))),
+        _ => Err(Failure::new(
+            ErrorKind::Config,
+            format!("{difference}, where other machines would look: {remedy}"),
+        )),
     }
 }
 
 fn describe(bucket: &BucketConfig) -> String {
-    bucket.endpoint.as_ref().map_or_else(|| bucket.url.clone(), |endpoint| format!("{} at {endpoint}", bucket.url))
+    bucket.endpoint.as_ref().map_or_else(
+        || bucket.url.clone(),
+        |endpoint| format!("{} at {endpoint}", bucket.url),
+    )
 }
 
 /// The bucket's error, if it may be temporary: if it can end without a change of the configuration.
@@ -200,8 +237,13 @@ async fn has_copies(cluster: &Cluster, client_options: &ClientOptions) -> Result
     let own = cluster.region_number(&client_options.region);
     let involves_own = |status: CopyStatus| {
         // A file's own policy shows only in the directions that have had copies.
-        status.backlogs.iter().any(|(direction, _)| (direction.origin == own) != (direction.target == own))
-            || status.policy.is_some_and(|policy| policy.regions.iter().any(|region| *region != own))
+        status
+            .backlogs
+            .iter()
+            .any(|(direction, _)| (direction.origin == own) != (direction.target == own))
+            || status
+                .policy
+                .is_some_and(|policy| policy.regions.iter().any(|region| *region != own))
     };
     let client = super::connect(cluster, client_options)?;
     let asked: FuturesUnordered<_> = cluster.groups.iter().map(|group| client.copies(group.id)).collect();

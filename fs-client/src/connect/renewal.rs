@@ -35,7 +35,14 @@ impl CertificateWatcher {
         let authorities = cluster.authority_file();
         let files = [certificate, key, authorities.with_file_name("revoked"), authorities];
         let used = stamps(&files);
-        CertificateWatcher { cluster: cluster.clone(), role, name: name.into(), files, used, latest: used }
+        CertificateWatcher {
+            cluster: cluster.clone(),
+            role,
+            name: name.into(),
+            files,
+            used,
+            latest: used,
+        }
     }
 
     /// The state of the files that are in use.
@@ -68,13 +75,20 @@ impl CertificateWatcher {
     pub fn follow(mut self, endpoint: Endpoint) -> Result {
         let follow = move || {
             loop {
-                std::thread::sleep(if self.latest == self.used { IDLE_INTERVAL } else { INTERVAL });
+                std::thread::sleep(if self.latest == self.used {
+                    IDLE_INTERVAL
+                } else {
+                    INTERVAL
+                });
                 if let Some(identity) = self.changed() {
                     note(endpoint.renew(&identity));
                 }
             }
         };
-        std::thread::Builder::new().name("certificates".into()).spawn(follow).context("watching the certificates")?;
+        std::thread::Builder::new()
+            .name("certificates".into())
+            .spawn(follow)
+            .context("watching the certificates")?;
         Ok(())
     }
 

@@ -35,19 +35,28 @@ pub fn admitted<'a>(
     Box::pin(async move {
         let Some(name) = &cluster.tenant else { return Ok(config) };
         let secret = token.map_or_else(|| load_secret(&cluster.tls.join(SECRET_FILE)), Ok)?;
-        let introduction = Introduction { secret, nonce: config.handover.session() };
+        let introduction = Introduction {
+            secret,
+            nonce: config.handover.session(),
+        };
         let ask = |node: NodeInfo, pause| async move {
             sleep(pause).await;
             (ask_once(endpoint, &node, introduction).await, node)
         };
-        let mut answers: FuturesUnordered<_> =
-            config.nodes.iter().map(|node| ask(node.clone(), Duration::ZERO)).collect();
+        let mut answers: FuturesUnordered<_> = config
+            .nodes
+            .iter()
+            .map(|node| ask(node.clone(), Duration::ZERO))
+            .collect();
         let (mut until, mut denied, mut problem) = (Instant::now() + config.timeouts.deadline, None, String::new());
         while let Ok(Some((answer, node))) = timeout_at(until, answers.next()).await {
             match answer {
                 Ok((version, Ok(welcome))) if denied.is_none_or(|(newest, _)| version >= newest) => {
                     let tenancy = Tenancy::new(name, introduction, (version, welcome), config.limits.cache_entries_max);
-                    return Ok(ClientConfig { tenancy: Some(Arc::new(tenancy)), ..config });
+                    return Ok(ClientConfig {
+                        tenancy: Some(Arc::new(tenancy)),
+                        ..config
+                    });
                 }
                 // A denial with version 0 is ignored: a node that has just started has no document.
                 Ok((version @ 1.., Err(denial))) if denied.is_none_or(|(newest, _)| version >= newest) => {
@@ -60,7 +69,11 @@ pub fn admitted<'a>(
         }
         Err(match denied {
             Some((_, denial)) => {
-                let kind = if denial == Denial::Busy { ErrorKind::Unavailable } else { ErrorKind::NotPermitted };
+                let kind = if denial == Denial::Busy {
+                    ErrorKind::Unavailable
+                } else {
+                    ErrorKind::NotPermitted
+                };
                 Failure::new(kind, format!("tenant {name}: {denial}"))
             }
             None => Failure::new(

@@ -52,7 +52,10 @@ pub fn current(file: Cluster) -> Cluster {
         Ok(topology) => file.with_topology(&topology),
         Err(failure) => {
             tracing::debug!(problem = failure.message(), "cannot fetch the topology");
-            Cluster { is_topology_unknown: true, ..file.with_saved_topology() }
+            Cluster {
+                is_topology_unknown: true,
+                ..file.with_saved_topology()
+            }
         }
     }
 }
@@ -62,7 +65,10 @@ pub fn required(file: &Cluster) -> Result<Cluster> {
     match ask(file, REQUIRED_TIMEOUT) {
         Ok(topology) => Ok(file.clone().with_topology(&topology)),
         Err(failure) if file.tenant.is_some() => Err(failure),
-        Err(failure) => Err(Failure::new(failure.kind, format!("{}: {}", unknown(file), failure.message()))),
+        Err(failure) => Err(Failure::new(
+            failure.kind,
+            format!("{}: {}", unknown(file), failure.message()),
+        )),
     }
 }
 
@@ -75,7 +81,13 @@ pub fn unknown(cluster: &Cluster) -> String {
 }
 
 fn ask(file: &Cluster, timeout: Duration) -> Result<Topology> {
-    fetch_blocking(file, &ClientOptions { emulated: false, ..ClientOptions::read_only(file, None, timeout)? })
+    fetch_blocking(
+        file,
+        &ClientOptions {
+            emulated: false,
+            ..ClientOptions::read_only(file, None, timeout)?
+        },
+    )
 }
 
 /// The [newest] topology, asked for with a client and a runtime of its own, within the deadline of `client_options`.
@@ -135,7 +147,9 @@ async fn topology_at(client: &Client, node: ReplicaId) -> Option<Result<Topology
 /// Reads the topology within `FETCH_TIMEOUT`.
 pub async fn fetch(client: &Client) -> Result<Topology> {
     let asked = tokio::time::timeout(FETCH_TIMEOUT, latest(client, 0)).await;
-    Ok(asked.map_err(|_| Failure::new(ErrorKind::Unavailable, "no answer"))??.unwrap_or_default())
+    Ok(asked
+        .map_err(|_| Failure::new(ErrorKind::Unavailable, "no answer"))??
+        .unwrap_or_default())
 }
 
 /// Reads the topology if its version is newer than `known`.
@@ -161,7 +175,11 @@ pub async fn follow(mut live: LiveConfig, client: Client, interval: Duration, mu
         let mut is_new = live.reload();
         // After a change of the file, fetch at once: the topology may override it.
         if is_new || asked.is_none_or(|asked| asked.elapsed() >= interval) {
-            let known = if polls.is_multiple_of(POLLS_PER_FETCH) { 0 } else { live.topology().version };
+            let known = if polls.is_multiple_of(POLLS_PER_FETCH) {
+                0
+            } else {
+                live.topology().version
+            };
             polls += 1;
             match tokio::time::timeout(interval.max(FETCH_TIMEOUT), latest(&client, known)).await {
                 Ok(Ok(Some(topology))) => is_new |= live.learn(topology),
@@ -251,12 +269,18 @@ pub async fn change(
     }
     loop {
         let present = latest(client, 0).await?.unwrap_or_default();
-        let mut next = present.with_file(file, level).map_err(|problem| Failure::new(ErrorKind::Config, problem))?;
+        let mut next = present
+            .with_file(file, level)
+            .map_err(|problem| Failure::new(ErrorKind::Config, problem))?;
         change(&mut next, level)?;
         if level >= REVOCATION_LEVEL {
             next.note_removed_caches(&present);
             // This restores revocations that a failover has lost. `identity revoke` reports a full list.
-            next.revoke(Trust::load(&file.authority_file()).or_kind(ErrorKind::Config)?.revoked());
+            next.revoke(
+                Trust::load(&file.authority_file())
+                    .or_kind(ErrorKind::Config)?
+                    .revoked(),
+            );
         }
         next.prune_roster();
         if next == present {
@@ -264,13 +288,19 @@ pub async fn change(
         }
         next.version = present.version + 1;
         let document = Bytes::from(serde_json::to_vec(&next).map_err(anyhow::Error::from)?);
-        let update = FsOp::SetTopology { after: present.version, document };
+        let update = FsOp::SetTopology {
+            after: present.version,
+            document,
+        };
         match client.update(update).await.map_err(super::client_failure)? {
             Ok(_) => return Ok(next),
             // Another change came first.
             Err(OpError::Errno(Errno::Exists)) => {}
             Err(OpError::Errno(Errno::NotPermitted)) => {
-                return Err(Failure::new(ErrorKind::NotPermitted, metadata::wire::operate::Refusal::NotPermitted));
+                return Err(Failure::new(
+                    ErrorKind::NotPermitted,
+                    metadata::wire::operate::Refusal::NotPermitted,
+                ));
             }
             Err(error) => {
                 return Err(Failure::new(

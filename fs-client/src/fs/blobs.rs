@@ -31,7 +31,11 @@ impl Blobs {
             parallel_max: store.requests_max(),
         };
         let uploader = Uploader::new(store.clone(), uploader);
-        Blobs { store, uploader, sequence: Counter::new(config.handover, Series::Blob) }
+        Blobs {
+            store,
+            uploader,
+            sequence: Counter::new(config.handover, Series::Blob),
+        }
     }
 
     /// Returns the name of a new blob and the bytes to store, which are encrypted if there is a `key`. The name
@@ -45,7 +49,10 @@ impl Blobs {
         let sequence = BlobId::sequence_of(*label, self.sequence.issue());
         let id = BlobId::new(self.store.local().0, writer.0, sequence);
         let Some(key) = key.clone() else { return (id, content) };
-        (id, workers::run(content.len(), async move { key.encrypt(id, &content) }).await)
+        (
+            id,
+            workers::run(content.len(), async move { key.encrypt(id, &content) }).await,
+        )
     }
 }
 

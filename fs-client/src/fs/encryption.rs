@@ -32,7 +32,11 @@ pub(super) struct Keys {
 
 impl Default for Keys {
     fn default() -> Keys {
-        Keys { for_reading: Cache::new(KEYS_MAX), for_writing: Cache::new(KEYS_MAX), asking: Arc::default() }
+        Keys {
+            for_reading: Cache::new(KEYS_MAX),
+            for_writing: Cache::new(KEYS_MAX),
+            asking: Arc::default(),
+        }
     }
 }
 
@@ -56,7 +60,11 @@ impl Span {
     pub(super) fn new(blob: BlobRef, content: Range<u32>) -> Span {
         let is_encrypted = blob.is_encrypted() && !content.is_empty();
         let frames = is_encrypted.then(|| Frames::of(blob.clone(), content.clone()));
-        Span { blob, stored: frames.as_ref().map_or(content, Frames::stored), frames }
+        Span {
+            blob,
+            stored: frames.as_ref().map_or(content, Frames::stored),
+            frames,
+        }
     }
 
     fn key_name(&self, frames: &Frames, stored: &[u8]) -> Result<(Label, KeyVersion)> {
@@ -68,7 +76,9 @@ impl Span {
 impl Fs {
     /// An inode's label, if that needs no request. It never changes, so outdated attributes will do.
     pub(super) fn known_label(&self, node: NodeRef) -> Option<Label> {
-        self.table.label(node.ino).or_else(|| Some(self.volume.cache().attr_hint(node.home, node.ino)?.label()))
+        self.table
+            .label(node.ino)
+            .or_else(|| Some(self.volume.cache().attr_hint(node.home, node.ino)?.label()))
     }
 
     pub(super) async fn label(self: &Arc<Self>, node: NodeRef) -> super::FsResult<Label> {
@@ -85,15 +95,28 @@ impl Fs {
     }
 
     pub(super) async fn encoding_in(self: &Arc<Self>, label: Label) -> Result<Encoding> {
-        let key = if label.is_encrypted() { Some(Box::pin(self.key_for_writing(label)).await?) } else { None };
+        let key = if label.is_encrypted() {
+            Some(Box::pin(self.key_for_writing(label)).await?)
+        } else {
+            None
+        };
         Ok(Encoding { label, key })
     }
 
     async fn key_for_writing(self: &Arc<Self>, label: Label) -> Result<Arc<ContentKey>> {
-        let usable = || self.keys.for_writing.get(&label).filter(|(_, since)| since.elapsed() < 2 * CONFIRM_AFTER);
+        let usable = || {
+            self.keys
+                .for_writing
+                .get(&label)
+                .filter(|(_, since)| since.elapsed() < 2 * CONFIRM_AFTER)
+        };
         let Some((key, since)) = usable() else {
             let _asking = self.keys.asking.lock().await;
-            return if let Some((key, _)) = usable() { Ok(key) } else { self.fetch_key(label, None).await };
+            return if let Some((key, _)) = usable() {
+                Ok(key)
+            } else {
+                self.fetch_key(label, None).await
+            };
         };
         if since.elapsed() >= CONFIRM_AFTER
             && let Ok(asking) = self.keys.asking.clone().try_lock_owned()
@@ -126,10 +149,18 @@ impl Fs {
         let Some(frames) = &span.frames else { return Ok(stored) };
         let name @ (label, version) = span.key_name(frames, &stored)?;
         let mut key = self.keys.for_reading.get(&name);
-        let asking = if key.is_none() { Some(self.keys.asking.lock().await) } else { None };
+        let asking = if key.is_none() {
+            Some(self.keys.asking.lock().await)
+        } else {
+            None
+        };
         // Another reader may have fetched the key while this one waited for the lock.
         key = key.or_else(|| self.keys.for_reading.get(&name));
-        let key = if let Some(key) = key { key } else { self.fetch_key(label, Some((version, &span.blob))).await? };
+        let key = if let Some(key) = key {
+            key
+        } else {
+            self.fetch_key(label, Some((version, &span.blob))).await?
+        };
         drop(asking);
 
         let frames = frames.clone();
@@ -138,7 +169,13 @@ impl Fs {
 
     /// As [`Fs::decode`], if that needs no request and succeeds.
     pub(super) fn try_decode(&self, span: &Span, stored: Bytes) -> Option<Bytes> {
-        let Some(frames) = &span.frames else { return Some(stored) };
-        self.keys.for_reading.get(&span.key_name(frames, &stored).ok()?)?.decrypt(frames, &stored).ok()
+        let Some(frames) = &span.frames else {
+            return Some(stored);
+        };
+        self.keys
+            .for_reading
+            .get(&span.key_name(frames, &stored).ok()?)?
+            .decrypt(frames, &stored)
+            .ok()
     }
 }

@@ -62,7 +62,10 @@ pub struct ErrorRecipient {
 impl ErrorRecipient {
     /// The mount itself. A report to it does not replace the report to any handle.
     pub fn mount() -> ErrorRecipient {
-        ErrorRecipient { handle: 0, next: Arc::new(AtomicU64::new(u64::MAX)) }
+        ErrorRecipient {
+            handle: 0,
+            next: Arc::new(AtomicU64::new(u64::MAX)),
+        }
     }
 }
 
@@ -113,7 +116,13 @@ impl OpenFile {
         let directory = state.draft().map(|draft| draft.parent().ino);
         // A crash also loses a draft, with its name in the directory, and attributes that wait for the flush.
         let is_exposed = has_gap || directory.is_some() || (state.is_dirty() && state.held().is_some());
-        records.set(is_exposed.then_some(self.ino).into_iter().chain(directory).map(Record::Unsaved));
+        records.set(
+            is_exposed
+                .then_some(self.ino)
+                .into_iter()
+                .chain(directory)
+                .map(Record::Unsaved),
+        );
         kept.release(if has_gap { counts.accepted } else { counts.settled });
     }
 
@@ -121,7 +130,10 @@ impl OpenFile {
     /// it inside [`OpenFile::with`].
     pub(super) fn keep(&self, state: &FileState, write: Write<'_>, bytes_max: usize) {
         let counts = state.counts();
-        self.records.lock().1.keep(write, counts.accepted, counts.settled, bytes_max);
+        self.records
+            .lock()
+            .1
+            .keep(write, counts.accepted, counts.settled, bytes_max);
     }
 
     /// The last handle is being closed, so what is not committed by now is lost.

@@ -272,7 +272,9 @@ impl KernelView {
     pub fn note_cached_write(&self, written: std::ops::Range<u64>) {
         let mut ends = self.ends.lock();
         ends.reach(written.end);
-        ends.padded = ends.padded.map(|end| if written.contains(&end) { written.end } else { end });
+        ends.padded = ends
+            .padded
+            .map(|end| if written.contains(&end) { written.end } else { end });
     }
 
     /// Begins to remove the padding, if there is any. The caller must invalidate the pages from the returned offset on,
@@ -377,14 +379,20 @@ mod tests {
     fn no_size_is_free_to_announce_while_the_kernel_has_or_may_get_padding_below_it() {
         let view = KernelView::default();
         assert!(view.admit_short_read(10, view.announcements()));
-        assert_eq!([10, 11].map(|size| view.announce(size)), [Padding::Absent, Padding::Cached]);
+        assert_eq!(
+            [10, 11].map(|size| view.announce(size)),
+            [Padding::Absent, Padding::Cached]
+        );
         let slow_read = view.announcements();
         assert_eq!((view.begin_drop(), view.announce(20)), (Some(10), Padding::Dropping));
         view.end_drop(10);
         assert!(!view.admit_short_read(11, slow_read) && view.announce(20) == Padding::Absent);
         assert!(view.admit_short_read(20, slow_read));
         view.note_cached_write(20..30);
-        assert_eq!([30, 31].map(|size| view.announce(size)), [Padding::Absent, Padding::Cached]);
+        assert_eq!(
+            [30, 31].map(|size| view.announce(size)),
+            [Padding::Absent, Padding::Cached]
+        );
         assert!(view.admit_short_read(5, view.announcements()), "the file was truncated");
         assert_eq!(view.begin_drop(), Some(5));
     }
@@ -400,13 +408,22 @@ mod tests {
             [Raise::Needless, Raise::Begun, Raise::Busy]
         );
         view.end_drop(view.begin_drop().unwrap());
-        assert_eq!((view.padding_below(20), view.announce(20)), (Padding::Absent, Padding::Dropping));
+        assert_eq!(
+            (view.padding_below(20), view.announce(20)),
+            (Padding::Absent, Padding::Dropping)
+        );
         assert!(view.is_news(20) && view.announce(15) == Padding::Absent);
         view.end_raise(20);
-        assert_eq!([20, 30].map(|size| view.begin_raise(size, true)), [Raise::Needless, Raise::Begun]);
+        assert_eq!(
+            [20, 30].map(|size| view.begin_raise(size, true)),
+            [Raise::Needless, Raise::Begun]
+        );
         view.note_cached_write(20..40);
         assert!(!view.is_news(30), "a mapping may have written that byte by now");
-        assert!(view.admit_short_read(5, view.announcements()) && view.is_news(6), "the file was truncated");
+        assert!(
+            view.admit_short_read(5, view.announcements()) && view.is_news(6),
+            "the file was truncated"
+        );
     }
 
     #[test]

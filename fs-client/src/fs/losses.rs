@@ -52,7 +52,15 @@ struct Loss {
 impl Loss {
     fn new(errno: Errno, opened_below: u64) -> Loss {
         let told = BTreeSet::new();
-        Loss { errno, opened_below, exempt_from: None, told, is_heard: false, is_named: false, is_held: true }
+        Loss {
+            errno,
+            opened_below,
+            exempt_from: None,
+            told,
+            is_heard: false,
+            is_named: false,
+            is_held: true,
+        }
     }
 
     fn fails_fsync(&mut self, handle: u64, next_handle: u64) -> bool {
@@ -78,9 +86,23 @@ impl Loss {
     }
 
     fn records(&self, ino: InodeId) -> impl Iterator<Item = Record> {
-        let Loss { errno: Errno(errno), opened_below, exempt_from, is_heard, is_named, .. } = *self;
+        let Loss {
+            errno: Errno(errno),
+            opened_below,
+            exempt_from,
+            is_heard,
+            is_named,
+            ..
+        } = *self;
         let told = self.told.iter().map(move |&handle| Record::Told { ino, handle });
-        told.chain([Record::Lost { ino, errno, opened_below, exempt_from, is_heard, is_named }])
+        told.chain([Record::Lost {
+            ino,
+            errno,
+            opened_below,
+            exempt_from,
+            is_heard,
+            is_named,
+        }])
     }
 }
 
@@ -100,9 +122,26 @@ impl Losses {
     pub(super) fn restore(handover: Handover) -> Losses {
         let mut inherited = BTreeMap::new();
         for record in handover.inherited() {
-            if let Record::Lost { ino, errno, opened_below, exempt_from, is_heard, is_named } = record {
+            if let Record::Lost {
+                ino,
+                errno,
+                opened_below,
+                exempt_from,
+                is_heard,
+                is_named,
+            } = record
+            {
                 let new = Loss::new(Errno(errno), opened_below);
-                inherited.insert(ino, Loss { exempt_from, is_heard, is_named, is_held: false, ..new });
+                inherited.insert(
+                    ino,
+                    Loss {
+                        exempt_from,
+                        is_heard,
+                        is_named,
+                        is_held: false,
+                        ..new
+                    },
+                );
             }
         }
         let mut unanswered = BTreeSet::new();
@@ -115,7 +154,12 @@ impl Losses {
             }
         }
         let next_handle = Arc::new(AtomicU64::new(handover.first_number() + HANDLE_STEP));
-        let losses = Losses { handover, next_handle, by_inode: Mutex::default(), is_any: AtomicBool::new(false) };
+        let losses = Losses {
+            handover,
+            next_handle,
+            by_inode: Mutex::default(),
+            is_any: AtomicBool::new(false),
+        };
         for (ino, mut loss) in inherited {
             // The kernel repeats an `fsync` whose error it has not received.
             if unanswered.contains(&ino) {
@@ -158,7 +202,8 @@ impl Losses {
     }
 
     fn fail_if(&self, ino: InodeId, is_owed: impl FnOnce(&mut Loss) -> bool) -> FsResult<()> {
-        self.change(ino, |loss| is_owed(loss).then_some(loss.errno)).map_or(Ok(()), Err)
+        self.change(ino, |loss| is_owed(loss).then_some(loss.errno))
+            .map_or(Ok(()), Err)
     }
 
     /// An open file has lost data. Call it before the file looks clean.
@@ -170,12 +215,24 @@ impl Losses {
     /// mount, so the loss counts as named, unless an earlier loss of the file is not named yet.
     pub(super) fn note_journaled(&self, ino: InodeId) {
         let is_named = self.change(ino, |earlier| Some(earlier.is_named)).unwrap_or(true);
-        self.put(ino, Loss { is_named, ..Loss::new(Errno::EIO, self.next()) });
+        self.put(
+            ino,
+            Loss {
+                is_named,
+                ..Loss::new(Errno::EIO, self.next())
+            },
+        );
     }
 
     /// As [`Losses::note`], for data whose writer's `close` has failed already.
     pub(super) fn note_heard(&self, ino: InodeId) {
-        self.put(ino, Loss { is_heard: true, ..Loss::new(Errno::EIO, self.next()) });
+        self.put(
+            ino,
+            Loss {
+                is_heard: true,
+                ..Loss::new(Errno::EIO, self.next())
+            },
+        );
     }
 
     /// No program has got the error of `close`, so the loss counts as heard only if an `fsync` has reported it.
@@ -253,7 +310,10 @@ impl Losses {
         let inodes = Vec::from_iter(self.by_inode.lock().keys().copied());
         let name =
             |loss: &mut Loss| (is_meant(loss) && !std::mem::replace(&mut loss.is_named, true)).then_some(loss.errno);
-        inodes.into_iter().filter_map(|ino| Some((ino, self.change(ino, name)?))).collect()
+        inodes
+            .into_iter()
+            .filter_map(|ino| Some((ino, self.change(ino, name)?)))
+            .collect()
     }
 }
 

@@ -123,7 +123,9 @@ enum Answer<T> {
 
 impl std::fmt::Debug for Fs {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Fs").field("session", &self.volume.session()).finish_non_exhaustive()
+        f.debug_struct("Fs")
+            .field("session", &self.volume.session())
+            .finish_non_exhaustive()
     }
 }
 
@@ -147,7 +149,10 @@ impl Fs {
             table: Table::restore(config.handover),
             limits: config.limits.clone(),
             traffic: Arc::default(),
-            timeouts: Timeouts { deadline: config.patience(), ..config.timeouts.clone() },
+            timeouts: Timeouts {
+                deadline: config.patience(),
+                ..config.timeouts.clone()
+            },
             deadline: config.timeouts.deadline,
             consistency: config.settings.consistency,
             blobs,
@@ -279,7 +284,12 @@ impl Fs {
             }
             let mut home = node.home;
             for _ in 0..MOVES_MAX {
-                match self.volume.read(home, op.clone()).await.map_err(|error| log_errno(&error))? {
+                match self
+                    .volume
+                    .read(home, op.clone())
+                    .await
+                    .map_err(|error| log_errno(&error))?
+                {
                     Ok(answer) => return Ok(answer),
                     Err(OpError::Moved { ino, home: now }) if ino == node.ino => {
                         self.table.moved(ino, now);
@@ -358,7 +368,11 @@ impl Fs {
     /// there, and is `otherwise` if not.
     pub fn table_or(&self, ino: InodeId, otherwise: GroupId) -> NodeRef {
         let home = self.table.kind(ino).map_or(otherwise, |_| self.table.home(ino));
-        NodeRef { ino, kind: FileKind::Directory, home }
+        NodeRef {
+            ino,
+            kind: FileKind::Directory,
+            home,
+        }
     }
 
     /// Flushes and ends the session; ends within the configured time.

@@ -36,13 +36,19 @@ impl Fs {
 
         for record in self.handover().inherited() {
             match record {
-                Record::Inode { node: NodeRef { ino, .. }, stands_for: Some(other), .. }
-                    if self.table.is_open(ino) && self.table.stands_for(ino).is_none() =>
-                {
+                Record::Inode {
+                    node: NodeRef { ino, .. },
+                    stands_for: Some(other),
+                    ..
+                } if self.table.is_open(ino) && self.table.stands_for(ino).is_none() => {
                     self.table.stand_for(ino, self.node(other));
                 }
                 Record::Unsynced(ino) => _ = self.table.file(ino).inspect(|file| file.unsynced.lock().inherit()),
-                Record::LostLock { ino, handle, opened_below } => self.locks().note_lost(ino, handle, opened_below),
+                Record::LostLock {
+                    ino,
+                    handle,
+                    opened_below,
+                } => self.locks().note_lost(ino, handle, opened_below),
                 Record::Lock { ino, owner, handle } => {
                     self.locks().inherit(ino, owner, handle);
                     // The release of a closed handle's locks was under way.
@@ -80,7 +86,9 @@ impl Fs {
                 Record::Unsaved(ino) => _ = lost.insert(ino, Errno::EIO),
                 // Records of format 2 do not say who has heard of the loss, nor by which call.
                 Record::Loss { ino, errno, .. } => _ = lost.insert(ino, Errno(errno)),
-                Record::Handle { ino, is_broken: true, .. } if !self.losses().has(ino) => {
+                Record::Handle {
+                    ino, is_broken: true, ..
+                } if !self.losses().has(ino) => {
                     lost.insert(ino, Errno::EIO);
                 }
                 Record::JournaledInode(ino) => _ = journaled.insert(ino),
@@ -126,9 +134,25 @@ impl Fs {
         self.table.open(ino, kind, home);
         let Some(file) = self.table.file(ino) else { return false };
         let is_whole = pieces.iter().all(|(_, piece)| {
-            let Record::Kept { offset, block, len, kill_privileges, .. } = *piece else { return false };
-            let Some(bytes) = self.handover().inherited_block(block, len) else { return false };
-            let write = Write { offset, bytes: &bytes, append: false, kill_privileges };
+            let Record::Kept {
+                offset,
+                block,
+                len,
+                kill_privileges,
+                ..
+            } = *piece
+            else {
+                return false;
+            };
+            let Some(bytes) = self.handover().inherited_block(block, len) else {
+                return false;
+            };
+            let write = Write {
+                offset,
+                bytes: &bytes,
+                append: false,
+                kill_privileges,
+            };
             self.writes().with_state(&file, |state| {
                 let is_taken = state.try_fence(fence.clone()) && state.try_write(write, Instant::now());
                 if is_taken {

@@ -13,7 +13,9 @@ use crate::errno::Errno;
 impl Fs {
     /// The owners that this client may store.
     pub fn owners(&self) -> Owners {
-        self.tenancy.as_ref().map_or(Owners::Any, |tenancy| tenancy.welcome().grant.owners)
+        self.tenancy
+            .as_ref()
+            .map_or(Owners::Any, |tenancy| tenancy.welcome().grant.owners)
     }
 
     /// True once the machine was revoked, or the tenant has lost a right.
@@ -24,14 +26,21 @@ impl Fs {
     /// The new inode with the owner and group that the grant gives it in place of its creator's.
     pub(super) fn squashed(&self, entry: &NewEntry) -> NewEntry {
         let (uid, gid) = self.owners().of_creator(entry.uid, entry.gid);
-        NewEntry { uid, gid, ..entry.clone() }
+        NewEntry {
+            uid,
+            gid,
+            ..entry.clone()
+        }
     }
 
     /// Maps the ids in a change of attributes, and checks the change against the grant. Root and the user of `as_user`
     /// stand for the tenant's own ids, so that `cp -a` and `tar` work.
     pub(super) fn checked_change(&self, kind: FileKind, set: SetAttr) -> FsResult<SetAttr> {
         let (owners, local) = (self.owners(), self.as_user.unwrap_or_default());
-        let (own, map) = (owners.of_creator(0, 0), |id, local, own| if id == 0 || id == local { own } else { id });
+        let (own, map) = (
+            owners.of_creator(0, 0),
+            |id, local, own| if id == 0 || id == local { own } else { id },
+        );
         let set = SetAttr {
             uid: set.uid.map(|id| map(id, local.0, own.0)),
             gid: set.gid.map(|id| map(id, local.1, own.1)),
@@ -46,7 +55,10 @@ impl Fs {
         let Some((local, own)) = self.as_user.map(|local| (local, self.owners().of_creator(0, 0))) else {
             return (uid, gid);
         };
-        (if uid == own.0 { local.0 } else { uid }, if gid == own.1 { local.1 } else { gid })
+        (
+            if uid == own.0 { local.0 } else { uid },
+            if gid == own.1 { local.1 } else { gid },
+        )
     }
 
     /// Fails if the nodes are known to refuse changes of the inode.
@@ -54,10 +66,19 @@ impl Fs {
         let Some(tenancy) = &self.tenancy else { return Ok(()) };
         tenancy.check().map_err(|_| Errno::EACCES)?;
         let grant = &tenancy.welcome().grant;
-        self.known_label(node).map_or(Ok(()), |label| grant.check_write(label))?;
+        self.known_label(node)
+            .map_or(Ok(()), |label| grant.check_write(label))?;
         // A device or a set-id file: whoever changes one gains rights on other machines.
-        let is_privileged = self.volume.cache().attr(node.home, node.ino).is_some_and(|attr| is_privileged(&attr));
-        if is_privileged && grant.owners != Owners::Any { Err(Errno::EPERM) } else { Ok(()) }
+        let is_privileged = self
+            .volume
+            .cache()
+            .attr(node.home, node.ino)
+            .is_some_and(|attr| is_privileged(&attr));
+        if is_privileged && grant.owners != Owners::Any {
+            Err(Errno::EPERM)
+        } else {
+            Ok(())
+        }
     }
 
     /// True if the mount's top is in a subvolume that the tenant may only read.

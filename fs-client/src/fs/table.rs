@@ -141,11 +141,23 @@ impl Default for Table {
 impl Table {
     /// The inodes that the mount's previous process knew. None is open yet.
     pub(super) fn restore(handover: Handover) -> Table {
-        let table = Table { handover, losses: Arc::new(Losses::restore(handover)), ..Table::default() };
+        let table = Table {
+            handover,
+            losses: Arc::new(Losses::restore(handover)),
+            ..Table::default()
+        };
         for record in handover.inherited() {
             match record {
                 Record::Top(ino) => table.note_top(ino),
-                Record::Inode { node, placement, waits_for_copies, label, lookups, orphan, .. } => {
+                Record::Inode {
+                    node,
+                    placement,
+                    waits_for_copies,
+                    label,
+                    lookups,
+                    orphan,
+                    ..
+                } => {
                     let mut entry = Entry {
                         placement,
                         waits_for_copies,
@@ -165,7 +177,17 @@ impl Table {
 
     /// Replaces the entry's handover record. Call it after a change of one of the fields below.
     fn record(&self, ino: InodeId, entry: &mut Entry) {
-        let Entry { home, kind, placement, waits_for_copies, label, lookups, orphan, stands_for, .. } = *entry;
+        let Entry {
+            home,
+            kind,
+            placement,
+            waits_for_copies,
+            label,
+            lookups,
+            orphan,
+            stands_for,
+            ..
+        } = *entry;
         let node = NodeRef { ino, kind, home };
         entry.recorded = self.handover.record(Record::Inode {
             node,
@@ -181,7 +203,9 @@ impl Table {
     /// Changes an entry and renews its handover record. False if the inode has no entry, or `is_meant` rejects it.
     fn change(&self, ino: InodeId, is_meant: impl FnOnce(&Entry) -> bool, change: impl FnOnce(&mut Entry)) -> bool {
         let mut shard = self.shard(ino);
-        let Some(entry) = shard.entries.get_mut(&ino.0).filter(|entry| is_meant(entry)) else { return false };
+        let Some(entry) = shard.entries.get_mut(&ino.0).filter(|entry| is_meant(entry)) else {
+            return false;
+        };
         change(entry);
         self.record(ino, entry);
         true
@@ -194,7 +218,10 @@ impl Table {
     /// An inode's last known home, or else the group of its birth.
     #[must_use]
     pub fn home(&self, ino: InodeId) -> GroupId {
-        self.shard(ino).entries.get(&ino.0).map_or(ino.birth_group(), |entry| entry.home)
+        self.shard(ino)
+            .entries
+            .get(&ino.0)
+            .map_or(ino.birth_group(), |entry| entry.home)
     }
 
     /// The directory that the mount shows.
@@ -209,7 +236,8 @@ impl Table {
     }
 
     fn note_top(&self, ino: InodeId) {
-        self.handover.record_permanently(Record::Top(*self.top.get_or_init(|| ino)));
+        self.handover
+            .record_permanently(Record::Top(*self.top.get_or_init(|| ino)));
     }
 
     pub(crate) fn label(&self, ino: InodeId) -> Option<Label> {
@@ -231,7 +259,11 @@ impl Table {
     /// The reference to a directory, for requests.
     #[must_use]
     pub fn directory(&self, ino: InodeId) -> NodeRef {
-        NodeRef { ino, kind: FileKind::Directory, home: self.home(ino) }
+        NodeRef {
+            ino,
+            kind: FileKind::Directory,
+            home: self.home(ino),
+        }
     }
 
     /// The reference to an inode, or to the file that it stands for. An unknown inode counts as a file in its birth
@@ -268,7 +300,10 @@ impl Table {
     /// Counts a lookup. Returns true if the kernel knew the inode already.
     pub fn remember(&self, attr: &Attr) -> bool {
         let mut shard = self.shard(attr.ino);
-        let entry = shard.entries.entry(attr.ino.0).or_insert_with(|| self.new_entry(attr.kind, attr.home));
+        let entry = shard
+            .entries
+            .entry(attr.ino.0)
+            .or_insert_with(|| self.new_entry(attr.kind, attr.home));
         (entry.home, entry.used_at) = (attr.home, self.added.load(Ordering::Relaxed));
         (entry.placement, entry.size) = (attr.placement, attr.size);
         entry.waits_for_copies = attr.waits_for_copies();
@@ -292,7 +327,9 @@ impl Table {
     /// Sends a message whenever [`Table::take_surplus`] is due, until the table is dropped. Call it once.
     pub fn watch_growth(&self, bytes_max: usize) -> Receiver<()> {
         let (sender, receiver) = crossbeam_channel::bounded(1);
-        let step = u32::try_from(bytes_max / STEPS / ENTRY_BYTES).unwrap_or(u32::MAX).max(1);
+        let step = u32::try_from(bytes_max / STEPS / ENTRY_BYTES)
+            .unwrap_or(u32::MAX)
+            .max(1);
         let _ = self.growth.set((step, sender));
         receiver
     }
@@ -326,7 +363,10 @@ impl Table {
     /// Records the name by which the kernel has found an inode.
     pub fn note_name(&self, ino: InodeId, dir: InodeId, name: &[u8]) {
         if let Some(entry) = self.shard(ino).entries.get_mut(&ino.0)
-            && entry.name.as_ref().is_none_or(|known| (known.0, &*known.1) != (dir, name))
+            && entry
+                .name
+                .as_ref()
+                .is_none_or(|known| (known.0, &*known.1) != (dir, name))
         {
             entry.name = Some((dir, name.into()));
         }
@@ -359,7 +399,10 @@ impl Table {
     /// True if the kernel knows the inode.
     #[must_use]
     pub fn is_known(&self, ino: InodeId) -> bool {
-        self.shard(ino).entries.get(&ino.0).is_some_and(|entry| entry.lookups > 0)
+        self.shard(ino)
+            .entries
+            .get(&ino.0)
+            .is_some_and(|entry| entry.lookups > 0)
     }
 
     /// Counts a lookup without new attributes. Returns false if the kernel does not know the inode.
@@ -370,13 +413,20 @@ impl Table {
     /// A directory's last known placement: a guess that the group corrects.
     #[must_use]
     pub fn placement(&self, dir: InodeId) -> Option<GroupId> {
-        self.shard(dir).entries.get(&dir.0).filter(|entry| entry.lookups > 0).map(|entry| entry.placement)
+        self.shard(dir)
+            .entries
+            .get(&dir.0)
+            .filter(|entry| entry.lookups > 0)
+            .map(|entry| entry.placement)
     }
 
     /// Whether the inode waited for copies when the kernel last looked it up.
     #[must_use]
     pub fn waited_for_copies(&self, ino: InodeId) -> bool {
-        self.shard(ino).entries.get(&ino.0).is_some_and(|entry| entry.waits_for_copies)
+        self.shard(ino)
+            .entries
+            .get(&ino.0)
+            .is_some_and(|entry| entry.waits_for_copies)
     }
 
     /// The kernel drops `count` lookups. Returns the inode's home if none are left.
@@ -419,7 +469,9 @@ impl Table {
     pub fn keep_pages(&self, ino: InodeId, version: Option<u64>) -> bool {
         let mut shard = self.shard(ino);
         let Shard { entries, files } = &mut *shard;
-        let Some(entry) = entries.get_mut(&ino.0) else { return false };
+        let Some(entry) = entries.get_mut(&ino.0) else {
+            return false;
+        };
         let is_written = files.get(&ino.0).is_none_or(|file| file.kernel_view.note_open());
         let before = std::mem::replace(&mut entry.pages_of, version);
         !is_written && version.is_some() && before == version
@@ -435,7 +487,9 @@ impl Table {
     pub fn close(&self, ino: InodeId) -> CloseOutcome {
         let mut shard = self.shard(ino);
         let Shard { entries, files } = &mut *shard;
-        let Some(entry) = entries.get_mut(&ino.0) else { return CloseOutcome::default() };
+        let Some(entry) = entries.get_mut(&ino.0) else {
+            return CloseOutcome::default();
+        };
         entry.opens = entry.opens.saturating_sub(1);
         if entry.opens > 0 {
             return CloseOutcome::default();
@@ -511,8 +565,10 @@ impl Table {
         let mut files = Vec::new();
         for shard in &self.shards {
             let shard = shard.lock();
-            let wanted =
-                shard.files.iter().filter(|(ino, _)| shard.entries.get(ino).is_some_and(|entry| is_wanted(entry)));
+            let wanted = shard
+                .files
+                .iter()
+                .filter(|(ino, _)| shard.entries.get(ino).is_some_and(|entry| is_wanted(entry)));
             files.extend(wanted.map(|(_, file)| file.clone()));
         }
         files.sort_unstable_by_key(|file| file.ino);
@@ -548,7 +604,12 @@ impl Entry {
 
     fn bytes(&self) -> usize {
         let name = self.name.as_ref().map_or(0, |(_, name)| name.len());
-        ENTRY_BYTES + if self.kind == FileKind::Directory { DIRECTORY_BYTES + 3 * name } else { name }
+        ENTRY_BYTES
+            + if self.kind == FileKind::Directory {
+                DIRECTORY_BYTES + 3 * name
+            } else {
+                name
+            }
     }
 
     fn is_unused(&self) -> bool {
@@ -565,7 +626,13 @@ mod tests {
     fn open_file_is_found_by_its_key_until_its_last_handle_is_closed() {
         let table = Table::default();
         let (ino, home) = (InodeId(7), GroupId(1));
-        let is_known = || table.open_keys().lock().get(&key_inode(ino)).is_some_and(|file| file.ino == ino);
+        let is_known = || {
+            table
+                .open_keys()
+                .lock()
+                .get(&key_inode(ino))
+                .is_some_and(|file| file.ino == ino)
+        };
         (0..2).for_each(|_| table.open(ino, FileKind::File, home));
         table.close(ino);
         assert!(is_known());
@@ -576,7 +643,13 @@ mod tests {
     #[test]
     fn surplus_is_what_was_used_longest_ago_and_is_not_open() {
         let (table, home) = (Table::default(), GroupId(1));
-        let look_up = |ino| table.remember(&Attr::blank(NodeRef { ino: InodeId(ino), kind: FileKind::File, home }));
+        let look_up = |ino| {
+            table.remember(&Attr::blank(NodeRef {
+                ino: InodeId(ino),
+                kind: FileKind::File,
+                home,
+            }))
+        };
         table.open(InodeId(0), FileKind::File, home);
         (0..3200).chain([1]).for_each(|ino| _ = look_up(ino));
         let bytes = table.bytes();
@@ -584,14 +657,21 @@ mod tests {
         let surplus = table.take_surplus(bytes / 2);
         assert!((1600..1800).contains(&surplus.len()), "{}", surplus.len());
         assert!(surplus.iter().all(|ino| (2..1900).contains(ino)));
-        assert!(table.take_surplus(bytes).iter().all(|ino| !surplus.contains(ino)), "the kernel has kept these");
+        assert!(
+            table.take_surplus(bytes).iter().all(|ino| !surplus.contains(ino)),
+            "the kernel has kept these"
+        );
     }
 
     #[test]
     fn pages_are_kept_while_the_content_is_that_of_the_last_opening_and_nobody_writes() {
         let table = Table::default();
         let (ino, home) = (InodeId(7), GroupId(1));
-        table.remember(&Attr::blank(NodeRef { ino, kind: FileKind::File, home }));
+        table.remember(&Attr::blank(NodeRef {
+            ino,
+            kind: FileKind::File,
+            home,
+        }));
         let open = |version| {
             table.open(ino, FileKind::File, home);
             table.keep_pages(ino, version)

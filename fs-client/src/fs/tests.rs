@@ -16,10 +16,18 @@ use crate::config::Consistency;
 use crate::errno::Errno;
 use crate::testing::{Fate, MemCluster};
 
-pub(super) const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
+pub(super) const ROOT: NodeRef = NodeRef {
+    ino: InodeId::ROOT,
+    kind: FileKind::Directory,
+    home: GroupId::GLOBAL,
+};
 
 pub(super) fn node(attr: &Attr) -> NodeRef {
-    NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }
+    NodeRef {
+        ino: attr.ino,
+        kind: attr.kind,
+        home: attr.home,
+    }
 }
 
 fn bytes(name: &str) -> Bytes {
@@ -27,7 +35,13 @@ fn bytes(name: &str) -> Bytes {
 }
 
 pub(super) async fn make(fs: &Arc<Fs>, parent: NodeRef, name: &str, new: NewNode) -> Attr {
-    let entry = NewEntry { node: new, mode: 0o755, umask: 0, uid: 0, gid: 0 };
+    let entry = NewEntry {
+        node: new,
+        mode: 0o755,
+        umask: 0,
+        uid: 0,
+        gid: 0,
+    };
     match fs.names().create(parent, &bytes(name), &entry).await.unwrap() {
         CreateOutcome::New(attr) => attr,
         CreateOutcome::Taken(dirent) => panic!("{name} is taken by {dirent:?}"),
@@ -41,21 +55,53 @@ pub(super) async fn make_file(fs: &Arc<Fs>, parent: NodeRef, name: &str) -> (Nod
 }
 
 pub(super) async fn write(fs: &Arc<Fs>, file: &Arc<OpenFile>, offset: u64, bytes: &[u8]) {
-    fs.writes().write_settled(file, Write { offset, bytes, append: false, kill_privileges: false }).await.unwrap();
+    fs.writes()
+        .write_settled(
+            file,
+            Write {
+                offset,
+                bytes,
+                append: false,
+                kill_privileges: false,
+            },
+        )
+        .await
+        .unwrap();
 }
 
 async fn append(fs: &Arc<Fs>, file: &Arc<OpenFile>, bytes: &[u8]) {
-    fs.writes().write_settled(file, Write { offset: 0, bytes, append: true, kill_privileges: false }).await.unwrap();
+    fs.writes()
+        .write_settled(
+            file,
+            Write {
+                offset: 0,
+                bytes,
+                append: true,
+                kill_privileges: false,
+            },
+        )
+        .await
+        .unwrap();
 }
 
 pub(super) fn run<T>(test: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap().block_on(test)
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(test)
 }
 
 /// On one thread, where nothing else happens until the test waits. The clock moves only when all tasks and blocking
 /// threads are idle, so timers fire in the same order on any machine.
 pub(super) fn run_paused<T>(test: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap().block_on(test)
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .start_paused(true)
+        .build()
+        .unwrap()
+        .block_on(test)
 }
 
 /// Waits for a condition, or repeats a trial that a busy machine can spoil.
@@ -118,7 +164,10 @@ impl Model {
     }
 
     fn zero(&mut self, offset: u64, len: u64) {
-        let (from, to) = ((offset as usize).min(self.0.len()), ((offset + len) as usize).min(self.0.len()));
+        let (from, to) = (
+            (offset as usize).min(self.0.len()),
+            ((offset + len) as usize).min(self.0.len()),
+        );
         self.0[from..to].fill(0);
     }
 
@@ -148,7 +197,10 @@ async fn follow(steps: Vec<Step>) {
                 model.put(model.0.len() as u64, &bytes);
             }
             Step::Truncate(size) => {
-                let set = SetAttr { size: Some(size), ..SetAttr::default() };
+                let set = SetAttr {
+                    size: Some(size),
+                    ..SetAttr::default()
+                };
                 assert_eq!(fs.attrs().set_attr(node, set).await.unwrap().size, size);
                 model.0.resize(size as usize, 0);
             }
@@ -166,13 +218,20 @@ async fn follow(steps: Vec<Step>) {
                 model.zero(offset, len);
             }
             Step::Zero { offset, len } => {
-                fs.writes().allocate(&file, offset, len, libc::FALLOC_FL_ZERO_RANGE, false).await.unwrap();
+                fs.writes()
+                    .allocate(&file, offset, len, libc::FALLOC_FL_ZERO_RANGE, false)
+                    .await
+                    .unwrap();
                 model.zero(offset, len);
                 if model.0.len() < (offset + len) as usize {
                     model.0.resize((offset + len) as usize, 0);
                 }
             }
-            Step::Reserve { offset, len, keeps_size } => {
+            Step::Reserve {
+                offset,
+                len,
+                keeps_size,
+            } => {
                 let mode = if keeps_size { libc::FALLOC_FL_KEEP_SIZE } else { 0 };
                 fs.writes().allocate(&file, offset, len, mode, false).await.unwrap();
                 if !keeps_size && model.0.len() < (offset + len) as usize {
@@ -180,7 +239,11 @@ async fn follow(steps: Vec<Step>) {
                 }
             }
             Step::Copy { from, to, len } => {
-                let copied = fs.writes().copy_range((node, from), (&file, to), len, false).await.unwrap();
+                let copied = fs
+                    .writes()
+                    .copy_range((node, from), (&file, to), len, false)
+                    .await
+                    .unwrap();
                 let bytes = model.get(from, copied).to_vec();
                 assert_eq!(bytes.len() as u64, copied);
                 assert!(copied > 0 || from >= model.0.len() as u64);
@@ -249,7 +312,10 @@ fn reserved_space_behind_the_end_reads_as_zeros() {
         let fs = MemCluster::new(1).fs(folder.path()).await;
         let (node, file) = make_file(&fs, ROOT, "f").await;
         fs.attrs().set_attr(node, size(100)).await.unwrap();
-        fs.writes().allocate(&file, 0, 1 << 20, libc::FALLOC_FL_KEEP_SIZE, false).await.unwrap();
+        fs.writes()
+            .allocate(&file, 0, 1 << 20, libc::FALLOC_FL_KEEP_SIZE, false)
+            .await
+            .unwrap();
         write(&fs, &file, 8192, b"x").await;
         for _ in 0..2 {
             assert_eq!(&fs.reads().read(node, 4096, 4096).await.unwrap()[..], &[0; 4096]);
@@ -299,7 +365,9 @@ fn small_file_is_created_written_and_closed_with_two_updates() {
 }
 
 fn walk(folder: &std::path::Path) -> usize {
-    let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
+    let Ok(entries) = std::fs::read_dir(folder) else {
+        return 0;
+    };
     let count = |entry: std::fs::DirEntry| if entry.path().is_dir() { walk(&entry.path()) } else { 1 };
     entries.map(|entry| count(entry.unwrap())).sum()
 }
@@ -350,7 +418,10 @@ fn failed_flush_keeps_the_data_and_tells_it_each_time() {
 }
 
 fn size(size: u64) -> SetAttr {
-    SetAttr { size: Some(size), ..SetAttr::default() }
+    SetAttr {
+        size: Some(size),
+        ..SetAttr::default()
+    }
 }
 
 #[test]
@@ -371,7 +442,11 @@ fn append_of_unknown_fate_is_asked_for_again_and_is_there_once() {
                 cluster.deliver_late();
                 fs.writes().flush(&file).await.unwrap();
                 expected.extend([&part[..], b"later"].concat());
-                assert_eq!(&fs.reads().read(node, 0, 1 << 20).await.unwrap()[..], &expected[..], "{fate:?}");
+                assert_eq!(
+                    &fs.reads().read(node, 0, 1 << 20).await.unwrap()[..],
+                    &expected[..],
+                    "{fate:?}"
+                );
             }
         }
         // Nobody can say any more: told once, and never repeated.
@@ -381,7 +456,10 @@ fn append_of_unknown_fate_is_asked_for_again_and_is_there_once() {
         append(&fs, &file, b"!").await;
         assert_eq!(fs.writes().flush(&file).await, Err(Errno::EIO));
         fs.writes().flush(&file).await.unwrap();
-        assert_eq!(&fs.reads().read(node, 0, 1 << 20).await.unwrap()[..], &[&expected[..], b"lost!"].concat()[..]);
+        assert_eq!(
+            &fs.reads().read(node, 0, 1 << 20).await.unwrap()[..],
+            &[&expected[..], b"lost!"].concat()[..]
+        );
         assert_eq!(fs.writes().buffered_bytes(), 0);
     });
 }
@@ -400,7 +478,11 @@ fn write_of_unknown_fate_does_not_come_again_over_what_others_wrote_since() {
                 write(&fs, &file, 0, &vec![1; len]).await;
                 cluster.doom([fate]);
                 assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
-                assert_eq!(fs.reads().read(node, 0, 10).await.unwrap()[..], [1; 10], "its writer sees it meanwhile");
+                assert_eq!(
+                    fs.reads().read(node, 0, 10).await.unwrap()[..],
+                    [1; 10],
+                    "its writer sees it meanwhile"
+                );
                 assert!(file.is_dirty());
                 cluster.deliver_late();
                 write(&other, &other_file, 10, &[2; 10]).await;
@@ -428,8 +510,12 @@ fn write_in_several_commands_goes_on_behind_the_one_that_was_not_answered() {
         let work = file.work.lock().await;
         for part in 0..5_u8 {
             let bytes = [part + 1; 5000];
-            let write =
-                Write { offset: u64::from(part) * 10_000, bytes: &bytes, append: false, kill_privileges: false };
+            let write = Write {
+                offset: u64::from(part) * 10_000,
+                bytes: &bytes,
+                append: false,
+                kill_privileges: false,
+            };
             fs.writes().write(&file, write).unwrap();
         }
         drop(work);
@@ -437,7 +523,11 @@ fn write_in_several_commands_goes_on_behind_the_one_that_was_not_answered() {
         cluster.doom([Fate::Answered, Fate::Late]);
         assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
         fs.writes().flush(&file).await.unwrap();
-        assert_eq!(cluster.trips(), ["Write 0"; 4], "two, the second of them again, and one more");
+        assert_eq!(
+            cluster.trips(),
+            ["Write 0"; 4],
+            "two, the second of them again, and one more"
+        );
         cluster.deliver_late();
         let read = fs.reads().read(node, 0, 1 << 20).await.unwrap();
         assert!(
@@ -459,7 +549,11 @@ fn truncate_waits_for_what_became_of_a_write_before_it() {
         assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
         assert_eq!(fs.attrs().set_attr(node, size(0)).await.unwrap().size, 0);
         cluster.deliver_late();
-        assert_eq!(fs.reads().read(node, 0, 100).await.unwrap().len(), 0, "it has not come back");
+        assert_eq!(
+            fs.reads().read(node, 0, 100).await.unwrap().len(),
+            0,
+            "it has not come back"
+        );
     });
 }
 
@@ -471,7 +565,10 @@ pub(super) fn with_faulty_bucket(
     use datastore::{BlobStore, Cache, CacheConfig, Direct, Region, StoreLimits};
     let (bucket, faults) = datastore::faulty::memory_bucket("b");
     let cache = Cache::open(CacheConfig::new(folder.join("cache"))).unwrap();
-    let limits = StoreLimits { deadline: std::time::Duration::from_millis(300), ..StoreLimits::default() };
+    let limits = StoreLimits {
+        deadline: std::time::Duration::from_millis(300),
+        ..StoreLimits::default()
+    };
     let store = BlobStore::new(Region(0), [(Region(0), bucket)], Some(cache), Arc::new(Direct), limits).unwrap();
     (Fs::start(cluster.client(), &cluster.config(), Some(store)), faults)
 }
@@ -485,7 +582,10 @@ fn blob_that_was_waited_for_in_vain_is_not_waited_for_twice() {
         let cluster = MemCluster::new(1);
         let (bucket, faults) = datastore::faulty::memory_bucket("b");
         let start = |deadline| {
-            let limits = StoreLimits { deadline, ..StoreLimits::default() };
+            let limits = StoreLimits {
+                deadline,
+                ..StoreLimits::default()
+            };
             let store =
                 BlobStore::new(Region(0), [(Region(0), bucket.clone())], None, Arc::new(Direct), limits).unwrap();
             let mut config = cluster.config();
@@ -512,8 +612,10 @@ fn blob_that_was_waited_for_in_vain_is_not_waited_for_twice() {
         .await;
 
         faults.always(Operation::Get, None);
-        until("it is read again", async || fs.reads().read(node, 0, 4096).await == Ok(Bytes::from_static(&[1; 4096])))
-            .await;
+        until("it is read again", async || {
+            fs.reads().read(node, 0, 4096).await == Ok(Bytes::from_static(&[1; 4096]))
+        })
+        .await;
     });
 }
 
@@ -531,7 +633,10 @@ fn lock_does_not_stay_with_what_cannot_be_written() {
             owner,
             handle: 1,
             pid: 1,
-            range: LockRange { start: 0, end: i64::MAX as u64 },
+            range: LockRange {
+                start: 0,
+                end: i64::MAX as u64,
+            },
             kind: Some(LockKind::Write),
         };
         fs.locks().lock(node, request(7)).await.unwrap();
@@ -635,7 +740,9 @@ async fn far_directories(fs: &Arc<Fs>, cluster: &Arc<MemCluster>) -> [NodeRef; 2
     let mut dirs = [ROOT; 2];
     fs.table.remember(&fs.attrs().attr(ROOT).await.unwrap());
     for (group, dir) in [1, 2].into_iter().zip(&mut dirs) {
-        let placed = NewNode::Directory { placement: Some(GroupId(group)) };
+        let placed = NewNode::Directory {
+            placement: Some(GroupId(group)),
+        };
         let attr = make(fs, ROOT, &format!("g{group}"), placed).await;
         fs.table.remember(&attr);
         *dir = node(&attr);
@@ -680,12 +787,18 @@ fn warm_operations_in_far_groups_cost_one_request_each() {
         costs(&["Create 1"]).await;
 
         assert!(look(&fs, a, "second").await && !look(&fs, a, "third").await);
-        fs.names().rename((a, &bytes("second")), (a, &bytes("third")), RenameMode::Replace).await.unwrap();
+        fs.names()
+            .rename((a, &bytes("second")), (a, &bytes("third")), RenameMode::Replace)
+            .await
+            .unwrap();
         assert!(!look(&fs, a, "second").await && look(&fs, a, "third").await);
         costs(&["Rename 1"]).await;
 
         assert!(look(&fs, a, "third").await && !look(&fs, b, "moved").await);
-        fs.names().rename((a, &bytes("third")), (b, &bytes("moved")), RenameMode::Replace).await.unwrap();
+        fs.names()
+            .rename((a, &bytes("third")), (b, &bytes("moved")), RenameMode::Replace)
+            .await
+            .unwrap();
         costs(&["Rename 1+2"]).await;
 
         assert!(look(&fs, a, "f").await);
@@ -733,7 +846,10 @@ fn failed_truncate_keeps_what_was_written() {
             write(&fs, &file, 5, b"more").await;
             assert_eq!(fs.attrs().set_attr(node, size(to)).await.unwrap().size, to);
             assert!(!file.is_dirty());
-            assert_eq!(&fs.reads().read(node, 0, 100).await.unwrap()[..], &b"con"[..to as usize]);
+            assert_eq!(
+                &fs.reads().read(node, 0, 100).await.unwrap()[..],
+                &b"con"[..to as usize]
+            );
         }
         append(&fs, &file, b"!").await;
         cluster.cut.store(true, Ordering::Relaxed);
@@ -781,14 +897,25 @@ fn write_that_fails_has_taken_nothing() {
         let fs = Fs::start(cluster.client(), &cluster.config(), None);
         let (_, file) = make_file(&fs, ROOT, "f").await;
         let part = vec![1; 1 << 20];
-        let write = |append, offset| Write { offset, bytes: &part, append, kill_privileges: false };
+        let write = |append, offset| Write {
+            offset,
+            bytes: &part,
+            append,
+            kill_privileges: false,
+        };
         let held = |file: &Arc<OpenFile>| fs.writes().with_state(file, |dirty| dirty.memory_bytes());
         // A flush hangs: what is taken meanwhile is bounded.
         let work = file.work.lock().await;
         for _ in 0..4 {
-            assert_ne!(fs.writes().write(&file, write(true, 0)), Ok(super::WriteOutcome::FlushFirst));
+            assert_ne!(
+                fs.writes().write(&file, write(true, 0)),
+                Ok(super::WriteOutcome::FlushFirst)
+            );
         }
-        assert_eq!(fs.writes().write(&file, write(true, 0)), Ok(super::WriteOutcome::FlushFirst));
+        assert_eq!(
+            fs.writes().write(&file, write(true, 0)),
+            Ok(super::WriteOutcome::FlushFirst)
+        );
         assert_eq!(held(&file), 4 << 20);
         drop(work);
         let _ = fs.writes().flush(&file).await;
@@ -820,13 +947,21 @@ fn flush_takes_what_was_there_at_its_start() {
             let (fs, file, stop) = (fs.clone(), file.clone(), stop.clone());
             move || {
                 while !stop.load(Ordering::Relaxed) {
-                    let write = Write { offset: 0, bytes: b"busy", append: false, kill_privileges: false };
+                    let write = Write {
+                        offset: 0,
+                        bytes: b"busy",
+                        append: false,
+                        kill_privileges: false,
+                    };
                     fs.writes().write(&file, write).unwrap();
                 }
             }
         });
         for _ in 0..20 {
-            tokio::time::timeout(HANG, fs.writes().flush(&file)).await.unwrap().unwrap();
+            tokio::time::timeout(HANG, fs.writes().flush(&file))
+                .await
+                .unwrap()
+                .unwrap();
         }
         stop.store(true, Ordering::Relaxed);
         writer.join().unwrap();
@@ -867,7 +1002,9 @@ fn names_are_found_cached_and_invalidated_across_clients_and_groups() {
         let folder = tempfile::tempdir().unwrap();
         let cluster = MemCluster::new(3);
         let (one, two) = (cluster.fs(folder.path()).await, cluster.fs(folder.path()).await);
-        let placed = |group| NewNode::Directory { placement: Some(GroupId(group)) };
+        let placed = |group| NewNode::Directory {
+            placement: Some(GroupId(group)),
+        };
         let a = node(&make(&one, ROOT, "a", placed(1)).await);
         let b = node(&make(&one, ROOT, "b", placed(2)).await);
         assert_eq!((a.home, b.home), (GroupId(1), GroupId(2)));
@@ -878,19 +1015,32 @@ fn names_are_found_cached_and_invalidated_across_clients_and_groups() {
         assert!(two.names().lookup_cached(a.ino, b"f").unwrap().is_ok());
         assert_eq!(two.names().lookup(b, &bytes("g")).await, Err(Errno::ENOENT));
 
-        one.names().rename((a, &bytes("f")), (b, &bytes("g")), RenameMode::Replace).await.unwrap();
+        one.names()
+            .rename((a, &bytes("f")), (b, &bytes("g")), RenameMode::Replace)
+            .await
+            .unwrap();
         assert_eq!(two.names().lookup(a, &bytes("f")).await, Err(Errno::ENOENT));
         let moved = two.names().lookup(b, &bytes("g")).await.unwrap();
         assert_eq!((moved.ino, moved.home), (f.ino, GroupId(2)));
-        assert_eq!(two.attrs().attr(node(&f)).await.unwrap().home, GroupId(2), "asked for where it was");
+        assert_eq!(
+            two.attrs().attr(node(&f)).await.unwrap().home,
+            GroupId(2),
+            "asked for where it was"
+        );
 
         // A directory is moved without its content.
         let d = node(&make(&one, a, "d", NewNode::Directory { placement: None }).await);
         make(&one, d, "inner", NewNode::File).await;
-        two.names().rename((a, &bytes("d")), (b, &bytes("d")), RenameMode::NoReplace).await.unwrap();
+        two.names()
+            .rename((a, &bytes("d")), (b, &bytes("d")), RenameMode::NoReplace)
+            .await
+            .unwrap();
         assert_eq!(one.attrs().attr(d).await.unwrap().parent, Some(b.ino));
         let deep = node(&make(&one, d, "deep", NewNode::Directory { placement: None }).await);
-        let into_itself = two.names().rename((b, &bytes("d")), (deep, &bytes("x")), RenameMode::Replace).await;
+        let into_itself = two
+            .names()
+            .rename((b, &bytes("d")), (deep, &bytes("x")), RenameMode::Replace)
+            .await;
         assert_eq!(into_itself, Err(Errno::EINVAL));
         assert_eq!(one.names().remove(b, &bytes("d"), true).await, Err(Errno::ENOTEMPTY));
         assert_eq!(one.names().remove(b, &bytes("d"), false).await, Err(Errno::EISDIR));
@@ -913,7 +1063,10 @@ fn unlinked_file_lives_until_the_last_close_anywhere() {
         assert_eq!(one.attrs().stat(node).await.unwrap().nlink, 0);
         write(&one, &file, 10, b", and growing").await;
         one.writes().flush(&file).await.unwrap();
-        assert_eq!(&one.reads().read(node, 0, 100).await.unwrap()[..], b"still here, and growing");
+        assert_eq!(
+            &one.reads().read(node, 0, 100).await.unwrap()[..],
+            b"still here, and growing"
+        );
         one.close_handle(node.ino);
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
         assert_eq!(one.attrs().attr(node).await, Err(Errno::ESTALE));
@@ -974,13 +1127,23 @@ fn close_reports_lost_data_until_the_fsync_of_its_handle_has() {
         assert!(file.is_dirty(), "nobody knows yet");
         fs.writes().flush_in_background(&file).await;
         assert!(!file.is_dirty() && file.needs_flush());
-        let of = |handle| ErrorRecipient { handle, next: fs.next_handle().clone() };
-        let open = || fs.next_handle().fetch_add(super::losses::HANDLE_STEP, Ordering::Relaxed);
+        let of = |handle| ErrorRecipient {
+            handle,
+            next: fs.next_handle().clone(),
+        };
+        let open = || {
+            fs.next_handle()
+                .fetch_add(super::losses::HANDLE_STEP, Ordering::Relaxed)
+        };
         let close = async |handle| fs.writes().flush_for(&file, of(handle)).await;
         let sync = async |handle| fs.writes().sync_file(&file, of(handle)).await;
         assert_eq!([close(2).await, close(2).await, sync(2).await], [Err(Errno::EIO); 3]);
         assert_eq!([sync(2).await, close(2).await], [Ok(()); 2]);
-        assert_eq!([close(1).await, sync(1).await], [Err(Errno::EIO); 2], "that somebody else knows is no help");
+        assert_eq!(
+            [close(1).await, sync(1).await],
+            [Err(Errno::EIO); 2],
+            "that somebody else knows is no help"
+        );
         let later = open();
         assert_eq!([close(later).await, sync(later).await], [Ok(()); 2]);
     });
@@ -994,7 +1157,12 @@ fn file_that_is_closed_takes_nothing() {
         let (node, file) = make_file(&fs, ROOT, "f").await;
         fs.close_handle(node.ino);
         for append in [false, true] {
-            let late = Write { offset: 0, bytes: b"late", append, kill_privileges: false };
+            let late = Write {
+                offset: 0,
+                bytes: b"late",
+                append,
+                kill_privileges: false,
+            };
             assert_eq!(fs.writes().write_settled(&file, late).await, Err(Errno::EBADF));
         }
         assert_eq!(fs.writes().buffered_bytes(), 0);
@@ -1012,7 +1180,10 @@ fn end_of_a_hole_is_found_at_any_distance() {
         write(&fs, &file, far, b"far").await;
         let seek = async |from, hole| fs.writes().seek(node, from, hole).await;
         assert_eq!((seek(0, true).await, seek(4, false).await), (Ok(4), Ok(far)));
-        assert_eq!((seek(far, true).await, seek(far + 3, false).await), (Ok(far + 3), Err(Errno::ENXIO)));
+        assert_eq!(
+            (seek(far, true).await, seek(far + 3, false).await),
+            (Ok(far + 3), Err(Errno::ENXIO))
+        );
     });
 }
 
@@ -1043,7 +1214,17 @@ fn directory_is_listed_in_pages_that_survive_removals() {
         let folder = tempfile::tempdir().unwrap();
         let cluster = MemCluster::new(2);
         let fs = cluster.fs(folder.path()).await;
-        let dir = node(&make(&fs, ROOT, "dir", NewNode::Directory { placement: Some(GroupId(1)) }).await);
+        let dir = node(
+            &make(
+                &fs,
+                ROOT,
+                "dir",
+                NewNode::Directory {
+                    placement: Some(GroupId(1)),
+                },
+            )
+            .await,
+        );
         for number in 0..1500 {
             make(&fs, dir, &format!("f{number}"), NewNode::File).await;
         }
@@ -1054,9 +1235,16 @@ fn directory_is_listed_in_pages_that_survive_removals() {
             loop {
                 // The kernel's buffer takes only some at a time.
                 let listed = fs.names().read_dir(&open, offset, plus).await.unwrap();
-                let Some(last) = listed.iter().take(100).next_back() else { break };
+                let Some(last) = listed.iter().take(100).next_back() else {
+                    break;
+                };
                 offset = last.offset;
-                names.extend(listed.iter().take(100).map(|entry| String::from_utf8(entry.name.to_vec()).unwrap()));
+                names.extend(
+                    listed
+                        .iter()
+                        .take(100)
+                        .map(|entry| String::from_utf8(entry.name.to_vec()).unwrap()),
+                );
             }
             assert_eq!(names.len(), 1502);
             assert_eq!(&names[..2], [".", ".."]);
@@ -1066,9 +1254,18 @@ fn directory_is_listed_in_pages_that_survive_removals() {
         }
         let first = fs.names().read_dir(&open, 0, false).await.unwrap();
         for number in 0..1500 {
-            fs.names().remove(dir, &bytes(&format!("f{number}")), false).await.unwrap();
+            fs.names()
+                .remove(dir, &bytes(&format!("f{number}")), false)
+                .await
+                .unwrap();
         }
-        assert!(fs.names().read_dir(&open, first.last().unwrap().offset, false).await.unwrap().is_empty());
+        assert!(
+            fs.names()
+                .read_dir(&open, first.last().unwrap().offset, false)
+                .await
+                .unwrap()
+                .is_empty()
+        );
         assert_eq!(fs.names().read_dir(&open, 0, false).await.unwrap().len(), 2);
     });
 }
@@ -1079,7 +1276,17 @@ fn known_listing_is_asked_for_again_only_when_something_of_it_has_changed() {
         let folder = tempfile::tempdir().unwrap();
         let cluster = MemCluster::new(2);
         let (fs, other) = (cluster.fs(folder.path()).await, cluster.fs(folder.path()).await);
-        let dir = node(&make(&fs, ROOT, "dir", NewNode::Directory { placement: Some(GroupId(1)) }).await);
+        let dir = node(
+            &make(
+                &fs,
+                ROOT,
+                "dir",
+                NewNode::Directory {
+                    placement: Some(GroupId(1)),
+                },
+            )
+            .await,
+        );
         for number in 0..1500 {
             make(&other, dir, &format!("f{number}"), NewNode::File).await;
         }
@@ -1090,9 +1297,15 @@ fn known_listing_is_asked_for_again_only_when_something_of_it_has_changed() {
             let before = cluster.counts().1;
             loop {
                 let listed = fs.names().read_dir(&open, offset, offset == 0).await.unwrap();
-                let Some(last) = listed.last() else { return (sizes, cluster.counts().1 - before) };
+                let Some(last) = listed.last() else {
+                    return (sizes, cluster.counts().1 - before);
+                };
                 offset = last.offset;
-                sizes.extend(listed.iter().map(|entry| entry.attr.as_ref().map_or(0, |attr| attr.size)));
+                sizes.extend(
+                    listed
+                        .iter()
+                        .map(|entry| entry.attr.as_ref().map_or(0, |attr| attr.size)),
+                );
             }
         };
         assert_eq!(list().await.1, 2);
@@ -1105,7 +1318,11 @@ fn known_listing_is_asked_for_again_only_when_something_of_it_has_changed() {
         let changed = node(&other.names().lookup(dir, &bytes("f9")).await.unwrap());
         other.attrs().set_attr(changed, size(5)).await.unwrap();
         let (sizes, asked) = list().await;
-        assert_eq!((sizes.iter().sum::<u64>(), asked), (5, 1), "the page with the attribute");
+        assert_eq!(
+            (sizes.iter().sum::<u64>(), asked),
+            (5, 1),
+            "the page with the attribute"
+        );
     });
 }
 
@@ -1117,18 +1334,27 @@ fn listing_goes_on_behind_a_page_of_which_all_names_have_gone() {
         let cluster = MemCluster::new(2);
         let fs = cluster.fs(folder.path()).await;
         let dir = node(&make(&fs, ROOT, "dir", NewNode::Directory { placement: None }).await);
-        let placing = metadata::wire::op::FsOp::SetPlacement { dir, placement: GroupId(1) };
+        let placing = metadata::wire::op::FsOp::SetPlacement {
+            dir,
+            placement: GroupId(1),
+        };
         fs.volume.update(placing).await.unwrap().unwrap();
         fs.table.remember(&fs.attrs().attr(dir).await.unwrap());
         for number in 0..1200 {
-            assert_eq!(make(&fs, dir, &format!("f{number}"), NewNode::File).await.home, GroupId(1));
+            assert_eq!(
+                make(&fs, dir, &format!("f{number}"), NewNode::File).await.home,
+                GroupId(1)
+            );
         }
         let all = fs.names().list(dir).await.unwrap();
         let open = super::Directory::new(dir.ino);
         let first = fs.names().read_dir(&open, 0, true).await.unwrap();
         let at = first.last().unwrap().offset;
-        let (gone, left): (Vec<_>, Vec<_>) =
-            all.iter().enumerate().filter(|(_, entry)| entry.cookie > at).partition(|(number, _)| *number < 1024);
+        let (gone, left): (Vec<_>, Vec<_>) = all
+            .iter()
+            .enumerate()
+            .filter(|(_, entry)| entry.cookie > at)
+            .partition(|(number, _)| *number < 1024);
         assert!(!gone.is_empty() && !left.is_empty());
         for (_, entry) in gone {
             fs.names().remove(dir, &entry.name, false).await.unwrap();
@@ -1166,11 +1392,31 @@ fn copy_shares_blobs_within_a_group_and_copies_across() {
         fs.writes().flush(&file).await.unwrap();
         let blobs = walk(&folder.path().join("bucket/blobs"));
         let (near, near_file) = make_file(&fs, ROOT, "near").await;
-        assert_eq!(fs.writes().copy_range((source, 10), (&near_file, 5), 1 << 20, false).await, Ok(99_990));
+        assert_eq!(
+            fs.writes()
+                .copy_range((source, 10), (&near_file, 5), 1 << 20, false)
+                .await,
+            Ok(99_990)
+        );
         assert_eq!(walk(&folder.path().join("bucket/blobs")), blobs, "shared");
-        let dir = node(&make(&fs, ROOT, "dir", NewNode::Directory { placement: Some(GroupId(1)) }).await);
+        let dir = node(
+            &make(
+                &fs,
+                ROOT,
+                "dir",
+                NewNode::Directory {
+                    placement: Some(GroupId(1)),
+                },
+            )
+            .await,
+        );
         let (far, far_file) = make_file(&fs, dir, "far").await;
-        assert_eq!(fs.writes().copy_range((source, 10), (&far_file, 5), 1 << 20, false).await, Ok(99_990));
+        assert_eq!(
+            fs.writes()
+                .copy_range((source, 10), (&far_file, 5), 1 << 20, false)
+                .await,
+            Ok(99_990)
+        );
         fs.writes().flush(&far_file).await.unwrap();
         for copy in [near, far] {
             let read = fs.reads().read(copy, 0, 1 << 20).await.unwrap();
@@ -1187,7 +1433,11 @@ fn repeated_write_of_a_collected_blob_is_uploaded_again_or_told_to_be_lost_once(
         let cluster = MemCluster::new(1);
         let fs = cluster.fs(folder.path()).await;
         let writer = fs.volume.session().0;
-        let blob = |sequence| metadata::wire::types::BlobId { origin: 0, writer, sequence };
+        let blob = |sequence| metadata::wire::types::BlobId {
+            origin: 0,
+            writer,
+            sequence,
+        };
         for is_append in [false, true] {
             let (node, file) = make_file(&fs, ROOT, if is_append { "a" } else { "b" }).await;
             let content = vec![7; 100_000];
@@ -1198,7 +1448,10 @@ fn repeated_write_of_a_collected_blob_is_uploaded_again_or_told_to_be_lost_once(
             cluster.doom([Fate::Late]);
             assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
             let last = fs.blobs.as_ref().unwrap().sequence.issue() - 1;
-            let collected = FsOp::Collected { home: GroupId::GLOBAL, blobs: vec![blob(last)] };
+            let collected = FsOp::Collected {
+                home: GroupId::GLOBAL,
+                blobs: vec![blob(last)],
+            };
             fs.volume.update(collected).await.unwrap().unwrap();
             write(&fs, &file, 200_000, b"later").await;
             fs.writes().flush(&file).await.unwrap();
@@ -1211,7 +1464,10 @@ fn repeated_write_of_a_collected_blob_is_uploaded_again_or_told_to_be_lost_once(
         assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
         let blobs = fs.blobs.as_ref().unwrap();
         let last = blob(blobs.sequence.issue() - 1);
-        let collected = FsOp::Collected { home: GroupId::GLOBAL, blobs: vec![last] };
+        let collected = FsOp::Collected {
+            home: GroupId::GLOBAL,
+            blobs: vec![last],
+        };
         fs.volume.update(collected).await.unwrap().unwrap();
         assert!(blobs.store.delete(&[last]).await.is_empty());
         assert_eq!(fs.writes().flush(&file).await, Err(Errno::EIO));
@@ -1233,7 +1489,12 @@ async fn full_bucket_is_told_at_once_loses_nothing_and_is_used_again_when_it_has
     let mut taken = 0;
     let refused = loop {
         let bytes = part(taken);
-        let write = Write { offset: taken << 20, bytes: &bytes, append: false, kill_privileges: false };
+        let write = Write {
+            offset: taken << 20,
+            bytes: &bytes,
+            append: false,
+            kill_privileges: false,
+        };
         match fs.writes().write_settled(&file, write).await {
             Ok(()) => taken += 1,
             Err(error) => break error,
@@ -1246,12 +1507,19 @@ async fn full_bucket_is_told_at_once_loses_nothing_and_is_used_again_when_it_has
     write(&fs, &small, 0, b"inline").await;
     fs.writes().flush(&small).await.unwrap();
     fs.names().remove(ROOT, &bytes("small"), false).await.unwrap();
-    assert!(started.elapsed() < std::time::Duration::from_secs(3), "nobody waits: {:?}", started.elapsed());
+    assert!(
+        started.elapsed() < std::time::Duration::from_secs(3),
+        "nobody waits: {:?}",
+        started.elapsed()
+    );
     faults.heal();
     write(&fs, &file, taken << 20, &part(taken)).await;
     fs.writes().flush(&file).await.unwrap();
     for at in 0..=taken {
-        assert_eq!(fs.reads().read(node, at << 20, 1 << 20).await.unwrap()[..], part(at)[..]);
+        assert_eq!(
+            fs.reads().read(node, at << 20, 1 << 20).await.unwrap()[..],
+            part(at)[..]
+        );
     }
     assert!(!fs.writes().is_bucket_failing());
 }
@@ -1296,7 +1564,10 @@ fn linearizable_reads_ask_each_time_and_share_no_answer() {
             );
             let before = cluster.counts().1;
             assert_eq!(fs.names().lookup(ROOT, &bytes("f")).await.unwrap().size, 3);
-            assert_eq!(fs.names().lookup(ROOT, &bytes("none")).await.unwrap_err(), Errno::ENOENT);
+            assert_eq!(
+                fs.names().lookup(ROOT, &bytes("none")).await.unwrap_err(),
+                Errno::ENOENT
+            );
             assert_eq!(fs.reads().read(file, 0, 9).await.unwrap(), &b"old"[..]);
             fs.attrs().usage(ROOT).await.unwrap();
             assert!(asked(before) >= 4, "name, no name, content, usage, round {round}");
@@ -1381,7 +1652,10 @@ fn size_counts_appends_that_are_being_flushed_once() {
         flushing.await.unwrap().unwrap();
         assert_eq!(fs.attrs().seen_attr_cached(node.ino).unwrap().1.size, 5);
         // Attributes from before the flush do not go with what is here after it.
-        let mut old = Attr { size: 0, ..(*fs.attrs().attr(node).await.unwrap()).clone() };
+        let mut old = Attr {
+            size: 0,
+            ..(*fs.attrs().attr(node).await.unwrap()).clone()
+        };
         assert!(!file.show_since(before, &mut old));
     });
 }
@@ -1401,7 +1675,10 @@ fn appends_that_cannot_be_brought_home_are_read_at_the_end() {
         assert_eq!(fs.reads().read(node, 0, 7).await.unwrap(), &b"at home"[..]);
         let whole = fs.reads().read(node, 0, 1 << 20).await.unwrap();
         assert_eq!(whole, [b"at home", &[1; 9000][..], b"end"].concat());
-        assert_eq!(fs.reads().read(node, 9000, 100).await.unwrap(), [&[1; 7][..], b"end"].concat());
+        assert_eq!(
+            fs.reads().read(node, 9000, 100).await.unwrap(),
+            [&[1; 7][..], b"end"].concat()
+        );
         assert_eq!(fs.reads().read(node, 9010, 100).await.unwrap().len(), 0);
         assert_eq!(fs.attrs().seen_attr(node).await.unwrap().1.size, 9010);
         faults.always(datastore::faulty::Operation::Put, None);
@@ -1425,8 +1702,14 @@ fn file_that_was_removed_while_nobody_had_it_open_is_opened_too_late() {
         let folder = tempfile::tempdir().unwrap();
         let cluster = MemCluster::new(1);
         let fs = cluster.fs(folder.path()).await;
-        let [old, new] = [make(&fs, ROOT, "f", NewNode::File).await, make(&fs, ROOT, "tmp", NewNode::File).await];
-        fs.names().rename((ROOT, &bytes("tmp")), (ROOT, &bytes("f")), RenameMode::Replace).await.unwrap();
+        let [old, new] = [
+            make(&fs, ROOT, "f", NewNode::File).await,
+            make(&fs, ROOT, "tmp", NewNode::File).await,
+        ];
+        fs.names()
+            .rename((ROOT, &bytes("tmp")), (ROOT, &bytes("f")), RenameMode::Replace)
+            .await
+            .unwrap();
         assert!(fs.names().is_gone(old.ino) && !fs.names().is_gone(new.ino));
     });
 }
@@ -1437,7 +1720,10 @@ fn nothing_goes_on_for_a_file_system_that_is_gone() {
         let cluster = MemCluster::new(1);
         let alive = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
         let before = alive();
-        let config = crate::ClientConfig { timeouts: crate::config::Timeouts::default(), ..cluster.config() };
+        let config = crate::ClientConfig {
+            timeouts: crate::config::Timeouts::default(),
+            ..cluster.config()
+        };
         let fs = Fs::start(cluster.client(), &config, None);
         assert!(alive() > before);
         drop(fs);
@@ -1446,7 +1732,9 @@ fn nothing_goes_on_for_a_file_system_that_is_gone() {
                 tokio::time::sleep(std::time::Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(std::time::Duration::from_secs(60), ended).await.expect("all tasks to end");
+        tokio::time::timeout(std::time::Duration::from_secs(60), ended)
+            .await
+            .expect("all tasks to end");
     });
 }
 

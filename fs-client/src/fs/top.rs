@@ -17,10 +17,16 @@ impl Fs {
             let mut found = self.names().lookup(dir.node(), &name).await;
             if found == Err(Errno::ENOENT) {
                 // After a linearizable read, lookups include all that the directory's group has acknowledged.
-                let _ = self.volume.read_newest(dir.home, ReadOp::Usage).await.map_err(|error| log_errno(&error))?;
+                let _ = self
+                    .volume
+                    .read_newest(dir.home, ReadOp::Usage)
+                    .await
+                    .map_err(|error| log_errno(&error))?;
                 found = self.names().lookup(dir.node(), &name).await;
             }
-            dir = Some(found?).filter(|found| found.kind == FileKind::Directory).ok_or(Errno::ENOTDIR)?;
+            dir = Some(found?)
+                .filter(|found| found.kind == FileKind::Directory)
+                .ok_or(Errno::ENOTDIR)?;
         }
         Ok(dir)
     }
@@ -36,7 +42,9 @@ impl Fs {
 
     /// The top's path in the volume. Fails with `ESTALE` if it was moved.
     pub async fn top_path(self: &Arc<Self>) -> FsResult<String> {
-        let Some(path) = self.top_path.get() else { return Ok("/".into()) };
+        let Some(path) = self.top_path.get() else {
+            return Ok("/".into());
+        };
         match self.find_directory(path).await {
             Ok(dir) if dir.ino == self.table.top() => Ok(path.clone()),
             Ok(_) | Err(Errno::ENOENT | Errno::ENOTDIR) => Err(Errno::ESTALE),

@@ -41,10 +41,16 @@ impl Block {
         let number = {
             let (used, free) = &mut *shared.blocks.0.lock();
             let has_room = (*used as usize) < bytes_max / BLOCK_BYTES;
-            free.pop().or_else(|| has_room.then(|| std::mem::replace(used, *used + 1)))?
+            free.pop()
+                .or_else(|| has_room.then(|| std::mem::replace(used, *used + 1)))?
         };
         let block = Block(shared, number);
-        shared.slots.file().write_all_at(bytes, position(number)).ok().map(|()| block)
+        shared
+            .slots
+            .file()
+            .write_all_at(bytes, position(number))
+            .ok()
+            .map(|()| block)
     }
 }
 
@@ -77,7 +83,12 @@ pub(crate) struct KeptWrites {
 
 impl KeptWrites {
     pub fn new(ino: InodeId, handover: Handover) -> KeptWrites {
-        KeptWrites { handover, ino, pieces: VecDeque::new(), latest: 0 }
+        KeptWrites {
+            handover,
+            ino,
+            pieces: VecDeque::new(),
+            latest: 0,
+        }
     }
 
     /// Copies the write with this `number`. The writes up to `settled` are no longer buffered. Does not copy it if an
@@ -88,10 +99,22 @@ impl KeptWrites {
         if write.append || write.bytes.len() > WRITE_BYTES_MAX || self.latest.max(settled) + 1 != number {
             return;
         }
-        for (offset, bytes) in (write.offset..).step_by(BLOCK_BYTES).zip(write.bytes.chunks(BLOCK_BYTES)) {
-            let Some(block) = Block::with(bytes, shared, bytes_max) else { return };
+        for (offset, bytes) in (write.offset..)
+            .step_by(BLOCK_BYTES)
+            .zip(write.bytes.chunks(BLOCK_BYTES))
+        {
+            let Some(block) = Block::with(bytes, shared, bytes_max) else {
+                return;
+            };
             let (ino, len, kill_privileges) = (self.ino, bytes.len() as u16, write.kill_privileges);
-            let record = Record::Kept { ino, number, offset, block: block.1, len, kill_privileges };
+            let record = Record::Kept {
+                ino,
+                number,
+                offset,
+                block: block.1,
+                len,
+                kill_privileges,
+            };
             self.pieces.push_back((number, self.handover.record(record), block));
         }
         self.latest = number;
@@ -113,6 +136,8 @@ impl KeptWrites {
 
 impl std::fmt::Debug for KeptWrites {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("KeptWrites").field("latest", &self.latest).finish_non_exhaustive()
+        f.debug_struct("KeptWrites")
+            .field("latest", &self.latest)
+            .finish_non_exhaustive()
     }
 }

@@ -60,12 +60,28 @@ impl Handover {
         let predecessor = predecessor.map(File::from);
         let read = |memory: &File| slots::read(memory, |bytes| postcard::from_bytes(bytes).ok());
         let (inherited, inherited_request) = predecessor.as_ref().map(read).transpose()?.unwrap_or_default();
-        let session =
-            inherited.iter().find_map(|record| if let Record::Session(id) = record { Some(*id) } else { None });
+        let session = inherited.iter().find_map(|record| {
+            if let Record::Session(id) = record {
+                Some(*id)
+            } else {
+                None
+            }
+        });
         let (slots, session) = (Slots::create(RECORDS_MAX)?, session.unwrap_or_else(rand::random));
-        let (blocks, predecessor, inherited) =
-            (Default::default(), Mutex::new(predecessor), Mutex::new(inherited.into()));
-        let shared = Shared { slots, blocks, predecessor, generation, session, inherited, inherited_request };
+        let (blocks, predecessor, inherited) = (
+            Default::default(),
+            Mutex::new(predecessor),
+            Mutex::new(inherited.into()),
+        );
+        let shared = Shared {
+            slots,
+            blocks,
+            predecessor,
+            generation,
+            session,
+            inherited,
+            inherited_request,
+        };
         let handover = Handover(Some(Box::leak(Box::new(shared))));
         handover.record_permanently(Record::Session(session));
         handover.note_request(inherited_request);
@@ -74,7 +90,9 @@ impl Handover {
 
     /// The shared memory to pass to a successor. `None` if a record did not fit, so that the state is incomplete.
     pub fn descriptor(self) -> Option<BorrowedFd<'static>> {
-        self.0.filter(|shared| !shared.slots.has_overflowed()).map(|shared| shared.slots.file().as_fd())
+        self.0
+            .filter(|shared| !shared.slots.has_overflowed())
+            .map(|shared| shared.slots.file().as_fd())
     }
 
     pub fn is_enabled(self) -> bool {
@@ -139,7 +157,10 @@ impl Handover {
     /// Writes a record, which stays until the result is dropped.
     pub fn record(self, record: Record) -> Recorded {
         let encode = |slot: &mut [u8]| postcard::to_slice(&record, slot).ok().map(|used| used.len());
-        Recorded(self.0.and_then(|shared| Some((&shared.slots, shared.slots.insert(encode)?))))
+        Recorded(
+            self.0
+                .and_then(|shared| Some((&shared.slots, shared.slots.insert(encode)?))),
+        )
     }
 
     pub fn record_permanently(self, record: Record) {
@@ -164,7 +185,10 @@ pub(crate) struct RecordList {
 
 impl RecordList {
     pub fn new(handover: Handover) -> RecordList {
-        RecordList { handover, records: Vec::new() }
+        RecordList {
+            handover,
+            records: Vec::new(),
+        }
     }
 
     pub fn contains(&self, record: Record) -> bool {
@@ -206,12 +230,19 @@ impl Counter {
             _ => None,
         });
         let latest = issued.max().unwrap_or(0);
-        Counter { handover, series, latest: Mutex::new((latest, handover.record(Record::Issued(series, latest)))) }
+        Counter {
+            handover,
+            series,
+            latest: Mutex::new((latest, handover.record(Record::Issued(series, latest)))),
+        }
     }
 
     pub fn issue(&self) -> u64 {
         let mut latest = self.latest.lock();
-        *latest = (latest.0 + 1, self.handover.record(Record::Issued(self.series, latest.0 + 1)));
+        *latest = (
+            latest.0 + 1,
+            self.handover.record(Record::Issued(self.series, latest.0 + 1)),
+        );
         latest.0
     }
 }

@@ -24,7 +24,11 @@ pub enum Record {
     /// The session may be registered in this group.
     Registered(GroupId),
     /// A group's part of the vector clock.
-    Clock { group: GroupId, index: LogIndex, effects: LogIndex },
+    Clock {
+        group: GroupId,
+        index: LogIndex,
+        effects: LogIndex,
+    },
     /// The vector clock's moment: the logical time by which history names one consistent state of all groups.
     Moment(Moment),
     /// The latest number of a series.
@@ -47,9 +51,19 @@ pub enum Record {
     /// The past inodes that a range of numbers below `.snapshots` stands for. `slot` identifies the range, and is
     /// `None` for a mounted snapshot's root. `view` is their entry of `.snapshots`: the real directory, a hash of the
     /// entry's name, and the moment that it shows.
-    Past { slot: Option<u64>, view: Option<(InodeId, u64, Moment)>, ino: InodeId, home: GroupId },
+    Past {
+        slot: Option<u64>,
+        view: Option<(InodeId, u64, Moment)>,
+        ino: InodeId,
+        home: GroupId,
+    },
     /// An open file or directory. A broken one has lost data with an earlier process.
-    Handle { number: u64, ino: InodeId, may_write: bool, is_broken: bool },
+    Handle {
+        number: u64,
+        ino: InodeId,
+        may_write: bool,
+        is_broken: bool,
+    },
     /// An owner may hold locks, and has last asked through this handle.
     Lock { ino: InodeId, owner: u64, handle: u64 },
     /// An open file has data that exist only in the process, or a directory has the name of such a file.
@@ -63,7 +77,11 @@ pub enum Record {
     /// This login or service may have built on a change that a journal has lost or not yet committed.
     JournaledOrigin(u64),
     /// The kernel's side of the FUSE handshake.
-    Kernel { minor: u32, capabilities: u64, can_resend: bool },
+    Kernel {
+        minor: u32,
+        capabilities: u64,
+        can_resend: bool,
+    },
     /// A request of the kernel that has no reply yet.
     Request { id: u64, is_repeatable: bool },
     /// The mount's first process began as the mount of a mirror.
@@ -71,20 +89,41 @@ pub enum Record {
     /// An open file has updates that may not have reached the regions which its policy with `sync` waits for.
     Unsynced(InodeId),
     /// A file has lost data; see [`crate::fs::losses`].
-    Lost { ino: InodeId, errno: i32, opened_below: u64, exempt_from: Option<u64>, is_heard: bool, is_named: bool },
+    Lost {
+        ino: InodeId,
+        errno: i32,
+        opened_below: u64,
+        exempt_from: Option<u64>,
+        is_heard: bool,
+        is_named: bool,
+    },
     /// This handle's `fsync` has reported the file's `Lost` record.
     Told { ino: InodeId, handle: u64 },
     /// An `fsync` has no reply yet.
     Syncing(InodeId),
     /// A block of the shared memory has a copy of a piece of a buffered write. Later writes to a file have greater
     /// numbers.
-    Kept { ino: InodeId, number: u64, offset: u64, block: u32, len: u16, kill_privileges: bool },
+    Kept {
+        ino: InodeId,
+        number: u64,
+        offset: u64,
+        block: u32,
+        len: u16,
+        kill_privileges: bool,
+    },
     /// The cluster to which all these numbers belong: its fingerprint, and the number of its restore if that is known.
-    Cluster { fingerprint: [u8; 32], restored: Option<u64> },
+    Cluster {
+        fingerprint: [u8; 32],
+        restored: Option<u64>,
+    },
     /// Whether a journal has lost changes since the last commit of the whole mount.
     JournalOwes(bool),
     /// A lock of this handle has expired. The handles below `opened_below` were opened before the expiry.
-    LostLock { ino: InodeId, handle: u64, opened_below: u64 },
+    LostLock {
+        ino: InodeId,
+        handle: u64,
+        opened_below: u64,
+    },
     /// The generation to which a group's part of the clock belongs. Each forced change of the group's members begins a
     /// new generation, in which log indexes may name other entries.
     Generation(GroupId, Generation),
@@ -114,7 +153,11 @@ mod tests {
     fn records_fit_their_slots_and_keep_their_encoding() {
         let (most, ino, home) = (u64::MAX, InodeId(u64::MAX), GroupId(u16::MAX));
         let inode = Record::Inode {
-            node: NodeRef { ino, kind: FileKind::Directory, home },
+            node: NodeRef {
+                ino,
+                kind: FileKind::Directory,
+                home,
+            },
             placement: home,
             waits_for_copies: true,
             label: Some(Label(u32::MAX)),
@@ -122,7 +165,12 @@ mod tests {
             orphan: true,
             stands_for: Some(ino),
         };
-        let past = Record::Past { slot: Some(most), view: Some((ino, most, Moment(most))), ino, home };
+        let past = Record::Past {
+            slot: Some(most),
+            view: Some((ino, most, Moment(most))),
+            ino,
+            home,
+        };
         let encoded = [inode, past, Record::Mirror].map(|record| {
             let mut slot = [0; SLOT_BYTES - 1];
             (postcard::to_slice(&record, &mut slot).unwrap().len(), slot[0])

@@ -33,8 +33,10 @@ pub(super) struct Slots {
 impl Slots {
     #[allow(unsafe_code)]
     pub fn create(capacity: u32) -> io::Result<Slots> {
-        let (file, count) =
-            (File::from(memfd_create("globalfs-handover", MemfdFlags::CLOEXEC)?), capacity as usize + 1);
+        let (file, count) = (
+            File::from(memfd_create("globalfs-handover", MemfdFlags::CLOEXEC)?),
+            capacity as usize + 1,
+        );
         let (len, access) = (count * SLOT_BYTES, libc::PROT_READ | libc::PROT_WRITE);
         file.set_len(len as u64)?;
         // SAFETY: the mapping is aligned, zeroed and never removed. Other processes only read the file.
@@ -47,7 +49,11 @@ impl Slots {
             libc::madvise(start, len, libc::MADV_DONTDUMP);
             std::slice::from_raw_parts(start.cast(), count)
         };
-        Ok(Slots { file, slots, free: Mutex::default() })
+        Ok(Slots {
+            file,
+            slots,
+            free: Mutex::default(),
+        })
     }
 
     pub fn file(&self) -> &File {
@@ -102,13 +108,21 @@ pub(super) fn read<T>(file: &File, decode: impl Fn(&[u8]) -> Option<T>) -> io::R
     file.read_exact_at(header.as_flattened_mut(), 0)?;
     let header = header.map(u64::from_ne_bytes);
     if header[HAS_OVERFLOWED] != 0 {
-        return Err(io::Error::other("the previous process had too many inodes to record them all"));
+        return Err(io::Error::other(
+            "the previous process had too many inodes to record them all",
+        ));
     }
     let mut slots = vec![[0; SLOT_BYTES]; header[SLOTS_USED] as usize];
     file.read_exact_at(slots.as_flattened_mut(), SLOT_BYTES as u64)?;
-    let records = slots.iter().filter(|slot| slot[0] > 0).map(|slot| decode(slot.get(1..=usize::from(slot[0]))?));
+    let records = slots
+        .iter()
+        .filter(|slot| slot[0] > 0)
+        .map(|slot| decode(slot.get(1..=usize::from(slot[0]))?));
     let records = records.collect::<Option<_>>();
-    Ok((records.ok_or_else(|| io::Error::other("the previous process has left an unknown record"))?, header[MARK]))
+    Ok((
+        records.ok_or_else(|| io::Error::other("the previous process has left an unknown record"))?,
+        header[MARK],
+    ))
 }
 
 #[cfg(test)]

@@ -22,13 +22,20 @@ impl Engine {
             self.check_admitted()?;
             let (mut links, mut refusal, mut may_pass) = (self.links.all(), None, false);
             links.sort_by_cached_key(|link| {
-                (!link.may_be_up(), link.node.region != self.config.region, link.rtt().unwrap_or(Duration::MAX))
+                (
+                    !link.may_be_up(),
+                    link.node.region != self.config.region,
+                    link.rtt().unwrap_or(Duration::MAX),
+                )
             });
             for link in links {
                 let until = deadline.min(Instant::now() + self.config.timeouts.attempt);
                 match link.call(request.clone(), Expect::Other, until).await {
                     Ok(Reply::Invalid(why)) => {
-                        refusal = refusal.or(Some(Error::Refused { node: link.node.name.clone(), why }))
+                        refusal = refusal.or(Some(Error::Refused {
+                            node: link.node.name.clone(),
+                            why,
+                        }))
                     }
                     Ok(Reply::Unavailable { why: reason, .. }) => (why, may_pass) = (reason, true),
                     Ok(reply) => return Ok(reply),
@@ -40,6 +47,10 @@ impl Engine {
             refusal.filter(|_| !may_pass).map_or(Ok(()), Err)?;
             tokio::time::sleep(PAUSE).await;
         }
-        Err(Error::Timeout { group: GroupId::GLOBAL, elapsed_ms: began.elapsed().as_millis() as u64, why })
+        Err(Error::Timeout {
+            group: GroupId::GLOBAL,
+            elapsed_ms: began.elapsed().as_millis() as u64,
+            why,
+        })
     }
 }

@@ -34,7 +34,10 @@ impl Engine {
         if self.is_read_only.load(Ordering::Relaxed) && !matches!(*update.op, FsOp::ReleaseOrphans { .. }) {
             return Err(Errno::EROFS.into());
         }
-        let group = self.core().coordinator(&update.destinations).ok_or(Error::Posix(Errno::EINVAL))?;
+        let group = self
+            .core()
+            .coordinator(&update.destinations)
+            .ok_or(Error::Posix(Errno::EINVAL))?;
         let groups = update.groups();
         for &group in &groups {
             self.discover(group).await?;
@@ -46,7 +49,12 @@ impl Engine {
         // An update of several groups takes its permit from a group other than the coordinator, so that such updates
         // cannot starve those of the coordinator alone.
         let counted = groups.iter().copied().find(|id| *id != group).unwrap_or(group);
-        let _permit = self.permits(counted)?.updates.acquire().await.map_err(|_| Error::Closing)?;
+        let _permit = self
+            .permits(counted)?
+            .updates
+            .acquire()
+            .await
+            .map_err(|_| Error::Closing)?;
         let call = async {
             for &group in &groups {
                 self.renew_session(group).await?;
@@ -58,11 +66,16 @@ impl Engine {
                 self.ensure_session(fence.group).await?;
                 self.renew_session(fence.group).await?;
             }
-            self.run(Call::update(group, update.clone()), self.config.patience()).await
+            self.run(Call::update(group, update.clone()), self.config.patience())
+                .await
         };
 
         // After a failure, `rest` keeps the update's id if an attempt may have been logged.
-        match self.watched(&groups, Purpose::Quorum, call).await.inspect_err(|_| update.rest())? {
+        match self
+            .watched(&groups, Purpose::Quorum, call)
+            .await
+            .inspect_err(|_| update.rest())?
+        {
             Reply::Updated { outcome, .. } => Ok(outcome),
             _ => unreachable!("only an outcome answers an update"),
         }
@@ -112,7 +125,12 @@ impl Engine {
         purpose: Purpose,
         patience: Duration,
     ) -> Result<ReadResult> {
-        let reply = self.run(Call::read(group, op, purpose == Purpose::Quorum, behind.cloned()), patience).await?;
+        let reply = self
+            .run(
+                Call::read(group, op, purpose == Purpose::Quorum, behind.cloned()),
+                patience,
+            )
+            .await?;
         self.reach.answered(group, purpose);
         match reply {
             Reply::Read { result, .. } => Ok(result),
@@ -149,8 +167,9 @@ impl Engine {
 
     /// True if the group may have closed the session, or may know fewer of a tenant's rights than this client.
     pub(super) fn needs_renewal(&self, group: GroupId, now_ms: u64) -> bool {
-        let is_outdated =
-            self.permits(group).is_ok_and(|permits| permits.revision.load(Ordering::Relaxed) < self.revision());
+        let is_outdated = self
+            .permits(group)
+            .is_ok_and(|permits| permits.revision.load(Ordering::Relaxed) < self.revision());
         (is_outdated && self.group(group).is_ok_and(|group| group.is_registered()))
             || self.core().may_have_expired(group, now_ms)
     }
@@ -172,13 +191,18 @@ impl Engine {
 
             // Only a full registration gives the session a tenant's new rights in the group.
             let has_news = self.permits(group)?.revision.load(Ordering::Relaxed) < revision;
-            let begin = if has_news || !self.group(group)?.is_registered() { Call::register } else { Call::renew };
+            let begin = if has_news || !self.group(group)?.is_registered() {
+                Call::register
+            } else {
+                Call::renew
+            };
             let call = begin(self.core(), group, self.config.label.clone(), now_ms());
 
             // Recorded before the request, so that the mount's next process knows every group that may have the
             // session.
             self.dispatcher.records.note_group(group);
-            self.run(call.map_err(|error| self.error(group, error))?, self.config.patience()).await?;
+            self.run(call.map_err(|error| self.error(group, error))?, self.config.patience())
+                .await?;
             self.permits(group)?.revision.store(revision, Ordering::Relaxed);
             Ok(())
         })
@@ -206,7 +230,10 @@ impl Engine {
                 let (link, sent_at) = (self.link(node)?, Instant::now());
                 let until = deadline.min(sent_at + self.config.timeouts.attempt);
                 let retry = match self.attempt(&call, &link, follow, until).await {
-                    Ok(reply) => match call.handle_reply(session, node, &reply, sent_at.elapsed()).map_err(fatal)? {
+                    Ok(reply) => match call
+                        .handle_reply(session, node, &reply, sent_at.elapsed())
+                        .map_err(fatal)?
+                    {
                         Some(retry) => retry,
                         None => {
                             self.act_on(call.take_hints());
@@ -276,7 +303,11 @@ impl Engine {
 
     /// Subscribes to the replica that the group's reads go to, unless the stream comes from there already.
     pub(super) fn choose_stream(&self, id: GroupId) {
-        let reader = self.core().groups().get(&id).and_then(|group| group.route().reader(|id| self.may_be_up(id)));
+        let reader = self
+            .core()
+            .groups()
+            .get(&id)
+            .and_then(|group| group.route().reader(|id| self.may_be_up(id)));
         if let Some(link) = reader.and_then(|reader| self.links.get(reader)) {
             link.want();
             self.follow(id, &link);
@@ -293,8 +324,11 @@ impl Engine {
     }
 
     pub(super) fn error(&self, group: GroupId, error: CallError) -> Error {
-        let name =
-            |node: ReplicaId| self.links.get(node).map_or_else(|| node.to_string(), |link| link.node.name.clone());
+        let name = |node: ReplicaId| {
+            self.links
+                .get(node)
+                .map_or_else(|| node.to_string(), |link| link.node.name.clone())
+        };
         match error {
             CallError::UnknownGroup(group) => Error::Config(format!("group {group} is unknown")),
             CallError::DeletedGroup => Error::Posix(Errno::ESTALE),

@@ -48,7 +48,11 @@ pub struct Links {
 impl Links {
     /// Creates links to the nodes of the configuration. Must be called inside a tokio runtime.
     pub fn new(nodes: &[NodeInfo], endpoint: Endpoint, dispatcher: Arc<Dispatcher>) -> Links {
-        let links = Links { endpoint, dispatcher, links: RwLock::default() };
+        let links = Links {
+            endpoint,
+            dispatcher,
+            links: RwLock::default(),
+        };
         for node in nodes {
             links.add(node.clone());
         }
@@ -71,7 +75,10 @@ impl Links {
         let mut links = self.links.write();
         if links.len() < NODES_MAX && !links.contains_key(&node.number) {
             let number = node.number;
-            links.insert(number, Link::spawn(node, self.endpoint.clone(), self.dispatcher.clone()));
+            links.insert(
+                number,
+                Link::spawn(node, self.endpoint.clone(), self.dispatcher.clone()),
+            );
         }
     }
 }
@@ -91,7 +98,16 @@ impl Engine {
             // A node that is asked for a group that it does not know asks its peers.
             for link in self.links.all() {
                 let (session, clock, op) = (self.core().id(), VectorClock::new(), ReadOp::Usage);
-                link.post(Request::Read { group, session, clock, linearizable: false, op }, Expect::Other);
+                link.post(
+                    Request::Read {
+                        group,
+                        session,
+                        clock,
+                        linearizable: false,
+                        op,
+                    },
+                    Expect::Other,
+                );
             }
             self.dispatcher.refresh_members.notify_one();
             let _met_or_not = tokio::time::timeout(DISCOVERY_PAUSE, met).await;
@@ -105,8 +121,9 @@ impl Engine {
         tokio::spawn(async move {
             let mut interval = INTERVAL;
             loop {
-                let suspects_change =
-                    tokio::time::timeout(interval, dispatcher.refresh_members.notified()).await.is_ok();
+                let suspects_change = tokio::time::timeout(interval, dispatcher.refresh_members.notified())
+                    .await
+                    .is_ok();
                 if !ask_around(&weak, suspects_change).await {
                     return;
                 }
@@ -134,15 +151,24 @@ impl Engine {
         let routes = || self.core().groups().values().map(|group| group.route());
         let mut asked: BTreeSet<ReplicaId> = routes().flat_map(|route| route.near_learners()).collect();
         let links = self.links.all();
-        let connected = || links.iter().filter(|link| link.connection().is_some()).map(|link| link.node.number);
+        let connected = || {
+            links
+                .iter()
+                .filter(|link| link.connection().is_some())
+                .map(|link| link.node.number)
+        };
         asked.extend(self.lagging());
         if !suspects_change {
             asked.extend(connected().next());
             return asked;
         }
 
-        let lacks_readable_voter =
-            routes().any(|route| route.voters().iter().all(|&id| !self.may_be_up(id) || route.is_lagging(id)));
+        let lacks_readable_voter = routes().any(|route| {
+            route
+                .voters()
+                .iter()
+                .all(|&id| !self.may_be_up(id) || route.is_lagging(id))
+        });
         match lacks_readable_voter {
             true => asked.extend(links.iter().map(|link| link.node.number)),
             false => asked.extend(connected()),
@@ -152,15 +178,31 @@ impl Engine {
 
     /// Applies a node's report. `seen_before` is the client's clock from before the question.
     pub(super) fn learn_directory(&self, from: ReplicaId, directory: &Directory, seen_before: &VectorClock) {
-        for NodeAddress { number, name, region, address } in &directory.nodes {
+        for NodeAddress {
+            number,
+            name,
+            region,
+            address,
+        } in &directory.nodes
+        {
             self.links.get(*number).inspect(|link| link.learn_address(address));
             let (name, region, address) = (name.clone(), region.clone(), address.clone());
-            self.links.add(NodeInfo { number: *number, name, region, address });
+            self.links.add(NodeInfo {
+                number: *number,
+                name,
+                region,
+                address,
+            });
         }
 
         let session = self.core();
         let is_local = |id| self.links.get(id).map(|link| link.node.region == self.config.region);
-        for &GroupMembers { group, ref members, applied } in &directory.groups {
+        for &GroupMembers {
+            group,
+            ref members,
+            applied,
+        } in &directory.groups
+        {
             self.permits.add(group, Permits::new(&self.config.limits));
             if session.handle_members(group, members, is_local) {
                 tracing::info!(%group, version = members.version, "learned the group's new members");
@@ -177,13 +219,28 @@ impl Engine {
     /// older node would close the connection.
     pub async fn read_at(&self, node: ReplicaId, group: GroupId, op: ReadOp, since: Level) -> Result<ReadResult> {
         let link = self.link(node)?;
-        let refused = |why: String| Error::Refused { node: link.node.name.clone(), why };
+        let refused = |why: String| Error::Refused {
+            node: link.node.name.clone(),
+            why,
+        };
         link.connected(Instant::now() + PATIENCE).await.map_err(unanswered)?;
         if link.dialect().is_some_and(|dialect| dialect < since.0) {
             return Err(refused("the node's version is too old for this read".into()));
         }
         let (session, clock) = (self.core().id(), VectorClock::new());
-        match self.ask_node(node, Request::Read { group, session, clock, linearizable: false, op }).await? {
+        match self
+            .ask_node(
+                node,
+                Request::Read {
+                    group,
+                    session,
+                    clock,
+                    linearizable: false,
+                    op,
+                },
+            )
+            .await?
+        {
             Reply::Read { result, .. } => Ok(result),
             _ => Err(refused(format!("the node has no readable replica of group {group}"))),
         }
@@ -205,14 +262,22 @@ fn unanswered(why: NoReply) -> Error {
 async fn ask_around(weak: &Weak<Engine>, suspects_change: bool) -> bool {
     let Some(engine) = weak.upgrade() else { return false };
     let mut asking = Vec::new();
-    for link in engine.informants(suspects_change).into_iter().filter_map(|id| engine.links.get(id)) {
+    for link in engine
+        .informants(suspects_change)
+        .into_iter()
+        .filter_map(|id| engine.links.get(id))
+    {
         let weak = weak.clone();
         asking.push(tokio::spawn(async move {
             // The clock is read after connecting: the node may lack what was seen while it was away.
             let _ = link.connected(Instant::now() + PATIENCE).await;
-            let Some(seen) = weak.upgrade().map(|engine| engine.clock()) else { return };
+            let Some(seen) = weak.upgrade().map(|engine| engine.clock()) else {
+                return;
+            };
             let asked = link.connection();
-            let answer = link.call(Request::Members, Expect::Other, Instant::now() + PATIENCE).await;
+            let answer = link
+                .call(Request::Members, Expect::Other, Instant::now() + PATIENCE)
+                .await;
             // An answer over an earlier connection says nothing about the present one.
             if let (Ok(Reply::Members(directory)), Some(engine)) = (answer, weak.upgrade())
                 && link.connection() == asked

@@ -79,20 +79,25 @@ impl Dispatcher {
     }
 
     pub(super) fn handle_generations(&self, connection: ConnectionId, generations: &[(GroupId, Generation)]) {
-        self.session.handle_generations(connection.node, generations, |forks, newest| {
-            if !forks.is_empty() {
-                self.handle_forks(forks);
-            }
+        self.session
+            .handle_generations(connection.node, generations, |forks, newest| {
+                if !forks.is_empty() {
+                    self.handle_forks(forks);
+                }
 
-            // Recorded last, so that the mount's next process either finds the results of a fork in the records, or
-            // discovers the fork again.
-            self.records.note_generations(newest);
-        });
+                // Recorded last, so that the mount's next process either finds the results of a fork in the records, or
+                // discovers the fork again.
+                self.records.note_generations(newest);
+            });
     }
 
     /// Reacts to *forks*: failovers after which a group's log may lack its former last entries.
     fn handle_forks(&self, forks: &[Fork]) {
-        for &Fork { group, has_seen_discarded } in forks {
+        for &Fork {
+            group,
+            has_seen_discarded,
+        } in forks
+        {
             if has_seen_discarded {
                 tracing::error!(%group, "a failover has discarded updates that this client has made or seen; `globalfs region return` lists them");
             }
@@ -115,7 +120,12 @@ impl Dispatcher {
 
     /// Sends the node a request only to make it answer. The node reports the groups' levels before its reply.
     pub(super) fn ping(&self, link: &Link) {
-        link.post(Request::KeepAlive { session: self.session.id() }, Expect::Other);
+        link.post(
+            Request::KeepAlive {
+                session: self.session.id(),
+            },
+            Expect::Other,
+        );
     }
 
     /// Asks for a group's stream. If the send queue is full, the next read asks again.
@@ -131,10 +141,22 @@ impl Dispatcher {
 fn reply_kind(expect: &Expect) -> usize {
     match expect {
         Expect::Update { .. } => 0,
-        Expect::Read { op: ReadOp::Lookup { .. }, .. } => 1,
-        Expect::Read { op: ReadOp::GetAttr { .. }, .. } => 2,
-        Expect::Read { op: ReadOp::ReadDir { .. } | ReadOp::Sorted { .. }, .. } => 3,
-        Expect::Read { op: ReadOp::Content { .. }, .. } => 4,
+        Expect::Read {
+            op: ReadOp::Lookup { .. },
+            ..
+        } => 1,
+        Expect::Read {
+            op: ReadOp::GetAttr { .. },
+            ..
+        } => 2,
+        Expect::Read {
+            op: ReadOp::ReadDir { .. } | ReadOp::Sorted { .. },
+            ..
+        } => 3,
+        Expect::Read {
+            op: ReadOp::Content { .. },
+            ..
+        } => 4,
         _ => 5,
     }
 }

@@ -44,7 +44,11 @@ impl Engine {
         let groups = through.iter().filter_map(|(group, _)| self.core().groups().get(group));
         // Any voter may become primary.
         let voters: BTreeSet<_> = groups.flat_map(|group| group.route().voters()).collect();
-        let holding = Holding { session: self.core().id(), through, open };
+        let holding = Holding {
+            session: self.core().id(),
+            through,
+            open,
+        };
         for link in voters.into_iter().filter_map(|node| self.links.get(node)) {
             // Starts to connect if need be. A voter that is not connected yet gets a later report.
             link.want();

@@ -87,7 +87,10 @@ impl Journaling {
         config: &ClientConfig,
         on_loss: impl Fn(&Loss) + Send + Sync + 'static,
     ) -> Arc<Journaling> {
-        let journals = Arc::new(Mutex::new(Journals::new(inner.session(), config.limits.leased_bytes_max)));
+        let journals = Arc::new(Mutex::new(Journals::new(
+            inner.session(),
+            config.limits.leased_bytes_max,
+        )));
         let at_risk = at_risk::AtRisk::restore(config.handover, &mut journals.lock());
         inner.cache().defer_to(journals.clone());
         let (due, answered, patience) = (Arc::new(Notify::new()), Notify::new(), config.patience());
@@ -120,8 +123,9 @@ impl Journaling {
             ino.filter(|_| is_lost).into_iter().for_each(&pass_on);
             is_lost
         };
-        let is_lost =
-            self.until_committed(group, |journals| journals.commit(position, ino).then(|| take_loss(journals)));
+        let is_lost = self.until_committed(group, |journals| {
+            journals.commit(position, ino).then(|| take_loss(journals))
+        });
         if is_lost.await? {
             self.at_risk.refresh(&self.journals.lock());
             return Err(Errno::EIO.into());
@@ -132,7 +136,10 @@ impl Journaling {
     /// Returns when all accepted changes are committed or lost.
     pub async fn commit(&self) -> Result<()> {
         let position = self.journals.lock().position();
-        self.until_committed(GroupId::GLOBAL, |journals| journals.commit(position, None).then_some(())).await
+        self.until_committed(GroupId::GLOBAL, |journals| {
+            journals.commit(position, None).then_some(())
+        })
+        .await
     }
 
     /// Answers no update before its commit for this long.
@@ -159,7 +166,10 @@ impl Journaling {
     /// `None` if the caller must send it as a command of its own. `is_uploading` says that the update names blobs which
     /// are not in the bucket yet; see [`Caller::is_uploading`].
     pub async fn append(&self, update: &Update, is_uploading: bool) -> Result<Option<(Outcome, Position)>> {
-        let group = update.destinations.first().map_or(GroupId::GLOBAL, |destination| destination.group);
+        let group = update
+            .destinations
+            .first()
+            .map_or(GroupId::GLOBAL, |destination| destination.group);
 
         // A node would refuse a whole batch for one entry that the tenant may not make. An *uncertain* update was sent
         // before and may have executed, so it must not become an entry either.
@@ -169,7 +179,13 @@ impl Journaling {
         let origin = origin::of_asker();
         let caller = {
             let journals = self.journals.lock();
-            Caller { after: journals.position(), losses: journals.losses(), origin, may_journal, is_uploading }
+            Caller {
+                after: journals.position(),
+                losses: journals.losses(),
+                origin,
+                may_journal,
+                is_uploading,
+            }
         };
 
         let decide = |journals: &mut Journals| {
@@ -184,7 +200,10 @@ impl Journaling {
                     if let (Ok(done), Some(positions)) = (&outcome, self.update_positions()) {
                         positions.note_journaled(&update.op, done, group);
                     }
-                    Some(Ok(Some((outcome.inspect(|done| self.at_risk.add(&update.op, done, origin)), position))))
+                    Some(Ok(Some((
+                        outcome.inspect(|done| self.at_risk.add(&update.op, done, origin)),
+                        position,
+                    ))))
                 }
                 UpdateStep::Send => Some(Ok(None)),
                 // The caller's origin may have built on lost entries.
@@ -222,7 +241,10 @@ impl Journaling {
         let mut journals = self.journals.lock();
         let before = journals.next_poll();
         let decision = decide(&mut journals);
-        if journals.next_poll().is_some_and(|due| before.is_none_or(|before| due < before)) {
+        if journals
+            .next_poll()
+            .is_some_and(|due| before.is_none_or(|before| due < before))
+        {
             self.due.notify_one();
         }
 
@@ -245,8 +267,11 @@ impl Journaling {
         mut decide: impl FnMut(&mut Journals) -> Option<T>,
     ) -> Result<T> {
         let since = waiting::since();
-        let decide =
-            |journals: &mut Journals| decide(journals).map(Ok).or_else(|| self.refusal(journals, since).map(Err));
+        let decide = |journals: &mut Journals| {
+            decide(journals)
+                .map(Ok)
+                .or_else(|| self.refusal(journals, since).map(Err))
+        };
         self.until(group, decide).await?
     }
 
@@ -259,7 +284,10 @@ impl Journaling {
             if let Some(decision) = self.with(&mut decide) {
                 return Ok(decision);
             }
-            if tokio::time::timeout_at((since + self.patience).into(), answered).await.is_err() {
+            if tokio::time::timeout_at((since + self.patience).into(), answered)
+                .await
+                .is_err()
+            {
                 let elapsed_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
                 let why = "earlier changes of this mount, in this group or another, are not committed".into();
                 return Err(Error::Timeout { group, elapsed_ms, why });
@@ -270,7 +298,11 @@ impl Journaling {
     /// Submits a batch as one update, gives the reply to its journal, and wakes the callers that wait.
     async fn send(self: Arc<Self>, batch: Batch) {
         let group = batch.home;
-        let reply = self.inner.update(FsOp::Batch(batch)).await.map_err(|error| error.to_string());
+        let reply = self
+            .inner
+            .update(FsOp::Batch(batch))
+            .await
+            .map_err(|error| error.to_string());
         let loss = self.with(|journals| {
             let loss = journals.handle_reply(now(), group, reply);
             self.at_risk.refresh(journals);
@@ -325,7 +357,11 @@ fn log_loss(Loss { group, why, ops, .. }: &Loss) {
     );
     for op in ops.iter().take(LOGGED_MAX) {
         let outline = op.outline();
-        let names: Vec<_> = outline.names.iter().map(|name| name.name.escape_ascii().to_string()).collect();
+        let names: Vec<_> = outline
+            .names
+            .iter()
+            .map(|name| name.name.escape_ascii().to_string())
+            .collect();
         let inodes: Vec<_> = op.guarded_inodes().iter().map(|node| node.ino.0).collect();
         tracing::warn!(target: TARGET, %group, ?names, ?inodes, "lost a change");
     }
@@ -376,7 +412,8 @@ impl Volume for Journaling {
     fn read_newest(&self, group: GroupId, op: ReadOp) -> BoxFuture<'_, Result<ReadResult>> {
         Box::pin(async move {
             let position = self.journals.lock().position();
-            self.until_committed(group, |journals| journals.commit(position, None).then_some(())).await?;
+            self.until_committed(group, |journals| journals.commit(position, None).then_some(()))
+                .await?;
             self.inner.read_newest(group, op).await
         })
     }

@@ -53,14 +53,19 @@ impl Engine {
         }
         for link in self.links.all() {
             // A keep-alive that cannot be sent is not repeated: the next one is soon enough.
-            link.post(Request::KeepAlive { session: session.id() }, Expect::Alive { sent_ms: now_ms });
+            link.post(
+                Request::KeepAlive { session: session.id() },
+                Expect::Alive { sent_ms: now_ms },
+            );
         }
     }
 
     /// Changes nothing if the group still knows the session. After a failure the next keep-alive tries again.
     async fn register_again(self: Arc<Self>, group: GroupId) {
         let Ok(permits) = self.permits(group) else { return };
-        let Ok(_registering) = permits.registering.try_lock() else { return };
+        let Ok(_registering) = permits.registering.try_lock() else {
+            return;
+        };
         match tokio::time::timeout(self.config.timeouts.deadline, self.register(group)).await {
             Ok(Ok(())) => tracing::info!(%group, "the session is registered again after a silence"),
             failed => tracing::debug!(%group, ?failed, "the session could not be registered again yet"),

@@ -147,8 +147,16 @@ impl Link {
     /// lost, or it is silent.
     pub fn may_be_up(&self) -> bool {
         let state = self.state.lock();
-        let patient = || state.trying_since.is_none_or(|since| since.elapsed() < CONNECT_PATIENCE);
-        if state.live.is_some() { !state.is_silent } else { !state.is_doubtful && patient() }
+        let patient = || {
+            state
+                .trying_since
+                .is_none_or(|since| since.elapsed() < CONNECT_PATIENCE)
+        };
+        if state.live.is_some() {
+            !state.is_silent
+        } else {
+            !state.is_doubtful && patient()
+        }
     }
 
     /// The present connection.
@@ -240,15 +248,26 @@ impl Link {
                     return Err(self.not_connected());
                 };
                 let sender = live.sender.clone();
-                state.calls.insert(request, PendingReply { expect, reply, is_redirectable });
+                state.calls.insert(
+                    request,
+                    PendingReply {
+                        expect,
+                        reply,
+                        is_redirectable,
+                    },
+                );
                 self.called.notify_one();
                 sender
             };
 
             let _withdraw = Withdraw { link: self, request };
             let answer = async {
-                send(&sender, frame).await.map_err(|error| NoReply::NotSent(error.to_string()))?;
-                answered.await.map_err(|_| NoReply::Lost("the connection was lost".into()))
+                send(&sender, frame)
+                    .await
+                    .map_err(|error| NoReply::NotSent(error.to_string()))?;
+                answered
+                    .await
+                    .map_err(|_| NoReply::Lost("the connection was lost".into()))
             };
             match tokio::time::timeout_at(until.into(), answer).instrument(span).await {
                 Ok(result) => result,
@@ -266,7 +285,14 @@ impl Link {
         let Some(live) = &state.live else { return false };
         let is_sent = live.sender.try_send(frame).is_ok();
         if is_sent {
-            state.calls.insert(request, PendingReply { expect, reply: oneshot::channel().0, is_redirectable: false });
+            state.calls.insert(
+                request,
+                PendingReply {
+                    expect,
+                    reply: oneshot::channel().0,
+                    is_redirectable: false,
+                },
+            );
             self.called.notify_one();
         }
         is_sent
@@ -390,9 +416,16 @@ async fn connect_soon(link: &Arc<Link>) -> net::Result<Channel> {
 /// Opens a channel to the node. A tenant's client also introduces itself.
 async fn connect(link: Arc<Link>) -> net::Result<Channel> {
     // If the node has moved, the configured address is still tried too: it may be this machine's own route to the node.
-    let moved = link.reported.lock().1.clone().map(|address| NodeInfo { address, ..link.node.clone() });
-    let attempts =
-        Vec::from_iter([&link.node].into_iter().chain(&moved).map(|node| Box::pin(open_channel(&link.endpoint, node))));
+    let moved = link.reported.lock().1.clone().map(|address| NodeInfo {
+        address,
+        ..link.node.clone()
+    });
+    let attempts = Vec::from_iter(
+        [&link.node]
+            .into_iter()
+            .chain(&moved)
+            .map(|node| Box::pin(open_channel(&link.endpoint, node))),
+    );
     let (sender, mut receiver, connection) = futures::future::select_ok(attempts).await?.0;
     if let Some(tenancy) = &link.tenancy
         && let Err(denial) = tenancy.learn(introduce(tenancy.introduction, &sender, &mut receiver).await?)
@@ -515,7 +548,10 @@ impl Link {
         state.failures = 0;
         (state.is_silent, state.is_doubtful) = (false, false);
         let generation = state.generation;
-        let id = ConnectionId { node: self.node.number, generation };
+        let id = ConnectionId {
+            node: self.node.number,
+            generation,
+        };
         state.live = Some(Live { id, sender, connection });
         drop(state);
         self.up.send_replace(Some(generation));
@@ -533,8 +569,9 @@ impl Link {
         let mut state = self.state.lock();
         let mut calls = BTreeMap::new();
         if is_silent {
-            (state.calls, calls) =
-                std::mem::take(&mut state.calls).into_iter().partition(|(_, call)| !call.is_redirectable);
+            (state.calls, calls) = std::mem::take(&mut state.calls)
+                .into_iter()
+                .partition(|(_, call)| !call.is_redirectable);
         }
         let is_news = std::mem::replace(&mut state.is_silent, is_silent) != is_silent;
         drop(state);
@@ -579,7 +616,10 @@ impl Link {
         let call = self.state.lock().calls.remove(&request);
 
         // If the caller has given up, the reply is dropped: the session needs nothing from it.
-        if let Some(PendingReply { expect, reply: caller, .. }) = call {
+        if let Some(PendingReply {
+            expect, reply: caller, ..
+        }) = call
+        {
             let _ = caller.send(dispatcher.handle_reply(id, expect, reply));
         }
     }

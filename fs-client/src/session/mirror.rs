@@ -31,7 +31,9 @@ pub(crate) fn spawn_reporter(fs: &Arc<Fs>, engine: &Arc<Engine>, interval: Durat
         let mut ticks = tokio::time::interval(interval);
         loop {
             ticks.tick().await;
-            let (Some(fs), Some(engine)) = (fs.upgrade(), engine.upgrade()) else { return };
+            let (Some(fs), Some(engine)) = (fs.upgrade(), engine.upgrade()) else {
+                return;
+            };
             let open: Vec<InodeId> = fs.table.files().iter().map(|file| file.ino).collect();
             let _next_time = timeout(interval, engine.report_open(&open)).await;
         }
@@ -52,7 +54,11 @@ impl OrphanHolder {
     /// A holder without any session yet. Must be called inside a tokio runtime.
     pub fn new(config: ClientConfig, endpoint: &net::Endpoint) -> Result<OrphanHolder> {
         let interval = config.timeouts.keep_alive;
-        Ok(OrphanHolder { engine: Engine::start(config, endpoint)?, interval, held: BTreeMap::new() })
+        Ok(OrphanHolder {
+            engine: Engine::start(config, endpoint)?,
+            interval,
+            held: BTreeMap::new(),
+        })
     }
 
     /// Registers in `groups`, and releases the removed files that no mount has open. Call it about once a second.
@@ -70,13 +76,22 @@ impl OrphanHolder {
         join_all(opening.map(|group| timeout(interval, engine.open_session(*group)))).await;
 
         let releases = self.held.iter_mut().map(|(&home, held)| {
-            let due =
-                held.iter().filter(|(ino, since)| since.elapsed() >= interval * INTERVALS_HELD && !is_open(**ino));
+            let due = held
+                .iter()
+                .filter(|(ino, since)| since.elapsed() >= interval * INTERVALS_HELD && !is_open(**ino));
             let due: Vec<InodeId> = due.map(|(ino, _)| *ino).collect();
             async move {
                 for inodes in due.chunks(BATCH_MAX) {
-                    let release = Volume::update(engine, FsOp::ReleaseOrphans { home, inodes: inodes.to_vec() });
-                    let Ok(Ok(_)) = timeout(interval, release).await else { return };
+                    let release = Volume::update(
+                        engine,
+                        FsOp::ReleaseOrphans {
+                            home,
+                            inodes: inodes.to_vec(),
+                        },
+                    );
+                    let Ok(Ok(_)) = timeout(interval, release).await else {
+                        return;
+                    };
                     for ino in inodes.iter() {
                         held.remove(ino);
                     }

@@ -119,16 +119,32 @@ fn new_session(config: &ClientConfig) -> Session {
         session: SessionId(config.handover.session()),
         next: config.handover.first_number() + 1,
     });
-    let member = |node: &NodeInfo| Member { id: node.number, local: node.region == config.region };
+    let member = |node: &NodeInfo| Member {
+        id: node.number,
+        local: node.region == config.region,
+    };
     let groups = config.groups.iter().map(|group| {
-        let nodes = group.voters.iter().filter_map(|id| config.nodes.iter().find(|node| node.number == *id));
+        let nodes = group
+            .voters
+            .iter()
+            .filter_map(|id| config.nodes.iter().find(|node| node.number == *id));
         let voters: Vec<Member> = nodes.map(member).collect();
 
         // If none of the group's first voters is configured any more, any node may know the present ones.
-        (group.id, if voters.is_empty() { config.nodes.iter().map(member).collect() } else { voters })
+        (
+            group.id,
+            if voters.is_empty() {
+                config.nodes.iter().map(member).collect()
+            } else {
+                voters
+            },
+        )
     });
     let settings = SessionConfig {
-        id: config.tenancy.as_ref().map_or(session, |tenancy| tenancy.welcome().session),
+        id: config
+            .tenancy
+            .as_ref()
+            .map_or(session, |tenancy| tenancy.welcome().session),
         first_sequence: next,
         cache_entries_max: config.limits.cache_entries_max,
         answers_from_cache: config.settings.consistency != Consistency::Linearizable,
@@ -143,9 +159,16 @@ impl Engine {
         config.check()?;
         let dispatcher = Arc::new(Dispatcher::new(new_session(&config), &config));
         let links = Links::new(&config.nodes, endpoint.clone(), dispatcher.clone());
-        let permits = config.groups.iter().map(|group| (group.id, Permits::new(&config.limits))).collect();
+        let permits = config
+            .groups
+            .iter()
+            .map(|group| (group.id, Permits::new(&config.limits)))
+            .collect();
         let is_read_only = AtomicBool::new(config.is_read_only());
-        let (past, cluster) = (past::Past::new(&config), std::array::from_fn(|at| endpoint.fingerprint().0[at]));
+        let (past, cluster) = (
+            past::Past::new(&config),
+            std::array::from_fn(|at| endpoint.fingerprint().0[at]),
+        );
         let (reach, rounds, update_counts) = Default::default();
         let engine = Arc::new(Engine {
             dispatcher,
@@ -176,7 +199,10 @@ impl Engine {
 
     /// The state with which another engine continues this session, once this one is closed.
     pub fn past(&self) -> SessionResume {
-        SessionResume { session: self.core().id(), next: self.core().next_sequence() }
+        SessionResume {
+            session: self.core().id(),
+            next: self.core().next_sequence(),
+        }
     }
 
     /// The session's causal past.
@@ -219,7 +245,8 @@ impl Engine {
 
     /// Makes updates fail with `EROFS`, or lets them through again.
     pub fn set_read_only(&self, is_read_only: bool) {
-        self.is_read_only.store(is_read_only || self.config.is_read_only(), Ordering::Relaxed);
+        self.is_read_only
+            .store(is_read_only || self.config.is_read_only(), Ordering::Relaxed);
     }
 
     /// Marks these groups as deleted: calls to them fail from now on.
@@ -234,11 +261,15 @@ impl Engine {
     }
 
     fn permits(&self, id: GroupId) -> Result<&Permits> {
-        self.permits.get(&id).ok_or_else(|| self.error(id, CallError::UnknownGroup(id)))
+        self.permits
+            .get(&id)
+            .ok_or_else(|| self.error(id, CallError::UnknownGroup(id)))
     }
 
     fn link(&self, id: ReplicaId) -> Result<Arc<Link>> {
-        self.links.get(id).ok_or_else(|| Error::Config(format!("node {id} is not configured")))
+        self.links
+            .get(id)
+            .ok_or_else(|| Error::Config(format!("node {id} is not configured")))
     }
 
     fn may_be_up(&self, id: ReplicaId) -> bool {
@@ -258,7 +289,10 @@ impl Engine {
         for (&id, group) in self.core().groups().iter().filter(|(_, group)| group.is_registered()) {
             let primary = group.route().primary().and_then(|primary| self.links.get(primary));
             if let Some(link) = primary.filter(|link| link.connection().is_some()) {
-                let request = Request::CloseSession { group: id, session: self.core().id() };
+                let request = Request::CloseSession {
+                    group: id,
+                    session: self.core().id(),
+                };
                 closing.spawn(async move { link.call(request, Expect::Other, until).await });
             }
         }
@@ -285,14 +319,20 @@ impl Drop for Engine {
 
 impl std::fmt::Debug for Engine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Engine").field("session", &self.core().id()).finish_non_exhaustive()
+        f.debug_struct("Engine")
+            .field("session", &self.core().id())
+            .finish_non_exhaustive()
     }
 }
 
 impl Volume for Engine {
     fn settle<'a>(&'a self, update: &'a Update) -> BoxFuture<'a, Result<Outcome>> {
         // The reserved group does not exist: it is the home of the inodes of past states.
-        if update.destinations.iter().any(|destination| destination.group == GroupId::RESERVED) {
+        if update
+            .destinations
+            .iter()
+            .any(|destination| destination.group == GroupId::RESERVED)
+        {
             return Box::pin(std::future::ready(past::settle(&update.op)));
         }
         Box::pin(async move {
@@ -333,18 +373,28 @@ impl Volume for Engine {
         voucher: Option<Voucher>,
     ) -> BoxFuture<'_, Result<(KeyVersion, Secret)>> {
         Box::pin(async move {
-            match self.ask_any(Request::Key { label, version, voucher }).await {
+            match self
+                .ask_any(Request::Key {
+                    label,
+                    version,
+                    voucher,
+                })
+                .await
+            {
                 Ok(Reply::Key(version, secret)) => Ok((version, secret)),
-                Err(Error::Refused { node, why }) => {
-                    Err(Error::NoKey(format!("no node gives the key of subvolume {label}; {node}: {why}")))
-                }
+                Err(Error::Refused { node, why }) => Err(Error::NoKey(format!(
+                    "no node gives the key of subvolume {label}; {node}: {why}"
+                ))),
                 other => Err(other.err().unwrap_or(Errno::EIO.into())),
             }
         })
     }
 
     fn clock_token(&self) -> ClockToken {
-        ClockToken { cluster: self.cluster, clock: self.clock() }
+        ClockToken {
+            cluster: self.cluster,
+            clock: self.clock(),
+        }
     }
 
     fn await_token(&self, token: ClockToken) -> BoxFuture<'_, Result<()>> {
@@ -358,7 +408,8 @@ impl Volume for Engine {
 
     fn outlives_any_region(&self, group: GroupId) -> bool {
         // `vital` finds a region without which the voters would have no majority.
-        self.voter_regions(group).is_ok_and(|voters| multicast::membership::vital(&voters).is_none())
+        self.voter_regions(group)
+            .is_ok_and(|voters| multicast::membership::vital(&voters).is_none())
     }
 
     fn has_local_primary(&self, group: GroupId) -> bool {
@@ -430,12 +481,20 @@ impl Volume for Engine {
     }
 
     fn may_have_quorum(&self, group: GroupId) -> bool {
-        let voters = self.group(group).map(|group| group.route().voters()).unwrap_or_default();
+        let voters = self
+            .group(group)
+            .map(|group| group.route().voters())
+            .unwrap_or_default();
         2 * voters.iter().filter(|voter| self.may_be_up(**voter)).count() > voters.len() && self.is_within_reach(group)
     }
 
     fn distance(&self) -> Duration {
-        self.links.all().iter().filter_map(|link| link.rtt()).max().unwrap_or_default()
+        self.links
+            .all()
+            .iter()
+            .filter_map(|link| link.rtt())
+            .max()
+            .unwrap_or_default()
     }
 
     fn may_hold(&self, group: GroupId) -> bool {
@@ -446,10 +505,23 @@ impl Volume for Engine {
     fn report(&self) -> MountReport {
         let node = |link: &Arc<Link>| {
             let (name, region) = (link.node.name.clone(), link.node.region.clone());
-            Some(NodeReport { name, region, rtt_seconds: link.rtt()?.as_secs_f64() })
+            Some(NodeReport {
+                name,
+                region,
+                rtt_seconds: link.rtt()?.as_secs_f64(),
+            })
         };
-        let answers = self.dispatcher.replies.all().map(|(kind, count)| (kind.to_owned(), count)).collect();
-        MountReport { nodes: self.links.all().iter().filter_map(node).collect(), answers, ..MountReport::default() }
+        let answers = self
+            .dispatcher
+            .replies
+            .all()
+            .map(|(kind, count)| (kind.to_owned(), count))
+            .collect();
+        MountReport {
+            nodes: self.links.all().iter().filter_map(node).collect(),
+            answers,
+            ..MountReport::default()
+        }
     }
 
     fn is_read_only(&self) -> bool {
@@ -476,7 +548,10 @@ impl Volume for Engine {
         Box::pin(async move {
             match self.ask_node(node, Request::Members).await? {
                 Reply::Members(directory) => Ok(directory),
-                _ => Err(Error::Refused { node: node.to_string(), why: "no members".into() }),
+                _ => Err(Error::Refused {
+                    node: node.to_string(),
+                    why: "no members".into(),
+                }),
             }
         })
     }
@@ -490,7 +565,12 @@ impl Volume for Engine {
                     Reply::Status(document) => return Ok(document),
                     // A node that is busy with other reports must not pass for one that is down.
                     Reply::Unavailable { .. } if Instant::now() < until => tokio::time::sleep(BUSY_PAUSE).await,
-                    _ => return Err(Error::Refused { node: node.to_string(), why: "no status".into() }),
+                    _ => {
+                        return Err(Error::Refused {
+                            node: node.to_string(),
+                            why: "no status".into(),
+                        });
+                    }
                 }
             }
         })
@@ -505,7 +585,9 @@ impl Volume for Engine {
 pub(crate) fn random() -> u64 {
     // The standard library seeds its hashers from the system's generator.
     let id = RandomState::new().hash_one(std::process::id());
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    let now = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap_or_default();
     RandomState::new().hash_one((id, now.as_nanos()))
 }
 

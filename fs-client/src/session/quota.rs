@@ -50,7 +50,10 @@ impl Shares {
     /// A group that did not answer, and has been given a share.
     #[must_use]
     pub fn silent_holder(&self) -> Option<GroupId> {
-        self.silent.iter().copied().find(|group| self.ledger.groups.contains_key(group))
+        self.silent
+            .iter()
+            .copied()
+            .find(|group| self.ledger.groups.contains_key(group))
     }
 }
 
@@ -86,7 +89,11 @@ impl Engine {
     pub(super) async fn settle_within_quota(&self, update: &Update) -> Result<Outcome> {
         let outcome = self.settle(update).await?;
         // Boxed, so that other updates do not pay for its size.
-        if lacks_room(&outcome) { Box::pin(self.repeat_with_room(update)).await } else { Ok(outcome) }
+        if lacks_room(&outcome) {
+            Box::pin(self.repeat_with_room(update)).await
+        } else {
+            Ok(outcome)
+        }
     }
 
     /// Alternates rounds and new attempts, until the update fits, the subvolume is full, or the deadline has passed.
@@ -112,7 +119,12 @@ impl Engine {
             };
 
             // The subvolume is certainly full only if no silent group has a share and no removed file will free room.
-            let Room { quota, free, silent, is_freeing } = round.room;
+            let Room {
+                quota,
+                free,
+                silent,
+                is_freeing,
+            } = round.room;
             let is_freeing = is_freeing && since.elapsed() < FREEING.min(self.config.patience() / 2);
             let is_full = !free.covers(quota.limited(growth)) && silent.is_none() && !is_freeing;
             *turn = Some(round);
@@ -128,7 +140,11 @@ impl Engine {
             if since.elapsed() >= self.config.patience() {
                 let elapsed_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
                 let why = format!("the rest of the quota of subvolume {label} is out of reach");
-                return Err(Error::Timeout { group: silent.unwrap_or(node.home), elapsed_ms, why });
+                return Err(Error::Timeout {
+                    group: silent.unwrap_or(node.home),
+                    elapsed_ms,
+                    why,
+                });
             }
             tokio::time::sleep(Duration::from_millis(random() % PAUSE_MS_MAX)).await;
         }
@@ -138,7 +154,10 @@ impl Engine {
     async fn round(&self, label: Label, (group, growth): (GroupId, Amount)) -> Result<Round> {
         let began = Instant::now();
         if self.config.tenancy.is_none() {
-            return Ok(Round { began, room: self.make_room(label, (group, growth)).await? });
+            return Ok(Round {
+                began,
+                room: self.make_room(label, (group, growth)).await?,
+            });
         }
         match self.ask_any(Request::MakeRoom { label, group, growth }).await? {
             Reply::Room(room) => Ok(Round { began, room }),
@@ -150,14 +169,23 @@ impl Engine {
     pub(crate) async fn make_room(&self, label: Label, wanting: (GroupId, Amount)) -> Result<Room> {
         let shares = self.shares(label).await?;
         let free = self.rebalance(label, &shares, Some(wanting)).await?.free();
-        Ok(Room { quota: shares.ledger.quota, free, silent: shares.silent_holder(), is_freeing: shares.is_freeing })
+        Ok(Room {
+            quota: shares.ledger.quota,
+            free,
+            silent: shares.silent_holder(),
+            is_freeing: shares.is_freeing,
+        })
     }
 
     /// Reads a subvolume's rows. Only the global group must answer.
     pub(crate) async fn shares(&self, label: Label) -> Result<Shares> {
         let groups = BTreeSet::from_iter(self.groups());
         let others = groups.iter().filter(|group| **group != GroupId::GLOBAL);
-        let others = join_all(others.map(|group| self.status_if_quick(*group, label)).collect::<Vec<_>>());
+        let others = join_all(
+            others
+                .map(|group| self.status_if_quick(*group, label))
+                .collect::<Vec<_>>(),
+        );
         let (global, mut answers) = tokio::join!(self.subvolume_status(GroupId::GLOBAL, label), others);
         let mut global = global?;
         let ledger = global.ledger.take();
@@ -175,7 +203,9 @@ impl Engine {
         let mut shares = Shares::default();
         for (group, answer) in answers {
             shares.silent.extend(answer.is_none().then_some(group));
-            let SubvolumeStatus { account, is_freeing, .. } = answer.unwrap_or_default();
+            let SubvolumeStatus {
+                account, is_freeing, ..
+            } = answer.unwrap_or_default();
             shares.accounts.extend(account.map(|account| (group, account)));
             shares.is_freeing |= is_freeing;
         }
@@ -191,8 +221,16 @@ impl Engine {
         let (_, quota) = Account::total(shares.accounts.values());
 
         // The outcome is ignored: another client may have opened the ledger first.
-        let _ = self.settle(&Update::new(FsOp::Ledger { label, change: LedgerChange::Open(quota) })).await?;
-        Ok(Ledger { quota, ..Ledger::default() })
+        let _ = self
+            .settle(&Update::new(FsOp::Ledger {
+                label,
+                change: LedgerChange::Open(quota),
+            }))
+            .await?;
+        Ok(Ledger {
+            quota,
+            ..Ledger::default()
+        })
     }
 
     async fn subvolume_status(&self, group: GroupId, label: Label) -> Result<SubvolumeStatus> {
@@ -204,7 +242,13 @@ impl Engine {
 
     async fn status_if_quick(&self, group: GroupId, label: Label) -> (GroupId, Option<SubvolumeStatus>) {
         let patience = PATIENCE.min(self.config.patience() / 4) + 4 * self.distance();
-        (group, tokio::time::timeout(patience, self.subvolume_status(group, label)).await.ok().and_then(Result::ok))
+        (
+            group,
+            tokio::time::timeout(patience, self.subvolume_status(group, label))
+                .await
+                .ok()
+                .and_then(Result::ok),
+        )
     }
 
     /// Sends the updates that a [`Rebalance`] plans, step by step, and returns it with their outcomes. `wanting` is as

@@ -36,7 +36,10 @@ struct Silence {
 impl Reach {
     /// A call has been waiting for the group since `since`.
     pub fn miss(&self, group: GroupId, since: Instant) {
-        let new = Silence { since, is_confirmed: false };
+        let new = Silence {
+            since,
+            is_confirmed: false,
+        };
         let mut silent = self.silent.lock();
         // Both purposes are probed, so that a call with the other one need not wait a deadline of its own.
         for purpose in [Purpose::Read, Purpose::Quorum] {
@@ -95,8 +98,16 @@ mod tests {
         reach.confirm(G, Purpose::Quorum);
         assert_eq!(silent(Purpose::Quorum, 1999), None, "too early");
         assert_eq!(silent(Purpose::Quorum, 2000), Some(PATIENCE));
-        assert_eq!(silent(Purpose::Read, 5000), None, "a replica may answer without a quorum");
-        assert_eq!(reach.silent(), [(G, Purpose::Read), (G, Purpose::Quorum)], "both are asked");
+        assert_eq!(
+            silent(Purpose::Read, 5000),
+            None,
+            "a replica may answer without a quorum"
+        );
+        assert_eq!(
+            reach.silent(),
+            [(G, Purpose::Read), (G, Purpose::Quorum)],
+            "both are asked"
+        );
         reach.miss(G, start + Duration::from_secs(4));
         assert!(silent(Purpose::Quorum, 5000).is_some(), "the first counts");
         reach.answered(G, Purpose::Read);

@@ -47,7 +47,10 @@ pub(super) struct Confirmed(Mutex<BTreeMap<(GroupId, Option<String>), Position>>
 
 impl Confirmed {
     fn has(&self, group: GroupId, region: Option<&String>, (index, effect): Position) -> bool {
-        self.0.lock().get(&(group, region.cloned())).is_some_and(|known| known.0 >= index && known.1 >= effect)
+        self.0
+            .lock()
+            .get(&(group, region.cloned()))
+            .is_some_and(|known| known.0 >= index && known.1 >= effect)
     }
 
     fn note(&self, group: GroupId, region: Option<&String>, position: Position) {
@@ -59,7 +62,11 @@ impl Confirmed {
 
 impl Engine {
     fn links_in(&self, region: &str) -> Vec<Arc<Link>> {
-        self.links.all().into_iter().filter(|link| link.node.region == region).collect()
+        self.links
+            .all()
+            .into_iter()
+            .filter(|link| link.node.region == region)
+            .collect()
     }
 
     /// The links to a group's voters.
@@ -69,14 +76,21 @@ impl Engine {
     }
 
     pub(super) fn voter_regions(&self, group: GroupId) -> Result<Vec<String>> {
-        Ok(self.voter_links(group)?.iter().map(|link| link.node.region.clone()).collect())
+        Ok(self
+            .voter_links(group)?
+            .iter()
+            .map(|link| link.node.region.clone())
+            .collect())
     }
 
     /// Whether the region has a replica of the group. If none is known, the region's nodes are asked, because this
     /// client may not have heard of a new learner yet.
     pub(super) async fn has_replica_in(&self, region: &str, group: GroupId) -> Result<bool> {
         let members = self.group(group)?.route().members();
-        let is_known = members.into_iter().filter_map(|id| self.links.get(id)).any(|link| link.node.region == region);
+        let is_known = members
+            .into_iter()
+            .filter_map(|id| self.links.get(id))
+            .any(|link| link.node.region == region);
         Ok(is_known || self.await_replica(region, group, &VectorClock::default()).await?)
     }
 
@@ -86,7 +100,9 @@ impl Engine {
         let links = members.into_iter().filter_map(|member| self.links.get(member));
         let regions = BTreeSet::from_iter(links.map(|link| link.node.region.clone()));
         let clock = self.clock().only(group);
-        try_join_all(regions.iter().map(|region| self.await_replica(region, group, &clock))).await.map(drop)
+        try_join_all(regions.iter().map(|region| self.await_replica(region, group, &clock)))
+            .await
+            .map(drop)
     }
 
     /// See [`Volume::await_regions`].
@@ -108,10 +124,20 @@ impl Engine {
         self.await_current_members(home).await?;
         let clock = self.clock();
         let present = self.groups();
-        let writer = &Writer { local: &self.config.region, policy, losses, home: &self.voter_regions(home)? };
-        let seen = clock.iter().map(|(group, _)| group).filter(|group| present.contains(group));
+        let writer = &Writer {
+            local: &self.config.region,
+            policy,
+            losses,
+            home: &self.voter_regions(home)?,
+        };
+        let seen = clock
+            .iter()
+            .map(|(group, _)| group)
+            .filter(|group| present.contains(group));
         let groups: BTreeSet<GroupId> = seen.chain([home]).collect();
-        let waits = groups.into_iter().map(|group| self.await_group(confirmed, writer, group, &clock, group == home));
+        let waits = groups
+            .into_iter()
+            .map(|group| self.await_group(confirmed, writer, group, &clock, group == home));
         try_join_all(waits).await.map(drop)
     }
 
@@ -129,7 +155,10 @@ impl Engine {
 
         // `need.count` of the regions in `need.among` must confirm. Those that have done so before are not asked again.
         let mut need = log_need(writer, &voters);
-        let known = need.among.extract_if(.., |region| confirmed.has(group, Some(region), seen)).count();
+        let known = need
+            .among
+            .extract_if(.., |region| confirmed.has(group, Some(region), seen))
+            .count();
         need.count = need.count.saturating_sub(known);
 
         // `enough` asks the regions concurrently. One without a replica is exempt, unless the policy requires it to
@@ -166,7 +195,11 @@ impl Engine {
         while !self.core().knows_current_members(group) {
             if since.elapsed() >= self.config.patience() {
                 let why = "no node has reported the group's members since its failover".into();
-                return Err(Error::Timeout { group, elapsed_ms: since.elapsed().as_millis() as u64, why });
+                return Err(Error::Timeout {
+                    group,
+                    elapsed_ms: since.elapsed().as_millis() as u64,
+                    why,
+                });
             }
             self.dispatcher.refresh_members.notify_one();
             tokio::time::sleep(PAUSE).await;
@@ -180,7 +213,12 @@ impl Engine {
         loop {
             tokio::time::sleep(patience / 2).await;
             let (links, until) = (self.voter_links(group)?, Instant::now() + patience);
-            let answers = join_all(links.iter().map(|link| link.call(Request::Members, Expect::Other, until))).await;
+            let answers = join_all(
+                links
+                    .iter()
+                    .map(|link| link.call(Request::Members, Expect::Other, until)),
+            )
+            .await;
             if 2 * answers.iter().flatten().count() <= links.len() {
                 return Ok(());
             }
@@ -194,11 +232,22 @@ impl Engine {
         let since = waiting::since();
         let deadline = since + self.config.patience();
         loop {
-            let (links, until) = (self.links_in(region), deadline.min(Instant::now() + self.config.timeouts.attempt));
+            let (links, until) = (
+                self.links_in(region),
+                deadline.min(Instant::now() + self.config.timeouts.attempt),
+            );
             let (session, op) = (self.core().id(), ReadOp::Usage);
-            let request = Request::Read { group, session, clock: clock.clone(), linearizable: false, op };
-            let mut answers: FuturesUnordered<_> =
-                links.iter().map(|link| link.call(request.clone(), Expect::Confirmation(group), until)).collect();
+            let request = Request::Read {
+                group,
+                session,
+                clock: clock.clone(),
+                linearizable: false,
+                op,
+            };
+            let mut answers: FuturesUnordered<_> = links
+                .iter()
+                .map(|link| link.call(request.clone(), Expect::Confirmation(group), until))
+                .collect();
             let mut may_have_replica = false;
             while let Some(answer) = answers.next().await {
                 match answer {

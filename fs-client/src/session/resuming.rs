@@ -77,13 +77,19 @@ impl SessionRecords {
     }
 
     pub fn note_generations(&self, newest: &[(GroupId, Generation)]) {
-        self.generations.lock().set(newest.iter().map(|&(group, generation)| Record::Generation(group, generation)));
+        self.generations.lock().set(
+            newest
+                .iter()
+                .map(|&(group, generation)| Record::Generation(group, generation)),
+        );
     }
 
     pub fn note_discarded(&self, session: &Session) {
         for inodes in session.update_positions().unreported() {
             let (first, last) = inodes.into_inner();
-            self.discarded.lock().insert((first, last), self.handover.record(Record::Discarded { first, last }));
+            self.discarded
+                .lock()
+                .insert((first, last), self.handover.record(Record::Discarded { first, last }));
         }
     }
 
@@ -92,11 +98,23 @@ impl SessionRecords {
     }
 
     pub fn note_clock(&self, session: &Session) {
-        let Some(mut records) = self.clock.as_ref().map(Mutex::lock) else { return };
+        let Some(mut records) = self.clock.as_ref().map(Mutex::lock) else {
+            return;
+        };
         let clock = session.progress().clock();
         let only_effects = clock.iter_effects().filter(|(group, _)| clock.index(*group).0 == 0);
-        let part = |(group, _)| Record::Clock { group, index: clock.index(group), effects: clock.effects(group) };
-        records.set(clock.iter().chain(only_effects).map(part).chain([Record::Moment(clock.moment())]));
+        let part = |(group, _)| Record::Clock {
+            group,
+            index: clock.index(group),
+            effects: clock.effects(group),
+        };
+        records.set(
+            clock
+                .iter()
+                .chain(only_effects)
+                .map(part)
+                .chain([Record::Moment(clock.moment())]),
+        );
     }
 
     pub fn note_group(&self, group: GroupId) {
@@ -117,10 +135,14 @@ fn inherit_updates(handover: Handover, session: &Session, clock: &VectorClock) {
     }));
 
     for record in handover.inherited() {
-        if let Record::Inode { node, waits_for_copies, .. } = record
+        if let Record::Inode {
+            node, waits_for_copies, ..
+        } = record
             && (waits_for_copies || unsynced.contains(&node.ino))
         {
-            session.update_positions().inherit_update(node.ino, node.home, clock.index(node.home));
+            session
+                .update_positions()
+                .inherit_update(node.ino, node.home, clock.index(node.home));
         }
     }
 }
@@ -130,8 +152,14 @@ impl Engine {
     /// is committed after the lock has expired. With a fence in a group, even the first registration there begins with
     /// a probe that detects such an expiry.
     pub(super) fn inherit_fences(&self) {
-        let has_locks = self.config.handover.inherited().any(|record| matches!(record, Record::Lock { .. }));
-        let Some(fences) = self.fences().filter(|_| has_locks) else { return };
+        let has_locks = self
+            .config
+            .handover
+            .inherited()
+            .any(|record| matches!(record, Record::Lock { .. }));
+        let Some(fences) = self.fences().filter(|_| has_locks) else {
+            return;
+        };
         for record in self.config.handover.inherited() {
             if let Record::Registered(group) = record {
                 fences.inherited(group);
@@ -147,7 +175,11 @@ impl Engine {
             let Record::Registered(group) = record else { continue };
             let engine = self.clone();
             tokio::spawn(async move {
-                while engine.resume_in(group).await.is_err_and(|error| error.class() == ErrorClass::Retry) {
+                while engine
+                    .resume_in(group)
+                    .await
+                    .is_err_and(|error| error.class() == ErrorClass::Retry)
+                {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
             });
@@ -159,8 +191,12 @@ impl Engine {
 
         // The closing batch ends the previous process's journal, whose leases would otherwise have to time out.
         if self.config.settings.durability == Durability::Fsync && self.level(home) >= JOURNAL_LEVEL {
-            let _ =
-                self.update(FsOp::Batch(Journals::closing_batch(home, self.config.handover.first_number()))).await?;
+            let _ = self
+                .update(FsOp::Batch(Journals::closing_batch(
+                    home,
+                    self.config.handover.first_number(),
+                )))
+                .await?;
         }
         Ok(())
     }

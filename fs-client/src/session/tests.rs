@@ -34,7 +34,11 @@ impl Engine {
 }
 
 const G: GroupId = GroupId::GLOBAL;
-const DIR: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: G };
+const DIR: NodeRef = NodeRef {
+    ino: InodeId::ROOT,
+    kind: FileKind::Directory,
+    home: G,
+};
 
 /// What a node does with a request: messages to send, in order. `None` breaks the connection.
 type Script = Box<dyn FnMut(ToNode) -> Option<Vec<ToClient>> + Send>;
@@ -50,7 +54,12 @@ struct World {
 impl World {
     fn new() -> World {
         let ca = ClusterCa::create("test").unwrap();
-        World { ca, nodes: Vec::new(), endpoints: Vec::new(), tune: |_| {} }
+        World {
+            ca,
+            nodes: Vec::new(),
+            endpoints: Vec::new(),
+            tune: |_| {},
+        }
     }
 
     /// Starts a node that follows a script.
@@ -61,7 +70,12 @@ impl World {
 
     fn know(&mut self, number: u32, region: &str, port: u16) {
         let (name, address) = (format!("n{number}"), format!("127.0.0.1:{port}"));
-        self.nodes.push(NodeInfo { number: ReplicaId(number), name, region: region.into(), address });
+        self.nodes.push(NodeInfo {
+            number: ReplicaId(number),
+            name,
+            region: region.into(),
+            address,
+        });
     }
 
     /// Gives the port.
@@ -80,7 +94,9 @@ impl World {
                 tokio::spawn(async move {
                     while let Ok(Some(frame)) = incoming.receiver.recv().await {
                         let answers = script.lock()(decode_to_node(&frame).unwrap());
-                        let Some(answers) = answers else { return incoming.connection.close("broken") };
+                        let Some(answers) = answers else {
+                            return incoming.connection.close("broken");
+                        };
                         for answer in answers {
                             incoming.sender.send(encode_to_client(&answer)).await.unwrap();
                         }
@@ -97,7 +113,11 @@ impl World {
 
     fn client_with(&self, deadline: Duration, change: impl FnOnce(&mut ClientConfig)) -> Arc<Engine> {
         let voters = self.nodes.iter().map(|node| node.number).collect();
-        let group = GroupInfo { id: G, name: "global".into(), voters };
+        let group = GroupInfo {
+            id: G,
+            name: "global".into(),
+            voters,
+        };
         let mut config = ClientConfig::new("here", self.nodes.clone(), vec![group]);
         config.timeouts.deadline = deadline;
         config.timeouts.attempt = deadline / 4;
@@ -115,7 +135,10 @@ impl World {
 }
 
 fn at(index: u64) -> Position {
-    Position { index: LogIndex(index), ..Position::default() }
+    Position {
+        index: LogIndex(index),
+        ..Position::default()
+    }
 }
 
 fn reply(request: u64, body: Reply) -> ToClient {
@@ -157,13 +180,21 @@ fn otherwise(message: &ToNode) -> Option<Vec<ToClient>> {
 }
 
 fn an_update() -> FsOp {
-    FsOp::Collected { home: G, blobs: Vec::new() }
+    FsOp::Collected {
+        home: G,
+        blobs: Vec::new(),
+    }
 }
 
 fn updated(request: u64, index: u64) -> ToClient {
     reply(
         request,
-        Reply::Updated { outcome: Ok(Done::Nothing), position: at(index), is_noted: false, elsewhere: Vec::new() },
+        Reply::Updated {
+            outcome: Ok(Done::Nothing),
+            position: at(index),
+            is_noted: false,
+            elsewhere: Vec::new(),
+        },
     )
 }
 
@@ -188,7 +219,10 @@ async fn expiring<T>(call: impl Future<Output = T>) -> T {
 /// Sends an update that the node does not answer. On a busy machine a call may expire before it has sent anything.
 async fn leave_unanswered(engine: &Engine, update: &Update) {
     until("the update is sent", async || {
-        assert!(matches!(expiring(engine.settle(update)).await, Err(Error::Timeout { .. })));
+        assert!(matches!(
+            expiring(engine.settle(update)).await,
+            Err(Error::Timeout { .. })
+        ));
         update.is_uncertain()
     })
     .await;
@@ -198,7 +232,13 @@ async fn leave_unanswered(engine: &Engine, update: &Update) {
 async fn update_follows_the_hint_to_the_primary() {
     let mut world = World::new();
     let redirect = |message: ToNode| {
-        Some(vec![reply(message.request, Reply::NotPrimary { group: G, primary: Some(ReplicaId(2)) })])
+        Some(vec![reply(
+            message.request,
+            Reply::NotPrimary {
+                group: G,
+                primary: Some(ReplicaId(2)),
+            },
+        )])
     };
     world.node(1, "here", Box::new(redirect));
     let execute = |message: ToNode| ordinary(&message).or_else(|| Some(vec![updated(message.request, 7)]));
@@ -214,7 +254,10 @@ async fn who_gives_orphans_up_has_seen_nothing_by_it() {
     let execute = |message: ToNode| ordinary(&message).or_else(|| Some(vec![updated(message.request, 7)]));
     world.node(1, "here", Box::new(execute));
     let engine = world.client(HANG);
-    let release = FsOp::ReleaseOrphans { home: G, inodes: vec![InodeId(5)] };
+    let release = FsOp::ReleaseOrphans {
+        home: G,
+        inodes: vec![InodeId(5)],
+    };
     assert_eq!(engine.update(release).await.unwrap(), Ok(Done::Nothing));
     assert_eq!(engine.clock().index(G), LogIndex(0));
     assert_eq!(engine.update(an_update()).await.unwrap(), Ok(Done::Nothing));
@@ -227,7 +270,11 @@ async fn nobody_waits_for_a_silent_node_while_others_live() {
     until("only the frozen node counts as silent", async || {
         let mut world = World::new();
         let (go, may_go) = std::sync::mpsc::channel::<()>();
-        let frozen = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let frozen = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
         {
             let _inside = frozen.enter();
             let freeze = move |message: ToNode| {
@@ -269,8 +316,17 @@ async fn node_that_another_one_names_is_connected_to_although_it_was_dead() {
     let mut asked = Some(asked);
     let redirect = move |message: ToNode| {
         let is_update = matches!(message.body, Request::Update { .. } | Request::OpenSession { .. });
-        asked.take_if(|_| is_update).into_iter().for_each(|asked| _ = asked.send(()));
-        Some(vec![reply(message.request, Reply::NotPrimary { group: G, primary: Some(ReplicaId(1)) })])
+        asked
+            .take_if(|_| is_update)
+            .into_iter()
+            .for_each(|asked| _ = asked.send(()));
+        Some(vec![reply(
+            message.request,
+            Reply::NotPrimary {
+                group: G,
+                primary: Some(ReplicaId(1)),
+            },
+        )])
     };
     world.node(2, "there", Box::new(redirect));
     let engine = world.client(HANG);
@@ -300,7 +356,10 @@ async fn update_keeps_its_id_over_lost_connections_and_refusals() {
                 // Perhaps executed, perhaps not: nobody knows.
                 1 => None,
                 2 => {
-                    let unavailable = Reply::Unavailable { group: G, why: "busy".into() };
+                    let unavailable = Reply::Unavailable {
+                        group: G,
+                        why: "busy".into(),
+                    };
                     Some(vec![reply(message.request, unavailable)])
                 }
                 // Swallowed: the attempt times out.
@@ -335,7 +394,10 @@ async fn update_of_an_expired_session_opens_it_again_under_a_new_sequence() {
                 ordinary(&message)
             }
             Request::Update { command, .. } => {
-                assert!(sequences.insert(command.id.sequence), "a refused sequence is not used again");
+                assert!(
+                    sequences.insert(command.id.sequence),
+                    "a refused sequence is not used again"
+                );
                 assert!(command.acknowledged_below <= command.id.sequence);
                 Some(vec![match opened {
                     1 => reply(message.request, Reply::UnknownSession { group: G }),
@@ -376,15 +438,28 @@ async fn update_that_nobody_answers_ends_at_the_deadline() {
 }
 
 fn lookup() -> ReadOp {
-    ReadOp::Lookup { parent: DIR.ino, name: Bytes::from_static(b"x") }
+    ReadOp::Lookup {
+        parent: DIR.ino,
+        name: Bytes::from_static(b"x"),
+    }
 }
 
 fn applied(index: u64, invalidated: Vec<multicast::command::Key>, orphans: Vec<InodeId>) -> ToClient {
-    ToClient::Event(Event { invalidated, orphans, ..Event::quiet(G, LogIndex(index)) })
+    ToClient::Event(Event {
+        invalidated,
+        orphans,
+        ..Event::quiet(G, LogIndex(index))
+    })
 }
 
 fn nothing_found(request: u64, index: u64) -> ToClient {
-    reply(request, Reply::Read { result: Ok(ReadAnswer::Lookup(None)), position: at(index) })
+    reply(
+        request,
+        Reply::Read {
+            result: Ok(ReadAnswer::Lookup(None)),
+            position: at(index),
+        },
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -424,7 +499,10 @@ async fn read_goes_elsewhere_when_the_near_replica_is_behind() {
 
         let cached = engine.cache().dirent(G, DIR.ino, b"x");
         let is_prompt = started.elapsed() < PROMPT;
-        assert!(cached.is_none() || !is_prompt, "no stream of ours keeps right what another replica has said");
+        assert!(
+            cached.is_none() || !is_prompt,
+            "no stream of ours keeps right what another replica has said"
+        );
         is_prompt
     })
     .await;
@@ -442,8 +520,18 @@ async fn near_replica_that_was_away_is_not_read_before_it_says_that_it_has_caugh
             Request::Members => {
                 let members = Membership::genesis(&[ReplicaId(1), ReplicaId(2)]);
                 let applied = Some(LogIndex(now.load(Ordering::Relaxed)));
-                let groups = vec![GroupMembers { group: G, members, applied }];
-                Some(vec![reply(message.request, Reply::Members(Directory { groups, nodes: Vec::new() }))])
+                let groups = vec![GroupMembers {
+                    group: G,
+                    members,
+                    applied,
+                }];
+                Some(vec![reply(
+                    message.request,
+                    Reply::Members(Directory {
+                        groups,
+                        nodes: Vec::new(),
+                    }),
+                )])
             }
             _ => otherwise(&message),
         };
@@ -460,17 +548,27 @@ async fn near_replica_that_was_away_is_not_read_before_it_says_that_it_has_caugh
         if !is_prompt(lookup()).await {
             return false;
         }
-        assert_eq!((engine.clock().index(G), reads.load(Ordering::Relaxed)), (LogIndex(9), 1));
+        assert_eq!(
+            (engine.clock().index(G), reads.load(Ordering::Relaxed)),
+            (LogIndex(9), 1)
+        );
 
         let link = engine.link(ReplicaId(1)).unwrap();
-        until("it is back", async || link.connection().is_some_and(|connection| connection.generation >= 2)).await;
+        until("it is back", async || {
+            link.connection().is_some_and(|connection| connection.generation >= 2)
+        })
+        .await;
         for _ in 0..5 {
             if !engine.may_be_up(ReplicaId(2)) || !is_prompt(ReadOp::Usage).await {
                 return false;
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        assert_eq!(reads.load(Ordering::Relaxed), 1, "it lacks what has been seen elsewhere");
+        assert_eq!(
+            reads.load(Ordering::Relaxed),
+            1,
+            "it lacks what has been seen elsewhere"
+        );
 
         applied.store(9, Ordering::Relaxed);
         until("it is read again", async || {
@@ -496,7 +594,10 @@ async fn read_is_cached_until_the_stream_says_otherwise_or_breaks() {
                 2 => {
                     let event = applied(5, vec![key_dirent(DIR.ino, b"x")], vec![InodeId(77)]);
                     let usage = ReadAnswer::Usage { inodes: 1, bytes: 1 };
-                    let answer = Reply::Read { result: Ok(usage), position: at(5) };
+                    let answer = Reply::Read {
+                        result: Ok(usage),
+                        position: at(5),
+                    };
                     vec![event, reply(message.request, answer)]
                 }
                 3 => vec![nothing_found(message.request, 5)],
@@ -513,7 +614,10 @@ async fn read_is_cached_until_the_stream_says_otherwise_or_breaks() {
     assert_eq!(cached(), Some(None), "the subscription goes before the first read");
     engine.read(G, ReadOp::Usage).await.unwrap().unwrap();
     assert_eq!(cached(), None, "invalidated before the answer that depends on it");
-    assert_eq!(engine.orphans().take().await, [(G, vec![InodeId(77)])].into_iter().collect());
+    assert_eq!(
+        engine.orphans().take().await,
+        [(G, vec![InodeId(77)])].into_iter().collect()
+    );
     engine.read(G, lookup()).await.unwrap().unwrap();
     assert_eq!(cached(), Some(None));
     tokio::select! {
@@ -533,7 +637,11 @@ async fn update_without_an_answer_keeps_its_id_however_late_it_is_asked_for_agai
             seen.send((command.id.sequence, command.acknowledged_below)).unwrap();
             // Only the first is never answered.
             let swallow = silent.load(Ordering::Relaxed) && command.id.sequence == 1;
-            Some(if swallow { Vec::new() } else { vec![updated(message.request, 5)] })
+            Some(if swallow {
+                Vec::new()
+            } else {
+                vec![updated(message.request, 5)]
+            })
         }
         // Somebody looks whether the group is there, as the first update is not answered.
         Request::Read { .. } => Some(vec![usage(message.request, 5)]),
@@ -553,7 +661,11 @@ async fn update_without_an_answer_keeps_its_id_however_late_it_is_asked_for_agai
         sequences.push(command);
     }
     sequences.dedup();
-    assert_eq!(sequences, [(1, 1), (2, 1), (1, 1), (3, 3)], "(sequence, acknowledged below)");
+    assert_eq!(
+        sequences,
+        [(1, 1), (2, 1), (1, 1), (3, 3)],
+        "(sequence, acknowledged below)"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -599,7 +711,10 @@ async fn update_that_a_former_primary_may_have_logged_is_uncertain() {
             Some(vec![reply(
                 message.request,
                 match tries {
-                    1 => Reply::NotPrimary { group: G, primary: None },
+                    1 => Reply::NotPrimary {
+                        group: G,
+                        primary: None,
+                    },
                     _ => Reply::UnknownSession { group: G },
                 },
             )])
@@ -652,7 +767,10 @@ async fn token_is_adopted_only_when_its_state_was_reached() {
                     true => Reply::Behind { applied },
                     false => {
                         let usage = ReadAnswer::Usage { inodes: 1, bytes: 1 };
-                        Reply::Read { result: Ok(usage), position: at(applied.0) }
+                        Reply::Read {
+                            result: Ok(usage),
+                            position: at(applied.0),
+                        }
                     }
                 },
             )])
@@ -662,12 +780,22 @@ async fn token_is_adopted_only_when_its_state_was_reached() {
     world.node(1, "here", Box::new(script));
     let engine = world.client(HANG);
     let token: VectorClock = [(G, LogIndex(9)), (GroupId(7), LogIndex(4))].into_iter().collect();
-    assert!(matches!(expiring(engine.adopt(&token)).await, Err(Error::Timeout { .. })));
-    assert_eq!(engine.clock().index(G), LogIndex(0), "a token of another world must not stop this one");
+    assert!(matches!(
+        expiring(engine.adopt(&token)).await,
+        Err(Error::Timeout { .. })
+    ));
+    assert_eq!(
+        engine.clock().index(G),
+        LogIndex(0),
+        "a token of another world must not stop this one"
+    );
     engine.read(G, ReadOp::Usage).await.unwrap().unwrap();
     applied.store(9, Ordering::Relaxed);
     engine.adopt(&token).await.unwrap();
-    assert_eq!((engine.clock().index(G), engine.clock().index(GroupId(7))), (LogIndex(9), LogIndex(4)));
+    assert_eq!(
+        (engine.clock().index(G), engine.clock().index(GroupId(7))),
+        (LogIndex(9), LogIndex(4))
+    );
 }
 
 #[tokio::test]
@@ -677,7 +805,10 @@ async fn subscription_that_cannot_be_sent_is_asked_for_again() {
     let engine = world.client(Duration::from_secs(5));
     let link = engine.link(ReplicaId(1)).unwrap();
     // There is no connection, as if its queue were full.
-    let connection = |generation| ConnectionId { node: ReplicaId(1), generation };
+    let connection = |generation| ConnectionId {
+        node: ReplicaId(1),
+        generation,
+    };
     assert!(engine.core().follow(G, connection(1)));
     engine.dispatcher.handle_connected(&link, connection(2));
     assert!(!engine.group(G).unwrap().has_stream());
@@ -699,7 +830,10 @@ async fn stream_in_which_everything_became_void_is_asked_for_anew() {
                 ordinary(&message)
             }
             Request::Read { .. } => {
-                let void = Event { invalidate_all: true, ..Event::quiet(G, LogIndex(4)) };
+                let void = Event {
+                    invalidate_all: true,
+                    ..Event::quiet(G, LogIndex(4))
+                };
                 Some(vec![nothing_found(message.request, 4), ToClient::Event(void)])
             }
             _ => otherwise(&message),
@@ -718,7 +852,13 @@ async fn stream_in_which_everything_became_void_is_asked_for_anew() {
 
 fn usage(request: u64, index: u64) -> ToClient {
     let usage = ReadAnswer::Usage { inodes: 1, bytes: 1 };
-    reply(request, Reply::Read { result: Ok(usage), position: at(index) })
+    reply(
+        request,
+        Reply::Read {
+            result: Ok(usage),
+            position: at(index),
+        },
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -727,7 +867,13 @@ async fn linearizable_read_goes_to_the_primary_and_is_asked_each_time() {
     let local = |message: ToNode| match &message.body {
         Request::Read { linearizable, .. } => {
             assert!(*linearizable);
-            Some(vec![reply(message.request, Reply::NotPrimary { group: G, primary: Some(ReplicaId(2)) })])
+            Some(vec![reply(
+                message.request,
+                Reply::NotPrimary {
+                    group: G,
+                    primary: Some(ReplicaId(2)),
+                },
+            )])
         }
         _ => otherwise(&message),
     };
@@ -784,12 +930,21 @@ async fn after_one_deadline_a_silent_group_is_refused_at_once_until_it_answers()
         }
 
         let is_refused = |purpose| engine.check_reach(&[G], purpose).is_err();
-        until("the probes have failed", async || is_refused(Purpose::Read) && is_refused(Purpose::Quorum)).await;
+        until("the probes have failed", async || {
+            is_refused(Purpose::Read) && is_refused(Purpose::Quorum)
+        })
+        .await;
         for _ in 0..10 {
             let read = futures::FutureExt::now_or_never(engine.read(G, ReadOp::Usage));
-            assert!(matches!(read, Some(Err(Error::Unreachable { group: G, .. }))), "{read:?}");
+            assert!(
+                matches!(read, Some(Err(Error::Unreachable { group: G, .. }))),
+                "{read:?}"
+            );
             let settled = futures::FutureExt::now_or_never(engine.settle(&update));
-            assert!(matches!(settled, Some(Err(Error::Unreachable { group: G, .. }))), "{settled:?}");
+            assert!(
+                matches!(settled, Some(Err(Error::Unreachable { group: G, .. }))),
+                "{settled:?}"
+            );
         }
         assert!(update.is_uncertain(), "it keeps its id");
         sulks.store(false, Ordering::Relaxed);
@@ -816,8 +971,13 @@ async fn who_asks_right_after_a_deadline_does_not_wait_for_another_one() {
         assert!(matches!(read, Err(Error::Timeout { .. })), "{read:?}");
 
         // One system call is several requests of the kernel, reads and updates.
-        matches!(engine.read(G, ReadOp::Usage).await, Err(Error::Unreachable { group: G, .. }))
-            && matches!(engine.update(an_update()).await, Err(Error::Unreachable { group: G, .. }))
+        matches!(
+            engine.read(G, ReadOp::Usage).await,
+            Err(Error::Unreachable { group: G, .. })
+        ) && matches!(
+            engine.update(an_update()).await,
+            Err(Error::Unreachable { group: G, .. })
+        )
     })
     .await;
 }
@@ -841,7 +1001,9 @@ async fn all_steps_of_a_call_share_one_deadline() {
 async fn who_is_to_wait_waits_beyond_the_deadline_and_then_goes_on() {
     let mut world = World::new();
     let sulks = sulking(&mut world);
-    let engine = world.client_with(Duration::from_millis(400), |config| config.settings.on_cut = OnCut::Block);
+    let engine = world.client_with(Duration::from_millis(400), |config| {
+        config.settings.on_cut = OnCut::Block
+    });
     let heal = async {
         tokio::time::sleep(Duration::from_millis(1500)).await;
         sulks.store(false, Ordering::Relaxed);
@@ -922,7 +1084,11 @@ async fn session_is_registered_again_when_a_voter_comes_back_after_long() {
 async fn operators_request_outlasts_a_silence_of_its_node() {
     let mut world = World::new();
     let (go, may_go) = std::sync::mpsc::channel::<()>();
-    let frozen = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let frozen = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     {
         let _inside = frozen.enter();
         let freeze = move |message: ToNode| match &message.body {
@@ -953,7 +1119,11 @@ async fn operators_request_outlasts_a_silence_of_its_node() {
 async fn stream_that_was_asked_for_before_a_silence_begins_after_it() {
     let mut world = World::new();
     let (go, may_go) = std::sync::mpsc::channel::<()>();
-    let frozen = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let frozen = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     {
         let _inside = frozen.enter();
         let freeze = move |message: ToNode| match &message.body {

@@ -44,8 +44,10 @@ pub(super) struct ReadCounts(Mutex<BTreeMap<GroupId, u32>>);
 impl ReadCounts {
     /// Only reads inside a tree count: `df` and `ls -l /` ask every group.
     pub(super) fn note(&self, group: GroupId, op: &ReadOp) {
-        if matches!(op, ReadOp::Lookup { .. } | ReadOp::ReadDir { .. } | ReadOp::Sorted { .. } | ReadOp::Content { .. })
-        {
+        if matches!(
+            op,
+            ReadOp::Lookup { .. } | ReadOp::ReadDir { .. } | ReadOp::Sorted { .. } | ReadOp::Content { .. }
+        ) {
             let mut counts = self.0.lock();
             let count = counts.entry(group).or_default();
             *count = count.saturating_add(1);
@@ -77,7 +79,15 @@ impl Engine {
                 }
                 if let Some(link) = engine.nearest_link(DIALECT_OF_TRAFFIC) {
                     let (session, label) = (engine.core().id(), config.label.clone());
-                    link.post(Request::Traffic { session, label, read_bytes, written_bytes }, Expect::Other);
+                    link.post(
+                        Request::Traffic {
+                            session,
+                            label,
+                            read_bytes,
+                            written_bytes,
+                        },
+                        Expect::Other,
+                    );
                     reported = Some(Instant::now());
                 }
             }
@@ -97,13 +107,19 @@ impl Engine {
     /// Takes the counts of updates, and returns their report with the link to send it on. `None` if there are no
     /// counts, or no connected node understands such reports.
     pub(super) fn writers_report(&self) -> Option<(Arc<Link>, Request)> {
-        let report = self.update_counts.take(&self.config.region, self.config.tenancy.is_some())?;
+        let report = self
+            .update_counts
+            .take(&self.config.region, self.config.tenancy.is_some())?;
         Some((self.nearest_link(DIALECT_OF_WRITERS)?, Request::ReportWriters(report)))
     }
 
     /// A connected node with at least this protocol version, preferably a live one in the client's region.
     fn nearest_link(&self, dialect: u16) -> Option<Arc<Link>> {
-        let usable = self.links.all().into_iter().filter(|link| link.dialect() >= Some(dialect));
+        let usable = self
+            .links
+            .all()
+            .into_iter()
+            .filter(|link| link.dialect() >= Some(dialect));
         usable.min_by_key(|link| (!link.may_be_up(), link.node.region != self.config.region))
     }
 
@@ -116,7 +132,10 @@ impl Engine {
         }
         match self.ask_node(node, Request::Writers { seconds }).await? {
             Reply::Writers(writers) => Ok(Some(writers)),
-            _ => Err(Error::Refused { node: node.to_string(), why: "no counts of updates".into() }),
+            _ => Err(Error::Refused {
+                node: node.to_string(),
+                why: "no counts of updates".into(),
+            }),
         }
     }
 }

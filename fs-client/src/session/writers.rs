@@ -45,18 +45,27 @@ impl UpdateCounts {
 
     /// Counts an update. Sends no request, so a file whose directory this client does not know is left out.
     pub(super) fn note(&self, op: &FsOp) {
-        let Some(fs) = self.fs.get().and_then(Weak::upgrade) else { return };
-        let Some(key @ (dir, _)) = directory_of(&fs, op) else { return };
+        let Some(fs) = self.fs.get().and_then(Weak::upgrade) else {
+            return;
+        };
+        let Some(key @ (dir, _)) = directory_of(&fs, op) else {
+            return;
+        };
         let mut pending = self.pending.lock();
         if let Some((_, updates)) = pending.updates.get_mut(&key) {
             *updates += 1;
         } else if pending.updates.len() < DIRECTORIES_MAX {
             // The cached attributes, however old. Without them, the table of the inodes in use is asked.
             let hint = |ino| fs.cache().attr_hint(fs.table.home(ino), ino);
-            pending.updates.insert(key, (hint(dir).map(|attr| attr.label()).or_else(|| fs.table.label(dir)), 1));
+            pending.updates.insert(
+                key,
+                (hint(dir).map(|attr| attr.label()).or_else(|| fs.table.label(dir)), 1),
+            );
             let mut next = dir;
             while !pending.parents.contains_key(&next)
-                && let Some(parent) = hint(next).and_then(|attr| attr.parent).or_else(|| fs.table.parent(next))
+                && let Some(parent) = hint(next)
+                    .and_then(|attr| attr.parent)
+                    .or_else(|| fs.table.parent(next))
             {
                 pending.parents.insert(next, parent);
                 next = parent;
@@ -77,7 +86,15 @@ impl UpdateCounts {
             // A tenant's row must name its subvolume.
             if label.is_some() || !is_tenant {
                 let confined_to = label.filter(|_| is_tenant);
-                report.add(Site { directories, region: region.to_owned(), group, confined_to }, count);
+                report.add(
+                    Site {
+                        directories,
+                        region: region.to_owned(),
+                        group,
+                        confined_to,
+                    },
+                    count,
+                );
             }
         }
         report.shrink(REPORTED_ROWS_MAX);
@@ -100,8 +117,16 @@ fn directory_of(fs: &Fs, op: &FsOp) -> Option<(InodeId, GroupId)> {
         | FsOp::Rewrite(_) => None,
         _ => {
             let outline = op.outline();
-            let node = outline.names.last().map(|name| name.parent).or(outline.nodes.first().copied())?;
-            let dir = if node.kind == FileKind::Directory { node.ino } else { fs.table.parent(node.ino)? };
+            let node = outline
+                .names
+                .last()
+                .map(|name| name.parent)
+                .or(outline.nodes.first().copied())?;
+            let dir = if node.kind == FileKind::Directory {
+                node.ino
+            } else {
+                fs.table.parent(node.ino)?
+            };
             Some((dir, node.home))
         }
     }

@@ -7,9 +7,19 @@ use metadata::wire::subvolume::Label;
 
 /// The tenant may write subvolume 1 and read subvolume 2.
 pub fn access() -> Access {
-    let grant = Grant { rights: [(Label(1), Right::Write), (Label(2), Right::Read)].into(), ..Grant::default() };
-    let tenant = Tenant { grant, machines: [(Secret::default().hash(), "gpu".into())].into(), ..Tenant::default() };
-    Access { tenants: [("acme".into(), tenant)].into(), ..Access::default() }
+    let grant = Grant {
+        rights: [(Label(1), Right::Write), (Label(2), Right::Read)].into(),
+        ..Grant::default()
+    };
+    let tenant = Tenant {
+        grant,
+        machines: [(Secret::default().hash(), "gpu".into())].into(),
+        ..Tenant::default()
+    };
+    Access {
+        tenants: [("acme".into(), tenant)].into(),
+        ..Access::default()
+    }
 }
 
 pub fn is_allowed(request: &TenantRequest) -> bool {
@@ -32,11 +42,25 @@ pub fn any_bytes(data: &[u8]) {
             "{sent:?}"
         );
     }
-    let Some((start, stored)) = data.split_first_chunk() else { return };
-    let blob = BlobRef::new(BlobId { origin: 1, writer: 1, sequence: 1 }, stored.len() as u32, 0);
+    let Some((start, stored)) = data.split_first_chunk() else {
+        return;
+    };
+    let blob = BlobRef::new(
+        BlobId {
+            origin: 1,
+            writer: 1,
+            sequence: 1,
+        },
+        stored.len() as u32,
+        0,
+    );
     let start = u32::from_le_bytes(*start).min(u32::MAX - 1);
     let frames = Frames::of(blob, start..start + 1);
     let stored = &stored[frames.stored().start as usize..frames.stored().end as usize];
     let (master, generation) = frames.version(stored).unwrap_or((KeyId(0), 0));
-    assert!(ContentKey::new(master, generation, &[0; 32]).decrypt(&frames, stored).is_err());
+    assert!(
+        ContentKey::new(master, generation, &[0; 32])
+            .decrypt(&frames, stored)
+            .is_err()
+    );
 }

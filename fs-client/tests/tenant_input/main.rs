@@ -13,11 +13,23 @@ use proptest::test_runner::RngSeed;
 
 /// Each with the right decision.
 fn requests() -> [(TenantRequest, bool); 15] {
-    let introduction = Introduction { secret: Secret::default(), nonce: 0 };
-    let own = check::access().admit("acme", &introduction, TimeNs(0)).unwrap().welcome.session.0;
+    let introduction = Introduction {
+        secret: Secret::default(),
+        nonce: 0,
+    };
+    let own = check::access()
+        .admit("acme", &introduction, TimeNs(0))
+        .unwrap()
+        .welcome
+        .session
+        .0;
     let blob =
         |origin, writer, label| BlobRef::new(BlobId::new(origin, writer, BlobId::sequence_of(Label(label), 1)), 9, 0);
-    let copy = |blob, is_sent| Request::Copy { blob, target: Region(2), is_sent };
+    let copy = |blob, is_sent| Request::Copy {
+        blob,
+        target: Region(2),
+        is_sent,
+    };
     let cases = [
         (copy(blob(1, own, 1), true), true),
         (copy(blob(1, 9, 1), true), false),
@@ -27,17 +39,41 @@ fn requests() -> [(TenantRequest, bool); 15] {
         (copy(blob(3, 9, 3), false), false),
         (Request::Get(blob(2, 9, 2)), true),
         (Request::Get(blob(1, own, 0)), false),
-        (Request::GetBlocks { blob: blob(1, own, 3), start: 0, end: 1 }, false),
+        (
+            Request::GetBlocks {
+                blob: blob(1, own, 3),
+                start: 0,
+                end: 1,
+            },
+            false,
+        ),
         (Request::Put(blob(1, own, 1)), true),
         (Request::Put(blob(1, own, 2)), false),
         (Request::Put(blob(1, 9, 1)), false),
         (Request::Put(blob(2, own, 1)), false),
-        (Request::Put(BlobRef { len_bytes: u32::MAX, ..blob(1, own, 1) }), false),
+        (
+            Request::Put(BlobRef {
+                len_bytes: u32::MAX,
+                ..blob(1, own, 1)
+            }),
+            false,
+        ),
         (Request::Status, false),
     ];
     cases.map(|(request, is_allowed)| {
-        let forged = request.blob().map(|blob| Voucher { blob: blob.id, proof: Secret::default() });
-        (TenantRequest { introduction, version: 0, voucher: forged, request }, is_allowed)
+        let forged = request.blob().map(|blob| Voucher {
+            blob: blob.id,
+            proof: Secret::default(),
+        });
+        (
+            TenantRequest {
+                introduction,
+                version: 0,
+                voucher: forged,
+                request,
+            },
+            is_allowed,
+        )
     })
 }
 

@@ -11,12 +11,18 @@ fuzz_target!(|data: &[u8]| {
     let versioned = |version: u8| [&[version], data].concat();
     for bytes in [data.to_vec(), versioned(MESSAGE_VERSION)] {
         if let Ok(message) = Message::decode(&bytes) {
-            assert_eq!(Message::decode(&message.encode()).expect("an encoded value can be decoded"), message);
+            assert_eq!(
+                Message::decode(&message.encode()).expect("an encoded value can be decoded"),
+                message
+            );
         }
     }
     for bytes in [data.to_vec(), versioned(RECORD_VERSION)] {
         if let Ok(record) = Record::decode(&bytes) {
-            assert_eq!(Record::decode(&record.encode()).expect("an encoded value can be decoded"), record);
+            assert_eq!(
+                Record::decode(&record.encode()).expect("an encoded value can be decoded"),
+                record
+            );
         }
     }
     if let Ok(command) = postcard::from_bytes::<Command>(data) {

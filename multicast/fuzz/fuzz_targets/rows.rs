@@ -12,7 +12,9 @@ type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
 fuzz_target!(|input: (Rows, Vec<Vec<u8>>)| {
     let (rows, records) = input;
-    let Ok(mut order) = OrderState::load(GroupId(0), rows.clone()) else { return };
+    let Ok(mut order) = OrderState::load(GroupId(0), rows.clone()) else {
+        return;
+    };
     let mut stored: BTreeMap<Vec<u8>, Vec<u8>> = rows.into_iter().collect();
     for bytes in records {
         let Ok(record) = Record::decode(&bytes) else { continue };

@@ -41,7 +41,8 @@ impl Core {
         let version = members.version;
         self.directory.insert(group, members.clone());
         self.with_sequencer(|sequencer, cx| sequencer.peer_moved(cx, group, &members));
-        self.outputs.push_back(Output::Event(Event::PeerMembers { group, version }));
+        self.outputs
+            .push_back(Output::Event(Event::PeerMembers { group, version }));
     }
 
     /// Takes this group's membership as an operator obtained it from the primary. If the membership excludes this

@@ -33,12 +33,23 @@ impl Clocks {
     pub(crate) fn new(skew_ms_max: u64) -> Self {
         let skew_ns_max = i128::from(skew_ms_max) * 1_000_000;
         let (voters, ahead) = (Vec::new(), BTreeMap::new());
-        Clocks { voters, quorum_size: 1, skew_ns_max, ahead, quorum_ahead: Some(0), correction: Some(0) }
+        Clocks {
+            voters,
+            quorum_size: 1,
+            skew_ns_max,
+            ahead,
+            quorum_ahead: Some(0),
+            correction: Some(0),
+        }
     }
 
     /// Adopts a new membership: only its voters' clocks count.
     pub(crate) fn follow(&mut self, membership: &Membership, me: ReplicaId) {
-        self.voters = membership.voters().map(|member| member.replica).filter(|&voter| voter != me).collect();
+        self.voters = membership
+            .voters()
+            .map(|member| member.replica)
+            .filter(|&voter| voter != me)
+            .collect();
         self.quorum_size = membership.quorum_size();
         self.ahead.retain(|replica, _| membership.member(*replica).is_some());
         self.find_quorum();
@@ -62,7 +73,12 @@ impl Clocks {
 
     /// Recomputes `quorum_ahead`.
     fn find_quorum(&mut self) {
-        let mut ahead: Vec<i128> = self.voters.iter().filter_map(|voter| self.ahead.get(voter)).copied().collect();
+        let mut ahead: Vec<i128> = self
+            .voters
+            .iter()
+            .filter_map(|voter| self.ahead.get(voter))
+            .copied()
+            .collect();
         ahead.extend(self.own_ahead());
         ahead.sort_unstable_by(|a, b| b.cmp(a));
         self.quorum_ahead = ahead.get(self.quorum_size - 1).copied();

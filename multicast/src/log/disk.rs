@@ -110,7 +110,11 @@ impl<W> Disk<W> {
     /// Defers `what` until all writes so far are durable; returns it if none is outstanding.
     #[must_use]
     pub(crate) fn hold_back(&mut self, what: W) -> Option<W> {
-        let token = if self.pending == Writes::default() { self.issued } else { self.issued + 1 };
+        let token = if self.pending == Writes::default() {
+            self.issued
+        } else {
+            self.issued + 1
+        };
         if token <= self.persisted {
             return Some(what);
         }

@@ -60,10 +60,14 @@ impl Replicator {
         self.expect_primary();
         let retry_due = self.now.after_ms(self.timing.heartbeat_ms);
         if matches!(self.role, Role::Follower) && self.primary.is_some() {
-            self.outputs.push_back(Output::Event(Event::BecameFollower { primary: None }));
+            self.outputs
+                .push_back(Output::Event(Event::BecameFollower { primary: None }));
         }
-        self.role =
-            Role::Probing(Probing { ballot, willing: BTreeSet::from([(self.me, self.incarnation)]), retry_due });
+        self.role = Role::Probing(Probing {
+            ballot,
+            willing: BTreeSet::from([(self.me, self.incarnation)]),
+            retry_due,
+        });
         self.send_probe(ballot);
         self.campaign_if_wanted();
     }
@@ -77,15 +81,31 @@ impl Replicator {
         let members = self.committed_membership();
         if self.expelled.is_none() && members.has(self.me, self.incarnation) {
             let (ballot, version, incarnation) = (self.next_ballot(), members.version, self.incarnation);
-            let later = self.heard_of.iter().flat_map(|later| &later.members).map(|member| member.replica);
-            let later: Vec<ReplicaId> = later.filter(|id| *id != self.me && members.member(*id).is_none()).collect();
+            let later = self
+                .heard_of
+                .iter()
+                .flat_map(|later| &later.members)
+                .map(|member| member.replica);
+            let later: Vec<ReplicaId> = later
+                .filter(|id| *id != self.me && members.member(*id).is_none())
+                .collect();
             // After a forced membership, the survivor (the owner of the forced ballot) may be the only replica that
             // knows of it, and may not be among those asked so far.
             let is_asked = |id: &ReplicaId| later.contains(id) || self.other_voters().contains(id);
-            let survivor = self.promised.owner.filter(|id| self.is_older_than_forced(self.promised) && !is_asked(id));
-            let probe = Message::Probe { ballot, incarnation, version };
+            let survivor = self
+                .promised
+                .owner
+                .filter(|id| self.is_older_than_forced(self.promised) && !is_asked(id));
+            let probe = Message::Probe {
+                ballot,
+                incarnation,
+                version,
+            };
             self.send_to_others(&probe);
-            later.into_iter().chain(survivor).for_each(|replica| self.send(replica, probe.clone()));
+            later
+                .into_iter()
+                .chain(survivor)
+                .for_each(|replica| self.send(replica, probe.clone()));
         }
     }
 
@@ -106,7 +126,11 @@ impl Replicator {
 
     fn send_probe(&mut self, ballot: Ballot) {
         let (incarnation, version) = (self.incarnation, self.membership().version);
-        self.send_to_others(&Message::Probe { ballot, incarnation, version });
+        self.send_to_others(&Message::Probe {
+            ballot,
+            incarnation,
+            version,
+        });
     }
 
     /// Answers a probe. A sender that is no longer a voter gets the membership instead of a vote. `version` is that of
@@ -135,7 +159,15 @@ impl Replicator {
             }
         };
         let (promised, incarnation) = (self.promised, self.incarnation);
-        self.send(from, Message::ProbeAnswer { ballot, willing: !primary_works, promised, incarnation });
+        self.send(
+            from,
+            Message::ProbeAnswer {
+                ballot,
+                willing: !primary_works,
+                promised,
+                incarnation,
+            },
+        );
     }
 
     /// Counts a positive answer to this voter's probe.
@@ -152,7 +184,9 @@ impl Replicator {
     fn campaign_if_wanted(&mut self) {
         let Role::Probing(probing) = &self.role else { return };
         let membership = self.membership();
-        let willing = membership.voters().filter(|voter| probing.willing.contains(&(voter.replica, voter.incarnation)));
+        let willing = membership
+            .voters()
+            .filter(|voter| probing.willing.contains(&(voter.replica, voter.incarnation)));
         if willing.count() >= membership.quorum_size() {
             self.become_candidate();
         }
@@ -164,7 +198,12 @@ impl Replicator {
         self.disk.promise(ballot);
         self.expect_primary();
         let retry_due = self.now.after_ms(self.timing.heartbeat_ms);
-        self.role = Role::Candidate(Candidate { ballot, promises: BTreeMap::new(), fetching: None, retry_due });
+        self.role = Role::Candidate(Candidate {
+            ballot,
+            promises: BTreeMap::new(),
+            fetching: None,
+            retry_due,
+        });
 
         // The promise must be durable first, so that this voter cannot use the same ballot again after a restart.
         for voter in self.other_voters() {
@@ -202,11 +241,20 @@ impl Replicator {
         // A new primary takes no commands until it knows the clocks of a quorum.
         self.send_clock(from);
         let (last, incarnation) = (self.entries.last(), self.incarnation);
-        self.send_when_durable(from, Message::Promise { ballot, last, incarnation });
+        self.send_when_durable(
+            from,
+            Message::Promise {
+                ballot,
+                last,
+                incarnation,
+            },
+        );
     }
 
     pub(super) fn handle_promise(&mut self, from: (ReplicaId, Incarnation), ballot: Ballot, last: Position) {
-        let Role::Candidate(candidate) = &mut self.role else { return };
+        let Role::Candidate(candidate) = &mut self.role else {
+            return;
+        };
         if candidate.ballot != ballot {
             return;
         }
@@ -221,7 +269,11 @@ impl Replicator {
     pub(super) fn first_record(&self) -> Record {
         let level = self.founding_level;
         let is_founding = self.entries.last().index == LogIndex::ZERO && level > Level::FIRST;
-        if is_founding { Record::Level { level } } else { Record::Noop }
+        if is_founding {
+            Record::Level { level }
+        } else {
+            Record::Noop
+        }
     }
 
     /// Becomes primary if a quorum of the voters named by the local log has promised and none of them has a more
@@ -250,25 +302,40 @@ impl Replicator {
         let best = promises.into_iter().filter(|(position, _)| *position > own).max();
         #[cfg(feature = "explore")]
         let best = best.filter(|_| self.planted != Some(crate::planted::Planted::OwnLogWins));
-        let Some((until, from)) = best else { return self.start_ballot(ballot, self.first_record()) };
+        let Some((until, from)) = best else {
+            return self.start_ballot(ballot, self.first_record());
+        };
 
         // Resume an earlier campaign's fetch of the same log, if the last entry fetched is still here: logs that have
         // an entry in common agree up to it. Otherwise only the committed entries are known to agree.
         let is_valid = |(end, reached): &(Position, Position)| {
             *end == until && self.entries.position(reached.index) == Some(*reached)
         };
-        let after = self.fetched.filter(is_valid).map_or(self.committed, |(_, at)| at.index.max(self.committed));
-        let Role::Candidate(candidate) = &mut self.role else { return };
+        let after = self
+            .fetched
+            .filter(is_valid)
+            .map_or(self.committed, |(_, at)| at.index.max(self.committed));
+        let Role::Candidate(candidate) = &mut self.role else {
+            return;
+        };
         candidate.fetching = Some(FetchProgress { from, after, until });
         self.fetch();
     }
 
     fn fetch(&mut self) {
-        let Role::Candidate(candidate) = &mut self.role else { return };
+        let Role::Candidate(candidate) = &mut self.role else {
+            return;
+        };
         candidate.retry_due = self.now.after_ms(self.timing.heartbeat_ms);
         if let Some(fetching) = candidate.fetching {
             let ballot = candidate.ballot;
-            self.send(fetching.from, Message::Fetch { ballot, after: fetching.after });
+            self.send(
+                fetching.from,
+                Message::Fetch {
+                    ballot,
+                    after: fetching.after,
+                },
+            );
         }
     }
 
@@ -284,7 +351,14 @@ impl Replicator {
         if !entries.is_empty() {
             self.send(from, Message::Fetched { ballot, after, entries });
         } else if self.reading.is_none() && first <= self.entries.last().index {
-            self.read_log(ReadPurpose::Candidate { candidate: from, ballot, after }, first);
+            self.read_log(
+                ReadPurpose::Candidate {
+                    candidate: from,
+                    ballot,
+                    after,
+                },
+                first,
+            );
         }
     }
 
@@ -311,13 +385,17 @@ impl Replicator {
             return self.abandon_campaign();
         }
 
-        let Some(reached) = self.take_entries(from, after, entries) else { return };
+        let Some(reached) = self.take_entries(from, after, entries) else {
+            return;
+        };
         if reached >= fetching.until.index {
             // The candidate may lead only with exactly the log that the promise described.
             if self.entries.last() != fetching.until {
                 return self.abandon_campaign();
             }
-            let Role::Candidate(candidate) = &mut self.role else { return };
+            let Role::Candidate(candidate) = &mut self.role else {
+                return;
+            };
             candidate.fetching = None;
             // The fetched log may name other voters, whose promises are needed too.
             self.ask_silent_voters();
@@ -325,8 +403,13 @@ impl Replicator {
         }
 
         self.fetched = self.entries.position(reached).map(|reached| (fetching.until, reached));
-        let Role::Candidate(candidate) = &mut self.role else { return };
-        candidate.fetching = Some(FetchProgress { after: reached, ..fetching });
+        let Role::Candidate(candidate) = &mut self.role else {
+            return;
+        };
+        candidate.fetching = Some(FetchProgress {
+            after: reached,
+            ..fetching
+        });
         self.fetch();
     }
 
@@ -339,7 +422,10 @@ impl Replicator {
     /// Brings the log in line with entries that follow `after`, where both logs are known to agree. Returns the last
     /// entry's index, or `None` if they are invalid.
     pub(super) fn take_entries(&mut self, from: ReplicaId, after: LogIndex, entries: Vec<Entry>) -> Option<LogIndex> {
-        let dense = entries.iter().zip(after.0 + 1..).all(|(entry, index)| entry.index.0 == index);
+        let dense = entries
+            .iter()
+            .zip(after.0 + 1..)
+            .all(|(entry, index)| entry.index.0 == index);
         if !dense || entries.iter().any(|entry| entry.ballot > self.promised) {
             self.ignore(from, "entries with a gap, or above the promised ballot");
             return None;
@@ -358,7 +444,9 @@ impl Replicator {
         };
 
         // Truncate only at an entry that differs: a repeated or delayed message must not remove later entries.
-        let Some(first) = new.first().map(|slot| slot.entry.index) else { return Some(reached) };
+        let Some(first) = new.first().map(|slot| slot.entry.index) else {
+            return Some(reached);
+        };
         if first <= self.entries.last().index {
             self.truncate_from(first);
         }
@@ -372,7 +460,9 @@ impl Replicator {
         if self.now >= self.election_due {
             return self.become_follower(None);
         }
-        let Role::Candidate(candidate) = &mut self.role else { return };
+        let Role::Candidate(candidate) = &mut self.role else {
+            return;
+        };
         if self.now < candidate.retry_due {
             return;
         }
@@ -438,6 +528,9 @@ impl Replicator {
     }
 
     fn next_ballot(&self) -> Ballot {
-        Ballot { round: self.promised.round.max(self.round_seen) + 1, owner: Some(self.me) }
+        Ballot {
+            round: self.promised.round.max(self.round_seen) + 1,
+            owner: Some(self.me),
+        }
     }
 }

@@ -31,7 +31,10 @@ pub(crate) struct Skip {
 impl Skip {
     fn of(at: LogIndex, record: &Record) -> Option<Skip> {
         match *record {
-            Record::Skip { index } if index < at => Some(Skip { record: at, target: index }),
+            Record::Skip { index } if index < at => Some(Skip {
+                record: at,
+                target: index,
+            }),
             _ => None,
         }
     }
@@ -59,7 +62,10 @@ impl Entries {
     pub(crate) fn load(entries: Vec<Entry>, applied: LogIndex) -> Result<Self, Error> {
         let first = entries.first().map_or(LogIndex(1), |entry| entry.index);
         let last = entries.last().map_or(LogIndex::ZERO, |entry| entry.index);
-        let dense = entries.iter().zip(first.0..).all(|(entry, index)| entry.index.0 == index);
+        let dense = entries
+            .iter()
+            .zip(first.0..)
+            .all(|(entry, index)| entry.index.0 == index);
         if !dense || first.0 == 0 || first > applied.next() || last < applied {
             return Err(Error::LogBehindState { first, last, applied });
         }
@@ -69,24 +75,44 @@ impl Entries {
             Record::decode(&entry.record)?;
         }
         let unapplied = entries.iter().filter(|entry| entry.index > applied);
-        let records = unapplied.map(|entry| Record::decode(&entry.record)).collect::<Result<_, _>>()?;
+        let records = unapplied
+            .map(|entry| Record::decode(&entry.record))
+            .collect::<Result<_, _>>()?;
         let before = LogIndex(first.0 - 1);
-        let mut loaded = Entries { entries: entries.into(), records, before, len_bytes, skips: Vec::new() };
-        loaded.skips = loaded.unapplied().filter_map(|(index, record)| Skip::of(index, record)).collect();
+        let mut loaded = Entries {
+            entries: entries.into(),
+            records,
+            before,
+            len_bytes,
+            skips: Vec::new(),
+        };
+        loaded.skips = loaded
+            .unapplied()
+            .filter_map(|(index, record)| Skip::of(index, record))
+            .collect();
         Ok(loaded)
     }
 
     /// Restarts the log with `entry`, which is already applied.
     pub(crate) fn begin_at(entry: Entry) -> Self {
         let (before, len_bytes) = (LogIndex(entry.index.0 - 1), entry.len_bytes());
-        Entries { entries: VecDeque::from([entry]), records: VecDeque::new(), before, len_bytes, skips: Vec::new() }
+        Entries {
+            entries: VecDeque::from([entry]),
+            records: VecDeque::new(),
+            before,
+            len_bytes,
+            skips: Vec::new(),
+        }
     }
 
     /// The end of the log.
     pub(crate) fn last(&self) -> Position {
         match self.entries.back() {
             Some(entry) => entry.position(),
-            None => Position { ballot: Ballot::default(), index: self.before },
+            None => Position {
+                ballot: Ballot::default(),
+                index: self.before,
+            },
         }
     }
 

@@ -55,17 +55,27 @@ impl Replicator {
         if !self.matches(previous) {
             let last = self.entries.last().index;
             // Entries from the ballot of the mismatch probably mismatch too; committed entries cannot.
-            let retry_after =
-                if last < previous.index { last } else { self.entries.before_run(previous.index).max(self.committed) };
+            let retry_after = if last < previous.index {
+                last
+            } else {
+                self.entries.before_run(previous.index).max(self.committed)
+            };
             let previous = previous.index;
             let incarnation = self.incarnation;
             self.acknowledged = None;
-            let refusal = Message::AppendRefused { ballot, previous, retry_after, incarnation };
+            let refusal = Message::AppendRefused {
+                ballot,
+                previous,
+                retry_after,
+                incarnation,
+            };
             return self.send_when_durable(from, refusal);
         }
 
         let has_no_entries = entries.is_empty();
-        let Some(matched) = self.take_entries(from, previous.index, entries) else { return };
+        let Some(matched) = self.take_entries(from, previous.index, entries) else {
+            return;
+        };
         if self.too_far_behind.is_some_and(|first| matched >= first) {
             self.too_far_behind = None;
         }
@@ -78,7 +88,14 @@ impl Replicator {
         }
         self.acknowledged = Some((ballot, matched, self.now));
         let incarnation = self.incarnation;
-        self.send_when_durable(from, Message::Appended { ballot, matched, incarnation });
+        self.send_when_durable(
+            from,
+            Message::Appended {
+                ballot,
+                matched,
+                incarnation,
+            },
+        );
     }
 
     /// True if the same acknowledgement was sent less than half a heartbeat interval ago. This saves answers to mere
@@ -100,7 +117,10 @@ impl Replicator {
     /// Notes that this replica needs a state transfer, because another has dropped its entries below `first`.
     pub(super) fn become_too_far_behind(&mut self, first: LogIndex) {
         if self.too_far_behind.replace(first).is_none() {
-            let event = Event::FollowerNeedsTransfer { replica: self.me, from: self.entries.last().index.next() };
+            let event = Event::FollowerNeedsTransfer {
+                replica: self.me,
+                from: self.entries.last().index.next(),
+            };
             self.outputs.push_back(Output::Event(event));
         }
     }
@@ -116,7 +136,9 @@ impl Replicator {
             position.ballot > newest || known.is_some_and(|known| known != *position)
         };
         // Index zero matches every ballot.
-        committed.find(|position| position.index > LogIndex::ZERO && differs(position)).map(|position| position.index)
+        committed
+            .find(|position| position.index > LogIndex::ZERO && differs(position))
+            .map(|position| position.index)
     }
 
     /// Reports, once per ballot, that this replica has committed entries that its group has lost. The append is neither

@@ -24,19 +24,28 @@ pub(super) struct Halt {
 
 impl Replicator {
     pub(crate) fn halt_before(&mut self, index: LogIndex) {
-        self.halt = Some(Halt { index, requested_until: None });
+        self.halt = Some(Halt {
+            index,
+            requested_until: None,
+        });
         // The entry was being applied, so it is committed, even if the commit index on disk is older.
         self.committed = self.committed.max(index.min(self.disk.durable()));
     }
 
     /// The entry at which this replica is halted, until a skip of it is committed.
     pub(crate) fn halted(&self) -> Option<LogIndex> {
-        self.halt.map(|halt| halt.index).filter(|&index| !self.is_skipped(index))
+        self.halt
+            .map(|halt| halt.index)
+            .filter(|&index| !self.is_skipped(index))
     }
 
     /// The entries that committed records in memory skip.
     pub(crate) fn skipped(&self) -> impl Iterator<Item = LogIndex> {
-        self.entries.skips().iter().filter(|skip| skip.record <= self.committed).map(|skip| skip.target)
+        self.entries
+            .skips()
+            .iter()
+            .filter(|skip| skip.record <= self.committed)
+            .map(|skip| skip.target)
     }
 
     pub(crate) fn is_skipped(&self, index: LogIndex) -> bool {
@@ -56,11 +65,14 @@ impl Replicator {
 
     /// True if this replica could do nothing as primary: it is halted, and has no skip to append or to commit.
     pub(super) fn is_stuck(&self) -> bool {
-        self.halted().is_some_and(|index| !self.is_skip_requested() && !self.has_skip_record(index))
+        self.halted()
+            .is_some_and(|index| !self.is_skip_requested() && !self.has_skip_record(index))
     }
 
     fn is_skip_requested(&self) -> bool {
-        self.halt.and_then(|halt| halt.requested_until).is_some_and(|until| self.now < until)
+        self.halt
+            .and_then(|halt| halt.requested_until)
+            .is_some_and(|until| self.now < until)
     }
 
     /// See [`crate::Core::skip_entry`].
@@ -73,7 +85,10 @@ impl Replicator {
             return Err(SkipRefused::GroupLives);
         }
         let until = now.after_ms(REQUEST_TIMEOUTS * self.timing.election_timeout_ms);
-        self.halt = Some(Halt { index, requested_until: Some(until) });
+        self.halt = Some(Halt {
+            index,
+            requested_until: Some(until),
+        });
         match self.role {
             Role::Primary(_) => self.append_requested_skip(),
             _ if !self.may_lead() => {
@@ -96,7 +111,9 @@ impl Replicator {
 
     /// Logs the skip that an operator has requested, as primary.
     pub(super) fn append_requested_skip(&mut self) {
-        let requested = self.halted().filter(|&index| self.is_skip_requested() && !self.has_skip_record(index));
+        let requested = self
+            .halted()
+            .filter(|&index| self.is_skip_requested() && !self.has_skip_record(index));
         self.withdraw_skip_request();
         if let Some(index) = requested {
             // A halted group cannot raise its level in the usual way.

@@ -53,7 +53,10 @@ impl Replicator {
     /// still look for the group here.
     pub(crate) fn known_members(&self) -> &Membership {
         let own = self.committed_membership();
-        self.expelled.as_ref().filter(|others| others.version > own.version).unwrap_or(own)
+        self.expelled
+            .as_ref()
+            .filter(|others| others.version > own.version)
+            .unwrap_or(own)
     }
 
     /// True if this replica may be elected, as far as it knows.
@@ -131,7 +134,9 @@ impl Replicator {
         }
 
         self.expelled = Some(members.clone());
-        self.outputs.push_back(Output::Event(Event::Expelled { version: members.version }));
+        self.outputs.push_back(Output::Event(Event::Expelled {
+            version: members.version,
+        }));
         if !matches!(self.role, Role::Follower) {
             self.become_follower(None);
         }
@@ -141,7 +146,9 @@ impl Replicator {
     pub(crate) fn change_membership(&mut self, now: Time, change: MemberChange) -> Result<LogIndex, ChangeRefused> {
         self.now = now;
         let Role::Primary(primary) = &self.role else {
-            return Err(ChangeRefused::NotPrimary { hint: self.primary(now) });
+            return Err(ChangeRefused::NotPrimary {
+                hint: self.primary(now),
+            });
         };
         if self.committed < primary.start {
             return Err(ChangeRefused::NotReady);
@@ -160,15 +167,22 @@ impl Replicator {
             self.check_quorum_of(&next)?;
         }
 
-        let appended = self.append(Record::Config { membership: Arc::new(next) });
+        let appended = self.append(Record::Config {
+            membership: Arc::new(next),
+        });
         // If the primary removes itself, the remaining quorum may already have entries that are not yet committed.
         self.advance_committed();
         appended.ok_or(ChangeRefused::NotPrimary { hint: None })
     }
 
     fn follower(&self, replica: ReplicaId) -> Option<&Follower> {
-        let Role::Primary(primary) = &self.role else { return None };
-        primary.followers.iter().find(|follower| follower.member.replica == replica)
+        let Role::Primary(primary) = &self.role else {
+            return None;
+        };
+        primary
+            .followers
+            .iter()
+            .find(|follower| follower.member.replica == replica)
     }
 
     /// Fails unless the learner has answered recently and is nearly up to date.
@@ -180,7 +194,11 @@ impl Replicator {
         let behind = self.committed.0.saturating_sub(follower.matched.0);
         // The learner must have the latest membership: a former voter would otherwise still believe its removal.
         let is_lagging = behind > PROMOTE_LAG_MAX || follower.matched < self.memberships.latest_at();
-        if is_lagging { Err(ChangeRefused::Lagging { behind }) } else { Ok(()) }
+        if is_lagging {
+            Err(ChangeRefused::Lagging { behind })
+        } else {
+            Ok(())
+        }
     }
 
     /// Fails unless a quorum of `membership` answers. A membership counts from the moment it is logged, so without a
@@ -188,8 +206,9 @@ impl Replicator {
     fn check_quorum_of(&self, membership: &Membership) -> Result<(), ChangeRefused> {
         let has_quorum = |counts: &dyn Fn(&Follower) -> bool| {
             let is_counted = |voter: &&Member| {
-                let of =
-                    self.follower(voter.replica).filter(|follower| follower.member.incarnation == voter.incarnation);
+                let of = self
+                    .follower(voter.replica)
+                    .filter(|follower| follower.member.incarnation == voter.incarnation);
                 voter.replica == self.me || of.is_some_and(counts)
             };
             membership.voters().filter(is_counted).count() >= membership.quorum_size()
@@ -243,7 +262,9 @@ impl Replicator {
     pub(crate) fn hand_over(&mut self, now: Time) -> Option<ReplicaId> {
         self.now = now;
         let timeout_ms = self.timing.election_timeout_ms;
-        let Role::Primary(primary) = &mut self.role else { return None };
+        let Role::Primary(primary) = &mut self.role else {
+            return None;
+        };
         let voters = primary.followers.iter().filter(|follower| follower.member.is_voter());
         let heard =
             voters.filter(|follower| now.ms_since(follower.heard) < timeout_ms && follower.other_disk.is_none());
@@ -259,8 +280,13 @@ impl Replicator {
 
     /// The voter that is about to take over, if any.
     pub(crate) fn handing_over(&self, now: Time) -> Option<ReplicaId> {
-        let Role::Primary(primary) = &self.role else { return None };
-        primary.handing_over.filter(|(_, until)| *until > now).map(|(target, _)| target)
+        let Role::Primary(primary) = &self.role else {
+            return None;
+        };
+        primary
+            .handing_over
+            .filter(|(_, until)| *until > now)
+            .map(|(target, _)| target)
     }
 
     /// Makes this replica the group's only voter, without consensus. See [`crate::Core::force_membership`].
@@ -270,7 +296,9 @@ impl Replicator {
             return Err(ForceRefused::GroupLives);
         }
         let membership = self.membership();
-        let own = membership.member(self.me).filter(|member| member.incarnation == self.incarnation);
+        let own = membership
+            .member(self.me)
+            .filter(|member| member.incarnation == self.incarnation);
         let own = *own.ok_or(ForceRefused::NotAMember)?;
 
         let forced = membership.forced(own, keep);
@@ -279,12 +307,20 @@ impl Replicator {
             return Err(ForceRefused::Exhausted);
         }
 
-        let ballot = Ballot { round, owner: Some(self.me) };
+        let ballot = Ballot {
+            round,
+            owner: Some(self.me),
+        };
         self.expelled = None;
         self.promised = ballot;
         self.disk.promise(ballot);
         let first = self.first_record();
-        self.start_ballot(ballot, Record::Config { membership: Arc::new(forced) });
+        self.start_ballot(
+            ballot,
+            Record::Config {
+                membership: Arc::new(forced),
+            },
+        );
         // An empty log lacks the level at which the group was founded.
         if matches!(first, Record::Level { .. }) {
             self.append(first);
@@ -297,9 +333,12 @@ impl Replicator {
         let (now, applied) = (self.now, self.applied);
         let Role::Primary(primary) = &mut self.role else { return };
         let mut followers = primary.followers.iter_mut();
-        let Some(follower) = followers.find(|follower| follower.member.replica == replica) else { return };
+        let Some(follower) = followers.find(|follower| follower.member.replica == replica) else {
+            return;
+        };
         if !std::mem::replace(&mut follower.beyond_help, true) {
-            self.outputs.push_back(Output::Event(Event::FollowerNeedsTransfer { replica, from }));
+            self.outputs
+                .push_back(Output::Event(Event::FollowerNeedsTransfer { replica, from }));
         }
 
         let may_send = match follower.transfer {
@@ -310,7 +349,10 @@ impl Replicator {
         if may_send {
             follower.send_copy(applied);
             let incarnation: Incarnation = follower.member.incarnation;
-            self.outputs.push_back(Output::TransferState { to: replica, incarnation });
+            self.outputs.push_back(Output::TransferState {
+                to: replica,
+                incarnation,
+            });
         }
     }
 
@@ -321,7 +363,9 @@ impl Replicator {
         let pause_ms = TRANSFER_PAUSE * self.timing.heartbeat_ms;
         let Role::Primary(primary) = &mut self.role else { return };
         let mut followers = primary.followers.iter_mut();
-        let Some(follower) = followers.find(|follower| follower.member.replica == replica) else { return };
+        let Some(follower) = followers.find(|follower| follower.member.replica == replica) else {
+            return;
+        };
         if follower.transfer != Transfer::UnderWay {
             return;
         }

@@ -148,7 +148,11 @@ enum ReadPurpose {
     /// Any followers of this primary that need them.
     Followers(Ballot),
     /// A candidate that fetches the log after `after`.
-    Candidate { candidate: ReplicaId, ballot: Ballot, after: LogIndex },
+    Candidate {
+        candidate: ReplicaId,
+        ballot: Ballot,
+        after: LogIndex,
+    },
 }
 
 /// An outstanding read of the log on disk.
@@ -164,10 +168,15 @@ impl Replicator {
     pub(crate) fn new(now: Time, config: &Config, durable: Durable, order: &OrderState) -> Result<Self, Error> {
         let applied = order.applied();
         // Set if a crash has interrupted the installation of a state transfer. The log then restarts at its entry.
-        let copied = order.copied().filter(|copied| install::is_unfinished(copied, &durable, applied));
+        let copied = order
+            .copied()
+            .filter(|copied| install::is_unfinished(copied, &durable, applied));
         let first_on_disk = durable.first.max(LogIndex(1));
         let mut size = LogSize::new(config.limits.log_bytes_max, config.limits.log_entries_max);
-        durable.entries.iter().for_each(|entry| size.push(entry.index, entry.len_bytes()));
+        durable
+            .entries
+            .iter()
+            .for_each(|entry| size.push(entry.index, entry.len_bytes()));
         let entries = match copied {
             Some(copied) => Entries::load(vec![copied.entry.clone()], applied)?,
             None => Entries::load(durable.entries, applied)?,
@@ -228,11 +237,16 @@ impl Replicator {
         }
 
         // The first voter of the list probes at once. The others wait the longer the later they are in it.
-        let rank = replicator.membership().voters().position(|voter| voter.replica == config.replica);
+        let rank = replicator
+            .membership()
+            .voters()
+            .position(|voter| voter.replica == config.replica);
         let rank = rank.unwrap_or(1) as u64;
         if rank > 0 {
             replicator.expect_primary();
-            replicator.election_due = replicator.election_due.after_ms(rank * config.timing.election_timeout_ms / 2);
+            replicator.election_due = replicator
+                .election_due
+                .after_ms(rank * config.timing.election_timeout_ms / 2);
         }
         Ok(replicator)
     }
@@ -248,25 +262,53 @@ impl Replicator {
             return self.ignore(from, "message that is not from another replica");
         }
         match message {
-            Message::Probe { ballot, incarnation, version } => self.handle_probe(from, ballot, incarnation, version),
-            Message::ProbeAnswer { ballot, willing, promised, incarnation } => {
+            Message::Probe {
+                ballot,
+                incarnation,
+                version,
+            } => self.handle_probe(from, ballot, incarnation, version),
+            Message::ProbeAnswer {
+                ballot,
+                willing,
+                promised,
+                incarnation,
+            } => {
                 self.see_round(promised);
                 if willing {
                     self.handle_willing(from, ballot, incarnation);
                 }
             }
             Message::Campaign { ballot } => self.handle_campaign(from, ballot),
-            Message::Promise { ballot, last, incarnation } => self.handle_promise((from, incarnation), ballot, last),
+            Message::Promise {
+                ballot,
+                last,
+                incarnation,
+            } => self.handle_promise((from, incarnation), ballot, last),
             Message::Outbid { promised } => self.handle_outbid(from, promised),
             Message::Fetch { ballot, after } => self.handle_fetch(from, ballot, after),
             Message::Fetched { ballot, after, entries } => self.handle_fetched(from, ballot, after, entries),
-            Message::Append { ballot, previous, entries, committed, everywhere } => {
+            Message::Append {
+                ballot,
+                previous,
+                entries,
+                committed,
+                everywhere,
+            } => {
                 self.handle_append(from, ballot, previous, entries, committed, everywhere);
             }
-            Message::Appended { ballot, matched, incarnation } => {
+            Message::Appended {
+                ballot,
+                matched,
+                incarnation,
+            } => {
                 self.handle_appended((from, incarnation), ballot, matched);
             }
-            Message::AppendRefused { ballot, previous, retry_after, incarnation } => {
+            Message::AppendRefused {
+                ballot,
+                previous,
+                retry_after,
+                incarnation,
+            } => {
                 self.handle_append_refused((from, incarnation), ballot, previous, retry_after);
             }
             Message::TakeOver { ballot } => self.handle_take_over(from, ballot),
@@ -296,12 +338,18 @@ impl Replicator {
 
     /// Appends a record as primary; `None` if this replica is not primary.
     pub(crate) fn append(&mut self, record: Record) -> Option<LogIndex> {
-        let Role::Primary(primary) = &self.role else { return None };
+        let Role::Primary(primary) = &self.role else {
+            return None;
+        };
         let index = self.entries.last().index.next();
         if self.room.capacity() < RECORD_ROOM_MIN {
             self.room = BytesMut::with_capacity(RECORD_ROOM);
         }
-        let entry = Entry { index, ballot: primary.ballot, record: record.encode_in(&mut self.room) };
+        let entry = Entry {
+            index,
+            ballot: primary.ballot,
+            record: record.encode_in(&mut self.room),
+        };
         self.push(Slot { entry, record });
         Some(index)
     }
@@ -384,7 +432,11 @@ impl Replicator {
         let entries = self.valid(&reading, entries);
         match reading.read_for {
             ReadPurpose::Followers(ballot) => self.send_read_entries(ballot, &entries),
-            ReadPurpose::Candidate { candidate, ballot, after } if ballot == self.promised => {
+            ReadPurpose::Candidate {
+                candidate,
+                ballot,
+                after,
+            } if ballot == self.promised => {
                 self.send(candidate, Message::Fetched { ballot, after, entries });
             }
             ReadPurpose::Candidate { .. } => {}
@@ -399,15 +451,25 @@ impl Replicator {
                 && entry.index <= reading.through
                 && known.is_none_or(|known| known == entry.position())
         };
-        let valid = (reading.from.0..).zip(&entries).take_while(|&pair| is_valid(pair)).count();
+        let valid = (reading.from.0..)
+            .zip(&entries)
+            .take_while(|&pair| is_valid(pair))
+            .count();
         entries.truncate(valid);
         entries
     }
 
     /// Asks the driver to read entries back from disk. Only one read may be outstanding.
     fn read_log(&mut self, read_for: ReadPurpose, from: LogIndex) {
-        self.reading = Some(PendingRead { read_for, from, through: self.disk.durable() });
-        self.outputs.push_back(Output::ReadLog { from, bytes_max: self.limits.append_batch_bytes });
+        self.reading = Some(PendingRead {
+            read_for,
+            from,
+            through: self.disk.durable(),
+        });
+        self.outputs.push_back(Output::ReadLog {
+            from,
+            bytes_max: self.limits.append_batch_bytes,
+        });
     }
 
     /// Puts an entry at the end of the log, in memory and on its way to the disk.
@@ -440,8 +502,9 @@ impl Replicator {
 
     /// Sends the local time to the primary or candidate: periodically, and at once when the recipient changes.
     fn send_clock(&mut self, to: ReplicaId) {
-        let is_news =
-            self.clock_sent.is_none_or(|(told, at)| told != to || self.now.ms_since(at) >= clocks::CLOCK_INTERVAL_MS);
+        let is_news = self
+            .clock_sent
+            .is_none_or(|(told, at)| told != to || self.now.ms_since(at) >= clocks::CLOCK_INTERVAL_MS);
         if is_news {
             self.clock_sent = Some((to, self.now));
             self.send(to, Message::Clock { now_ns: self.now.0 });
@@ -480,7 +543,10 @@ impl Replicator {
     }
 
     fn send(&mut self, to: ReplicaId, message: Message) {
-        self.outputs.push_back(Output::Send { to: (self.group, to), message });
+        self.outputs.push_back(Output::Send {
+            to: (self.group, to),
+            message,
+        });
     }
 
     /// Sends once everything written so far is durable.
@@ -497,11 +563,18 @@ impl Replicator {
     }
 
     fn other_voters(&self) -> Vec<ReplicaId> {
-        self.membership().voters().map(|voter| voter.replica).filter(|&voter| voter != self.me).collect()
+        self.membership()
+            .voters()
+            .map(|voter| voter.replica)
+            .filter(|&voter| voter != self.me)
+            .collect()
     }
 
     fn ignore(&mut self, from: ReplicaId, reason: &'static str) {
-        self.outputs.push_back(Output::Event(Event::IgnoredMessage { from: (self.group, from), reason }));
+        self.outputs.push_back(Output::Event(Event::IgnoredMessage {
+            from: (self.group, from),
+            reason,
+        }));
     }
 
     /// The ballot in which this replica is primary, with the index of the entry that started it.
@@ -522,8 +595,9 @@ impl Replicator {
         match self.role {
             Role::Primary(_) => Some(self.me),
             Role::Follower => {
-                let is_heard =
-                    self.primary_heard.is_some_and(|heard| now.ms_since(heard) < self.timing.election_timeout_ms);
+                let is_heard = self
+                    .primary_heard
+                    .is_some_and(|heard| now.ms_since(heard) < self.timing.election_timeout_ms);
                 self.primary.filter(|_| is_heard && self.primary == self.promised.owner)
             }
             Role::Probing(_) | Role::Candidate(_) => None,
@@ -568,7 +642,11 @@ impl Replicator {
                 Record::Single { .. } | Record::Prepare { .. } | Record::Commit { .. } | Record::Finish { .. }
             )
         };
-        let (index, _) = self.entries.unapplied().filter(|(_, record)| has_command(record)).last()?;
+        let (index, _) = self
+            .entries
+            .unapplied()
+            .filter(|(_, record)| has_command(record))
+            .last()?;
         self.entries.position(index)
     }
 
@@ -592,8 +670,9 @@ impl Replicator {
         let last = self.entries.last().index;
         let too_many = self.size.cut(last, 1);
         // Keep the entries that follow a state transfer, unless the log exceeds even the relaxed limits.
-        let not_awaited =
-            self.awaited().map_or(too_many, |from| too_many.min(from).max(self.size.cut(last, TRANSFER_LOG_FACTOR)));
+        let not_awaited = self.awaited().map_or(too_many, |from| {
+            too_many.min(from).max(self.size.cut(last, TRANSFER_LOG_FACTOR))
+        });
         self.everywhere.max(not_awaited).min(self.applied)
     }
 

@@ -48,7 +48,12 @@ impl Replicator {
     pub(crate) fn report_waiting_reader(&mut self) {
         let is_learner = !self.membership().is_voter(self.me, self.incarnation);
         // A primary that has logged its own demotion is no voter, but leads until it has handed over.
-        let Some(primary) = self.primary(self.now).filter(|primary| is_learner && *primary != self.me) else { return };
+        let Some(primary) = self
+            .primary(self.now)
+            .filter(|primary| is_learner && *primary != self.me)
+        else {
+            return;
+        };
 
         let renewal_ms = self.timing.eager_ms / 2;
         let is_recent = |(reported_to, at): (_, Time)| reported_to == primary && self.now.ms_since(at) < renewal_ms;
@@ -61,7 +66,11 @@ impl Replicator {
     /// On the primary: exempts the sender from pacing for `eager_ms`.
     pub(super) fn handle_reader_waits(&mut self, from: ReplicaId) {
         let Role::Primary(primary) = &mut self.role else { return };
-        if let Some(follower) = primary.followers.iter_mut().find(|follower| follower.member.replica == from) {
+        if let Some(follower) = primary
+            .followers
+            .iter_mut()
+            .find(|follower| follower.member.replica == from)
+        {
             follower.pace.exempt_until = self.now.after_ms(self.timing.eager_ms);
         }
     }

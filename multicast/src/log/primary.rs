@@ -151,7 +151,8 @@ impl Follower {
     /// The position before `next`, as far as it is known here.
     fn previous(&self, log: &Entries) -> Option<Position> {
         let before = LogIndex(self.next.0 - 1);
-        log.position(before).or(Some(self.anchor).filter(|anchor| anchor.index == before))
+        log.position(before)
+            .or(Some(self.anchor).filter(|anchor| anchor.index == before))
     }
 
     /// Decides for how long the entries up to `last` are held back.
@@ -182,7 +183,11 @@ impl Primary {
     /// The lowest `matched` of the followers that responded recently and need no state transfer.
     pub(super) fn slowest_live_match(&self, now: Time, patience_ms: u64) -> Option<LogIndex> {
         let is_there = |follower: &&Follower| !follower.beyond_help && now.ms_since(follower.heard) < patience_ms;
-        self.followers.iter().filter(is_there).map(|follower| follower.matched).min()
+        self.followers
+            .iter()
+            .filter(is_there)
+            .map(|follower| follower.matched)
+            .min()
     }
 
     /// Whether to send the commit index without entries now. A single commit with nothing else in flight is sent at
@@ -190,14 +195,22 @@ impl Primary {
     fn should_send_commit(&mut self, committed: LogIndex, last: LogIndex, now: Time) -> bool {
         let is_behind = |follower: &Follower| follower.gathering.is_none() && follower.committed_sent < committed;
         let waits = |follower: &Follower| follower.other_disk.is_none() && is_behind(follower);
-        if !self.followers.iter().any(|follower| !follower.searching && waits(follower)) {
+        if !self
+            .followers
+            .iter()
+            .any(|follower| !follower.searching && waits(follower))
+        {
             self.commit_unsent_since = None;
             return true;
         }
 
         let since = *self.commit_unsent_since.get_or_insert(now);
-        let oldest_sent =
-            self.followers.iter().filter(|follower| waits(follower)).map(|follower| follower.committed_sent).min();
+        let oldest_sent = self
+            .followers
+            .iter()
+            .filter(|follower| waits(follower))
+            .map(|follower| follower.committed_sent)
+            .min();
         let is_single = committed == last && oldest_sent.is_some_and(|sent| sent.next() == committed);
         let is_due = is_single || now.ms_since(since) >= COMMIT_DELAY_MS;
         if is_due {
@@ -232,11 +245,18 @@ impl Primary {
     /// Called when a spare follower's answer has caused a commit: it swaps places with the slowest non-spare voter.
     fn prefer(&mut self, faster: ReplicaId) {
         let prompt = |follower: &&mut Follower| follower.member.is_voter() && !follower.is_spare;
-        let slowest = self.followers.iter_mut().filter(prompt).min_by_key(|follower| follower.matched);
+        let slowest = self
+            .followers
+            .iter_mut()
+            .filter(prompt)
+            .min_by_key(|follower| follower.matched);
         if let Some(slowest) = slowest {
             slowest.is_spare = true;
         }
-        let faster = self.followers.iter_mut().find(|follower| follower.member.replica == faster);
+        let faster = self
+            .followers
+            .iter_mut()
+            .find(|follower| follower.member.replica == faster);
         if let Some(faster) = faster {
             (faster.is_spare, faster.gathering) = (false, None);
         }
@@ -265,8 +285,19 @@ impl AppendHeader {
         }
         follower.committed_sent = self.committed;
         follower.sent = Some(self.now);
-        let AppendHeader { ballot, committed, everywhere, .. } = self;
-        Message::Append { ballot, previous, entries, committed, everywhere }
+        let AppendHeader {
+            ballot,
+            committed,
+            everywhere,
+            ..
+        } = self;
+        Message::Append {
+            ballot,
+            previous,
+            entries,
+            committed,
+            everywhere,
+        }
     }
 }
 
@@ -296,7 +327,9 @@ impl Replicator {
 
     pub(super) fn handle_appended(&mut self, from: (ReplicaId, Incarnation), ballot: Ballot, matched: LogIndex) {
         let (last, first) = (self.entries.last().index, self.first_on_disk);
-        let Some(follower) = self.hear_follower(from, ballot).filter(|_| matched <= last) else { return };
+        let Some(follower) = self.hear_follower(from, ballot).filter(|_| matched <= last) else {
+            return;
+        };
         follower.acknowledge(matched);
         if follower.searching && matched.next() >= follower.next {
             follower.searching = false;
@@ -324,7 +357,9 @@ impl Replicator {
         retry_after: LogIndex,
     ) {
         let (last, first) = (self.entries.last().index, self.first_on_disk);
-        let Some(follower) = self.hear_follower(from, ballot) else { return };
+        let Some(follower) = self.hear_follower(from, ballot) else {
+            return;
+        };
         // Ignore refusals of appends that predate the search or a later acknowledgement.
         let is_old = previous <= follower.matched || (follower.searching && previous.next() != follower.next);
         if is_old {
@@ -341,7 +376,11 @@ impl Replicator {
 
         // The follower's hint is clamped: the search must move back, but not below what is known to match or was
         // dropped.
-        let retry_after = retry_after.min(last).min(LogIndex(previous.0 - 1)).max(follower.matched).max(dropped);
+        let retry_after = retry_after
+            .min(last)
+            .min(LogIndex(previous.0 - 1))
+            .max(follower.matched)
+            .max(dropped);
         follower.search_at(retry_after.next());
     }
 
@@ -352,13 +391,18 @@ impl Replicator {
         ballot: Ballot,
     ) -> Option<&mut Follower> {
         let now = self.now;
-        let Role::Primary(primary) = &mut self.role else { return None };
+        let Role::Primary(primary) = &mut self.role else {
+            return None;
+        };
         let mut followers = primary.followers.iter_mut().filter(|_| primary.ballot == ballot);
         let follower = followers.find(|follower| follower.member.replica == from)?;
         if follower.member.incarnation != incarnation {
             if follower.other_disk.is_none_or(|(known, _)| known != incarnation) {
                 follower.other_disk = Some((incarnation, now));
-                self.outputs.push_back(Output::Event(Event::DiskReplaced { replica: from, incarnation }));
+                self.outputs.push_back(Output::Event(Event::DiskReplaced {
+                    replica: from,
+                    incarnation,
+                }));
             }
             return None;
         }
@@ -384,8 +428,9 @@ impl Replicator {
         let is_handing_over = primary.handing_over.is_some();
         for follower in &mut primary.followers {
             follower.gather(last, self.now, &self.timing, self.level);
-            follower.gathering =
-                follower.gathering.filter(|_| !is_handing_over && follower.next > primary.urgent_through);
+            follower.gathering = follower
+                .gathering
+                .filter(|_| !is_handing_over && follower.next > primary.urgent_through);
         }
 
         let should_send_commit = primary.should_send_commit(self.committed, last, self.now);
@@ -397,7 +442,11 @@ impl Replicator {
             let first = self.first_on_disk;
             // Uncommitted entries may still be replaced, so only voters get them. A member that lost its disk gets only
             // heartbeats.
-            let last = if follower.member.is_voter() { last } else { self.committed };
+            let last = if follower.member.is_voter() {
+                last
+            } else {
+                self.committed
+            };
             let is_member = follower.other_disk.is_none();
 
             // An append needs the position of the entry before `next`, so that entry must be known or still on disk.
@@ -429,7 +478,10 @@ impl Replicator {
                     read_from = read_from.or(Some(follower.next));
                     break;
                 }
-                self.outputs.push_back(Output::Send { to, message: header.append(follower, previous, entries) });
+                self.outputs.push_back(Output::Send {
+                    to,
+                    message: header.append(follower, previous, entries),
+                });
                 sent = true;
             }
             if sent {
@@ -499,7 +551,10 @@ impl Replicator {
                 let mut entries = read[at..].to_vec();
                 entries.retain(|entry| follower.member.is_voter() || entry.index <= header.committed);
                 let message = header.append(follower, previous, entries);
-                self.outputs.push_back(Output::Send { to: (self.group, follower.member.replica), message });
+                self.outputs.push_back(Output::Send {
+                    to: (self.group, follower.member.replica),
+                    message,
+                });
             }
         }
         for (replica, from) in need_transfer {
@@ -514,7 +569,12 @@ impl Replicator {
         let on_quorum = self.on_quorum(primary, durable);
         // Entries of earlier ballots may still be replaced until one of this ballot is on a quorum.
         let on_quorum = on_quorum.filter(|&index| index >= primary.start && index > self.committed);
-        let everywhere = primary.followers.iter().map(|follower| follower.matched).chain([durable]).min();
+        let everywhere = primary
+            .followers
+            .iter()
+            .map(|follower| follower.matched)
+            .chain([durable])
+            .min();
         self.committed = on_quorum.unwrap_or(self.committed);
         self.everywhere = self.everywhere.max(everywhere.unwrap_or_default().min(self.committed));
         if on_quorum.is_some() {
@@ -531,7 +591,10 @@ impl Replicator {
             matched.push(own);
         }
         matched.sort_unstable();
-        matched.len().checked_sub(membership.quorum_size()).map(|at| matched[at])
+        matched
+            .len()
+            .checked_sub(membership.quorum_size())
+            .map(|at| matched[at])
     }
 
     /// Runs once per heartbeat interval: checks the quorum and the local disk, and makes heartbeats due.
@@ -546,7 +609,9 @@ impl Replicator {
 
         let timeout_ms = self.timing.election_timeout_ms;
         let voters = primary.followers.iter().filter(|follower| follower.member.is_voter());
-        let heard = voters.filter(|follower| now.ms_since(follower.heard) < timeout_ms).count();
+        let heard = voters
+            .filter(|follower| now.ms_since(follower.heard) < timeout_ms)
+            .count();
         let membership = self.memberships.latest();
         let own = usize::from(membership.is_voter(self.me, self.incarnation));
         if heard + own < membership.quorum_size() {
@@ -579,7 +644,10 @@ impl Replicator {
                     committed: self.committed,
                     everywhere: self.everywhere,
                 };
-                self.outputs.push_back(Output::Send { to: (self.group, follower.member.replica), message });
+                self.outputs.push_back(Output::Send {
+                    to: (self.group, follower.member.replica),
+                    message,
+                });
             }
         }
 
@@ -598,9 +666,17 @@ impl Replicator {
         let is_up_to_date = |follower: &Follower| {
             now.ms_since(follower.heard) < 3 * heartbeat_ms && follower.matched.0 + HAND_OVER_LAG_MAX >= last.0
         };
-        let can_lead =
-            |voter: &ReplicaId| primary.followers.iter().any(|one| one.member.replica == *voter && is_up_to_date(one));
-        let preferred = membership.voters().map(|voter| voter.replica).take_while(|voter| *voter != me).find(can_lead);
+        let can_lead = |voter: &ReplicaId| {
+            primary
+                .followers
+                .iter()
+                .any(|one| one.member.replica == *voter && is_up_to_date(one))
+        };
+        let preferred = membership
+            .voters()
+            .map(|voter| voter.replica)
+            .take_while(|voter| *voter != me)
+            .find(can_lead);
         let Some(preferred) = preferred.filter(|_| return_ms > 0) else {
             primary.preferred_since = None;
             return;
@@ -618,18 +694,29 @@ impl Replicator {
 
     /// The lowest index that followers will need after the state transfers that they are receiving.
     pub(super) fn awaited(&self) -> Option<LogIndex> {
-        let Role::Primary(primary) = &self.role else { return None };
+        let Role::Primary(primary) = &self.role else {
+            return None;
+        };
         let lives = |follower: &&Follower| self.now.ms_since(follower.heard) < TRANSFER_SILENCE_MS;
-        primary.followers.iter().filter(lives).filter_map(|follower| follower.awaits).min()
+        primary
+            .followers
+            .iter()
+            .filter(lives)
+            .filter_map(|follower| follower.awaits)
+            .min()
     }
 
     /// See [`crate::core::Core::unhurried`].
     pub(crate) fn unhurried(&self) -> DeferrableInputs {
-        let Role::Primary(primary) = &self.role else { return DeferrableInputs::default() };
+        let Role::Primary(primary) = &self.role else {
+            return DeferrableInputs::default();
+        };
         let last = self.entries.last().index;
         // The completion of a local write can wait if it would commit nothing, let nothing be applied, and release no
         // deferred action.
-        let would_commit = self.on_quorum(primary, last).is_some_and(|index| index > self.committed);
+        let would_commit = self
+            .on_quorum(primary, last)
+            .is_some_and(|index| index > self.committed);
         let persisted = !would_commit && self.committed <= self.disk.durable() && self.disk.holds_nothing_back();
 
         // Acknowledgements of committed entries can wait if every follower is a voter to which nothing is to be sent
@@ -640,7 +727,10 @@ impl Replicator {
         };
         let all_quiet = primary.handing_over.is_none() && primary.followers.iter().all(is_quiet);
         let appended_through = if all_quiet { self.committed } else { LogIndex::ZERO };
-        DeferrableInputs { persisted, appended_through }
+        DeferrableInputs {
+            persisted,
+            appended_through,
+        }
     }
 
     /// Sends the entries up to `index` to all followers at once, because a command waits for them to arrive.
@@ -653,14 +743,21 @@ impl Replicator {
     /// Among the chosen followers: the highest `matched`, and the time of the latest answer from any that is not
     /// waiting for a state transfer. `None` if no follower is chosen.
     pub(crate) fn best_of(&self, is_chosen: impl Fn(ReplicaId) -> bool) -> Option<(LogIndex, Time)> {
-        let Role::Primary(primary) = &self.role else { return None };
-        let chosen = primary.followers.iter().filter(|follower| is_chosen(follower.member.replica));
+        let Role::Primary(primary) = &self.role else {
+            return None;
+        };
+        let chosen = primary
+            .followers
+            .iter()
+            .filter(|follower| is_chosen(follower.member.replica));
         let progress = chosen.map(|one| (one.matched, if one.beyond_help { Time::default() } else { one.heard }));
         progress.reduce(|best, next| (best.0.max(next.0), best.1.max(next.1)))
     }
 
     pub(crate) fn followers(&self) -> Vec<FollowerStatus> {
-        let Role::Primary(primary) = &self.role else { return Vec::new() };
+        let Role::Primary(primary) = &self.role else {
+            return Vec::new();
+        };
         let status = |follower: &Follower| FollowerStatus {
             replica: follower.member.replica,
             incarnation: follower.member.incarnation,

@@ -22,7 +22,13 @@ pub(crate) struct LogSize {
 
 impl LogSize {
     pub(crate) fn new(bytes_max: u64, entries_max: u64) -> Self {
-        LogSize { bytes_max, entries_max, marks: VecDeque::new(), open: 0, bytes: 0 }
+        LogSize {
+            bytes_max,
+            entries_max,
+            marks: VecDeque::new(),
+            open: 0,
+            bytes: 0,
+        }
     }
 
     pub(crate) fn push(&mut self, index: LogIndex, len_bytes: usize) {

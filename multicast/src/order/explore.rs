@@ -33,7 +33,11 @@ impl OrderState {
         }
         for (id, settled) in self.settled.sorted().into_iter().filter(|_| scope.settled) {
             (id, settled.binding).hash(state);
-            if let Verdict::Executed { timestamp, contribution } = &settled.verdict {
+            if let Verdict::Executed {
+                timestamp,
+                contribution,
+            } = &settled.verdict
+            {
                 (timestamp, &contribution.value).hash(state);
             }
         }

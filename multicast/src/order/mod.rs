@@ -137,7 +137,10 @@ pub(crate) struct SettledCommand {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Verdict {
     /// Executed, with this group's proposal and contribution.
-    Executed { timestamp: Timestamp, contribution: Contribution },
+    Executed {
+        timestamp: Timestamp,
+        contribution: Contribution,
+    },
     /// This group refused it.
     Refused(Refusal),
 }
@@ -188,9 +191,19 @@ impl OrderState {
     /// catch up from the log, and gets a state transfer too.
     #[must_use]
     pub fn restored(group: GroupId, level: Level, moment: Moment) -> Self {
-        let entry = Entry { index: LogIndex(2), ballot: Ballot::default(), record: Record::Noop.encode() };
-        let mut order = OrderState { applied: entry.index, ..OrderState::new(group) };
-        order.copied = Some(Arc::new(TransferHeader { ballot: entry.ballot, entry }));
+        let entry = Entry {
+            index: LogIndex(2),
+            ballot: Ballot::default(),
+            record: Record::Noop.encode(),
+        };
+        let mut order = OrderState {
+            applied: entry.index,
+            ..OrderState::new(group)
+        };
+        order.copied = Some(Arc::new(TransferHeader {
+            ballot: entry.ballot,
+            entry,
+        }));
         order.apply_level(level);
         order.raise_moment(moment);
         order.dirty.insert(RowKey::Meta);
@@ -201,7 +214,10 @@ impl OrderState {
     /// Like [`OrderState::new`], for a replica that keeps no rows: [`OrderState::drain_changes`] never returns any.
     #[must_use]
     pub fn without_rows(group: GroupId) -> Self {
-        OrderState { dirty: DirtyRows::off(), ..OrderState::new(group) }
+        OrderState {
+            dirty: DirtyRows::off(),
+            ..OrderState::new(group)
+        }
     }
 
     /// Applies the next entry. Deterministic; on every replica, also on those that only follow.
@@ -210,7 +226,12 @@ impl OrderState {
     /// If `index` does not directly follow [`OrderState::applied`]: executing a log with a hole would be silent
     /// corruption.
     pub fn apply(&mut self, index: LogIndex, record: &Record, machine: &mut dyn Machine) -> Applied {
-        assert_eq!(index, self.applied.next(), "entries of {} are applied in order, each once", self.group);
+        assert_eq!(
+            index,
+            self.applied.next(),
+            "entries of {} are applied in order, each once",
+            self.group
+        );
         self.applied = index;
         self.dirty.insert(RowKey::Meta);
         let (change, reply) = match record {
@@ -221,11 +242,20 @@ impl OrderState {
             | Record::Yield { id, timestamp }
             | Record::CommitAlone { id, timestamp } => self.apply_commit(*id, *timestamp, record, machine),
             Record::Finish { id, contributions } => self.apply_finish(*id, contributions, machine),
-            Record::Refuse { id, binding, groups, reason } => (self.apply_refuse(*id, *binding, groups, *reason), None),
+            Record::Refuse {
+                id,
+                binding,
+                groups,
+                reason,
+            } => (self.apply_refuse(*id, *binding, groups, *reason), None),
             Record::Abort { id, rejection } => self.apply_abort(*id, *rejection),
             Record::Forget { ids } => (self.apply_forget(ids), None),
             Record::SessionOpen { session, timestamp } => (self.apply_open(*session, *timestamp, machine), None),
-            Record::OwnedSessionOpen { session, timestamp, owner } => {
+            Record::OwnedSessionOpen {
+                session,
+                timestamp,
+                owner,
+            } => {
                 let change = self.apply_open(*session, *timestamp, machine);
                 machine.session_owned(*session, owner);
                 (change, None)
@@ -243,7 +273,10 @@ impl OrderState {
             Record::Beat { time_ns } => {
                 // Every beat begins a new moment, even if the primary's time has stood still or gone back.
                 self.raise_moment(Moment::of_second(Time(*time_ns)).max(self.moment().next()));
-                machine.beat(&Context { time_ns: *time_ns, ..self.context(self.clock) });
+                machine.beat(&Context {
+                    time_ns: *time_ns,
+                    ..self.context(self.clock)
+                });
                 (Change::Nothing, None)
             }
             Record::Config { membership } => {
@@ -277,14 +310,24 @@ impl OrderState {
                 let outcome = machine.execute(&self.context_of(timestamp, command), command, &Contributions::new());
                 self.merge_dependencies(&command.clock);
                 self.store_reply(command.id, binding, Ok(outcome.clone()), command.acknowledged_below);
-                let reply = Reply { id: command.id, index: self.applied, result: Ok(outcome), elsewhere: Vec::new() };
+                let reply = Reply {
+                    id: command.id,
+                    index: self.applied,
+                    result: Ok(outcome),
+                    elsewhere: Vec::new(),
+                };
                 return (Change::Executed(Arc::clone(command)), Some(reply));
             }
             CommandStatus::Prepared | CommandStatus::Settled => return (Change::Skipped(command.id), None),
             CommandStatus::Executed(_) | CommandStatus::Rejected(_) => self.stored_reply(command.id, binding),
             CommandStatus::Refused(reason) => {
                 let result = Err(Rejection { by: self.group, reason });
-                Some(Reply { id: command.id, index: self.applied, result, elsewhere: Vec::new() })
+                Some(Reply {
+                    id: command.id,
+                    index: self.applied,
+                    result,
+                    elsewhere: Vec::new(),
+                })
             }
         };
         (Change::Skipped(command.id), reply)
@@ -314,7 +357,15 @@ impl OrderState {
                 let groups: Vec<GroupId> = command.groups().collect();
                 let change = self.apply_refuse(id, binding, &groups, reason);
                 let result = Err(Rejection { by: self.group, reason });
-                (change, Some(Reply { id, index: self.applied, result, elsewhere: Vec::new() }))
+                (
+                    change,
+                    Some(Reply {
+                        id,
+                        index: self.applied,
+                        result,
+                        elsewhere: Vec::new(),
+                    }),
+                )
             }
             CommandStatus::Refused(Refusal::IdReused | Refusal::BeyondWindow)
             | CommandStatus::Prepared
@@ -333,7 +384,9 @@ impl OrderState {
         machine: &mut dyn Machine,
     ) -> (Change, Option<Reply>) {
         let fits = |prepared: &&PreparedCommand| prepared.committed.is_none() && timestamp >= prepared.timestamp;
-        let Some(prepared) = self.prepared.get(id).filter(fits) else { return (Change::Skipped(id), None) };
+        let Some(prepared) = self.prepared.get(id).filter(fits) else {
+            return (Change::Skipped(id), None);
+        };
         let needs_contributions = machine.needs_contributions(&prepared.command);
         self.raise_clock(timestamp);
         if needs_contributions {
@@ -341,12 +394,24 @@ impl OrderState {
         }
 
         // A command that needs no contributions executes now, and has no `Finish`.
-        let Some(prepared) = self.remove_prepared(id) else { return (Change::Skipped(id), None) };
+        let Some(prepared) = self.remove_prepared(id) else {
+            return (Change::Skipped(id), None);
+        };
         self.merge_dependencies(&prepared.command.clock);
-        let nothing =
-            Contribution { value: Bytes::new(), index: self.applied, depends_on: Arc::clone(&self.depends_on) };
-        let committed = CommitState { timestamp, contribution: nothing };
-        let agreed = Agreed { contributions: Contributions::new(), moment: self.moment(), elsewhere: Vec::new() };
+        let nothing = Contribution {
+            value: Bytes::new(),
+            index: self.applied,
+            depends_on: Arc::clone(&self.depends_on),
+        };
+        let committed = CommitState {
+            timestamp,
+            contribution: nothing,
+        };
+        let agreed = Agreed {
+            contributions: Contributions::new(),
+            moment: self.moment(),
+            elsewhere: Vec::new(),
+        };
         self.execute_prepared(id, prepared, committed, agreed, machine)
     }
 
@@ -361,10 +426,17 @@ impl OrderState {
         let depends_on = Arc::clone(&self.depends_on);
         let is_contended = self.prepared.get(id).is_some_and(|prepared| {
             let footprint = prepared.command.footprint(self.group).unwrap_or(&[]);
-            footprint.iter().any(|(key, mode)| mode.changes() && self.locks.is_changing_beside(*key, id))
+            footprint
+                .iter()
+                .any(|(key, mode)| mode.changes() && self.locks.is_changing_beside(*key, id))
         });
-        let context = Context { is_contended, ..self.context(timestamp) };
-        let Some(prepared) = self.prepared.get(id) else { return Change::Skipped(id) };
+        let context = Context {
+            is_contended,
+            ..self.context(timestamp)
+        };
+        let Some(prepared) = self.prepared.get(id) else {
+            return Change::Skipped(id);
+        };
 
         let mut value = match record {
             Record::CommitAlone { .. } => machine.contribute_alone(&context, &prepared.command),
@@ -375,9 +447,16 @@ impl OrderState {
             value = Bytes::new();
         }
 
-        let contribution = Contribution { value, index: context.index, depends_on };
+        let contribution = Contribution {
+            value,
+            index: context.index,
+            depends_on,
+        };
         if let Some(prepared) = self.prepared.get_mut(id) {
-            prepared.committed = Some(CommitState { timestamp, contribution });
+            prepared.committed = Some(CommitState {
+                timestamp,
+                contribution,
+            });
         }
         self.dirty.insert(RowKey::Prepared(id));
         Change::Committed(id)
@@ -393,12 +472,17 @@ impl OrderState {
         let own = self.group;
         let complete = self.prepared.get(id).is_some_and(|prepared| {
             prepared.committed.is_some()
-                && prepared.command.groups().all(|group| group == own || foreign.get(group).is_some())
+                && prepared
+                    .command
+                    .groups()
+                    .all(|group| group == own || foreign.get(group).is_some())
         });
         let Some(mut prepared) = complete.then(|| self.remove_prepared(id)).flatten() else {
             return (Change::Skipped(id), None);
         };
-        let Some(committed) = prepared.committed.take() else { return (Change::Skipped(id), None) };
+        let Some(committed) = prepared.committed.take() else {
+            return (Change::Skipped(id), None);
+        };
 
         let mut values = Contributions::with_room(foreign.len() + 1);
         values.insert(own, committed.contribution.value.clone());
@@ -418,12 +502,25 @@ impl OrderState {
         let mut elsewhere = Vec::with_capacity(foreign.len());
         let depends_on = Arc::make_mut(&mut self.depends_on);
         for (group, theirs) in others() {
-            elsewhere.push(Elsewhere { group, index: theirs.index });
+            elsewhere.push(Elsewhere {
+                group,
+                index: theirs.index,
+            });
             depends_on.advance_effects(group, theirs.index, id.session);
         }
 
         self.raise_moment(moment);
-        self.execute_prepared(id, prepared, committed, Agreed { contributions: values, moment, elsewhere }, machine)
+        self.execute_prepared(
+            id,
+            prepared,
+            committed,
+            Agreed {
+                contributions: values,
+                moment,
+                elsewhere,
+            },
+            machine,
+        )
     }
 
     /// Executes a command of several groups that holds no locks any more.
@@ -432,26 +529,56 @@ impl OrderState {
         id: CommandId,
         prepared: PreparedCommand,
         committed: CommitState,
-        Agreed { contributions, moment, elsewhere }: Agreed,
+        Agreed {
+            contributions,
+            moment,
+            elsewhere,
+        }: Agreed,
         machine: &mut dyn Machine,
     ) -> (Change, Option<Reply>) {
-        let PreparedCommand { command, binding, timestamp: proposal, .. } = prepared;
-        let context = Context { moment, ..self.context_of(committed.timestamp, &command) };
+        let PreparedCommand {
+            command,
+            binding,
+            timestamp: proposal,
+            ..
+        } = prepared;
+        let context = Context {
+            moment,
+            ..self.context_of(committed.timestamp, &command)
+        };
         let outcome = machine.execute(&context, &command, &contributions);
         self.store_reply(id, binding, Ok(outcome.clone()), command.acknowledged_below);
 
         // Destinations that have not finished may still ask for this group's timestamp and contribution.
-        let verdict = Verdict::Executed { timestamp: proposal, contribution: committed.contribution };
-        self.settled.insert(id, SettledCommand { binding, groups: command.groups().collect(), verdict });
+        let verdict = Verdict::Executed {
+            timestamp: proposal,
+            contribution: committed.contribution,
+        };
+        self.settled.insert(
+            id,
+            SettledCommand {
+                binding,
+                groups: command.groups().collect(),
+                verdict,
+            },
+        );
         self.dirty.insert(RowKey::Settled(id));
-        let reply = Reply { id, index: self.applied, result: Ok(outcome), elsewhere };
+        let reply = Reply {
+            id,
+            index: self.applied,
+            result: Ok(outcome),
+            elsewhere,
+        };
         (Change::Executed(command), Some(reply))
     }
 
     fn apply_refuse(&mut self, id: CommandId, binding: u64, groups: &[GroupId], reason: Refusal) -> Change {
         let settled_before = self.prepared.contains(id)
             || self.settled.contains(id)
-            || self.sessions.get(&id.session).is_some_and(|session| session.replies.contains_key(&id.sequence));
+            || self
+                .sessions
+                .get(&id.session)
+                .is_some_and(|session| session.replies.contains_key(&id.sequence));
         if settled_before {
             return Change::Skipped(id);
         }
@@ -464,20 +591,35 @@ impl OrderState {
         } else {
             self.raise_ended_floor(id);
         }
-        self.settled.insert(id, SettledCommand { binding, groups: groups.into(), verdict: Verdict::Refused(reason) });
+        self.settled.insert(
+            id,
+            SettledCommand {
+                binding,
+                groups: groups.into(),
+                verdict: Verdict::Refused(reason),
+            },
+        );
         self.dirty.insert(RowKey::Settled(id));
         Change::Refused(id)
     }
 
     fn apply_abort(&mut self, id: CommandId, rejection: Rejection) -> (Change, Option<Reply>) {
         // After its `Commit` all destinations have prepared it, so none can have refused it.
-        let may_abort = self.prepared.get(id).is_some_and(|prepared| prepared.committed.is_none());
+        let may_abort = self
+            .prepared
+            .get(id)
+            .is_some_and(|prepared| prepared.committed.is_none());
         let Some(prepared) = may_abort.then(|| self.remove_prepared(id)).flatten() else {
             return (Change::Skipped(id), None);
         };
         let command = prepared.command;
         self.store_reply(id, prepared.binding, Err(rejection), command.acknowledged_below);
-        let reply = Reply { id, index: self.applied, result: Err(rejection), elsewhere: Vec::new() };
+        let reply = Reply {
+            id,
+            index: self.applied,
+            result: Err(rejection),
+            elsewhere: Vec::new(),
+        };
         (Change::Aborted(command), Some(reply))
     }
 
@@ -494,7 +636,14 @@ impl OrderState {
         self.raise_clock(timestamp);
         if !self.sessions.contains_key(&session) {
             let floor = self.first_floor(session);
-            self.sessions.insert(session, Session { opened: self.applied, floor, replies: BTreeMap::new() });
+            self.sessions.insert(
+                session,
+                Session {
+                    opened: self.applied,
+                    floor,
+                    replies: BTreeMap::new(),
+                },
+            );
             self.dirty.insert(RowKey::Session(session));
             machine.session_opened(&self.context(timestamp), session);
         }
@@ -505,7 +654,9 @@ impl OrderState {
         self.raise_clock(timestamp);
         let mut closed = Vec::new();
         for &id in sessions {
-            let Some(session) = self.sessions.remove(&id) else { continue };
+            let Some(session) = self.sessions.remove(&id) else {
+                continue;
+            };
             self.dirty.insert(RowKey::Session(id));
             for stored in session.replies.values() {
                 self.reply_rows.drop_reply(stored.row, &mut self.dirty);
@@ -530,7 +681,11 @@ impl OrderState {
     /// session.
     pub(crate) fn command_status(&self, id: CommandId, binding: u64) -> CommandStatus {
         let bound = |found: u64, command_status: CommandStatus| {
-            if found == binding { command_status } else { CommandStatus::Refused(Refusal::IdReused) }
+            if found == binding {
+                command_status
+            } else {
+                CommandStatus::Refused(Refusal::IdReused)
+            }
         };
         if let Some(prepared) = self.prepared.get(id) {
             return bound(prepared.binding, CommandStatus::Prepared);
@@ -548,21 +703,38 @@ impl OrderState {
             };
             return bound(stored.binding, command_status);
         }
-        if id.sequence < session.floor { CommandStatus::Refused(Refusal::StaleSequence) } else { CommandStatus::New }
+        if id.sequence < session.floor {
+            CommandStatus::Refused(Refusal::StaleSequence)
+        } else {
+            CommandStatus::New
+        }
     }
 
     /// The stored reply for a client that retries. It carries the index at which the command was settled, so that the
     /// result is not mistaken for the newest state.
     pub(crate) fn stored_reply(&self, id: CommandId, binding: u64) -> Option<Reply> {
         let stored = self.sessions.get(&id.session)?.replies.get(&id.sequence)?;
-        let reused = Rejection { by: self.group, reason: Refusal::IdReused };
-        let result = if stored.binding == binding { stored.result.clone() } else { Err(reused) };
-        Some(Reply { id, index: stored.index, result, elsewhere: Vec::new() })
+        let reused = Rejection {
+            by: self.group,
+            reason: Refusal::IdReused,
+        };
+        let result = if stored.binding == binding {
+            stored.result.clone()
+        } else {
+            Err(reused)
+        };
+        Some(Reply {
+            id,
+            index: stored.index,
+            result,
+            elsewhere: Vec::new(),
+        })
     }
 
     fn remove_prepared(&mut self, id: CommandId) -> Option<PreparedCommand> {
         let prepared = self.prepared.remove(id)?;
-        self.locks.unlock(prepared.index, prepared.command.footprint(self.group).unwrap_or(&[]));
+        self.locks
+            .unlock(prepared.index, prepared.command.footprint(self.group).unwrap_or(&[]));
         self.dirty.insert(RowKey::Prepared(id));
         Some(prepared)
     }
@@ -584,8 +756,13 @@ impl OrderState {
     /// The context for a command that executes and holds no locks (any more).
     fn context_of(&self, timestamp: Timestamp, command: &Command) -> Context<'_> {
         let footprint = command.footprint(self.group).unwrap_or(&[]);
-        let is_contended = footprint.iter().any(|(key, mode)| mode.changes() && self.locks.is_changing(*key));
-        Context { is_contended, ..self.context(timestamp) }
+        let is_contended = footprint
+            .iter()
+            .any(|(key, mode)| mode.changes() && self.locks.is_changing(*key));
+        Context {
+            is_contended,
+            ..self.context(timestamp)
+        }
     }
 
     fn raise_clock(&mut self, timestamp: Timestamp) {
@@ -656,8 +833,14 @@ impl OrderState {
     /// The generation of the last applied entry.
     #[must_use]
     pub fn generation(&self) -> Generation {
-        let number = self.membership.as_ref().map_or(0, |membership| membership.times_forced());
-        Generation { number, first: self.forced_at.unwrap_or_default() }
+        let number = self
+            .membership
+            .as_ref()
+            .map_or(0, |membership| membership.times_forced());
+        Generation {
+            number,
+            first: self.forced_at.unwrap_or_default(),
+        }
     }
 
     /// The entries that were skipped at an operator's request.
@@ -705,14 +888,23 @@ impl OrderState {
     pub fn contributed(&self) -> impl Iterator<Item = (LogIndex, Contributed)> + '_ {
         self.prepared.unsorted().filter_map(|(_, prepared)| {
             let Contribution { index, depends_on, .. } = &prepared.committed.as_ref()?.contribution;
-            Some((prepared.index, Contributed { index: *index, earliest: depends_on.moment() }))
+            Some((
+                prepared.index,
+                Contributed {
+                    index: *index,
+                    earliest: depends_on.moment(),
+                },
+            ))
         })
     }
 
     /// The latest moment at which nothing can execute here any more.
     #[must_use]
     pub fn closed_moment(&self) -> Moment {
-        self.contributed().map(|(_, command)| command.earliest).fold(self.moment(), Moment::min).previous()
+        self.contributed()
+            .map(|(_, command)| command.earliest)
+            .fold(self.moment(), Moment::min)
+            .previous()
     }
 
     /// Every command that was prepared here up to this index has executed in this state, or never will.

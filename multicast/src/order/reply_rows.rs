@@ -202,7 +202,14 @@ mod tests {
             assert!(rows_of_replies(&rows) <= ROWS_MAX);
         }
         drain(&mut order, &mut rows);
-        assert!(order.reply(CommandId { session: IDLE, sequence: 1 }).is_some());
+        assert!(
+            order
+                .reply(CommandId {
+                    session: IDLE,
+                    sequence: 1
+                })
+                .is_some()
+        );
     }
 
     #[test]
@@ -219,9 +226,16 @@ mod tests {
         for session in [BUSY, IDLE] {
             other.dirty.insert(RowKey::Session(session));
         }
-        let row = rows.iter().find(|(key, _)| key[0] == b'r').map(|(key, value)| (key.clone(), value.clone())).unwrap();
+        let row = rows
+            .iter()
+            .find(|(key, _)| key[0] == b'r')
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .unwrap();
         let changes = other.drain_changes();
-        let rows = changes.into_iter().filter_map(|(key, value)| Some((key, value?))).chain([row.clone()]);
+        let rows = changes
+            .into_iter()
+            .filter_map(|(key, value)| Some((key, value?)))
+            .chain([row.clone()]);
         let mut loaded = OrderState::load(GroupId(0), rows).unwrap();
         assert!(loaded.sessions[&BUSY].replies.is_empty());
         assert_eq!(loaded.drain_changes(), [(row.0, None)]);
@@ -237,12 +251,28 @@ mod tests {
         let apply =
             |order: &mut OrderState, record| _ = order.apply(order.applied.next(), &record, &mut Inert::default());
         let timestamp = Timestamp::default();
-        apply(&mut order, Record::SessionClose { sessions: vec![BUSY], timestamp });
+        apply(
+            &mut order,
+            Record::SessionClose {
+                sessions: vec![BUSY],
+                timestamp,
+            },
+        );
         order.ended.clear();
-        apply(&mut order, Record::SessionOpen { session: BUSY, timestamp });
+        apply(
+            &mut order,
+            Record::SessionOpen {
+                session: BUSY,
+                timestamp,
+            },
+        );
         assert_eq!(order.sessions[&BUSY].floor, 0);
         drain(&mut order, &mut rows);
-        assert_eq!(rows_of_replies(&rows), 1, "the row still holds the other session's reply");
+        assert_eq!(
+            rows_of_replies(&rows),
+            1,
+            "the row still holds the other session's reply"
+        );
         step(&mut order, BUSY, 1, 0);
         drain(&mut order, &mut rows);
     }

@@ -64,7 +64,10 @@ pub(super) struct DirtyRows {
 
 impl DirtyRows {
     pub(super) fn off() -> DirtyRows {
-        DirtyRows { is_off: true, ..DirtyRows::default() }
+        DirtyRows {
+            is_off: true,
+            ..DirtyRows::default()
+        }
     }
 
     pub(super) fn is_off(&self) -> bool {
@@ -153,13 +156,23 @@ impl RowKey {
         let corrupt = || Error::CorruptRow(format!("key {key:02x?}"));
         let (&tag, rest) = key.split_first().ok_or_else(corrupt)?;
         let word = |at: usize| -> Result<u64, Error> {
-            let bytes = rest.get(at..at + 8).and_then(|bytes| <[u8; 8]>::try_from(bytes).ok()).ok_or_else(corrupt)?;
+            let bytes = rest
+                .get(at..at + 8)
+                .and_then(|bytes| <[u8; 8]>::try_from(bytes).ok())
+                .ok_or_else(corrupt)?;
             Ok(u64::from_be_bytes(bytes))
         };
-        let id = || Ok::<_, Error>(CommandId { session: SessionId(word(0)?), sequence: word(8)? });
+        let id = || {
+            Ok::<_, Error>(CommandId {
+                session: SessionId(word(0)?),
+                sequence: word(8)?,
+            })
+        };
         let expect_len = |len: usize| if rest.len() == len { Ok(()) } else { Err(corrupt()) };
         match tag {
-            b'e' => expect_len(8).and_then(|()| word(0)).map(|session| RowKey::Ended(SessionId(session))),
+            b'e' => expect_len(8)
+                .and_then(|()| word(0))
+                .map(|session| RowKey::Ended(SessionId(session))),
             b'b' => expect_len(0).map(|()| RowKey::Copied),
             b'c' => expect_len(0).map(|()| RowKey::Members),
             b'f' => expect_len(0).map(|()| RowKey::Forced),
@@ -167,8 +180,12 @@ impl RowKey {
             b'm' => expect_len(0).map(|()| RowKey::Meta),
             b'o' => expect_len(16).and_then(|()| id()).map(RowKey::Settled),
             b'p' => expect_len(16).and_then(|()| id()).map(RowKey::Prepared),
-            b'r' => expect_len(8).and_then(|()| word(0)).map(|index| RowKey::Replies(LogIndex(index))),
-            b's' => expect_len(8).and_then(|()| word(0)).map(|session| RowKey::Session(SessionId(session))),
+            b'r' => expect_len(8)
+                .and_then(|()| word(0))
+                .map(|index| RowKey::Replies(LogIndex(index))),
+            b's' => expect_len(8)
+                .and_then(|()| word(0))
+                .map(|session| RowKey::Session(SessionId(session))),
             b'v' => expect_len(0).map(|()| RowKey::Level),
             _ => Err(corrupt()),
         }
@@ -202,7 +219,14 @@ impl OrderState {
                 RowKey::Level => state.level = decode_value(&value)?,
                 RowKey::Session(session) => {
                     let (opened, floor) = decode_value(&value)?;
-                    state.sessions.insert(session, Session { opened, floor, replies: BTreeMap::new() });
+                    state.sessions.insert(
+                        session,
+                        Session {
+                            opened,
+                            floor,
+                            replies: BTreeMap::new(),
+                        },
+                    );
                 }
                 RowKey::Ended(session) => {
                     state.ended.insert(session, decode_value(&value)?);
@@ -239,15 +263,29 @@ impl OrderState {
     /// dropped since it was written.
     fn load_replies(&mut self, row: LogIndex, replies: Vec<(CommandId, StoredReply)>) -> Result<(), Error> {
         if row > self.applied || replies.iter().any(|(_, stored)| stored.index > row) {
-            return Err(Error::CorruptRow(format!("row {row} contains replies to later entries")));
+            return Err(Error::CorruptRow(format!(
+                "row {row} contains replies to later entries"
+            )));
         }
 
         let mut kept = Vec::new();
         for (id, stored) in replies {
             // A reply is obsolete if it was acknowledged, or belongs to an earlier session with the same id.
             let wants = |session: &&mut Session| id.sequence >= session.floor && stored.index > session.opened;
-            let Some(session) = self.sessions.get_mut(&id.session).filter(wants) else { continue };
-            if session.replies.insert(id.sequence, StoredReply { row: Some(row), ..stored }).is_some() {
+            let Some(session) = self.sessions.get_mut(&id.session).filter(wants) else {
+                continue;
+            };
+            if session
+                .replies
+                .insert(
+                    id.sequence,
+                    StoredReply {
+                        row: Some(row),
+                        ..stored
+                    },
+                )
+                .is_some()
+            {
                 return Err(Error::CorruptRow(format!("two replies to {id}")));
             }
             kept.push(id);
@@ -277,7 +315,10 @@ impl OrderState {
         let sessions = self.sessions.keys().map(|&session| RowKey::Session(session));
         // Hash replies, not their rows: the assignment to rows differs between replicas.
         let replies = self.sessions.iter().flat_map(|(&session, state)| {
-            state.replies.iter().map(move |(&sequence, stored)| encode_value(&(session, sequence, stored)))
+            state
+                .replies
+                .iter()
+                .map(move |(&sequence, stored)| encode_value(&(session, sequence, stored)))
         });
         let prepared = self.prepared.ids().into_iter().map(RowKey::Prepared);
         let settled = self.settled.ids().into_iter().map(RowKey::Settled);
@@ -289,7 +330,8 @@ impl OrderState {
         let single = members.chain(level).chain(forced).chain(skipped).chain([RowKey::Meta]);
         let keys = single.chain(ended).chain(sessions).chain(prepared).chain(settled);
         let rows = keys.flat_map(|key| [key.encode(), self.row(key).unwrap_or_default()]);
-        rows.chain(replies).fold(0, |hash, bytes| xxh3_64_with_seed(&bytes, hash))
+        rows.chain(replies)
+            .fold(0, |hash, bytes| xxh3_64_with_seed(&bytes, hash))
     }
 
     /// The encoded value of a row; `None` if the row does not exist in this state.
@@ -305,9 +347,10 @@ impl OrderState {
                 clock: self.clock,
                 depends_on: Arc::clone(&self.depends_on),
             })),
-            RowKey::Session(session) => {
-                self.sessions.get(&session).map(|session| encode_value(&(session.opened, session.floor)))
-            }
+            RowKey::Session(session) => self
+                .sessions
+                .get(&session)
+                .map(|session| encode_value(&(session.opened, session.floor))),
             RowKey::Ended(session) => self.ended.get(&session).map(encode_value),
             RowKey::Replies(row) => self.replies_of_row(row).as_ref().map(encode_value),
             RowKey::Settled(id) => self.settled.get(id).map(encode_value::<SettledCommand>),

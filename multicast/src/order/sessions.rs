@@ -56,10 +56,14 @@ impl OrderState {
     /// Remembers a session that has just been closed.
     pub(super) fn remember_ended(&mut self, id: SessionId, session: &Session) {
         let unfinished = self.prepared.unsorted().map(|(id, _)| id);
-        let own = unfinished.chain(self.settled.unsorted().map(|(id, _)| id)).filter(|other| other.session == id);
+        let own = unfinished
+            .chain(self.settled.unsorted().map(|(id, _)| id))
+            .filter(|other| other.session == id);
         let last = session.replies.last_key_value().map(|(&sequence, _)| sequence);
         let heard_of = own.map(|own| own.sequence).chain(last).max();
-        let floor = heard_of.map_or(0, |sequence| sequence.saturating_add(1)).max(session.floor);
+        let floor = heard_of
+            .map_or(0, |sequence| sequence.saturating_add(1))
+            .max(session.floor);
         self.insert_ended(id, floor);
     }
 
@@ -72,10 +76,20 @@ impl OrderState {
     }
 
     fn insert_ended(&mut self, id: SessionId, floor: u64) {
-        self.ended.insert(id, EndedSession { index: self.applied, floor });
+        self.ended.insert(
+            id,
+            EndedSession {
+                index: self.applied,
+                floor,
+            },
+        );
         self.dirty.insert(RowKey::Ended(id));
         if self.ended.len() > ENDED_MAX {
-            let first = self.ended.iter().min_by_key(|(id, ended)| (ended.index, **id)).map(|(&id, _)| id);
+            let first = self
+                .ended
+                .iter()
+                .min_by_key(|(id, ended)| (ended.index, **id))
+                .map(|(&id, _)| id);
             first.into_iter().for_each(|id| self.forget_ended(id));
         }
     }
@@ -106,7 +120,9 @@ impl OrderState {
     }
 
     fn leaves_unacknowledged(&self, command: &Command, count: usize) -> bool {
-        let Some(session) = self.sessions.get(&command.id.session) else { return false };
+        let Some(session) = self.sessions.get(&command.id.session) else {
+            return false;
+        };
         let floor = command.acknowledged_below.min(command.id.sequence);
         session.replies.len() >= count && session.replies.range(floor..).count() >= count
     }
@@ -121,9 +137,19 @@ impl OrderState {
         acknowledged_below: u64,
     ) {
         let index = self.applied;
-        let Some(session) = self.sessions.get_mut(&id.session) else { return };
+        let Some(session) = self.sessions.get_mut(&id.session) else {
+            return;
+        };
         if id.sequence >= session.floor {
-            session.replies.insert(id.sequence, StoredReply { binding, index, result, row: None });
+            session.replies.insert(
+                id.sequence,
+                StoredReply {
+                    binding,
+                    index,
+                    result,
+                    row: None,
+                },
+            );
             self.note_reply(id);
         }
         self.raise_floor(id, acknowledged_below);
@@ -131,7 +157,9 @@ impl OrderState {
 
     /// Raises the session's floor and drops the replies below it.
     fn raise_floor(&mut self, id: CommandId, acknowledged_below: u64) {
-        let Some(session) = self.sessions.get_mut(&id.session) else { return };
+        let Some(session) = self.sessions.get_mut(&id.session) else {
+            return;
+        };
         // A client cannot have the reply to the command that it is sending.
         let floor = acknowledged_below.min(id.sequence);
         if floor <= session.floor {

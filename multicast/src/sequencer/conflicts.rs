@@ -92,8 +92,14 @@ impl Queue {
 
     /// The first waiter of each mode.
     fn firsts(&self) -> impl Iterator<Item = (OrderKey, Mode)> + '_ {
-        let by_mode = [(&self.reads, Mode::Read), (&self.adds, Mode::Add), (&self.writes, Mode::Write)];
-        by_mode.into_iter().filter_map(|(places, mode)| places.first().map(|place| (place, mode)))
+        let by_mode = [
+            (&self.reads, Mode::Read),
+            (&self.adds, Mode::Add),
+            (&self.writes, Mode::Write),
+        ];
+        by_mode
+            .into_iter()
+            .filter_map(|(places, mode)| places.first().map(|place| (place, mode)))
     }
 
     fn is_empty(&self) -> bool {
@@ -102,14 +108,18 @@ impl Queue {
 
     /// The first waiter that conflicts with `mode`, if it precedes `place`.
     fn blocker(&self, mode: Mode, place: OrderKey) -> Option<CommandId> {
-        let conflicting = self.firsts().filter(|(first, theirs)| theirs.conflicts(mode) && *first < place);
+        let conflicting = self
+            .firsts()
+            .filter(|(first, theirs)| theirs.conflicts(mode) && *first < place);
         conflicting.min().map(|((_, id), _)| id)
     }
 
     /// Wakes the commands at the head that a departed waiter of `mode` may have blocked, and that nothing else blocks
     /// at this key.
     fn wake_heads(&self, mode: Mode, wake: &mut VecDeque<CommandId>) {
-        let Some(((_, head), head_mode)) = self.firsts().min() else { return };
+        let Some(((_, head), head_mode)) = self.firsts().min() else {
+            return;
+        };
         if mode == Mode::Write && self.adds.first().is_some() {
             // Readers may be allowed to overtake the additions (see `blocker` of `Conflicts`), so all of them are
             // woken.
@@ -125,8 +135,17 @@ impl Queue {
             Mode::Add => &self.adds,
             Mode::Write => return wake.push_back(head),
         };
-        let others = self.firsts().filter(|(_, theirs)| theirs.conflicts(head_mode)).map(|(place, _)| place).min();
-        wake.extend(alike.iter().take_while(|place| others.is_none_or(|other| *place < other)).map(|(_, id)| id));
+        let others = self
+            .firsts()
+            .filter(|(_, theirs)| theirs.conflicts(head_mode))
+            .map(|(place, _)| place)
+            .min();
+        wake.extend(
+            alike
+                .iter()
+                .take_while(|place| others.is_none_or(|other| *place < other))
+                .map(|(_, id)| id),
+        );
     }
 }
 
@@ -153,16 +172,24 @@ impl Conflicts {
             if mode == Mode::Read && self.planted == Some(crate::planted::Planted::ReadsIgnored) {
                 continue;
             }
-            self.by_key.entry(key).or_default().of(mode).insert((timestamp, command.id));
+            self.by_key
+                .entry(key)
+                .or_default()
+                .of(mode)
+                .insert((timestamp, command.id));
         }
         self.waiting.insert(command.id, (timestamp, Arc::clone(command)));
     }
 
     /// Takes a command out; those that it may have kept waiting go to `wake`.
     pub(super) fn remove(&mut self, id: CommandId, wake: &mut VecDeque<CommandId>) {
-        let Some((timestamp, command)) = self.waiting.remove(&id) else { return };
+        let Some((timestamp, command)) = self.waiting.remove(&id) else {
+            return;
+        };
         for &(key, mode) in footprint(self.group, self.classic, &command) {
-            let Some(queue) = self.by_key.get_mut(&key) else { continue };
+            let Some(queue) = self.by_key.get_mut(&key) else {
+                continue;
+            };
             queue.of(mode).remove((timestamp, id));
             if queue.is_empty() {
                 self.by_key.remove(&key);
@@ -174,13 +201,17 @@ impl Conflicts {
 
     /// Moves a command to a later place; those that it may have kept waiting go to `wake`.
     pub(super) fn move_to(&mut self, id: CommandId, timestamp: Timestamp, wake: &mut VecDeque<CommandId>) {
-        let Some((before, command)) = self.waiting.get_mut(&id) else { return };
+        let Some((before, command)) = self.waiting.get_mut(&id) else {
+            return;
+        };
         let before = std::mem::replace(before, timestamp);
         if before == timestamp {
             return;
         }
         for &(key, mode) in footprint(self.group, self.classic, command) {
-            let Some(queue) = self.by_key.get_mut(&key) else { continue };
+            let Some(queue) = self.by_key.get_mut(&key) else {
+                continue;
+            };
             queue.of(mode).remove((before, id));
             queue.of(mode).insert((timestamp, id));
             queue.wake_heads(mode, wake);
@@ -195,15 +226,17 @@ impl Conflicts {
         let place = (timestamp, command.id);
         // If the machine allows it, a single-group command that only reads a key waits for writes, not for additions.
         let overtakes_additions = self.allows_overtaking && !command.is_multi_group();
-        footprint(self.group, self.classic, command).iter().find_map(|&(key, mode)| {
-            let queue = self.by_key.get(&key)?;
-            match mode {
-                Mode::Read if overtakes_additions => {
-                    queue.writes.first().filter(|first| *first < place).map(|(_, id)| id)
+        footprint(self.group, self.classic, command)
+            .iter()
+            .find_map(|&(key, mode)| {
+                let queue = self.by_key.get(&key)?;
+                match mode {
+                    Mode::Read if overtakes_additions => {
+                        queue.writes.first().filter(|first| *first < place).map(|(_, id)| id)
+                    }
+                    _ => queue.blocker(mode, place),
                 }
-                _ => queue.blocker(mode, place),
-            }
-        })
+            })
     }
 
     /// A conflicting command that comes before this waiting one.
@@ -214,5 +247,9 @@ impl Conflicts {
 }
 
 fn footprint(group: GroupId, classic: bool, command: &Command) -> &[(Key, Mode)] {
-    if classic { EVERYTHING } else { command.footprint(group).unwrap_or(&[]) }
+    if classic {
+        EVERYTHING
+    } else {
+        command.footprint(group).unwrap_or(&[])
+    }
 }

@@ -94,7 +94,9 @@ impl Sequencer {
             }
             Message::NotPrimary { hint } => {
                 let pause_ms = self.timing.heartbeat_ms;
-                let Some(peer) = self.peers.get_mut(&from.0) else { return };
+                let Some(peer) = self.peers.get_mut(&from.0) else {
+                    return;
+                };
                 if peer.not_primary(cx.now, from.1, hint, pause_ms) {
                     self.ask_again(cx, from.0);
                 }
@@ -103,8 +105,20 @@ impl Sequencer {
                 self.heard(cx, from);
                 self.handle_busy(cx, id, binding);
             }
-            Message::Reached { question, committed, last, version, incarnation } => {
-                let answer = ProgressReport { question, committed, last, version, incarnation };
+            Message::Reached {
+                question,
+                committed,
+                last,
+                version,
+                incarnation,
+            } => {
+                let answer = ProgressReport {
+                    question,
+                    committed,
+                    last,
+                    version,
+                    incarnation,
+                };
                 self.handle_reached(cx, from, answer);
             }
             Message::DependsOn { index } => Self::pad_log(cx, index),
@@ -117,7 +131,9 @@ impl Sequencer {
     fn heard(&mut self, cx: &mut CallContext<'_>, from: (GroupId, ReplicaId)) {
         self.note_contact(cx);
         let pause_ms = self.timing.heartbeat_ms;
-        let Some(peer) = self.peers.get_mut(&from.0) else { return };
+        let Some(peer) = self.peers.get_mut(&from.0) else {
+            return;
+        };
         if peer.heard(cx.now, from.1, pause_ms) {
             // Requests sent to the old primary may have been lost with it.
             self.ask_again(cx, from.0);
@@ -153,14 +169,19 @@ impl Sequencer {
             // Overloaded, or a destination is still unknown. The command holds locks at the sender, so ask for a retry
             // sooner than the regular resend.
             CommandStatus::New if !self.takes_foreign(command) || unknown_group.is_some() => {
-                unknown_group.into_iter().for_each(|group| Self::report_unknown_group(cx, group));
+                unknown_group
+                    .into_iter()
+                    .for_each(|group| Self::report_unknown_group(cx, group));
                 cx.send(from, Message::Busy { id, binding });
             }
             CommandStatus::New if cx.order.session_is_flooded(command) => {
                 // The client acknowledges not even refusals. Close its session: otherwise the other group could wait
                 // for ever, or refusals could pile up without bound.
                 let timestamp = self.next_timestamp(cx);
-                cx.append(Record::SessionClose { sessions: vec![id.session], timestamp });
+                cx.append(Record::SessionClose {
+                    sessions: vec![id.session],
+                    timestamp,
+                });
                 self.refuse(cx, command, Refusal::UnknownSession);
             }
             // The client has left too many replies unacknowledged.
@@ -206,14 +227,19 @@ impl Sequencer {
         if facts.timestamp.is_some_and(|timestamp| timestamp > TIMESTAMP_MAX) {
             return ignore(cx, from, "timestamp is out of range");
         }
-        if facts.contribution.as_ref().is_some_and(|contribution| !is_reasonable(contribution)) {
+        if facts
+            .contribution
+            .as_ref()
+            .is_some_and(|contribution| !is_reasonable(contribution))
+        {
             return ignore(cx, from, "contribution that is too large, or has an index out of range");
         }
 
         let is_either_forced = self.may_have_lost(cx, from.0);
         // A rejection that may be due to a force can arrive even after all timestamps were known.
-        let reports_loss =
-            facts.refused.is_some_and(|rejection| is_either_forced || self.may_have_lost(cx, rejection.by));
+        let reports_loss = facts
+            .refused
+            .is_some_and(|rejection| is_either_forced || self.may_have_lost(cx, rejection.by));
         let Some(multi) = self.multis.get_mut(id).filter(|multi| multi.binding == binding) else {
             return self.handle_facts_of_unknown(cx, from, &facts);
         };
@@ -228,7 +254,10 @@ impl Sequencer {
         };
 
         remote.closed |= facts.closed;
-        let has_new_timestamp = remote.timestamp.zip(facts.timestamp).is_some_and(|(known, told)| known != told);
+        let has_new_timestamp = remote
+            .timestamp
+            .zip(facts.timestamp)
+            .is_some_and(|(known, told)| known != told);
         let is_restamped = is_either_forced && has_new_timestamp;
         // After its `Commit`, this group may know only the final timestamp, `bound`. A greater one must be a restamp,
         // which `ask_about` reports to the others.
@@ -243,7 +272,11 @@ impl Sequencer {
         }
         if reports_loss && multi.stage == Stage::Committing && remote.contribution.is_none() {
             // It is too late to abort, but the state machine treats an empty contribution as a refusal.
-            let nothing = Contribution { value: Bytes::new(), index: LogIndex::ZERO, depends_on: Arc::default() };
+            let nothing = Contribution {
+                value: Bytes::new(),
+                index: LogIndex::ZERO,
+                depends_on: Arc::default(),
+            };
             remote.contribution = Some(nothing);
             self.awake.push_back(id);
         }
@@ -317,7 +350,13 @@ impl Sequencer {
     ) {
         if self.closing.len() < CLOSING_MAX {
             self.handle_tick(cx);
-            self.closing.push_back(PendingClose { after: cx.log.last().index, to, id, binding, answer });
+            self.closing.push_back(PendingClose {
+                after: cx.log.last().index,
+                to,
+                id,
+                binding,
+                answer,
+            });
         }
     }
 
@@ -327,7 +366,13 @@ impl Sequencer {
             if closing.after > cx.order.applied() {
                 break;
             }
-            if let Some(PendingClose { to, id, binding, answer, .. }) = self.closing.pop_front()
+            if let Some(PendingClose {
+                to,
+                id,
+                binding,
+                answer,
+                ..
+            }) = self.closing.pop_front()
                 && !self.multis.contains(id)
             {
                 match answer {
@@ -341,7 +386,10 @@ impl Sequencer {
     /// Keeps a timestamp that has arrived before its command, for use when the command is prepared.
     fn keep_early(&mut self, from: GroupId, facts: &Facts) {
         let Some(timestamp) = facts.timestamp else { return };
-        let fresh = || EarlyTimestamps { binding: facts.binding, timestamps: BTreeMap::new() };
+        let fresh = || EarlyTimestamps {
+            binding: facts.binding,
+            timestamps: BTreeMap::new(),
+        };
         let early = self.early.entry(facts.id).or_insert_with(fresh);
         if early.binding == facts.binding && self.peers.contains_key(&from) {
             early.timestamps.insert(from, timestamp);
@@ -355,8 +403,12 @@ impl Sequencer {
     pub(super) fn resend(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         let Some(multi) = self.multis.get(id) else { return };
         let after_ms = multi.resend_after_ms;
-        let lacking: Vec<GroupId> =
-            multi.others.iter().filter(|(_, remote)| multi.lacks(remote)).map(|(group, _)| group).collect();
+        let lacking: Vec<GroupId> = multi
+            .others
+            .iter()
+            .filter(|(_, remote)| multi.lacks(remote))
+            .map(|(group, _)| group)
+            .collect();
         for group in lacking {
             self.ask_about(cx, id, group);
         }
@@ -370,8 +422,12 @@ impl Sequencer {
     /// Repeats the requests for all facts that are missing from `group`.
     pub(super) fn ask_again(&mut self, cx: &mut CallContext<'_>, group: GroupId) {
         let lacks = |multi: &super::MultiCommand| multi.others.get(group).is_some_and(|remote| multi.lacks(remote));
-        let mut ids: Vec<CommandId> =
-            self.multis.unsorted().filter(|(_, multi)| lacks(multi)).map(|(id, _)| id).collect();
+        let mut ids: Vec<CommandId> = self
+            .multis
+            .unsorted()
+            .filter(|(_, multi)| lacks(multi))
+            .map(|(id, _)| id)
+            .collect();
         ids.sort_unstable();
         for id in ids {
             self.ask_about(cx, id, group);
@@ -384,7 +440,10 @@ impl Sequencer {
         let mut facts = self.released_facts(cx, id, multi.binding);
         // This group has committed and cannot abort. If the command was restamped, it asks the others to abort.
         if facts.contribution.is_some() && multi.stage == Stage::Committing {
-            facts.refused = multi.restamped_by.filter(|&group| self.may_have_lost(cx, group)).map(lost_by);
+            facts.refused = multi
+                .restamped_by
+                .filter(|&group| self.may_have_lost(cx, group))
+                .map(lost_by);
         }
 
         // The request for a timestamp is the proposal itself, because the other group may never have received the
@@ -427,13 +486,22 @@ impl Sequencer {
     /// under load.
     pub(super) fn queue_closed(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         let Some(multi) = self.multis.get(id) else { return };
-        let batch = if self.multis.len() < CLOSED_BATCH { 1 } else { CLOSED_BATCH };
+        let batch = if self.multis.len() < CLOSED_BATCH {
+            1
+        } else {
+            CLOSED_BATCH
+        };
         for group in multi.others.groups() {
             let Some(peer) = self.peers.get(&group) else { continue };
             let commands = self.closed.entry(group).or_default();
             commands.push((id, multi.binding));
             if commands.len() >= batch {
-                cx.send((group, peer.target()), Message::Closed { commands: std::mem::take(commands) });
+                cx.send(
+                    (group, peer.target()),
+                    Message::Closed {
+                        commands: std::mem::take(commands),
+                    },
+                );
             } else {
                 self.forget_due.get_or_insert(cx.now.after_ms(self.timing.forget_ms));
             }
@@ -445,7 +513,12 @@ impl Sequencer {
             if let Some(peer) = self.peers.get(&group)
                 && !commands.is_empty()
             {
-                cx.send((group, peer.target()), Message::Closed { commands: std::mem::take(commands) });
+                cx.send(
+                    (group, peer.target()),
+                    Message::Closed {
+                        commands: std::mem::take(commands),
+                    },
+                );
             }
         }
     }
@@ -473,19 +546,49 @@ fn is_reasonable(contribution: &Contribution) -> bool {
 
 /// Everything that the applied log says about a command.
 pub(super) fn own_facts(order: &OrderState, id: CommandId, binding: u64) -> Facts {
-    let nothing = Facts { id, binding, timestamp: None, contribution: None, refused: None, closed: false, ask: false };
+    let nothing = Facts {
+        id,
+        binding,
+        timestamp: None,
+        contribution: None,
+        refused: None,
+        closed: false,
+        ask: false,
+    };
     if let Some(prepared) = order.prepared().get(id) {
-        let contribution = prepared.committed.as_ref().map(|committed| committed.contribution.clone());
-        return Facts { timestamp: Some(prepared.timestamp), contribution, ..nothing };
+        let contribution = prepared
+            .committed
+            .as_ref()
+            .map(|committed| committed.contribution.clone());
+        return Facts {
+            timestamp: Some(prepared.timestamp),
+            contribution,
+            ..nothing
+        };
     }
     match order.settled().get(id).map(|settled| &settled.verdict) {
-        Some(Verdict::Executed { timestamp, contribution }) => {
+        Some(Verdict::Executed {
+            timestamp,
+            contribution,
+        }) => {
             let contribution = Some(contribution.clone());
-            Facts { timestamp: Some(*timestamp), contribution, closed: true, ..nothing }
+            Facts {
+                timestamp: Some(*timestamp),
+                contribution,
+                closed: true,
+                ..nothing
+            }
         }
         Some(Verdict::Refused(reason)) => {
-            let refused = Some(Rejection { by: order.group(), reason: *reason });
-            Facts { refused, closed: true, ..nothing }
+            let refused = Some(Rejection {
+                by: order.group(),
+                reason: *reason,
+            });
+            Facts {
+                refused,
+                closed: true,
+                ..nothing
+            }
         }
         None => nothing,
     }
@@ -493,7 +596,15 @@ pub(super) fn own_facts(order: &OrderState, id: CommandId, binding: u64) -> Fact
 
 /// Facts that only say that this group needs nothing more about the command.
 fn closed(id: CommandId, binding: u64) -> Facts {
-    Facts { id, binding, timestamp: None, contribution: None, refused: None, closed: true, ask: false }
+    Facts {
+        id,
+        binding,
+        timestamp: None,
+        contribution: None,
+        refused: None,
+        closed: true,
+        ask: false,
+    }
 }
 
 pub(super) fn answer_rejected(
@@ -503,9 +614,16 @@ pub(super) fn answer_rejected(
     binding: u64,
     rejection: Rejection,
 ) {
-    cx.send(to, Message::Facts(Facts { refused: Some(rejection), ..closed(id, binding) }));
+    cx.send(
+        to,
+        Message::Facts(Facts {
+            refused: Some(rejection),
+            ..closed(id, binding)
+        }),
+    );
 }
 
 fn ignore(cx: &mut CallContext<'_>, from: (GroupId, ReplicaId), reason: &'static str) {
-    cx.outputs.push_back(Output::Event(Event::IgnoredMessage { from, reason }));
+    cx.outputs
+        .push_back(Output::Event(Event::IgnoredMessage { from, reason }));
 }

@@ -34,7 +34,11 @@ pub(super) struct Mistake {
 impl RemoteFacts {
     /// Pretends that a missing contribution has arrived empty, for [`Planted::FinishEarly`].
     pub(super) fn assume_contribution(&mut self) {
-        let nothing = || Contribution { value: Bytes::new(), index: LogIndex::ZERO, depends_on: Arc::default() };
+        let nothing = || Contribution {
+            value: Bytes::new(),
+            index: LogIndex::ZERO,
+            depends_on: Arc::default(),
+        };
         self.contribution.get_or_insert_with(nothing);
     }
 }
@@ -70,17 +74,37 @@ impl Sequencer {
     /// The commands that still wait, each with its largest known timestamp and the groups whose timestamps it lacks.
     /// See [`crate::Core::wait_queue`].
     pub(crate) fn wait_queue(&self) -> WaitQueue {
-        let held = self.held.iter().map(|(&id, held)| Waiter { id, bound: held.timestamp, lacks: Vec::new() });
+        let held = self.held.iter().map(|(&id, held)| Waiter {
+            id,
+            bound: held.timestamp,
+            lacks: Vec::new(),
+        });
         let is_waiting =
             |multi: &MultiCommand| !matches!(multi.stage, Stage::Settled | Stage::Refusing | Stage::Aborting);
-        let multis = self.multis.unsorted().filter(|(_, multi)| is_waiting(multi)).map(|(id, multi)| {
-            let is_missing = |remote: &RemoteFacts| multi.stage == Stage::Preparing && remote.timestamp.is_none();
-            let lacks = multi.others.iter().filter(|(_, remote)| is_missing(remote)).map(|(group, _)| group).collect();
-            Waiter { id, bound: multi.bound, lacks }
-        });
+        let multis = self
+            .multis
+            .unsorted()
+            .filter(|(_, multi)| is_waiting(multi))
+            .map(|(id, multi)| {
+                let is_missing = |remote: &RemoteFacts| multi.stage == Stage::Preparing && remote.timestamp.is_none();
+                let lacks = multi
+                    .others
+                    .iter()
+                    .filter(|(_, remote)| is_missing(remote))
+                    .map(|(group, _)| group)
+                    .collect();
+                Waiter {
+                    id,
+                    bound: multi.bound,
+                    lacks,
+                }
+            });
         let mut waiting: Vec<Waiter> = held.chain(multis).collect();
         waiting.sort_by_key(|place| place.id);
-        WaitQueue { clock: self.clock, waiting }
+        WaitQueue {
+            clock: self.clock,
+            waiting,
+        }
     }
 
     /// Hashes the state that may affect behaviour while time stands still and no message is lost. Omits derived state
@@ -108,7 +132,11 @@ impl Sequencer {
                 if multi.stage == Stage::Preparing {
                     remote.timestamp.is_some().hash(state);
                 }
-                remote.contribution.as_ref().map(|contribution| &contribution.value).hash(state);
+                remote
+                    .contribution
+                    .as_ref()
+                    .map(|contribution| &contribution.value)
+                    .hash(state);
             }
         }
 

@@ -26,7 +26,10 @@ const PADDING_MAX: u64 = 16_384;
 
 /// The rejection of a command whose facts `group` has lost.
 pub(super) fn lost_by(group: GroupId) -> Rejection {
-    Rejection { by: group, reason: Refusal::StaleSequence }
+    Rejection {
+        by: group,
+        reason: Refusal::StaleSequence,
+    }
 }
 
 impl Sequencer {
@@ -39,7 +42,12 @@ impl Sequencer {
     /// if it or `other` was forced, or else any forced group. That may be a third destination, whose refusal has
     /// aborted the command here. `None` if no known group was forced.
     pub(super) fn cause_of_loss(&self, cx: &CallContext<'_>, other: GroupId) -> Option<GroupId> {
-        let third = || self.peers.iter().find(|(_, peer)| peer.was_forced()).map(|(group, _)| *group);
+        let third = || {
+            self.peers
+                .iter()
+                .find(|(_, peer)| peer.was_forced())
+                .map(|(group, _)| *group)
+        };
         self.may_have_lost(cx, other).then_some(self.group).or_else(third)
     }
 
@@ -47,7 +55,13 @@ impl Sequencer {
     pub(super) fn answer_lost(&self, cx: &mut CallContext<'_>, to: (GroupId, ReplicaId), id: CommandId, binding: u64) {
         // The asker believes in a loss only if a group involved was forced: the sender, the named group, or the asker
         // itself.
-        answer_rejected(cx, to, id, binding, lost_by(self.cause_of_loss(cx, to.0).unwrap_or(self.group)));
+        answer_rejected(
+            cx,
+            to,
+            id,
+            binding,
+            lost_by(self.cause_of_loss(cx, to.0).unwrap_or(self.group)),
+        );
     }
 
     /// As [`Sequencer::answer_lost`], for a command that this group might still prepare. The asker will finish the
@@ -61,7 +75,10 @@ impl Sequencer {
         binding: u64,
     ) {
         let status = cx.order.command_status(id, binding);
-        let is_open = matches!(status, CommandStatus::New | CommandStatus::Refused(Refusal::UnknownSession));
+        let is_open = matches!(
+            status,
+            CommandStatus::New | CommandStatus::Refused(Refusal::UnknownSession)
+        );
         if is_open && cx.log.membership().follows_force() {
             let groups = vec![self.group.min(to.0), self.group.max(to.0)];
             self.log_refusal(cx, (id, binding), groups, lost_by(self.group).reason);

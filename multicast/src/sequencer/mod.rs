@@ -151,7 +151,10 @@ pub(crate) struct CallContext<'a> {
 impl CallContext<'_> {
     fn append(&mut self, record: Record) {
         let appended = self.log.append(record);
-        assert!(appended.is_some(), "a sequencer exists only while its replica is primary");
+        assert!(
+            appended.is_some(),
+            "a sequencer exists only while its replica is primary"
+        );
     }
 
     fn send(&mut self, to: (GroupId, ReplicaId), message: Message) {
@@ -183,7 +186,10 @@ impl Sequencer {
             multis: ByCommand::new(),
             load: Load::default(),
             early: BTreeMap::new(),
-            peers: directory.iter().map(|(&group, members)| (group, Peer::new(cx.now, members))).collect(),
+            peers: directory
+                .iter()
+                .map(|(&group, members)| (group, Peer::new(cx.now, members)))
+                .collect(),
             awake: VecDeque::new(),
             timers: BTreeSet::new(),
             forgettable: Vec::new(),
@@ -207,7 +213,11 @@ impl Sequencer {
         }
         let mut peer = Peer::new(cx.now, members);
         // An earlier primary may have known the group, and have logged commands that are shared with it.
-        peer.unfinished = self.multis.unsorted().filter(|(_, multi)| multi.others.get(group).is_some()).count();
+        peer.unfinished = self
+            .multis
+            .unsorted()
+            .filter(|(_, multi)| multi.others.get(group).is_some())
+            .count();
         self.peers.insert(group, peer);
         self.ask_again(cx, group);
         self.inquire_if_claimed(cx, group);
@@ -299,7 +309,11 @@ impl Sequencer {
             }
             SessionChange::Open(session) => {
                 return cx.append(match owner {
-                    Some(owner) => Record::OwnedSessionOpen { session, timestamp, owner },
+                    Some(owner) => Record::OwnedSessionOpen {
+                        session,
+                        timestamp,
+                        owner,
+                    },
                     None => Record::SessionOpen { session, timestamp },
                 });
             }
@@ -307,10 +321,16 @@ impl Sequencer {
                 (session, Decline::Refused(Refusal::UnknownSession))
             }
             SessionChange::Close(session) => {
-                return cx.append(Record::SessionClose { sessions: vec![session], timestamp });
+                return cx.append(Record::SessionClose {
+                    sessions: vec![session],
+                    timestamp,
+                });
             }
         };
-        cx.outputs.push_back(Output::SessionDeclined { session: declined.0, reason: declined.1 });
+        cx.outputs.push_back(Output::SessionDeclined {
+            session: declined.0,
+            reason: declined.1,
+        });
     }
 
     /// Logs the time.
@@ -378,7 +398,10 @@ impl Sequencer {
     /// Declines all unlogged commands when this replica stops being primary.
     pub(crate) fn abandon(self, hint: Option<ReplicaId>, outputs: &mut VecDeque<Output>) {
         for &id in self.held.keys().chain(self.unproven.keys()) {
-            outputs.push_back(Output::Declined { id, reason: Decline::NotPrimary { hint } });
+            outputs.push_back(Output::Declined {
+                id,
+                reason: Decline::NotPrimary { hint },
+            });
         }
     }
 
@@ -389,7 +412,9 @@ impl Sequencer {
     /// The groups that have not answered for `silence_ms`, each with the start of its silence.
     pub(crate) fn silent_groups(&self, now: Time) -> Vec<(GroupId, Time)> {
         let since = |(&group, peer): (&GroupId, &Peer)| {
-            let since = peer.silent_since().filter(|_| peer.is_silent(now, self.timing.silence_ms));
+            let since = peer
+                .silent_since()
+                .filter(|_| peer.is_silent(now, self.timing.silence_ms));
             since.map(|since| (group, since))
         };
         self.peers.iter().filter_map(since).collect()
@@ -397,8 +422,11 @@ impl Sequencer {
 
     /// The multi-group commands that are not forgotten yet, the oldest first.
     pub(crate) fn unfinished(&self, order: &OrderState) -> Vec<Unfinished> {
-        let mut unfinished: Vec<Unfinished> =
-            self.multis.unsorted().map(|(id, multi)| multi.describe(id, self.group, &self.conflicts, order)).collect();
+        let mut unfinished: Vec<Unfinished> = self
+            .multis
+            .unsorted()
+            .map(|(id, multi)| multi.describe(id, self.group, &self.conflicts, order))
+            .collect();
         unfinished.sort_by_key(|unfinished| (unfinished.since, unfinished.id));
         unfinished
     }
@@ -407,8 +435,20 @@ impl Sequencer {
     pub(crate) fn held(&self) -> Vec<Unfinished> {
         let describe = |(&id, held): (&CommandId, &BlockedCommand)| {
             let stalled = || self.stalled.blocker(&held.command, Timestamp(u64::MAX));
-            let waits_for = self.conflicts.blocker_of(id).or_else(stalled).map(Wait::Conflict).into_iter().collect();
-            Unfinished { id, groups: vec![self.group], since: held.since, locks_keys: false, waits_for }
+            let waits_for = self
+                .conflicts
+                .blocker_of(id)
+                .or_else(stalled)
+                .map(Wait::Conflict)
+                .into_iter()
+                .collect();
+            Unfinished {
+                id,
+                groups: vec![self.group],
+                since: held.since,
+                locks_keys: false,
+                waits_for,
+            }
         };
         let mut held: Vec<Unfinished> = self.held.iter().map(describe).collect();
         held.sort_by_key(|held| (held.since, held.id));
@@ -429,7 +469,14 @@ impl Sequencer {
         if is_blocked {
             self.conflicts.insert(&command, timestamp);
             self.awake.push_back(command.id);
-            self.held.insert(command.id, BlockedCommand { timestamp, command, since: cx.now });
+            self.held.insert(
+                command.id,
+                BlockedCommand {
+                    timestamp,
+                    command,
+                    since: cx.now,
+                },
+            );
         } else {
             cx.append(Record::Single { command, timestamp });
         }
@@ -498,12 +545,18 @@ fn is_well_formed(command: &Command) -> bool {
         && command.clock.is_sound()
         && destinations.len() <= DESTINATIONS_MAX
         && destinations.is_sorted_by(|a, b| a.group < b.group)
-        && destinations.iter().all(|destination| destination.footprint.is_sorted_by(|a, b| a.0 < b.0))
+        && destinations
+            .iter()
+            .all(|destination| destination.footprint.is_sorted_by(|a, b| a.0 < b.0))
 }
 
 /// A command's size as counted against the limits.
 fn len_bytes(command: &Command) -> usize {
-    let keys: usize = command.destinations.iter().map(|destination| destination.footprint.len()).sum();
+    let keys: usize = command
+        .destinations
+        .iter()
+        .map(|destination| destination.footprint.len())
+        .sum();
     command.payload.len() + keys * KEY_BYTES + COMMAND_BYTES
 }
 

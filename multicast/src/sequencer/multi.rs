@@ -163,7 +163,13 @@ impl MultiCommand {
             Stage::Committing | Stage::Finishing | Stage::Aborting | Stage::Refusing => vec![Wait::OwnLog],
         };
         let locks_keys = order.prepared().contains(id);
-        Unfinished { id, groups, since: self.since, locks_keys, waits_for }
+        Unfinished {
+            id,
+            groups,
+            since: self.since,
+            locks_keys,
+            waits_for,
+        }
     }
 }
 
@@ -198,7 +204,13 @@ impl Sequencer {
     }
 
     fn rebuild_settled(&mut self, cx: &CallContext<'_>, id: CommandId, settled: &SettledCommand) {
-        self.insert_multi(cx.now, id, settled.binding, Stage::Settled, settled.groups.iter().copied());
+        self.insert_multi(
+            cx.now,
+            id,
+            settled.binding,
+            Stage::Settled,
+            settled.groups.iter().copied(),
+        );
         self.note_executed(cx, id);
     }
 
@@ -226,7 +238,13 @@ impl Sequencer {
         }
 
         for group in command.groups().filter(|&group| group != own) {
-            self.ask(cx, group, Message::Propose { command: Arc::clone(&command) });
+            self.ask(
+                cx,
+                group,
+                Message::Propose {
+                    command: Arc::clone(&command),
+                },
+            );
         }
         self.prepare(cx, &command);
     }
@@ -239,7 +257,10 @@ impl Sequencer {
         }
         let id = command.id;
         let timestamp = self.next_timestamp(cx);
-        cx.append(Record::Prepare { command: Arc::clone(command), timestamp });
+        cx.append(Record::Prepare {
+            command: Arc::clone(command),
+            timestamp,
+        });
         let binding = command.binding();
         self.insert_multi(cx.now, id, binding, Stage::Preparing, command.groups());
         self.attach_command(command, timestamp);
@@ -266,7 +287,12 @@ impl Sequencer {
     ) {
         self.early.remove(&id);
         self.insert_multi(cx.now, id, binding, Stage::Refusing, groups.iter().copied());
-        cx.append(Record::Refuse { id, binding, groups, reason });
+        cx.append(Record::Refuse {
+            id,
+            binding,
+            groups,
+            reason,
+        });
     }
 
     fn insert_multi(
@@ -290,7 +316,9 @@ impl Sequencer {
 
     /// Stores the command's content, counts it as load, and queues it among the conflicting commands at `bound`.
     fn attach_command(&mut self, command: &Arc<Command>, bound: Timestamp) {
-        let Some(multi) = self.multis.get_mut(command.id) else { return };
+        let Some(multi) = self.multis.get_mut(command.id) else {
+            return;
+        };
         multi.command = Some(Arc::clone(command));
         multi.bound = bound;
         multi.load_bytes = len_bytes(command);
@@ -301,13 +329,19 @@ impl Sequencer {
     /// Records another destination's timestamp, which may move the command to a later place in the conflict queues.
     pub(super) fn learn_timestamp(&mut self, id: CommandId, group: GroupId, timestamp: Timestamp) {
         let Some(multi) = self.multis.get_mut(id) else { return };
-        let Some(remote) = multi.others.get_mut(group) else { return };
+        let Some(remote) = multi.others.get_mut(group) else {
+            return;
+        };
         if multi.stage != Stage::Preparing || remote.timestamp.is_some() {
             return;
         }
         remote.timestamp = Some(timestamp);
         #[cfg(feature = "explore")]
-        let timestamp = if self.mistake.planted == Some(Planted::OwnTimestamp) { multi.bound } else { timestamp };
+        let timestamp = if self.mistake.planted == Some(Planted::OwnTimestamp) {
+            multi.bound
+        } else {
+            timestamp
+        };
         multi.bound = multi.bound.max(timestamp);
         self.conflicts.move_to(id, multi.bound, &mut self.awake);
         self.awake.push_back(id);
@@ -326,7 +360,10 @@ impl Sequencer {
             // If another destination has contributed or closed already, it may have answered an earlier `Prepare` of
             // this group, which the force has lost too.
             multi.may_have_answered |= cx.log.membership().follows_force()
-                && multi.others.iter().any(|(_, remote)| remote.closed || remote.contribution.is_some());
+                && multi
+                    .others
+                    .iter()
+                    .any(|(_, remote)| remote.closed || remote.contribution.is_some());
             // Commands that arrive from now on are ordered after this one.
             self.clock = self.clock.max(multi.bound);
         }
@@ -342,32 +379,47 @@ impl Sequencer {
         // Avoid holding locks for as long as a dead group or region is away. `Yield` ends the command without effect,
         // and its client retries. `CommitAlone` goes on without the members in other regions.
         if multi.stage == Stage::Ordered && self.conflicts.allows_overtaking && cx.order.level() >= YIELD_LEVEL {
-            let stalled = multi.command.as_ref().and_then(|command| self.stalled.blocker(command, multi.bound));
+            let stalled = multi
+                .command
+                .as_ref()
+                .and_then(|command| self.stalled.blocker(command, multi.bound));
             let is_behind_stalled = is_blocked && stalled.is_some_and(|stalled| stalled != id);
             // True if the contribution would have to wait for members in other regions, and those are all silent.
             let is_alone = spread::would_stall(cx, multi);
             if is_behind_stalled || multi.may_have_answered || (is_alone && !spread::stays_in_region(cx, multi)) {
                 multi.stage = Stage::Committing;
                 multi.stake = Stake::Nothing;
-                cx.append(Record::Yield { id, timestamp: multi.bound });
+                cx.append(Record::Yield {
+                    id,
+                    timestamp: multi.bound,
+                });
                 self.conflicts.remove(id, &mut self.awake);
             } else if is_alone && !is_blocked {
                 multi.stage = Stage::Committing;
                 multi.stake = Stake::Agreement;
-                cx.append(Record::CommitAlone { id, timestamp: multi.bound });
+                cx.append(Record::CommitAlone {
+                    id,
+                    timestamp: multi.bound,
+                });
             }
         }
 
         if multi.stage == Stage::Ordered && !is_blocked {
             multi.stage = Stage::Committing;
-            cx.append(Record::Commit { id, timestamp: multi.bound });
+            cx.append(Record::Commit {
+                id,
+                timestamp: multi.bound,
+            });
             if multi.needs_order_alone {
                 self.conflicts.remove(id, &mut self.awake);
             }
         }
         #[cfg(feature = "explore")]
         if multi.stage == Stage::Committing && self.mistake.planted == Some(Planted::FinishEarly) {
-            multi.others.iter_mut().for_each(|(_, remote)| remote.assume_contribution());
+            multi
+                .others
+                .iter_mut()
+                .for_each(|(_, remote)| remote.assume_contribution());
         }
 
         // Conflicting commands may follow as soon as `Finish` is appended, because the log keeps them behind it.
@@ -463,7 +515,10 @@ impl Sequencer {
         if multi.binding != binding {
             // A command in flight may vanish with this primary, which frees its id.
             if let CommandStatus::Refused(reason @ Refusal::IdReused) = cx.order.command_status(id, binding) {
-                cx.outputs.push_back(Output::Declined { id, reason: Decline::Refused(reason) });
+                cx.outputs.push_back(Output::Declined {
+                    id,
+                    reason: Decline::Refused(reason),
+                });
             }
             return;
         }
@@ -549,7 +604,9 @@ impl Sequencer {
 
     /// Handles a command's timer. True if a resend is due; otherwise schedules the timer again.
     pub(super) fn is_due(&mut self, id: CommandId, now: Time) -> bool {
-        let Some(multi) = self.multis.get_mut(id) else { return false };
+        let Some(multi) = self.multis.get_mut(id) else {
+            return false;
+        };
         multi.timer_at = None;
         let is_due = multi.resend_due <= now;
         if !is_due {

@@ -127,7 +127,8 @@ impl Peer {
 
     /// True if no `HowFar` was sent within the last `interval_ms`.
     pub(super) fn last_inquired_before(&self, now: Time, interval_ms: u64) -> bool {
-        self.inquired_at.is_none_or(|inquired_at| now.ms_since(inquired_at) >= interval_ms)
+        self.inquired_at
+            .is_none_or(|inquired_at| now.ms_since(inquired_at) >= interval_ms)
     }
 
     /// Records a message from the group's primary. True if the target changed and requests should be resent at once.
@@ -139,7 +140,9 @@ impl Peer {
     /// Allows one immediate resend per `pause_ms`. Two replicas that point at each other, or that both take themselves
     /// for primary, must not keep the network busy.
     fn may_redirect(&mut self, now: Time, pause_ms: u64) -> bool {
-        let may = self.redirected.is_none_or(|redirected| now.ms_since(redirected) >= pause_ms);
+        let may = self
+            .redirected
+            .is_none_or(|redirected| now.ms_since(redirected) >= pause_ms);
         if may {
             self.redirected = Some(now);
         }
@@ -158,7 +161,10 @@ impl Peer {
     /// Makes `hint` the target or, without a hint, the next voter in turn.
     fn aim(&mut self, now: Time, hint: Option<ReplicaId>) {
         let voters = self.voters();
-        let at = voters.iter().position(|&voter| voter == self.target).unwrap_or(voters.len() - 1);
+        let at = voters
+            .iter()
+            .position(|&voter| voter == self.target)
+            .unwrap_or(voters.len() - 1);
         self.target = hint.unwrap_or(voters[(at + 1) % voters.len()]);
         self.target_since = now;
     }
@@ -176,7 +182,8 @@ impl Peer {
     }
 
     pub(super) fn is_silent(&self, now: Time, silence_ms: u64) -> bool {
-        self.unanswered_since.is_some_and(|since| now.ms_since(since) >= silence_ms)
+        self.unanswered_since
+            .is_some_and(|since| now.ms_since(since) >= silence_ms)
     }
 }
 

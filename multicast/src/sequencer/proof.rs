@@ -107,10 +107,22 @@ impl Sequencer {
     fn hold_unproven(&mut self, cx: &mut CallContext<'_>, command: Arc<Command>, proof: Proof) {
         self.serial += 1;
         self.load.add(len_bytes(&command));
-        let (id, serial, due) = (command.id, self.serial, cx.now.after_ms(self.timing.resend_ms.saturating_mul(2)));
+        let (id, serial, due) = (
+            command.id,
+            self.serial,
+            cx.now.after_ms(self.timing.resend_ms.saturating_mul(2)),
+        );
         self.proof_due.get_or_insert(cx.now.after_ms(self.timing.resend_ms));
         let groups: Vec<GroupId> = self.claims(cx, &command).map(|(group, ..)| group).collect();
-        self.unproven.insert(id, UnprovenCommand { command, serial, due, proof });
+        self.unproven.insert(
+            id,
+            UnprovenCommand {
+                command,
+                serial,
+                due,
+                proof,
+            },
+        );
 
         // Do not replace a recent question that is still open. When it is answered, `handle_reached` asks again for the
         // commands that came later.
@@ -135,7 +147,12 @@ impl Sequencer {
         let renew_ms = self.timing.resend_ms.max(self.timing.eager_ms / 2);
         for (group, index) in command.clock.claims() {
             let moves = index > cx.order.depends_on().index(group);
-            if moves && self.peers.get(&group).is_some_and(|peer| peer.last_inquired_before(cx.now, renew_ms)) {
+            if moves
+                && self
+                    .peers
+                    .get(&group)
+                    .is_some_and(|peer| peer.last_inquired_before(cx.now, renew_ms))
+            {
                 self.inquire(cx, group);
             }
         }
@@ -145,9 +162,14 @@ impl Sequencer {
     fn inquire(&mut self, cx: &mut CallContext<'_>, group: GroupId) {
         self.serial += 1;
         let question = self.serial;
-        let Some(peer) = self.peers.get_mut(&group) else { return Self::report_unknown_group(cx, group) };
+        let Some(peer) = self.peers.get_mut(&group) else {
+            return Self::report_unknown_group(cx, group);
+        };
         peer.inquired_at = Some(cx.now);
-        peer.inquiry = Some(Inquiry { question, lasts: std::collections::BTreeMap::new() });
+        peer.inquiry = Some(Inquiry {
+            question,
+            lasts: std::collections::BTreeMap::new(),
+        });
         for voter in peer.voters() {
             cx.send((group, voter), Message::HowFar { question });
         }
@@ -167,7 +189,13 @@ impl Sequencer {
         &mut self,
         cx: &mut CallContext<'_>,
         from: (GroupId, ReplicaId),
-        ProgressReport { question, committed, last, version, incarnation }: ProgressReport,
+        ProgressReport {
+            question,
+            committed,
+            last,
+            version,
+            incarnation,
+        }: ProgressReport,
     ) {
         let group = from.0;
         let Some(peer) = self.peers.get_mut(&group) else { return };
@@ -181,7 +209,12 @@ impl Sequencer {
             peer.reached_by_members = peer.reached_by_members.max(committed);
         }
         if version > peer.version() {
-            cx.send(from, Message::AskMembers { version: peer.version() });
+            cx.send(
+                from,
+                Message::AskMembers {
+                    version: peer.version(),
+                },
+            );
         }
 
         // An answer from a newer membership does not count, since a different quorum may have committed under that one.
@@ -189,7 +222,10 @@ impl Sequencer {
         let counts = version <= peer.version() && peer.is_voter(from.1, incarnation);
         let quorum_size = peer.quorum_size();
         let reached = peer.reached;
-        let asked = peer.inquiry.as_mut().filter(|inquiry| counts && inquiry.question == question);
+        let asked = peer
+            .inquiry
+            .as_mut()
+            .filter(|inquiry| counts && inquiry.question == question);
         // The highest index that a client can have seen, once a quorum has answered the open question.
         let judged = asked.and_then(|inquiry| {
             inquiry.lasts.insert(from.1, last);
@@ -210,7 +246,12 @@ impl Sequencer {
     /// Clips to `longest` the claims of commands that arrived before `question`: they cannot have seen more.
     fn clip_claims(&mut self, group: GroupId, question: u64, longest: LogIndex) {
         for unproven in self.unproven.values_mut().filter(|unproven| unproven.serial < question) {
-            if unproven.command.clock.claims().any(|(of, index)| of == group && index > longest) {
+            if unproven
+                .command
+                .clock
+                .claims()
+                .any(|(of, index)| of == group && index > longest)
+            {
                 Arc::make_mut(&mut unproven.command).clock.clip(group, longest);
             }
         }
@@ -218,7 +259,10 @@ impl Sequencer {
 
     /// Submits the commands that are now proven, in order of arrival.
     fn release_proven(&mut self, cx: &mut CallContext<'_>) {
-        let proven = self.unproven.iter().filter(|(_, unproven)| self.is_proven(cx, &unproven.command));
+        let proven = self
+            .unproven
+            .iter()
+            .filter(|(_, unproven)| self.is_proven(cx, &unproven.command));
         let mut proven: Vec<(u64, CommandId)> = proven.map(|(&id, unproven)| (unproven.serial, id)).collect();
         proven.sort_unstable();
         for (_, id) in proven {
@@ -239,10 +283,16 @@ impl Sequencer {
         self.proof_due = None;
         self.release_proven(cx);
 
-        let due: Vec<CommandId> =
-            self.unproven.iter().filter(|(_, unproven)| unproven.due <= cx.now).map(|(&id, _)| id).collect();
+        let due: Vec<CommandId> = self
+            .unproven
+            .iter()
+            .filter(|(_, unproven)| unproven.due <= cx.now)
+            .map(|(&id, _)| id)
+            .collect();
         for id in due {
-            let Some(unproven) = self.take_unproven(id) else { continue };
+            let Some(unproven) = self.take_unproven(id) else {
+                continue;
+            };
             let implausible = self.claims(cx, &unproven.command).find(|(group, index, peer)| {
                 let silent_s = peer.map_or(0, |peer| cx.now.ms_since(peer.reached_at) / 1000);
                 let unseen_max = UNSEEN_MAX.saturating_add(silent_s.saturating_mul(UNSEEN_PER_SECOND_MAX));
@@ -272,5 +322,6 @@ impl Sequencer {
 
 /// A lower bound of another group's commit index.
 fn known(cx: &CallContext<'_>, group: GroupId, peer: Option<&Peer>) -> LogIndex {
-    peer.map_or(LogIndex::ZERO, |peer| peer.reached).max(cx.order.depends_on().index(group))
+    peer.map_or(LogIndex::ZERO, |peer| peer.reached)
+        .max(cx.order.depends_on().index(group))
 }

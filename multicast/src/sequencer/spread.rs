@@ -110,7 +110,15 @@ impl Sequencer {
 
         for id in self.multis.ids() {
             let is_settled = self.multis.get(id).is_some_and(|multi| multi.stage == Stage::Settled);
-            self.withhold(cx, id, if is_settled { Withheld::Closed } else { Withheld::Contribution });
+            self.withhold(
+                cx,
+                id,
+                if is_settled {
+                    Withheld::Closed
+                } else {
+                    Withheld::Contribution
+                },
+            );
         }
     }
 
@@ -130,7 +138,11 @@ impl Sequencer {
             && index <= self.spread.reached.max(self.spread.waived)
         {
             // A takeover waits even if its entry is waived, but must not hold up the facts behind it.
-            if self.multis.get(id).is_some_and(|multi| !self.spread.has_released(multi, index)) {
+            if self
+                .multis
+                .get(id)
+                .is_some_and(|multi| !self.spread.has_released(multi, index))
+            {
                 at += 1;
                 continue;
             }
@@ -144,7 +156,9 @@ impl Sequencer {
     pub(super) fn released_facts(&self, cx: &CallContext<'_>, id: CommandId, binding: u64) -> Facts {
         let mut facts = own_facts(cx.order, id, binding);
         if let Some(multi) = self.multis.get(id) {
-            facts.contribution.take_if(|contribution| !self.spread.has_released(multi, contribution.index));
+            facts
+                .contribution
+                .take_if(|contribution| !self.spread.has_released(multi, contribution.index));
             facts.closed &= self.spread.has_released(multi, multi.executed_by);
         }
         facts
@@ -185,27 +199,41 @@ pub(super) fn would_stall(cx: &CallContext<'_>, multi: &MultiCommand) -> bool {
 
 /// What a failover of this group could lose of the command. Never more than the stake already recorded.
 fn stake_in(cx: &CallContext<'_>, multi: &MultiCommand) -> Stake {
-    multi.command.as_ref().map_or(multi.stake, |command| multi.stake.min((cx.config.stake)(cx.config.group, command)))
+    multi.command.as_ref().map_or(multi.stake, |command| {
+        multi.stake.min((cx.config.stake)(cx.config.group, command))
+    })
 }
 
 /// True if all other destinations have a quorum in this region, so that they keep working when it is cut off.
 pub(super) fn stays_in_region(cx: &CallContext<'_>, multi: &MultiCommand) -> bool {
     let is_here = |members| has_quorum_near(cx.config, members, cx.config.replica);
-    multi.others.groups().all(|group| cx.directory.get(&group).is_some_and(is_here))
+    multi
+        .others
+        .groups()
+        .all(|group| cx.directory.get(&group).is_some_and(is_here))
 }
 
 /// True if the voters in the region of `node` form a quorum of `members`.
 fn has_quorum_near(config: &Config, members: &Membership, node: ReplicaId) -> bool {
-    let Some(region) = config.regions.get(&node) else { return false };
-    members.voters().filter(|voter| config.regions.get(&voter.replica) == Some(region)).count() >= members.quorum_size()
+    let Some(region) = config.regions.get(&node) else {
+        return false;
+    };
+    members
+        .voters()
+        .filter(|voter| config.regions.get(&voter.replica) == Some(region))
+        .count()
+        >= members.quorum_size()
 }
 
 /// The longest log of a far member, and the time of the last answer from one. `None` if no fact has to wait: the group
 /// has no far member, or its level is too low.
 fn far_progress(cx: &CallContext<'_>) -> Option<(LogIndex, Time)> {
     let regions = &cx.config.regions;
-    let own = regions.get(&cx.config.replica).filter(|_| cx.order.level() >= SPREAD_LEVEL)?;
-    cx.log.best_of(|replica| regions.get(&replica).is_some_and(|region| region != own))
+    let own = regions
+        .get(&cx.config.replica)
+        .filter(|_| cx.order.level() >= SPREAD_LEVEL)?;
+    cx.log
+        .best_of(|replica| regions.get(&replica).is_some_and(|region| region != own))
 }
 
 /// The messages with which a follower that has applied the `Commit` of `id` passes the contribution to the other
@@ -218,19 +246,32 @@ pub(crate) fn relay(
 ) -> Vec<Output> {
     let region_of = |replica| config.regions.get(&replica);
     let own = region_of(config.replica);
-    let Some(prepared) = order.prepared().get(id).filter(|_| own.is_some() && order.level() >= SPREAD_LEVEL) else {
+    let Some(prepared) = order
+        .prepared()
+        .get(id)
+        .filter(|_| own.is_some() && order.level() >= SPREAD_LEVEL)
+    else {
         return Vec::new();
     };
 
     let founders = Membership::genesis(config.voters());
     let members = order.membership().map_or(&founders, |members| members);
-    if !members.voters().any(|voter| region_of(voter.replica) != own && has_quorum_near(config, members, voter.replica))
+    if !members
+        .voters()
+        .any(|voter| region_of(voter.replica) != own && has_quorum_near(config, members, voter.replica))
     {
         return Vec::new();
     }
 
-    let others = prepared.command.groups().filter_map(|group| directory.get_key_value(&group));
+    let others = prepared
+        .command
+        .groups()
+        .filter_map(|group| directory.get_key_value(&group));
     let voters = others.flat_map(|(&group, members)| members.voters().map(move |voter| (group, voter.replica)));
     let near = voters.filter(|&(_, replica)| region_of(replica) == own);
-    near.map(|to| Output::Send { to, message: Message::Relayed(own_facts(order, id, prepared.binding)) }).collect()
+    near.map(|to| Output::Send {
+        to,
+        message: Message::Relayed(own_facts(order, id, prepared.binding)),
+    })
+    .collect()
 }

@@ -29,8 +29,13 @@ impl Sequencer {
 
     /// Wakes all commands that wait for a conflicting one.
     pub(super) fn wake_blocked(&mut self) {
-        let ordered = self.multis.sorted().into_iter().filter(|(_, multi)| multi.stage == Stage::Ordered);
-        self.awake.extend(self.held.keys().copied().chain(ordered.map(|(id, _)| id)));
+        let ordered = self
+            .multis
+            .sorted()
+            .into_iter()
+            .filter(|(_, multi)| multi.stage == Stage::Ordered);
+        self.awake
+            .extend(self.held.keys().copied().chain(ordered.map(|(id, _)| id)));
     }
 
     /// Called when a command has advanced or ended. If it was stalled, this wakes the held commands in the order of

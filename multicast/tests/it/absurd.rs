@@ -29,7 +29,11 @@ struct Absurd(Rnd);
 impl Absurd {
     fn number(&mut self) -> u64 {
         let edge = [0, 1, 1 << 32, u64::MAX / 2, u64::MAX / 2 + 1, u64::MAX - 1, u64::MAX];
-        if self.0.chance(150) { *self.0.pick(&edge) } else { self.0.below(12) }
+        if self.0.chance(150) {
+            *self.0.pick(&edge)
+        } else {
+            self.0.below(12)
+        }
     }
 
     fn flag(&mut self) -> bool {
@@ -41,11 +45,19 @@ impl Absurd {
     }
 
     fn group(&mut self) -> GroupId {
-        GroupId(if self.0.chance(50) { self.0.next() as u16 } else { self.0.below(3) as u16 })
+        GroupId(if self.0.chance(50) {
+            self.0.next() as u16
+        } else {
+            self.0.below(3) as u16
+        })
     }
 
     fn replica(&mut self) -> ReplicaId {
-        ReplicaId(if self.0.chance(50) { self.0.next() as u32 } else { self.0.range(1, 3) as u32 })
+        ReplicaId(if self.0.chance(50) {
+            self.0.next() as u32
+        } else {
+            self.0.range(1, 3) as u32
+        })
     }
 
     fn index(&mut self) -> LogIndex {
@@ -58,15 +70,24 @@ impl Absurd {
 
     fn ballot(&mut self) -> Ballot {
         let owner = self.replica();
-        Ballot { round: self.number(), owner: if self.0.chance(50) { None } else { Some(owner) } }
+        Ballot {
+            round: self.number(),
+            owner: if self.0.chance(50) { None } else { Some(owner) },
+        }
     }
 
     fn position(&mut self) -> Position {
-        Position { ballot: self.ballot(), index: self.index() }
+        Position {
+            ballot: self.ballot(),
+            index: self.index(),
+        }
     }
 
     fn id(&mut self) -> CommandId {
-        CommandId { session: SessionId(self.0.range(1, 3)), sequence: self.number() }
+        CommandId {
+            session: SessionId(self.0.range(1, 3)),
+            sequence: self.number(),
+        }
     }
 
     fn clock(&mut self) -> VectorClock {
@@ -97,7 +118,10 @@ impl Absurd {
                 keys.sort_unstable();
                 keys.dedup();
             }
-            Destination { group, footprint: keys.into_iter().map(|key| (Key(key), self.mode())).collect() }
+            Destination {
+                group,
+                footprint: keys.into_iter().map(|key| (Key(key), self.mode())).collect(),
+            }
         });
         let destinations = destinations.collect();
         let payload = if self.flag() { ORDERED_ONLY } else { "payload" };
@@ -116,44 +140,82 @@ impl Absurd {
     }
 
     fn rejection(&mut self) -> Rejection {
-        Rejection { by: self.group(), reason: self.refusal() }
+        Rejection {
+            by: self.group(),
+            reason: self.refusal(),
+        }
     }
 
     fn contribution(&mut self) -> Contribution {
-        Contribution { value: Bytes::from_static(b"+"), index: self.index(), depends_on: self.clock().into() }
+        Contribution {
+            value: Bytes::from_static(b"+"),
+            index: self.index(),
+            depends_on: self.clock().into(),
+        }
     }
 
     fn record(&mut self) -> Record {
         let (id, timestamp, session) = (self.id(), self.timestamp(), SessionId(self.0.range(1, 3)));
         match self.0.below(14) {
             0 => Record::Noop,
-            1 => Record::Single { command: self.command(), timestamp },
-            2 | 3 => Record::Prepare { command: self.command(), timestamp },
+            1 => Record::Single {
+                command: self.command(),
+                timestamp,
+            },
+            2 | 3 => Record::Prepare {
+                command: self.command(),
+                timestamp,
+            },
             4 if self.flag() => Record::Yield { id, timestamp },
             4 if self.flag() => Record::CommitAlone { id, timestamp },
             4 => Record::Commit { id, timestamp },
             5 => {
-                let contributions = (0..self.0.below(3)).map(|_| (self.group(), self.contribution())).collect();
+                let contributions = (0..self.0.below(3))
+                    .map(|_| (self.group(), self.contribution()))
+                    .collect();
                 Record::Finish { id, contributions }
             }
             6 => {
                 let groups = (0..self.0.below(4)).map(|_| self.group()).collect();
-                Record::Refuse { id, binding: self.number(), groups, reason: self.refusal() }
+                Record::Refuse {
+                    id,
+                    binding: self.number(),
+                    groups,
+                    reason: self.refusal(),
+                }
             }
-            7 => Record::Abort { id, rejection: self.rejection() },
-            8 => Record::Forget { ids: (0..self.0.below(4)).map(|_| self.id()).collect() },
+            7 => Record::Abort {
+                id,
+                rejection: self.rejection(),
+            },
+            8 => Record::Forget {
+                ids: (0..self.0.below(4)).map(|_| self.id()).collect(),
+            },
             9 | 10 => Record::SessionOpen { session, timestamp },
-            11 => Record::SessionClose { sessions: vec![session, SessionId(1)], timestamp },
-            12 => Record::Config { membership: std::sync::Arc::new(self.members()) },
+            11 => Record::SessionClose {
+                sessions: vec![session, SessionId(1)],
+                timestamp,
+            },
+            12 => Record::Config {
+                membership: std::sync::Arc::new(self.members()),
+            },
             _ => Record::Tick { timestamp },
         }
     }
 
     fn entries(&mut self, after: LogIndex, ballot: Ballot) -> Vec<Entry> {
         let entries = (0..self.0.below(4)).map(|at| {
-            let index = if self.0.chance(50) { self.index() } else { LogIndex(after.0.saturating_add(at + 1)) };
+            let index = if self.0.chance(50) {
+                self.index()
+            } else {
+                LogIndex(after.0.saturating_add(at + 1))
+            };
             let ballot = if self.0.chance(50) { self.ballot() } else { ballot };
-            let record = if self.0.chance(20) { Bytes::from_static(b"\xff") } else { self.record().encode() };
+            let record = if self.0.chance(20) {
+                Bytes::from_static(b"\xff")
+            } else {
+                self.record().encode()
+            };
             Entry { index, ballot, record }
         });
         entries.collect()
@@ -173,18 +235,33 @@ impl Absurd {
     }
 
     fn incarnation(&mut self) -> Incarnation {
-        if self.0.chance(700) { Incarnation::GENESIS } else { Incarnation(self.number()) }
+        if self.0.chance(700) {
+            Incarnation::GENESIS
+        } else {
+            Incarnation(self.number())
+        }
     }
 
     /// Such as could be decoded.
     fn members(&mut self) -> Membership {
         loop {
             let count = self.0.range(1, 8);
-            let roles = [MemberRole::Voter, MemberRole::Voter, MemberRole::Learner, MemberRole::Joining];
-            let member =
-                |_| Member { replica: self.replica(), incarnation: self.incarnation(), role: *self.0.pick(&roles) };
+            let roles = [
+                MemberRole::Voter,
+                MemberRole::Voter,
+                MemberRole::Learner,
+                MemberRole::Joining,
+            ];
+            let member = |_| Member {
+                replica: self.replica(),
+                incarnation: self.incarnation(),
+                role: *self.0.pick(&roles),
+            };
             let members = (0..count).map(member).collect();
-            let membership = Membership { version: self.number() / 4, members };
+            let membership = Membership {
+                version: self.number() / 4,
+                members,
+            };
             if membership.is_valid() {
                 return membership;
             }
@@ -195,7 +272,11 @@ impl Absurd {
     fn message(&mut self, promised: Ballot, last: LogIndex) -> Message {
         let ballot = if self.flag() { promised } else { self.ballot() };
         match self.0.below(24) {
-            0 => Message::Probe { ballot, incarnation: self.incarnation(), version: self.number() },
+            0 => Message::Probe {
+                ballot,
+                incarnation: self.incarnation(),
+                version: self.number(),
+            },
             1 => Message::ProbeAnswer {
                 ballot,
                 willing: self.flag(),
@@ -203,12 +284,25 @@ impl Absurd {
                 incarnation: self.incarnation(),
             },
             2 => Message::Campaign { ballot },
-            3 => Message::Promise { ballot, last: self.position(), incarnation: self.incarnation() },
-            4 => Message::Outbid { promised: self.ballot() },
-            5 => Message::Fetch { ballot, after: self.index() },
+            3 => Message::Promise {
+                ballot,
+                last: self.position(),
+                incarnation: self.incarnation(),
+            },
+            4 => Message::Outbid {
+                promised: self.ballot(),
+            },
+            5 => Message::Fetch {
+                ballot,
+                after: self.index(),
+            },
             6 => {
                 let after = self.index();
-                Message::Fetched { ballot, after, entries: self.entries(after, ballot) }
+                Message::Fetched {
+                    ballot,
+                    after,
+                    entries: self.entries(after, ballot),
+                }
             }
             7 | 8 => {
                 let mut previous = self.position();
@@ -216,7 +310,13 @@ impl Absurd {
                     previous.index = last;
                 }
                 let entries = self.entries(previous.index, ballot);
-                Message::Append { ballot, previous, entries, committed: self.index(), everywhere: self.index() }
+                Message::Append {
+                    ballot,
+                    previous,
+                    entries,
+                    committed: self.index(),
+                    everywhere: self.index(),
+                }
             }
             9 => Message::Appended {
                 ballot,
@@ -231,20 +331,40 @@ impl Absurd {
             },
             11 if self.flag() => Message::ReaderWaits,
             11 => Message::TakeOver { ballot },
-            12 => Message::Propose { command: self.command() },
+            12 => Message::Propose {
+                command: self.command(),
+            },
             13 if self.flag() => Message::Relayed(self.facts()),
             13 => Message::Facts(self.facts()),
-            14 => Message::NotPrimary { hint: Some(self.replica()) },
-            15 => Message::TooFarBehind { ballot, first: self.index() },
+            14 => Message::NotPrimary {
+                hint: Some(self.replica()),
+            },
+            15 => Message::TooFarBehind {
+                ballot,
+                first: self.index(),
+            },
             16 => Message::Clock { now_ns: self.number() },
-            17 => Message::Busy { id: self.id(), binding: self.number() },
+            17 => Message::Busy {
+                id: self.id(),
+                binding: self.number(),
+            },
             18 => Message::Members(self.members()),
             19 => Message::AskMembers { version: self.number() },
-            21 => Message::AskCopy { incarnation: self.incarnation(), applied: self.index() },
-            22 => Message::Closed { commands: (0..self.0.below(100)).map(|_| (self.id(), self.number())).collect() },
+            21 => Message::AskCopy {
+                incarnation: self.incarnation(),
+                applied: self.index(),
+            },
+            22 => Message::Closed {
+                commands: (0..self.0.below(100)).map(|_| (self.id(), self.number())).collect(),
+            },
             20 if self.flag() => Message::DependsOn { index: self.index() },
-            20 => Message::Digest { index: self.index(), digest: u128::from(self.number()) },
-            _ if self.flag() => Message::HowFar { question: self.number() },
+            20 => Message::Digest {
+                index: self.index(),
+                digest: u128::from(self.number()),
+            },
+            _ if self.flag() => Message::HowFar {
+                question: self.number(),
+            },
             _ => Message::Reached {
                 question: self.number(),
                 committed: self.index(),
@@ -296,7 +416,10 @@ fn drive(core: &mut Core, absurd: &mut Absurd, now: u64, machine: &mut Lenient) 
             assert!(outputs <= OUTPUTS_MAX, "one input makes a core say so much");
             match output {
                 Output::Persist { token: next, .. } => token = Some(next),
-                Output::Send { to, message: Message::Probe { ballot, .. } } if absurd.flag() => {
+                Output::Send {
+                    to,
+                    message: Message::Probe { ballot, .. },
+                } if absurd.flag() => {
                     let message = Message::ProbeAnswer {
                         ballot,
                         willing: true,
@@ -305,23 +428,45 @@ fn drive(core: &mut Core, absurd: &mut Absurd, now: u64, machine: &mut Lenient) 
                     };
                     core.handle_message(Time(now), to, message);
                 }
-                Output::Send { to, message: Message::Campaign { ballot } } if absurd.0.chance(700) => {
+                Output::Send {
+                    to,
+                    message: Message::Campaign { ballot },
+                } if absurd.0.chance(700) => {
                     core.handle_message(Time(now), to, Message::Clock { now_ns: now });
-                    let last = if absurd.0.chance(800) { Position::default() } else { absurd.position() };
+                    let last = if absurd.0.chance(800) {
+                        Position::default()
+                    } else {
+                        absurd.position()
+                    };
                     core.handle_message(
                         Time(now),
                         to,
-                        Message::Promise { ballot, last, incarnation: Incarnation::GENESIS },
+                        Message::Promise {
+                            ballot,
+                            last,
+                            incarnation: Incarnation::GENESIS,
+                        },
                     );
                 }
-                Output::Send { to, message: Message::Append { ballot, previous, entries, .. } }
-                    if to.0 == OWN && absurd.0.chance(700) =>
-                {
+                Output::Send {
+                    to,
+                    message:
+                        Message::Append {
+                            ballot,
+                            previous,
+                            entries,
+                            ..
+                        },
+                } if to.0 == OWN && absurd.0.chance(700) => {
                     let matched = LogIndex(previous.index.0 + entries.len() as u64);
                     core.handle_message(
                         Time(now),
                         to,
-                        Message::Appended { ballot, matched, incarnation: Incarnation::GENESIS },
+                        Message::Appended {
+                            ballot,
+                            matched,
+                            incarnation: Incarnation::GENESIS,
+                        },
                     );
                 }
                 Output::ReadLog { .. } => {
@@ -366,7 +511,11 @@ fn core_absurd_inputs_in_every_role_never_panic() {
                 7..=12 if core.is_ready() => {
                     // From another group, as its primary.
                     let command = absurd.command();
-                    let facts = Facts { binding: command.binding(), id: command.id, ..absurd.facts() };
+                    let facts = Facts {
+                        binding: command.binding(),
+                        id: command.id,
+                        ..absurd.facts()
+                    };
                     let from = (OTHER, absurd.replica());
                     core.handle_message(Time(now), from, Message::Propose { command });
                     core.handle_message(Time(now), from, Message::Facts(facts));
@@ -384,7 +533,10 @@ fn core_absurd_inputs_in_every_role_never_panic() {
         }
         applied += core.order().applied().0;
     }
-    assert!(led > 5_000 && applied > 2_000, "{led} turns as primary, {applied} applied");
+    assert!(
+        led > 5_000 && applied > 2_000,
+        "{led} turns as primary, {applied} applied"
+    );
 }
 
 #[test]

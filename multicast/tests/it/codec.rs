@@ -21,13 +21,26 @@ use crate::harness::Rnd;
 use crate::harness::sim::{Address, Options, Sim};
 
 fn sample_command() -> Arc<Command> {
-    let footprint = vec![(Key(3), Mode::Read), (Key(300), Mode::Add), (Key(u64::MAX), Mode::Write)];
+    let footprint = vec![
+        (Key(3), Mode::Read),
+        (Key(300), Mode::Add),
+        (Key(u64::MAX), Mode::Write),
+    ];
     let destinations = vec![
-        Destination { group: GroupId(0), footprint: footprint.into() },
-        Destination { group: GroupId(2), footprint: vec![(Key(5), Mode::Write)].into() },
+        Destination {
+            group: GroupId(0),
+            footprint: footprint.into(),
+        },
+        Destination {
+            group: GroupId(2),
+            footprint: vec![(Key(5), Mode::Write)].into(),
+        },
     ];
     Arc::new(Command {
-        id: CommandId { session: SessionId(0x0102_0304_0506_0708), sequence: 9 },
+        id: CommandId {
+            session: SessionId(0x0102_0304_0506_0708),
+            sequence: 9,
+        },
         acknowledged_below: 7,
         clock: sample_clock(),
         destinations,
@@ -43,67 +56,136 @@ fn sample_clock() -> VectorClock {
 
 fn sample_contribution() -> Contribution {
     let depends_on: VectorClock = [(GroupId(2), LogIndex(4))].into_iter().collect();
-    Contribution { value: Bytes::from_static(b"yes"), index: LogIndex(77), depends_on: depends_on.into() }
+    Contribution {
+        value: Bytes::from_static(b"yes"),
+        index: LogIndex(77),
+        depends_on: depends_on.into(),
+    }
 }
 
 fn sample_records() -> Vec<Record> {
     let (command, id) = (sample_command(), sample_command().id);
     let (timestamp, session) = (Timestamp(1_000_000), id.session);
-    let rejection = Rejection { by: GroupId(2), reason: Refusal::StaleSequence };
+    let rejection = Rejection {
+        by: GroupId(2),
+        reason: Refusal::StaleSequence,
+    };
     vec![
         Record::Noop,
-        Record::Single { command: Arc::clone(&command), timestamp },
+        Record::Single {
+            command: Arc::clone(&command),
+            timestamp,
+        },
         Record::Prepare { command, timestamp },
         Record::Commit { id, timestamp },
-        Record::Finish { id, contributions: [(GroupId(2), sample_contribution())].into_iter().collect() },
-        Record::Refuse { id, binding: 99, groups: vec![GroupId(0), GroupId(2)], reason: Refusal::UnknownSession },
+        Record::Finish {
+            id,
+            contributions: [(GroupId(2), sample_contribution())].into_iter().collect(),
+        },
+        Record::Refuse {
+            id,
+            binding: 99,
+            groups: vec![GroupId(0), GroupId(2)],
+            reason: Refusal::UnknownSession,
+        },
         Record::Abort { id, rejection },
         Record::Forget { ids: vec![id] },
         Record::SessionOpen { session, timestamp },
-        Record::SessionClose { sessions: vec![session], timestamp },
+        Record::SessionClose {
+            sessions: vec![session],
+            timestamp,
+        },
         Record::Tick { timestamp },
-        Record::Config { membership: Arc::new(sample_members()) },
+        Record::Config {
+            membership: Arc::new(sample_members()),
+        },
         Record::Level { level: Level(2) },
         Record::Skip { index: LogIndex(300) },
-        Record::Instruction { instruction: Bytes::from_static(b"do") },
+        Record::Instruction {
+            instruction: Bytes::from_static(b"do"),
+        },
         Record::Beat { time_ns: 300 },
-        Record::OwnedSessionOpen { session: SessionId(1), timestamp: Timestamp(2), owner: "owner".into() },
+        Record::OwnedSessionOpen {
+            session: SessionId(1),
+            timestamp: Timestamp(2),
+            owner: "owner".into(),
+        },
         Record::Yield { id, timestamp },
         Record::CommitAlone { id, timestamp },
     ]
 }
 
 fn member(replica: u32, incarnation: u64, role: MemberRole) -> Member {
-    Member { replica: ReplicaId(replica), incarnation: Incarnation(incarnation), role }
+    Member {
+        replica: ReplicaId(replica),
+        incarnation: Incarnation(incarnation),
+        role,
+    }
 }
 
 fn sample_members() -> Membership {
     let roles = [MemberRole::Voter, MemberRole::Learner, MemberRole::Joining];
-    let members = (1..).zip(roles).map(|(at, role)| member(at, u64::from(at - 1) * 200, role)).collect();
+    let members = (1..)
+        .zip(roles)
+        .map(|(at, role)| member(at, u64::from(at - 1) * 200, role))
+        .collect();
     Membership { version: 300, members }
 }
 
 fn sample_messages() -> Vec<Message> {
-    let ballot = Ballot { round: 300, owner: Some(ReplicaId(2)) };
-    let position = Position { ballot, index: LogIndex(128) };
-    let entry = Entry { index: LogIndex(129), ballot, record: Record::Noop.encode() };
+    let ballot = Ballot {
+        round: 300,
+        owner: Some(ReplicaId(2)),
+    };
+    let position = Position {
+        ballot,
+        index: LogIndex(128),
+    };
+    let entry = Entry {
+        index: LogIndex(129),
+        ballot,
+        record: Record::Noop.encode(),
+    };
     let facts = Facts {
         id: sample_command().id,
         binding: 99,
         timestamp: Some(Timestamp(5)),
         contribution: Some(sample_contribution()),
-        refused: Some(Rejection { by: GroupId(1), reason: Refusal::IdReused }),
+        refused: Some(Rejection {
+            by: GroupId(1),
+            reason: Refusal::IdReused,
+        }),
         closed: true,
         ask: false,
     };
     vec![
-        Message::Probe { ballot, incarnation: Incarnation::GENESIS, version: 0 },
-        Message::ProbeAnswer { ballot, willing: true, promised: Ballot::default(), incarnation: Incarnation::GENESIS },
+        Message::Probe {
+            ballot,
+            incarnation: Incarnation::GENESIS,
+            version: 0,
+        },
+        Message::ProbeAnswer {
+            ballot,
+            willing: true,
+            promised: Ballot::default(),
+            incarnation: Incarnation::GENESIS,
+        },
         Message::Campaign { ballot },
-        Message::Promise { ballot, last: position, incarnation: Incarnation::GENESIS },
+        Message::Promise {
+            ballot,
+            last: position,
+            incarnation: Incarnation::GENESIS,
+        },
         Message::Outbid { promised: ballot },
-        Message::Fetch { ballot, after: LogIndex(1) },
-        Message::Fetched { ballot, after: LogIndex(128), entries: vec![entry.clone()] },
+        Message::Fetch {
+            ballot,
+            after: LogIndex(1),
+        },
+        Message::Fetched {
+            ballot,
+            after: LogIndex(128),
+            entries: vec![entry.clone()],
+        },
         Message::Append {
             ballot,
             previous: position,
@@ -111,7 +193,11 @@ fn sample_messages() -> Vec<Message> {
             committed: LogIndex(100),
             everywhere: LogIndex(90),
         },
-        Message::Appended { ballot, matched: LogIndex(129), incarnation: Incarnation::GENESIS },
+        Message::Appended {
+            ballot,
+            matched: LogIndex(129),
+            incarnation: Incarnation::GENESIS,
+        },
         Message::AppendRefused {
             ballot,
             previous: LogIndex(128),
@@ -119,13 +205,25 @@ fn sample_messages() -> Vec<Message> {
             incarnation: Incarnation::GENESIS,
         },
         Message::TakeOver { ballot },
-        Message::Propose { command: sample_command() },
+        Message::Propose {
+            command: sample_command(),
+        },
         Message::Facts(facts.clone()),
-        Message::Closed { commands: vec![(sample_command().id, 99)] },
-        Message::NotPrimary { hint: Some(ReplicaId(3)) },
-        Message::TooFarBehind { ballot, first: LogIndex(130) },
+        Message::Closed {
+            commands: vec![(sample_command().id, 99)],
+        },
+        Message::NotPrimary {
+            hint: Some(ReplicaId(3)),
+        },
+        Message::TooFarBehind {
+            ballot,
+            first: LogIndex(130),
+        },
         Message::Clock { now_ns: 1_000_000 },
-        Message::Busy { id: sample_command().id, binding: 99 },
+        Message::Busy {
+            id: sample_command().id,
+            binding: 99,
+        },
         Message::HowFar { question: 7 },
         Message::Reached {
             question: 7,
@@ -136,8 +234,14 @@ fn sample_messages() -> Vec<Message> {
         },
         Message::Members(sample_members()),
         Message::AskMembers { version: 5 },
-        Message::Digest { index: LogIndex(1000), digest: 77 },
-        Message::AskCopy { incarnation: Incarnation(1), applied: LogIndex(1234) },
+        Message::Digest {
+            index: LogIndex(1000),
+            digest: 77,
+        },
+        Message::AskCopy {
+            incarnation: Incarnation(1),
+            applied: LogIndex(1234),
+        },
         Message::DependsOn { index: LogIndex(200) },
         Message::Relayed(facts),
         Message::ReaderWaits,
@@ -171,51 +275,100 @@ fn sample_rows() -> Vec<(Vec<u8>, Vec<u8>)> {
     let (session, timestamp) = (single.id.session, Timestamp(1_000_000));
     let contributions = [(GroupId(2), sample_contribution())].into_iter().collect();
     let records = [
-        Record::SessionOpen { session: SessionId(7), timestamp },
+        Record::SessionOpen {
+            session: SessionId(7),
+            timestamp,
+        },
         Record::SessionOpen { session, timestamp },
-        Record::SessionClose { sessions: vec![SessionId(7)], timestamp },
-        Record::Single { command: single, timestamp },
-        Record::Prepare { command: Arc::clone(&prepared), timestamp },
-        Record::Prepare { command: Arc::clone(&settled), timestamp },
-        Record::Commit { id: prepared.id, timestamp },
-        Record::Commit { id: settled.id, timestamp },
-        Record::Finish { id: settled.id, contributions },
-        Record::Config { membership: Arc::new(sample_members()) },
+        Record::SessionClose {
+            sessions: vec![SessionId(7)],
+            timestamp,
+        },
+        Record::Single {
+            command: single,
+            timestamp,
+        },
+        Record::Prepare {
+            command: Arc::clone(&prepared),
+            timestamp,
+        },
+        Record::Prepare {
+            command: Arc::clone(&settled),
+            timestamp,
+        },
+        Record::Commit {
+            id: prepared.id,
+            timestamp,
+        },
+        Record::Commit {
+            id: settled.id,
+            timestamp,
+        },
+        Record::Finish {
+            id: settled.id,
+            contributions,
+        },
+        Record::Config {
+            membership: Arc::new(sample_members()),
+        },
         Record::Level { level: Level(2) },
     ];
     let mut order = OrderState::new(GroupId(0));
     for (index, record) in (1..).map(LogIndex).zip(&records) {
         order.apply(index, record, &mut Inert::default());
     }
-    order.drain_changes().into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
+    order
+        .drain_changes()
+        .into_iter()
+        .filter_map(|(key, value)| Some((key, value?)))
+        .collect()
 }
 
 #[test]
 fn messages_records_and_rows_keep_their_bytes() {
     let messages: Vec<String> = sample_messages().iter().map(|message| hex(&message.encode())).collect();
     let records: Vec<String> = sample_records().iter().map(|record| hex(&record.encode())).collect();
-    let rows: Vec<String> = sample_rows().iter().map(|(key, value)| format!("{} {}", hex(key), hex(value))).collect();
+    let rows: Vec<String> = sample_rows()
+        .iter()
+        .map(|(key, value)| format!("{} {}", hex(key), hex(value)))
+        .collect();
     let kinds: std::collections::BTreeSet<u8> = sample_rows().iter().map(|(key, _)| key[0]).collect();
     assert_eq!(kinds.len(), 8, "a row of each kind");
-    let text = format!("{}\n\n{}\n\n{}\n", messages.join("\n"), records.join("\n"), rows.join("\n"));
+    let text = format!(
+        "{}\n\n{}\n\n{}\n",
+        messages.join("\n"),
+        records.join("\n"),
+        rows.join("\n")
+    );
     // Tests run in their package's directory, wherever that was when they were compiled.
     let path = "tests/golden.txt";
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(path, &text).unwrap();
     }
     let golden = std::fs::read_to_string(path).unwrap();
-    assert_eq!(text, golden, "a changed format needs a new version; then run with UPDATE_GOLDEN=1 and review the diff");
+    assert_eq!(
+        text, golden,
+        "a changed format needs a new version; then run with UPDATE_GOLDEN=1 and review the diff"
+    );
 }
 
 /// What no group can have never gets beyond the decoder, whoever says it.
 #[test]
 fn invalid_memberships_and_transfer_headers_are_rejected() {
-    let voters = |count: u32| (1..=count).map(|at| member(at, 0, MemberRole::Voter)).collect::<Vec<_>>();
+    let voters = |count: u32| {
+        (1..=count)
+            .map(|at| member(at, 0, MemberRole::Voter))
+            .collect::<Vec<_>>()
+    };
     let learners = |count: u32| (101..=100 + count).map(|at| member(at, 0, MemberRole::Learner));
     let membership = |version, members: Vec<Member>| Membership { version, members };
     let mut many = voters(7);
     many.extend(learners(57));
-    let possible = [membership(0, voters(1)), membership(u64::MAX / 2, voters(7)), membership(1, many.clone())];
+    let possible = [
+        membership(0, voters(1)),
+        membership(u64::MAX / 2, voters(7)),
+        membership(1, many.clone()),
+    ];
     many.extend(learners(1));
     many.last_mut().unwrap().replica = ReplicaId(1000);
     let twice = vec![member(1, 0, MemberRole::Voter), member(1, 1, MemberRole::Learner)];
@@ -228,7 +381,13 @@ fn invalid_memberships_and_transfer_headers_are_rejected() {
         membership(u64::MAX, voters(3)),
     ];
     let decodes = |membership: &Membership| {
-        let record = Record::decode(&Record::Config { membership: Arc::new(membership.clone()) }.encode()).is_ok();
+        let record = Record::decode(
+            &Record::Config {
+                membership: Arc::new(membership.clone()),
+            }
+            .encode(),
+        )
+        .is_ok();
         let message = Message::decode(&Message::Members(membership.clone()).encode()).is_ok();
         assert_eq!(record, message, "{membership:?}");
         record
@@ -236,8 +395,18 @@ fn invalid_memberships_and_transfer_headers_are_rejected() {
     assert!(possible.iter().all(decodes));
     assert!(!absurd.iter().any(decodes));
 
-    let entry = Entry { index: LogIndex(7), ballot: Ballot { round: 3, owner: None }, record: Record::Noop.encode() };
-    let transfer = TransferHeader { ballot: Ballot { round: 4, owner: Some(ReplicaId(1)) }, entry };
+    let entry = Entry {
+        index: LogIndex(7),
+        ballot: Ballot { round: 3, owner: None },
+        record: Record::Noop.encode(),
+    };
+    let transfer = TransferHeader {
+        ballot: Ballot {
+            round: 4,
+            owner: Some(ReplicaId(1)),
+        },
+        entry,
+    };
     assert_eq!(TransferHeader::decode(&transfer.encode()).unwrap(), transfer);
     let altered = |alter: fn(&mut TransferHeader)| {
         let mut absurd = transfer.clone();
@@ -259,7 +428,10 @@ fn unknown_version_rest_and_size_are_errors() {
     bytes.pop();
     assert!(Message::decode(&bytes).is_ok());
     bytes[0] = 9;
-    assert!(matches!(Message::decode(&bytes), Err(multicast::Error::UnknownVersion { found: 9, .. })));
+    assert!(matches!(
+        Message::decode(&bytes),
+        Err(multicast::Error::UnknownVersion { found: 9, .. })
+    ));
     let huge = vec![1; multicast::message::MESSAGE_BYTES_MAX + 1];
     assert!(matches!(Message::decode(&huge), Err(multicast::Error::TooLarge { .. })));
     assert!(Message::decode(&[]).is_err());
@@ -276,7 +448,11 @@ fn binding_of_a_command_is_its_destinations_and_payload() {
     let mut other = Command::clone(&command);
     other.payload = Bytes::from_static(b"po");
     assert_ne!(command.binding(), other.binding());
-    assert_eq!(command.binding(), 17_703_706_169_372_978_671, "the binding is on disk: it must never change");
+    assert_eq!(
+        command.binding(),
+        17_703_706_169_372_978_671,
+        "the binding is on disk: it must never change"
+    );
 }
 
 proptest! {
@@ -338,13 +514,21 @@ fn core_altered_messages_never_panic() {
         let mut to_me = messages.iter().filter(|(_, to, _)| *to == (GroupId(0), me));
         for _ in 0..1_500 {
             now += rnd.below(if follows { 10_000_000 } else { 60_000_000 });
-            let next = if follows { to_me.next() } else { Some(rnd.pick(&messages)) };
+            let next = if follows {
+                to_me.next()
+            } else {
+                Some(rnd.pick(&messages))
+            };
             let Some((from, _, bytes)) = next else { break };
             let mut bytes = bytes.to_vec();
             let alterations = if follows && rnd.chance(900) { 0 } else { rnd.below(3) };
             for _ in 0..alterations {
                 let at = rnd.below(bytes.len() as u64) as usize;
-                bytes[at] = if rnd.chance(500) { rnd.next() as u8 } else { bytes[at].wrapping_add(1) };
+                bytes[at] = if rnd.chance(500) {
+                    rnd.next() as u8
+                } else {
+                    bytes[at].wrapping_add(1)
+                };
             }
             if let Ok(message) = Message::decode(&bytes) {
                 taken += 1;
@@ -359,7 +543,10 @@ fn core_altered_messages_never_panic() {
                     match output {
                         Output::Persist { token, .. } => tokens.push(token),
                         // A peer may say yes to everything.
-                        Output::Send { to, message: Message::Probe { ballot, .. } } if !follows && rnd.chance(300) => {
+                        Output::Send {
+                            to,
+                            message: Message::Probe { ballot, .. },
+                        } if !follows && rnd.chance(300) => {
                             let promised = Ballot::default();
                             let message = Message::ProbeAnswer {
                                 ballot,
@@ -369,7 +556,10 @@ fn core_altered_messages_never_panic() {
                             };
                             core.handle_message(Time(now), to, message);
                         }
-                        Output::Send { to, message: Message::Campaign { ballot } } if !follows && rnd.chance(300) => {
+                        Output::Send {
+                            to,
+                            message: Message::Campaign { ballot },
+                        } if !follows && rnd.chance(300) => {
                             core.handle_message(Time(now), to, Message::Clock { now_ns: now });
                             let message = Message::Promise {
                                 ballot,
@@ -378,14 +568,25 @@ fn core_altered_messages_never_panic() {
                             };
                             core.handle_message(Time(now), to, message);
                         }
-                        Output::Send { to, message: Message::Append { ballot, previous, entries, .. } }
-                            if rnd.chance(800) =>
-                        {
+                        Output::Send {
+                            to,
+                            message:
+                                Message::Append {
+                                    ballot,
+                                    previous,
+                                    entries,
+                                    ..
+                                },
+                        } if rnd.chance(800) => {
                             let matched = LogIndex(previous.index.0 + entries.len() as u64);
                             core.handle_message(
                                 Time(now),
                                 to,
-                                Message::Appended { ballot, matched, incarnation: Incarnation::GENESIS },
+                                Message::Appended {
+                                    ballot,
+                                    matched,
+                                    incarnation: Incarnation::GENESIS,
+                                },
                             );
                         }
                         _ => {}
@@ -401,5 +602,8 @@ fn core_altered_messages_never_panic() {
             led += u32::from(core.is_ready());
         }
     }
-    assert!(taken > 10_000 && led > 1_000 && executed > 500, "{taken} taken, {led} as primary, {executed} applied");
+    assert!(
+        taken > 10_000 && led > 1_000 && executed > 500,
+        "{taken} taken, {led} as primary, {executed} applied"
+    );
 }

@@ -30,7 +30,11 @@ impl Cluster {
             Core::new(Time(0), config, Durable::default(), OrderState::new(GROUP)).unwrap()
         };
         let cores = replicas.iter().map(core).collect();
-        Cluster { cores, now: 0, spent: vec![0; voters as usize] }
+        Cluster {
+            cores,
+            now: 0,
+            spent: vec![0; voters as usize],
+        }
     }
 
     /// Everybody does everything until nothing is left.
@@ -96,7 +100,10 @@ fn single_group_command_costs_microseconds() {
                         id: CommandId { session, sequence },
                         acknowledged_below: (round * batch).max(1),
                         clock: VectorClock::new(),
-                        destinations: vec![Destination { group: GROUP, footprint: footprint.into() }],
+                        destinations: vec![Destination {
+                            group: GROUP,
+                            footprint: footprint.into(),
+                        }],
                         payload: Bytes::from(vec![7; 200]),
                     })
                 })

@@ -24,7 +24,13 @@ const INCARNATION: Incarnation = Incarnation::GENESIS;
 /// One of three voters.
 fn core(replica: ReplicaId) -> Core {
     let groups = BTreeMap::from([(GROUP, vec![ME, SECOND, THIRD])]);
-    Core::new(ms(0), Config::new(GROUP, replica, groups), Durable::default(), OrderState::new(GROUP)).unwrap()
+    Core::new(
+        ms(0),
+        Config::new(GROUP, replica, groups),
+        Durable::default(),
+        OrderState::new(GROUP),
+    )
+    .unwrap()
 }
 
 fn ms(ms: u64) -> Time {
@@ -36,7 +42,10 @@ fn drain(core: &mut Core) -> (Vec<(ReplicaId, Message)>, Option<u64>) {
     let (mut sent, mut token) = (Vec::new(), None);
     while let Some(output) = core.poll_output() {
         match output {
-            Output::Send { message: Message::Clock { .. }, .. } => {}
+            Output::Send {
+                message: Message::Clock { .. },
+                ..
+            } => {}
             Output::Send { to, message } => sent.push((to.1, message)),
             Output::Persist { token: last, .. } => token = Some(last),
             _ => {}
@@ -47,7 +56,11 @@ fn drain(core: &mut Core) -> (Vec<(ReplicaId, Message)>, Option<u64>) {
 
 fn appended(core: &mut Core, now: Time, from: ReplicaId, matched: u64) {
     let ballot = core.status().promised;
-    let message = Message::Appended { ballot, matched: LogIndex(matched), incarnation: INCARNATION };
+    let message = Message::Appended {
+        ballot,
+        matched: LogIndex(matched),
+        incarnation: INCARNATION,
+    };
     core.handle_message(now, (GROUP, from), message);
 }
 
@@ -56,16 +69,31 @@ fn primary() -> Core {
     let mut core = core(ME);
     core.handle_timeout(ms(0));
     let (sent, _) = drain(&mut core);
-    let Message::Probe { ballot, .. } = sent[0].1 else { panic!("{sent:?}") };
+    let Message::Probe { ballot, .. } = sent[0].1 else {
+        panic!("{sent:?}")
+    };
     let (willing, promised) = (true, Ballot::default());
-    let answer = Message::ProbeAnswer { ballot, willing, promised, incarnation: INCARNATION };
+    let answer = Message::ProbeAnswer {
+        ballot,
+        willing,
+        promised,
+        incarnation: INCARNATION,
+    };
     core.handle_message(ms(0), (GROUP, SECOND), answer);
     let (_, token) = drain(&mut core);
     core.handle_persisted(ms(0), token.unwrap());
     drain(&mut core);
     let (ballot, last) = (core.status().promised, Position::default());
     core.handle_message(ms(0), (GROUP, SECOND), Message::Clock { now_ns: ms(0).0 });
-    core.handle_message(ms(0), (GROUP, SECOND), Message::Promise { ballot, last, incarnation: INCARNATION });
+    core.handle_message(
+        ms(0),
+        (GROUP, SECOND),
+        Message::Promise {
+            ballot,
+            last,
+            incarnation: INCARNATION,
+        },
+    );
     let (_, token) = drain(&mut core);
     core.handle_persisted(ms(0), token.unwrap());
     appended(&mut core, ms(0), SECOND, 1);
@@ -101,7 +129,11 @@ fn news_of_a_commit_goes_with_the_next_entries_or_alone_after_a_moment_but_at_on
     core.handle_timeout(ms(8));
     assert_eq!(appends(&drain(&mut core).0), [(SECOND, 0, 2), (THIRD, 0, 2)]);
     appended(&mut core, ms(8), SECOND, 3);
-    assert_eq!(appends(&drain(&mut core).0), [(SECOND, 0, 3), (THIRD, 0, 3)], "nothing else is in progress");
+    assert_eq!(
+        appends(&drain(&mut core).0),
+        [(SECOND, 0, 3), (THIRD, 0, 3)],
+        "nothing else is in progress"
+    );
 
     core.handle_tick(ms(10));
     core.handle_tick(ms(10));
@@ -113,21 +145,31 @@ fn news_of_a_commit_goes_with_the_next_entries_or_alone_after_a_moment_but_at_on
     assert_eq!(appends(&drain(&mut core).0), [(SECOND, 1, 4)]);
     core.handle_timeout(ms(15));
     assert_eq!(appends(&drain(&mut core).0), [(THIRD, 1, 4)]);
-    assert!(core.poll_timeout().unwrap() > ms(15), "all followers have been notified");
+    assert!(
+        core.poll_timeout().unwrap() > ms(15),
+        "all followers have been notified"
+    );
 }
 
 #[test]
 fn voters_that_no_commit_waits_for_get_fewer_portions_and_are_those_that_were_slower() {
     let mut core = primary();
     let to = |sent: &[(ReplicaId, Message)]| -> Vec<_> {
-        appends(sent).into_iter().map(|(to, entries, _)| (to, entries)).collect()
+        appends(sent)
+            .into_iter()
+            .map(|(to, entries, _)| (to, entries))
+            .collect()
     };
     let tick_at = |core: &mut Core, at: u64| {
         core.handle_tick(ms(at));
         let (sent, token) = drain(core);
         (to(&sent), token.unwrap())
     };
-    assert_eq!(tick_at(&mut core, 5).0, [(SECOND, 1), (THIRD, 1)], "nothing was sent lately");
+    assert_eq!(
+        tick_at(&mut core, 5).0,
+        [(SECOND, 1), (THIRD, 1)],
+        "nothing was sent lately"
+    );
     assert_eq!(tick_at(&mut core, 5).0, [(SECOND, 1)]);
     let (sent, token) = tick_at(&mut core, 6);
     assert_eq!(sent, [(SECOND, 1)]);
@@ -149,18 +191,36 @@ fn voters_that_no_commit_waits_for_get_fewer_portions_and_are_those_that_were_sl
 fn what_moves_nothing_on_may_wait() {
     let mut core = primary();
     let idle = core.unhurried();
-    assert_eq!(idle, DeferrableInputs { persisted: true, appended_through: LogIndex(1) });
+    assert_eq!(
+        idle,
+        DeferrableInputs {
+            persisted: true,
+            appended_through: LogIndex(1)
+        }
+    );
     core.handle_tick(ms(1));
     let (_, token) = drain(&mut core);
     let under_way = core.unhurried();
-    assert_eq!(under_way, DeferrableInputs { persisted: true, appended_through: LogIndex(1) });
+    assert_eq!(
+        under_way,
+        DeferrableInputs {
+            persisted: true,
+            appended_through: LogIndex(1)
+        }
+    );
     appended(&mut core, ms(2), SECOND, 2);
     drain(&mut core);
     assert!(!core.unhurried().persisted, "the quorum is waiting for the local disk");
     core.handle_persisted(ms(3), token.unwrap());
     drain(&mut core);
     let done = core.unhurried();
-    assert_eq!(done, DeferrableInputs { persisted: true, appended_through: LogIndex(2) });
+    assert_eq!(
+        done,
+        DeferrableInputs {
+            persisted: true,
+            appended_through: LogIndex(2)
+        }
+    );
     // A quorum of followers is ahead of the own disk: what is committed waits for that.
     core.handle_tick(ms(4));
     drain(&mut core);
@@ -178,14 +238,23 @@ fn followers_hear_everything_at_once_and_a_search_is_not_left_lying() {
     core.handle_tick(ms(1));
     drain(&mut core);
     let (ballot, previous) = (core.status().promised, LogIndex(1));
-    let refused = Message::AppendRefused { ballot, previous, retry_after: LogIndex(0), incarnation: INCARNATION };
+    let refused = Message::AppendRefused {
+        ballot,
+        previous,
+        retry_after: LogIndex(0),
+        incarnation: INCARNATION,
+    };
     core.handle_message(ms(1), (GROUP, THIRD), refused);
     drain(&mut core);
     assert_eq!(core.unhurried().appended_through, LogIndex(1), "old news: it had that");
     core.handle_tick(ms(2));
     drain(&mut core);
-    let refused =
-        Message::AppendRefused { ballot, previous: LogIndex(2), retry_after: LogIndex(1), incarnation: INCARNATION };
+    let refused = Message::AppendRefused {
+        ballot,
+        previous: LogIndex(2),
+        retry_after: LogIndex(1),
+        incarnation: INCARNATION,
+    };
     core.handle_message(ms(2), (GROUP, THIRD), refused);
     drain(&mut core);
     assert_eq!(core.unhurried().appended_through, LogIndex::ZERO);
@@ -194,8 +263,15 @@ fn followers_hear_everything_at_once_and_a_search_is_not_left_lying() {
 #[test]
 fn mere_news_is_not_answered_and_a_heartbeat_is() {
     let mut core = core(ME);
-    let ballot = Ballot { round: 1, owner: Some(SECOND) };
-    let entry = Entry { index: LogIndex(1), ballot, record: Record::Noop.encode() };
+    let ballot = Ballot {
+        round: 1,
+        owner: Some(SECOND),
+    };
+    let entry = Entry {
+        index: LogIndex(1),
+        ballot,
+        record: Record::Noop.encode(),
+    };
     let append = |previous: Position, entries: Vec<Entry>, committed: u64| Message::Append {
         ballot,
         previous,
@@ -203,17 +279,35 @@ fn mere_news_is_not_answered_and_a_heartbeat_is() {
         committed: LogIndex(committed),
         everywhere: LogIndex::ZERO,
     };
-    let first = Position { ballot, index: LogIndex(1) };
-    core.handle_message(ms(1), (GROUP, SECOND), append(Position::default(), vec![entry.clone()], 0));
+    let first = Position {
+        ballot,
+        index: LogIndex(1),
+    };
+    core.handle_message(
+        ms(1),
+        (GROUP, SECOND),
+        append(Position::default(), vec![entry.clone()], 0),
+    );
     let (_, token) = drain(&mut core);
     core.handle_persisted(ms(2), token.unwrap());
-    let answer = (SECOND, Message::Appended { ballot, matched: LogIndex(1), incarnation: INCARNATION });
+    let answer = (
+        SECOND,
+        Message::Appended {
+            ballot,
+            matched: LogIndex(1),
+            incarnation: INCARNATION,
+        },
+    );
     assert_eq!(drain(&mut core).0, std::slice::from_ref(&answer));
     core.handle_message(ms(3), (GROUP, SECOND), append(first, vec![], 1));
     assert_eq!(drain(&mut core).0, []);
     assert_eq!(core.status().committed, LogIndex(1), "heard all the same");
     core.handle_message(ms(4), (GROUP, SECOND), append(Position::default(), vec![entry], 1));
-    assert_eq!(drain(&mut core).0, std::slice::from_ref(&answer), "a sender of entries gets an answer");
+    assert_eq!(
+        drain(&mut core).0,
+        std::slice::from_ref(&answer),
+        "a sender of entries gets an answer"
+    );
     core.handle_message(ms(110), (GROUP, SECOND), append(first, vec![], 1));
     assert_eq!(drain(&mut core).0, [answer]);
 }
@@ -253,7 +347,11 @@ fn busy_groups_tell_of_many_closed_commands_together() {
     for group in [GROUP, OTHER] {
         let primary = sim.primary(group).unwrap();
         assert_eq!(sim.histories()[&group].len(), commands);
-        assert!(sim.core(primary).unfinished().is_empty(), "{:?}", sim.core(primary).unfinished());
+        assert!(
+            sim.core(primary).unfinished().is_empty(),
+            "{:?}",
+            sim.core(primary).unfinished()
+        );
     }
 }
 
@@ -265,7 +363,10 @@ fn two_groups_with(commands: u64, payload: &'static str, key: fn(u64) -> Key) ->
     sim.open_everywhere(session);
     let primary = sim.primary(GROUP).unwrap();
     for sequence in 1..=commands {
-        let destination = |group| Destination { group, footprint: vec![(key(sequence), Mode::Write)].into() };
+        let destination = |group| Destination {
+            group,
+            footprint: vec![(key(sequence), Mode::Write)].into(),
+        };
         let command = Command {
             id: CommandId { session, sequence },
             acknowledged_below: 0,

@@ -13,11 +13,20 @@ use crate::explore::patterns::{Pattern, Shape, Symmetry};
 use crate::explore::search::{Explored, Faults, Reduction, Scope, Violation, explore};
 
 /// With equal clocks two groups' timestamps may be equal, and ids decide: each command is another.
-const EQUAL_CLOCKS: Symmetry = Symmetry { groups: true, commands: false };
+const EQUAL_CLOCKS: Symmetry = Symmetry {
+    groups: true,
+    commands: false,
+};
 /// With clocks that are far apart groups differ, and ids never decide.
-const CLOCKS_APART: Symmetry = Symmetry { groups: false, commands: true };
+const CLOCKS_APART: Symmetry = Symmetry {
+    groups: false,
+    commands: true,
+};
 /// Also with equal clocks: for the ordinary tests.
-const BOTH: Symmetry = Symmetry { groups: true, commands: true };
+const BOTH: Symmetry = Symmetry {
+    groups: true,
+    commands: true,
+};
 const APART: [u64; 3] = [0, 1_000, 2_000];
 
 /// Of CPU, as others may keep the machine busy.
@@ -35,7 +44,14 @@ fn must_hold(scope: &Scope) -> Explored {
 
 /// Explores all patterns; prints and returns how much that was.
 fn all(name: &str, patterns: &[Pattern], adjust: impl Fn(&mut Scope)) -> Explored {
-    let (began, mut total, mut largest) = (seconds(), Explored { is_complete: true, ..Explored::default() }, 0);
+    let (began, mut total, mut largest) = (
+        seconds(),
+        Explored {
+            is_complete: true,
+            ..Explored::default()
+        },
+        0,
+    );
     for pattern in patterns {
         let mut scope = Scope::of(pattern);
         adjust(&mut scope);
@@ -47,7 +63,14 @@ fn all(name: &str, patterns: &[Pattern], adjust: impl Fn(&mut Scope)) -> Explore
         total.is_complete &= explored.is_complete;
         largest = largest.max(explored.states);
     }
-    let Explored { states, transitions, played, ends, is_complete, .. } = total;
+    let Explored {
+        states,
+        transitions,
+        played,
+        ends,
+        is_complete,
+        ..
+    } = total;
     let (count, seconds) = (patterns.len(), seconds() - began);
     println!(
         "{name}: {count} patterns, {states} states (at most {largest}), {transitions} transitions, {played} of them played, \
@@ -67,13 +90,23 @@ fn pattern(groups: u8, shapes: &[(u8, u8)]) -> Pattern {
     let conflicts = (0..groups).map(|group| {
         let visits = |at: usize| shapes[at].groups & (1 << group) != 0;
         let mut rows = [0; 4];
-        for (at, row) in rows.iter_mut().enumerate().take(shapes.len()).filter(|(at, _)| visits(*at)) {
-            *row =
-                (0..shapes.len()).filter(|&other| other != at && visits(other)).fold(0, |row, other| row | 1 << other);
+        for (at, row) in rows
+            .iter_mut()
+            .enumerate()
+            .take(shapes.len())
+            .filter(|(at, _)| visits(*at))
+        {
+            *row = (0..shapes.len())
+                .filter(|&other| other != at && visits(other))
+                .fold(0, |row, other| row | 1 << other);
         }
         rows
     });
-    Pattern { groups, conflicts: conflicts.collect(), shapes: shapes.clone() }
+    Pattern {
+        groups,
+        conflicts: conflicts.collect(),
+        shapes: shapes.clone(),
+    }
 }
 
 #[test]
@@ -92,8 +125,12 @@ fn three_groups_every_pattern_of_up_to_two_commands_has_one_order_and_an_end() {
 
 #[test]
 fn clocks_that_are_apart_or_jump_change_no_rule() {
-    all("2 groups, apart", &Pattern::all(2, 2, CLOCKS_APART), |scope| scope.skew = APART);
-    all("2 groups, one jump", &Pattern::all(2, 2, EQUAL_CLOCKS), |scope| scope.faults.jumps = 1);
+    all("2 groups, apart", &Pattern::all(2, 2, CLOCKS_APART), |scope| {
+        scope.skew = APART
+    });
+    all("2 groups, one jump", &Pattern::all(2, 2, EQUAL_CLOCKS), |scope| {
+        scope.faults.jumps = 1
+    });
 }
 
 /// Commands that need no contributions beside each other and beside others, with and without faults.
@@ -110,11 +147,45 @@ fn commands_that_need_the_order_alone_have_one_and_an_end() {
             };
             assert!(all("ordered only", &patterns, ordered(Faults::default(), [0; 3])).is_complete);
             all("… apart", &patterns, ordered(Faults::default(), APART));
-            all("… asked again", &patterns, ordered(Faults { retries: 1, ..Faults::default() }, [0; 3]));
-            all("… told twice", &patterns, ordered(Faults { duplicates: 1, ..Faults::default() }, [0; 3]));
-            all("… lost", &patterns, ordered(Faults { losses: 1, ..Faults::default() }, [0; 3]));
+            all(
+                "… asked again",
+                &patterns,
+                ordered(
+                    Faults {
+                        retries: 1,
+                        ..Faults::default()
+                    },
+                    [0; 3],
+                ),
+            );
+            all(
+                "… told twice",
+                &patterns,
+                ordered(
+                    Faults {
+                        duplicates: 1,
+                        ..Faults::default()
+                    },
+                    [0; 3],
+                ),
+            );
+            all(
+                "… lost",
+                &patterns,
+                ordered(
+                    Faults {
+                        losses: 1,
+                        ..Faults::default()
+                    },
+                    [0; 3],
+                ),
+            );
             // What is told before the session is known gets lost.
-            let late_session = Faults { late_session: true, losses: 1, ..Faults::default() };
+            let late_session = Faults {
+                late_session: true,
+                losses: 1,
+                ..Faults::default()
+            };
             all("… late session", &patterns, ordered(late_session, [0; 3]));
         }
     }
@@ -133,10 +204,38 @@ fn faults_at_any_time_make_no_difference() {
             (scope.faults, scope.identity, scope.reduction) = (faults, Identity::Behaviour(true), Reduction::Closings);
         }
     };
-    all("asked again", &patterns, faults(Faults { retries: 1, ..Faults::default() }));
-    all("told twice", &patterns, faults(Faults { duplicates: 1, ..Faults::default() }));
-    all("lost", &patterns, faults(Faults { losses: 1, ..Faults::default() }));
-    all("late session", &patterns, faults(Faults { late_session: true, ..Faults::default() }));
+    all(
+        "asked again",
+        &patterns,
+        faults(Faults {
+            retries: 1,
+            ..Faults::default()
+        }),
+    );
+    all(
+        "told twice",
+        &patterns,
+        faults(Faults {
+            duplicates: 1,
+            ..Faults::default()
+        }),
+    );
+    all(
+        "lost",
+        &patterns,
+        faults(Faults {
+            losses: 1,
+            ..Faults::default()
+        }),
+    );
+    all(
+        "late session",
+        &patterns,
+        faults(Faults {
+            late_session: true,
+            ..Faults::default()
+        }),
+    );
 }
 
 /// The same scope with less left out: every order that it shows is, or is part of, one that the reduced exploration
@@ -144,7 +243,10 @@ fn faults_at_any_time_make_no_difference() {
 fn loses_nothing(reduced: &Scope, whole: &Scope) -> Explored {
     let (fewer, more) = (must_hold(reduced), must_hold(whole));
     assert!(fewer.is_complete && more.is_complete);
-    println!("{} states for {}: {:?}", fewer.states, more.states, reduced.pattern.shapes);
+    println!(
+        "{} states for {}: {:?}",
+        fewer.states, more.states, reduced.pattern.shapes
+    );
     assert!(fewer.orders.is_subset(&more.orders), "{:?}", reduced.pattern);
     for order in &more.orders {
         let is_part = |larger: &[u8; 4]| order.iter().zip(larger).all(|(row, larger)| row & !larger == 0);
@@ -155,15 +257,30 @@ fn loses_nothing(reduced: &Scope, whole: &Scope) -> Explored {
 
 /// With nothing left out.
 fn unreduced(pattern: &Pattern, flush: Flush) -> Scope {
-    let identity = if flush == Flush::Eager { Identity::Behaviour(false) } else { Identity::Whole };
-    Scope { flush, identity, reduction: Reduction::None, ..Scope::of(pattern) }
+    let identity = if flush == Flush::Eager {
+        Identity::Behaviour(false)
+    } else {
+        Identity::Whole
+    };
+    Scope {
+        flush,
+        identity,
+        reduction: Reduction::None,
+        ..Scope::of(pattern)
+    }
 }
 
 fn reductions_lose_nothing(patterns: &[Pattern], flush: Flush) {
     for pattern in patterns {
         // With disks of any speed there is more that an input leaves to be done.
         let tries_both = flush == Flush::Eager;
-        loses_nothing(&Scope::of(pattern), &Scope { tries_both, ..unreduced(pattern, flush) });
+        loses_nothing(
+            &Scope::of(pattern),
+            &Scope {
+                tries_both,
+                ..unreduced(pattern, flush)
+            },
+        );
     }
 }
 
@@ -174,15 +291,34 @@ fn reductions_lose_no_order_when_timestamps_come_late() {
     let mut pattern = pattern(3, &[(0b111, 0), (0b100, 2), (0b100, 2)]);
     pattern.conflicts[2] = [0b110, 0b001, 0b001, 0];
     for skew in [[0; 3], APART, [0, 1_000, 0], [1_000, 2_000, 0]] {
-        let whole = Scope { skew, ..unreduced(&pattern, Flush::Eager) };
-        loses_nothing(&Scope { skew, ..Scope::of(&pattern) }, &whole);
-        loses_nothing(&Scope { skew, ..without_clocks(&pattern) }, &whole);
+        let whole = Scope {
+            skew,
+            ..unreduced(&pattern, Flush::Eager)
+        };
+        loses_nothing(
+            &Scope {
+                skew,
+                ..Scope::of(&pattern)
+            },
+            &whole,
+        );
+        loses_nothing(
+            &Scope {
+                skew,
+                ..without_clocks(&pattern)
+            },
+            &whole,
+        );
     }
 }
 
 /// An exploration that does not look at clocks.
 fn without_clocks(pattern: &Pattern) -> Scope {
-    Scope { reduction: Reduction::Facts, identity: Identity::Behaviour(false), ..Scope::of(pattern) }
+    Scope {
+        reduction: Reduction::Facts,
+        identity: Identity::Behaviour(false),
+        ..Scope::of(pattern)
+    }
 }
 
 /// What clocks allow to leave out shows no other orders; and wherever something is put before the rest, it commutes
@@ -190,7 +326,13 @@ fn without_clocks(pattern: &Pattern) -> Scope {
 fn clocks_lose_nothing(patterns: &[Pattern], adjust: impl Fn(&mut Scope)) {
     let (began, mut total) = (seconds(), Explored::default());
     for pattern in patterns {
-        let (mut fewer, mut more) = (Scope::of(pattern), Scope { tries_both: true, ..without_clocks(pattern) });
+        let (mut fewer, mut more) = (
+            Scope::of(pattern),
+            Scope {
+                tries_both: true,
+                ..without_clocks(pattern)
+            },
+        );
         adjust(&mut fewer);
         adjust(&mut more);
         let explored = loses_nothing(&fewer, &more);
@@ -198,7 +340,15 @@ fn clocks_lose_nothing(patterns: &[Pattern], adjust: impl Fn(&mut Scope)) {
         total.transitions += explored.transitions;
         total.tried += explored.tried;
     }
-    let (count, Explored { states, transitions, tried, .. }) = (patterns.len(), total);
+    let (
+        count,
+        Explored {
+            states,
+            transitions,
+            tried,
+            ..
+        },
+    ) = (patterns.len(), total);
     println!(
         "{count} patterns, {states} states, {transitions} transitions, {tried} pairs of inputs commute, {:.1} s",
         seconds() - began
@@ -214,7 +364,9 @@ fn clocks_lose_no_order_and_what_comes_first_commutes() {
         clocks_lose_nothing(&sampled(Pattern::all(3, commands, BOTH)), |_| {});
     }
     clocks_lose_nothing(&sampled(Pattern::all(2, 2, CLOCKS_APART)), |scope| scope.skew = APART);
-    clocks_lose_nothing(&sampled(Pattern::all(2, 2, EQUAL_CLOCKS)), |scope| scope.faults.jumps = 1);
+    clocks_lose_nothing(&sampled(Pattern::all(2, 2, EQUAL_CLOCKS)), |scope| {
+        scope.faults.jumps = 1
+    });
 }
 
 /// Samples of larger scopes, of three groups those in which it is no more than that.
@@ -222,7 +374,9 @@ fn clocks_lose_no_order_and_what_comes_first_commutes() {
 #[ignore = "minutes"]
 fn clocks_lose_no_order_of_larger_scopes() {
     let mut patterns: Vec<Pattern> = Pattern::all(2, 4, BOTH).into_iter().skip(60).step_by(120).collect();
-    let few = Pattern::all(3, 3, BOTH).into_iter().filter(|pattern| pattern.shapes[0].groups != 0b111);
+    let few = Pattern::all(3, 3, BOTH)
+        .into_iter()
+        .filter(|pattern| pattern.shapes[0].groups != 0b111);
     patterns.extend(few.skip(30).step_by(60));
     for pattern in &patterns {
         loses_nothing(&Scope::of(pattern), &without_clocks(pattern));
@@ -234,10 +388,17 @@ fn clocks_lose_no_order_of_larger_scopes() {
 #[ignore = "minutes"]
 fn what_comes_first_commutes_in_larger_scopes() {
     let tries = |pattern: &Pattern, skew: [u64; 3]| {
-        let scope = Scope { skew, tries_both: true, ..Scope::of(pattern) };
+        let scope = Scope {
+            skew,
+            tries_both: true,
+            ..Scope::of(pattern)
+        };
         must_hold(&scope).tried
     };
-    let apart: usize = Pattern::all(2, 3, CLOCKS_APART).iter().map(|pattern| tries(pattern, APART)).sum();
+    let apart: usize = Pattern::all(2, 3, CLOCKS_APART)
+        .iter()
+        .map(|pattern| tries(pattern, APART))
+        .sum();
     println!("{apart} pairs of inputs commute, clocks apart");
     let patterns = Pattern::all(3, 3, BOTH);
     let three: usize = patterns.iter().step_by(20).map(|pattern| tries(pattern, [0; 3])).sum();
@@ -288,7 +449,10 @@ fn planted_mistakes_of_ordering_are_found() {
         found(planted, pattern, without_clocks);
     }
     // Where the order is all there is, too.
-    let ordered_only = |pattern: &Pattern| Scope { ordered_only: 0b111, ..without_clocks(pattern) };
+    let ordered_only = |pattern: &Pattern| Scope {
+        ordered_only: 0b111,
+        ..without_clocks(pattern)
+    };
     for planted in [Planted::CommitOvertakes, Planted::OwnTimestamp] {
         found(planted, &crossing, ordered_only);
     }
@@ -301,7 +465,11 @@ fn found(planted: Planted, pattern: &Pattern, scope: impl Fn(&Pattern) -> Scope)
     let alike = alike.filter(|other| other.shapes == pattern.shapes);
     for pattern in std::iter::once(pattern.clone()).chain(alike) {
         for skew in [[0; 3], APART, [1_000, 0, 0]] {
-            let scope = Scope { planted: Some(planted), skew, ..scope(&pattern) };
+            let scope = Scope {
+                planted: Some(planted),
+                skew,
+                ..scope(&pattern)
+            };
             match explore(&scope) {
                 Ok(explored) => states += explored.states,
                 Err(Violation { what, states: last, .. }) => {
@@ -319,19 +487,44 @@ fn found(planted: Planted, pattern: &Pattern, scope: impl Fn(&Pattern) -> Scope)
 fn three_voters(commands: usize, faults: Faults, planted: Option<Planted>) -> Scope {
     let pattern = pattern(1, &vec![(0b1, 0); commands]);
     let (voters, flush, identity, reduction) = (3, Flush::Lazy, Identity::Whole, Reduction::None);
-    Scope { voters, faults, flush, identity, reduction, planted, ordered_links: true, ..Scope::of(&pattern) }
+    Scope {
+        voters,
+        faults,
+        flush,
+        identity,
+        reduction,
+        planted,
+        ordered_links: true,
+        ..Scope::of(&pattern)
+    }
 }
 
-const CALM: Faults =
-    Faults { retries: 0, duplicates: 0, losses: 0, jumps: 0, late_session: false, crashes: 0, suspicions: 0 };
+const CALM: Faults = Faults {
+    retries: 0,
+    duplicates: 0,
+    losses: 0,
+    jumps: 0,
+    late_session: false,
+    crashes: 0,
+    suspicions: 0,
+};
 
 fn explore_log(commands: usize, faults: Faults, states_max: usize) -> Explored {
     let began = seconds();
     let mut scope = three_voters(commands, faults, None);
     scope.states_max = states_max;
     let explored = must_hold(&scope);
-    let Explored { states, transitions, played, ends, is_complete, .. } = explored;
-    let Faults { crashes, suspicions, .. } = faults;
+    let Explored {
+        states,
+        transitions,
+        played,
+        ends,
+        is_complete,
+        ..
+    } = explored;
+    let Faults {
+        crashes, suspicions, ..
+    } = faults;
     println!(
         "3 voters, {commands} commands, {crashes} crashes, {suspicions} suspicions: {states} states, {transitions} transitions, \
          {played} of them played, {ends} ends, {:.1} s{}",
@@ -355,7 +548,15 @@ fn three_voters_more_of_it() {
     explore_log(2, Faults { crashes: 1, ..CALM }, 30_000_000);
     explore_log(2, Faults { suspicions: 1, ..CALM }, 30_000_000);
     explore_log(1, Faults { suspicions: 2, ..CALM }, 30_000_000);
-    explore_log(1, Faults { crashes: 1, suspicions: 1, ..CALM }, 30_000_000);
+    explore_log(
+        1,
+        Faults {
+            crashes: 1,
+            suspicions: 1,
+            ..CALM
+        },
+        30_000_000,
+    );
 }
 
 #[test]
@@ -377,8 +578,14 @@ fn planted_mistakes_of_the_log_are_found() {
                 Err(violation) => Some(violation),
             }
         });
-        let Some(Violation { what, states, .. }) = found else { panic!("{planted:?} was not found in {tried} states") };
-        println!("{planted:?}: {what} after {} states, {:.2} s", tried + states, seconds() - began);
+        let Some(Violation { what, states, .. }) = found else {
+            panic!("{planted:?} was not found in {tried} states")
+        };
+        println!(
+            "{planted:?}: {what} after {} states, {:.2} s",
+            tried + states,
+            seconds() - began
+        );
     }
 }
 
@@ -386,9 +593,17 @@ fn planted_mistakes_of_the_log_are_found() {
 #[test]
 #[ignore = "long"]
 fn two_groups_three_commands_with_every_order_of_ids_and_clocks_apart() {
-    all("2 groups, equal clocks, every order of ids", &Pattern::all(2, 3, EQUAL_CLOCKS), |_| {});
-    all("2 groups, apart", &Pattern::all(2, 3, CLOCKS_APART), |scope| scope.skew = APART);
-    all("2 groups, one jump", &Pattern::all(2, 3, BOTH), |scope| scope.faults.jumps = 1);
+    all(
+        "2 groups, equal clocks, every order of ids",
+        &Pattern::all(2, 3, EQUAL_CLOCKS),
+        |_| {},
+    );
+    all("2 groups, apart", &Pattern::all(2, 3, CLOCKS_APART), |scope| {
+        scope.skew = APART
+    });
+    all("2 groups, one jump", &Pattern::all(2, 3, BOTH), |scope| {
+        scope.faults.jumps = 1
+    });
 }
 
 #[test]
@@ -410,7 +625,10 @@ fn three_groups_every_pattern_of_three_commands() {
 #[ignore = "for estimates"]
 fn sample_of_larger_scopes() {
     let number = |name: &str| std::env::var(name).ok().and_then(|value| value.parse::<usize>().ok());
-    let (each, from) = (number("EXHAUSTIVE_EACH").unwrap_or(100), number("EXHAUSTIVE_FROM").unwrap_or(0));
+    let (each, from) = (
+        number("EXHAUSTIVE_EACH").unwrap_or(100),
+        number("EXHAUSTIVE_FROM").unwrap_or(0),
+    );
     let (only, destinations_max) = (number("EXHAUSTIVE_SCOPE"), number("EXHAUSTIVE_DESTINATIONS"));
     for (groups, commands) in [(2, 4), (3, 3), (3, 4)] {
         if only.is_some_and(|only| only != usize::from(groups) * 10 + commands) {
@@ -429,6 +647,8 @@ fn sample_of_larger_scopes() {
 }
 
 fn limited(scope: &mut Scope) {
-    let limit = std::env::var("EXHAUSTIVE_STATES").ok().and_then(|limit| limit.parse().ok());
+    let limit = std::env::var("EXHAUSTIVE_STATES")
+        .ok()
+        .and_then(|limit| limit.parse().ok());
     scope.states_max = limit.unwrap_or(100_000_000);
 }

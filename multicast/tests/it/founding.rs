@@ -24,7 +24,9 @@ fn cluster(is_silent: bool) -> Sim {
         }
     }
     if is_silent {
-        sim.filter = Some(Box::new(|from, _, message| from.0 == C && matches!(message, Message::Members(_))));
+        sim.filter = Some(Box::new(|from, _, message| {
+            from.0 == C && matches!(message, Message::Members(_))
+        }));
     }
     sim.settle();
     sim.open_everywhere(SESSION);
@@ -32,11 +34,20 @@ fn cluster(is_silent: bool) -> Sim {
 }
 
 fn write(sequence: u64, groups: &[GroupId], seen: &[(GroupId, u64)]) -> Arc<Command> {
-    let footprint = |&group: &GroupId| Destination { group, footprint: vec![(Key(1), Mode::Write)].into() };
+    let footprint = |&group: &GroupId| Destination {
+        group,
+        footprint: vec![(Key(1), Mode::Write)].into(),
+    };
     Arc::new(Command {
-        id: CommandId { session: SESSION, sequence },
+        id: CommandId {
+            session: SESSION,
+            sequence,
+        },
         acknowledged_below: 0,
-        clock: seen.iter().map(|&(group, index)| (group, LogIndex(index))).collect::<VectorClock>(),
+        clock: seen
+            .iter()
+            .map(|&(group, index)| (group, LogIndex(index)))
+            .collect::<VectorClock>(),
         destinations: groups.iter().map(footprint).collect(),
         payload: Bytes::from_static(b"payload"),
     })
@@ -74,7 +85,11 @@ fn client_that_has_seen_a_group_of_which_others_have_not_heard_writes_on() {
         LogIndex(seen),
         "a reader of this state must find its causes"
     );
-    assert!(sim.events.iter().any(|(at, event)| *at == a && *event == Event::UnknownGroup { group: C }));
+    assert!(
+        sim.events
+            .iter()
+            .any(|(at, event)| *at == a && *event == Event::UnknownGroup { group: C })
+    );
     let absurd = write(2, &[A], &[(C, 1 << 40)]);
     assert!(!submit(&mut sim, A, &absurd, 2_500));
     assert_eq!(sim.declined[&absurd.id], Decline::Unavailable { group: C });
@@ -93,7 +108,10 @@ fn command_with_a_group_that_is_new_executes_once_its_members_are_known() {
     let first = write(1, &[A, C], &[]);
     assert!(!submit(&mut sim, A, &first, 1_000));
     assert_eq!(sim.declined[&first.id], Decline::Unavailable { group: C });
-    assert!(sim.core(sim.primary(A).unwrap()).unfinished().is_empty(), "the command locks nothing meanwhile");
+    assert!(
+        sim.core(sim.primary(A).unwrap()).unfinished().is_empty(),
+        "the command locks nothing meanwhile"
+    );
     sim.filter = None;
     assert!(!submit(&mut sim, A, &first, 200), "asked first");
     assert!(submit(&mut sim, A, &first, 1_000));
@@ -103,7 +121,10 @@ fn command_with_a_group_that_is_new_executes_once_its_members_are_known() {
     assert!(submit(&mut sim, C, &second, 3_000) && knows_c(&sim, B));
     sim.run_to_quiet(20_000);
     for group in [A, B, C] {
-        assert!(sim.histories()[&group].iter().any(|executed| executed.id == second.id), "{group}");
+        assert!(
+            sim.histories()[&group].iter().any(|executed| executed.id == second.id),
+            "{group}"
+        );
     }
 }
 
@@ -121,12 +142,19 @@ fn new_primary_ends_what_one_has_begun_that_knew_more_groups() {
     sim.crash(old);
     sim.run_for_ms(5_000);
     let new = sim.primary(A).unwrap();
-    assert!(new != old && !knows_c(&sim, A), "the new primary does not know group C yet");
+    assert!(
+        new != old && !knows_c(&sim, A),
+        "the new primary does not know group C yet"
+    );
     assert_eq!(sim.core(new).unfinished().len(), 1);
     sim.heal();
     sim.run_for_ms(15_000);
     assert!(knows_c(&sim, A));
     let id = write(2, &[A, C], &[]).id;
-    assert!([A, C].iter().all(|group| sim.histories()[group].iter().any(|executed| executed.id == id)));
+    assert!(
+        [A, C]
+            .iter()
+            .all(|group| sim.histories()[group].iter().any(|executed| executed.id == id))
+    );
     assert!(sim.core(sim.primary(A).unwrap()).unfinished().is_empty());
 }

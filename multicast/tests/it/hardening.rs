@@ -16,9 +16,24 @@ const YEAR_MS: u64 = 365 * 24 * 3_600_000;
 
 fn command(sequence: u64, groups: &[GroupId], key: u64, clock: VectorClock) -> Arc<Command> {
     let footprint = vec![(Key(key), Mode::Write)];
-    let destinations = groups.iter().map(|&group| Destination { group, footprint: footprint.clone().into() }).collect();
-    let id = CommandId { session: SESSION, sequence };
-    Arc::new(Command { id, acknowledged_below: 0, clock, destinations, payload: Bytes::from_static(b"payload") })
+    let destinations = groups
+        .iter()
+        .map(|&group| Destination {
+            group,
+            footprint: footprint.clone().into(),
+        })
+        .collect();
+    let id = CommandId {
+        session: SESSION,
+        sequence,
+    };
+    Arc::new(Command {
+        id,
+        acknowledged_below: 0,
+        clock,
+        destinations,
+        payload: Bytes::from_static(b"payload"),
+    })
 }
 
 fn write(sequence: u64, groups: &[GroupId], key: u64) -> Arc<Command> {
@@ -60,8 +75,14 @@ fn claim_of_a_nonexistent_entry_is_not_replicated() {
         let one = command(sequence, &[A], sequence, clock);
         submit(&mut sim, A, &one);
         sim.run_for_ms(1_000);
-        assert!(sim.replies[&one.id].result.is_ok(), "a clock acquired in good faith does not hurt a client");
-        assert!(sim.replied_at[&one.id] - began < 90 * MS, "one round trip to the group in question");
+        assert!(
+            sim.replies[&one.id].result.is_ok(),
+            "a clock acquired in good faith does not hurt a client"
+        );
+        assert!(
+            sim.replied_at[&one.id] - began < 90 * MS,
+            "one round trip to the group in question"
+        );
         assert_eq!(seen_of(&sim, A, B), last_of(&sim, B), "as much as there is");
     }
 }
@@ -79,7 +100,10 @@ fn claim_of_more_than_this_group_has_heard_of_is_kept() {
     submit(&mut sim, A, &first);
     sim.run_for_ms(500);
     assert_eq!(seen_of(&sim, A, B), seen);
-    assert!(sim.replied_at[&first.id] - began >= 80 * MS, "the claim was verified with the other group");
+    assert!(
+        sim.replied_at[&first.id] - began >= 80 * MS,
+        "the claim was verified with the other group"
+    );
     let (began, second) = (sim.now, command(22, &[A], 1, clock));
     submit(&mut sim, A, &second);
     sim.run_for_ms(500);
@@ -165,7 +189,11 @@ fn idle_group_has_its_kept_entries_written_again() {
     for address in sim.nodes.keys().copied().collect::<Vec<_>>() {
         sim.nodes.get_mut(&address).unwrap().flush();
         let last = sim.core(address).status().last;
-        assert_eq!(sim.nodes[&address].wal.entries.len(), 1, "only the entry that others match against is kept");
+        assert_eq!(
+            sim.nodes[&address].wal.entries.len(),
+            1,
+            "only the entry that others match against is kept"
+        );
         assert!(!sim.rewrite_kept(address, 1), "the kept entries exceed the limit");
         assert!(sim.rewrite_kept(address, 1 << 20));
         sim.run_for_ms(100);
@@ -211,7 +239,13 @@ fn log_is_trimmed_by_size_and_lagging_voter_is_reported() {
         );
         assert_eq!(told.count(), 2, "itself and the primary say so, once");
         let followers = sim.core(primary).status().followers;
-        assert_eq!(followers.iter().map(|follower| follower.beyond_help).collect::<Vec<_>>(), [false, true]);
+        assert_eq!(
+            followers
+                .iter()
+                .map(|follower| follower.beyond_help)
+                .collect::<Vec<_>>(),
+            [false, true]
+        );
         // It takes no part, and does not lead; the others go on.
         let one = write(201, &[A], 1);
         submit(&mut sim, A, &one);
@@ -245,7 +279,10 @@ fn restarted_voter_applies_entries_known_to_be_committed() {
     sim.restart(alone);
     sim.run_for_ms(100);
     let applied = sim.core(alone).order().applied();
-    assert!(applied.0 >= 45 && applied > flushed, "{applied} applied, {flushed} before");
+    assert!(
+        applied.0 >= 45 && applied > flushed,
+        "{applied} applied, {flushed} before"
+    );
 }
 
 #[test]

@@ -35,13 +35,22 @@ impl Machine for Levels {
 
 fn single(sequence: u64) -> Record {
     let command = Command {
-        id: CommandId { session: SessionId(7), sequence },
+        id: CommandId {
+            session: SessionId(7),
+            sequence,
+        },
         acknowledged_below: 0,
         clock: VectorClock::new(),
-        destinations: vec![Destination { group: A, footprint: vec![(Key(1), Mode::Write)].into() }],
+        destinations: vec![Destination {
+            group: A,
+            footprint: vec![(Key(1), Mode::Write)].into(),
+        }],
         payload: Bytes::new(),
     };
-    Record::Single { command: Arc::new(command), timestamp: Timestamp(sequence) }
+    Record::Single {
+        command: Arc::new(command),
+        timestamp: Timestamp(sequence),
+    }
 }
 
 fn raise(sim: &mut Sim, address: Address) -> Result<LogIndex, ChangeRefused> {
@@ -52,12 +61,18 @@ fn raise(sim: &mut Sim, address: Address) -> Result<LogIndex, ChangeRefused> {
 
 fn levels(sim: &Sim) -> Vec<Level> {
     let level = |replica| sim.core((A, replica)).order().level();
-    [ReplicaId(1), ReplicaId(2), ReplicaId(3)].into_iter().map(level).collect()
+    [ReplicaId(1), ReplicaId(2), ReplicaId(3)]
+        .into_iter()
+        .map(level)
+        .collect()
 }
 
 #[test]
 fn machine_is_told_the_level_of_each_entry_and_rows_keep_it() {
-    let open = Record::SessionOpen { session: SessionId(7), timestamp: Timestamp(1) };
+    let open = Record::SessionOpen {
+        session: SessionId(7),
+        timestamp: Timestamp(1),
+    };
     let raise = |level| Record::Level { level: Level(level) };
     let records = [open, single(1), raise(2), single(2), raise(1), single(3)];
     let (mut order, mut machine) = (OrderState::new(A), Levels::default());
@@ -65,7 +80,10 @@ fn machine_is_told_the_level_of_each_entry_and_rows_keep_it() {
         order.apply(index, record, &mut machine);
     }
     assert_eq!(machine.0, [Level(1), Level(2), Level(2)], "the level never falls");
-    let rows = order.drain_changes().into_iter().filter_map(|(key, value)| Some((key, value?)));
+    let rows = order
+        .drain_changes()
+        .into_iter()
+        .filter_map(|(key, value)| Some((key, value?)));
     let loaded = OrderState::load(A, rows).unwrap();
     assert_eq!((loaded.level(), loaded.digest()), (Level(2), order.digest()));
 }
@@ -76,9 +94,16 @@ fn raised_level_reaches_all_members_and_outlives_their_restarts() {
     sim.settle();
     assert_eq!(levels(&sim), [Level::FIRST; 3]);
     let primary = sim.primary(A).unwrap();
-    let follower: Address =
-        sim.replicas(A).into_iter().map(|replica| (A, replica)).find(|&other| other != primary).unwrap();
-    assert!(matches!(raise(&mut sim, follower), Err(ChangeRefused::NotPrimary { .. })));
+    let follower: Address = sim
+        .replicas(A)
+        .into_iter()
+        .map(|replica| (A, replica))
+        .find(|&other| other != primary)
+        .unwrap();
+    assert!(matches!(
+        raise(&mut sim, follower),
+        Err(ChangeRefused::NotPrimary { .. })
+    ));
     raise(&mut sim, primary).unwrap();
     sim.run_for_ms(2_000);
     assert_eq!(levels(&sim), [Level::NEWEST; 3]);
@@ -98,14 +123,19 @@ fn group_is_founded_at_the_level_that_its_first_primary_is_told() {
     core.handle_timeout(now);
     let mut durable = Durable::default();
     while let Some(output) = core.poll_output() {
-        let Output::Persist { token, writes } = output else { continue };
+        let Output::Persist { token, writes } = output else {
+            continue;
+        };
         durable.entries.extend(writes.append);
         durable.promised = writes.promised.unwrap_or(durable.promised);
         core.handle_persisted(now, token);
         while core.apply_next(now, &mut Inert::default()).is_some() {}
     }
     assert_eq!(core.order().level(), Level::NEWEST);
-    assert_eq!(Record::decode(&durable.entries[0].record).unwrap(), Record::Level { level: Level::NEWEST });
+    assert_eq!(
+        Record::decode(&durable.entries[0].record).unwrap(),
+        Record::Level { level: Level::NEWEST }
+    );
     config.founding_level = Level::FIRST;
     let mut again = Core::new(now, config, durable, OrderState::new(A)).unwrap();
     again.restore_committed(LogIndex(1));

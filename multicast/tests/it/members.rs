@@ -17,9 +17,15 @@ const B: GroupId = GroupId(1);
 const SESSION: SessionId = SessionId(7);
 
 pub fn write(sequence: u64, groups: &[GroupId]) -> Arc<Command> {
-    let footprint = |&group: &GroupId| Destination { group, footprint: vec![(Key(1), Mode::Write)].into() };
+    let footprint = |&group: &GroupId| Destination {
+        group,
+        footprint: vec![(Key(1), Mode::Write)].into(),
+    };
     Arc::new(Command {
-        id: CommandId { session: SESSION, sequence },
+        id: CommandId {
+            session: SESSION,
+            sequence,
+        },
         acknowledged_below: 0,
         clock: VectorClock::new(),
         destinations: groups.iter().map(footprint).collect(),
@@ -28,7 +34,10 @@ pub fn write(sequence: u64, groups: &[GroupId]) -> Arc<Command> {
 }
 
 pub fn cluster(voters: &[usize], spares: usize, adjust: impl Fn(&mut Options)) -> Sim {
-    let mut options = Options { spares, ..Options::calm(voters) };
+    let mut options = Options {
+        spares,
+        ..Options::calm(voters)
+    };
     adjust(&mut options);
     let mut sim = Sim::new(1, options);
     sim.settle();
@@ -61,14 +70,31 @@ fn change(sim: &mut Sim, group: GroupId, change: MemberChange) {
 
 fn add_voter(sim: &mut Sim, address: Address) {
     let incarnation = incarnation(sim, address);
-    change(sim, address.0, MemberChange::AddVoter { replica: address.1, incarnation });
+    change(
+        sim,
+        address.0,
+        MemberChange::AddVoter {
+            replica: address.1,
+            incarnation,
+        },
+    );
     let primary = sim.primary(address.0).unwrap();
-    assert!(sim.core(primary).membership().is_voter(address.1, incarnation), "the new member has caught up and votes");
+    assert!(
+        sim.core(primary).membership().is_voter(address.1, incarnation),
+        "the new member has caught up and votes"
+    );
 }
 
 pub fn add_learner(sim: &mut Sim, address: Address) {
     let incarnation = incarnation(sim, address);
-    change(sim, address.0, MemberChange::AddLearner { replica: address.1, incarnation });
+    change(
+        sim,
+        address.0,
+        MemberChange::AddLearner {
+            replica: address.1,
+            incarnation,
+        },
+    );
 }
 
 #[test]
@@ -79,7 +105,10 @@ fn hand_over_takes_less_than_100_ms() {
     let late = write(1, &[A]);
     sim.submit(old, &late);
     sim.run_for_ms(1);
-    assert!(sim.declined.contains_key(&late.id), "nothing is taken that would get lost");
+    assert!(
+        sim.declined.contains_key(&late.id),
+        "nothing is taken that would get lost"
+    );
     sim.run_for_ms(99);
     assert_eq!(sim.primary(A), Some((A, target)));
     assert!(executes(&mut sim, A, &late, 20));
@@ -117,9 +146,14 @@ fn the_first_voter_that_lives_comes_to_lead() {
 fn a_demoted_primary_hands_over_and_follows() {
     let mut sim = cluster(&[1], 1, |_| {});
     let [old, new] = [0, 1].map(|at| replica(&sim, at));
-    assert!(sim.change_members(old, MemberChange::Demote { replica: old.1 }).is_err(), "it is the only voter");
+    assert!(
+        sim.change_members(old, MemberChange::Demote { replica: old.1 })
+            .is_err(),
+        "it is the only voter"
+    );
     add_voter(&mut sim, new);
-    sim.change_members(old, MemberChange::Demote { replica: old.1 }).unwrap();
+    sim.change_members(old, MemberChange::Demote { replica: old.1 })
+        .unwrap();
     sim.run_for_ms(200);
     assert_eq!(sim.primary(A), Some(new));
     assert!(executes(&mut sim, A, &write(1, &[A]), 500));
@@ -163,7 +197,10 @@ fn appends_to_near_learner(level: multicast::Level, commits: u64, is_read: bool)
     let appends = Arc::new(AtomicU64::new(0));
     let counted = appends.clone();
     sim.filter = Some(Box::new(move |_, _, message| {
-        assert!(level >= PACING_LEVEL || *message != Message::ReaderWaits, "an older node would disconnect");
+        assert!(
+            level >= PACING_LEVEL || *message != Message::ReaderWaits,
+            "an older node would disconnect"
+        );
         let has_entries = matches!(message, Message::Append { entries, .. } if !entries.is_empty());
         counted.fetch_add(has_entries.into(), Ordering::Relaxed);
         false
@@ -184,12 +221,18 @@ fn appends_to_near_learner(level: multicast::Level, commits: u64, is_read: bool)
 #[test]
 fn near_learner_is_paced_after_a_burst_unless_its_readers_wait() {
     let older = multicast::Level(PACING_LEVEL.0 - 1);
-    assert_eq!(appends_to_near_learner(PACING_LEVEL, 10, false), appends_to_near_learner(older, 10, false));
+    assert_eq!(
+        appends_to_near_learner(PACING_LEVEL, 10, false),
+        appends_to_near_learner(older, 10, false)
+    );
 
     let unpaced = appends_to_near_learner(older, 3_000, true);
     let paced = appends_to_near_learner(PACING_LEVEL, 3_000, false);
     let read = appends_to_near_learner(PACING_LEVEL, 3_000, true);
-    assert!(paced < 330 && unpaced > 1_000 && 100 * read > 98 * unpaced, "{paced} {read} {unpaced}");
+    assert!(
+        paced < 330 && unpaced > 1_000 && 100 * read > 98 * unpaced,
+        "{paced} {read} {unpaced}"
+    );
 }
 
 #[test]
@@ -201,7 +244,8 @@ fn primary_that_has_logged_its_demotion_reports_no_reader_to_itself() {
         false
     }));
 
-    sim.change_members(primary, MemberChange::Demote { replica: primary.1 }).unwrap();
+    sim.change_members(primary, MemberChange::Demote { replica: primary.1 })
+        .unwrap();
     assert_eq!(sim.primary(A), Some(primary));
     sim.force(primary, |core, now| core.handle_waiting_reader(now));
     sim.run_for_ms(200);
@@ -214,14 +258,19 @@ fn c19_learner_gets_committed_entries_and_never_votes() {
     add_learner(&mut sim, learner);
     assert_eq!(sim.core(learner).order().applied(), sim.core(primary).order().applied());
     // The voters' acknowledgements get lost, the learner's do not.
-    sim.filter = Some(Box::new(move |from, _, message| from != learner && matches!(message, Message::Appended { .. })));
+    sim.filter = Some(Box::new(move |from, _, message| {
+        from != learner && matches!(message, Message::Appended { .. })
+    }));
     assert!(!executes(&mut sim, A, &write(1, &[A]), 500));
     let (last, has) = (sim.core(primary).status().last, sim.core(learner).status().last);
     assert!(has < last && has == sim.core(primary).status().committed);
     sim.filter = None;
     sim.run_for_ms(5_000);
     assert!(executes(&mut sim, A, &write(2, &[A]), 500));
-    assert_eq!(sim.core(learner).order().applied(), sim.core(sim.primary(A).unwrap()).order().applied());
+    assert_eq!(
+        sim.core(learner).order().applied(),
+        sim.core(sim.primary(A).unwrap()).order().applied()
+    );
 }
 
 #[test]
@@ -244,7 +293,10 @@ fn c5_wiped_voter_neither_votes_nor_counts() {
     assert!(executes(&mut sim, A, &write(2, &[A]), 100));
     let members = sim.core(sim.primary(A).unwrap()).membership().clone();
     assert!(members.is_voter(second.1, incarnation(&sim, second)), "{members:?}");
-    let order: Vec<u64> = sim.histories()[&A].iter().map(|executed| executed.id.sequence).collect();
+    let order: Vec<u64> = sim.histories()[&A]
+        .iter()
+        .map(|executed| executed.id.sequence)
+        .collect();
     assert_eq!(order, [1, 2]);
 }
 
@@ -256,10 +308,27 @@ fn wiped_voter_is_left_alone_unless_it_may_be_replaced() {
     sim.restart(second);
     sim.run_for_ms(10_000);
     assert_eq!(sim.core(primary).membership().version, 0);
-    assert!(sim.core(primary).status().followers.iter().any(|follower| follower.other_disk == Some(incarnation)));
-    let told = sim.events.iter().filter(|(_, event)| matches!(event, Event::DiskReplaced { .. })).count();
+    assert!(
+        sim.core(primary)
+            .status()
+            .followers
+            .iter()
+            .any(|follower| follower.other_disk == Some(incarnation))
+    );
+    let told = sim
+        .events
+        .iter()
+        .filter(|(_, event)| matches!(event, Event::DiskReplaced { .. }))
+        .count();
     assert_eq!(told, 1);
-    change(&mut sim, A, MemberChange::Replace { replica: second.1, incarnation });
+    change(
+        &mut sim,
+        A,
+        MemberChange::Replace {
+            replica: second.1,
+            incarnation,
+        },
+    );
     assert!(sim.core(primary).membership().is_voter(second.1, incarnation));
 }
 
@@ -274,14 +343,22 @@ fn membership_changes_singly_after_an_entry_of_own_ballot() {
     let next = (A, target);
     sim.filter = Some(Box::new(|_, _, message| matches!(message, Message::Appended { .. })));
     sim.run_for_ms(50);
-    assert!(sim.core(next).status().role == multicast::core::RoleName::Recovering, "{:?}", sim.core(next).status());
+    assert!(
+        sim.core(next).status().role == multicast::core::RoleName::Recovering,
+        "{:?}",
+        sim.core(next).status()
+    );
     let promote = MemberChange::Promote { replica: learner.1 };
     assert_eq!(sim.change_members(next, promote), Err(ChangeRefused::NotReady));
     sim.filter = None;
     sim.run_for_ms(500);
-    sim.change_members(next, MemberChange::Remove { replica: learner.1 }).unwrap();
+    sim.change_members(next, MemberChange::Remove { replica: learner.1 })
+        .unwrap();
     let incarnation = incarnation(&sim, other);
-    let add = MemberChange::AddLearner { replica: other.1, incarnation };
+    let add = MemberChange::AddLearner {
+        replica: other.1,
+        incarnation,
+    };
     assert_eq!(sim.change_members(next, add), Err(ChangeRefused::UnderWay));
     sim.run_for_ms(100);
     assert!(sim.change_members(next, add).is_ok());
@@ -294,7 +371,8 @@ fn primary_with_a_change_of_its_own() -> (Sim, Address) {
     assert_eq!(sim.primary(A), Some(old));
     sim.cut(old, second);
     sim.cut(old, third);
-    sim.change_members(old, MemberChange::Remove { replica: third.1 }).unwrap();
+    sim.change_members(old, MemberChange::Remove { replica: third.1 })
+        .unwrap();
     sim.run_for_ms(5_000);
     (sim, old)
 }
@@ -303,7 +381,10 @@ fn primary_with_a_change_of_its_own() -> (Sim, Address) {
 fn uncommitted_change_falls_back_to_the_former_membership() {
     let (mut sim, old) = primary_with_a_change_of_its_own();
     assert_eq!(sim.core(old).membership().voters().count(), 2);
-    assert!(executes(&mut sim, A, &write(1, &[A]), 500), "the other three members continue");
+    assert!(
+        executes(&mut sim, A, &write(1, &[A]), 500),
+        "the other three members continue"
+    );
     sim.heal();
     sim.run_for_ms(3_000);
     assert_eq!(sim.core(old).membership().version, 0);
@@ -314,7 +395,8 @@ fn uncommitted_change_falls_back_to_the_former_membership() {
 fn primary_that_removes_itself_leaves_once_that_is_committed() {
     let mut sim = cluster(&[3], 0, |_| {});
     let old = sim.primary(A).unwrap();
-    sim.change_members(old, MemberChange::Remove { replica: old.1 }).unwrap();
+    sim.change_members(old, MemberChange::Remove { replica: old.1 })
+        .unwrap();
     sim.run_for_ms(100);
     let new = sim.primary(A).unwrap();
     assert_ne!(new, old);
@@ -350,19 +432,41 @@ fn changes_that_make_no_sense_are_refused() {
     let mut refused = |address, change| sim.change_members(address, change).unwrap_err();
     let promote = MemberChange::Promote { replica };
     assert_eq!(refused(primary, promote), ChangeRefused::NotAMember(replica));
-    assert_eq!(refused(primary, MemberChange::Remove { replica }), ChangeRefused::NotAMember(replica));
-    let again = MemberChange::AddVoter { replica: primary.1, incarnation: Incarnation::GENESIS };
+    assert_eq!(
+        refused(primary, MemberChange::Remove { replica }),
+        ChangeRefused::NotAMember(replica)
+    );
+    let again = MemberChange::AddVoter {
+        replica: primary.1,
+        incarnation: Incarnation::GENESIS,
+    };
     assert_eq!(refused(primary, again), ChangeRefused::AlreadyThere(primary.1));
-    let other = MemberChange::AddLearner { replica: primary.1, incarnation: Incarnation(9) };
+    let other = MemberChange::AddLearner {
+        replica: primary.1,
+        incarnation: Incarnation(9),
+    };
     assert_eq!(refused(primary, other), ChangeRefused::OtherDisk(primary.1));
     assert!(matches!(refused(spare, promote), ChangeRefused::NotPrimary { .. }));
     let only = sim.primary(B).unwrap();
-    assert_eq!(sim.change_members(only, MemberChange::Remove { replica: only.1 }), Err(ChangeRefused::LastVoter));
+    assert_eq!(
+        sim.change_members(only, MemberChange::Remove { replica: only.1 }),
+        Err(ChangeRefused::LastVoter)
+    );
     // A learner that is not there, then one that lacks what makes it a member.
     sim.crash(spare);
-    sim.change_members(primary, MemberChange::AddLearner { replica, incarnation: disk }).unwrap();
+    sim.change_members(
+        primary,
+        MemberChange::AddLearner {
+            replica,
+            incarnation: disk,
+        },
+    )
+    .unwrap();
     sim.run_for_ms(100);
-    assert_eq!(sim.change_members(primary, promote), Err(ChangeRefused::Silent(replica)));
+    assert_eq!(
+        sim.change_members(primary, promote),
+        Err(ChangeRefused::Silent(replica))
+    );
     // With one voter down, the other two are needed.
     let second = self::replica(&sim, 1);
     sim.crash(self::replica(&sim, 2));
@@ -380,7 +484,10 @@ fn new_primary_counts_on_no_voter_that_has_not_answered_it() {
     for _ in 0..500 {
         sim.run_for_ms(10);
         if let Some(primary) = sim.primary(A) {
-            refusal = Some(sim.change_members(primary, MemberChange::Remove { replica: primary.1 }).unwrap_err());
+            refusal = Some(
+                sim.change_members(primary, MemberChange::Remove { replica: primary.1 })
+                    .unwrap_err(),
+            );
         }
     }
     assert_eq!(refusal, Some(ChangeRefused::NoQuorumLeft));
@@ -416,7 +523,13 @@ fn c17_state_transfer_includes_unfinished_commands() {
     sim.heal();
     sim.run_for_ms(20_000);
     assert!(sim.histories()[&A].iter().any(|executed| executed.id == both.id));
-    assert!(sim.nodes[&b].machine.history.iter().any(|executed| executed.id == both.id));
+    assert!(
+        sim.nodes[&b]
+            .machine
+            .history
+            .iter()
+            .any(|executed| executed.id == both.id)
+    );
 }
 
 #[test]
@@ -425,11 +538,18 @@ fn copy_that_is_of_no_use_changes_nothing() {
     let follower = replica(&sim, 1);
     let (transfer, store) = sim.nodes.get_mut(&replica(&sim, 0)).unwrap().copy().unwrap();
     assert!(
-        sim.nodes.get_mut(&follower).unwrap().install(transfer.clone(), store).is_none(),
+        sim.nodes
+            .get_mut(&follower)
+            .unwrap()
+            .install(transfer.clone(), store)
+            .is_none(),
         "the follower already has that state"
     );
     let mut order = multicast::OrderState::new(A);
-    assert!(order.begin_at(transfer).is_err(), "the rows are of another place in the log");
+    assert!(
+        order.begin_at(transfer).is_err(),
+        "the rows are of another place in the log"
+    );
 }
 
 #[test]
@@ -455,8 +575,15 @@ fn other_groups_find_members_that_have_all_moved() {
     sim.run_for_ms(10_000);
     assert!(sim.replies.contains_key(&both.id));
     let known = &sim.core(a).directory()[&B];
-    assert!(replicas[..3].iter().all(|&replica| known.member(replica).is_none()), "{known:?}");
-    assert!(sim.events.iter().any(|(at, event)| *at == a && matches!(event, Event::PeerMembers { group: B, .. })));
+    assert!(
+        replicas[..3].iter().all(|&replica| known.member(replica).is_none()),
+        "{known:?}"
+    );
+    assert!(
+        sim.events
+            .iter()
+            .any(|(at, event)| *at == a && matches!(event, Event::PeerMembers { group: B, .. }))
+    );
     let second = write(2, &[A, B]);
     assert!(executes(&mut sim, B, &second, 1_000));
 }
@@ -504,14 +631,20 @@ fn learner_leads_after_its_group_is_lost_only_by_force() {
     }
     sim.run_for_ms(10_000);
     assert_eq!(sim.primary(A), None, "the replica does not become primary by itself");
-    assert_eq!(force(&mut sim, learner, (voters[0], Incarnation::GENESIS), &[]), Err(ForceRefused::OtherReplica));
+    assert_eq!(
+        force(&mut sim, learner, (voters[0], Incarnation::GENESIS), &[]),
+        Err(ForceRefused::OtherReplica)
+    );
     let stranger = (spectator.1, incarnation(&sim, spectator));
     assert_eq!(force(&mut sim, spectator, stranger, &[]), Err(ForceRefused::NotAMember));
     force(&mut sim, learner, named, &[voters[1]]).unwrap();
     sim.run_for_ms(2_000);
     assert_eq!(sim.primary(A), Some(learner));
     assert!(executes(&mut sim, A, &write(2, &[A]), 500));
-    let order: Vec<u64> = sim.histories()[&A].iter().map(|executed| executed.id.sequence).collect();
+    let order: Vec<u64> = sim.histories()[&A]
+        .iter()
+        .map(|executed| executed.id.sequence)
+        .collect();
     assert_eq!(order, [1, 2]);
     // The one that may come back follows, and counts in the end; one that may not is told to stop.
     sim.restart((A, voters[1]));
@@ -520,8 +653,11 @@ fn learner_leads_after_its_group_is_lost_only_by_force() {
     sim.run_for_ms(10_000);
     assert_eq!(sim.primary(A), Some(learner));
     let members = sim.core(learner).membership().clone();
-    let roles: Vec<(ReplicaId, MemberRole)> =
-        members.members.iter().map(|member| (member.replica, member.role)).collect();
+    let roles: Vec<(ReplicaId, MemberRole)> = members
+        .members
+        .iter()
+        .map(|member| (member.replica, member.role))
+        .collect();
     assert_eq!(roles, [(learner.1, MemberRole::Voter), (voters[1], MemberRole::Voter)]);
     assert!(sim.core((A, voters[2])).status().is_expelled);
     assert!(executes(&mut sim, A, &write(3, &[A]), 500));
@@ -549,7 +685,11 @@ fn forced_group_is_not_joined_by_a_log_that_contradicts_it() {
     assert!(executes(&mut sim, A, &write(100, &[A]), 500) || sim.declined.contains_key(&write(100, &[A]).id));
     sim.restart(second);
     sim.run_for_ms(10_000);
-    let told = sim.events.iter().filter(|(_, event)| matches!(event, Event::Contradicted { .. })).count();
+    let told = sim
+        .events
+        .iter()
+        .filter(|(_, event)| matches!(event, Event::Contradicted { .. }))
+        .count();
     assert!(told >= 1);
     let role = sim.core(third).membership().member(second.1).unwrap().role;
     assert_eq!(role, MemberRole::Joining, "a joining member does not vote");
@@ -570,15 +710,27 @@ fn primary_steps_down_when_a_forced_log_contradicts_its_own() {
     assert!(executes(&mut sim, A, &write(1, &[A]), 500));
     sim.is_forced = true;
 
-    let ballot = multicast::ids::Ballot { round: 1 << 40, owner: Some(survivor.1) };
+    let ballot = multicast::ids::Ballot {
+        round: 1 << 40,
+        owner: Some(survivor.1),
+    };
     let index = sim.core(primary).status().committed;
     let previous = multicast::record::Position { ballot, index };
-    let heartbeat =
-        multicast::Message::Append { ballot, previous, entries: Vec::new(), committed: index, everywhere: index };
+    let heartbeat = multicast::Message::Append {
+        ballot,
+        previous,
+        entries: Vec::new(),
+        committed: index,
+        everywhere: index,
+    };
     sim.deliver(survivor, primary, &heartbeat);
     sim.run_for_ms(10);
 
-    assert!(sim.events.iter().any(|(_, event)| matches!(event, Event::Contradicted { .. })));
+    assert!(
+        sim.events
+            .iter()
+            .any(|(_, event)| matches!(event, Event::Contradicted { .. }))
+    );
     assert_eq!(sim.core(primary).status().role, multicast::core::RoleName::Follower);
 }
 
@@ -603,11 +755,17 @@ fn cut_off_voters_never_lead_after_a_forced_membership() {
         sim.run_for_ms(1_000);
         sim.heal();
         sim.run_for_ms(10_000);
-        let stand_by =
-            |sim: &Sim| old.iter().all(|voter| sim.core(*voter).status().role == multicast::core::RoleName::Follower);
+        let stand_by = |sim: &Sim| {
+            old.iter()
+                .all(|voter| sim.core(*voter).status().role == multicast::core::RoleName::Follower)
+        };
         assert!(stand_by(&sim), "{}", sim.describe());
         // Otherwise they would go on answering reads from their old state.
-        assert!(old.iter().all(|voter| sim.core(*voter).is_expelled()), "{}", sim.describe());
+        assert!(
+            old.iter().all(|voter| sim.core(*voter).is_expelled()),
+            "{}",
+            sim.describe()
+        );
         for &voter in &old {
             sim.crash(voter);
             sim.restart(voter);
@@ -624,14 +782,19 @@ fn voters_hear_of_a_force_by_the_one_that_they_were_demoting() {
     let mut sim = cluster(&[3], 0, |_| {});
     let [first, second, survivor] = [0, 1, 2].map(|at| replica(&sim, at));
     sim.filter = Some(Box::new(|_, _, message| matches!(message, Message::Appended { .. })));
-    sim.change_members(sim.primary(A).unwrap(), MemberChange::Demote { replica: survivor.1 }).unwrap();
+    sim.change_members(sim.primary(A).unwrap(), MemberChange::Demote { replica: survivor.1 })
+        .unwrap();
     sim.run_for_ms(200);
     sim.crash(first);
     force_learner(&mut sim, second, survivor);
     sim.run_for_ms(1_000);
     [first, second].into_iter().for_each(|voter| sim.restart(voter));
     sim.run_for_ms(20_000);
-    assert!(sim.core(first).is_expelled() && sim.core(second).is_expelled(), "{}", sim.describe());
+    assert!(
+        sim.core(first).is_expelled() && sim.core(second).is_expelled(),
+        "{}",
+        sim.describe()
+    );
 }
 
 /// The learner gets only the `Prepare`, or also the `Commit`, of a command that both groups then finish and forget.
@@ -654,14 +817,22 @@ fn forced_group_unlocks_a_command_forgotten_elsewhere() {
         sim.heal();
         sim.cut(voter, learner);
         sim.run_for_ms(10_000);
-        assert!(sim.core(sim.primary(B).unwrap()).unfinished().is_empty(), "{}", sim.describe());
+        assert!(
+            sim.core(sim.primary(B).unwrap()).unfinished().is_empty(),
+            "{}",
+            sim.describe()
+        );
         sim.crash(voter);
         sim.is_forced = true;
         sim.forget_records();
         let named = (learner.1, incarnation(&sim, learner));
         force(&mut sim, learner, named, &[]).unwrap();
         sim.run_for_ms(20_000);
-        assert!(executes(&mut sim, A, &write(2, &[A]), 500), "{entries} entries: {}", sim.describe());
+        assert!(
+            executes(&mut sim, A, &write(2, &[A]), 500),
+            "{entries} entries: {}",
+            sim.describe()
+        );
     }
 }
 
@@ -679,7 +850,10 @@ fn command_is_unlocked_when_a_forced_group_has_lost_its_prepare() {
     }
     sim.crash(voter);
     sim.run_for_ms(5_000);
-    assert_eq!(sim.core(other).unfinished()[0].waits_for, [multicast::core::Wait::Contribution(A)]);
+    assert_eq!(
+        sim.core(other).unfinished()[0].waits_for,
+        [multicast::core::Wait::Contribution(A)]
+    );
     sim.is_forced = true;
     sim.forget_records();
     let named = (learner.1, incarnation(&sim, learner));
@@ -700,7 +874,10 @@ fn command_is_unlocked_when_a_third_group_has_aborted_it_after_a_force() {
     sim.cut_groups(A, C);
     sim.submit(committing, &write(1, &[A, B, C]));
     sim.run_for_ms(2_000);
-    assert_eq!(sim.core(committing).unfinished()[0].waits_for, [A, C].map(multicast::core::Wait::Contribution));
+    assert_eq!(
+        sim.core(committing).unfinished()[0].waits_for,
+        [A, C].map(multicast::core::Wait::Contribution)
+    );
     sim.cut_groups(A, B);
     sim.cut_groups(B, C);
     force_learner(&mut sim, voter, learner);
@@ -808,7 +985,13 @@ fn forced_group_pads_its_log_past_others_dependencies() {
 
 #[test]
 fn forced_empty_log_gets_the_founding_level() {
-    let mut sim = Sim::new(1, Options { founding_level: Level::NEWEST, ..Options::calm(&[3]) });
+    let mut sim = Sim::new(
+        1,
+        Options {
+            founding_level: Level::NEWEST,
+            ..Options::calm(&[3])
+        },
+    );
     let [voter, other, survivor] = [0, 1, 2].map(|at| replica(&sim, at));
     sim.run_for_ms(1);
     sim.cut(voter, survivor);
@@ -846,7 +1029,9 @@ fn force(
     keep: &[ReplicaId],
 ) -> Result<(), ForceRefused> {
     let mut forced = Ok(());
-    sim.force(address, |core, time| forced = core.force_membership(time, named, keep).map(|_| ()));
+    sim.force(address, |core, time| {
+        forced = core.force_membership(time, named, keep).map(|_| ())
+    });
     forced
 }
 
@@ -861,12 +1046,21 @@ fn members_that_lag_hold_the_log_only_up_to_its_limit() {
     for sequence in 1..=20 {
         assert!(executes(&mut sim, A, &write(sequence, &[A]), 20));
     }
-    assert!(sim.core(primary).truncatable_below() <= has, "the member may still come back");
-    assert!(sim.core(primary).truncatable_without_absent() <= has, "the member responded a moment ago");
+    assert!(
+        sim.core(primary).truncatable_below() <= has,
+        "the member may still come back"
+    );
+    assert!(
+        sim.core(primary).truncatable_without_absent() <= has,
+        "the member responded a moment ago"
+    );
     for sequence in 21..=80 {
         assert!(executes(&mut sim, A, &write(sequence, &[A]), 20));
     }
-    assert!(sim.core(primary).truncatable_below() > has, "the log is not kept forever");
+    assert!(
+        sim.core(primary).truncatable_below() > has,
+        "the log is not kept forever"
+    );
     let until = sim.now + 20_000 * MS;
     sim.run_until(until);
     assert_eq!(
@@ -891,7 +1085,13 @@ fn log_is_kept_for_whom_gets_a_copy_of_the_state() {
     }
     // Until its states are flushed a node keeps its log.
     sim.run_for_ms(3_000);
-    let is_copying = |sim: &Sim| sim.core(primary).status().followers.iter().any(|follower| follower.is_copying);
+    let is_copying = |sim: &Sim| {
+        sim.core(primary)
+            .status()
+            .followers
+            .iter()
+            .any(|follower| follower.is_copying)
+    };
     sim.restart(lagging);
     while !is_copying(&sim) {
         sim.run_for_ms(1);
@@ -921,7 +1121,11 @@ fn primary_whose_disk_hangs_lets_another_lead() {
     assert_ne!(sim.primary(A).unwrap(), old);
     assert!(executes(&mut sim, A, &one, 1_000));
     sim.run_for_ms(20_000);
-    assert_ne!(sim.primary(A).unwrap(), old, "a replica is not preferred while it is behind");
+    assert_ne!(
+        sim.primary(A).unwrap(),
+        old,
+        "a replica is not preferred while it is behind"
+    );
 }
 
 /// A learner, or a voter whose log ends with its own removal: neither probes to lead, and no primary speaks to them any
@@ -938,16 +1142,30 @@ fn removed_replica_that_cannot_lead_learns_of_it() {
     assert!(sim.core(learner).status().is_expelled);
     // It has the record of its removal and hears no more: whether that is committed only others know.
     let primary = sim.primary(A).unwrap();
-    sim.change_members(primary, MemberChange::Remove { replica: voter.1 }).unwrap();
+    sim.change_members(primary, MemberChange::Remove { replica: voter.1 })
+        .unwrap();
     let entry = sim.core(primary).status().last;
     sim.crash(voter);
     sim.run_for_ms(2_000);
     let promised = sim.core(primary).status().promised;
-    let record = Record::Config { membership: Arc::new(sim.core(primary).membership().clone()) }.encode();
-    sim.nodes.get_mut(&voter).unwrap().wal.entries.insert(entry, Entry { index: entry, ballot: promised, record });
+    let record = Record::Config {
+        membership: Arc::new(sim.core(primary).membership().clone()),
+    }
+    .encode();
+    sim.nodes.get_mut(&voter).unwrap().wal.entries.insert(
+        entry,
+        Entry {
+            index: entry,
+            ballot: promised,
+            record,
+        },
+    );
     sim.restart(voter);
     sim.run_for_ms(10_000);
-    assert!(sim.core(voter).order().applied() < entry, "the voter has not learned that the entry is committed");
+    assert!(
+        sim.core(voter).order().applied() < entry,
+        "the voter has not learned that the entry is committed"
+    );
     assert!(sim.core(voter).status().is_expelled);
 }
 
@@ -963,7 +1181,11 @@ fn learner_learns_of_removal_after_all_its_peers_left() {
     change(&mut sim, A, MemberChange::Remove { replica: learner.1 });
     sim.restart(learner);
     sim.run_for_ms(10_000);
-    assert_eq!(sim.core(learner).membership().voters().count(), 1, "the learner's log ends before the changes");
+    assert_eq!(
+        sim.core(learner).membership().voters().count(),
+        1,
+        "the learner's log ends before the changes"
+    );
     assert!(sim.core(learner).status().is_expelled);
 }
 

@@ -22,7 +22,10 @@ fn followed(level: Level) -> (Sim, Address, Address) {
     add_learner(&mut sim, learner);
 
     let all = Vec::from_iter(sim.nodes.keys().copied());
-    let regions: Regions = all.iter().map(|(_, id)| (*id, if *id == voter.1 { "ap" } else { "us" }.into())).collect();
+    let regions: Regions = all
+        .iter()
+        .map(|(_, id)| (*id, if *id == voter.1 { "ap" } else { "us" }.into()))
+        .collect();
     for address in all {
         sim.force(address, |core, _| core.set_regions(regions.clone()));
     }
@@ -36,7 +39,11 @@ fn has_executed(sim: &Sim, address: Address) -> bool {
 /// A reply proves nothing here: A needs only B's contribution to give one.
 fn executes_in_b(sim: &mut Sim, sequence: u64, within_ms: u64) -> bool {
     executes(sim, B, &write(sequence, &[A, B]), within_ms);
-    sim.nodes[&sim.primary(B).unwrap()].machine.history.iter().any(|executed| executed.id.sequence == sequence)
+    sim.nodes[&sim.primary(B).unwrap()]
+        .machine
+        .history
+        .iter()
+        .any(|executed| executed.id.sequence == sequence)
 }
 
 /// Whether A and B have executed a command with the same verdict, after A has lost all but so many of its entries.
@@ -44,7 +51,9 @@ fn is_whole_after_failover(level: Level, kept: u64) -> bool {
     let (mut sim, voter, learner) = followed(level);
     let last = sim.core(learner).status().last.0 + kept;
     sim.filter = Some(Box::new(move |_, to, message| {
-        let Message::Append { previous, entries, .. } = message else { return false };
+        let Message::Append { previous, entries, .. } = message else {
+            return false;
+        };
         to == learner && !entries.is_empty() && previous.index.0 + entries.len() as u64 > last
     }));
     executes(&mut sim, B, &write(1, &[A, B]), 5_000);
@@ -53,7 +62,13 @@ fn is_whole_after_failover(level: Level, kept: u64) -> bool {
 
     force_learner(&mut sim, voter, learner);
     sim.run_for_ms(20_000);
-    let verdict = |address| sim.nodes[&address].machine.history.first().map(|executed| executed.verdict);
+    let verdict = |address| {
+        sim.nodes[&address]
+            .machine
+            .history
+            .first()
+            .map(|executed| executed.verdict)
+    };
     !was_executed || verdict(other) == verdict(learner)
 }
 
@@ -61,7 +76,10 @@ fn is_whole_after_failover(level: Level, kept: u64) -> bool {
 fn failover_keeps_every_command_that_another_group_has_executed() {
     for kept in 0..3 {
         assert!(is_whole_after_failover(Level::NEWEST, kept), "with {kept} entries");
-        assert!(!is_whole_after_failover(Level(6), kept), "level 6 does not wait for the learner, with {kept} entries");
+        assert!(
+            !is_whole_after_failover(Level(6), kept),
+            "level 6 does not wait for the learner, with {kept} entries"
+        );
     }
 }
 
@@ -128,7 +146,12 @@ fn stalled() -> Sim {
     sim.settle();
 
     sim.cut_groups(A, C);
-    assert!(!executes(&mut sim, A, &touch(1, &[A, C], &[(1, Mode::Write), (9, Mode::Add)]), 100));
+    assert!(!executes(
+        &mut sim,
+        A,
+        &touch(1, &[A, C], &[(1, Mode::Write), (9, Mode::Add)]),
+        100
+    ));
     sim
 }
 

@@ -26,7 +26,10 @@ fn command(sequence: u64, footprints: &[(GroupId, u64, Mode)]) -> Arc<Command> {
 fn command_of(session: SessionId, sequence: u64, footprints: &[(GroupId, u64, Mode)]) -> Arc<Command> {
     let destinations = footprints
         .iter()
-        .map(|&(group, key, mode)| Destination { group, footprint: vec![(Key(key), mode)].into() })
+        .map(|&(group, key, mode)| Destination {
+            group,
+            footprint: vec![(Key(key), mode)].into(),
+        })
         .collect();
     Arc::new(Command {
         id: CommandId { session, sequence },
@@ -50,7 +53,10 @@ fn cluster(voters: &[usize]) -> Sim {
 }
 
 fn order_in(sim: &Sim, group: GroupId) -> Vec<u64> {
-    sim.histories()[&group].iter().map(|executed| executed.id.sequence).collect()
+    sim.histories()[&group]
+        .iter()
+        .map(|executed| executed.id.sequence)
+        .collect()
 }
 
 fn submit(sim: &mut Sim, group: GroupId, command: &Arc<Command>) {
@@ -69,7 +75,11 @@ fn single_group_command_costs_one_near_round_trip() {
     submit(&mut sim, A, &one);
     sim.run_for_ms(100);
     // 0.5 ms there, 1 ms of disk, 0.5 ms back.
-    assert!(latency_ms(&sim, &one, began) <= 3, "{} ms", latency_ms(&sim, &one, began));
+    assert!(
+        latency_ms(&sim, &one, began) <= 3,
+        "{} ms",
+        latency_ms(&sim, &one, began)
+    );
 }
 
 #[test]
@@ -79,7 +89,10 @@ fn multi_group_command_costs_one_wide_round_trip_beside_a_destination() {
     submit(&mut sim, A, &both);
     sim.run_for_ms(1_000);
     let latency = latency_ms(&sim, &both, began);
-    assert!((80..=95).contains(&latency), "80 ms there and back, and three appends of 2 ms: {latency} ms");
+    assert!(
+        (80..=95).contains(&latency),
+        "80 ms there and back, and three appends of 2 ms: {latency} ms"
+    );
 }
 
 #[test]
@@ -149,12 +162,18 @@ fn c7_id_with_other_destinations_is_refused_and_the_first_binding_executes() {
     let at_c = sim.primary(C).unwrap();
     sim.submit(at_c, &second);
     sim.run_for_ms(5_000);
-    assert_eq!((order_in(&sim, A), order_in(&sim, B), order_in(&sim, C)), (vec![1], vec![1], vec![]));
+    assert_eq!(
+        (order_in(&sim, A), order_in(&sim, B), order_in(&sim, C)),
+        (vec![1], vec![1], vec![])
+    );
     let again = command(1, &[(A, 2, Mode::Write)]);
     submit(&mut sim, A, &again);
     sim.run_for_ms(100);
     assert_eq!(order_in(&sim, A), [1]);
-    assert!(sim.primary(C).is_some_and(|primary| sim.core(primary).unfinished().is_empty()));
+    assert!(
+        sim.primary(C)
+            .is_some_and(|primary| sim.core(primary).unfinished().is_empty())
+    );
 }
 
 #[test]
@@ -209,7 +228,10 @@ fn c8_session_unknown_at_one_destination_aborts_everywhere() {
     let both = write_both(1, 1);
     submit(&mut sim, A, &both);
     sim.run_for_ms(3_000);
-    let rejection = Rejection { by: B, reason: Refusal::UnknownSession };
+    let rejection = Rejection {
+        by: B,
+        reason: Refusal::UnknownSession,
+    };
     assert_eq!(sim.replies[&both.id].result, Err(rejection));
     assert!(order_in(&sim, A).is_empty() && order_in(&sim, B).is_empty());
     // Nothing is left of it, and its keys are free.
@@ -233,10 +255,14 @@ fn timestamp_of_a_refused_command_does_not_come_back_with_it() {
         sim.change_session(at_b, SessionChange::Close(SESSION));
         sim.run_for_ms(500);
         // A hears of its timestamp at C, not of the command.
-        sim.filter =
-            Some(Box::new(|from, to, message| from.0 == C && to.0 == A && matches!(message, Message::Propose { .. })));
+        sim.filter = Some(Box::new(|from, to, message| {
+            from.0 == C && to.0 == A && matches!(message, Message::Propose { .. })
+        }));
         let all = command(1, &[(A, 1, Mode::Write), (B, 1, Mode::Write), (C, 1, Mode::Write)]);
-        let all = Arc::new(Command { payload: payload.into(), ..(*all).clone() });
+        let all = Arc::new(Command {
+            payload: payload.into(),
+            ..(*all).clone()
+        });
         submit(&mut sim, C, &all);
         sim.run_for_ms(3_000);
         sim.filter = None;
@@ -246,7 +272,10 @@ fn timestamp_of_a_refused_command_does_not_come_back_with_it() {
         submit(&mut sim, B, &all);
         sim.run_for_ms(10_000);
         for group in [A, B, C] {
-            assert!(order_in(&sim, group).is_empty(), "{group} has executed a command that C rejects permanently");
+            assert!(
+                order_in(&sim, group).is_empty(),
+                "{group} has executed a command that C rejects permanently"
+            );
             let unfinished = sim.core(sim.primary(group).unwrap()).unfinished();
             assert!(unfinished.is_empty(), "{group}: {unfinished:?}");
         }
@@ -280,7 +309,10 @@ fn refused_command_is_not_revived_by_late_messages() {
         sim.run_for_ms(5_000);
         assert_eq!(sim.replies[&both.id].result, Err(Rejection { by: A, reason }));
         sim.filter = None;
-        let next = Command { acknowledged_below: full, ..Command::clone(&command(full + 2, &[(A, 1, Mode::Write)])) };
+        let next = Command {
+            acknowledged_below: full,
+            ..Command::clone(&command(full + 2, &[(A, 1, Mode::Write)]))
+        };
         if reason == Refusal::UnknownSession {
             sim.change_session(at_a, SessionChange::Open(SESSION));
             sim.run_for_ms(500);
@@ -288,7 +320,10 @@ fn refused_command_is_not_revived_by_late_messages() {
         submit(&mut sim, A, &Arc::new(next));
         sim.run_for_ms(500);
         let told = |message: &Message| matches!(message, Message::Facts(facts) if facts.timestamp.is_some());
-        assert!(sent.borrow().iter().any(|(_, _, message)| told(message)), "B's timestamp is among them");
+        assert!(
+            sent.borrow().iter().any(|(_, _, message)| told(message)),
+            "B's timestamp is among them"
+        );
         for (from, to, message) in sent.borrow().iter() {
             let is_of_it = matches!(message, Message::Propose { .. }) || told(message);
             if is_of_it {
@@ -297,7 +332,10 @@ fn refused_command_is_not_revived_by_late_messages() {
         }
         sim.run_for_ms(10_000);
         for (group, at) in [(A, at_a), (B, at_b)] {
-            assert!(!order_in(&sim, group).contains(&both.id.sequence), "{group} has executed it");
+            assert!(
+                !order_in(&sim, group).contains(&both.id.sequence),
+                "{group} has executed it"
+            );
             let unfinished = sim.core(at).unfinished();
             assert!(unfinished.is_empty(), "{group}: {unfinished:?}");
         }
@@ -336,7 +374,10 @@ fn c10_cut_off_group_holds_only_the_keys_of_its_commands() {
     let behind = command(50, &[(A, 1, Mode::Write)]);
     submit(&mut sim, A, &behind);
     sim.run_for_ms(6_000);
-    assert!(!sim.replies.contains_key(&behind.id), "the key of the unfinished command is held");
+    assert!(
+        !sim.replies.contains_key(&behind.id),
+        "the key of the unfinished command is held"
+    );
     let primary = sim.primary(A).unwrap();
     let unfinished = sim.core(primary).unfinished();
     assert_eq!(unfinished.len(), 1);
@@ -378,7 +419,10 @@ fn c13_crossing_commands_finish() {
     for round in 0..20 {
         for (at, group) in [A, B, C].into_iter().enumerate() {
             let sequence = round * 3 + at as u64 + 1;
-            let all = command(sequence, &[(A, 1, Mode::Write), (B, 1, Mode::Write), (C, 1, Mode::Write)]);
+            let all = command(
+                sequence,
+                &[(A, 1, Mode::Write), (B, 1, Mode::Write), (C, 1, Mode::Write)],
+            );
             submit(&mut sim, group, &all);
         }
         sim.run_for_ms(30);
@@ -410,7 +454,10 @@ fn c17_group_restarted_from_its_rows_owes_what_it_owed() {
     assert_eq!((order_in(&sim, A), order_in(&sim, B)), (vec![1], vec![1]));
     for group in [A, B] {
         let primary = sim.primary(group).unwrap();
-        assert!(sim.core(primary).unfinished().is_empty(), "{group} has nothing left to do");
+        assert!(
+            sim.core(primary).unfinished().is_empty(),
+            "{group} has nothing left to do"
+        );
     }
 }
 
@@ -601,7 +648,10 @@ fn session_that_takes_note_of_nothing_is_closed_before_it_keeps_keys_locked_for_
     let last = command(2 * full + 1, &[(B, 1, Mode::Write), (C, 1, Mode::Write)]);
     submit(&mut sim, C, &last);
     sim.run_for_ms(3_000);
-    let rejection = Rejection { by: B, reason: Refusal::UnknownSession };
+    let rejection = Rejection {
+        by: B,
+        reason: Refusal::UnknownSession,
+    };
     assert_eq!(sim.replies[&last.id].result, Err(rejection));
     let unfinished = sim.core(sim.primary(C).unwrap()).unfinished();
     assert!(unfinished.is_empty(), "{unfinished:?}");
@@ -621,7 +671,13 @@ fn overload_is_refused_not_queued() {
     }
     sim.run_for_ms(100);
     assert_eq!(order_in(&sim, A).len(), 10);
-    assert_eq!(sim.declined.values().filter(|reason| **reason == Decline::Overloaded).count(), 5);
+    assert_eq!(
+        sim.declined
+            .values()
+            .filter(|reason| **reason == Decline::Overloaded)
+            .count(),
+        5
+    );
     let next = command(16, &[(A, 1, Mode::Write)]);
     submit(&mut sim, A, &next);
     sim.run_for_ms(100);
@@ -673,25 +729,52 @@ fn machine_is_told_when_an_unfinished_command_adds_to_the_same_key() {
     let both = command(1, &[(A, 5, Mode::Add), (B, 5, Mode::Add)]);
     let single = |sequence, key, mode| {
         let timestamp = Timestamp(10 + sequence);
-        Record::Single { command: command(sequence, &[(A, key, mode)]), timestamp }
+        Record::Single {
+            command: command(sequence, &[(A, key, mode)]),
+            timestamp,
+        }
     };
-    let foreign = Contribution { value: Bytes::new(), index: LogIndex(9), depends_on: Arc::default() };
+    let foreign = Contribution {
+        value: Bytes::new(),
+        index: LogIndex(9),
+        depends_on: Arc::default(),
+    };
     let records = [
-        Record::SessionOpen { session: SESSION, timestamp: Timestamp(1) },
+        Record::SessionOpen {
+            session: SESSION,
+            timestamp: Timestamp(1),
+        },
         single(2, 5, Mode::Add),
-        Record::Prepare { command: both.clone(), timestamp: Timestamp(13) },
+        Record::Prepare {
+            command: both.clone(),
+            timestamp: Timestamp(13),
+        },
         single(3, 5, Mode::Add),
         single(4, 6, Mode::Add),
         single(5, 5, Mode::Read),
-        Record::Commit { id: both.id, timestamp: Timestamp(20) },
+        Record::Commit {
+            id: both.id,
+            timestamp: Timestamp(20),
+        },
         single(6, 5, Mode::Add),
-        Record::Finish { id: both.id, contributions: [(B, foreign)].into_iter().collect() },
+        Record::Finish {
+            id: both.id,
+            contributions: [(B, foreign)].into_iter().collect(),
+        },
         single(7, 5, Mode::Add),
     ];
     for (index, record) in (1..).zip(&records) {
         state.apply(LogIndex(index), record, &mut machine);
     }
-    let told = [(2, false), (3, true), (4, false), (5, false), (6, true), (1, false), (7, false)];
+    let told = [
+        (2, false),
+        (3, true),
+        (4, false),
+        (5, false),
+        (6, true),
+        (1, false),
+        (7, false),
+    ];
     assert_eq!(machine.0, told);
 }
 

@@ -73,13 +73,19 @@ impl World {
 
     fn submit(&mut self, group: GroupId, claimed: Option<LogIndex>) -> CommandId {
         self.sequence += 1;
-        let id = CommandId { session: SESSION, sequence: self.sequence };
+        let id = CommandId {
+            session: SESSION,
+            sequence: self.sequence,
+        };
         let clock: VectorClock = claimed.into_iter().map(|index| (B, index)).collect();
         let command = Arc::new(Command {
             id,
             acknowledged_below: self.sequence.saturating_sub(500),
             clock,
-            destinations: vec![Destination { group, footprint: vec![(Key(self.sequence), Mode::Write)].into() }],
+            destinations: vec![Destination {
+                group,
+                footprint: vec![(Key(self.sequence), Mode::Write)].into(),
+            }],
             payload: Bytes::from_static(b"payload"),
         });
         let primary = self.sim.primary(group).unwrap();
@@ -117,11 +123,18 @@ impl World {
             }
         }
         self.sim.run_for_ms(2_000);
-        submitted.into_iter().map(|(id, at)| self.sim.replied_at[&id] - at).collect()
+        submitted
+            .into_iter()
+            .map(|(id, at)| self.sim.replied_at[&id] - at)
+            .collect()
     }
 
     fn seen_by_a(&self) -> LogIndex {
-        self.sim.core(self.sim.primary(A).unwrap()).order().depends_on().index(B)
+        self.sim
+            .core(self.sim.primary(A).unwrap())
+            .order()
+            .depends_on()
+            .index(B)
     }
 
     fn take_messages(&self) -> Vec<Message> {
@@ -131,12 +144,27 @@ impl World {
 
 /// The first command waits for an answer, the others for the next progress at the most.
 fn assert_only_the_first_waits(mut took: Vec<u64>) {
-    assert!((ROUND_TRIP..ROUND_TRIP + LOCAL + 2 * MS).contains(&took[0]), "{} µs for the first", took[0] / 1000);
-    assert!(took[1..].iter().all(|&took| took < ROUND_TRIP), "only the first command waits for a round trip");
+    assert!(
+        (ROUND_TRIP..ROUND_TRIP + LOCAL + 2 * MS).contains(&took[0]),
+        "{} µs for the first",
+        took[0] / 1000
+    );
+    assert!(
+        took[1..].iter().all(|&took| took < ROUND_TRIP),
+        "only the first command waits for a round trip"
+    );
     let (steady, median) = (*took[5..].iter().max().unwrap(), took.len() / 2);
-    assert!(steady <= LOCAL + 12 * MS, "{} µs for one once that is known", steady / 1000);
+    assert!(
+        steady <= LOCAL + 12 * MS,
+        "{} µs for one once that is known",
+        steady / 1000
+    );
     took.sort_unstable();
-    assert!(took[median] <= LOCAL + 12 * MS, "{} µs in the median", took[median] / 1000);
+    assert!(
+        took[median] <= LOCAL + 12 * MS,
+        "{} µs in the median",
+        took[median] / 1000
+    );
 }
 
 #[test]
@@ -149,10 +177,19 @@ fn claims_of_what_was_just_seen_do_not_wait_for_an_answer() {
     let took = world.drive(25_000, true, Claims::Moving);
     assert_only_the_first_waits(took);
     let told = world.take_messages();
-    let unasked = told.iter().filter(|message| matches!(message, Message::Reached { question: UNASKED, .. })).count();
+    let unasked = told
+        .iter()
+        .filter(|message| matches!(message, Message::Reached { question: UNASKED, .. }))
+        .count();
     // Two voters every 10 ms; the primary, with one to tell, every millisecond in which there is something to tell.
-    assert!((2 * 50 * 25..=(2 * 100 + 1000) * 27).contains(&unasked), "{unasked} times unasked, by three voters");
-    assert!(told.iter().all(|message| message.encode().len() <= 16), "a progress message has few bytes");
+    assert!(
+        (2 * 50 * 25..=(2 * 100 + 1000) * 27).contains(&unasked),
+        "{unasked} times unasked, by three voters"
+    );
+    assert!(
+        told.iter().all(|message| message.encode().len() <= 16),
+        "a progress message has few bytes"
+    );
     world.sim.run_for_ms(30_000);
     assert_eq!(world.take_messages(), [], "an idle group sends nothing");
 }
@@ -224,11 +261,21 @@ fn what_is_told_unasked_proves_but_does_not_clip() {
     world.drop_if(|message| matches!(message, Message::Reached { question, .. } if *question != UNASKED));
     world.drive(500, true, Claims::None);
     let took = world.drive(1_000, true, Claims::Moving);
-    assert!(took.iter().all(|&took| took < ROUND_TRIP + 20 * MS), "no answer is needed: {took:?}");
+    assert!(
+        took.iter().all(|&took| took < ROUND_TRIP + 20 * MS),
+        "no answer is needed: {took:?}"
+    );
     // All three voters tell of progress all the time, and none that there is nothing more.
     let (claimed, began) = (LogIndex(world.known.0 + 5_000), world.sim.now);
     let id = world.submit(A, Some(claimed));
     world.drive(2_000, true, Claims::None);
-    assert!(world.sim.replied_at[&id] - began >= 1_000 * MS, "the claim was not proven");
-    assert_eq!(world.seen_by_a(), claimed, "the claim is not clipped, but treated as unanswered");
+    assert!(
+        world.sim.replied_at[&id] - began >= 1_000 * MS,
+        "the claim was not proven"
+    );
+    assert_eq!(
+        world.seen_by_a(),
+        claimed,
+        "the claim is not clipped, but treated as unanswered"
+    );
 }

@@ -11,7 +11,9 @@ fn seeds() -> std::ops::Range<u64> {
 
 /// So many seeds in the full tier; `MULTICAST_SEEDS=from..to` runs others.
 fn seeds_or(count: u64) -> std::ops::Range<u64> {
-    let Ok(text) = std::env::var("MULTICAST_SEEDS") else { return 0..scaled(count) };
+    let Ok(text) = std::env::var("MULTICAST_SEEDS") else {
+        return 0..scaled(count);
+    };
     let (from, to) = text.split_once("..").expect("MULTICAST_SEEDS=from..to");
     from.parse().unwrap()..to.parse().unwrap()
 }
@@ -56,7 +58,11 @@ fn cluster_reads_follow_causes() {
             options.voters = vec![3; groups];
             options.mix.groups = groups as u16;
             (options.mix.keys, options.mix.keys_per_group_max) = (2, 1);
-            (options.mix.read_per_mille, options.mix.add_per_mille, options.mix.single_per_mille) = (600, 0, 600);
+            (
+                options.mix.read_per_mille,
+                options.mix.add_per_mille,
+                options.mix.single_per_mille,
+            ) = (600, 0, 600);
             (options.crash_every_ms, options.cut_every_ms, options.faults_until_ms) = (0, seed % 2 * 400, 6_000);
             (options.clients, options.commands_per_client) = (6, 30);
             (options.near_us, options.wide_us) = (40_000, 5_000);

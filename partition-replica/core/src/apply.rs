@@ -76,7 +76,8 @@ pub(crate) struct Batch {
 impl Batch {
     pub fn push(&mut self, applied: Applied, changes: metadata::Changes) {
         self.orphans.extend(changes.orphans);
-        self.undecided.extend(changes.undecided.into_iter().map(|ino| (applied.index, ino)));
+        self.undecided
+            .extend(changes.undecided.into_iter().map(|ino| (applied.index, ino)));
         self.same_content.extend(changes.same_content);
         self.emptied.extend(changes.emptied);
         self.revoked.extend(changes.revoked);
@@ -90,7 +91,9 @@ impl Batch {
 
 /// True if these entries hold the group's *contribution*, its verdict, to a command of several groups.
 pub(crate) fn contributes(entries: &[(Applied, usize)]) -> bool {
-    entries.iter().any(|(applied, _)| matches!(applied.change, Change::Committed(_)))
+    entries
+        .iter()
+        .any(|(applied, _)| matches!(applied.change, Change::Committed(_)))
 }
 
 /// True if the entries may have changed the set of locked keys.

@@ -52,7 +52,9 @@ pub fn announced(group: GroupId, command: &Command) -> Vec<Key> {
 fn names(group: GroupId, op: &FsOp) -> Vec<Key> {
     let outline = op.outline();
     let names = outline.names_in(group);
-    names.flat_map(|name| [key_dirent(name.parent.ino, name.name), key_home(name.parent.ino)]).collect()
+    names
+        .flat_map(|name| [key_dirent(name.parent.ino, name.name), key_home(name.parent.ino)])
+        .collect()
 }
 
 /// Removes the directory attributes from an outcome.
@@ -104,7 +106,9 @@ impl BatchKeys {
         if end == self.keys.len() {
             return false;
         }
-        let last = self.last.get_or_init(|| self.keys.iter().enumerate().map(|(at, &key)| (key, at)).collect());
+        let last = self
+            .last
+            .get_or_init(|| self.keys.iter().enumerate().map(|(at, &key)| (key, at)).collect());
         last.get(&key).is_some_and(|&at| at >= end)
     }
 }
@@ -119,9 +123,20 @@ mod tests {
     /// The writer caches the file's new attributes, and another client that has the file open may change them.
     #[test]
     fn what_a_write_to_an_open_file_without_a_name_tells_is_noted() {
-        let node = NodeRef { ino: InodeId(7), kind: FileKind::File, home: GroupId(1) };
-        let attr = Attr { nlink: 0, ..Attr::blank(node) };
-        let done = Done::Node { attr: Box::new(attr), appended_at: None, directories: Vec::new() };
+        let node = NodeRef {
+            ino: InodeId(7),
+            kind: FileKind::File,
+            home: GroupId(1),
+        };
+        let attr = Attr {
+            nlink: 0,
+            ..Attr::blank(node)
+        };
+        let done = Done::Node {
+            attr: Box::new(attr),
+            appended_at: None,
+            directories: Vec::new(),
+        };
         let op = FsOp::Write {
             node,
             at: WriteAt::Offsets,

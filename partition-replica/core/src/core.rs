@@ -362,16 +362,25 @@ impl<T: Ticket> ReplicaCore<T> {
     /// Opens or closes a client's session.
     pub fn handle_session(&mut self, now: Time, change: SessionChange, ticket: T) {
         let Some(ticket) = self.admit(ticket) else { return };
-        let owner = ticket.client().owner().filter(|_| self.ordering.order().level() >= ACCESS_LEVEL);
+        let owner = ticket
+            .client()
+            .owner()
+            .filter(|_| self.ordering.order().level() >= ACCESS_LEVEL);
         let (SessionChange::Open(session) | SessionChange::Close(session)) = change;
         self.waiting.add_session(now, session, ticket);
-        self.ordering.handle_owned_session(now, change, owner.map(|owner| owner.encode()));
+        self.ordering
+            .handle_owned_session(now, change, owner.map(|owner| owner.encode()));
     }
 
     /// Queues a linearizable read, which must see everything executed before now.
     pub fn handle_linearize(&mut self, read: PendingRead<T>) {
         match self.needs_copy() {
-            true => self.waiting.reply(read.ticket, Reply::UnknownGroup { group: self.config.group }),
+            true => self.waiting.reply(
+                read.ticket,
+                Reply::UnknownGroup {
+                    group: self.config.group,
+                },
+            ),
             false => self.linearize.push(read),
         }
     }
@@ -391,7 +400,12 @@ impl<T: Ticket> ReplicaCore<T> {
         if !self.needs_copy() {
             return Some(ticket);
         }
-        self.waiting.reply(ticket, Reply::UnknownGroup { group: self.config.group });
+        self.waiting.reply(
+            ticket,
+            Reply::UnknownGroup {
+                group: self.config.group,
+            },
+        );
         None
     }
 
@@ -434,7 +448,10 @@ impl<T: Ticket> ReplicaCore<T> {
     }
 
     fn watch_stalls(&mut self, now: Time) {
-        self.stalls.watch(self.ordering.order(), now.after_ms(self.ordering.config().timing.stall_ms()));
+        self.stalls.watch(
+            self.ordering.order(),
+            now.after_ms(self.ordering.config().timing.stall_ms()),
+        );
     }
 
     /// Appends the entries that deferred deletes and undecided orphans need, also in an idle group.
@@ -447,7 +464,8 @@ impl<T: Ticket> ReplicaCore<T> {
             )),
         };
         if let Some(decision) = undecided.poll_decision() {
-            self.ordering.handle_instruction(now, metadata::wire::codec::encode_decision(&decision));
+            self.ordering
+                .handle_instruction(now, metadata::wire::codec::encode_decision(&decision));
             self.tick_soon(now);
         }
         if needs_ticks(store, self.ordering.order())? {
@@ -466,25 +484,33 @@ impl<T: Ticket> ReplicaCore<T> {
         }
 
         // A suspended process has received no keep-alives, so restart all leases.
-        if self.last_housekeeping.replace(now).is_some_and(|last| now.ms_since(last) > ASLEEP_MS)
+        if self
+            .last_housekeeping
+            .replace(now)
+            .is_some_and(|last| now.ms_since(last) > ASLEEP_MS)
             && self.ready_since.is_some()
         {
             self.ready_since = Some(now);
         }
 
         // The rest is the work of a ready primary.
-        let Some(since) = self.ready_since.filter(|_| self.ordering.is_ready()) else { return };
+        let Some(since) = self.ready_since.filter(|_| self.ordering.is_ready()) else {
+            return;
+        };
         self.ordering.handle_housekeeping(now);
         let sessions = self.ordering.order().sessions();
         for session in leases.expired(sessions, now, since, self.config.session_lease_ms) {
-            self.outputs.push_back(Output::LogEvent(LogEvent::SessionExpired(session)));
+            self.outputs
+                .push_back(Output::LogEvent(LogEvent::SessionExpired(session)));
             self.ordering.handle_session(now, SessionChange::Close(session));
         }
 
         let order = self.ordering.order();
         if let Some(undecided) = &mut self.undecided {
             let sessions = order.sessions().map(|session| (session, leases.holding(session)));
-            undecided.decide((now, self.config.group, order.applied()), sessions, |ino| is_locked(order, ino));
+            undecided.decide((now, self.config.group, order.applied()), sessions, |ino| {
+                is_locked(order, ino)
+            });
         }
         // `continue_deferred` loads the undecided inodes, and appends the decisions.
         if self.undecided.as_ref().is_none_or(Undecided::has_decisions) {
@@ -501,8 +527,11 @@ impl<T: Ticket> ReplicaCore<T> {
         if self.quarantine.is_some() && !is_scarce {
             return LogIndex::ZERO;
         }
-        let needed =
-            if is_scarce { self.ordering.truncatable_without_absent() } else { self.ordering.truncatable_below() };
+        let needed = if is_scarce {
+            self.ordering.truncatable_without_absent()
+        } else {
+            self.ordering.truncatable_below()
+        };
         needed.min(flushed)
     }
 
@@ -577,7 +606,13 @@ impl<T: Ticket> ReplicaCore<T> {
                 let group = self.config.group;
                 self.waiting.reject_all(|| Reply::NotPrimary { group, primary });
                 for (_, read) in self.barriers.drain(..) {
-                    self.waiting.reply(read.ticket, Reply::NotPrimary { group: self.config.group, primary });
+                    self.waiting.reply(
+                        read.ticket,
+                        Reply::NotPrimary {
+                            group: self.config.group,
+                            primary,
+                        },
+                    );
                 }
             }
             Event::BecamePrimary { .. }
@@ -589,7 +624,10 @@ impl<T: Ticket> ReplicaCore<T> {
             | Event::FarMembersSilent
             | Event::Expelled { .. } => {}
             Event::Contradicted { index } => {
-                let why = format!("the group was forced to continue without this replica's entry at index {}", index.0);
+                let why = format!(
+                    "the group was forced to continue without this replica's entry at index {}",
+                    index.0
+                );
                 self.enter_quarantine(now, why);
             }
         }
@@ -621,7 +659,11 @@ impl<T: Ticket> ReplicaCore<T> {
                 self.barriers.push_back((last.next(), read));
             } else {
                 let own = status.primary == Some(status.replica);
-                let reason = if own { Decline::NotReady } else { Decline::NotPrimary { hint: status.primary } };
+                let reason = if own {
+                    Decline::NotReady
+                } else {
+                    Decline::NotPrimary { hint: status.primary }
+                };
                 self.waiting.decline(read.ticket, reason);
             }
         }

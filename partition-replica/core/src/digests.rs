@@ -83,8 +83,14 @@ impl Digests {
             for digest in self.others.values().filter_map(|digests| digests.get(&index)) {
                 *counts.entry(*digest).or_default() += 1;
             }
-            let found = counts.into_iter().find(|&(digest, count)| digest != own && count >= quorum_size);
-            found.map(|(others, _)| Divergence { index: LogIndex(index), own, others })
+            let found = counts
+                .into_iter()
+                .find(|&(digest, count)| digest != own && count >= quorum_size);
+            found.map(|(others, _)| Divergence {
+                index: LogIndex(index),
+                own,
+                others,
+            })
         })
     }
 }
@@ -113,7 +119,14 @@ mod tests {
         digests.hear(ReplicaId(2), LogIndex(24), 9);
         assert_eq!(digests.divergence(2), None, "not there yet");
         digests.note(LogIndex(24), 8);
-        assert_eq!(digests.divergence(2), Some(Divergence { index: LogIndex(24), own: 8, others: 9 }));
+        assert_eq!(
+            digests.divergence(2),
+            Some(Divergence {
+                index: LogIndex(24),
+                own: 8,
+                others: 9
+            })
+        );
         digests.retain(|replica| replica == ReplicaId(2));
         assert_eq!(digests.divergence(2), None);
     }

@@ -51,9 +51,17 @@ pub struct CollectorTimes {
 
 impl Default for CollectorTimes {
     fn default() -> Self {
-        let (interval, grace, lag_max) =
-            (Duration::from_secs(20), Duration::from_secs(600), Duration::from_secs(86_400));
-        CollectorTimes { interval, grace, lag_max, blobs_per_second: 100 }
+        let (interval, grace, lag_max) = (
+            Duration::from_secs(20),
+            Duration::from_secs(600),
+            Duration::from_secs(86_400),
+        );
+        CollectorTimes {
+            interval,
+            grace,
+            lag_max,
+            blobs_per_second: 100,
+        }
     }
 }
 
@@ -76,7 +84,12 @@ impl GarbageAges {
     /// only the latest is kept.
     fn note(&mut self, last: u64, now: Duration, enough: Duration) {
         self.0.entry(last).or_insert(now);
-        while self.0.values().nth(1).is_some_and(|at| now.saturating_sub(*at) >= enough) {
+        while self
+            .0
+            .values()
+            .nth(1)
+            .is_some_and(|at| now.saturating_sub(*at) >= enough)
+        {
             self.0.pop_first();
         }
     }
@@ -146,7 +159,12 @@ impl GarbageSchedule {
     /// A schedule that knows no garbage: every grace period starts again.
     #[must_use]
     pub fn new(times: CollectorTimes) -> GarbageSchedule {
-        GarbageSchedule { times, seen: BTreeMap::new(), ages: GarbageAges::default(), cursor: 0 }
+        GarbageSchedule {
+            times,
+            seen: BTreeMap::new(),
+            ages: GarbageAges::default(),
+            cursor: 0,
+        }
     }
 
     /// The number of blobs that wait for their grace period or a retry.
@@ -158,8 +176,17 @@ impl GarbageSchedule {
     /// Begins a round. `last` is the group's latest garbage number, read before `now`.
     pub fn begin_listing(&mut self, last: u64, now: Duration) -> Listing {
         self.ages.note(last, now, self.times.grace + self.times.lag_max);
-        let next = Some(PageRequest { doubtful: false, after: 0, limit: PAGE_BLOBS });
-        Listing { next, pages: 0, waiting: 0, listed: BTreeMap::new() }
+        let next = Some(PageRequest {
+            doubtful: false,
+            after: 0,
+            limit: PAGE_BLOBS,
+        });
+        Listing {
+            next,
+            pages: 0,
+            waiting: 0,
+            listed: BTreeMap::new(),
+        }
     }
 
     /// Takes the page that [`Listing::next_page`] has asked for, read before `now`.
@@ -169,8 +196,14 @@ impl GarbageSchedule {
         listing.waiting += page.iter().filter(|(_, blob)| is_waiting(blob)).count();
         listing.pages += 1;
         // Where the next page begins; zero at the end of the list.
-        let after = page.last().filter(|_| page.len() == PAGE_BLOBS).map_or(0, |(number, _)| *number);
-        listing.listed.extend(page.into_iter().map(|(number, blob)| (blob, self.ages.since(number).unwrap_or(now))));
+        let after = page
+            .last()
+            .filter(|_| page.len() == PAGE_BLOBS)
+            .map_or(0, |(number, _)| *number);
+        listing.listed.extend(
+            page.into_iter()
+                .map(|(number, blob)| (blob, self.ages.since(number).unwrap_or(now))),
+        );
 
         // Read on in this list, or else go from the group's own garbage to the doubtful list, and end after that.
         let enough = self.blobs_within(self.times.grace).max(PAGE_BLOBS);
@@ -184,7 +217,11 @@ impl GarbageSchedule {
             listing.next = None;
         } else {
             (listing.pages, listing.waiting) = (0, 0);
-            listing.next = Some(PageRequest { doubtful: true, after: self.cursor, ..request });
+            listing.next = Some(PageRequest {
+                doubtful: true,
+                after: self.cursor,
+                ..request
+            });
         }
     }
 
@@ -212,7 +249,12 @@ impl GarbageSchedule {
         }
         // A blob that is merely in use is delayed by at most a grace period: the group that has used it may be waiting
         // for this group to let go.
-        let since = now + if deleted.problem.is_some() { RETRY } else { RETRY.min(self.times.grace) };
+        let since = now
+            + if deleted.problem.is_some() {
+                RETRY
+            } else {
+                RETRY.min(self.times.grace)
+            };
         for blob in batch.iter().filter(|blob| !deleted.gone.contains(blob)) {
             self.seen.insert(*blob, Candidate { since, is_used: true });
         }
@@ -240,14 +282,22 @@ mod tests {
     }
 
     fn blob(sequence: u64) -> BlobId {
-        BlobId { origin: 0, writer: 1, sequence }
+        BlobId {
+            origin: 0,
+            writer: 1,
+            sequence,
+        }
     }
 
     /// The blobs that are due in a group whose doubtful list is `list`. Times are in seconds.
     fn round(schedule: &mut GarbageSchedule, list: &[(u64, BlobId)], now: u64, lag: u64) -> Vec<BlobId> {
         let mut listing = schedule.begin_listing(list.last().map_or(0, |(number, _)| *number), at(now));
         while let Some(PageRequest { doubtful, after, limit }) = listing.next_page() {
-            let page = list.iter().copied().filter(|(number, _)| doubtful && *number > after).take(limit);
+            let page = list
+                .iter()
+                .copied()
+                .filter(|(number, _)| doubtful && *number > after)
+                .take(limit);
             schedule.add_page(&mut listing, page.collect(), at(now));
         }
         schedule.due(listing, at(now), at(lag)).blobs
@@ -259,17 +309,33 @@ mod tests {
         for (last, seconds) in [(10, 0), (10, 1), (20, 2), (30, 3)] {
             ages.note(last, at(seconds), at(5));
         }
-        assert_eq!([10, 11, 30, 31].map(|number| ages.since(number)), [Some(at(0)), Some(at(2)), Some(at(3)), None]);
+        assert_eq!(
+            [10, 11, 30, 31].map(|number| ages.since(number)),
+            [Some(at(0)), Some(at(2)), Some(at(3)), None]
+        );
         ages.note(40, at(7), at(5));
         assert_eq!((ages.0.len(), ages.since(10)), (3, Some(at(2))));
     }
 
     #[test]
     fn grace_period_grows_by_the_lag_up_to_its_maximum() {
-        let mut schedule = GarbageSchedule::new(CollectorTimes { lag_max: at(100), ..CollectorTimes::default() });
+        let mut schedule = GarbageSchedule::new(CollectorTimes {
+            lag_max: at(100),
+            ..CollectorTimes::default()
+        });
         let list = [(1, blob(1))];
-        for (now, lag, due) in [(0, 0, 0), (GRACE - 1, 0, 0), (GRACE, 1, 0), (GRACE, 0, 1), (GRACE + 100, 5000, 1)] {
-            assert_eq!(round(&mut schedule, &list, now, lag).len(), due, "at {now} s with a lag of {lag} s");
+        for (now, lag, due) in [
+            (0, 0, 0),
+            (GRACE - 1, 0, 0),
+            (GRACE, 1, 0),
+            (GRACE, 0, 1),
+            (GRACE + 100, 5000, 1),
+        ] {
+            assert_eq!(
+                round(&mut schedule, &list, now, lag).len(),
+                due,
+                "at {now} s with a lag of {lag} s"
+            );
         }
     }
 
@@ -285,7 +351,14 @@ mod tests {
     fn kept_blob_waits_unless_the_failure_is_transient() {
         let (mut schedule, list) = (GarbageSchedule::new(CollectorTimes::default()), [(1, blob(1))]);
         round(&mut schedule, &list, 0, 0);
-        schedule.attempted(&[blob(1)], &Deleted { again: true, ..Deleted::default() }, at(GRACE));
+        schedule.attempted(
+            &[blob(1)],
+            &Deleted {
+                again: true,
+                ..Deleted::default()
+            },
+            at(GRACE),
+        );
         assert_eq!(round(&mut schedule, &list, GRACE, 0), [blob(1)]);
         schedule.attempted(&[blob(1)], &Deleted::default(), at(GRACE));
         assert_eq!(round(&mut schedule, &list, 3 * GRACE - 1, 0), []);

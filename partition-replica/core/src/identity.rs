@@ -51,13 +51,26 @@ impl Starts {
     #[must_use]
     pub fn after(before: Option<Starts>, disk: Incarnation, latest: Mark) -> Starts {
         let Some(before) = before.filter(|before| before.disk == disk) else {
-            return Starts { disk, number: 0, ends: Vec::new(), latest };
+            return Starts {
+                disk,
+                number: 0,
+                ends: Vec::new(),
+                latest,
+            };
         };
 
         let mut ends = before.ends;
-        ends.push(Mark { process: before.latest.process, batches: latest.batches });
+        ends.push(Mark {
+            process: before.latest.process,
+            batches: latest.batches,
+        });
         ends.drain(..ends.len().saturating_sub(STARTS_MAX));
-        Starts { disk, number: before.number + 1, ends, latest }
+        Starts {
+            disk,
+            number: before.number + 1,
+            ends,
+            latest,
+        }
     }
 
     /// The id of the latest process.
@@ -69,17 +82,26 @@ impl Starts {
     /// Answers a caller that claims to be this same node. Only this process itself, calling its own address, is
     /// accepted.
     pub fn answer_namesake(&self, caller: &Starts) -> Answer {
-        if caller.process() == self.process() { Ok(()) } else { Err(Refusal::Running) }
+        if caller.process() == self.process() {
+            Ok(())
+        } else {
+            Err(Refusal::Running)
+        }
     }
 
     /// True if this disk descends from the state that a witness has heard of, so that it lacks none of that work.
     fn includes(&self, heard: &Heard) -> bool {
-        let Some(starts_since) = self.number.checked_sub(heard.number) else { return false };
+        let Some(starts_since) = self.number.checked_sub(heard.number) else {
+            return false;
+        };
         if starts_since == 0 {
             return self.process() == heard.mark.process;
         }
 
-        match usize::try_from(starts_since - 1).ok().and_then(|back| self.ends.iter().nth_back(back)) {
+        match usize::try_from(starts_since - 1)
+            .ok()
+            .and_then(|back| self.ends.iter().nth_back(back))
+        {
             Some(end) => end.process == heard.mark.process && end.batches >= heard.mark.batches,
             // The disk no longer remembers that start.
             None => self.latest.batches >= heard.mark.batches,
@@ -125,7 +147,12 @@ pub struct Witness(BTreeMap<ReplicaId, Vec<Heard>>);
 impl Witness {
     /// Judges a process of `node`. After a registration, save the witness before acting on the answer.
     pub fn answer(&mut self, question: Question, node: ReplicaId, starts: &Starts) -> Answer {
-        let known = self.0.get(&node).into_iter().flatten().find(|heard| heard.disk == starts.disk);
+        let known = self
+            .0
+            .get(&node)
+            .into_iter()
+            .flatten()
+            .find(|heard| heard.disk == starts.disk);
         if known.is_some_and(|heard| !starts.includes(heard)) {
             return Err(Refusal::Outdated);
         }
@@ -133,7 +160,14 @@ impl Witness {
         if question == Question::Register && known.is_none_or(|heard| heard.number != starts.number) {
             let disks = self.0.entry(node).or_default();
             disks.retain(|heard| heard.disk != starts.disk);
-            disks.insert(0, Heard { disk: starts.disk, number: starts.number, mark: starts.latest });
+            disks.insert(
+                0,
+                Heard {
+                    disk: starts.disk,
+                    number: starts.number,
+                    mark: starts.latest,
+                },
+            );
             disks.truncate(DISKS_MAX);
         }
         Ok(())
@@ -144,7 +178,9 @@ impl Witness {
     #[must_use]
     pub fn hear(&mut self, node: ReplicaId, mark: Mark) -> bool {
         let mut disks = self.0.get_mut(&node).into_iter().flatten();
-        let Some(heard) = disks.find(|heard| heard.mark.process == mark.process) else { return false };
+        let Some(heard) = disks.find(|heard| heard.mark.process == mark.process) else {
+            return false;
+        };
         heard.mark.batches = heard.mark.batches.max(mark.batches);
         true
     }
@@ -187,7 +223,12 @@ impl Admission {
     /// `had_address` says that the disk's last process found itself at the address that the node has now.
     #[must_use]
     pub fn new(own: ReplicaId, witnesses: impl IntoIterator<Item = ReplicaId>, had_address: bool) -> Admission {
-        Admission { own, nodes: witnesses.into_iter().chain([own]).collect(), had_address, asked: None }
+        Admission {
+            own,
+            nodes: witnesses.into_iter().chain([own]).collect(),
+            had_address,
+            asked: None,
+        }
     }
 
     /// Returns the next step, given the answers to the previous step, if any, and the time since the first step.
@@ -202,7 +243,10 @@ impl Admission {
             Some(Question::Register) => Step::Run,
             Some(Question::Check) if !awaits_original => {
                 self.asked = Some(Question::Register);
-                Step::Ask(Question::Register, answers.keys().copied().filter(|node| *node != self.own).collect())
+                Step::Ask(
+                    Question::Register,
+                    answers.keys().copied().filter(|node| *node != self.own).collect(),
+                )
             }
             Some(Question::Check) | None => {
                 self.asked = Some(Question::Check);

@@ -87,7 +87,9 @@ impl Leases {
         // A session without an entry may have been evicted, so its lease counts from the last eviction.
         let unheard = self.pushed_out.map_or(since, |at| at.max(since));
         let last = |session| self.heard.get(&session).map_or(unheard, |&heard| heard.max(since));
-        sessions.filter(|&session| now.ms_since(last(session)) > lease_ms).collect()
+        sessions
+            .filter(|&session| now.ms_since(last(session)) > lease_ms)
+            .collect()
     }
 }
 

@@ -48,7 +48,8 @@ impl Locks {
 
     /// The commands that will change the key here, and may have executed in another group.
     pub(crate) fn contributed_on(&self, key: Key) -> impl Iterator<Item = (Contributed, Mode)> {
-        self.of_key(key).filter_map(|(_, prepared, mode)| Some((*self.contributed.get(prepared)?, *mode)))
+        self.of_key(key)
+            .filter_map(|(_, prepared, mode)| Some((*self.contributed.get(prepared)?, *mode)))
     }
 
     /// True if an unfinished command may execute at this moment.
@@ -79,7 +80,9 @@ impl StallTimer {
 
         match self.deadlines.back_mut() {
             Some((last, index)) if *last >= deadline => *index = self.watched,
-            _ => self.deadlines.push_back((deadline.after_ms(GRANULARITY_MS), self.watched)),
+            _ => self
+                .deadlines
+                .push_back((deadline.after_ms(GRANULARITY_MS), self.watched)),
         }
     }
 

@@ -64,10 +64,19 @@ impl OlderWaits {
     /// answer any read of such a client.
     pub fn refuses<T>(&mut self, now: Time, read: &PendingRead<T>, header: &StateHeader) -> bool {
         if read.index > header.applied && !self.refused.contains(&read.session) {
-            let earlier = self.note(read.session, Wait { index: read.index, since: now }, header.applied);
+            let earlier = self.note(
+                read.session,
+                Wait {
+                    index: read.index,
+                    since: now,
+                },
+                header.applied,
+            );
 
             // A new primary may still be applying its predecessor's entries.
-            let is_settled_primary = self.primary_since.is_some_and(|since| now.ms_since(since) >= WAIT_MIN_MS);
+            let is_settled_primary = self
+                .primary_since
+                .is_some_and(|since| now.ms_since(since) >= WAIT_MIN_MS);
             let is_in_vain = is_settled_primary && earlier.index > header.applied && earlier.is_long(now);
             if is_in_vain && header.generation.number > 0 {
                 self.refuse(read.session);
@@ -85,7 +94,11 @@ impl OlderWaits {
     /// sessions that have long waited for such an index. A `fork` of zero means unknown: then all waits beyond
     /// `applied`, the replica's index before this step, count.
     pub fn note_fork(&mut self, now: Time, fork: LogIndex, applied: LogIndex) {
-        let fork = if fork == LogIndex::ZERO { LogIndex(applied.0 + 1) } else { fork };
+        let fork = if fork == LogIndex::ZERO {
+            LogIndex(applied.0 + 1)
+        } else {
+            fork
+        };
         let is_discarded = |wait: Wait| wait.index >= fork && wait.is_long(now);
         for (session, waits) in std::mem::take(&mut self.waiting) {
             if is_discarded(waits.earlier) || is_discarded(waits.highest) {
@@ -105,7 +118,13 @@ impl OlderWaits {
     fn note(&mut self, session: SessionId, wait: Wait, applied: LogIndex) -> Wait {
         let Some(waits) = self.waiting.get_mut(&session) else {
             self.make_room(applied);
-            self.waiting.insert(session, Waits { earlier: wait, highest: wait });
+            self.waiting.insert(
+                session,
+                Waits {
+                    earlier: wait,
+                    highest: wait,
+                },
+            );
             return wait;
         };
 
@@ -149,10 +168,23 @@ mod tests {
     fn refuses(waits: &mut OlderWaits, at_ms: u64, session: u64, index: u64, applied: u64) -> bool {
         let session = SessionId(session);
         let index = LogIndex(index);
-        let read =
-            PendingRead { ticket: (), session, index, effects: LogIndex::ZERO, op: ReadOp::Usage, deadline: Time(0) };
-        let generation = Generation { number: 1, first: LogIndex(1) };
-        let header = StateHeader { applied: LogIndex(applied), generation, ..StateHeader::default() };
+        let read = PendingRead {
+            ticket: (),
+            session,
+            index,
+            effects: LogIndex::ZERO,
+            op: ReadOp::Usage,
+            deadline: Time(0),
+        };
+        let generation = Generation {
+            number: 1,
+            first: LogIndex(1),
+        };
+        let header = StateHeader {
+            applied: LogIndex(applied),
+            generation,
+            ..StateHeader::default()
+        };
         waits.refuses(Time(0).after_ms(at_ms), &read, &header)
     }
 
@@ -189,7 +221,10 @@ mod tests {
         refuses(waits, 0, 2, 11, 5);
 
         waits.note_fork(Time(0).after_ms(WAIT_MIN_MS), LogIndex::ZERO, LogIndex(10));
-        assert_eq!([1, 2].map(|session| refuses(waits, WAIT_MIN_MS, session, 12, 12)), [false, true]);
+        assert_eq!(
+            [1, 2].map(|session| refuses(waits, WAIT_MIN_MS, session, 12, 12)),
+            [false, true]
+        );
     }
 
     #[test]

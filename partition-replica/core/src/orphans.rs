@@ -57,9 +57,15 @@ impl Undecided {
         sessions: impl Iterator<Item = (SessionId, Option<&'h Arc<Holding>>)>,
         is_locked: impl Fn(InodeId) -> bool,
     ) {
-        let Some(&(oldest, _)) = self.waiting.first() else { return self.rounds.clear() };
+        let Some(&(oldest, _)) = self.waiting.first() else {
+            return self.rounds.clear();
+        };
         self.rounds.push_back((now, applied));
-        while let Some(&(_, index)) = self.rounds.front().filter(|(at, _)| now.ms_since(*at) >= HOLDING_PATIENCE_MS) {
+        while let Some(&(_, index)) = self
+            .rounds
+            .front()
+            .filter(|(at, _)| now.ms_since(*at) >= HOLDING_PATIENCE_MS)
+        {
             self.overdue = index;
             self.rounds.pop_front();
         }
@@ -69,8 +75,14 @@ impl Undecided {
             let through = holding.and_then(|holding| holding.through.iter().find(|(of, _)| *of == group));
             through.map_or(LogIndex::ZERO, |(_, index)| *index)
         };
-        let sessions: Vec<_> = sessions.map(|(session, holding)| (session, position(holding), holding)).collect();
-        let reported = sessions.iter().map(|(_, position, _)| *position).min().unwrap_or(applied);
+        let sessions: Vec<_> = sessions
+            .map(|(session, holding)| (session, position(holding), holding))
+            .collect();
+        let reported = sessions
+            .iter()
+            .map(|(_, position, _)| *position)
+            .min()
+            .unwrap_or(applied);
         let through = reported.min(applied).max(self.overdue);
         if through < oldest {
             return;
@@ -103,7 +115,11 @@ impl Undecided {
         // Split the inodes into decisions of bounded size.
         let mut due = due.into_iter().peekable();
         while due.peek().is_some() {
-            let mut decision = Decision { through: newest, silent: silent.clone(), inodes: Vec::new() };
+            let mut decision = Decision {
+                through: newest,
+                silent: silent.clone(),
+                inodes: Vec::new(),
+            };
             let mut holders = 0;
             while decision.inodes.len() < INODES_MAX
                 && holders < HOLDERS_MAX
@@ -133,8 +149,18 @@ mod tests {
     const FILE: InodeId = InodeId(7);
 
     fn holding(session: u64, through: u64, open: &[InodeId]) -> (SessionId, Option<Arc<Holding>>) {
-        let (session, through) = (SessionId(session), vec![(GroupId(0), LogIndex(99)), (GROUP, LogIndex(through))]);
-        (session, Some(Arc::new(Holding { session, through, open: open.to_vec() })))
+        let (session, through) = (
+            SessionId(session),
+            vec![(GroupId(0), LogIndex(99)), (GROUP, LogIndex(through))],
+        );
+        (
+            session,
+            Some(Arc::new(Holding {
+                session,
+                through,
+                open: open.to_vec(),
+            })),
+        )
     }
 
     fn round(undecided: &mut Undecided, ms: u64, sessions: &[(SessionId, Option<Arc<Holding>>)]) -> Vec<Decision> {
@@ -146,13 +172,24 @@ mod tests {
     #[test]
     fn removal_waits_for_every_holding_and_is_held_by_those_that_list_it() {
         let mut undecided = Undecided::default();
-        undecided.extend([(LogIndex(10), FILE), (LogIndex(11), InodeId(8)), (LogIndex(15), InodeId(9))]);
-        assert_eq!(round(&mut undecided, 0, &[holding(1, 20, &[FILE]), holding(2, 9, &[])]), []);
+        undecided.extend([
+            (LogIndex(10), FILE),
+            (LogIndex(11), InodeId(8)),
+            (LogIndex(15), InodeId(9)),
+        ]);
+        assert_eq!(
+            round(&mut undecided, 0, &[holding(1, 20, &[FILE]), holding(2, 9, &[])]),
+            []
+        );
         let sessions = [holding(1, 20, &[FILE, InodeId(3)]), holding(2, 14, &[])];
         let inodes = vec![(FILE, vec![SessionId(1)]), (InodeId(8), vec![])];
         assert_eq!(
             round(&mut undecided, 1000, &sessions),
-            [Decision { through: LogIndex(11), silent: vec![], inodes }]
+            [Decision {
+                through: LogIndex(11),
+                silent: vec![],
+                inodes
+            }]
         );
         assert_eq!(round(&mut undecided, 2000, &sessions), []);
     }
@@ -165,7 +202,11 @@ mod tests {
         assert_eq!(round(&mut undecided, 0, &sessions), []);
         assert_eq!(round(&mut undecided, HOLDING_PATIENCE_MS - 1, &sessions), []);
         let silent = vec![SessionId(2), SessionId(3)];
-        let decision = Decision { through: LogIndex(10), silent, inodes: vec![(FILE, vec![])] };
+        let decision = Decision {
+            through: LogIndex(10),
+            silent,
+            inodes: vec![(FILE, vec![])],
+        };
         assert_eq!(round(&mut undecided, HOLDING_PATIENCE_MS, &sessions), [decision]);
     }
 
@@ -184,7 +225,13 @@ mod tests {
         undecided.extend((0..2000).map(|ino| (LogIndex(10), InodeId(ino))));
         let sessions: Vec<_> = (0..300).map(|session| holding(session, 10, &[])).collect();
         let decisions = round(&mut undecided, 0, &sessions);
-        assert_eq!(decisions.iter().map(|decision| decision.inodes.len()).collect::<Vec<_>>(), [1024, 976]);
+        assert_eq!(
+            decisions
+                .iter()
+                .map(|decision| decision.inodes.len())
+                .collect::<Vec<_>>(),
+            [1024, 976]
+        );
         assert!(decisions.iter().all(|decision| decision.silent.is_empty()));
     }
 

@@ -28,7 +28,10 @@ impl<T: Ticket> ParkedReads<T> {
     /// Creates an empty list for at most `reads_max` reads.
     #[must_use]
     pub fn new(reads_max: usize) -> ParkedReads<T> {
-        ParkedReads { reads: Vec::new(), reads_max }
+        ParkedReads {
+            reads: Vec::new(),
+            reads_max,
+        }
     }
 
     /// The number of parked reads.
@@ -59,8 +62,9 @@ impl<T: Ticket> ParkedReads<T> {
         applied: LogIndex,
         tell: &mut impl FnMut(ClientMessage<T>),
     ) -> Vec<PendingRead<T>> {
-        let (ready, rest): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.reads).into_iter().partition(|read| read.index <= applied || read.deadline <= now);
+        let (ready, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.reads)
+            .into_iter()
+            .partition(|read| read.index <= applied || read.deadline <= now);
         self.reads = rest;
         let mut left = Vec::with_capacity(ready.len());
         for read in ready {
@@ -104,7 +108,10 @@ impl Watch {
 
     /// Marks all keys as changed.
     pub fn note_all(&mut self) {
-        *self = Watch { keys: BTreeSet::new(), is_lost: true };
+        *self = Watch {
+            keys: BTreeSet::new(),
+            is_lost: true,
+        };
     }
 
     /// True if `key` may have changed.
@@ -138,7 +145,10 @@ mod tests {
 
     #[test]
     fn parked_read_is_tried_when_its_index_is_reached_and_answered_behind_at_its_deadline_or_beyond_the_bound() {
-        let header = StateHeader { applied: LogIndex(3), ..StateHeader::default() };
+        let header = StateHeader {
+            applied: LogIndex(3),
+            ..StateHeader::default()
+        };
         let mut parked = ParkedReads::new(3);
         for read in [read(1, 1, 5, 50), read(1, 2, 4, 90), read(0, 3, 4, 90)] {
             assert!(parked.park(read, &header).is_none());
@@ -146,13 +156,28 @@ mod tests {
         let refused = parked.park(read(1, 4, 9, 90), &header);
         assert!(matches!(
             refused,
-            Some(ClientMessage::Reply(TestTicket(_, 4), Reply::Behind { applied: LogIndex(3) }))
+            Some(ClientMessage::Reply(
+                TestTicket(_, 4),
+                Reply::Behind { applied: LogIndex(3) }
+            ))
         ));
         assert_eq!((parked.len(), parked.deadline()), (3, Some(Time(50))));
         let mut told = Vec::new();
         let ready = parked.take_ready(Time(50), LogIndex(4), &mut |tell| told.push(tell));
-        assert!(matches!(&ready[..], [PendingRead { ticket: TestTicket(_, 2), .. }]), "{ready:?}");
-        assert!(matches!(told[..], [ClientMessage::Reply(TestTicket(_, 1), Reply::Behind { .. })]), "{told:?}");
+        assert!(
+            matches!(
+                &ready[..],
+                [PendingRead {
+                    ticket: TestTicket(_, 2),
+                    ..
+                }]
+            ),
+            "{ready:?}"
+        );
+        assert!(
+            matches!(told[..], [ClientMessage::Reply(TestTicket(_, 1), Reply::Behind { .. })]),
+            "{told:?}"
+        );
         assert!(parked.is_empty());
     }
 

@@ -62,7 +62,10 @@ pub struct PendingRead<T> {
 
 /// The decision on an evaluated read.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "an answer is sent at once, and nearly every request gets one")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "an answer is sent at once, and nearly every request gets one"
+)]
 pub enum Verdict {
     /// Retry after the state has advanced.
     Wait,
@@ -99,7 +102,13 @@ impl<T> PendingRead<T> {
 
         // A missing inode may be about to be created here, or to move here, by a command that the reader has seen.
         let missing = matches!(result, Err(OpError::Errno(Errno::StaleHandle)));
-        if missing && self.op.keys_if_missing(group).into_iter().any(|key| is_awaited(key, self.effects)) {
+        if missing
+            && self
+                .op
+                .keys_if_missing(group)
+                .into_iter()
+                .any(|key| is_awaited(key, self.effects))
+        {
             return Verdict::Wait;
         }
 
@@ -108,7 +117,13 @@ impl<T> PendingRead<T> {
             let is_open = moment >= before.dependencies.moment() || before.locks.keeps_open(moment);
             return match is_open && result.is_ok() {
                 true => Verdict::Wait,
-                false => Verdict::Answer(Reply::Read { result, position: before.position() }, None),
+                false => Verdict::Answer(
+                    Reply::Read {
+                        result,
+                        position: before.position(),
+                    },
+                    None,
+                ),
             };
         }
 
@@ -118,8 +133,16 @@ impl<T> PendingRead<T> {
                 return Verdict::Wait;
             }
             // The answer never changes, so nothing is subscribed.
-            result.iter_mut().for_each(|answer| answer.detach(|key| is_awaited(key, self.effects)));
-            return Verdict::Answer(Reply::Read { result, position: before.position() }, None);
+            result
+                .iter_mut()
+                .for_each(|answer| answer.detach(|key| is_awaited(key, self.effects)));
+            return Verdict::Answer(
+                Reply::Read {
+                    result,
+                    position: before.position(),
+                },
+                None,
+            );
         }
 
         // `holds_back` has let this read pass a stalled change of the directory's entries. Attributes that lack the
@@ -155,7 +178,16 @@ impl StateHeader {
         let (applied, level) = (order.applied(), order.level());
         let locks = Locks::of(order);
         let generation = order.generation();
-        StateHeader { applied, dependencies, settled, locks, level, generation, primary: None, is_quarantined: false }
+        StateHeader {
+            applied,
+            dependencies,
+            settled,
+            locks,
+            level,
+            generation,
+            primary: None,
+            is_quarantined: false,
+        }
     }
 
     /// The reply to every read while the state is closed to readers.
@@ -167,14 +199,26 @@ impl StateHeader {
     /// The state as a position.
     #[must_use]
     pub fn position(&self) -> Position {
-        Position { index: self.applied, dependencies: self.dependencies.clone(), settled: self.settled }
+        Position {
+            index: self.applied,
+            dependencies: self.dependencies.clone(),
+            settled: self.settled,
+        }
     }
 
     /// The position at an index that has already been applied.
     #[must_use]
     pub fn position_at(&self, index: LogIndex) -> Position {
-        let settled = if index == self.applied { self.settled } else { LogIndex::ZERO };
-        Position { index, dependencies: self.dependencies.clone(), settled }
+        let settled = if index == self.applied {
+            self.settled
+        } else {
+            LogIndex::ZERO
+        };
+        Position {
+            index,
+            dependencies: self.dependencies.clone(),
+            settled,
+        }
     }
 
     /// True if a read of `keys` must wait for the state to advance.
@@ -183,12 +227,17 @@ impl StateHeader {
     /// reads of attributes and extended attributes do not wait for such a change once it has stalled.
     #[must_use]
     pub fn holds_back<T>(&self, read: &PendingRead<T>, keys: &[Key]) -> bool {
-        let is_for_walk =
-            matches!(read.op, ReadOp::GetAttr { .. } | ReadOp::GetXattr { .. } | ReadOp::ListXattr { .. });
+        let is_for_walk = matches!(
+            read.op,
+            ReadOp::GetAttr { .. } | ReadOp::GetXattr { .. } | ReadOp::ListXattr { .. }
+        );
         let may_pass = |(command, mode): (Contributed, Mode)| {
             is_for_walk && mode == Mode::Add && command.index <= self.locks.stalled_through
         };
-        self.applied < read.index || !keys.iter().all(|&key| self.awaited(&read.op, key, read.effects).all(may_pass))
+        self.applied < read.index
+            || !keys
+                .iter()
+                .all(|&key| self.awaited(&read.op, key, read.effects).all(may_pass))
     }
 
     /// The unfinished changes of `key` that a reader with these effects may have seen in another group. A past state
@@ -215,18 +264,37 @@ mod tests {
     fn locks(mode: Mode) -> Locks {
         Locks {
             keys: [(key_inode(InodeId::ROOT), LogIndex(3), mode)].into(),
-            contributed: Arc::new([(LogIndex(3), Contributed { index: LogIndex(6), earliest: Moment(5) })].into()),
+            contributed: Arc::new(
+                [(
+                    LogIndex(3),
+                    Contributed {
+                        index: LogIndex(6),
+                        earliest: Moment(5),
+                    },
+                )]
+                .into(),
+            ),
             stalled_through: LogIndex::ZERO,
         }
     }
 
     fn read(op: ReadOp, effects: u64) -> PendingRead<()> {
         let effects = LogIndex(effects);
-        PendingRead { ticket: (), session: SessionId(1), index: LogIndex::ZERO, effects, op, deadline: Time(0) }
+        PendingRead {
+            ticket: (),
+            session: SessionId(1),
+            index: LogIndex::ZERO,
+            effects,
+            op,
+            deadline: Time(0),
+        }
     }
 
     fn holds_back(locks: &Locks, op: &ReadOp, effects: u64) -> bool {
-        let header = StateHeader { locks: locks.clone(), ..StateHeader::default() };
+        let header = StateHeader {
+            locks: locks.clone(),
+            ..StateHeader::default()
+        };
         header.holds_back(&read(op.clone(), effects), &op.keys())
     }
 
@@ -235,23 +303,40 @@ mod tests {
     #[test]
     fn command_blocks_only_readers_whose_effects_reach_its_commit() {
         let committed = locks(Mode::Write);
-        assert_eq!([5, 6].map(|effects| holds_back(&committed, &STAT, effects)), [false, true]);
+        assert_eq!(
+            [5, 6].map(|effects| holds_back(&committed, &STAT, effects)),
+            [false, true]
+        );
 
-        let prepared = Locks { contributed: Arc::default(), ..committed };
+        let prepared = Locks {
+            contributed: Arc::default(),
+            ..committed
+        };
         assert!(!holds_back(&prepared, &STAT, 99));
     }
 
     #[test]
     fn stalled_change_of_entries_blocks_the_listing_but_not_the_way_through() {
-        let stalled = |mode| Locks { stalled_through: LogIndex(6), ..locks(mode) };
-        let acl = ReadOp::GetXattr { ino: InodeId::ROOT, name: "system.posix_acl_access".into() };
+        let stalled = |mode| Locks {
+            stalled_through: LogIndex(6),
+            ..locks(mode)
+        };
+        let acl = ReadOp::GetXattr {
+            ino: InodeId::ROOT,
+            name: "system.posix_acl_access".into(),
+        };
         for op in [STAT, acl] {
             assert!(holds_back(&locks(Mode::Add), &op, 9));
             assert!(!holds_back(&stalled(Mode::Add), &op, 9));
             assert!(holds_back(&stalled(Mode::Write), &op, 9));
         }
 
-        let listing = ReadOp::ReadDir { dir: InodeId::ROOT, after: 0, limit: 9, plus: false };
+        let listing = ReadOp::ReadDir {
+            dir: InodeId::ROOT,
+            after: 0,
+            limit: 9,
+            plus: false,
+        };
         assert!(holds_back(&stalled(Mode::Add), &listing, 9));
         assert!(holds_back(&stalled(Mode::Add), &STAT.at(Moment(5)), 0));
     }
@@ -259,12 +344,26 @@ mod tests {
     /// Otherwise a mount would take the stalled command's name for absent.
     #[test]
     fn attributes_that_pass_a_stalled_command_confirm_no_cached_listing() {
-        let root = Attr::blank(NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL });
+        let root = Attr::blank(NodeRef {
+            ino: InodeId::ROOT,
+            kind: FileKind::Directory,
+            home: GroupId::GLOBAL,
+        });
         let version = |applied, effects| {
-            let header = StateHeader { applied: LogIndex(applied), locks: locks(Mode::Add), ..StateHeader::default() };
+            let header = StateHeader {
+                applied: LogIndex(applied),
+                locks: locks(Mode::Add),
+                ..StateHeader::default()
+            };
             let result = Ok(ReadAnswer::Attr(Box::new(root.clone())));
             match read(STAT, effects).conclude(GroupId::GLOBAL, &header, &header, |_| false, STAT.keys(), result) {
-                Verdict::Answer(Reply::Read { result: Ok(ReadAnswer::Attr(attr)), .. }, _) => attr.data_version,
+                Verdict::Answer(
+                    Reply::Read {
+                        result: Ok(ReadAnswer::Attr(attr)),
+                        ..
+                    },
+                    _,
+                ) => attr.data_version,
                 other => panic!("{other:?}"),
             }
         };
@@ -276,24 +375,55 @@ mod tests {
 
     /// Whether a reader that has seen nothing must wait for the root's attributes at a moment.
     fn waits(header: &StateHeader, moment: u64, errno: Errno) -> bool {
-        let (op, zero) = (ReadOp::GetAttr { ino: InodeId::ROOT }.at(Moment(moment)), LogIndex::ZERO);
+        let (op, zero) = (
+            ReadOp::GetAttr { ino: InodeId::ROOT }.at(Moment(moment)),
+            LogIndex::ZERO,
+        );
         let keys = op.keys();
-        let read = PendingRead { ticket: (), session: SessionId(1), index: zero, effects: zero, op, deadline: Time(0) };
+        let read = PendingRead {
+            ticket: (),
+            session: SessionId(1),
+            index: zero,
+            effects: zero,
+            op,
+            deadline: Time(0),
+        };
         let result = Err(OpError::Errno(errno));
         header.holds_back(&read, &keys)
-            || matches!(read.conclude(GroupId::GLOBAL, header, header, |_| false, keys, result), Verdict::Wait)
+            || matches!(
+                read.conclude(GroupId::GLOBAL, header, header, |_| false, keys, result),
+                Verdict::Wait
+            )
     }
 
     #[test]
     fn names_of_a_moment_wait_for_every_command_that_may_execute_at_it() {
-        let mut header = StateHeader { locks: locks(Mode::Add), ..StateHeader::default() };
+        let mut header = StateHeader {
+            locks: locks(Mode::Add),
+            ..StateHeader::default()
+        };
         header.dependencies.advance_moment(Moment(9));
         let waits = |header: &StateHeader, moment| {
-            let (op, zero) = (ReadOp::Names { ino: InodeId::ROOT, moment: Moment(moment) }, LogIndex::ZERO);
-            let read =
-                PendingRead { ticket: (), session: SessionId(1), index: zero, effects: zero, op, deadline: Time(0) };
+            let (op, zero) = (
+                ReadOp::Names {
+                    ino: InodeId::ROOT,
+                    moment: Moment(moment),
+                },
+                LogIndex::ZERO,
+            );
+            let read = PendingRead {
+                ticket: (),
+                session: SessionId(1),
+                index: zero,
+                effects: zero,
+                op,
+                deadline: Time(0),
+            };
             let result = Ok(metadata::wire::read::ReadAnswer::Names(Vec::new()));
-            matches!(read.conclude(GroupId::GLOBAL, header, header, |_| false, Vec::new(), result), Verdict::Wait)
+            matches!(
+                read.conclude(GroupId::GLOBAL, header, header, |_| false, Vec::new(), result),
+                Verdict::Wait
+            )
         };
         assert_eq!([4, 5].map(|moment| waits(&header, moment)), [false, true]);
         header.locks = Locks::default();
@@ -304,11 +434,23 @@ mod tests {
     fn past_read_waits_until_nothing_can_execute_at_its_moment() {
         let mut header = StateHeader::default();
         header.dependencies.advance_moment(Moment(9));
-        assert_eq!([8, 9].map(|moment| waits(&header, moment, Errno::StaleHandle)), [false, true]);
-        assert!(!waits(&header, 9, Errno::OutOfRange), "without history the moment may never end");
+        assert_eq!(
+            [8, 9].map(|moment| waits(&header, moment, Errno::StaleHandle)),
+            [false, true]
+        );
+        assert!(
+            !waits(&header, 9, Errno::OutOfRange),
+            "without history the moment may never end"
+        );
         header.locks.keys = locks(Mode::Add).keys;
-        assert!(!waits(&header, 8, Errno::StaleHandle), "the command will contribute at a later moment");
+        assert!(
+            !waits(&header, 8, Errno::StaleHandle),
+            "the command will contribute at a later moment"
+        );
         header.locks = locks(Mode::Add);
-        assert_eq!([4, 5, 8].map(|moment| waits(&header, moment, Errno::StaleHandle)), [false, true, true]);
+        assert_eq!(
+            [4, 5, 8].map(|moment| waits(&header, moment, Errno::StaleHandle)),
+            [false, true, true]
+        );
     }
 }

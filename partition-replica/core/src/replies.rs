@@ -51,7 +51,12 @@ pub struct BatchEnd<'a, T: Ticket> {
 impl<T: Ticket> PendingRequests<T> {
     /// Creates an empty table.
     pub fn new(group: GroupId) -> PendingRequests<T> {
-        PendingRequests { group, updates: BTreeMap::new(), sessions: BTreeMap::new(), tells: VecDeque::new() }
+        PendingRequests {
+            group,
+            updates: BTreeMap::new(),
+            sessions: BTreeMap::new(),
+            tells: VecDeque::new(),
+        }
     }
 
     /// The next message to a client.
@@ -76,21 +81,40 @@ impl<T: Ticket> PendingRequests<T> {
 
     /// Registers a request to open or close a session.
     pub fn add_session(&mut self, now: Time, session: SessionId, ticket: T) {
-        self.sessions.entry(session).or_default().push(Waiter { ticket, since: now });
+        self.sessions
+            .entry(session)
+            .or_default()
+            .push(Waiter { ticket, since: now });
     }
 
     /// Answers an update whose result may be old, and is therefore not cacheable.
     pub fn settle_update(&mut self, reply: multicast::Reply, dependencies: &VectorClock) {
-        let Some(Waiter { ticket, .. }) = self.updates.remove(&reply.id) else { return };
+        let Some(Waiter { ticket, .. }) = self.updates.remove(&reply.id) else {
+            return;
+        };
         let (position, elsewhere) = (position(reply.index, dependencies), reply.elsewhere.clone());
-        self.reply(ticket, updated(reply, |outcome| Reply::Updated { outcome, position, is_noted: false, elsewhere }));
+        self.reply(
+            ticket,
+            updated(reply, |outcome| Reply::Updated {
+                outcome,
+                position,
+                is_noted: false,
+                elsewhere,
+            }),
+        );
     }
 
     /// Answers an update executed in this batch. If its outcome still holds at the batch's end, the session may cache
     /// it like a read at that index.
     pub fn settle_executed(&mut self, reply: multicast::Reply, command: &Command, step: &mut BatchEnd<'_, T>) {
-        let Some(Waiter { ticket, .. }) = self.updates.remove(&reply.id) else { return };
-        let BatchEnd { header, subscriptions, is_changed } = step;
+        let Some(Waiter { ticket, .. }) = self.updates.remove(&reply.id) else {
+            return;
+        };
+        let BatchEnd {
+            header,
+            subscriptions,
+            is_changed,
+        } = step;
         let (group, index, session, elsewhere) = (self.group, reply.index, command.id.session, reply.elsewhere.clone());
         let client = ticket.client();
         let tells = &mut self.tells;
@@ -105,7 +129,12 @@ impl<T: Ticket> PendingRequests<T> {
                 };
             // Subscribed keys are valid as of the batch's end.
             let index = if is_noted { header.applied } else { index };
-            Reply::Updated { outcome, position: header.position_at(index), is_noted, elsewhere }
+            Reply::Updated {
+                outcome,
+                position: header.position_at(index),
+                is_noted,
+                elsewhere,
+            }
         });
         self.reply(ticket, body);
     }
@@ -120,7 +149,9 @@ impl<T: Ticket> PendingRequests<T> {
         subscriptions: &Subscriptions<T::Client>,
     ) -> Vec<CacheableOutcome> {
         let learned = entries.iter().filter_map(|(applied, end)| {
-            let (Change::Executed(command), Some(reply)) = (&applied.change, &applied.reply) else { return None };
+            let (Change::Executed(command), Some(reply)) = (&applied.change, &applied.reply) else {
+                return None;
+            };
             let CommandId { session, sequence } = command.id;
             // If the request waits here, its reply carries the outcome.
             let is_answered = self.updates.contains_key(&command.id);
@@ -130,7 +161,11 @@ impl<T: Ticket> PendingRequests<T> {
             let mut done = codec::decode_outcome(reply.result.as_ref().ok()?).ok()?.ok()?;
             let is_changed = |key| changed.is_changed_after(*end, key);
             let keys = still_cacheable(self.group, command, &mut done, header, &is_changed)?;
-            Some(CacheableOutcome { session, executed: Executed { sequence, done }, keys })
+            Some(CacheableOutcome {
+                session,
+                executed: Executed { sequence, done },
+                keys,
+            })
         });
         learned.collect()
     }
@@ -175,7 +210,11 @@ impl<T: Ticket> PendingRequests<T> {
     pub fn forget_old(&mut self, now: Time) -> Vec<CommandId> {
         let is_over =
             |waiter: &Waiter<T>| waiter.ticket.client().is_cut_off() || now.ms_since(waiter.since) >= TICKET_AGE_MAX_MS;
-        let forgotten = self.updates.iter().filter(|(_, waiter)| is_over(waiter)).map(|(&id, _)| id);
+        let forgotten = self
+            .updates
+            .iter()
+            .filter(|(_, waiter)| is_over(waiter))
+            .map(|(&id, _)| id);
         let forgotten: Vec<CommandId> = forgotten.collect();
         let mut waiters: Vec<Waiter<T>> = forgotten.iter().filter_map(|id| self.updates.remove(id)).collect();
         self.sessions.retain(|_, waiting| {
@@ -201,7 +240,11 @@ fn still_cacheable(
     let op = codec::decode_op(&command.payload).ok()?;
     let is_settled = |&key: &Key| !is_changed(key) && !header.locks.contains(key);
     let directories = |done: &Done| -> Vec<Key> {
-        done.directories().iter().filter(|attr| attr.home == group).map(|attr| key_inode(attr.ino)).collect()
+        done.directories()
+            .iter()
+            .filter(|attr| attr.home == group)
+            .map(|attr| key_inode(attr.ino))
+            .collect()
     };
 
     // Without the directories' attributes, the rest of the outcome may still be cacheable.
@@ -237,7 +280,10 @@ fn updated(reply: multicast::Reply, body: impl FnOnce(Outcome) -> Reply) -> Repl
 }
 
 fn expired(group: GroupId) -> Reply {
-    Reply::Unavailable { group, why: STILL_PENDING.into() }
+    Reply::Unavailable {
+        group,
+        why: STILL_PENDING.into(),
+    }
 }
 
 fn refused(rejection: Rejection) -> Reply {
@@ -251,7 +297,11 @@ fn refused(rejection: Rejection) -> Reply {
 }
 
 fn position(index: LogIndex, dependencies: &VectorClock) -> Position {
-    Position { index, dependencies: dependencies.clone(), settled: LogIndex::ZERO }
+    Position {
+        index,
+        dependencies: dependencies.clone(),
+        settled: LogIndex::ZERO,
+    }
 }
 
 #[cfg(test)]
@@ -270,7 +320,10 @@ mod tests {
 
     fn attr(ino: InodeId, kind: FileKind) -> Attr {
         let parent = (kind == FileKind::Directory).then_some(InodeId::ROOT);
-        Attr { parent, ..Attr::blank(NodeRef { ino, kind, home: GROUP }) }
+        Attr {
+            parent,
+            ..Attr::blank(NodeRef { ino, kind, home: GROUP })
+        }
     }
 
     /// The reply to a create that is entry 5 of a batch that ends at 9: (`is_noted`, its index, the number of
@@ -286,10 +339,24 @@ mod tests {
         if is_subscribed {
             subscriptions.subscribe(SESSION, client);
         }
-        let parent = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GROUP };
-        let op =
-            FsOp::Create { parent, name: "n".into(), node: NewNode::File, mode: 0o644, uid: 0, gid: 0, home: GROUP };
-        let id = CommandId { session: SESSION, sequence: 1 };
+        let parent = NodeRef {
+            ino: InodeId::ROOT,
+            kind: FileKind::Directory,
+            home: GROUP,
+        };
+        let op = FsOp::Create {
+            parent,
+            name: "n".into(),
+            node: NewNode::File,
+            mode: 0o644,
+            uid: 0,
+            gid: 0,
+            home: GROUP,
+        };
+        let id = CommandId {
+            session: SESSION,
+            sequence: 1,
+        };
         let command = Command {
             id,
             acknowledged_below: 1,
@@ -299,18 +366,47 @@ mod tests {
         };
         let mut waiting = PendingRequests::new(GROUP);
         waiting.add_update(Time(1), id, TestTicket(client, 2));
-        let keys = locked.iter().map(|&key| (key, LogIndex(3), multicast::command::Mode::Write)).collect();
-        let locks = crate::Locks { keys, ..crate::Locks::default() };
-        let header = StateHeader { applied: LogIndex(9), locks, ..StateHeader::default() };
+        let keys = locked
+            .iter()
+            .map(|&key| (key, LogIndex(3), multicast::command::Mode::Write))
+            .collect();
+        let locks = crate::Locks {
+            keys,
+            ..crate::Locks::default()
+        };
+        let header = StateHeader {
+            applied: LogIndex(9),
+            locks,
+            ..StateHeader::default()
+        };
         let result = Ok(codec::encode_outcome(outcome));
-        let reply = multicast::Reply { id, index: LogIndex(5), result, elsewhere: Vec::new() };
+        let reply = multicast::Reply {
+            id,
+            index: LogIndex(5),
+            result,
+            elsewhere: Vec::new(),
+        };
         let is_changed = |key| changed.contains(&key);
-        let mut end = BatchEnd { header: &header, subscriptions: &mut subscriptions, is_changed: &is_changed };
+        let mut end = BatchEnd {
+            header: &header,
+            subscriptions: &mut subscriptions,
+            is_changed: &is_changed,
+        };
         waiting.settle_executed(reply, &command, &mut end);
         let told = match waiting.poll_client_message() {
-            Some(ClientMessage::Reply(TestTicket(_, 2), Reply::Updated { outcome, position, is_noted, .. })) => {
-                (is_noted, position.index, outcome.as_ref().map_or(0, |done| done.directories().len()))
-            }
+            Some(ClientMessage::Reply(
+                TestTicket(_, 2),
+                Reply::Updated {
+                    outcome,
+                    position,
+                    is_noted,
+                    ..
+                },
+            )) => (
+                is_noted,
+                position.index,
+                outcome.as_ref().map_or(0, |done| done.directories().len()),
+            ),
             other => panic!("{other:?}"),
         };
         (told, subscriptions.keys())
@@ -319,7 +415,11 @@ mod tests {
     #[test]
     fn outcome_holds_at_step_end_unless_changed_or_locked() {
         let directories = vec![attr(InodeId::ROOT, FileKind::Directory)];
-        let created = Ok(Done::Node { attr: Box::new(attr(NEW, FileKind::File)), appended_at: None, directories });
+        let created = Ok(Done::Node {
+            attr: Box::new(attr(NEW, FileKind::File)),
+            appended_at: None,
+            directories,
+        });
         let name = key_dirent(InodeId::ROOT, b"n");
         let (root, home, file) = (key_inode(InodeId::ROOT), key_home(InodeId::ROOT), key_inode(NEW));
         let (own, end) = (LogIndex(5), LogIndex(9));
@@ -332,19 +432,31 @@ mod tests {
             assert!(!told(&created, true, &[key], &[]).0.0);
             assert_eq!(told(&created, true, &[], &[key]), ((false, own, 1), 0));
         }
-        assert_eq!(told(&Err(OpError::Errno(Errno::NotFound)), true, &[name], &[name]), ((true, end, 0), 0));
+        assert_eq!(
+            told(&Err(OpError::Errno(Errno::NotFound)), true, &[name], &[name]),
+            ((true, end, 0), 0)
+        );
     }
 
     #[test]
     fn full_remote_window_makes_client_use_a_new_sequence() {
-        let rejection = Rejection { by: GroupId(3), reason: Refusal::BeyondWindow };
-        assert!(matches!(refused(rejection), Reply::UnknownSession { group: GroupId(3) }));
+        let rejection = Rejection {
+            by: GroupId(3),
+            reason: Refusal::BeyondWindow,
+        };
+        assert!(matches!(
+            refused(rejection),
+            Reply::UnknownSession { group: GroupId(3) }
+        ));
     }
 
     #[test]
     fn expired_and_disconnected_requests_are_answered() {
         let mut waiting = PendingRequests::new(GROUP);
-        let id = |sequence| CommandId { session: SESSION, sequence };
+        let id = |sequence| CommandId {
+            session: SESSION,
+            sequence,
+        };
         waiting.add_update(Time(0), id(1), TestTicket(Peer(1), 1));
         waiting.add_update(Time(0).after_ms(1), id(2), TestTicket(Peer(1), 2));
         waiting.add_session(Time(0), SESSION, TestTicket(Peer(1), 3));

@@ -65,7 +65,9 @@ impl Readers {
     }
 
     fn remove(&mut self, key: Key, session: SessionId) {
-        let Entry::Occupied(mut sessions) = self.sessions.entry(key) else { return };
+        let Entry::Occupied(mut sessions) = self.sessions.entry(key) else {
+            return;
+        };
         let before = sessions.get().len();
         sessions.get_mut().retain(|reader| *reader != session);
         self.count -= before - sessions.get().len();
@@ -99,7 +101,13 @@ impl<C> Subscriber<C> {
     /// Sends an event that brings the session up to date with `batches`.
     fn catch_up(&mut self, batches: u64, event: Event, tell: &mut impl FnMut(&C, Event)) {
         self.told = batches;
-        tell(&self.client, Event { orphans: std::mem::take(&mut self.orphans), ..event });
+        tell(
+            &self.client,
+            Event {
+                orphans: std::mem::take(&mut self.orphans),
+                ..event
+            },
+        );
     }
 }
 
@@ -166,7 +174,16 @@ impl<C: Connection> Subscriptions<C> {
         }
         self.forget(session);
         let (keys, orphans) = (HashSet::default(), Vec::new());
-        self.subscribers.insert(session, Subscriber { client, keys, told: self.batches, idle_rounds: 0, orphans });
+        self.subscribers.insert(
+            session,
+            Subscriber {
+                client,
+                keys,
+                told: self.batches,
+                idle_rounds: 0,
+                orphans,
+            },
+        );
         self.active.insert(session);
         true
     }
@@ -188,7 +205,9 @@ impl<C: Connection> Subscriptions<C> {
     /// True if the session's stream runs over that connection.
     #[must_use]
     pub fn is_subscribed(&self, session: SessionId, client: &C) -> bool {
-        self.subscribers.get(&session).is_some_and(|subscriber| subscriber.client.number() == client.number())
+        self.subscribers
+            .get(&session)
+            .is_some_and(|subscriber| subscriber.client.number() == client.number())
     }
 
     /// Subscribes a session to keys that it has read at `applied`; false if it has no stream on that connection. The
@@ -205,7 +224,9 @@ impl<C: Connection> Subscriptions<C> {
             return false;
         }
         self.announce(session, keys, applied, tell);
-        let Some(subscriber) = self.subscribers.get_mut(&session) else { return false };
+        let Some(subscriber) = self.subscribers.get_mut(&session) else {
+            return false;
+        };
         if subscriber.told < self.batches {
             // Otherwise the client could not use its cache together with this newer answer.
             subscriber.catch_up(self.batches, Event::quiet(self.group, applied), tell);
@@ -219,7 +240,9 @@ impl<C: Connection> Subscriptions<C> {
         if self.readers.count + keys.len() > self.keys_max {
             self.shed(applied, tell);
         }
-        let Some(subscriber) = self.subscribers.get_mut(&session) else { return };
+        let Some(subscriber) = self.subscribers.get_mut(&session) else {
+            return;
+        };
         self.active.insert(session);
         for &key in keys {
             if self.readers.insert(key, session) {
@@ -288,9 +311,15 @@ impl<C: Connection> Subscriptions<C> {
         let mut concerned = std::mem::take(&mut self.awaiting);
         concerned.extend(self.active.iter().chain(invalidated.keys()).chain(own.keys()));
         for session in &concerned {
-            let Some(subscriber) = self.subscribers.get_mut(session) else { continue };
+            let Some(subscriber) = self.subscribers.get_mut(session) else {
+                continue;
+            };
             let invalidated = invalidated.remove(session).unwrap_or_default();
-            let mut event = Event { invalidated, settled: header.settled, ..Event::quiet(self.group, header.applied) };
+            let mut event = Event {
+                invalidated,
+                settled: header.settled,
+                ..Event::quiet(self.group, header.applied)
+            };
             for &key in &event.invalidated {
                 if same_content.binary_search(&key).is_ok() && subscriber.client.keeps_pages() {
                     // The client keeps the file's pages, so it must hear of the next write.
@@ -326,13 +355,20 @@ impl<C: Connection> Subscriptions<C> {
         let active = std::mem::take(&mut self.active);
         let mut is_any_behind = false;
         for (session, subscriber) in &mut self.subscribers {
-            subscriber.idle_rounds = if active.contains(session) { 0 } else { subscriber.idle_rounds + 1 };
+            subscriber.idle_rounds = if active.contains(session) {
+                0
+            } else {
+                subscriber.idle_rounds + 1
+            };
             if subscriber.told == self.batches {
                 continue;
             }
             if subscriber.idle_rounds < DORMANT_ROUNDS || subscriber.idle_rounds.is_multiple_of(DORMANT_INTERVAL_ROUNDS)
             {
-                let event = Event { settled: header.settled, ..Event::quiet(self.group, header.applied) };
+                let event = Event {
+                    settled: header.settled,
+                    ..Event::quiet(self.group, header.applied)
+                };
                 subscriber.catch_up(self.batches, event, tell);
             } else {
                 is_any_behind = true;
@@ -345,18 +381,33 @@ impl<C: Connection> Subscriptions<C> {
     pub fn end(&mut self, index: LogIndex, tell: &mut impl FnMut(&C, Event)) {
         self.readers = Readers::default();
         for Subscriber { client, orphans, .. } in std::mem::take(&mut self.subscribers).into_values() {
-            tell(&client, Event { invalidate_all: true, orphans, ..Event::quiet(self.group, index) });
+            tell(
+                &client,
+                Event {
+                    invalidate_all: true,
+                    orphans,
+                    ..Event::quiet(self.group, index)
+                },
+            );
         }
     }
 
     /// Makes room by invalidating everything of the session with the most keys. A tenant's sessions count together.
     fn shed(&mut self, applied: LogIndex, tell: &mut impl FnMut(&C, Event)) {
         let mut tenants: BTreeMap<&str, usize> = BTreeMap::new();
-        for (tenant, keys) in self.subscribers.values().filter_map(|one| Some((one.client.tenant()?, one.keys.len()))) {
+        for (tenant, keys) in self
+            .subscribers
+            .values()
+            .filter_map(|one| Some((one.client.tenant()?, one.keys.len())))
+        {
             *tenants.entry(tenant).or_default() += keys;
         }
-        let weight =
-            |one: &Subscriber<C>| (one.client.tenant().map_or(one.keys.len(), |name| tenants[name]), one.keys.len());
+        let weight = |one: &Subscriber<C>| {
+            (
+                one.client.tenant().map_or(one.keys.len(), |name| tenants[name]),
+                one.keys.len(),
+            )
+        };
         let Some((&session, _)) = self.subscribers.iter().max_by_key(|(_, subscriber)| weight(subscriber)) else {
             return;
         };
@@ -367,15 +418,23 @@ impl<C: Connection> Subscriptions<C> {
     pub fn invalidate_all(&mut self, session: SessionId, applied: LogIndex, tell: &mut impl FnMut(&C, Event)) {
         self.forget(session);
         if let Some(subscriber) = self.subscribers.get_mut(&session) {
-            let event = Event { invalidate_all: true, ..Event::quiet(self.group, applied) };
+            let event = Event {
+                invalidate_all: true,
+                ..Event::quiet(self.group, applied)
+            };
             tell(&subscriber.client, event);
         }
     }
 
     /// Drops a session's keys without an event. The caller invalidates them, or ends or restarts the stream.
     fn forget(&mut self, session: SessionId) {
-        let Some(subscriber) = self.subscribers.get_mut(&session) else { return };
-        #[expect(clippy::iter_over_hash_type, reason = "the result does not depend on the order of removal")]
+        let Some(subscriber) = self.subscribers.get_mut(&session) else {
+            return;
+        };
+        #[expect(
+            clippy::iter_over_hash_type,
+            reason = "the result does not depend on the order of removal"
+        )]
         for key in std::mem::take(&mut subscriber.keys) {
             self.readers.remove(key, session);
         }
@@ -406,7 +465,10 @@ mod tests {
 
     fn publish(subscriptions: &mut Subscriptions<Peer>, index: u64, changed: &[Key]) -> Told {
         let mut told = Told::new();
-        let header = StateHeader { applied: LogIndex(index), ..StateHeader::default() };
+        let header = StateHeader {
+            applied: LogIndex(index),
+            ..StateHeader::default()
+        };
         subscriptions.publish(&header, changed, &[], &[], Vec::new(), &mut teller(&mut told));
         told
     }
@@ -421,7 +483,14 @@ mod tests {
 
         let mut told = Vec::new();
         let mut tell = |_: &Peer, event: Event| told.push((event.invalidated.len(), event.same_content));
-        subscriptions.publish(&StateHeader::default(), &[Key(7), Key(8)], &[Key(7)], &[], Vec::new(), &mut tell);
+        subscriptions.publish(
+            &StateHeader::default(),
+            &[Key(7), Key(8)],
+            &[Key(7)],
+            &[],
+            Vec::new(),
+            &mut tell,
+        );
         assert_eq!(told, [(2, vec![Key(7)]), (2, vec![])]);
 
         let told = publish(&mut subscriptions, 2, &[Key(7), Key(8)]);
@@ -437,7 +506,10 @@ mod tests {
         note(&mut subscriptions, 1, ONE, &[Key(7), Key(8)]);
         let told = publish(&mut subscriptions, 1, &[Key(7), Key(9), Key(7)]);
         assert_eq!(told, [(1, 1, vec![Key(7)], false), (2, 1, vec![], false)]);
-        assert_eq!(publish(&mut subscriptions, 2, &[Key(7)]), [(1, 2, vec![], false), (2, 2, vec![], false)]);
+        assert_eq!(
+            publish(&mut subscriptions, 2, &[Key(7)]),
+            [(1, 2, vec![], false), (2, 2, vec![], false)]
+        );
         assert_eq!(subscriptions.keys(), 1);
     }
 
@@ -449,7 +521,10 @@ mod tests {
         note(&mut subscriptions, 1, ONE, &[Key(7)]);
         let progress = |subscriptions: &mut Subscriptions<Peer>, index: u64| {
             let mut told = Told::new();
-            let header = StateHeader { applied: LogIndex(index), ..StateHeader::default() };
+            let header = StateHeader {
+                applied: LogIndex(index),
+                ..StateHeader::default()
+            };
             subscriptions.tell_progress(&header, &mut teller(&mut told));
             told
         };
@@ -472,7 +547,10 @@ mod tests {
         let mut subscriptions = Subscriptions::new(GROUP, 100);
         subscriptions.subscribe(SessionId(1), ONE);
         note(&mut subscriptions, 1, ONE, &[Key(7)]);
-        let header = |index| StateHeader { applied: LogIndex(index), ..StateHeader::default() };
+        let header = |index| StateHeader {
+            applied: LogIndex(index),
+            ..StateHeader::default()
+        };
         let mut told = Told::new();
         for index in 1..=1010 {
             told.extend(publish(&mut subscriptions, index, &[]));
@@ -481,7 +559,10 @@ mod tests {
         while subscriptions.tell_progress(&header(1010), &mut teller(&mut told)) {}
         assert_eq!(told.len() as u64, DORMANT_ROUNDS + 1000 / DORMANT_INTERVAL_ROUNDS + 1);
         assert_eq!(told.last(), Some(&(1, 1010, vec![], false)));
-        assert_eq!(publish(&mut subscriptions, 1011, &[Key(7)]), [(1, 1011, vec![Key(7)], false)]);
+        assert_eq!(
+            publish(&mut subscriptions, 1011, &[Key(7)]),
+            [(1, 1011, vec![Key(7)], false)]
+        );
     }
 
     #[test]
@@ -489,7 +570,13 @@ mod tests {
         let mut subscriptions = Subscriptions::new(GROUP, 100);
         subscriptions.subscribe(SessionId(1), ONE);
         subscriptions.subscribe(SessionId(2), TWO);
-        subscriptions.tell_progress(&StateHeader { applied: LogIndex(1), ..StateHeader::default() }, &mut |_, _| {});
+        subscriptions.tell_progress(
+            &StateHeader {
+                applied: LogIndex(1),
+                ..StateHeader::default()
+            },
+            &mut |_, _| {},
+        );
         subscriptions.tell_next(SessionId(2));
         assert_eq!(publish(&mut subscriptions, 2, &[]), [(2, 2, vec![], false)]);
         assert_eq!(publish(&mut subscriptions, 3, &[]), []);
@@ -499,7 +586,10 @@ mod tests {
     fn orphans_are_reported_once_with_the_next_event() {
         let mut subscriptions = Subscriptions::new(GROUP, 100);
         subscriptions.subscribe(SessionId(1), ONE);
-        let header = |index| StateHeader { applied: LogIndex(index), ..StateHeader::default() };
+        let header = |index| StateHeader {
+            applied: LogIndex(index),
+            ..StateHeader::default()
+        };
         let mut told = Vec::new();
         let mut tell = |_: &Peer, event: Event| told.push((event.index.0, event.orphans));
         subscriptions.tell_progress(&header(1), &mut tell);
@@ -514,11 +604,32 @@ mod tests {
             );
         }
         subscriptions.tell_progress(&header(3), &mut tell);
-        subscriptions.publish(&header(4), &[], &[], &[(SessionId(1), InodeId(10))], Vec::new(), &mut tell);
+        subscriptions.publish(
+            &header(4),
+            &[],
+            &[],
+            &[(SessionId(1), InodeId(10))],
+            Vec::new(),
+            &mut tell,
+        );
         subscriptions.note(SessionId(1), &ONE, &[], LogIndex(4), &mut tell);
-        subscriptions.publish(&header(5), &[], &[], &[(SessionId(1), InodeId(11))], Vec::new(), &mut tell);
+        subscriptions.publish(
+            &header(5),
+            &[],
+            &[],
+            &[(SessionId(1), InodeId(11))],
+            Vec::new(),
+            &mut tell,
+        );
         subscriptions.tell_progress(&header(5), &mut tell);
-        assert_eq!(told, [(3, vec![InodeId(8), InodeId(9)]), (4, vec![InodeId(10)]), (5, vec![InodeId(11)])]);
+        assert_eq!(
+            told,
+            [
+                (3, vec![InodeId(8), InodeId(9)]),
+                (4, vec![InodeId(10)]),
+                (5, vec![InodeId(11)])
+            ]
+        );
     }
 
     #[test]
@@ -526,7 +637,10 @@ mod tests {
         let mut subscriptions = Subscriptions::new(GROUP, 100);
         subscriptions.subscribe(SessionId(1), ONE);
         subscriptions.subscribe(SessionId(2), TWO);
-        let header = StateHeader { applied: LogIndex(1), ..StateHeader::default() };
+        let header = StateHeader {
+            applied: LogIndex(1),
+            ..StateHeader::default()
+        };
         subscriptions.tell_progress(&header, &mut |_, _| {});
         subscriptions.expect(SessionId(2));
         assert_eq!(publish(&mut subscriptions, 2, &[]), [(2, 2, vec![], false)]);
@@ -564,7 +678,9 @@ mod tests {
         subscriptions.subscribe(SessionId(1), ONE);
         subscriptions.subscribe(SessionId(2), TWO);
         assert_eq!(note(&mut subscriptions, 2, TWO, &[Key(1)]), []);
-        let told: Told = (0..10).flat_map(|key| note(&mut subscriptions, 1, ONE, &[Key(key)])).collect();
+        let told: Told = (0..10)
+            .flat_map(|key| note(&mut subscriptions, 1, ONE, &[Key(key)]))
+            .collect();
         assert_eq!(told, [(1, 5, vec![], true)]);
         // The key whose reply follows the eviction's event stays subscribed.
         let told = publish(&mut subscriptions, 6, &[Key(9), Key(0)]);
@@ -581,6 +697,9 @@ mod tests {
             note(&mut subscriptions, session, Peer(session), &[Key(9)]);
         }
         assert!(subscriptions.keys() <= 10);
-        assert_eq!(publish(&mut subscriptions, 6, &[Key(1)])[0], (1, 6, vec![Key(1)], false));
+        assert_eq!(
+            publish(&mut subscriptions, 6, &[Key(1)])[0],
+            (1, 6, vec![Key(1)], false)
+        );
     }
 }

@@ -46,6 +46,11 @@ fuzz_target!(|data: &[u8]| {
         }
         let _ = (log.gap(), log.live(), log.live_bytes(), log.oldest_segment());
         let last = log.state().last.0;
-        let _ = (log.ballot(last), log.position(last), log.cached(last), log.position(LogIndex(u64::MAX)));
+        let _ = (
+            log.ballot(last),
+            log.position(last),
+            log.cached(last),
+            log.position(LogIndex(u64::MAX)),
+        );
     }
 });

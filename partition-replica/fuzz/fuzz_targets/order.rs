@@ -7,6 +7,11 @@ use multicast::ids::GroupId;
 
 fuzz_target!(|rows: Vec<(Vec<u8>, Vec<u8>)>| {
     if let Ok(state) = OrderState::load(GroupId(1), rows) {
-        let _ = (state.applied(), state.clock(), state.sessions().count(), state.changing_locks().count());
+        let _ = (
+            state.applied(),
+            state.clock(),
+            state.sessions().count(),
+            state.changing_locks().count(),
+        );
     }
 });

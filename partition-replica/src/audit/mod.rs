@@ -47,7 +47,12 @@ struct Trail {
 }
 
 fn open(path: &Path) -> io::Result<Arc<File>> {
-    let file = File::options().read(true).append(true).create(true).mode(0o600).open(path)?;
+    let file = File::options()
+        .read(true)
+        .append(true)
+        .create(true)
+        .mode(0o600)
+        .open(path)?;
     if !file.metadata()?.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
@@ -71,7 +76,10 @@ fn cut_torn_line(file: &File) -> io::Result<()> {
 }
 
 fn now() -> String {
-    let nanos = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+    let nanos = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_nanos();
     DateTime::from_timestamp_nanos(nanos.try_into().unwrap_or(i64::MAX)).to_rfc3339_opts(SecondsFormat::Millis, true)
 }
 
@@ -84,9 +92,15 @@ impl Trail {
     /// Appends whole lines. A failure does not stop the node: other replicas have the same updates.
     fn append(&mut self, lines: &[u8]) {
         let gap = self.gap.take();
-        let notice = gap.as_ref().map(|(lost, why)| line(json!({ "event": "gap", "lines": lost, "why": why })));
+        let notice = gap
+            .as_ref()
+            .map(|(lost, why)| line(json!({ "event": "gap", "lines": lost, "why": why })));
         self.is_synced = false;
-        if let Err(error) = self.file.write_all(&notice.unwrap_or_default()).and_then(|()| self.file.write_all(lines)) {
+        if let Err(error) = self
+            .file
+            .write_all(&notice.unwrap_or_default())
+            .and_then(|()| self.file.write_all(lines))
+        {
             let _ = cut_torn_line(&self.file);
             if gap.is_none() {
                 tracing::error!(%error, "cannot write the audit trail; check its disk");
@@ -100,9 +114,17 @@ impl Trail {
 impl Audit {
     pub fn open(config: Option<AuditConfig>) -> Result<Audit> {
         let Some(config) = config else { return Ok(Audit(None)) };
-        let failed =
-            |error| Error::Config(format!("cannot write the audit trail to {}: {error}", config.path.display()));
-        let trail = Trail { file: open(&config.path).map_err(failed)?, is_synced: true, gap: None };
+        let failed = |error| {
+            Error::Config(format!(
+                "cannot write the audit trail to {}: {error}",
+                config.path.display()
+            ))
+        };
+        let trail = Trail {
+            file: open(&config.path).map_err(failed)?,
+            is_synced: true,
+            gap: None,
+        };
         Ok(Audit(Some((config, Mutex::new(trail)))))
     }
 
@@ -127,10 +149,22 @@ impl Audit {
         // A read of a past state is recorded as the read that it wraps.
         let past = op.past();
         let op = past.as_ref().map_or(op, |(_, op)| op);
-        if matches!(reply, Reply::Read { result: Err(OpError::Errno(Errno::Forbidden)), .. }) {
-            let name = if let ReadOp::Lookup { name, .. } = op { Some(String::from_utf8_lossy(name)) } else { None };
-            let (why, inodes) =
-                ("it is outside the tenant's subvolumes", Vec::from_iter(op.subject().map(|ino| ino.0)));
+        if matches!(
+            reply,
+            Reply::Read {
+                result: Err(OpError::Errno(Errno::Forbidden)),
+                ..
+            }
+        ) {
+            let name = if let ReadOp::Lookup { name, .. } = op {
+                Some(String::from_utf8_lossy(name))
+            } else {
+                None
+            };
+            let (why, inodes) = (
+                "it is outside the tenant's subvolumes",
+                Vec::from_iter(op.subject().map(|ino| ino.0)),
+            );
             // Each refusal adds a line, so it counts heavily against the tenant's rate of requests.
             client.spend(EXPENSIVE_REQUEST);
             return self.note(|| {

@@ -47,8 +47,11 @@ struct Name<'a> {
 /// The lines for the updates that a batch has executed. `before` is the state without the batch.
 pub(super) fn lines(time: &str, group: GroupId, batch: &AppliedBatch, before: &impl Store) -> Vec<u8> {
     // The owners of sessions that this batch has opened are not in `before` yet.
-    let mut identities: BTreeMap<_, _> =
-        batch.opened().iter().map(|(session, identity)| (*session, Some(identity.clone()))).collect();
+    let mut identities: BTreeMap<_, _> = batch
+        .opened()
+        .iter()
+        .map(|(session, identity)| (*session, Some(identity.clone())))
+        .collect();
     let mut lines = Vec::new();
     for entry in batch.entries() {
         let (Change::Executed(command), Some(Ok(reply))) =
@@ -56,7 +59,9 @@ pub(super) fn lines(time: &str, group: GroupId, batch: &AppliedBatch, before: &i
         else {
             continue;
         };
-        let (Ok(op), Ok(result)) = (codec::decode_op(&command.payload), codec::decode_outcome(reply)) else { continue };
+        let (Ok(op), Ok(result)) = (codec::decode_op(&command.payload), codec::decode_outcome(reply)) else {
+            continue;
+        };
         let outcome = match &result {
             Ok(_) => Cow::from("ok"),
             Err(OpError::Errno(errno)) => format!("{errno:?}").into(),
@@ -76,8 +81,10 @@ pub(super) fn lines(time: &str, group: GroupId, batch: &AppliedBatch, before: &i
             (op, _) => vec![op],
         };
         let session = command.id.session;
-        let identity =
-            identities.entry(session).or_insert_with(|| Some(owner_of(before, session).ok()??.identity)).as_deref();
+        let identity = identities
+            .entry(session)
+            .or_insert_with(|| Some(owner_of(before, session).ok()??.identity))
+            .as_deref();
 
         for ((op, details), outline) in ops.iter().filter_map(|op| Some((describe(op)?, op.outline()))) {
             let names = outline.names.iter().map(|entry| Name {
@@ -93,7 +100,10 @@ pub(super) fn lines(time: &str, group: GroupId, batch: &AppliedBatch, before: &i
                 .filter(|ino| outline.nodes.iter().all(|node| node.ino != *ino));
             let inodes = match &result {
                 Ok(Done::Moved(moved)) => moved.iter().map(|ino| ino.0).collect(),
-                _ => created.chain(outline.nodes.iter().map(|node| node.ino)).map(|ino| ino.0).collect(),
+                _ => created
+                    .chain(outline.nodes.iter().map(|node| node.ino))
+                    .map(|ino| ino.0)
+                    .collect(),
             };
             let (group, index, session, names) = (group.0, entry.index.0, session.to_string(), names.collect());
             let line = Line {
@@ -124,8 +134,14 @@ fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
     };
     let plain = |name| (name, Value::Null);
     Some(match op {
-        FsOp::Create { node: NewNode::Directory { .. } | NewNode::Resharded { .. }, .. } => plain("mkdir"),
-        FsOp::Create { node: NewNode::Subvolume { label, .. }, .. } => ("mkdir", json!({ "subvolume": label })),
+        FsOp::Create {
+            node: NewNode::Directory { .. } | NewNode::Resharded { .. },
+            ..
+        } => plain("mkdir"),
+        FsOp::Create {
+            node: NewNode::Subvolume { label, .. },
+            ..
+        } => ("mkdir", json!({ "subvolume": label })),
         FsOp::Create { .. } | FsOp::CreateWritten { .. } | FsOp::CreateNameless { .. } => plain("create"),
         FsOp::Link { .. } => plain("link"),
         FsOp::Publish(publish) if publish.file.is_some() => plain("publish"),
@@ -141,21 +157,29 @@ fn describe(op: &FsOp) -> Option<(&'static str, Value)> {
         FsOp::SetPlacement { placement: to, .. } | FsOp::MoveInode { to, .. } | FsOp::MoveInodes { to, .. } => {
             ("place", json!({ "group": to }))
         }
-        FsOp::Policy { change: PolicyChange::Suspend { regions, .. }, .. } => {
-            ("policy", json!({ "suspended": regions }))
-        }
-        FsOp::Policy { change: PolicyChange::Source(change), .. } => {
-            ("policy", json!({ "source": change.source, "state": change.state }))
-        }
-        FsOp::Policy { change: PolicyChange::Covered(_) | PolicyChange::BucketReplaced(_), .. } => return None,
-        FsOp::SetData { regions, .. } | FsOp::Policy { change: PolicyChange::Replace { regions, .. }, .. } => {
-            ("policy", json!({ "regions": regions }))
-        }
+        FsOp::Policy {
+            change: PolicyChange::Suspend { regions, .. },
+            ..
+        } => ("policy", json!({ "suspended": regions })),
+        FsOp::Policy {
+            change: PolicyChange::Source(change),
+            ..
+        } => ("policy", json!({ "source": change.source, "state": change.state })),
+        FsOp::Policy {
+            change: PolicyChange::Covered(_) | PolicyChange::BucketReplaced(_),
+            ..
+        } => return None,
+        FsOp::SetData { regions, .. }
+        | FsOp::Policy {
+            change: PolicyChange::Replace { regions, .. },
+            ..
+        } => ("policy", json!({ "regions": regions })),
         FsOp::SetInodeData { policy, .. } => ("policy", json!(policy)),
         FsOp::SetTopology { .. } => plain("topology"),
-        FsOp::Ledger { label, change: LedgerChange::SetQuota(quota) } => {
-            ("quota", json!({ "subvolume": label, "quota": quota }))
-        }
+        FsOp::Ledger {
+            label,
+            change: LedgerChange::SetQuota(quota),
+        } => ("quota", json!({ "subvolume": label, "quota": quota })),
         FsOp::Catalog(CatalogChange::BackedUp { .. } | CatalogChange::Quiet { .. }) => return None,
         FsOp::Register(change) if matches!(change.subject, Subject::Tree(_)) => plain("promise"),
         FsOp::Repair(repair) => ("repair", json!({ "repaired": repair.ino.0 })),

@@ -32,7 +32,14 @@ fn upper_half(restore: u64) -> u64 {
 #[must_use]
 pub fn draw(restore: u64) -> FsOp {
     let writer = upper_half(restore) << 32 | crate::random_u64() >> 32;
-    FsOp::Collected { home: GroupId::GLOBAL, blobs: vec![BlobId { origin: NO_REGION, writer, sequence: 0 }] }
+    FsOp::Collected {
+        home: GroupId::GLOBAL,
+        blobs: vec![BlobId {
+            origin: NO_REGION,
+            writer,
+            sequence: 0,
+        }],
+    }
 }
 
 /// True if the id was drawn after that restore.
@@ -43,6 +50,14 @@ pub fn is_of(id: u64, restore: u64) -> bool {
 
 /// The ids in a state of `global`.
 pub fn read(store: &dyn Store) -> Result<BTreeSet<u64>, metadata::Error> {
-    let id = |key: &[u8]| Some(u64::from_be_bytes(key[1..].strip_suffix(&NO_REGION.to_be_bytes())?.try_into().ok()?));
-    Ok(store.scan(&KEY_PREFIX, &KEY_PREFIX, IDS_MAX)?.iter().filter_map(|(key, _)| id(key)).collect())
+    let id = |key: &[u8]| {
+        Some(u64::from_be_bytes(
+            key[1..].strip_suffix(&NO_REGION.to_be_bytes())?.try_into().ok()?,
+        ))
+    };
+    Ok(store
+        .scan(&KEY_PREFIX, &KEY_PREFIX, IDS_MAX)?
+        .iter()
+        .filter_map(|(key, _)| id(key))
+        .collect())
 }

@@ -16,10 +16,18 @@ pub(crate) const CLOCK_ANSWER: GroupId = GroupId(u16::MAX - 1);
 pub(crate) const MARK: GroupId = GroupId(u16::MAX - 2);
 
 pub(crate) fn encode_mark(mark: Mark) -> Message {
-    Message::Digest { index: LogIndex(mark.batches), digest: mark.process.into() }
+    Message::Digest {
+        index: LogIndex(mark.batches),
+        digest: mark.process.into(),
+    }
 }
 
 pub(crate) fn decode_mark(message: &Message) -> Option<Mark> {
-    let &Message::Digest { index, digest } = message else { return None };
-    Some(Mark { process: digest as u64, batches: index.0 })
+    let &Message::Digest { index, digest } = message else {
+        return None;
+    };
+    Some(Mark {
+        process: digest as u64,
+        batches: index.0,
+    })
 }

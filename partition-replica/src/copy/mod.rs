@@ -141,7 +141,10 @@ impl Copies {
     /// direction.
     fn begin(self: &Arc<Copies>, group: GroupId, peer: ReplicaId, is_sent: bool) -> Option<CopyGuard> {
         let mut list = self.progress.lock();
-        if list.iter().any(|known| known.group == group && known.is_sent == is_sent) {
+        if list
+            .iter()
+            .any(|known| known.group == group && known.is_sent == is_sent)
+        {
             return None;
         }
         let progress = Arc::new(CopyProgress {
@@ -153,7 +156,10 @@ impl Copies {
             rows_expected: AtomicU64::new(0),
         });
         list.push(progress.clone());
-        Some(CopyGuard { copies: self.clone(), progress })
+        Some(CopyGuard {
+            copies: self.clone(),
+            progress,
+        })
     }
 
     /// Cancels all copies and joins their threads.
@@ -173,7 +179,12 @@ impl Copies {
 
     /// The progress of a group's running copies.
     pub fn status(&self, group: u16) -> Vec<CopyStatus> {
-        self.progress.lock().iter().filter(|copy| copy.group.0 == group).map(|copy| copy.status()).collect()
+        self.progress
+            .lock()
+            .iter()
+            .filter(|copy| copy.group.0 == group)
+            .map(|copy| copy.status())
+            .collect()
     }
 }
 
@@ -184,7 +195,10 @@ impl CopyProgress {
     }
 
     fn status(&self) -> CopyStatus {
-        let (rows, expected) = (self.rows.load(Ordering::Relaxed), self.rows_expected.load(Ordering::Relaxed));
+        let (rows, expected) = (
+            self.rows.load(Ordering::Relaxed),
+            self.rows_expected.load(Ordering::Relaxed),
+        );
         CopyStatus {
             peer: self.peer.0,
             is_sent: self.is_sent,
@@ -214,6 +228,9 @@ struct CopyGuard {
 
 impl Drop for CopyGuard {
     fn drop(&mut self) {
-        self.copies.progress.lock().retain(|known| !Arc::ptr_eq(known, &self.progress));
+        self.copies
+            .progress
+            .lock()
+            .retain(|known| !Arc::ptr_eq(known, &self.progress));
     }
 }

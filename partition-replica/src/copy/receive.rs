@@ -41,7 +41,12 @@ pub struct ReceivedCopy {
 pub fn accept(incoming: Incoming, from: ReplicaId, shared: &Arc<NodeContext>) {
     let (node, runtime) = (shared.clone(), tokio::runtime::Handle::current());
     let spawned = shared.copies.spawn(format!("copy-from-{from}"), move || {
-        let Incoming { sender, mut receiver, connection, .. } = incoming;
+        let Incoming {
+            sender,
+            mut receiver,
+            connection,
+            ..
+        } = incoming;
         receiver.limit_frames(FRAME_BYTES_MAX);
         let run = async {
             tokio::select! {
@@ -79,18 +84,30 @@ async fn receive(
     from: ReplicaId,
     shared: &Arc<NodeContext>,
 ) -> Result<LogIndex, String> {
-    let ToReceiver::Begin { group, incarnation, transfer, founding_record, rows } = next(connection, receiver).await?
+    let ToReceiver::Begin {
+        group,
+        incarnation,
+        transfer,
+        founding_record,
+        rows,
+    } = next(connection, receiver).await?
     else {
         return Err("the state transfer does not begin with a header".into());
     };
-    let replica = shared.replicas.get(group).ok_or("this node has no replica of that group")?;
+    let replica = shared
+        .replicas
+        .get(group)
+        .ok_or("this node has no replica of that group")?;
     if incarnation != replica.incarnation {
         return Err("the state transfer is addressed to another replica".into());
     }
     let transfer = TransferHeader::decode(&transfer).map_err(text)?;
     serde_json::from_slice::<FoundingRecord>(&founding_record).map_err(text)?;
 
-    let guard = shared.copies.begin(group, from, false).ok_or("another state transfer is in progress")?;
+    let guard = shared
+        .copies
+        .begin(group, from, false)
+        .ok_or("another state transfer is in progress")?;
     guard.progress.rows_expected.store(rows, Ordering::Relaxed);
     let index = transfer.entry.index;
 
@@ -182,7 +199,9 @@ fn complete(
     let index = transfer.entry.index;
     let mut order = OrderState::load(group, staged.state().order_rows().map_err(text)?).map_err(text)?;
     order.begin_at(transfer).map_err(text)?;
-    staged.finish(&order.drain_changes(), founding_record, index).map_err(text)?;
+    staged
+        .finish(&order.drain_changes(), founding_record, index)
+        .map_err(text)?;
     tracing::debug!(%group, index = index.0, own = ?own.flushed_index(), "state transfer received");
     Ok(order)
 }
@@ -194,7 +213,10 @@ async fn ask(
     answer: oneshot::Receiver<Result<(), multicast::InstallRefused>>,
 ) -> Result<(), String> {
     mailbox.push(input);
-    answer.await.map_err(|_| "the replica has stopped".to_owned())?.map_err(text)
+    answer
+        .await
+        .map_err(|_| "the replica has stopped".to_owned())?
+        .map_err(text)
 }
 
 async fn next(connection: &Connection, receiver: &mut FrameReceiver) -> Result<ToReceiver, String> {

@@ -49,7 +49,9 @@ pub struct OutgoingCopy {
 /// Starts a copy and returns once the state may change again. The result arrives as [`Input::CopySent`]. False if the
 /// copy could not be started.
 pub fn send(copies: &Arc<Copies>, copy: OutgoingCopy) -> bool {
-    let Some(guard) = copies.begin(copy.group, copy.to.number, true) else { return false };
+    let Some(guard) = copies.begin(copy.group, copy.to.number, true) else {
+        return false;
+    };
     let (taken, is_taken) = mpsc::channel();
     let name = format!("copy-to-{}", copy.to.number);
     let spawned = copies.spawn(name, move || run(&copy, &guard, taken));
@@ -106,14 +108,25 @@ async fn transfer(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()
     let connection = copy.endpoint.dial(&to.address, &to.name).await.map_err(text)?;
     let (sender, mut receiver) = connection.open(COPY_CHANNEL).await.map_err(text)?;
     let (incarnation, header_bytes) = (copy.incarnation, copy.transfer.encode());
-    let begin =
-        ToReceiver::Begin { group, incarnation, transfer: header_bytes, founding_record: founding_record.into(), rows };
+    let begin = ToReceiver::Begin {
+        group,
+        incarnation,
+        transfer: header_bytes,
+        founding_record: founding_record.into(),
+        rows,
+    };
     send_frame(&connection, &sender, &begin).await?;
 
     // A damaged row stops this node; otherwise the group would request the same copy forever.
     let all_rows = Box::new(read_view.all_rows().map(|row| state.record_damage(row)));
     let sent = send_rows(&connection, &sender, all_rows, guard);
-    let answer = async { receiver.recv().await.map_err(text)?.ok_or_else(|| "the peer closed the channel".to_owned()) };
+    let answer = async {
+        receiver
+            .recv()
+            .await
+            .map_err(text)?
+            .ok_or_else(|| "the peer closed the channel".to_owned())
+    };
     tokio::pin!(answer);
     // The receiver may refuse at any time.
     let answer = tokio::select! {
@@ -172,7 +185,10 @@ async fn send_rows(
 
 async fn send_frame(connection: &Connection, sender: &FrameSender, message: &ToReceiver) -> Result<(), String> {
     let frame: Bytes = codec::encode(VERSION, message).map_err(text)?;
-    within(connection, CHUNK_TIMEOUT, async { sender.send(frame).await.map_err(text) }).await
+    within(connection, CHUNK_TIMEOUT, async {
+        sender.send(frame).await.map_err(text)
+    })
+    .await
 }
 
 fn text(error: impl std::fmt::Display) -> String {

@@ -120,8 +120,12 @@ pub struct Driver {
 impl Driver {
     /// Wraps a recovered replica.
     pub fn new(mut parts: DriverParts) -> Driver {
-        parts.generations.record(parts.group, parts.core.ordering().order().generation());
-        parts.core.correct_clock(parts.clock.now(), parts.router.clock_correction_ns());
+        parts
+            .generations
+            .record(parts.group, parts.core.ordering().order().generation());
+        parts
+            .core
+            .correct_clock(parts.clock.now(), parts.router.clock_correction_ns());
         // A recovered view that is closed without a quarantine belongs to a replica that is not a member.
         let is_outsider = parts.view.is_closed() && parts.core.quarantine().is_none();
         let outbox = Outbox::new(parts.group);
@@ -148,7 +152,9 @@ impl Driver {
         let mut inputs = Vec::new();
         while !self.stop {
             let timeout = self.timeout();
-            self.parts.mailbox.take(&mut inputs, timeout, self.parts.core.ordering().unhurried());
+            self.parts
+                .mailbox
+                .take(&mut inputs, timeout, self.parts.core.ordering().unhurried());
             match self.turn(&mut inputs) {
                 // The write-ahead log has stopped, and reports its own failure if it had one.
                 Err(Error::Stopping) => break,
@@ -164,7 +170,8 @@ impl Driver {
         }
         let now = self.parts.clock.now();
         let due = self.parts.core.poll_timeout();
-        due.map_or(TURN_MAX, |due| Duration::from_nanos(due.0.saturating_sub(now.0))).min(TURN_MAX)
+        due.map_or(TURN_MAX, |due| Duration::from_nanos(due.0.saturating_sub(now.0)))
+            .min(TURN_MAX)
     }
 
     fn turn(&mut self, inputs: &mut Vec<Input>) -> Result<()> {
@@ -221,7 +228,10 @@ impl Driver {
                 core.handle_linearize(read);
             }
             Input::ReaderWaits => core.handle_waiting_reader(now),
-            Input::Housekeep { is_log_scarce, backup_entries } => self.housekeep(now, is_log_scarce, backup_entries),
+            Input::Housekeep {
+                is_log_scarce,
+                backup_entries,
+            } => self.housekeep(now, is_log_scarce, backup_entries),
             Input::Position(reply) => _ = reply.send(LogPosition::of(core.ordering(), &self.parts.state)),
             Input::Report(report) => report(self.status()),
             // The requester may be gone.
@@ -229,14 +239,20 @@ impl Driver {
             Input::InstallCopy { prepared, reply } => _ = reply.send(self.install(now, *prepared)?),
             Input::CopySent { to, installed } => core.handle_transfer_ended(now, to, installed),
             Input::HandOver(done) => self.leaving = core.hand_over(now).map(|_| done),
-            Input::Change { change, from_version, ticket } => {
+            Input::Change {
+                change,
+                from_version,
+                ticket,
+            } => {
                 let changed = self.unless_quarantined(|core| {
                     if from_version.is_some_and(|version| version != core.ordering().membership().version) {
                         return Err(Refusal::Change(multicast::ChangeRefused::UnderWay));
                     }
                     core.change_membership(now, change).map_err(Refusal::Change)
                 });
-                ticket.reply(Reply::Operated(changed.map_or_else(Operated::Refused, Operated::Logged)));
+                ticket.reply(Reply::Operated(
+                    changed.map_or_else(Operated::Refused, Operated::Logged),
+                ));
             }
             Input::Force { named, keep, ticket } => {
                 tracing::warn!(
@@ -258,7 +274,9 @@ impl Driver {
             }
             Input::Skip { index, ticket } => {
                 let begun = core.skip_entry(now, index);
-                ticket.reply(Reply::Operated(begun.map_or_else(Operated::Refused, |()| Operated::Skipping)));
+                ticket.reply(Reply::Operated(
+                    begun.map_or_else(Operated::Refused, |()| Operated::Skipping),
+                ));
             }
             Input::ClockCorrected => core.correct_clock(now, self.parts.router.clock_correction_ns()),
             Input::Members { group, members } => core.learn_members(now, group, members),
@@ -356,7 +374,9 @@ impl Driver {
             return true;
         }
         let (mailbox, number) = (self.parts.mailbox.clone(), self.tokens.number(token));
-        self.parts.wal.submit(records, Box::new(move || mailbox.push(Input::Persisted(number))));
+        self.parts
+            .wal
+            .submit(records, Box::new(move || mailbox.push(Input::Persisted(number))));
         false
     }
 
@@ -368,7 +388,16 @@ impl Driver {
             Execution::Batch(step) => step,
             Execution::Failed(index, problem) => return self.halt(index, problem).map(|()| true),
         };
-        let DriverParts { group, core, state, view, clock, audit, generations, .. } = &mut self.parts;
+        let DriverParts {
+            group,
+            core,
+            state,
+            view,
+            clock,
+            audit,
+            generations,
+            ..
+        } = &mut self.parts;
         let (writes, order_rows) = (std::mem::take(&mut step.writes), std::mem::take(&mut step.order_rows));
         let applied = step.applied;
         request_log::applied(*group, &step);
@@ -402,7 +431,14 @@ impl Driver {
 
     /// Starts sending a copy of the current state. If that fails, the core requests it again.
     fn send_copy(&mut self, now: Time, to: ReplicaId, incarnation: Incarnation) {
-        let DriverParts { group, core, state, mailbox, copies: transport, .. } = &mut self.parts;
+        let DriverParts {
+            group,
+            core,
+            state,
+            mailbox,
+            copies: transport,
+            ..
+        } = &mut self.parts;
         let node = transport.nodes.get(to);
         let is_begun = match (core.ordering().transfer_header(), node) {
             (Some(transfer), Some(node)) => {
@@ -427,7 +463,14 @@ impl Driver {
 
     /// Replaces the state with a received copy. The inner error refuses the copy; the outer one stops the node.
     fn install(&mut self, now: Time, prepared: ReceivedCopy) -> Result<std::result::Result<(), InstallRefused>> {
-        let DriverParts { group, core, state, view, generations, .. } = &mut self.parts;
+        let DriverParts {
+            group,
+            core,
+            state,
+            view,
+            generations,
+            ..
+        } = &mut self.parts;
         let ReceivedCopy { staged, order } = prepared;
         let index = order.applied();
         // The state may have caught up from the log meanwhile.
@@ -461,9 +504,20 @@ impl Driver {
     /// Passes a newly applied membership to the node's other replicas, and opens or closes the view depending on
     /// whether this replica is a member.
     fn sync_membership(&mut self) {
-        let DriverParts { group, me, info, core, router, view, .. } = &mut self.parts;
+        let DriverParts {
+            group,
+            me,
+            info,
+            core,
+            router,
+            view,
+            ..
+        } = &mut self.parts;
         let order = core.ordering().order();
-        let Some(members) = order.membership().filter(|members| self.members_seen != Some(members.version)) else {
+        let Some(members) = order
+            .membership()
+            .filter(|members| self.members_seen != Some(members.version))
+        else {
             return;
         };
         self.members_seen = Some(members.version);
@@ -487,7 +541,13 @@ impl Driver {
 
     /// Handles membership news that came in messages rather than through the log.
     fn follow_members(&mut self, note: &LogEvent) {
-        let DriverParts { group, core, router, view, .. } = &mut self.parts;
+        let DriverParts {
+            group,
+            core,
+            router,
+            view,
+            ..
+        } = &mut self.parts;
         match note {
             LogEvent::Ordering(Event::PeerMembers { group: other, .. }) => {
                 if let Some(members) = core.ordering().directory().get(other) {
@@ -509,8 +569,11 @@ impl Driver {
         let (group, now) = (self.parts.group, self.parts.clock.now());
         let last = self.parts.wal.state(group).last.0;
         let entries = self.parts.wal.read(group, from, last, bytes_max)?;
-        let entries =
-            entries.into_iter().map(|entry| Entry { index: entry.index, ballot: entry.ballot, record: entry.bytes });
+        let entries = entries.into_iter().map(|entry| Entry {
+            index: entry.index,
+            ballot: entry.ballot,
+            record: entry.bytes,
+        });
         self.parts.core.handle_log_read(now, entries.collect());
         Ok(())
     }
@@ -584,12 +647,17 @@ impl Driver {
     /// need.
     fn housekeep(&mut self, now: Time, is_log_scarce: bool, backup_entries: u64) {
         // The wait for other nodes' clocks may have ended.
-        self.parts.core.correct_clock(now, self.parts.router.clock_correction_ns());
+        self.parts
+            .core
+            .correct_clock(now, self.parts.router.clock_correction_ns());
         self.parts.core.set_regions(self.parts.copies.nodes.regions());
         self.parts.core.handle_housekeeping(now, &self.parts.leases.lock());
 
         // `keep` is the first index that stays in the log.
-        let keep = self.parts.core.log_needed_from(self.parts.state.flushed_index(), is_log_scarce);
+        let keep = self
+            .parts
+            .core
+            .log_needed_from(self.parts.state.flushed_index(), is_log_scarce);
         // Any replica may be the next primary, which continues the backup from its own log. So the entries of the last
         // `BACKUP_LOG_MS` stay too, up to `backup_entries` of them.
         let recent = self.history.applied_before(now, BACKUP_LOG_MS).0;
@@ -602,8 +670,14 @@ impl Driver {
         }
 
         let through = LogIndex(keep.0 - 1);
-        let Some(ballot) = self.parts.wal.ballot(self.parts.group, through) else { return };
-        let record = WalRecord::Trim { group: self.parts.group, through, ballot };
+        let Some(ballot) = self.parts.wal.ballot(self.parts.group, through) else {
+            return;
+        };
+        let record = WalRecord::Trim {
+            group: self.parts.group,
+            through,
+            ballot,
+        };
         self.parts.wal.submit(vec![record], Box::new(|| {}));
         self.parts.core.handle_trimmed(keep);
     }
@@ -613,7 +687,11 @@ impl Driver {
         let now = self.parts.clock.now();
         let mut status = crate::status::of_core(core.ordering(), now);
         let lag_ms = |entries: u64| self.history.lag_ms(now, LogIndex(status.last_index - entries));
-        status.lag_ms = status.lag.iter().map(|(&node, &entries)| (node, lag_ms(entries))).collect();
+        status.lag_ms = status
+            .lag
+            .iter()
+            .map(|(&node, &entries)| (node, lag_ms(entries)))
+            .collect();
         status.has_written_last = self.led == Some(core.ordering().status().last_ballot);
         let (ballot, index) = core.ordering().last_unapplied_command().unwrap_or_default();
         status.last_unapplied_command = Some((ballot.round, ballot.owner.map(|owner| owner.0), index.0));
@@ -624,7 +702,11 @@ impl Driver {
         status.first_index = self.parts.wal.state(self.parts.group).trimmed.0.0 + 1;
         let digest = metadata::rows::store::stored_digest(&self.parts.state).unwrap_or_default();
         status.digest = format!("{digest:032x}");
-        status.digests = core.digests().iter().map(|(&index, digest)| (index, format!("{digest:032x}"))).collect();
+        status.digests = core
+            .digests()
+            .iter()
+            .map(|(&index, digest)| (index, format!("{digest:032x}")))
+            .collect();
         (status.subscribers, status.interest_keys, status.parked_reads) = self.parts.view.stats();
         status.executed = core.executed();
 
@@ -636,7 +718,9 @@ impl Driver {
                 (ReplicaRole::Halted, Some(halt.to_string()), Some(halt.clone()));
         }
 
-        let corrected = now.0.saturating_add_signed(self.parts.router.clock_correction_ns().unwrap_or(0));
+        let corrected = now
+            .0
+            .saturating_add_signed(self.parts.router.clock_correction_ns().unwrap_or(0));
         status.time_ahead_ms = Time(status.time_ns).ms_since(Time(corrected));
         status.removals_left = metadata::rows::left_for_later(&self.parts.state).unwrap_or_default();
         status.used_bytes = metadata::rows::used_bytes(&self.parts.state).ok();
@@ -654,22 +738,40 @@ fn damaged(error: metadata::Error) -> Error {
 /// Translates the core's writes into records of the write-ahead log, and appends them to `records`.
 pub(crate) fn log_records(group: GroupId, writes: Writes, records: &mut Vec<WalRecord>) {
     if let Some((promised, committed)) = writes.committed {
-        records.push(WalRecord::HardState { group, promised, committed });
+        records.push(WalRecord::HardState {
+            group,
+            promised,
+            committed,
+        });
     } else if let Some(promised) = writes.promised {
-        records.push(WalRecord::HardState { group, promised, committed: LogIndex::ZERO });
+        records.push(WalRecord::HardState {
+            group,
+            promised,
+            committed: LogIndex::ZERO,
+        });
     }
     if let Some(first) = writes.begin_at {
         // The log restarts: the next record is its first entry, and replaces any entries at or after that index.
         let through = LogIndex(first.0 - 1);
-        records.push(WalRecord::Trim { group, through, ballot: multicast::ids::Ballot::default() });
+        records.push(WalRecord::Trim {
+            group,
+            through,
+            ballot: multicast::ids::Ballot::default(),
+        });
     }
     if let Some(from) = writes.truncate_from {
         records.push(WalRecord::Truncate { group, from });
     }
-    records.extend(writes.rewrite.into_iter().chain(writes.append).map(|entry| WalRecord::Append {
-        group,
-        index: entry.index,
-        ballot: entry.ballot,
-        bytes: entry.record,
-    }));
+    records.extend(
+        writes
+            .rewrite
+            .into_iter()
+            .chain(writes.append)
+            .map(|entry| WalRecord::Append {
+                group,
+                index: entry.index,
+                ballot: entry.ballot,
+                bytes: entry.record,
+            }),
+    );
 }

@@ -43,7 +43,11 @@ pub struct RowLimitedStore<'s> {
 impl<'s> RowLimitedStore<'s> {
     /// Allows reading at most `rows` rows of `state`.
     pub fn new(state: &'s GroupState, rows: usize) -> RowLimitedStore<'s> {
-        RowLimitedStore { state, left: Cell::new(rows), is_exhausted: Cell::new(false) }
+        RowLimitedStore {
+            state,
+            left: Cell::new(rows),
+            is_exhausted: Cell::new(false),
+        }
     }
 
     /// True if the budget was exceeded; the reader's error then has no other meaning.
@@ -59,7 +63,9 @@ impl<'s> RowLimitedStore<'s> {
             }
             None => {
                 self.is_exhausted.set(true);
-                Err(metadata::Error::StoreFailed("the read exceeds the row limit for short reads".into()))
+                Err(metadata::Error::StoreFailed(
+                    "the read exceeds the row limit for short reads".into(),
+                ))
             }
         }
     }
@@ -105,7 +111,11 @@ pub enum Job {
 impl LongReads {
     /// Creates an empty queue for at most `waiting_max` jobs.
     pub fn new(waiting_max: usize) -> LongReads {
-        LongReads { queue: Mutex::default(), waiting_max, watches: Mutex::default() }
+        LongReads {
+            queue: Mutex::default(),
+            waiting_max,
+            watches: Mutex::default(),
+        }
     }
 
     /// Queues a job if there is room.
@@ -214,7 +224,10 @@ impl View {
             match metadata::read::answer::orphans_held(&read_view, session, after, ORPHAN_ROWS) {
                 Ok((orphans, more)) => {
                     if !orphans.is_empty() {
-                        let event = Event { orphans, ..Event::quiet(self.group(), index) };
+                        let event = Event {
+                            orphans,
+                            ..Event::quiet(self.group(), index)
+                        };
                         client.push(&ToClient::Event(event));
                     }
                     after = more;
@@ -242,7 +255,9 @@ impl View {
             return None;
         }
         if read.deadline <= self.now() {
-            read.ticket.reply(Reply::Behind { applied: header.applied });
+            read.ticket.reply(Reply::Behind {
+                applied: header.applied,
+            });
             return None;
         }
         if header.holds_back(&read, &read.op.keys()) {
@@ -259,7 +274,12 @@ impl View {
                 return None;
             }
         };
-        Some(LongRead { read, read_view, header: header.clone(), watch: self.long_reads.watch() })
+        Some(LongRead {
+            read,
+            read_view,
+            header: header.clone(),
+            watch: self.long_reads.watch(),
+        })
     }
 
     fn park_again(&self, read: PendingRead, header: &StateHeader) {
@@ -270,7 +290,12 @@ impl View {
 
     /// Answers a long read, or parks it if its result depends on a locked key.
     pub fn end_long(&self, long: LongRead<'_>, result: Result<ReadResult, metadata::Error>) {
-        let LongRead { read, read_view, header: before, watch } = long;
+        let LongRead {
+            read,
+            read_view,
+            header: before,
+            watch,
+        } = long;
         drop(read_view);
         // The lock is held until the reply is queued, so no change falls between the watch and the subscription.
         let now = self.lock_header();

@@ -72,7 +72,10 @@ pub enum Input {
         reply: Sender<Result<(), InstallRefused>>,
     },
     /// Replaces the state with a completely received copy.
-    InstallCopy { prepared: Box<ReceivedCopy>, reply: Sender<Result<(), InstallRefused>> },
+    InstallCopy {
+        prepared: Box<ReceivedCopy>,
+        reply: Sender<Result<(), InstallRefused>>,
+    },
     /// An outgoing copy has finished.
     CopySent {
         /// The receiver.
@@ -84,7 +87,11 @@ pub enum Input {
     /// or is impossible.
     HandOver(std::sync::mpsc::Sender<()>),
     /// An operator changes the group's members. With `from_version`, only if the membership still has that version.
-    Change { change: MemberChange, from_version: Option<u64>, ticket: Ticket },
+    Change {
+        change: MemberChange,
+        from_version: Option<u64>,
+        ticket: Ticket,
+    },
     /// An operator makes this replica its group's only voter.
     Force {
         /// The replica that the operator named.
@@ -121,7 +128,11 @@ pub enum Input {
 impl Input {
     /// The bytes charged to the message bound; zero for other inputs.
     fn message_bytes(&self) -> usize {
-        if let Input::Message { bytes, .. } = self { *bytes } else { 0 }
+        if let Input::Message { bytes, .. } = self {
+            *bytes
+        } else {
+            0
+        }
     }
 
     /// True for a client's or an operator's request, which counts against `requests_max`.
@@ -143,7 +154,10 @@ impl Input {
     fn can_wait(&self, unhurried: DeferrableInputs) -> bool {
         match self {
             Input::Persisted(_) => unhurried.persisted,
-            Input::Message { message: Message::Appended { matched, .. }, .. } => *matched <= unhurried.appended_through,
+            Input::Message {
+                message: Message::Appended { matched, .. },
+                ..
+            } => *matched <= unhurried.appended_through,
             Input::Submit { .. }
             | Input::Message { .. }
             | Input::Session { .. }
@@ -180,7 +194,10 @@ impl Input {
             Input::Linearize(read) => read.ticket,
             _ => return,
         };
-        ticket.reply(Reply::Unavailable { group, why: "too many requests are in progress".into() });
+        ticket.reply(Reply::Unavailable {
+            group,
+            why: "too many requests are in progress".into(),
+        });
     }
 }
 
@@ -238,7 +255,11 @@ impl UpdateBatch {
         let since = self.since?;
         // The updates are few if they are less than three quarters of the recent batch size.
         let (count, is_few) = (self.inputs.len(), 16 * self.inputs.len() < 3 * self.expected);
-        Some(if is_few && count < WAITING_MAX { since + BATCH_DELAY } else { since })
+        Some(if is_few && count < WAITING_MAX {
+            since + BATCH_DELAY
+        } else {
+            since
+        })
     }
 
     fn take(&mut self, inputs: &mut Vec<Input>) {
@@ -336,7 +357,11 @@ impl Mailbox {
         let wake = if matches!(input, Input::Submit { .. }) {
             queue.updates.push(input);
             // The thread may have to sleep for a shorter time.
-            queue.updates.due().zip(sleeping).is_some_and(|(due, sleeping)| due < sleeping.until)
+            queue
+                .updates
+                .due()
+                .zip(sleeping)
+                .is_some_and(|(due, sleeping)| due < sleeping.until)
         } else {
             let can_wait = |unhurried| queue.inputs.len() < WAITING_MAX && input.can_wait(unhurried);
             let wake = sleeping.is_some_and(|sleeping| !can_wait(sleeping.unhurried));
@@ -364,7 +389,9 @@ impl Mailbox {
         let end = Instant::now() + timeout;
         tokio::task::yield_now().await;
         loop {
-            let Some(until) = self.queue.lock().take(inputs, end, unhurried) else { return };
+            let Some(until) = self.queue.lock().take(inputs, end, unhurried) else {
+                return;
+            };
             // Check the queue again after a notification and a timeout alike.
             let _ = tokio::time::timeout_at(until.into(), self.task_work.notified()).await;
         }
@@ -413,17 +440,26 @@ mod tests {
     use super::*;
     use crate::server::client::Client;
 
-    const UNHURRIED: DeferrableInputs = DeferrableInputs { persisted: true, appended_through: LogIndex(5) };
+    const UNHURRIED: DeferrableInputs = DeferrableInputs {
+        persisted: true,
+        appended_through: LogIndex(5),
+    };
 
     fn submission() -> Input {
         let command = Command {
-            id: CommandId { session: SessionId(1), sequence: 1 },
+            id: CommandId {
+                session: SessionId(1),
+                sequence: 1,
+            },
             acknowledged_below: 0,
             clock: VectorClock::new(),
             destinations: Vec::new(),
             payload: bytes::Bytes::new(),
         };
-        Input::Submit { command: Arc::new(command), ticket: Client::test(1).ticket(1) }
+        Input::Submit {
+            command: Arc::new(command),
+            ticket: Client::test(1).ticket(1),
+        }
     }
 
     fn appended(matched: u64) -> Input {
@@ -432,7 +468,11 @@ mod tests {
             matched: LogIndex(matched),
             incarnation: Incarnation::default(),
         };
-        Input::Message { from: (GroupId(1), ReplicaId(2)), message, bytes: 10 }
+        Input::Message {
+            from: (GroupId(1), ReplicaId(2)),
+            message,
+            bytes: 10,
+        }
     }
 
     /// How many inputs a thread or a task gets that begins to wait before `push`, and whether it has waited to the end.
@@ -487,9 +527,12 @@ mod tests {
             let many = |mailbox: &Mailbox| (0..WAITING_MAX + 1).for_each(|_| mailbox.push(appended(5)));
             assert!(is_woken(UNHURRIED, &many));
             assert!(is_woken(UNHURRIED, &|mailbox| mailbox.push(appended(6))));
-            assert!(is_woken(UNHURRIED, &|mailbox| mailbox
-                .push(Input::Housekeep { is_log_scarce: false, backup_entries: 0 })));
-            assert!(is_woken(DeferrableInputs::default(), &|mailbox| mailbox.push(Input::Persisted(1))));
+            assert!(is_woken(UNHURRIED, &|mailbox| mailbox.push(Input::Housekeep {
+                is_log_scarce: false,
+                backup_entries: 0
+            })));
+            assert!(is_woken(DeferrableInputs::default(), &|mailbox| mailbox
+                .push(Input::Persisted(1))));
             assert!(is_woken(DeferrableInputs::default(), &|mailbox| mailbox.push(appended(1))));
         }
     }
@@ -523,11 +566,25 @@ mod tests {
         assert_eq!(mailbox.queue.lock().updates.expected, 32);
         // An update does not wait if most of the expected ones are there, or once recent batches have been small.
         (0..6).for_each(|_| mailbox.push(submission()));
-        assert!(mailbox.queue.lock().updates.due().is_some_and(|due| due <= Instant::now()));
+        assert!(
+            mailbox
+                .queue
+                .lock()
+                .updates
+                .due()
+                .is_some_and(|due| due <= Instant::now())
+        );
         mailbox.take(&mut Vec::new(), Duration::ZERO, UNHURRIED);
         (0..12).for_each(|_| _ = taken(1));
         mailbox.push(submission());
-        assert!(mailbox.queue.lock().updates.due().is_some_and(|due| due <= Instant::now()));
+        assert!(
+            mailbox
+                .queue
+                .lock()
+                .updates
+                .due()
+                .is_some_and(|due| due <= Instant::now())
+        );
     }
 
     #[test]
@@ -537,7 +594,10 @@ mod tests {
         mailbox.push(submission());
         // Date the update in the future, so that it does not become due if this test is suspended.
         mailbox.queue.lock().updates.since = Some(Instant::now() + HANG);
-        mailbox.push(Input::Housekeep { is_log_scarce: false, backup_entries: 0 });
+        mailbox.push(Input::Housekeep {
+            is_log_scarce: false,
+            backup_entries: 0,
+        });
         let mut inputs = Vec::new();
         mailbox.take(&mut inputs, Duration::from_secs(60), UNHURRIED);
         assert!(matches!(inputs[..], [Input::Housekeep { .. }]));

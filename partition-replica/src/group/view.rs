@@ -118,7 +118,9 @@ impl View {
     pub fn close(&self) {
         self.advance(|header, subscriptions| {
             (header.is_quarantined, header.primary) = (true, None);
-            subscriptions.end(header.applied, &mut |client, event| client.push(&ToClient::Event(event)));
+            subscriptions.end(header.applied, &mut |client, event| {
+                client.push(&ToClient::Event(event))
+            });
         });
     }
 
@@ -126,7 +128,9 @@ impl View {
     /// reconnect.
     pub fn replace<R>(&self, step: impl FnOnce(&mut StateHeader) -> R) -> R {
         self.advance(|header, subscriptions| {
-            subscriptions.end(header.applied, &mut |client, _| client.end("a state transfer has replaced the state"));
+            subscriptions.end(header.applied, &mut |client, _| {
+                client.end("a state transfer has replaced the state")
+            });
             self.long_reads.note_all();
             step(header)
         })
@@ -165,10 +169,16 @@ impl View {
             return ticket.reply(refusal);
         }
         let client = ticket.client().clone();
-        let busy = |why: &str| Reply::Unavailable { group: self.group, why: why.into() };
+        let busy = |why: &str| Reply::Unavailable {
+            group: self.group,
+            why: why.into(),
+        };
         // The job is queued first, so that no stream starts without it. It misses no orphan, since the state cannot
         // advance before the stream starts. If the stream is refused, the orphans that the job sends are still valid.
-        if !self.long_reads.push(|| Job::Orphans { session, client: client.clone() }) {
+        if !self.long_reads.push(|| Job::Orphans {
+            session,
+            client: client.clone(),
+        }) {
             return ticket.reply(busy("too many reads are queued at this replica"));
         }
         self.progress.notify_one();
@@ -193,7 +203,9 @@ impl View {
             read.deadline = read.deadline.min(self.clock.now() + LAG_WAIT_NS);
         }
 
-        let Some(read) = self.answer(read, &header) else { return false };
+        let Some(read) = self.answer(read, &header) else {
+            return false;
+        };
         self.park(read, &header);
         // This read may have the earliest deadline.
         self.progress.notify_one();
@@ -254,7 +266,9 @@ impl View {
 
     /// Sends the verdict's reply, or returns the read if it must be parked. The caller holds the `header` lock.
     pub(super) fn settle(&self, read: PendingRead, header: &StateHeader, verdict: Verdict) -> Option<PendingRead> {
-        let Verdict::Answer(body, keys_to_subscribe) = verdict else { return Some(read) };
+        let Verdict::Answer(body, keys_to_subscribe) = verdict else {
+            return Some(read);
+        };
         let body = header.refusal(self.group).unwrap_or(body);
         if let Some(audit) = &read.ticket.audit {
             audit.note_read(read.ticket.client(), self.group, &read.op, &body);
@@ -283,7 +297,10 @@ impl View {
         request_log::postponed(self.group, &read.ticket);
         // The closure takes the read only if the queue has room. Otherwise the read is still here, and is refused.
         let mut read = Some(read);
-        if self.long_reads.push(|| Job::Read(read.take().expect("a job is created only once"))) {
+        if self
+            .long_reads
+            .push(|| Job::Read(read.take().expect("a job is created only once")))
+        {
             self.progress.notify_one();
         }
         if let Some(read) = read {
@@ -329,25 +346,33 @@ impl View {
     pub fn garbage(&self, doubtful: bool, after: u64, limit: usize) -> Option<Vec<(u64, BlobId)>> {
         let _header = self.header.read();
         let listed = numbered_garbage(&self.state, doubtful, after, limit);
-        self.state.record_damage(listed.map_err(|error| Error::of_store(&error))).ok()
+        self.state
+            .record_damage(listed.map_err(|error| Error::of_store(&error)))
+            .ok()
     }
 
     /// See [`garbage_last`]; nothing if the state cannot be read.
     pub fn garbage_last(&self) -> Option<u64> {
         let _header = self.header.read();
-        self.state.record_damage(garbage_last(&self.state).map_err(|error| Error::of_store(&error))).ok()
+        self.state
+            .record_damage(garbage_last(&self.state).map_err(|error| Error::of_store(&error)))
+            .ok()
     }
 
     /// The data policy and its backlogs; nothing if the state cannot be read.
     pub fn copies(&self) -> Option<CopyStatus> {
         let _header = self.header.read();
-        self.state.record_damage(copies::status(&self.state).map_err(|error| Error::of_store(&error))).ok()
+        self.state
+            .record_damage(copies::status(&self.state).map_err(|error| Error::of_store(&error)))
+            .ok()
     }
 
     /// Runs a bounded read of the state; nothing if that cannot be read.
     pub fn with_state<T>(&self, read: impl FnOnce(&dyn Store) -> Result<T, metadata::Error>) -> Option<T> {
         let _header = self.header.read();
-        self.state.record_damage(read(&self.state).map_err(|error| Error::of_store(&error))).ok()
+        self.state
+            .record_damage(read(&self.state).map_err(|error| Error::of_store(&error)))
+            .ok()
     }
 
     /// Retries parked reads and returns their next deadline, if any. Called on the network runtime when `progress` is
@@ -384,7 +409,11 @@ impl View {
     pub fn stats(&self) -> (usize, usize, usize) {
         let _header = self.header.read();
         let subscriptions = self.subscriptions.lock();
-        (subscriptions.subscribers(), subscriptions.keys(), self.parked_count.load(Ordering::Relaxed))
+        (
+            subscriptions.subscribers(),
+            subscriptions.keys(),
+            self.parked_count.load(Ordering::Relaxed),
+        )
     }
 
     /// Parks a read. The caller holds the `header` lock, so that no advance is missed.
@@ -440,18 +469,38 @@ pub(super) mod tests {
         let db = StateDb::open(folder.path(), &[GROUP], 1, 16 << 20).unwrap();
         let state = db.group(GROUP).unwrap();
         let mut overlay = Overlay::new(&state).unwrap();
-        let start =
-            Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1), is_encrypted: false };
+        let start = Genesis {
+            inline_bytes_max: 4096,
+            uid: 0,
+            gid: 0,
+            mode: 0o755,
+            time: TimeNs(1),
+            is_encrypted: false,
+        };
         genesis(&mut overlay, GROUP, &start).unwrap();
         state.write(overlay.into_writes(), &[], LogIndex(0)).unwrap();
-        let header = StateHeader { applied: LogIndex(3), ..StateHeader::default() };
-        Fixture { view: Arc::new(View::new(GROUP, state, header, limits, Clock::start())), _db: db, _folder: folder }
+        let header = StateHeader {
+            applied: LogIndex(3),
+            ..StateHeader::default()
+        };
+        Fixture {
+            view: Arc::new(View::new(GROUP, state, header, limits, Clock::start())),
+            _db: db,
+            _folder: folder,
+        }
     }
 
     fn read(client: &Arc<Client>, request: u64, index: u64, deadline: Time) -> PendingRead {
         let op = ReadOp::GetAttr { ino: InodeId::ROOT };
         let index = LogIndex(index);
-        PendingRead { ticket: client.ticket(request), session: SessionId(1), index, effects: index, op, deadline }
+        PendingRead {
+            ticket: client.ticket(request),
+            session: SessionId(1),
+            index,
+            effects: index,
+            op,
+            deadline,
+        }
     }
 
     fn later() -> Time {
@@ -462,7 +511,15 @@ pub(super) mod tests {
         view.advance(|header, subscriptions| {
             view.state.write(WriteSet::new(), &[], LogIndex(index)).unwrap();
             header.applied = LogIndex(index);
-            let committed = |index| (index, multicast::order::Contributed { index, earliest: Moment::ZERO });
+            let committed = |index| {
+                (
+                    index,
+                    multicast::order::Contributed {
+                        index,
+                        earliest: Moment::ZERO,
+                    },
+                )
+            };
             let mode = multicast::command::Mode::Write;
             header.locks.keys = locked.iter().map(|&(key, at)| (key, LogIndex(at), mode)).collect();
             header.locks.contributed = Arc::new(locked.iter().map(|&(_, at)| committed(LogIndex(at))).collect());
@@ -476,11 +533,20 @@ pub(super) mod tests {
     fn taken(client: &Client) -> Vec<String> {
         let word = |message| match message {
             ToClient::Event(event) => format!("event {} -{}", event.index, event.invalidated.len()),
-            ToClient::Reply { request, body: Reply::Read { position, .. } } => {
+            ToClient::Reply {
+                request,
+                body: Reply::Read { position, .. },
+            } => {
                 format!("read {request} at {}", position.index)
             }
-            ToClient::Reply { request, body: Reply::Behind { applied } } => format!("behind {request} at {applied}"),
-            ToClient::Reply { body: Reply::Session(position), .. } => format!("session at {}", position.index),
+            ToClient::Reply {
+                request,
+                body: Reply::Behind { applied },
+            } => format!("behind {request} at {applied}"),
+            ToClient::Reply {
+                body: Reply::Session(position),
+                ..
+            } => format!("session at {}", position.index),
             other @ (ToClient::Reply { .. }
             | ToClient::Levels(_)
             | ToClient::Vouchers(_)
@@ -492,7 +558,12 @@ pub(super) mod tests {
     /// The replica's thread checks for recorded damage in each turn, and stops the node.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn corrupt_row_is_recorded_by_any_reader() {
-        let long = ReadOp::ReadDir { dir: InodeId::ROOT, after: 0, limit: 100, plus: true };
+        let long = ReadOp::ReadDir {
+            dir: InodeId::ROOT,
+            after: 0,
+            limit: 100,
+            plus: true,
+        };
         for op in [ReadOp::GetAttr { ino: InodeId::ROOT }, long] {
             let Fixture { view, .. } = &fixture(&Limits::default());
             view.state.check().unwrap();
@@ -501,10 +572,16 @@ pub(super) mod tests {
             let bad: WriteSet = rows.map(|(key, _)| (key, Some(b"?".to_vec()))).collect();
             view.state.write(bad, &[], LogIndex(3)).unwrap();
             let client = Client::test(1);
-            view.serve(PendingRead { op, ..read(&client, 1, 3, later()) });
+            view.serve(PendingRead {
+                op,
+                ..read(&client, 1, 3, later())
+            });
             assert!(taken(&client)[0].contains("cannot read this replica's state"));
             let error = view.state.check().unwrap_err().to_string();
-            assert!(error.contains("the state store is damaged") && error.contains("is corrupt"), "{error}");
+            assert!(
+                error.contains("the state store is damaged") && error.contains("is corrupt"),
+                "{error}"
+            );
         }
     }
 
@@ -540,20 +617,34 @@ pub(super) mod tests {
     fn older_clients_wait_is_not_confirmed_by_the_next_generation() {
         let Fixture { view, .. } = &fixture(&Limits::default());
         let older = Client::test_of_level(1, multicast::Level(7));
-        let wait = |request, index| PendingRead { op: ReadOp::Usage, ..read(&older, request, index, later()) };
+        let wait = |request, index| PendingRead {
+            op: ReadOp::Usage,
+            ..read(&older, request, index, later())
+        };
         // The client has been waiting since long before this read.
         view.older_waits.lock().refuses(Time(0), &wait(0, 4), &view.header());
         view.serve(wait(1, 4));
 
-        view.advance(|header, _| header.generation = multicast::ids::Generation { number: 1, first: LogIndex(4) });
+        view.advance(|header, _| {
+            header.generation = multicast::ids::Generation {
+                number: 1,
+                first: LogIndex(4),
+            }
+        });
         advance(view, 5, &[], &[]);
         view.serve_parked();
         view.serve(wait(2, 4));
         let refusals = taken(&older);
         assert_eq!(refusals.len(), 2);
-        assert!(refusals.iter().all(|reply| reply.contains("has discarded updates")), "{refusals:?}");
+        assert!(
+            refusals.iter().all(|reply| reply.contains("has discarded updates")),
+            "{refusals:?}"
+        );
 
-        view.serve(PendingRead { session: SessionId(2), ..wait(3, 5) });
+        view.serve(PendingRead {
+            session: SessionId(2),
+            ..wait(3, 5)
+        });
         assert_eq!(taken(&older), ["read 3 at 5"]);
     }
 
@@ -579,7 +670,10 @@ pub(super) mod tests {
         view.serve(read(&client, 1, 3, later));
         view.serve(read(&client, 2, 4, later));
         // This client has seen log entry 4, which took the lock, but not that command's results in other groups.
-        view.serve(PendingRead { effects: LogIndex(3), ..read(&client, 3, 4, later) });
+        view.serve(PendingRead {
+            effects: LogIndex(3),
+            ..read(&client, 3, 4, later)
+        });
         view.serve_parked();
         assert_eq!(taken(&client), ["read 1 at 4", "read 3 at 4"]);
         advance(view, 5, &[], &[]);
@@ -626,8 +720,9 @@ pub(super) mod tests {
         }
         // A client that has asked nothing for a while is told only of what it has read.
         view.advance(|header, subscriptions| {
-            subscriptions
-                .tell_progress(header, &mut |client: &Arc<Client>, event: Event| client.push(&ToClient::Event(event)));
+            subscriptions.tell_progress(header, &mut |client: &Arc<Client>, event: Event| {
+                client.push(&ToClient::Event(event))
+            });
         });
         advance(view, view.header().applied.0 + 1, &[], changed);
         let result = metadata::read::answer::read(&view.state, GROUP, &ReadOp::GetAttr { ino: InodeId::ROOT });
@@ -638,21 +733,31 @@ pub(super) mod tests {
     #[test]
     fn long_read_is_cacheable_unless_its_keys_changed() {
         let own = ReadOp::GetAttr { ino: InodeId::ROOT }.keys()[0];
-        for (changed, is_lost, index, noted) in
-            [(vec![], false, 4, 1), (vec![Key(1)], false, 4, 1), (vec![own], false, 3, 0), (vec![], true, 3, 0)]
-        {
+        for (changed, is_lost, index, noted) in [
+            (vec![], false, 4, 1),
+            (vec![Key(1)], false, 4, 1),
+            (vec![own], false, 3, 0),
+            (vec![], true, 3, 0),
+        ] {
             let Fixture { view, .. } = &fixture(&Limits::default());
             let client = Client::test(1);
             view.subscribe(SessionId(1), client.ticket(9));
             taken(&client);
             let told = is_read_noted(view, &client, &changed, is_lost);
-            assert_eq!(told, (vec!["event 4 -0".into(), format!("read 1 at {index}")], noted), "{changed:?}");
+            assert_eq!(
+                told,
+                (vec!["event 4 -0".into(), format!("read 1 at {index}")], noted),
+                "{changed:?}"
+            );
         }
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn long_reads_run_in_another_thread_with_a_bounded_queue() {
-        let limits = Limits { parked_reads_max: 2, ..Limits::default() };
+        let limits = Limits {
+            parked_reads_max: 2,
+            ..Limits::default()
+        };
         let mut fixture = fixture(&limits);
         Arc::get_mut(&mut fixture.view).unwrap().rows_at_once = 0;
         let (view, client) = (&fixture.view, Client::test(1));
@@ -679,7 +784,10 @@ pub(super) mod tests {
         let mut overlay = Overlay::new(&view.state).unwrap();
         let mut namespace = Namespace::open(GROUP, &mut overlay).unwrap();
         let command = Command {
-            id: CommandId { session: SessionId(session), sequence: 1 },
+            id: CommandId {
+                session: SessionId(session),
+                sequence: 1,
+            },
             acknowledged_below: 0,
             clock: VectorClock::new(),
             destinations: op.destinations(),
@@ -697,12 +805,39 @@ pub(super) mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn new_stream_reports_the_sessions_orphans() {
         let Fixture { view, .. } = &fixture(&Limits::default());
-        let parent = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GROUP };
+        let parent = NodeRef {
+            ino: InodeId::ROOT,
+            kind: FileKind::Directory,
+            home: GROUP,
+        };
         let (name, node): (bytes::Bytes, _) = ("n".into(), NewNode::File);
-        let create = FsOp::Create { parent, name: name.clone(), node, mode: 0o644, uid: 0, gid: 0, home: GROUP };
-        let Done::Node { attr, .. } = execute(view, 2, &create) else { panic!("not created") };
-        let target = NodeRef { ino: attr.ino, kind: attr.kind, home: GROUP };
-        execute(view, 2, &FsOp::Unlink { parent, name, target, keep_open: false });
+        let create = FsOp::Create {
+            parent,
+            name: name.clone(),
+            node,
+            mode: 0o644,
+            uid: 0,
+            gid: 0,
+            home: GROUP,
+        };
+        let Done::Node { attr, .. } = execute(view, 2, &create) else {
+            panic!("not created")
+        };
+        let target = NodeRef {
+            ino: attr.ino,
+            kind: attr.kind,
+            home: GROUP,
+        };
+        execute(
+            view,
+            2,
+            &FsOp::Unlink {
+                parent,
+                name,
+                target,
+                keep_open: false,
+            },
+        );
         let (holder, other) = (Client::test(1), Client::test(2));
         view.subscribe(SessionId(1), holder.ticket(1));
         view.subscribe(SessionId(2), other.ticket(1));
@@ -712,13 +847,19 @@ pub(super) mod tests {
             tokio::time::sleep(Duration::from_millis(1)).await;
             told.extend(holder.taken());
         }
-        assert!(matches!(&told[1], ToClient::Event(event) if event.orphans == [attr.ino]), "{told:?}");
+        assert!(
+            matches!(&told[1], ToClient::Event(event) if event.orphans == [attr.ino]),
+            "{told:?}"
+        );
         assert_eq!(taken(&other), ["session at 3"]);
     }
 
     #[test]
     fn stream_is_refused_when_too_much_waits() {
-        let Fixture { view, .. } = &fixture(&Limits { parked_reads_max: 1, ..Limits::default() });
+        let Fixture { view, .. } = &fixture(&Limits {
+            parked_reads_max: 1,
+            ..Limits::default()
+        });
         let client = Client::test(1);
         view.subscribe(SessionId(1), client.ticket(1));
         view.subscribe(SessionId(2), client.ticket(2));
@@ -730,11 +871,26 @@ pub(super) mod tests {
     #[test]
     fn attributes_with_a_pending_effect_are_not_attached() {
         let Fixture { view, .. } = &fixture(&Limits::default());
-        let root = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GROUP };
+        let root = NodeRef {
+            ino: InodeId::ROOT,
+            kind: FileKind::Directory,
+            home: GROUP,
+        };
         let (name, node) = (bytes::Bytes::from_static(b"f"), NewNode::File);
-        let op = FsOp::Create { parent: root, name, node, mode: 0o644, uid: 0, gid: 0, home: GROUP };
+        let op = FsOp::Create {
+            parent: root,
+            name,
+            node,
+            mode: 0o644,
+            uid: 0,
+            gid: 0,
+            home: GROUP,
+        };
         let command = Command {
-            id: CommandId { session: SessionId(1), sequence: 1 },
+            id: CommandId {
+                session: SessionId(1),
+                sequence: 1,
+            },
             acknowledged_below: 1,
             clock: VectorClock::new(),
             destinations: op.destinations(),
@@ -751,13 +907,26 @@ pub(super) mod tests {
 
         let client = Client::test(1);
         let attached = |request| {
-            let op = ReadOp::ReadDir { dir: InodeId::ROOT, after: 0, limit: 10, plus: true };
+            let op = ReadOp::ReadDir {
+                dir: InodeId::ROOT,
+                after: 0,
+                limit: 10,
+                plus: true,
+            };
             let later = later();
             // Has seen nothing of it itself.
-            view.serve(PendingRead { op, effects: LogIndex(0), ..read(&client, request, 0, later) });
+            view.serve(PendingRead {
+                op,
+                effects: LogIndex(0),
+                ..read(&client, request, 0, later)
+            });
             match client.taken().pop() {
                 Some(ToClient::Reply {
-                    body: Reply::Read { result: Ok(ReadAnswer::Entries { entries, .. }), .. },
+                    body:
+                        Reply::Read {
+                            result: Ok(ReadAnswer::Entries { entries, .. }),
+                            ..
+                        },
                     ..
                 }) => entries[0].attr.is_some(),
                 other => panic!("{other:?}"),
@@ -770,7 +939,10 @@ pub(super) mod tests {
 
     #[test]
     fn read_parked_past_deadline_or_limit_is_answered_behind() {
-        let limits = Limits { parked_reads_max: 1, ..Limits::default() };
+        let limits = Limits {
+            parked_reads_max: 1,
+            ..Limits::default()
+        };
         let Fixture { view, .. } = &fixture(&limits);
         let client = Client::test(1);
         let now = view.now();

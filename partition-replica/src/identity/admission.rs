@@ -48,7 +48,10 @@ pub async fn seek(identities: &Arc<Identities>, endpoint: &Endpoint, nodes: &[No
 
         // Questions are answered at once: they come from other starting nodes, and from this process itself.
         if incoming.peer.role == Role::Node && incoming.kind == ADMISSION_CHANNEL {
-            let caller = nodes.iter().find(|node| node.name == incoming.peer.name).map(|node| node.number);
+            let caller = nodes
+                .iter()
+                .find(|node| node.name == incoming.peer.name)
+                .map(|node| node.number);
             accept(incoming, caller, identities.clone());
         } else {
             waiting.push_back(incoming);
@@ -63,12 +66,20 @@ pub async fn seek(identities: &Arc<Identities>, endpoint: &Endpoint, nodes: &[No
 
 /// Answers the question of a starting node in a new task. An unknown node, whose `caller` is `None`, gets no answer.
 pub fn accept(incoming: Incoming, caller: Option<ReplicaId>, identities: Arc<Identities>) {
-    let Incoming { peer, sender, mut receiver, connection, .. } = incoming;
+    let Incoming {
+        peer,
+        sender,
+        mut receiver,
+        connection,
+        ..
+    } = incoming;
     tokio::spawn(async move {
         let serve = async {
             let (question, starts): (Question, Starts) = postcard::from_bytes(&receiver.recv().await.ok()??).ok()?;
             let address = Some(connection.remote_address().to_string());
-            let answer = identities.answer(question, (caller?, &peer.name), address, &starts).await;
+            let answer = identities
+                .answer(question, (caller?, &peer.name), address, &starts)
+                .await;
             sender.send(postcard::to_allocvec(&answer).ok()?.into()).await.ok()?;
             Some(connection.closed().await)
         };
@@ -85,7 +96,10 @@ async fn ask_all(identities: &Arc<Identities>, endpoint: &Endpoint, nodes: &[Nod
         && matches!(timeout(ANSWER_TIMEOUT, lookup_host(&me.address)).await, Ok(Ok(_)));
     // A node with an empty log asks no witness, so that founders need not wait for each other. Any witness that has met
     // the node before still refuses its emptied disk at the first message.
-    let witnesses = nodes.iter().filter(|_| !identities.has_empty_log).map(|node| node.number);
+    let witnesses = nodes
+        .iter()
+        .filter(|_| !identities.has_empty_log)
+        .map(|node| node.number);
 
     let mut admission = Admission::new(me.number, witnesses, had_address);
     let mut answers = BTreeMap::new();

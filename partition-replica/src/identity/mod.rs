@@ -67,12 +67,18 @@ impl Identities {
     ) -> Result<Identities> {
         let folder = config.data_dir.clone();
         let batches = wal.durable_batches();
-        let begin = Mark { process: crate::random_u64(), batches: batches.load(Ordering::Acquire) };
+        let begin = Mark {
+            process: crate::random_u64(),
+            batches: batches.load(Ordering::Acquire),
+        };
         // A log is created with one batch.
         let has_empty_log = begin.batches <= 1;
 
         let own = match sealed::read::<StartsFile>(&folder.join(STARTS_FILE))? {
-            Some(before) => StartsFile { starts: Starts::after(Some(before.starts), disk, begin), ..before },
+            Some(before) => StartsFile {
+                starts: Starts::after(Some(before.starts), disk, begin),
+                ..before
+            },
             None => StartsFile {
                 starts: Starts::after(None, disk, begin),
                 address: None,
@@ -109,7 +115,10 @@ impl Identities {
 
     /// The mark for a message that is sent now.
     pub fn mark(&self) -> Mark {
-        Mark { process: self.starts().process(), batches: self.batches.load(Ordering::Acquire) }
+        Mark {
+            process: self.starts().process(),
+            batches: self.batches.load(Ordering::Acquire),
+        }
     }
 
     /// Records the mark of a message from `node`. False if the sender is not that node's registered process, so that
@@ -134,7 +143,11 @@ impl Identities {
 
         if let Err(refusal) = answer {
             tracing::warn!(node = name, address, %refusal, "refused a clone of a node; switch it off");
-            let clone = RefusedClone { node: name.into(), address, elapsed_ms: 0 };
+            let clone = RefusedClone {
+                node: name.into(),
+                address,
+                elapsed_ms: 0,
+            };
             self.refused.lock().insert(name.into(), (Instant::now(), clone));
         } else if question == Question::Register {
             let this = self.clone();
@@ -181,10 +194,21 @@ impl Identities {
     /// Makes this start durable. `is_at_address` says that the process has reached itself at the node's address.
     fn save_start(&self, is_at_address: bool) -> Result<()> {
         let address = is_at_address.then(|| self.me.address.clone());
-        sealed::write(&self.folder.join(STARTS_FILE), &StartsFile { address, ..self.own.clone() })
+        sealed::write(
+            &self.folder.join(STARTS_FILE),
+            &StartsFile {
+                address,
+                ..self.own.clone()
+            },
+        )
     }
 
     fn refused_by(&self, witness: &str, refusal: Refusal) -> Error {
-        Error::Cloned { path: self.folder.clone(), node: self.me.name.clone(), witness: witness.into(), refusal }
+        Error::Cloned {
+            path: self.folder.clone(),
+            node: self.me.name.clone(),
+            witness: witness.into(),
+            refusal,
+        }
     }
 }

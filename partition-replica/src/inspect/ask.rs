@@ -90,6 +90,8 @@ async fn next(receiver: &mut FrameReceiver) -> Result<ToAsker, Failed> {
     let received = tokio::time::timeout(RECEIVE_TIMEOUT, receiver.recv()).await;
     let received =
         received.map_err(|_| Failed::new(format!("the node sent nothing for {} s", RECEIVE_TIMEOUT.as_secs())))?;
-    let frame = received.map_err(Failed::new)?.ok_or_else(|| Failed::new("the node's reply ended early"))?;
+    let frame = received
+        .map_err(Failed::new)?
+        .ok_or_else(|| Failed::new("the node's reply ended early"))?;
     codec::decode(VERSION, &frame, FRAME_BYTES_MAX).map_err(Failed::new)
 }

@@ -101,7 +101,10 @@ pub struct Failed {
 
 impl Failed {
     fn new(why: impl std::fmt::Display) -> Failed {
-        Failed { why: why.to_string(), is_damage: false }
+        Failed {
+            why: why.to_string(),
+            is_damage: false,
+        }
     }
 }
 
@@ -150,11 +153,18 @@ mod tests {
         let state = |settled, other, effects| {
             let mut dependencies = VectorClock::new();
             dependencies.advance_effects(other, LogIndex(effects), multicast::ids::SessionId(1));
-            StatePosition { settled: LogIndex(settled), dependencies, ..StatePosition::default() }
+            StatePosition {
+                settled: LogIndex(settled),
+                dependencies,
+                ..StatePosition::default()
+            }
         };
         let pair = |of_a, of_b| StatePosition::are_of_one_moment([(a, &of_a), (b, &of_b)]);
         assert!(pair(state(10, b, 7), state(7, a, 10)));
-        assert!(!pair(state(10, b, 8), state(7, a, 10)), "a shows a command that b prepared at 8");
+        assert!(
+            !pair(state(10, b, 8), state(7, a, 10)),
+            "a shows a command that b prepared at 8"
+        );
         assert!(!pair(state(9, b, 7), state(7, a, 10)));
     }
 }

@@ -23,7 +23,13 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Serves one inspection on its own thread, or refuses it if too many are running.
 pub(crate) fn accept(incoming: Incoming, shared: &Arc<NodeContext>) {
-    let Incoming { sender, mut receiver, connection, peer, .. } = incoming;
+    let Incoming {
+        sender,
+        mut receiver,
+        connection,
+        peer,
+        ..
+    } = incoming;
     // `copies` runs the node's state transfers. Inspections use it too: for their permits, threads and cancellation.
     let Some(permit) = shared.copies.inspection() else {
         return connection.close("too many inspections are running on this node");
@@ -31,7 +37,12 @@ pub(crate) fn accept(incoming: Incoming, shared: &Arc<NodeContext>) {
     let (node, runtime) = (shared.clone(), Handle::current());
     let spawned = shared.copies.spawn("inspection".into(), move || {
         receiver.limit_frames(FRAME_BYTES_MAX);
-        let responder = Responder { sender, connection, shared: &node, runtime };
+        let responder = Responder {
+            sender,
+            connection,
+            shared: &node,
+            runtime,
+        };
         let asked = responder.unless_cancelled(async { tokio::time::timeout(RECEIVE_TIMEOUT, receiver.recv()).await });
         let asked = asked.and_then(|asked| match asked {
             Ok(Ok(Some(frame))) => codec::decode(VERSION, &frame, FRAME_BYTES_MAX).map_err(Failed::new),
@@ -77,7 +88,8 @@ impl Responder<'_> {
         // A full queue is normal; fail only if it stays full for the whole timeout.
         let sent =
             self.unless_cancelled(async { tokio::time::timeout(BATCH_TIMEOUT, self.sender.send(frame)).await })?;
-        sent.map_err(|_| Failed::new("the client is reading too slowly"))?.map_err(Failed::new)
+        sent.map_err(|_| Failed::new("the client is reading too slowly"))?
+            .map_err(Failed::new)
     }
 }
 
@@ -89,11 +101,16 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
         ToNode::Inspect { group, facts } => (group, facts, None),
         ToNode::Survey { group, asked } => (group, true, Some(asked)),
     };
-    let replica = shared.replicas.get(group).ok_or_else(|| Failed::new("this node has no replica of that group"))?;
+    let replica = shared
+        .replicas
+        .get(group)
+        .ok_or_else(|| Failed::new("this node has no replica of that group"))?;
     let (header, read_view) = replica.view.read_view().map_err(of_store)?;
     // A quarantined replica, such as one that its group has given up, answers only a survey of changes.
     if header.is_quarantined && survey.is_none_or(|asked| asked.changed_since.is_none()) {
-        return Err(Failed::new("this replica is quarantined, or not yet a member of its group"));
+        return Err(Failed::new(
+            "this replica is quarantined, or not yet a member of its group",
+        ));
     }
     let digest = metadata::rows::store::stored_digest(&read_view).map_err(Failed::new)?;
     let (index, settled, dependencies) = (header.applied, header.settled, header.dependencies);
@@ -141,13 +158,19 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
     if let Some(over) = over {
         return Err(over);
     }
-    checked.map_err(|error| Failed { why: error.to_string(), is_damage: is_damage(&error) })?;
+    checked.map_err(|error| Failed {
+        why: error.to_string(),
+        is_damage: is_damage(&error),
+    })?;
     responder.send(&ToAsker::ScanFact(batch.take()))?;
     responder.send(&ToAsker::End)
 }
 
 fn of_store(error: crate::Error) -> Failed {
-    Failed { is_damage: error.class() == ErrorClass::Corrupt, why: error.to_string() }
+    Failed {
+        is_damage: error.class() == ErrorClass::Corrupt,
+        why: error.to_string(),
+    }
 }
 
 pub(super) fn is_damage(error: &metadata::Error) -> bool {

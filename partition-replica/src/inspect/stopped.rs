@@ -55,7 +55,11 @@ impl StoppedNode {
             return Err(Error::NotInitialised { path: config.data_dir });
         }
         let folder = DataFolder::open(&config.data_dir, &recovery::stamp(&config), config.first_start)?;
-        Ok(StoppedNode { folder, config, state: None })
+        Ok(StoppedNode {
+            folder,
+            config,
+            state: None,
+        })
     }
 
     /// Reads the whole log.
@@ -67,7 +71,10 @@ impl StoppedNode {
         if !path.exists() {
             return Ok(());
         }
-        wal::verify(&RealDisk::read_only(path), &recovery::wal_config(&self.folder, &self.config))
+        wal::verify(
+            &RealDisk::read_only(path),
+            &recovery::wal_config(&self.folder, &self.config),
+        )
     }
 
     /// Opens the replicas that the node hosts and has initialised.
@@ -84,7 +91,9 @@ impl StoppedNode {
         let disk = self.folder.incarnation();
         let hosted = Hosting::open(self.folder.hosting(), disk)?.groups(&self.config, disk);
         for info in &self.config.groups {
-            let Some(&incarnation) = hosted.get(&info.id).filter(|_| state.has(info.id)) else { continue };
+            let Some(&incarnation) = hosted.get(&info.id).filter(|_| state.has(info.id)) else {
+                continue;
+            };
             let group = state.group(info.id)?;
             if group.founding_record()?.is_some() {
                 replicas.extend(replica(&self.config, info, incarnation, group)?);
@@ -105,13 +114,18 @@ fn replica(
     let group = info.id;
     let damaged = |error: &dyn std::fmt::Display| state.damaged(error.to_string());
     let rows = state.order_rows()?;
-    let order = if rows.is_empty() { Ok(OrderState::new(group)) } else { OrderState::load(group, rows) };
+    let order = if rows.is_empty() {
+        Ok(OrderState::new(group))
+    } else {
+        OrderState::load(group, rows)
+    };
     let order = order.map_err(|error| damaged(&error))?;
     let applied = state.applied_index()?;
     if order.applied() != applied {
-        return Err(
-            state.damaged(format!("the order state is at index {}, but the rows are at {applied}", order.applied()))
-        );
+        return Err(state.damaged(format!(
+            "the order state is at index {}, but the rows are at {applied}",
+            order.applied()
+        )));
     }
     if !is_member(&order, info, config.number, incarnation) {
         return Ok(None);
@@ -127,7 +141,13 @@ fn replica(
     let mut unfinished = BTreeMap::new();
     unfinished.extend(order.changing_locks().map(|(_, index, id)| (index, id)));
     let unfinished = unfinished.into_values().collect();
-    Ok(Some(StoppedReplica { group, standing, unfinished, quarantine: state.quarantined()?, state }))
+    Ok(Some(StoppedReplica {
+        group,
+        standing,
+        unfinished,
+        quarantine: state.quarantined()?,
+        state,
+    }))
 }
 
 impl StoppedReplica {
@@ -140,6 +160,9 @@ impl StoppedReplica {
         see: &mut dyn FnMut(ScanFact) -> Result<(), metadata::Error>,
     ) -> std::result::Result<(), super::Failed> {
         let checked = check_group(self.group, &self.state, see);
-        checked.map_err(|error| super::Failed { why: error.to_string(), is_damage: is_damage(&error) })
+        checked.map_err(|error| super::Failed {
+            why: error.to_string(),
+            is_damage: is_damage(&error),
+        })
     }
 }

@@ -35,7 +35,10 @@ impl Node {
 
     /// Drops the links to nodes that were removed from the cluster.
     pub fn forget_nodes(&self, removed: impl IntoIterator<Item = ReplicaId>) {
-        for number in removed.into_iter().filter(|number| *number != self.shared.config.number) {
+        for number in removed
+            .into_iter()
+            .filter(|number| *number != self.shared.config.number)
+        {
             self.shared.nodes.remove(number);
             self.shared.router.disconnect(number);
         }
@@ -50,7 +53,9 @@ impl Node {
         for node in nodes {
             let number = node.number;
             // `add` returns `None` if nothing has changed, and otherwise the node, if any, whose link is now outdated.
-            let Some(former) = shared.nodes.add(node.clone(), &listed) else { continue };
+            let Some(former) = shared.nodes.add(node.clone(), &listed) else {
+                continue;
+            };
             // This node's own new address is only recorded: its clients may have no other node to learn it from.
             if number == shared.config.number {
                 continue;
@@ -109,7 +114,10 @@ async fn knock(endpoint: Endpoint, node: NodeInfo) {
 /// Creates the link to another node, dialling or passive, and its receiver.
 pub(crate) fn peer_link(endpoint: &Endpoint, own_name: &str, node: NodeInfo) -> (PeerLink, LinkReceiver) {
     // Keep the backlog short: the sender of an old message has already resent it.
-    let backlog = LinkConfig { backlog_frames_max: 64, ..LinkConfig::default() };
+    let backlog = LinkConfig {
+        backlog_frames_max: 64,
+        ..LinkConfig::default()
+    };
     if dials(own_name, &node.name) {
         PeerLink::dial(endpoint, node.address, node.name, PEER_CHANNEL, backlog)
     } else {

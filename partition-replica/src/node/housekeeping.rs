@@ -39,7 +39,9 @@ impl NodeContext {
         let mut last_flush = Instant::now();
         let mut last_alarm: Option<Instant> = None;
         while !self.stop_signal.wait(HOUSEKEEPING_INTERVAL) {
-            let flushed = flushing.take_if(|flushing| flushing.is_finished()).map(ScopedJoinHandle::join);
+            let flushed = flushing
+                .take_if(|flushing| flushing.is_finished())
+                .map(ScopedJoinHandle::join);
             match flushed {
                 Some(Ok(Err(error))) => return self.stop_signal.fail(error.into()),
                 Some(Err(_)) => {
@@ -59,7 +61,10 @@ impl NodeContext {
                 // `keeper` is the group that keeps the log from being trimmed; it is unrelated to the thread's name.
                 let keeper = log.kept_by.filter(is_much).map(|kept| kept.group);
                 let flush = move || self.flush_states(is_time, keeper);
-                match std::thread::Builder::new().name("flush".into()).spawn_scoped(scope, flush) {
+                match std::thread::Builder::new()
+                    .name("flush".into())
+                    .spawn_scoped(scope, flush)
+                {
                     Ok(thread) => flushing = Some(thread),
                     Err(error) => tracing::warn!(
                         %error,
@@ -91,18 +96,32 @@ impl NodeContext {
             self.access.shed_slow_readers();
             self.router.ask_for_clocks();
             self.mirrors.expire(self.config.timeouts.session_lease);
-            self.leases.lock().forget_silent(self.clock.now(), 2 * lease_ms(&self.config));
+            self.leases
+                .lock()
+                .forget_silent(self.clock.now(), 2 * lease_ms(&self.config));
 
             // An absent voter may retain one group's allowance of log. Beyond that it would endanger the running
             // voters.
-            let is_full = log.bytes > self.config.limits.group_log_bytes_max.max(self.config.limits.log_bytes_max);
+            let is_full = log.bytes
+                > self
+                    .config
+                    .limits
+                    .group_log_bytes_max
+                    .max(self.config.limits.log_bytes_max);
             // The log is kept for the backup only up to half of the size that raises the alarm. Beyond that, it is
             // better that the backup begins again with a checkpoint.
             let keeps_for_backup = self.backup.lock().is_on && log.bytes < self.config.limits.log_bytes_max / 2;
-            let backup_entries = if keeps_for_backup { self.config.limits.group_log_entries_max } else { 0 };
+            let backup_entries = if keeps_for_backup {
+                self.config.limits.group_log_entries_max
+            } else {
+                0
+            };
             for group in self.replicas.all() {
                 let is_log_scarce = is_full && log.kept_by.is_some_and(|kept| kept.group == group.id);
-                group.mailbox.push(Input::Housekeep { is_log_scarce, backup_entries });
+                group.mailbox.push(Input::Housekeep {
+                    is_log_scarce,
+                    backup_entries,
+                });
             }
         }
     }
@@ -123,7 +142,11 @@ impl NodeContext {
         for group in self.replicas.all().into_iter().filter(|group| all || is_awaited(group)) {
             // The lock keeps the replica from being removed during the flush; a removed one is skipped.
             let _hosting = self.hosting.lock();
-            if self.replicas.get(group.id).is_some_and(|found| Arc::ptr_eq(&found, &group)) {
+            if self
+                .replicas
+                .get(group.id)
+                .is_some_and(|found| Arc::ptr_eq(&found, &group))
+            {
                 group.state.flush(group.view.header().applied)?;
             }
         }

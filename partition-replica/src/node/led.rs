@@ -40,13 +40,21 @@ impl LedGroup {
     /// Runs a bounded read of the group's state, during which it does not advance. `None` if the replica has ended or
     /// cannot read its rows.
     pub fn read<T>(&self, read: impl FnOnce(&dyn Store) -> std::result::Result<T, metadata::Error>) -> Option<T> {
-        self.replica.upgrade().filter(|replica| !replica.view.is_closed())?.view.with_state(read)
+        self.replica
+            .upgrade()
+            .filter(|replica| !replica.view.is_closed())?
+            .view
+            .with_state(read)
     }
 
     /// Where the state stands now. `None` if the replica has ended or does not serve.
     pub async fn position(&self) -> Option<LogPosition> {
         let (reply, position) = oneshot::channel();
-        self.replica.upgrade().filter(|replica| !replica.view.is_closed())?.mailbox.push(Input::Position(reply));
+        self.replica
+            .upgrade()
+            .filter(|replica| !replica.view.is_closed())?
+            .mailbox
+            .push(Input::Position(reply));
         position.await.ok()?
     }
 
@@ -63,16 +71,28 @@ impl LedGroup {
         let entries = wal.read(self.id, from, through.applied, bytes_max)?.into_iter();
         // An entry that the group has skipped, because it could not be executed, is returned as a no-op, so that a
         // replay gives the same state.
-        let applied = |index, record| if through.skipped.contains(&index) { Record::Noop.encode() } else { record };
+        let applied = |index, record| {
+            if through.skipped.contains(&index) {
+                Record::Noop.encode()
+            } else {
+                record
+            }
+        };
         let records: Vec<Bytes> = entries.map(|entry| applied(entry.index, entry.bytes)).collect();
-        Ok(if records.is_empty() { Records::Trimmed } else { Records::Some(records) })
+        Ok(if records.is_empty() {
+            Records::Trimmed
+        } else {
+            Records::Some(records)
+        })
     }
 
     /// Calls `begin` with the state's index, and passes all its rows to `sink`, while the replica goes on.
     pub fn checkpoint(&self, begin: impl FnOnce(LogIndex), sink: Sink<'_>) -> std::result::Result<(), String> {
         let replica = self.replica.upgrade().ok_or_else(|| Error::Stopping.to_string())?;
-        let (header, view) =
-            replica.state.record_damage(replica.view.read_view()).map_err(|error| error.to_string())?;
+        let (header, view) = replica
+            .state
+            .record_damage(replica.view.read_view())
+            .map_err(|error| error.to_string())?;
         if header.is_quarantined {
             return Err("the replica does not serve".into());
         }

@@ -160,7 +160,11 @@ impl Node {
         let stop_signal = StopSignal::default();
         let wal = {
             let stop_signal = stop_signal.clone();
-            Arc::new(recovery::open_log(&folder, &config, Box::new(move |error| stop_signal.fail(error.into())))?)
+            Arc::new(recovery::open_log(
+                &folder,
+                &config,
+                Box::new(move |error| stop_signal.fail(error.into())),
+            )?)
         };
         let identities = {
             let stop_signal = stop_signal.clone();
@@ -175,19 +179,38 @@ impl Node {
         let state = recovery::open_state(&folder, &config, &hosted, hosting.gone(), &wal)?;
         let members = Members::open(folder.directory(), &config.groups)?;
 
-        let runtime = net::runtime("net").map_err(|source| Error::Thread { what: "the network thread", source })?;
+        let runtime = net::runtime("net").map_err(|source| Error::Thread {
+            what: "the network thread",
+            source,
+        })?;
         let handle = runtime.handle().clone();
         let runtime = NetRuntime(Some(runtime));
-        let start =
-            |count| Builder::new_multi_thread().worker_threads(count).thread_name("clients").enable_all().build();
-        let client_runtime = Some(config.limits.client_threads).filter(|count| *count > 0).map(start).transpose();
-        let client_runtime =
-            NetRuntime(client_runtime.map_err(|source| Error::Thread { what: "the clients' threads", source })?);
+        let start = |count| {
+            Builder::new_multi_thread()
+                .worker_threads(count)
+                .thread_name("clients")
+                .enable_all()
+                .build()
+        };
+        let client_runtime = Some(config.limits.client_threads)
+            .filter(|count| *count > 0)
+            .map(start)
+            .transpose();
+        let client_runtime = NetRuntime(client_runtime.map_err(|source| Error::Thread {
+            what: "the clients' threads",
+            source,
+        })?);
         // Clients beyond the first few are served on the clients' runtime.
-        let overflow = client_runtime.0.as_ref().map(|other| (CLIENTS_ON_NETWORK_THREAD, other.handle().clone()));
+        let overflow = client_runtime
+            .0
+            .as_ref()
+            .map(|other| (CLIENTS_ON_NETWORK_THREAD, other.handle().clone()));
         let endpoint = {
             let _inside = handle.enter();
-            Endpoint::bind(net::EndpointConfig { overflow, ..endpoint_config(&config, &me)? })?
+            Endpoint::bind(net::EndpointConfig {
+                overflow,
+                ..endpoint_config(&config, &me)?
+            })?
         };
         // Registers this process with the other nodes, which refuse a clone of a disk. Channels that arrive meanwhile
         // are `waiting`, and are served below. This blocks on another thread, since the caller may be a task.
@@ -251,7 +274,14 @@ impl Node {
             folder,
         });
 
-        let mut node = Node { shared, threads: Vec::new(), collector: None, runtime, client_runtime, endpoint };
+        let mut node = Node {
+            shared,
+            threads: Vec::new(),
+            collector: None,
+            runtime,
+            client_runtime,
+            endpoint,
+        };
         node.learn_nodes(node.shared.config.nodes.clone());
         node.start_replicas(&hosted)?;
         if let Some(runtime) = &node.runtime.0 {
@@ -396,7 +426,9 @@ impl Node {
     pub fn copies(&self) -> Vec<(GroupId, metadata::wire::copies::CopyStatus, bool)> {
         let own = Some(self.shared.config.number);
         let groups = self.shared.replicas.all().into_iter();
-        groups.filter_map(|group| Some((group.id, group.view.copies()?, group.view.primary() == own))).collect()
+        groups
+            .filter_map(|group| Some((group.id, group.view.copies()?, group.view.primary() == own)))
+            .collect()
     }
 
     /// The states of the groups of which this node is the primary.
@@ -440,7 +472,10 @@ impl Node {
 
     fn spawn(&mut self, name: String, run: impl FnOnce() + Send + 'static) -> Result<()> {
         let thread = std::thread::Builder::new().name(name).spawn(run);
-        self.threads.push(thread.map_err(|source| Error::Thread { what: "a thread", source })?);
+        self.threads.push(thread.map_err(|source| Error::Thread {
+            what: "a thread",
+            source,
+        })?);
         Ok(())
     }
 
@@ -544,8 +579,12 @@ impl NodeContext {
     /// Flushes all states on another thread, and waits for that thread until `deadline` at most.
     fn flush_before(&self, deadline: Instant) {
         let (done, wait) = mpsc::channel();
-        let groups: Vec<_> =
-            self.replicas.all().iter().map(|group| (group.state.clone(), group.view.header().applied)).collect();
+        let groups: Vec<_> = self
+            .replicas
+            .all()
+            .iter()
+            .map(|group| (group.state.clone(), group.view.header().applied))
+            .collect();
         let flush = move || {
             for (state, applied) in groups {
                 if let Err(error) = state.flush(applied) {

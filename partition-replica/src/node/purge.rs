@@ -26,7 +26,9 @@ impl NodeContext {
         if *purged == through {
             return Ok(());
         }
-        let hosted = through.iter().filter_map(|&(group, index)| Some((self.replicas.get(group)?, index)));
+        let hosted = through
+            .iter()
+            .filter_map(|&(group, index)| Some((self.replicas.get(group)?, index)));
         let hosted: Vec<_> = hosted.collect();
         // The log comes first: it is quick, and a repetition then does not rewrite the states twice.
         for (replica, index) in &hosted {
@@ -36,10 +38,16 @@ impl NodeContext {
             return Err("its log has too many new entries to be rewritten".into());
         }
         // An older read view would make RocksDB keep what it shows. Later ones show nothing that is deleted.
-        self.await_that(|| !self.state.has_read_views(), "a backup, check or state transfer is reading its states")?;
+        self.await_that(
+            || !self.state.has_read_views(),
+            "a backup, check or state transfer is reading its states",
+        )?;
         for (replica, _) in &hosted {
             let old = replica.state.rewrite().map_err(|error| error.to_string())?;
-            let problem = format!("old files of group {} are left: check the free space of its disk", replica.id);
+            let problem = format!(
+                "old files of group {} are left: check the free space of its disk",
+                replica.id
+            );
             self.await_that(|| old.iter().all(|file| !file.exists()), &problem)?;
         }
         tracing::info!("an operator has purged the log and the states");
@@ -55,18 +63,27 @@ impl NodeContext {
         {
             // The lock keeps the replica from being removed during the flush.
             let _hosting = self.hosting.lock();
-            replica.state.flush(replica.view.header().applied).map_err(|error| error.to_string())?;
+            replica
+                .state
+                .flush(replica.view.header().applied)
+                .map_err(|error| error.to_string())?;
         }
         let is_trimmed = || {
             let is_trimmed = self.wal.state(group).trimmed.0.next() >= index;
             if !is_trimmed {
                 // The backup would begin again with a checkpoint if it missed any of the later entries.
                 let backup_entries = replica.view.header().applied.0.saturating_sub(index.0);
-                replica.mailbox.push(Input::Housekeep { is_log_scarce: false, backup_entries });
+                replica.mailbox.push(Input::Housekeep {
+                    is_log_scarce: false,
+                    backup_entries,
+                });
             }
             is_trimmed
         };
-        self.await_that(is_trimmed, &format!("another member of group {group} needs its log: see `globalfs status`"))
+        self.await_that(
+            is_trimmed,
+            &format!("another member of group {group} needs its log: see `globalfs status`"),
+        )
     }
 
     /// Polls `is_so` until it holds. Fails with the message `otherwise` after `PATIENCE`, or when the node stops.

@@ -23,7 +23,9 @@ impl NodeContext {
         let reports: Vec<_> = replicas.iter().map(|group| group.report()).collect();
         let deadline = Instant::now() + REPORT_TIMEOUT;
         let timely = |report: mpsc::Receiver<GroupStatus>| {
-            report.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()
+            report
+                .recv_timeout(deadline.saturating_duration_since(Instant::now()))
+                .ok()
         };
         let mut groups: Vec<GroupStatus> = reports.into_iter().filter_map(timely).collect();
         // Add the names of their clients to the unfinished commands, and to those that are held back behind them.
@@ -33,7 +35,11 @@ impl NodeContext {
         }
         let storage = self.storage_status(&groups);
         let is_late = |replica: &&Arc<ReplicaHandle>| groups.iter().all(|group| group.group != replica.id.0);
-        let late: Vec<GroupStatus> = replicas.iter().filter(is_late).map(|replica| self.late(replica.id)).collect();
+        let late: Vec<GroupStatus> = replicas
+            .iter()
+            .filter(is_late)
+            .map(|replica| self.late(replica.id))
+            .collect();
         groups.extend(late);
 
         let mut observations = self.observations.lock().clone();
@@ -65,7 +71,10 @@ impl NodeContext {
             scrubs: self.scrubs.lock().clone(),
             swept: self.swept.lock().clone(),
             compactor: self.compactor.lock().clone(),
-            access: AccessStatus { audit_problem: self.audit.problem(), ..self.access.status() },
+            access: AccessStatus {
+                audit_problem: self.audit.problem(),
+                ..self.access.status()
+            },
             backup: self.backup.lock().clone(),
             requests: self.clients.readings(),
             sessions: self.labels.list(),
@@ -85,7 +94,10 @@ impl NodeContext {
     /// The random ids that tell this cluster from others that were started from the same files. `None` if this node has
     /// no readable replica of `global`.
     fn founding_ids(&self) -> Option<Vec<String>> {
-        let global = self.replicas.get(GroupId::GLOBAL).filter(|global| !global.view.is_closed())?;
+        let global = self
+            .replicas
+            .get(GroupId::GLOBAL)
+            .filter(|global| !global.view.is_closed())?;
         let ids = global.view.with_state(crate::compatibility::founding_id::read)?;
         Some(ids.iter().map(|id| format!("{id:x}")).collect())
     }
@@ -93,7 +105,12 @@ impl NodeContext {
     /// The placeholder status of a replica that did not report in time.
     fn late(&self, group: GroupId) -> GroupStatus {
         let name = self.group(group).map(|info| info.name).unwrap_or_default();
-        GroupStatus { group: group.0, name, role: ReplicaRole::Late, ..GroupStatus::default() }
+        GroupStatus {
+            group: group.0,
+            name,
+            role: ReplicaRole::Late,
+            ..GroupStatus::default()
+        }
     }
 
     fn peer_status(&self, node: &NodeInfo) -> Option<PeerStatus> {
@@ -111,14 +128,24 @@ impl NodeContext {
     fn storage_status(&self, groups: &[GroupStatus]) -> StorageStatus {
         let (log, state) = (self.wal.stats(), self.state.stats());
         let log_bytes_max = self.config.limits.log_bytes_max;
-        let name = |number: u32| self.nodes.get(ReplicaId(number)).map_or_else(|| number.to_string(), |node| node.name);
+        let name = |number: u32| {
+            self.nodes
+                .get(ReplicaId(number))
+                .map_or_else(|| number.to_string(), |node| node.name)
+        };
         let why = || {
             log.kept_by
                 .map(|kept| retention_reason(kept, groups, name))
                 .unwrap_or_else(|| "the entries are still in use".into())
         };
-        let too_long = (log.bytes > log_bytes_max)
-            .then(|| format!("the log has {} MiB, more than {} MiB: {}", log.bytes >> 20, log_bytes_max >> 20, why()));
+        let too_long = (log.bytes > log_bytes_max).then(|| {
+            format!(
+                "the log has {} MiB, more than {} MiB: {}",
+                log.bytes >> 20,
+                log_bytes_max >> 20,
+                why()
+            )
+        });
         StorageStatus {
             log_bytes: log.bytes,
             log_segments: log.segments,

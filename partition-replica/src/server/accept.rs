@@ -34,7 +34,12 @@ pub async fn accept(endpoint: Endpoint, waiting: Vec<Incoming>, shared: Arc<Node
 fn dispatch(incoming: Incoming, shared: &Arc<NodeContext>) {
     let (role, kind) = (incoming.peer.role, incoming.kind);
     // Other parts of the process serve some kinds of channel: see `Node::delegate`.
-    let delegate = shared.delegates.lock().iter().find(|(served, _)| *served == kind).cloned();
+    let delegate = shared
+        .delegates
+        .lock()
+        .iter()
+        .find(|(served, _)| *served == kind)
+        .cloned();
     if let Some((_, service)) = delegate.filter(|_| role != Role::Tenant) {
         if let Err(error) = service.try_send(incoming) {
             refuse(&error.into_inner(), "the node is busy");
@@ -62,7 +67,11 @@ fn dispatch(incoming: Incoming, shared: &Arc<NodeContext>) {
 }
 
 fn accept_peer(incoming: Incoming, shared: &NodeContext) {
-    match shared.nodes.named(&incoming.peer.name).and_then(|node| shared.router.link(node.number)) {
+    match shared
+        .nodes
+        .named(&incoming.peer.name)
+        .and_then(|node| shared.router.link(node.number))
+    {
         // A clone of a disk from before an upgrade sends no marks, by which clones are recognised. So an older peer is
         // refused while a newer one is connected as that node. After a real downgrade the newer connection ends in
         // seconds.
@@ -70,20 +79,30 @@ fn accept_peer(incoming: Incoming, shared: &NodeContext) {
             if incoming.connection.dialect() < ADMISSION_DIALECT
                 && link.status().dialect >= Some(ADMISSION_DIALECT) =>
         {
-            refuse(&incoming, "a newer release is connected as this node, so the peer may be a clone");
+            refuse(
+                &incoming,
+                "a newer release is connected as this node, so the peer may be a clone",
+            );
         }
         // The node with the smaller name dials, so that there is one connection for both directions.
         Some(link) if incoming.peer.name < shared.name => {
             link.attach(incoming);
         }
-        Some(_) => refuse(&incoming, "connections between these two nodes are opened by this node, not by its peer"),
+        Some(_) => refuse(
+            &incoming,
+            "connections between these two nodes are opened by this node, not by its peer",
+        ),
         None => refuse(&incoming, "the peer is not a node in this cluster's configuration"),
     }
 }
 
 /// Redials a node that has just announced its start.
 fn hear_knock(incoming: &Incoming, shared: &NodeContext) {
-    if let Some(link) = shared.nodes.named(&incoming.peer.name).and_then(|node| shared.router.link(node.number)) {
+    if let Some(link) = shared
+        .nodes
+        .named(&incoming.peer.name)
+        .and_then(|node| shared.router.link(node.number))
+    {
         link.redial();
     }
     incoming.connection.close("heard");
@@ -105,7 +124,9 @@ fn accept_client(mut incoming: Incoming, shared: &Arc<NodeContext>) {
         let Some(client) = admit(&shared, &mut incoming).await else {
             return incoming.connection.close("not admitted");
         };
-        let Incoming { receiver, connection, .. } = incoming;
+        let Incoming {
+            receiver, connection, ..
+        } = incoming;
         client.follow_generations(&shared.generations);
         client.send_levels(&shared.replicas);
         tokio::select! {
@@ -130,10 +151,22 @@ async fn admit(shared: &NodeContext, incoming: &mut Incoming) -> Option<Arc<Clie
         refuse(incoming, "too many clients");
         return None;
     }
-    let Incoming { peer, sender, receiver, connection, .. } = incoming;
+    let Incoming {
+        peer,
+        sender,
+        receiver,
+        connection,
+        ..
+    } = incoming;
     // Only nodes send longer frames.
     receiver.limit_frames(codec::MESSAGE_BYTES_MAX);
-    Some(Client::new(shared.clients.next_number(), peer.clone(), sender.clone(), connection.clone(), None))
+    Some(Client::new(
+        shared.clients.next_number(),
+        peer.clone(),
+        sender.clone(),
+        connection.clone(),
+        None,
+    ))
 }
 
 fn refuse(incoming: &Incoming, why: &str) {

@@ -80,7 +80,11 @@ struct Connected {
 
 impl AccessControl {
     pub(crate) fn new(clock: Clock) -> AccessControl {
-        AccessControl { state: Mutex::default(), services: OnceLock::new(), clock }
+        AccessControl {
+            state: Mutex::default(),
+            services: OnceLock::new(),
+            clock,
+        }
     }
 
     /// Sets the services of the node's process. Later calls change nothing.
@@ -92,7 +96,10 @@ impl AccessControl {
     pub fn enforce(&self, access: Access) {
         let mut state = self.state.lock();
         for (introduction, client) in state.tenants.values().flat_map(|tenant| &tenant.clients) {
-            let welcome = access.admit(client.name(), introduction, self.now()).ok().map(|new| new.welcome);
+            let welcome = access
+                .admit(client.name(), introduction, self.now())
+                .ok()
+                .map(|new| new.welcome);
             if welcome.as_ref() != client.admission().map(|old| &old.welcome) {
                 client.end("the tenant's rights have changed");
             }
@@ -104,12 +111,20 @@ impl AccessControl {
     pub(crate) fn status(&self) -> AccessStatus {
         let access = &self.state.lock().access;
         let keys_in_use = self.masters(access).map(|id| format!("{id:016x}")).collect();
-        AccessStatus { version: access.version, keys_in_use, audit_problem: None }
+        AccessStatus {
+            version: access.version,
+            keys_in_use,
+            audit_problem: None,
+        }
     }
 
     /// The ids of the master keys in use, the current one last.
     fn masters(&self, access: &Access) -> impl Iterator<Item = u64> {
-        self.services.get().and_then(|services| services.founding_key()).into_iter().chain(access.masters.clone())
+        self.services
+            .get()
+            .and_then(|services| services.founding_key())
+            .into_iter()
+            .chain(access.masters.clone())
     }
 
     /// Bounds the memory of replies that tenants do not read.
@@ -135,8 +150,15 @@ impl AccessControl {
 /// Reads and answers a tenant's introduction.
 pub(super) async fn introduce(shared: &NodeContext, incoming: &mut Incoming) -> Option<Arc<Client>> {
     incoming.receiver.limit_frames(INTRODUCTION_BYTES_MAX);
-    let frame = timeout(INTRODUCTION_TIMEOUT, incoming.receiver.recv()).await.ok()?.ok()??;
-    let Ok(ToNode { request, body: Request::Introduce(introduction) }) = codec::decode_to_node(&frame) else {
+    let frame = timeout(INTRODUCTION_TIMEOUT, incoming.receiver.recv())
+        .await
+        .ok()?
+        .ok()??;
+    let Ok(ToNode {
+        request,
+        body: Request::Introduce(introduction),
+    }) = codec::decode_to_node(&frame)
+    else {
         return None;
     };
     let (version, admitted) = admit(shared, incoming, introduction);
@@ -144,22 +166,31 @@ pub(super) async fn introduce(shared: &NodeContext, incoming: &mut Incoming) -> 
     let result = match &admitted {
         Ok(client) => {
             tokio::time::sleep(client.spend(EXPENSIVE_REQUEST)).await;
-            shared.audit.note(|| json!({ "event": "connect", "identity": client.identity(), "address": address }));
+            shared
+                .audit
+                .note(|| json!({ "event": "connect", "identity": client.identity(), "address": address }));
             Ok(Box::new(client.admission()?.welcome.clone()))
         }
         Err(denial) => {
             // The node cannot tell these apart, and a machine that has just joined tries again.
             let unknown =
                 "the secret is unknown here: it is revoked, a used token, or a machine's that is just joining";
-            let why = if *denial == Denial::Revoked { unknown.to_owned() } else { denial.to_string() };
+            let why = if *denial == Denial::Revoked {
+                unknown.to_owned()
+            } else {
+                denial.to_string()
+            };
             let identity = format!("tenant.{name}");
-            shared.audit.note(|| json!({ "event": "refusal", "identity": identity, "address": address, "why": why }));
+            shared
+                .audit
+                .note(|| json!({ "event": "refusal", "identity": identity, "address": address, "why": why }));
             Err(*denial)
         }
     };
-    let _ = incoming
-        .sender
-        .try_send(codec::encode_to_client(&ToClient::Reply { request, body: Reply::Introduced { version, result } }));
+    let _ = incoming.sender.try_send(codec::encode_to_client(&ToClient::Reply {
+        request,
+        body: Reply::Introduced { version, result },
+    }));
     match admitted {
         Ok(_) => incoming.receiver.allow_frames(FRAME_BYTES_MAX),
         // Closing at once could drop the reply.
@@ -172,28 +203,35 @@ pub(super) async fn introduce(shared: &NodeContext, incoming: &mut Incoming) -> 
 /// returns the version of the document that decided.
 fn admit(shared: &NodeContext, incoming: &Incoming, introduction: Introduction) -> (u64, Result<Arc<Client>, Denial>) {
     let State { access, tenants } = &mut *shared.access.state.lock();
-    let admitted = access.admit(&incoming.peer.name, &introduction, shared.access.now()).and_then(|admission| {
-        let all: usize = tenants.values().map(|tenant| tenant.clients.len()).sum();
-        let Connected { budget, clients } = tenants.entry(admission.tenant.clone()).or_default();
-        clients.retain(|(_, client)| !client.is_cut_off());
-        // All tenants together get at most three quarters of the node's client connections.
-        if clients.len() >= admission.welcome.grant.limits.sessions as usize
-            || all >= shared.config.limits.clients_max / 4 * 3
-            || !shared.clients.admit()
-        {
-            return Err(Denial::Busy);
-        }
-        let Incoming { peer, sender, connection, .. } = incoming;
-        let client = Client::new(
-            shared.clients.next_number(),
-            peer.clone(),
-            sender.clone(),
-            connection.clone(),
-            Some((admission, budget.clone())),
-        );
-        clients.push((introduction, client.clone()));
-        Ok(client)
-    });
+    let admitted = access
+        .admit(&incoming.peer.name, &introduction, shared.access.now())
+        .and_then(|admission| {
+            let all: usize = tenants.values().map(|tenant| tenant.clients.len()).sum();
+            let Connected { budget, clients } = tenants.entry(admission.tenant.clone()).or_default();
+            clients.retain(|(_, client)| !client.is_cut_off());
+            // All tenants together get at most three quarters of the node's client connections.
+            if clients.len() >= admission.welcome.grant.limits.sessions as usize
+                || all >= shared.config.limits.clients_max / 4 * 3
+                || !shared.clients.admit()
+            {
+                return Err(Denial::Busy);
+            }
+            let Incoming {
+                peer,
+                sender,
+                connection,
+                ..
+            } = incoming;
+            let client = Client::new(
+                shared.clients.next_number(),
+                peer.clone(),
+                sender.clone(),
+                connection.clone(),
+                Some((admission, budget.clone())),
+            );
+            clients.push((introduction, client.clone()));
+            Ok(client)
+        });
     (access.version, admitted)
 }
 
@@ -203,7 +241,10 @@ pub(super) fn refusal(shared: &NodeContext, client: &Client, request: &mut Reque
     let admission = client.admission()?;
     let latest = || {
         let known = shared.replicas.all().into_iter().map(|group| group.view.moment());
-        known.fold(Moment::of_second(shared.clock.now()).after_seconds(MOMENT_LEAD_SECONDS), Moment::max)
+        known.fold(
+            Moment::of_second(shared.clock.now()).after_seconds(MOMENT_LEAD_SECONDS),
+            Moment::max,
+        )
     };
     if let Err(refusal) = admission.check(request, latest) {
         client.spend(EXPENSIVE_REQUEST);
@@ -211,9 +252,18 @@ pub(super) fn refusal(shared: &NodeContext, client: &Client, request: &mut Reque
         return Some(refusal.reply(request));
     }
     // Sessions outlive their connections, so the limit on connections does not bound them.
-    let Request::OpenSession { group, .. } = *request else { return None };
-    let has_room = shared.replicas.get(group)?.view.with_state(|state| has_room_for_session(state, admission));
-    (has_room != Some(true)).then(|| Reply::Unavailable { group, why: Denial::Busy.to_string() })
+    let Request::OpenSession { group, .. } = *request else {
+        return None;
+    };
+    let has_room = shared
+        .replicas
+        .get(group)?
+        .view
+        .with_state(|state| has_room_for_session(state, admission));
+    (has_room != Some(true)).then(|| Reply::Unavailable {
+        group,
+        why: Denial::Busy.to_string(),
+    })
 }
 
 /// True for a node that hosts replicas. Cache nodes have certificates of the same role.
@@ -222,7 +272,10 @@ pub(super) fn is_member(shared: &NodeContext, client: &Client) -> bool {
 }
 
 fn not_yet(why: impl Into<String>) -> Reply {
-    Reply::Unavailable { group: GroupId::GLOBAL, why: why.into() }
+    Reply::Unavailable {
+        group: GroupId::GLOBAL,
+        why: why.into(),
+    }
 }
 
 /// Answers a request for a subvolume's key. Without a `version`, it is the current one.
@@ -242,8 +295,12 @@ pub(super) fn key(shared: &NodeContext, client: &Client, label: Label, version: 
     let Some((services, version)) = shared.access.services.get().zip(version.or_else(current)) else {
         return not_yet("the node does not know yet which master key is in use");
     };
-    shared.audit.note(|| json!({ "event": "key", "identity": client.identity(), "subvolume": label.0 }));
-    services.key(label, version).map_or_else(Reply::Invalid, |key| Reply::Key(version, key))
+    shared
+        .audit
+        .note(|| json!({ "event": "key", "identity": client.identity(), "subvolume": label.0 }));
+    services
+        .key(label, version)
+        .map_or_else(Reply::Invalid, |key| Reply::Key(version, key))
 }
 
 /// Answers [`Request::MakeRoom`].

@@ -40,7 +40,10 @@ pub struct InFlight {
 impl InFlight {
     /// True if another request of this size fits. A lone request always fits, whatever its size.
     pub fn has_room(&self, bytes: usize, max: InFlightMax) -> bool {
-        let (requests, held) = (self.requests.load(Ordering::Acquire), self.bytes.load(Ordering::Acquire));
+        let (requests, held) = (
+            self.requests.load(Ordering::Acquire),
+            self.bytes.load(Ordering::Acquire),
+        );
         requests == 0 || (requests < max.requests && held + bytes <= max.bytes)
     }
 

@@ -32,8 +32,10 @@ use crate::request_log;
 
 /// From this dialect on a client knows [`ToClient::Levels`].
 const DIALECT_OF_LEVELS: u16 = 2;
-const _: () =
-    assert!(net::NEWEST_DIALECT == Level::NEWEST.0, "the newest level and the newest dialect have the same number");
+const _: () = assert!(
+    net::NEWEST_DIALECT == Level::NEWEST.0,
+    "the newest level and the newest dialect have the same number"
+);
 
 /// A connected client. All messages to it go through one queue, in the order in which they were pushed.
 pub struct Client {
@@ -92,7 +94,15 @@ impl Client {
 
     /// Creates a client inside this node.
     pub fn local(number: u64, replies: SyncSender<Reply>) -> Arc<Client> {
-        Client::over(number, PeerName { role: Role::Node, name: "local".into() }, Outlet::Local(replies), None)
+        Client::over(
+            number,
+            PeerName {
+                role: Role::Node,
+                name: "local".into(),
+            },
+            Outlet::Local(replies),
+            None,
+        )
     }
 
     fn over(number: u64, peer: PeerName, outlet: Outlet, tenant: Option<(Admission, Arc<Budget>)>) -> Arc<Client> {
@@ -130,7 +140,8 @@ impl Client {
 
     /// The client's name in the audit trail.
     pub fn identity(&self) -> String {
-        self.admission().map_or_else(|| format!("{}.{}", self.peer.role, self.peer.name), Admission::identity)
+        self.admission()
+            .map_or_else(|| format!("{}.{}", self.peer.role, self.peer.name), Admission::identity)
     }
 
     /// What the client may read. That also depends on whether its release knows imported files and encryption.
@@ -145,8 +156,9 @@ impl Client {
 
     /// Counts requests against a tenant's rate, and returns how long it must wait.
     pub fn spend(&self, requests: u32) -> Duration {
-        self.admission()
-            .map_or(Duration::ZERO, |tenant| self.budget.spend(requests, tenant.welcome.grant.limits.requests))
+        self.admission().map_or(Duration::ZERO, |tenant| {
+            self.budget.spend(requests, tenant.welcome.grant.limits.requests)
+        })
     }
 
     /// False if the client's program is older than this level.
@@ -166,13 +178,17 @@ impl Client {
 
     /// Sends the levels of the hosted groups, if the client's dialect has that message.
     pub fn send_levels(&self, replicas: &Replicas) {
-        let Outlet::Channel { connection, .. } = &self.outlet else { return };
+        let Outlet::Channel { connection, .. } = &self.outlet else {
+            return;
+        };
         if connection.dialect() < DIALECT_OF_LEVELS {
             return;
         }
         let levels = replicas.all().into_iter().map(|group| (group.id, group.view.header()));
         let readable = levels.filter(|(_, header)| !header.is_quarantined);
-        self.push(&ToClient::Levels(readable.map(|(group, header)| (group, header.level)).collect()));
+        self.push(&ToClient::Levels(
+            readable.map(|(group, header)| (group, header.level)).collect(),
+        ));
     }
 
     /// From now on, tells the client of each new generation before anything else.
@@ -193,8 +209,10 @@ impl Client {
         if let ToClient::Reply { request, body } = message {
             request_log::replied(self, *request, body);
             // A cloned file may have blobs of a subvolume that the tenant cannot read. *Vouchers* let it read those.
-            if let Some(vouchers) =
-                self.admission().map(|tenant| tenant.vouchers_for(body)).filter(|all| !all.is_empty())
+            if let Some(vouchers) = self
+                .admission()
+                .map(|tenant| tenant.vouchers_for(body))
+                .filter(|all| !all.is_empty())
             {
                 self.push(&ToClient::Vouchers(vouchers));
             }
@@ -296,7 +314,9 @@ impl Client {
         kind: RequestClass,
         max: InFlightMax,
     ) -> Option<Ticket> {
-        self.in_flight(kind).has_room(bytes, max).then(|| self.issue(request, bytes, kind))
+        self.in_flight(kind)
+            .has_room(bytes, max)
+            .then(|| self.issue(request, bytes, kind))
     }
 
     fn in_flight(&self, kind: RequestClass) -> &InFlight {
@@ -308,7 +328,14 @@ impl Client {
 
     fn issue(self: &Arc<Client>, request: u64, bytes: usize, kind: RequestClass) -> Ticket {
         self.in_flight(kind).add(bytes);
-        Ticket { client: self.clone(), request, bytes, kind, timing: None, audit: None }
+        Ticket {
+            client: self.clone(),
+            request,
+            bytes,
+            kind,
+            timing: None,
+            audit: None,
+        }
     }
 }
 
@@ -417,7 +444,13 @@ impl replica::Connection for Client {
     }
 
     fn owner(&self) -> Option<SessionOwner> {
-        Some(self.admission().map_or_else(|| SessionOwner { identity: self.identity(), scope: None }, Admission::owner))
+        Some(self.admission().map_or_else(
+            || SessionOwner {
+                identity: self.identity(),
+                scope: None,
+            },
+            Admission::owner,
+        ))
     }
 }
 
@@ -451,12 +484,21 @@ impl Ticket {
 
     /// Sends the reply.
     pub fn reply(self, body: Reply) {
-        self.client.push(&ToClient::Reply { request: self.request, body });
+        self.client.push(&ToClient::Reply {
+            request: self.request,
+            body,
+        });
     }
 
     /// Sends the reply after any messages that `first` queues, holding the result of `first` until then.
     pub fn reply_after<T>(self, body: Reply, first: impl FnOnce(&Arc<Client>) -> T) {
-        self.client.push_after(&ToClient::Reply { request: self.request, body }, || first(&self.client));
+        self.client.push_after(
+            &ToClient::Reply {
+                request: self.request,
+                body,
+            },
+            || first(&self.client),
+        );
     }
 
     /// The client's number for this request.
@@ -491,7 +533,10 @@ impl Client {
     pub fn test_of_level(number: u64, newest: Level) -> Arc<Client> {
         Client::over(
             number,
-            PeerName { role: Role::Client, name: "test".into() },
+            PeerName {
+                role: Role::Client,
+                name: "test".into(),
+            },
             Outlet::Test(parking_lot::Mutex::default(), newest),
             None,
         )
@@ -519,7 +564,10 @@ mod tests {
     #[tokio::test]
     async fn update_limit_allows_reads_and_is_freed_by_a_reply() {
         let client = Client::test(1);
-        let max = InFlightMax { requests: 1, bytes: 100 };
+        let max = InFlightMax {
+            requests: 1,
+            bytes: 100,
+        };
         let ticket = client.admit(1, 60, RequestClass::Update, max).await.unwrap();
         assert!(client.admit(2, 60, RequestClass::Update, max).await.is_none());
         drop(client.admit(3, 60, RequestClass::Other, max).await.unwrap());

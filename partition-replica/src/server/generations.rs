@@ -46,7 +46,10 @@ pub(super) struct Announcer {
 
 impl Announcer {
     pub(super) fn new(generations: Arc<Generations>) -> Announcer {
-        Announcer { generations, sent: AtomicU64::new(0) }
+        Announcer {
+            generations,
+            sent: AtomicU64::new(0),
+        }
     }
 
     /// Passes the list to `queue` if it has changed. On return the current list has been queued, by this call or

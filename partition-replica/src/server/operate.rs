@@ -25,8 +25,14 @@ pub fn directory(shared: &NodeContext) -> Directory {
     let known = shared.router.members();
     let group = |group: GroupId| {
         let header = shared.replicas.get(group).map(|replica| replica.view.header());
-        let applied = header.filter(|header| !header.is_quarantined).map(|header| header.applied);
-        Some(GroupMembers { group, members: known.of(group)?, applied })
+        let applied = header
+            .filter(|header| !header.is_quarantined)
+            .map(|header| header.applied);
+        Some(GroupMembers {
+            group,
+            members: known.of(group)?,
+            applied,
+        })
     };
     let nodes = shared.nodes.all().into_iter().map(|node| NodeAddress {
         number: node.number,
@@ -34,7 +40,10 @@ pub fn directory(shared: &NodeContext) -> Directory {
         region: node.region,
         address: node.address,
     });
-    Directory { groups: known.groups().into_iter().filter_map(group).collect(), nodes: nodes.collect() }
+    Directory {
+        groups: known.groups().into_iter().filter_map(group).collect(),
+        nodes: nodes.collect(),
+    }
 }
 
 /// Executes or refuses an operator's request.
@@ -58,17 +67,47 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
     match (operation, replica) {
         (Operation::Change { change, .. }, Some(replica)) => {
             tracing::info!(%group, ?change, "an operator is changing the group's members");
-            replica.mailbox.push(Input::Change { change, from_version: None, ticket });
+            replica.mailbox.push(Input::Change {
+                change,
+                from_version: None,
+                ticket,
+            });
         }
         (Operation::ChangeFrom { version, change, .. }, Some(replica)) => {
-            replica.mailbox.push(Input::Change { change, from_version: Some(version), ticket });
+            replica.mailbox.push(Input::Change {
+                change,
+                from_version: Some(version),
+                ticket,
+            });
         }
-        (Operation::Force { replica: named, incarnation, keep, .. }, Some(replica)) => {
-            replica.mailbox.push(Input::Force { named: (named, incarnation), keep, ticket });
+        (
+            Operation::Force {
+                replica: named,
+                incarnation,
+                keep,
+                ..
+            },
+            Some(replica),
+        ) => {
+            replica.mailbox.push(Input::Force {
+                named: (named, incarnation),
+                keep,
+                ticket,
+            });
         }
-        (Operation::Rebuild { replica: named, incarnation, .. }, Some(replica)) => {
+        (
+            Operation::Rebuild {
+                replica: named,
+                incarnation,
+                ..
+            },
+            Some(replica),
+        ) => {
             tracing::warn!(%group, "an operator requested a rebuild of this replica by state transfer");
-            replica.mailbox.push(Input::Rebuild { named: (named, incarnation), ticket });
+            replica.mailbox.push(Input::Rebuild {
+                named: (named, incarnation),
+                ticket,
+            });
         }
         (Operation::RaiseLevel { level, .. }, Some(replica)) => match level_blocker(shared, group, level) {
             Some(problem) => refuse(ticket, Refusal::Failed(problem)),
@@ -99,19 +138,31 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
             None,
         ) => ticket.reply(Reply::UnknownGroup { group }),
         (Operation::Leftovers { from, .. }, Some(replica)) => on_disk(shared, ticket, move |_| {
-            let found = replica.view.with_state(|store| leftovers(store, from)).filter(|_| !replica.view.is_closed());
-            found.map(|found| Operated::Leftovers(Box::new(found))).ok_or(Refusal::Quarantined)
+            let found = replica
+                .view
+                .with_state(|store| leftovers(store, from))
+                .filter(|_| !replica.view.is_closed());
+            found
+                .map(|found| Operated::Leftovers(Box::new(found)))
+                .ok_or(Refusal::Quarantined)
         }),
         (Operation::Host { .. }, _) => on_disk(shared, ticket, move |shared| shared.host(group).map(Operated::Hosted)),
         (Operation::Unhost { members, .. } | Operation::Discard { members, .. }, _) => {
-            on_disk(shared, ticket, move |shared| shared.unhost(group, members).map(|()| Operated::Unhosted));
+            on_disk(shared, ticket, move |shared| {
+                shared.unhost(group, members).map(|()| Operated::Unhosted)
+            });
         }
         (Operation::ProbeBuckets { samples }, _) => {
             let round = shared.probe_requests.lock().add(samples);
             ticket.reply(Reply::Operated(Operated::Probing(round)));
         }
         (Operation::Purge { through }, _) => {
-            on_disk(shared, ticket, |shared| shared.purge(through).map(|()| Operated::Purged).map_err(Refusal::Failed));
+            on_disk(shared, ticket, |shared| {
+                shared
+                    .purge(through)
+                    .map(|()| Operated::Purged)
+                    .map_err(Refusal::Failed)
+            });
         }
     }
 }
@@ -145,7 +196,9 @@ fn on_disk(
     work: impl FnOnce(&Arc<NodeContext>) -> Result<Operated, Refusal> + Send + 'static,
 ) {
     let Some(permit) = shared.clients.report() else {
-        return ticket.reply(Reply::Operated(Operated::Refused(Refusal::Failed("the node is busy".into()))));
+        return ticket.reply(Reply::Operated(Operated::Refused(Refusal::Failed(
+            "the node is busy".into(),
+        ))));
     };
     let shared = shared.clone();
     tokio::task::spawn_blocking(move || {
@@ -160,13 +213,32 @@ fn level_blocker(shared: &NodeContext, group: GroupId, level: Level) -> Option<S
     if level > Level::NEWEST {
         return Some(format!("this node's version supports no level above {}", Level::NEWEST));
     }
-    let members = directory(shared).groups.into_iter().find(|found| found.group == group)?.members;
-    members.members.iter().filter(|member| member.replica != shared.config.number).find_map(|member| {
-        let name = shared.nodes.get(member.replica).map_or_else(|| member.replica.to_string(), |node| node.name);
-        match shared.router.link(member.replica).and_then(|link| link.status().dialect) {
-            Some(dialect) if dialect >= level.0 => None,
-            Some(_) => Some(format!("{name} runs a version that does not support level {level}: upgrade it first")),
-            None => Some(format!("{name} is unreachable, so the levels that it supports are unknown: start it first")),
-        }
-    })
+    let members = directory(shared)
+        .groups
+        .into_iter()
+        .find(|found| found.group == group)?
+        .members;
+    members
+        .members
+        .iter()
+        .filter(|member| member.replica != shared.config.number)
+        .find_map(|member| {
+            let name = shared
+                .nodes
+                .get(member.replica)
+                .map_or_else(|| member.replica.to_string(), |node| node.name);
+            match shared
+                .router
+                .link(member.replica)
+                .and_then(|link| link.status().dialect)
+            {
+                Some(dialect) if dialect >= level.0 => None,
+                Some(_) => Some(format!(
+                    "{name} runs a version that does not support level {level}: upgrade it first"
+                )),
+                None => Some(format!(
+                    "{name} is unreachable, so the levels that it supports are unknown: start it first"
+                )),
+            }
+        })
 }

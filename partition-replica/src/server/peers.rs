@@ -103,7 +103,10 @@ enum Delivery {
 impl Outbox {
     /// Creates an empty outbox for the replica of `from`.
     pub fn new(from: GroupId) -> Outbox {
-        Outbox { from, frames: BTreeMap::new() }
+        Outbox {
+            from,
+            frames: BTreeMap::new(),
+        }
     }
 }
 
@@ -136,7 +139,16 @@ impl Router {
     pub(crate) fn new(own: ReplicaId, members: Members, clock: Clock, identities: Option<Arc<Identities>>) -> Router {
         let (mailboxes, links, asked) = (RwLock::default(), RwLock::default(), Mutex::default());
         let clocks = Mutex::new(NodeClocks::new(clock.now()));
-        Router { own, mailboxes, links, members, asked, clock, clocks, identities }
+        Router {
+            own,
+            mailboxes,
+            links,
+            members,
+            asked,
+            clock,
+            clocks,
+            identities,
+        }
     }
 
     /// Registers the link to a node.
@@ -176,8 +188,15 @@ impl Router {
 
     fn broadcast_members(&self, from: GroupId, group: GroupId, members: &Membership) {
         let mailboxes = self.mailboxes.read();
-        for mailbox in mailboxes.iter().filter(|(id, _)| **id != from && **id != group).map(|(_, mailbox)| mailbox) {
-            mailbox.push(Input::Members { group, members: members.clone() });
+        for mailbox in mailboxes
+            .iter()
+            .filter(|(id, _)| **id != from && **id != group)
+            .map(|(_, mailbox)| mailbox)
+        {
+            mailbox.push(Input::Members {
+                group,
+                members: members.clone(),
+            });
         }
     }
 
@@ -197,7 +216,11 @@ impl Router {
                 return false;
             }
             let is_new = !all.contains_key(&group);
-            let asked = all.entry(group).or_insert(MemberLookup { since: now, sent: now, wanted: now });
+            let asked = all.entry(group).or_insert(MemberLookup {
+                since: now,
+                sent: now,
+                wanted: now,
+            });
             asked.wanted = now;
             let is_due = is_new || now.duration_since(asked.sent) >= LOOKUP_INTERVAL;
             if is_due {
@@ -212,7 +235,9 @@ impl Router {
     }
 
     fn ask_all(&self, group: GroupId) {
-        let Some(asker) = self.mailboxes.read().keys().next().copied() else { return };
+        let Some(asker) = self.mailboxes.read().keys().next().copied() else {
+            return;
+        };
         let nodes: Vec<ReplicaId> = self.links.read().keys().copied().collect();
         let mut outbox = Outbox::new(asker);
         for node in nodes {
@@ -227,7 +252,11 @@ impl Router {
         if replica == self.own {
             if let Some(mailbox) = self.mailboxes.read().get(&group) {
                 let from = (outbox.from, self.own);
-                mailbox.push(Input::Message { from, message, bytes: LOCAL_MESSAGE_BYTES });
+                mailbox.push(Input::Message {
+                    from,
+                    message,
+                    bytes: LOCAL_MESSAGE_BYTES,
+                });
             }
             return;
         }
@@ -262,7 +291,11 @@ impl Router {
     fn send(&self, from: GroupId, (to, is_bulk): (ReplicaId, bool), frame: Bytes) {
         // Frames may be lost: the protocol resends unanswered messages.
         if let Some(link) = self.links.read().get(&to) {
-            _ = if is_bulk { link.send_bulk(from.0.into(), frame) } else { link.send(frame) };
+            _ = if is_bulk {
+                link.send_bulk(from.0.into(), frame)
+            } else {
+                link.send(frame)
+            };
         }
     }
 
@@ -320,7 +353,14 @@ impl Router {
             let mailboxes = self.mailboxes.read();
             match mailboxes.get(&to) {
                 // For a message from another group, the core checks that the group has a voter on that node.
-                Some(mailbox) => burst.push(mailbox, Input::Message { from: (sender, from), message, bytes: len }),
+                Some(mailbox) => burst.push(
+                    mailbox,
+                    Input::Message {
+                        from: (sender, from),
+                        message,
+                        bytes: len,
+                    },
+                ),
                 None => self.redirect(to, (sender, from), &message),
             }
         }
@@ -371,16 +411,27 @@ mod tests {
     fn frame_delivers_its_messages_to_their_groups_in_order() {
         let (router, mailbox) = router();
         let mut outbox = Outbox::new(GroupId(7));
-        let message = |round| Message::Campaign { ballot: Ballot { round, owner: None } };
+        let message = |round| Message::Campaign {
+            ballot: Ballot { round, owner: None },
+        };
         for round in 1..=3 {
             router.post(&mut outbox, (GroupId(1), ReplicaId(2)), message(round));
         }
         router.post(&mut outbox, (GroupId(2), ReplicaId(2)), message(4));
         let frame = outbox.frames.remove(&(ReplicaId(2), false)).unwrap().take();
-        assert_eq!(router.deliver(ReplicaId(9), frame.clone(), &mut Burst::default()), Some(Delivery::Done));
+        assert_eq!(
+            router.deliver(ReplicaId(9), frame.clone(), &mut Burst::default()),
+            Some(Delivery::Done)
+        );
         let from = (GroupId(7), ReplicaId(9));
-        assert_eq!(messages(&mailbox), [(from, message(1)), (from, message(2)), (from, message(3))]);
-        assert_eq!(router.deliver(ReplicaId(9), frame.slice(..frame.len() - 1), &mut Burst::default()), None);
+        assert_eq!(
+            messages(&mailbox),
+            [(from, message(1)), (from, message(2)), (from, message(3))]
+        );
+        assert_eq!(
+            router.deliver(ReplicaId(9), frame.slice(..frame.len() - 1), &mut Burst::default()),
+            None
+        );
     }
 
     #[test]
@@ -395,7 +446,10 @@ mod tests {
     #[test]
     fn replicas_of_a_node_tell_each_other_who_belongs_to_a_group_once() {
         let (router, mailbox) = router();
-        let members = Membership { version: 4, ..Membership::genesis(&[ReplicaId(7)]) };
+        let members = Membership {
+            version: 4,
+            ..Membership::genesis(&[ReplicaId(7)])
+        };
         router.learn_members(GroupId(2), GroupId(3), &members);
         router.learn_members(GroupId(2), GroupId(3), &members);
         // A group's own members it knows from its log.

@@ -46,7 +46,10 @@ const CONTENT_BYTES: usize = 4096;
 /// Serves a client until it disconnects or violates the protocol.
 pub async fn serve(shared: &Arc<NodeContext>, client: &Arc<Client>, mut receiver: FrameReceiver) {
     let limits = &shared.config.limits;
-    let max = InFlightMax { requests: limits.client_requests_max, bytes: limits.client_request_bytes_max };
+    let max = InFlightMax {
+        requests: limits.client_requests_max,
+        bytes: limits.client_request_bytes_max,
+    };
     let mut frames = Vec::new();
     loop {
         match receiver.recv_many(&mut frames, RECEIVE_FRAMES_MAX).await {
@@ -138,17 +141,32 @@ fn weight(request: &Request, frame_bytes: usize) -> u32 {
 /// The estimated size of a large reply; zero for requests with small replies.
 fn reply_bytes(request: &Request) -> usize {
     match request {
-        Request::Read { op: ReadOp::ReadDir { limit, plus, .. }, .. } => {
+        Request::Read {
+            op: ReadOp::ReadDir { limit, plus, .. },
+            ..
+        } => {
             let entries = usize::try_from(*limit).unwrap_or(usize::MAX).min(ENTRIES_MAX);
             entries * if *plus { ENTRY_BYTES + ATTR_BYTES } else { ENTRY_BYTES }
         }
-        Request::Read { op: ReadOp::Sorted { page, .. }, .. } => {
+        Request::Read {
+            op: ReadOp::Sorted { page, .. },
+            ..
+        } => {
             let entries = usize::try_from(page.limit).unwrap_or(usize::MAX).min(ENTRIES_MAX);
             entries * (ENTRY_BYTES + ATTR_BYTES + metadata::wire::publish::PAGE_XATTR_BYTES / ENTRIES_MAX)
         }
-        Request::Read { op: ReadOp::Content { .. } | ReadOp::Layout { .. }, .. } => CONTENT_BYTES,
-        Request::Read { op: ReadOp::At { .. } | ReadOp::Snapshots | ReadOp::Names { .. }, .. } => CONTENT_BYTES,
-        Request::Read { op: ReadOp::Touched { .. }, .. } => metadata::rows::history::index::PAGE_ITEMS * ENTRY_BYTES,
+        Request::Read {
+            op: ReadOp::Content { .. } | ReadOp::Layout { .. },
+            ..
+        } => CONTENT_BYTES,
+        Request::Read {
+            op: ReadOp::At { .. } | ReadOp::Snapshots | ReadOp::Names { .. },
+            ..
+        } => CONTENT_BYTES,
+        Request::Read {
+            op: ReadOp::Touched { .. },
+            ..
+        } => metadata::rows::history::index::PAGE_ITEMS * ENTRY_BYTES,
         Request::Read { .. }
         | Request::OpenSession { .. }
         | Request::CloseSession { .. }
@@ -246,7 +264,12 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
                 tracing::warn!(peer = client.name(), "refused an update: {why}");
                 shared.audit.note_refusal(client, "update", why);
                 let (outcome, position) = (Err(OpError::Errno(Errno::NotPermitted)), Position::default());
-                return ticket.reply(Reply::Updated { outcome, position, is_noted: false, elsewhere: Vec::new() });
+                return ticket.reply(Reply::Updated {
+                    outcome,
+                    position,
+                    is_noted: false,
+                    elsewhere: Vec::new(),
+                });
             }
             if let Some(group) = unknown_group(shared, &command) {
                 // While the lookup runs the client may retry. Once it has failed, the group counts as nonexistent.
@@ -254,16 +277,37 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
                     return ticket.reply(unavailable(group, "no node has reported the group's members yet"));
                 }
                 let (outcome, position) = (Err(OpError::Errno(Errno::Invalid)), Position::default());
-                return ticket.reply(Reply::Updated { outcome, position, is_noted: false, elsewhere: Vec::new() });
+                return ticket.reply(Reply::Updated {
+                    outcome,
+                    position,
+                    is_noted: false,
+                    elsewhere: Vec::new(),
+                });
             }
-            to_thread(shared, group, ticket, burst, |ticket| Input::Submit { command: Arc::new(command), ticket });
+            to_thread(shared, group, ticket, burst, |ticket| Input::Submit {
+                command: Arc::new(command),
+                ticket,
+            });
         }
-        Request::Read { group, session, clock, linearizable, op } => {
+        Request::Read {
+            group,
+            session,
+            clock,
+            linearizable,
+            op,
+        } => {
             ticket.audit = shared.audit.is_on().then(|| shared.audit.clone());
             let patience = u64::try_from(shared.config.timeouts.parked_read.as_nanos()).unwrap_or(u64::MAX);
             let deadline = shared.clock.now() + patience;
             let (index, effects) = (clock.index(group), clock.effects(group));
-            let read = |ticket| PendingRead { ticket, session, index, effects, op, deadline };
+            let read = |ticket| PendingRead {
+                ticket,
+                session,
+                index,
+                effects,
+                op,
+                deadline,
+            };
             if linearizable {
                 to_thread(shared, group, ticket, burst, |ticket| Input::Linearize(read(ticket)));
             } else if let Some((group, ticket)) = find(shared, group, ticket) {
@@ -298,14 +342,22 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
             shared.leases.lock().note_holding(shared.clock.now(), holding);
             ticket.reply(Reply::Alive);
         }
-        Request::Traffic { session, label, read_bytes, written_bytes } => {
+        Request::Traffic {
+            session,
+            label,
+            read_bytes,
+            written_bytes,
+        } => {
             shared.labels.on_open(session, ticket.client(), &label);
             shared.traffic.lock().add(read_bytes, written_bytes);
             ticket.reply(Reply::Alive);
         }
         Request::ReportWriters(report) => {
             let is_tenant = ticket.client().admission().is_some();
-            shared.writers.lock().add(shared.clock.uptime_ms() / 1000, &report, is_tenant);
+            shared
+                .writers
+                .lock()
+                .add(shared.clock.uptime_ms() / 1000, &report, is_tenant);
             ticket.reply(Reply::Alive);
         }
         Request::ReportReads(mut reads) => {
@@ -361,7 +413,12 @@ fn objection(shared: &NodeContext, client: &Client, command: &Command) -> Option
     }
     // An older client would write the topology back without the parts that it does not know, such as cache nodes or
     // revocations.
-    let level = || shared.replicas.get(GroupId::GLOBAL).map(|global| global.view.header().level);
+    let level = || {
+        shared
+            .replicas
+            .get(GroupId::GLOBAL)
+            .map(|global| global.view.header().level)
+    };
     let is_outdated = touches(command, key_topology()) && level().is_some_and(|level| !client.knows(level));
     is_outdated.then_some("the client's version is too old to change the topology; upgrade it")
 }
@@ -369,7 +426,11 @@ fn objection(shared: &NodeContext, client: &Client, command: &Command) -> Option
 /// True if the command declares this key of the global group in its footprint. An update with a false footprint is
 /// refused later.
 fn touches(command: &Command, global: Key) -> bool {
-    command.footprint(GroupId::GLOBAL).unwrap_or_default().iter().any(|(key, _)| *key == global)
+    command
+        .footprint(GroupId::GLOBAL)
+        .unwrap_or_default()
+        .iter()
+        .any(|(key, _)| *key == global)
 }
 
 /// Finds a destination or placement that is not known here, perhaps because it was founded recently. Nothing may be
@@ -381,7 +442,13 @@ fn unknown_group(shared: &NodeContext, command: &Command) -> Option<GroupId> {
         _ => None,
     };
     let named = command.groups().find(is_unknown);
-    named.or_else(|| if command.is_multi_group() { None } else { placed().filter(is_unknown) })
+    named.or_else(|| {
+        if command.is_multi_group() {
+            None
+        } else {
+            placed().filter(is_unknown)
+        }
+    })
 }
 
 /// Returns the group's replica with the ticket, or answers `UnknownGroup` if this node has no such replica.
@@ -419,9 +486,17 @@ mod tests {
 
     #[tokio::test]
     async fn client_that_reads_slower_than_it_asks_must_wait() {
-        let limits = Limits { client_queue_frames_max: 4, ..Limits::default() };
+        let limits = Limits {
+            client_queue_frames_max: 4,
+            ..Limits::default()
+        };
         let client = Client::test(1);
-        let alive = |request| client.push(&ToClient::Reply { request, body: Reply::Alive });
+        let alive = |request| {
+            client.push(&ToClient::Reply {
+                request,
+                body: Reply::Alive,
+            })
+        };
         alive(1);
         alive(2);
         let within = |limit| tokio::time::timeout(limit, drain(&client, &limits));

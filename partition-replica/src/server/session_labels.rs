@@ -32,7 +32,12 @@ struct SessionOwner {
 impl SessionOwner {
     fn new(client: &Client, label: String) -> SessionOwner {
         let is_older = !client.knows(SURVIVAL_LEVEL);
-        SessionOwner { client: client.name().to_owned(), label, heard: Instant::now(), is_older }
+        SessionOwner {
+            client: client.name().to_owned(),
+            label,
+            heard: Instant::now(),
+            is_older,
+        }
     }
 }
 
@@ -71,7 +76,9 @@ impl SessionLabels {
         let sessions = self.sessions.lock();
         for command in commands {
             let session = u64::from_str_radix(&command.session, 16).ok().map(SessionId);
-            let Some(owner) = session.and_then(|session| sessions.get(&session)) else { continue };
+            let Some(owner) = session.and_then(|session| sessions.get(&session)) else {
+                continue;
+            };
             command.client = Some(owner.client.clone());
             command.label = Some(owner.label.clone()).filter(|label| !label.is_empty());
         }
@@ -86,8 +93,13 @@ impl SessionLabels {
             silence_ms: owner.heard.elapsed().as_millis() as u64,
             is_older: owner.is_older,
         };
-        let mut all: Vec<_> =
-            self.sessions.lock().iter().filter(|(_, owner)| !owner.label.is_empty()).map(status).collect();
+        let mut all: Vec<_> = self
+            .sessions
+            .lock()
+            .iter()
+            .filter(|(_, owner)| !owner.label.is_empty())
+            .map(status)
+            .collect();
         all.sort_by_key(|session| session.silence_ms);
         all.truncate(LISTED_MAX);
         all
@@ -110,14 +122,26 @@ mod tests {
     fn command_is_named_after_its_session_s_client_however_many_there_are() {
         let (labels, client) = (SessionLabels::default(), &Client::test(1));
         labels.on_keep_alive(SessionId(0xb), client);
-        assert_eq!(labels.on_open(SessionId(0xa), client, &"x".repeat(300)).len(), LABEL_CHARS_MAX);
+        assert_eq!(
+            labels.on_open(SessionId(0xa), client, &"x".repeat(300)).len(),
+            LABEL_CHARS_MAX
+        );
         labels.on_keep_alive(SessionId(0xa), client);
-        let of = |session: u64| UnfinishedStatus { session: SessionId(session).to_string(), ..Default::default() };
+        let of = |session: u64| UnfinishedStatus {
+            session: SessionId(session).to_string(),
+            ..Default::default()
+        };
         let mut commands = [of(0xa), of(0xb), of(0xc)];
         labels.name(&mut commands);
         let [a, b, c] = &commands;
-        assert_eq!((a.client.as_deref(), a.label.as_deref()), (Some("test"), Some(&*"x".repeat(LABEL_CHARS_MAX))));
-        assert_eq!((b.client.as_deref(), b.label.as_deref(), c.client.as_deref()), (Some("test"), None, None));
+        assert_eq!(
+            (a.client.as_deref(), a.label.as_deref()),
+            (Some("test"), Some(&*"x".repeat(LABEL_CHARS_MAX)))
+        );
+        assert_eq!(
+            (b.client.as_deref(), b.label.as_deref(), c.client.as_deref()),
+            (Some("test"), None, None)
+        );
         for session in 0..2 * SESSIONS_MAX as u64 {
             labels.on_keep_alive(SessionId(1 << 40 | session), client);
         }

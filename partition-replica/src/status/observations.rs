@@ -68,7 +68,10 @@ impl Observations {
     /// The status of the bucket of this node's region, if the node is that bucket's warden.
     pub(crate) fn own_bucket(&self) -> Option<BucketStatus> {
         let own = self.buckets.iter().find(|report| report.is_own && report.is_warden)?;
-        Some(BucketStatus { region: own.region.clone(), problem: own.problem.clone() })
+        Some(BucketStatus {
+            region: own.region.clone(),
+            problem: own.problem.clone(),
+        })
     }
 }
 

@@ -19,8 +19,10 @@ pub(crate) fn of_core(core: &multicast::Core, now: multicast::Time) -> GroupStat
         RoleName::Primary => ReplicaRole::Primary,
     };
 
-    let lag =
-        status.followers.iter().map(|follower| (follower.replica.0, status.last.0.saturating_sub(follower.matched.0)));
+    let lag = status
+        .followers
+        .iter()
+        .map(|follower| (follower.replica.0, status.last.0.saturating_sub(follower.matched.0)));
     let members = status.membership.members.iter().map(|member| MemberStatus {
         node: member.replica.0,
         role: member.role.into(),
@@ -48,12 +50,22 @@ pub(crate) fn of_core(core: &multicast::Core, now: multicast::Time) -> GroupStat
         lag: lag.collect(),
         time_ns: core.order().clock().0,
         held_count: held.len(),
-        held: held.iter().take(HELD_MAX).map(|held| of_held(held, &unfinished, now)).collect(),
-        unfinished: unfinished.iter().map(|unfinished| of_unfinished(unfinished, now)).collect(),
+        held: held
+            .iter()
+            .take(HELD_MAX)
+            .map(|held| of_held(held, &unfinished, now))
+            .collect(),
+        unfinished: unfinished
+            .iter()
+            .map(|unfinished| of_unfinished(unfinished, now))
+            .collect(),
         silent_groups: status
             .silent_groups
             .iter()
-            .map(|&(group, since)| SilentGroup { group: group.0, elapsed_ms: now.ms_since(since) })
+            .map(|&(group, since)| SilentGroup {
+                group: group.0,
+                elapsed_ms: now.ms_since(since),
+            })
             .collect(),
         sessions: core.order().sessions().count(),
         skipped: core.order().skipped().iter().map(|index| index.0).collect(),
@@ -67,8 +79,13 @@ fn of_held(held: &Unfinished, unfinished: &[Unfinished], now: multicast::Time) -
         Wait::Conflict(id) => unfinished.iter().find(|unfinished| unfinished.id == *id),
         _ => None,
     });
-    let waiting_for = blocker.map(|blocker| of_unfinished(blocker, now).waiting_for).unwrap_or_default();
-    UnfinishedStatus { waiting_for, ..of_unfinished(held, now) }
+    let waiting_for = blocker
+        .map(|blocker| of_unfinished(blocker, now).waiting_for)
+        .unwrap_or_default();
+    UnfinishedStatus {
+        waiting_for,
+        ..of_unfinished(held, now)
+    }
 }
 
 fn of_unfinished(unfinished: &Unfinished, now: multicast::Time) -> UnfinishedStatus {

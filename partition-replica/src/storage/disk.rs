@@ -90,17 +90,30 @@ impl RealDisk {
                 fs::remove_file(entry.path())?;
             }
         }
-        Ok(RealDisk { folder, is_read_only: false, prepared: Mutex::default() })
+        Ok(RealDisk {
+            folder,
+            is_read_only: false,
+            prepared: Mutex::default(),
+        })
     }
 
     /// Opens an existing folder for reading only.
     pub fn read_only(folder: PathBuf) -> RealDisk {
-        RealDisk { folder, is_read_only: true, prepared: Mutex::default() }
+        RealDisk {
+            folder,
+            is_read_only: true,
+            prepared: Mutex::default(),
+        }
     }
 
     fn file(&self, name: &str, file: File, len: u64) -> Arc<dyn DiskFile> {
         let path = self.folder.join(name);
-        Arc::new(RealFile { file, direct: Mutex::new(DirectIo::Unknown(path.clone())), path, len })
+        Arc::new(RealFile {
+            file,
+            direct: Mutex::new(DirectIo::Unknown(path.clone())),
+            path,
+            len,
+        })
     }
 
     fn unfinished(&self, name: &str) -> PathBuf {
@@ -111,7 +124,12 @@ impl RealDisk {
     /// flush need not also update the file system's record of unwritten extents.
     fn blank(&self, name: &str, len: u64) -> io::Result<File> {
         let path = self.unfinished(name);
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)?;
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(path)?;
         let mut offset = 0;
         while offset < len {
             let part = ZEROS.len().min(usize::try_from(len - offset).unwrap_or(usize::MAX));
@@ -157,7 +175,10 @@ impl Disk for RealDisk {
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let file = OpenOptions::new().read(true).write(!self.is_read_only).open(self.folder.join(name))?;
+        let file = OpenOptions::new()
+            .read(true)
+            .write(!self.is_read_only)
+            .open(self.folder.join(name))?;
         let len = file.metadata()?.len();
         Ok(self.file(name, file, len))
     }
@@ -219,12 +240,14 @@ impl DiskFile for RealFile {
     fn has_on_disk(&self, offset: u64, bytes: &[u8]) -> bool {
         let before = (offset % BLOCK as u64) as usize;
         let mut room = AlignedBuffer::default();
-        let found = room.take((before + bytes.len()).next_multiple_of(BLOCK)).and_then(|found| {
-            let flags = OFlags::DIRECT.bits().cast_signed();
-            let file = OpenOptions::new().read(true).custom_flags(flags).open(&self.path)?;
-            file.read_exact_at(found, offset - before as u64)?;
-            Ok(found[before..].starts_with(bytes))
-        });
+        let found = room
+            .take((before + bytes.len()).next_multiple_of(BLOCK))
+            .and_then(|found| {
+                let flags = OFlags::DIRECT.bits().cast_signed();
+                let file = OpenOptions::new().read(true).custom_flags(flags).open(&self.path)?;
+                file.read_exact_at(found, offset - before as u64)?;
+                Ok(found[before..].starts_with(bytes))
+            });
         found.unwrap_or(false)
     }
 }
@@ -235,8 +258,12 @@ impl DirectIo {
         if let DirectIo::Unknown(path) = self {
             let flags = (OFlags::DIRECT | OFlags::DSYNC).bits().cast_signed();
             let opened = OpenOptions::new().write(true).custom_flags(flags).open(path);
-            *self = opened
-                .map_or(DirectIo::Closed, |file| DirectIo::Open(DirectFile { file, room: AlignedBuffer::default() }));
+            *self = opened.map_or(DirectIo::Closed, |file| {
+                DirectIo::Open(DirectFile {
+                    file,
+                    room: AlignedBuffer::default(),
+                })
+            });
         }
         let DirectIo::Open(direct) = self else { return Ok(false) };
         match direct.write(offset, bytes, padded) {
@@ -266,7 +293,9 @@ impl AlignedBuffer {
             self.0.resize(len + BLOCK, 0);
         }
         let start = self.0.as_ptr().align_offset(BLOCK);
-        self.0.get_mut(start..start.saturating_add(len)).ok_or_else(|| Errno::INVAL.into())
+        self.0
+            .get_mut(start..start.saturating_add(len))
+            .ok_or_else(|| Errno::INVAL.into())
     }
 }
 
@@ -302,9 +331,15 @@ mod tests {
         };
         assert_eq!(begin(&*disk.open("a").unwrap()), (*b"old\0", BLOCK as u64));
         // Prepared is another length.
-        assert_eq!(begin(&*disk.create("a", b"one", 2 * BLOCK as u64).unwrap()), (*b"one\0", 2 * BLOCK as u64));
+        assert_eq!(
+            begin(&*disk.create("a", b"one", 2 * BLOCK as u64).unwrap()),
+            (*b"one\0", 2 * BLOCK as u64)
+        );
         disk.prepare("a", 3 * BLOCK as u64).unwrap();
-        assert_eq!(begin(&*disk.create("a", b"two", 3 * BLOCK as u64).unwrap()), (*b"two\0", 3 * BLOCK as u64));
+        assert_eq!(
+            begin(&*disk.create("a", b"two", 3 * BLOCK as u64).unwrap()),
+            (*b"two\0", 3 * BLOCK as u64)
+        );
         assert_eq!(disk.list().unwrap(), ["a"]);
     }
 

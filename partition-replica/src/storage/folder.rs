@@ -29,8 +29,19 @@ const FORMAT: u32 = 5;
 /// The newest format that this program opens.
 const FORMAT_MAX: u32 = 12;
 const _: () = assert!(
-    matches!((FORMAT, wal::FORMAT, RECORD_VERSION, order::rows::ROW_VERSION, row_codec::ROW_VERSION), (5, 2, 2, 4, 1))
-        && matches!((codec::VERSION, codec::OUTCOME_VERSION, codec::CONTRIBUTION_VERSION), (1, 2, 2)),
+    matches!(
+        (
+            FORMAT,
+            wal::FORMAT,
+            RECORD_VERSION,
+            order::rows::ROW_VERSION,
+            row_codec::ROW_VERSION
+        ),
+        (5, 2, 2, 4, 1)
+    ) && matches!(
+        (codec::VERSION, codec::OUTCOME_VERSION, codec::CONTRIBUTION_VERSION),
+        (1, 2, 2)
+    ),
     "these formats exist on disks and must stay readable: add a new version at a new level instead of changing one"
 );
 const _: () = assert!(FORMAT_MAX == format_of(Level::NEWEST), "each level has its format");
@@ -63,8 +74,15 @@ impl Stamp {
     /// The stamp file's text. Only a later disk has an incarnation line, so that a program without incarnations refuses
     /// it instead of mistaking it for a founding disk.
     fn text(&self, format: u32, incarnation: Incarnation) -> String {
-        let Stamp { cluster, authority, node } = self;
-        let mut text = format!("{TITLE}{format}\ncluster {cluster}\nauthority {authority}\nnode {}\n", node.0);
+        let Stamp {
+            cluster,
+            authority,
+            node,
+        } = self;
+        let mut text = format!(
+            "{TITLE}{format}\ncluster {cluster}\nauthority {authority}\nnode {}\n",
+            node.0
+        );
         if incarnation != Incarnation::GENESIS {
             text.push_str(&format!("{INCARNATION}{:016x}\n", incarnation.0));
         }
@@ -89,15 +107,22 @@ impl Stamp {
     fn refused(&self, path: &Path, found: &[u8]) -> Error {
         let found = String::from_utf8_lossy(found);
         let path = path.into();
-        let format = found.strip_prefix(TITLE).and_then(|rest| rest.lines().next()?.parse().ok());
+        let format = found
+            .strip_prefix(TITLE)
+            .and_then(|rest| rest.lines().next()?.parse().ok());
         match format {
-            Some(format) if !(FORMAT..=FORMAT_MAX).contains(&format) => {
-                Error::OtherFormat { path, found: format, spoken: FORMAT_MAX }
-            }
+            Some(format) if !(FORMAT..=FORMAT_MAX).contains(&format) => Error::OtherFormat {
+                path,
+                found: format,
+                spoken: FORMAT_MAX,
+            },
             _ => {
                 let expected = self.text(format.unwrap_or(FORMAT), Incarnation::GENESIS);
-                let problem =
-                    format!("the stamp says \"{}\", but this node is \"{}\"", shown(&found), shown(&expected));
+                let problem = format!(
+                    "the stamp says \"{}\", but this node is \"{}\"",
+                    shown(&found),
+                    shown(&expected)
+                );
                 Error::ForeignData { path, problem }
             }
         }
@@ -122,12 +147,19 @@ impl FolderLock {
     /// Locks an existing directory; fails if another process holds the lock.
     pub fn take(path: &Path) -> Result<FolderLock> {
         let lock_path = path.join("lock");
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(&lock_path);
+        let lock = OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(&lock_path);
         let lock = lock.map_err(Error::file(&lock_path))?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(FolderLock(lock)),
             Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::Locked { path: path.into() }),
-            Err(error) => Err(Error::File { path: lock_path, source: error.into() }),
+            Err(error) => Err(Error::File {
+                path: lock_path,
+                source: error.into(),
+            }),
         }
     }
 }
@@ -150,7 +182,13 @@ impl DataFolder {
         }
         let lock = FolderLock::take(path)?;
         let (format, incarnation) = (AtomicU32::new(FORMAT), Incarnation::GENESIS);
-        let mut folder = DataFolder { path: path.into(), stamp: stamp.clone(), format, incarnation, _lock: lock };
+        let mut folder = DataFolder {
+            path: path.into(),
+            stamp: stamp.clone(),
+            format,
+            incarnation,
+            _lock: lock,
+        };
         let (format, incarnation) = folder.check_stamp(stamp, first_start)?;
         (folder.format, folder.incarnation) = (AtomicU32::new(format), incarnation);
         // Only now is the directory known to be ours. Reading the log would bypass the volume's file permissions.
@@ -179,7 +217,8 @@ impl DataFolder {
             return Ok(());
         }
         let path = self.path.join("stamp");
-        self.write_stamp(&path, &self.stamp.text(format, self.incarnation)).map_err(Error::file(&path))?;
+        self.write_stamp(&path, &self.stamp.text(format, self.incarnation))
+            .map_err(Error::file(&path))?;
         self.format.store(format, Ordering::Relaxed);
         tracing::info!(format, %level, "data format raised; older versions can no longer open this directory");
         Ok(())
@@ -218,22 +257,32 @@ impl DataFolder {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 if self.log().exists() || self.state().exists() {
                     let problem = "the directory contains data, but no stamp that identifies its owner".into();
-                    return Err(Error::ForeignData { path: self.path.clone(), problem });
+                    return Err(Error::ForeignData {
+                        path: self.path.clone(),
+                        problem,
+                    });
                 }
                 // `NewDisk` overrides the marker, which may have been copied back.
                 let incarnation = match first_start {
                     FirstStart::NewDisk => draw_incarnation(),
                     FirstStart::Founding => Incarnation::GENESIS,
                     FirstStart::No if marker.exists() => Incarnation::GENESIS,
-                    FirstStart::No => return Err(Error::NotInitialised { path: self.path.clone() }),
+                    FirstStart::No => {
+                        return Err(Error::NotInitialised {
+                            path: self.path.clone(),
+                        });
+                    }
                 };
-                self.write_stamp(&path, &stamp.text(FORMAT, incarnation)).map_err(Error::file(&path))?;
+                self.write_stamp(&path, &stamp.text(FORMAT, incarnation))
+                    .map_err(Error::file(&path))?;
                 (FORMAT, incarnation)
             }
             Err(source) => return Err(Error::File { path, source }),
         };
         match fs::remove_file(&marker) {
-            Ok(()) => File::open(&self.path).and_then(|folder| folder.sync_all()).map_err(Error::file(&marker))?,
+            Ok(()) => File::open(&self.path)
+                .and_then(|folder| folder.sync_all())
+                .map_err(Error::file(&marker))?,
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(source) => return Err(Error::File { path: marker, source }),
         }
@@ -268,7 +317,11 @@ mod tests {
     use super::*;
 
     fn stamp(cluster: &str, authority: &str, node: u32) -> Stamp {
-        Stamp { cluster: cluster.into(), authority: authority.into(), node: ReplicaId(node) }
+        Stamp {
+            cluster: cluster.into(),
+            authority: authority.into(),
+            node: ReplicaId(node),
+        }
     }
 
     #[test]
@@ -293,7 +346,10 @@ mod tests {
         drop(held);
         assert!(matches!(open("c", "a", 2), Err(Error::ForeignData { .. })));
         assert!(matches!(open("d", "a", 1), Err(Error::ForeignData { .. })));
-        assert!(matches!(open("c", "b", 1), Err(Error::ForeignData { .. })), "same name, another authority");
+        assert!(
+            matches!(open("c", "b", 1), Err(Error::ForeignData { .. })),
+            "same name, another authority"
+        );
         assert!(open("c", "a", 1).is_ok());
         fs::create_dir(folder.path().join("log")).unwrap();
         fs::remove_file(folder.path().join("stamp")).unwrap();
@@ -320,10 +376,22 @@ mod tests {
         fs::create_dir(&folder).unwrap();
         assert!(matches!(open(FirstStart::No), Err(Error::NotInitialised { .. })));
         let first = open(FirstStart::NewDisk).unwrap();
-        assert_ne!(first, Incarnation::GENESIS, "a disk formatted later is not one of the founding");
+        assert_ne!(
+            first,
+            Incarnation::GENESIS,
+            "a disk formatted later is not one of the founding"
+        );
         assert_eq!(open(FirstStart::No).unwrap(), first);
-        assert_eq!(open(FirstStart::NewDisk).unwrap(), first, "the directory is formatted once");
-        assert_eq!(open(FirstStart::Founding).unwrap(), first, "nor does it become one later");
+        assert_eq!(
+            open(FirstStart::NewDisk).unwrap(),
+            first,
+            "the directory is formatted once"
+        );
+        assert_eq!(
+            open(FirstStart::Founding).unwrap(),
+            first,
+            "nor does it become one later"
+        );
         // Lost again, and a backup of the marker with it: the operator says that the disk is new.
         fs::remove_dir_all(&folder).unwrap();
         fs::create_dir(&folder).unwrap();
@@ -349,7 +417,11 @@ mod tests {
                 matches!(refused, Error::OtherFormat { found, spoken: FORMAT_MAX, .. } if found == format),
                 "{refused}"
             );
-            assert_eq!(refused.class(), crate::ErrorClass::Caller, "nothing is damaged, so nothing may be set aside");
+            assert_eq!(
+                refused.class(),
+                crate::ErrorClass::Caller,
+                "nothing is damaged, so nothing may be set aside"
+            );
             assert_eq!(fs::read_to_string(&path).unwrap(), other);
         }
     }
@@ -361,7 +433,11 @@ mod tests {
         let written = || fs::read_to_string(folder.path().join("stamp")).unwrap();
         let opened = open(FirstStart::NewDisk);
         opened.note_level(Level::FIRST).unwrap();
-        assert!(written().contains("\nformat 5\n"), "the first release can open the format: {}", written());
+        assert!(
+            written().contains("\nformat 5\n"),
+            "the first release can open the format: {}",
+            written()
+        );
         opened.note_level(Level::NEWEST).unwrap();
         let raised = written();
         assert!(raised.contains(&format!("\nformat {FORMAT_MAX}\n")), "{raised}");
@@ -380,7 +456,13 @@ mod tests {
         drop(open().unwrap());
         let path = folder.path().join("stamp");
         let good = fs::read_to_string(&path).unwrap();
-        for end in ["incarnation 0000000000000000\n", "incarnation 12\n", "incarnation \n", "incarnation", "x"] {
+        for end in [
+            "incarnation 0000000000000000\n",
+            "incarnation 12\n",
+            "incarnation \n",
+            "incarnation",
+            "x",
+        ] {
             let start = stamp("c", "a", 1).text(FORMAT, Incarnation::GENESIS);
             fs::write(&path, format!("{start}{end}")).unwrap();
             assert!(matches!(open(), Err(Error::ForeignData { .. })), "{end}");

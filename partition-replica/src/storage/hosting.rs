@@ -45,14 +45,19 @@ impl Hosting {
     /// Loads the record; it is empty if the file is missing or belongs to another disk.
     pub fn open(path: PathBuf, disk: Incarnation) -> Result<Hosting> {
         let found: Option<HostingFile> = sealed::read(&path)?;
-        let fresh = || HostingFile { disk: disk.0, groups: BTreeMap::new() };
+        let fresh = || HostingFile {
+            disk: disk.0,
+            groups: BTreeMap::new(),
+        };
         let file = found.filter(|file| file.disk == disk.0).unwrap_or_else(fresh);
         Ok(Hosting { path, file })
     }
 
     /// The hosted groups and their replicas' incarnations. Configured replicas usually have the disk's.
     pub fn groups(&self, config: &NodeConfig, disk: Incarnation) -> BTreeMap<GroupId, Incarnation> {
-        let founded = config.local_groups().filter_map(|group| Some((group.id, group.incarnation_on(disk)?)));
+        let founded = config
+            .local_groups()
+            .filter_map(|group| Some((group.id, group.incarnation_on(disk)?)));
         let mut groups: BTreeMap<GroupId, Incarnation> = founded.collect();
         for (&group, hosted) in &self.file.groups {
             match *hosted {
@@ -65,7 +70,11 @@ impl Hosting {
 
     /// The groups whose replicas were removed.
     pub fn gone(&self) -> impl Iterator<Item = GroupId> + '_ {
-        self.file.groups.iter().filter(|(_, hosted)| **hosted == HostingEntry::Gone).map(|(&group, _)| GroupId(group))
+        self.file
+            .groups
+            .iter()
+            .filter(|(_, hosted)| **hosted == HostingEntry::Gone)
+            .map(|(&group, _)| GroupId(group))
     }
 
     /// True if the group's replica was removed.
@@ -91,7 +100,10 @@ impl Hosting {
     fn note(&mut self, group: GroupId, hosted: HostingEntry) -> Result<()> {
         let mut groups = self.file.groups.clone();
         groups.insert(group.0, hosted);
-        let file = HostingFile { disk: self.file.disk, groups };
+        let file = HostingFile {
+            disk: self.file.disk,
+            groups,
+        };
         sealed::write(&self.path, &file)?;
         self.file = file;
         Ok(())
@@ -112,6 +124,9 @@ mod tests {
         assert!(open(0).is_wanted(GroupId(3)) && !open(0).is_wanted(GroupId(4)) && !open(0).is_wanted(GroupId(5)));
         assert_eq!(open(0).gone().collect::<Vec<_>>(), [GroupId(4)]);
         assert_eq!(open(0).file.groups.len(), 2);
-        assert!(open(7).file.groups.is_empty(), "the replica's log and promises are gone");
+        assert!(
+            open(7).file.groups.is_empty(),
+            "the replica's log and promises are gone"
+        );
     }
 }

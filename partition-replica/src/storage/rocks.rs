@@ -113,7 +113,9 @@ impl Rocks {
             option_string.push_str(";allow_fallocate=false");
         }
 
-        let mut options = Options::default().get_options_from_string(option_string).map_err(failed)?;
+        let mut options = Options::default()
+            .get_options_from_string(option_string)
+            .map_err(failed)?;
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_write_buffer_manager(&buffers);
@@ -128,7 +130,9 @@ impl Rocks {
         options.set_stats_dump_period_sec(0);
 
         let names = BTreeSet::from_iter(known_families(&options, folder).into_iter().chain(wanted));
-        let families = names.iter().map(|name| ColumnFamilyDescriptor::new(name, family_options(&cache, memory_bytes)));
+        let families = names
+            .iter()
+            .map(|name| ColumnFamilyDescriptor::new(name, family_options(&cache, memory_bytes)));
         let db = Db::open_cf_descriptors(&options, folder, families).map_err(failed)?;
         Ok(Rocks::new(db, &names, cache, buffers, memory_bytes))
     }
@@ -139,7 +143,9 @@ impl Rocks {
         let mut options = Options::default();
         options.set_max_open_files(OPEN_FILES_MAX);
         let names = BTreeSet::from_iter(known_families(&options, folder));
-        let families = names.iter().map(|name| ColumnFamilyDescriptor::new(name, family_options(&cache, memory_bytes)));
+        let families = names
+            .iter()
+            .map(|name| ColumnFamilyDescriptor::new(name, family_options(&cache, memory_bytes)));
         let db = Db::open_cf_descriptors_read_only(&options, folder, families, false).map_err(failed)?;
         Ok(Rocks::new(db, &names, cache, buffers, memory_bytes))
     }
@@ -152,7 +158,12 @@ impl Rocks {
         memory_bytes: usize,
     ) -> Rocks {
         let opened = DbWithFamilies::new(db, |_| Families::default());
-        let rocks = Rocks { opened, cache, buffers, memory_bytes };
+        let rocks = Rocks {
+            opened,
+            cache,
+            buffers,
+            memory_bytes,
+        };
         families.iter().for_each(|name| rocks.keep_handle(name));
         rocks
     }
@@ -165,7 +176,9 @@ impl Rocks {
     fn keep_handle(&self, name: &str) {
         self.opened.with_dependent(|db, families| {
             if let Some(handle) = db.cf_handle(name) {
-                families.write().insert(name.into(), Arc::new(RocksFamily { db, handle }));
+                families
+                    .write()
+                    .insert(name.into(), Arc::new(RocksFamily { db, handle }));
             }
         });
     }
@@ -188,18 +201,25 @@ impl RowStore for Rocks {
     }
 
     fn create_family(&self, name: &str) -> Result<()> {
-        self.db().create_cf(name, &family_options(&self.cache, self.memory_bytes)).map_err(failed)?;
+        self.db()
+            .create_cf(name, &family_options(&self.cache, self.memory_bytes))
+            .map_err(failed)?;
         self.keep_handle(name);
         Ok(())
     }
 
     fn drop_family(&self, name: &str) -> Result<()> {
-        self.opened.with_dependent(|_, families| _ = families.write().remove(name));
+        self.opened
+            .with_dependent(|_, families| _ = families.write().remove(name));
         self.db().drop_cf(name).map_err(failed)
     }
 
     fn setting(&self, key: &str) -> Result<Option<String>> {
-        Ok(self.db().get(key).map_err(failed)?.map(|value| String::from_utf8_lossy(&value).into_owned()))
+        Ok(self
+            .db()
+            .get(key)
+            .map_err(failed)?
+            .map(|value| String::from_utf8_lossy(&value).into_owned()))
     }
 
     fn set(&self, key: &str, value: Option<&str>) -> Result<()> {
@@ -212,20 +232,33 @@ impl RowStore for Rocks {
     }
 
     fn rewrite(&self, name: &str) -> Result<Vec<PathBuf>> {
-        let family =
-            self.db().cf_handle(name).ok_or_else(|| Error::State(format!("column family {name} is missing")))?;
-        let files = self.db().live_files().map_err(failed)?.into_iter().filter(|file| file.column_family_name == name);
-        let old = files.map(|file| self.db().path().join(file.name.trim_start_matches('/'))).collect();
+        let family = self
+            .db()
+            .cf_handle(name)
+            .ok_or_else(|| Error::State(format!("column family {name} is missing")))?;
+        let files = self
+            .db()
+            .live_files()
+            .map_err(failed)?
+            .into_iter()
+            .filter(|file| file.column_family_name == name);
+        let old = files
+            .map(|file| self.db().path().join(file.name.trim_start_matches('/')))
+            .collect();
 
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        self.db().compact_range_cf_opt(&family, None::<&[u8]>, None::<&[u8]>, &options);
+        self.db()
+            .compact_range_cf_opt(&family, None::<&[u8]>, None::<&[u8]>, &options);
         Ok(old)
     }
 
     fn stats(&self) -> StateStats {
-        let live = self.db().live_files().map(|files| files.iter().map(|file| file.size as u64).sum());
+        let live = self
+            .db()
+            .live_files()
+            .map(|files| files.iter().map(|file| file.size as u64).sum());
         StateStats {
             cache_bytes: self.cache.get_usage() as u64,
             buffer_bytes: self.buffers.get_usage() as u64,
@@ -250,13 +283,21 @@ struct RocksFamily<'s> {
 
 impl Rows for RocksFamily<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        Ok(self.db.get_pinned_cf(&self.handle, key).map_err(failed)?.map(|value| value.to_vec()))
+        Ok(self
+            .db
+            .get_pinned_cf(&self.handle, key)
+            .map_err(failed)?
+            .map(|value| value.to_vec()))
     }
 
     fn scan(&self, prefix: &[u8], start: &[u8], limit: usize) -> Result<Vec<Row>> {
         let mode = IteratorMode::From(start.max(prefix), Direction::Forward);
-        let rows = self.db.iterator_cf_opt(&self.handle, range_options(prefix), mode).take(limit);
-        rows.map(|row| row.map(|(key, value)| (key.into(), value.into())).map_err(failed)).collect()
+        let rows = self
+            .db
+            .iterator_cf_opt(&self.handle, range_options(prefix), mode)
+            .take(limit);
+        rows.map(|row| row.map(|(key, value)| (key.into(), value.into())).map_err(failed))
+            .collect()
     }
 }
 
@@ -282,7 +323,10 @@ impl<'s> Family<'s> for RocksFamily<'s> {
     }
 
     fn snapshot(&self) -> Box<dyn Snapshot + 's> {
-        Box::new(RocksSnapshot { handle: self.handle.clone(), snapshot: self.db.snapshot() })
+        Box::new(RocksSnapshot {
+            handle: self.handle.clone(),
+            snapshot: self.db.snapshot(),
+        })
     }
 
     fn is_vacant(&self, prefix: &[u8]) -> bool {
@@ -295,7 +339,11 @@ impl<'s> Family<'s> for RocksFamily<'s> {
     }
 
     fn rows_estimate(&self) -> u64 {
-        self.db.property_int_value_cf(&self.handle, "rocksdb.estimate-num-keys").ok().flatten().unwrap_or_default()
+        self.db
+            .property_int_value_cf(&self.handle, "rocksdb.estimate-num-keys")
+            .ok()
+            .flatten()
+            .unwrap_or_default()
     }
 
     fn is_behind(&self) -> Result<bool> {
@@ -303,7 +351,10 @@ impl<'s> Family<'s> for RocksFamily<'s> {
             let value = self.db.property_value_cf(&self.handle, name).map_err(failed)?;
             Ok(value.and_then(|value| value.parse().ok()).unwrap_or_default())
         };
-        Ok(number("rocksdb.num-immutable-mem-table")? > 0 || number("rocksdb.num-files-at-level0")? >= LEVEL0_FILES_MAX)
+        Ok(
+            number("rocksdb.num-immutable-mem-table")? > 0
+                || number("rocksdb.num-files-at-level0")? >= LEVEL0_FILES_MAX,
+        )
     }
 }
 
@@ -319,8 +370,12 @@ impl Rows for RocksSnapshot<'_> {
 
     fn scan(&self, prefix: &[u8], start: &[u8], limit: usize) -> Result<Vec<Row>> {
         let mode = IteratorMode::From(start.max(prefix), Direction::Forward);
-        let rows = self.snapshot.iterator_cf_opt(&self.handle, range_options(prefix), mode).take(limit);
-        rows.map(|row| row.map(|(key, value)| (key.into(), value.into())).map_err(failed)).collect()
+        let rows = self
+            .snapshot
+            .iterator_cf_opt(&self.handle, range_options(prefix), mode)
+            .take(limit);
+        rows.map(|row| row.map(|(key, value)| (key.into(), value.into())).map_err(failed))
+            .collect()
     }
 }
 
@@ -330,7 +385,9 @@ impl Snapshot for RocksSnapshot<'_> {
         options.set_iterate_upper_bound(end);
         options.fill_cache(false);
         options.set_readahead_size(COPY_READAHEAD_BYTES);
-        let rows = self.snapshot.iterator_cf_opt(&self.handle, options, IteratorMode::Start);
+        let rows = self
+            .snapshot
+            .iterator_cf_opt(&self.handle, options, IteratorMode::Start);
         Box::new(rows.map(|row| row.map_err(failed)))
     }
 }
@@ -375,5 +432,8 @@ fn failed(error: rocksdb::Error) -> Error {
 
 /// True for EIO on a read, which means lost data. RocksDB reports the errno and the operation only as text.
 pub(super) fn is_unreadable(text: &str) -> bool {
-    ["While pread", "While read"].iter().any(|reading| text.contains(reading)) && text.contains("Input/output error")
+    ["While pread", "While read"]
+        .iter()
+        .any(|reading| text.contains(reading))
+        && text.contains("Input/output error")
 }

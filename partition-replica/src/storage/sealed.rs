@@ -26,15 +26,28 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     let text = match fs::read(path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(Error::File { path: path.into(), source }),
+        Err(source) => {
+            return Err(Error::File {
+                path: path.into(),
+                source,
+            });
+        }
     };
-    let damaged = |problem: String| Error::Corrupt { file: path.display().to_string(), offset: 0, problem };
-    let (content, seal) =
-        text.rfind(SEAL).map(|at| text.split_at(at)).ok_or_else(|| damaged("the checksum is missing".into()))?;
+    let damaged = |problem: String| Error::Corrupt {
+        file: path.display().to_string(),
+        offset: 0,
+        problem,
+    };
+    let (content, seal) = text
+        .rfind(SEAL)
+        .map(|at| text.split_at(at))
+        .ok_or_else(|| damaged("the checksum is missing".into()))?;
     if seal != format!("{SEAL}{:08x}\n", crc32c::crc32c(content.as_bytes())) {
         return Err(damaged("checksum mismatch".into()));
     }
-    serde_json::from_str(content).map(Some).map_err(|error| damaged(error.to_string()))
+    serde_json::from_str(content)
+        .map(Some)
+        .map_err(|error| damaged(error.to_string()))
 }
 
 #[cfg(test)]
@@ -55,7 +68,10 @@ mod tests {
             let mut bad = good.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
             fs::write(&path, bad).unwrap();
-            assert!(matches!(read::<Vec<u64>>(&path), Err(Error::Corrupt { .. })), "bit {bit}");
+            assert!(
+                matches!(read::<Vec<u64>>(&path), Err(Error::Corrupt { .. })),
+                "bit {bit}"
+            );
         }
     }
 }

@@ -118,15 +118,27 @@ impl SimDisk {
                 at = end;
             }
         }
-        let shared = DiskState { files: durable.clone(), base: durable, ..DiskState::default() };
-        SimDisk { shared: Arc::new(Mutex::new(shared)) }
+        let shared = DiskState {
+            files: durable.clone(),
+            base: durable,
+            ..DiskState::default()
+        };
+        SimDisk {
+            shared: Arc::new(Mutex::new(shared)),
+        }
     }
 
     /// Another disk with the same files.
     pub fn copy(&self) -> SimDisk {
         let files = self.shared.lock().files.clone();
-        let shared = DiskState { files: files.clone(), base: files, ..DiskState::default() };
-        SimDisk { shared: Arc::new(Mutex::new(shared)) }
+        let shared = DiskState {
+            files: files.clone(),
+            base: files,
+            ..DiskState::default()
+        };
+        SimDisk {
+            shared: Arc::new(Mutex::new(shared)),
+        }
     }
 
     /// Flips a byte, as a failing medium does.
@@ -158,7 +170,11 @@ impl Disk for SimDisk {
 
     fn prepare(&self, name: &str, _len: u64) -> io::Result<()> {
         let is_full = self.shared.lock().takes(&Fault::Create(name.into()));
-        if is_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+        if is_full {
+            Err(io::ErrorKind::StorageFull.into())
+        } else {
+            Ok(())
+        }
     }
 
     fn create(&self, name: &str, head: &[u8], len: u64) -> io::Result<Arc<dyn DiskFile>> {
@@ -168,15 +184,29 @@ impl Disk for SimDisk {
         if shared.takes(&Fault::Create(name.into())) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        SimDisk::record(&mut shared, Op::Create { name: name.into(), bytes: bytes.clone() })?;
+        SimDisk::record(
+            &mut shared,
+            Op::Create {
+                name: name.into(),
+                bytes: bytes.clone(),
+            },
+        )?;
         shared.files.insert(name.into(), bytes);
-        Ok(Arc::new(SimFile { disk: self.clone(), name: name.into(), len }))
+        Ok(Arc::new(SimFile {
+            disk: self.clone(),
+            name: name.into(),
+            len,
+        }))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let shared = self.shared.lock();
         let file = shared.files.get(name).ok_or(io::ErrorKind::NotFound)?;
-        Ok(Arc::new(SimFile { disk: self.clone(), name: name.into(), len: file.len() as u64 }))
+        Ok(Arc::new(SimFile {
+            disk: self.clone(),
+            name: name.into(),
+            len: file.len() as u64,
+        }))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -186,7 +216,11 @@ impl Disk for SimDisk {
         }
         SimDisk::record(&mut shared, Op::Remove { name: name.into() })?;
         shared.files.remove(name);
-        if shared.takes(&Fault::Remove) { Err(io::Error::other("cannot flush the directory")) } else { Ok(()) }
+        if shared.takes(&Fault::Remove) {
+            Err(io::Error::other("cannot flush the directory"))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -208,13 +242,23 @@ impl DiskFile for SimFile {
         }
         let file = shared.files.get(&self.name).ok_or(io::ErrorKind::NotFound)?;
         let offset = offset as usize;
-        buffer.copy_from_slice(file.get(offset..offset + buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?);
+        buffer.copy_from_slice(
+            file.get(offset..offset + buffer.len())
+                .ok_or(io::ErrorKind::UnexpectedEof)?,
+        );
         Ok(())
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut shared = self.disk.shared.lock();
-        SimDisk::record(&mut shared, Op::Write { name: self.name.clone(), offset, bytes: bytes.to_vec() })?;
+        SimDisk::record(
+            &mut shared,
+            Op::Write {
+                name: self.name.clone(),
+                offset,
+                bytes: bytes.to_vec(),
+            },
+        )?;
         overwrite(&mut shared.files, &self.name, offset, bytes);
         Ok(())
     }
@@ -224,16 +268,28 @@ impl DiskFile for SimFile {
         // The device has what survives a crash in which no unsynced write has begun.
         let durable = self.disk.crash(count, &mut || false);
         let mut found = vec![0; bytes.len()];
-        let read = durable.open(&self.name).and_then(|file| file.read_at(offset, &mut found));
+        let read = durable
+            .open(&self.name)
+            .and_then(|file| file.read_at(offset, &mut found));
         read.is_ok() && found == bytes
     }
 
     fn sync(&self) -> io::Result<()> {
         let mut shared = self.disk.shared.lock();
         if shared.takes(&Fault::Sync) {
-            SimDisk::record(&mut shared, Op::Lose { name: self.name.clone() })?;
+            SimDisk::record(
+                &mut shared,
+                Op::Lose {
+                    name: self.name.clone(),
+                },
+            )?;
             return Err(Errno::IO.into());
         }
-        SimDisk::record(&mut shared, Op::Sync { name: self.name.clone() })
+        SimDisk::record(
+            &mut shared,
+            Op::Sync {
+                name: self.name.clone(),
+            },
+        )
     }
 }

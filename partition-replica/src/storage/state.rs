@@ -57,7 +57,12 @@ impl StateDb {
         let families = Vec::from_iter(groups.iter().map(|&group| family_name(group)));
         let db = match SIMULATED.get() {
             Some(open) => open(folder, &families)?,
-            None => Arc::new(Rocks::open(folder, families, memory_bytes - memory_bytes / ROWS_SHARE, memory_bytes)?),
+            None => Arc::new(Rocks::open(
+                folder,
+                families,
+                memory_bytes - memory_bytes / ROWS_SHARE,
+                memory_bytes,
+            )?),
         };
 
         let known = db.families();
@@ -72,7 +77,10 @@ impl StateDb {
             Some(open) => open(folder, &[])?,
             None => Arc::new(Rocks::open_read_only(folder, memory_bytes)?),
         };
-        Ok(StateDb { db, row_cache_bytes: memory_bytes / ROWS_SHARE })
+        Ok(StateDb {
+            db,
+            row_cache_bytes: memory_bytes / ROWS_SHARE,
+        })
     }
 
     /// True if the group has a column family.
@@ -241,13 +249,20 @@ impl GroupState {
     /// A bit for each kind of the namespace's rows that RocksDB has none of.
     fn vacant_kinds(&self) -> Result<u64> {
         let family = self.family()?;
-        Ok((0..FOREIGN_KIND_MIN).filter(|kind| family.is_vacant(&[*kind])).map(|kind| 1_u64 << kind).sum())
+        Ok((0..FOREIGN_KIND_MIN)
+            .filter(|kind| family.is_vacant(&[*kind]))
+            .map(|kind| 1_u64 << kind)
+            .sum())
     }
 
     /// Writes all pending rows to RocksDB.
     fn write_pending(&self) -> Result<()> {
         // Check under the read lock first: usually nothing is pending, or other readers are checking too.
-        if self.pending.read().is_empty() { Ok(()) } else { self.write_out(&mut self.pending.write()) }
+        if self.pending.read().is_empty() {
+            Ok(())
+        } else {
+            self.write_out(&mut self.pending.write())
+        }
     }
 
     /// Writes the pending rows, and records a failure for [`GroupState::check`]. A failure loses no data, but the node
@@ -262,7 +277,9 @@ impl GroupState {
     }
 
     fn try_write_out(&self, pending: &mut PendingRows) -> Result<()> {
-        let Some(applied) = pending.applied() else { return Ok(()) };
+        let Some(applied) = pending.applied() else {
+            return Ok(());
+        };
         // Inserting in key order is faster.
         let mut rows: Vec<_> = pending.rows().collect();
         rows.sort_unstable_by_key(|(key, _)| *key);
@@ -285,13 +302,18 @@ impl GroupState {
         let applied = applied.0.to_le_bytes();
         // The cast shortens the rows' lifetime to that of `applied`.
         let rows = rows.map(|row| row as (&[u8], Option<&[u8]>));
-        self.family()?.write(&mut rows.chain([(APPLIED, Some(&applied[..]))]), bytes)
+        self.family()?
+            .write(&mut rows.chain([(APPLIED, Some(&applied[..]))]), bytes)
     }
 
     /// Writes a group's initial rows and founding record. Durable on return; nothing may be logged before.
     pub fn found(&self, namespace: WriteSet, founding_record: &[u8]) -> Result<()> {
         let rows = namespace.iter().map(|(key, value)| (key.as_slice(), value.as_deref()));
-        self.write_batch(0, rows.chain([(FOUNDING_RECORD, Some(founding_record))]), LogIndex::ZERO)?;
+        self.write_batch(
+            0,
+            rows.chain([(FOUNDING_RECORD, Some(founding_record))]),
+            LogIndex::ZERO,
+        )?;
         // Some of these rows are cached as absent.
         self.rows.clear();
         self.pending.write().vacant_kinds = 0;
@@ -306,7 +328,8 @@ impl GroupState {
     /// Marks the state as quarantined, with the reason. Durable on return.
     pub fn quarantine(&self, why: &str) -> Result<()> {
         self.write_pending()?;
-        self.family()?.write(&mut [(QUARANTINE, Some(why.as_bytes()))].into_iter(), 0)?;
+        self.family()?
+            .write(&mut [(QUARANTINE, Some(why.as_bytes()))].into_iter(), 0)?;
         self.flush_now()
     }
 
@@ -322,7 +345,9 @@ impl GroupState {
         let Some(row) = self.family()?.get(APPLIED)? else {
             return Ok(LogIndex::ZERO);
         };
-        let index: [u8; 8] = row[..].try_into().map_err(|_| self.damaged("the applied index is not a number"))?;
+        let index: [u8; 8] = row[..]
+            .try_into()
+            .map_err(|_| self.damaged("the applied index is not a number"))?;
         Ok(LogIndex(u64::from_le_bytes(index)))
     }
 
@@ -374,7 +399,9 @@ impl GroupState {
     /// Fails if any thread has found corruption or failed to write.
     pub fn check(&self) -> Result<()> {
         let damaged = self.damage.get().map(|why| Error::CorruptState(why.clone()));
-        damaged.or_else(|| self.refused.get().map(|why| Error::State(why.clone()))).map_or(Ok(()), Err)
+        damaged
+            .or_else(|| self.refused.get().map(|why| Error::State(why.clone())))
+            .map_or(Ok(()), Err)
     }
 
     /// Discards the pending rows of a removed replica, so that a remaining reader does not write them.
@@ -385,11 +412,16 @@ impl GroupState {
     /// The error for inconsistent rows.
     #[must_use]
     pub fn damaged(&self, problem: impl Into<String>) -> Error {
-        Error::DamagedState { group: self.group, problem: problem.into() }
+        Error::DamagedState {
+            group: self.group,
+            problem: problem.into(),
+        }
     }
 
     fn family(&self) -> Result<Arc<dyn Family<'_> + '_>> {
-        self.db.family(&self.family.read()).ok_or_else(|| self.damaged("the group's column family is missing"))
+        self.db
+            .family(&self.family.read())
+            .ok_or_else(|| self.damaged("the group's column family is missing"))
     }
 }
 

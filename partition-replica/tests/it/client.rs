@@ -24,7 +24,11 @@ use tokio::sync::oneshot;
 
 use crate::cluster::{Cluster, wait_for, wait_until};
 
-pub const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
+pub const ROOT: NodeRef = NodeRef {
+    ino: InodeId::ROOT,
+    kind: FileKind::Directory,
+    home: GroupId::GLOBAL,
+};
 
 pub struct Client {
     runtime: Runtime,
@@ -146,9 +150,11 @@ impl Client {
 
     /// Tries until the node's replica is there and has caught up.
     fn ask_replica(&mut self, cluster: &Cluster, node: u32, body: &Request) -> Reply {
-        wait_for("the replica answers", || match self.ask(cluster, ReplicaId(node), body.clone())? {
-            Reply::Behind { .. } | Reply::Unavailable { .. } | Reply::UnknownGroup { .. } => None,
-            reply => Some(reply),
+        wait_for("the replica answers", || {
+            match self.ask(cluster, ReplicaId(node), body.clone())? {
+                Reply::Behind { .. } | Reply::Unavailable { .. } | Reply::UnknownGroup { .. } => None,
+                reply => Some(reply),
+            }
         })
     }
 
@@ -157,9 +163,15 @@ impl Client {
         let deadline = Instant::now() + HANG;
         let voters = cluster.nodes_to_ask(group);
         for attempt in 0.. {
-            let node = self.primaries.get(&group).copied().unwrap_or(voters[attempt % voters.len()]);
+            let node = self
+                .primaries
+                .get(&group)
+                .copied()
+                .unwrap_or(voters[attempt % voters.len()]);
             match self.ask(cluster, node, body.clone()) {
-                Some(Reply::NotPrimary { primary: Some(primary), .. }) if primary != node => {
+                Some(Reply::NotPrimary {
+                    primary: Some(primary), ..
+                }) if primary != node => {
                     self.primaries.insert(group, primary);
                 }
                 None
@@ -185,7 +197,10 @@ impl Client {
     pub fn command(&mut self, op: &FsOp) -> Command {
         self.sequence += 1;
         Command {
-            id: CommandId { session: self.session, sequence: self.sequence },
+            id: CommandId {
+                session: self.session,
+                sequence: self.sequence,
+            },
             acknowledged_below: self.sequence,
             clock: self.clock.clone(),
             destinations: op.destinations(),
@@ -195,7 +210,14 @@ impl Client {
 
     pub fn submit(&mut self, cluster: &Cluster, command: &Command) -> (Outcome, Position) {
         let group = command.destinations[0].group;
-        match self.ask_primary(cluster, group, &Request::Update { group, command: command.clone() }) {
+        match self.ask_primary(
+            cluster,
+            group,
+            &Request::Update {
+                group,
+                command: command.clone(),
+            },
+        ) {
             Reply::Updated { outcome, position, .. } => {
                 self.learn(group, &position);
                 (outcome, position)
@@ -213,7 +235,13 @@ impl Client {
     /// twice.
     pub fn update_all(&mut self, cluster: &Cluster, group: GroupId, ops: &[FsOp]) {
         let primary = cluster.wait_for_primary(group);
-        let requests = ops.iter().map(|op| Request::Update { group, command: self.command(op) }).collect();
+        let requests = ops
+            .iter()
+            .map(|op| Request::Update {
+                group,
+                command: self.command(op),
+            })
+            .collect();
         for (op, reply) in ops.iter().zip(self.pipeline(cluster, primary.0, requests)) {
             match reply {
                 Reply::Updated { outcome: Ok(_), .. } => {}
@@ -225,9 +253,21 @@ impl Client {
 
     pub fn create(&mut self, cluster: &Cluster, parent: NodeRef, name: &str, node: NewNode, home: GroupId) -> NodeRef {
         let name = name.to_owned().into();
-        let op = FsOp::Create { parent, name, node, mode: 0o755, uid: 0, gid: 0, home };
+        let op = FsOp::Create {
+            parent,
+            name,
+            node,
+            mode: 0o755,
+            uid: 0,
+            gid: 0,
+            home,
+        };
         match self.update(cluster, &op) {
-            Ok(Done::Node { attr, .. }) => NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home },
+            Ok(Done::Node { attr, .. }) => NodeRef {
+                ino: attr.ino,
+                kind: attr.kind,
+                home: attr.home,
+            },
             other => panic!("{other:?}"),
         }
     }
@@ -265,7 +305,13 @@ impl Client {
     }
 
     pub fn read_request(&self, group: GroupId, op: ReadOp, linearizable: bool) -> Request {
-        Request::Read { group, session: self.session, clock: self.clock.clone(), linearizable, op }
+        Request::Read {
+            group,
+            session: self.session,
+            clock: self.clock.clone(),
+            linearizable,
+            op,
+        }
     }
 
     /// From one node's replica, over a new connection if the node was restarted.
@@ -281,7 +327,10 @@ impl Client {
     }
 
     pub fn lookup(&mut self, cluster: &Cluster, node: u32, parent: NodeRef, name: &str) -> Option<Dirent> {
-        let op = ReadOp::Lookup { parent: parent.ino, name: name.to_owned().into() };
+        let op = ReadOp::Lookup {
+            parent: parent.ino,
+            name: name.to_owned().into(),
+        };
         match self.read(cluster, node, parent.home, op) {
             Ok(ReadAnswer::Lookup(found)) => found.map(|(dirent, _)| dirent),
             other => panic!("{other:?}"),
@@ -304,7 +353,10 @@ impl Client {
                 let (answer, answered) = oneshot::channel();
                 shared.waiting.lock().insert(request, answer);
                 answers.push(answered);
-                sender.send(codec::encode_to_node(&ToNode { request, body })).await.unwrap();
+                sender
+                    .send(codec::encode_to_node(&ToNode { request, body }))
+                    .await
+                    .unwrap();
             }
             let mut replies = Vec::new();
             for answered in answers {
@@ -318,8 +370,13 @@ impl Client {
     pub fn is_refused(&mut self, cluster: &Cluster, kind: ChannelKind) -> bool {
         let connection = self.connected(cluster, ReplicaId(1)).connection.clone();
         self.runtime.block_on(async {
-            let Ok((_sender, mut receiver)) = connection.open(kind).await else { return true };
-            matches!(tokio::time::timeout(Duration::from_secs(2), receiver.recv()).await, Ok(Err(_) | Ok(None)))
+            let Ok((_sender, mut receiver)) = connection.open(kind).await else {
+                return true;
+            };
+            matches!(
+                tokio::time::timeout(Duration::from_secs(2), receiver.recv()).await,
+                Ok(Err(_) | Ok(None))
+            )
         })
     }
 
@@ -328,12 +385,18 @@ impl Client {
     }
 
     fn connected(&mut self, cluster: &Cluster, node: ReplicaId) -> &Channel {
-        wait_until("the node accepts a connection", || self.channel(cluster, node).is_some());
+        wait_until("the node accepts a connection", || {
+            self.channel(cluster, node).is_some()
+        });
         &self.channels[&node]
     }
 
     fn channel(&mut self, cluster: &Cluster, node: ReplicaId) -> Option<&Channel> {
-        if self.channels.get(&node).is_some_and(|channel| channel.connection.is_closed()) {
+        if self
+            .channels
+            .get(&node)
+            .is_some_and(|channel| channel.connection.is_closed())
+        {
             self.channels.remove(&node);
         }
         if !self.channels.contains_key(&node) {
@@ -370,7 +433,14 @@ impl Client {
                 }
                 incoming.waiting.lock().clear();
             });
-            self.channels.insert(node, Channel { sender, connection, shared });
+            self.channels.insert(
+                node,
+                Channel {
+                    sender,
+                    connection,
+                    shared,
+                },
+            );
         }
         self.channels.get(&node)
     }

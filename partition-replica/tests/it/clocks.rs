@@ -15,7 +15,11 @@ const MONTH: Duration = Duration::from_secs(30 * 86_400);
 /// Node 1 is the preferred primary of the global group, and the only voter of group 1.
 #[test]
 fn wrong_clock_of_a_primary_or_an_only_voter_is_reported_and_enters_no_log() {
-    let limits = Limits { state_memory_bytes: 16 << 20, log_segment_bytes: 24 << 20, ..Limits::default() };
+    let limits = Limits {
+        state_memory_bytes: 16 << 20,
+        log_segment_bytes: 24 << 20,
+        ..Limits::default()
+    };
     let cluster = Cluster::stopped(timeouts(), limits, 0);
     let start = |node, wall: &dyn Fn() -> SystemTime| {
         let mut config = cluster.config(node);
@@ -25,14 +29,33 @@ fn wrong_clock_of_a_primary_or_an_only_voter_is_reported_and_enters_no_log() {
     start(2, &SystemTime::now);
     start(3, &SystemTime::now);
     for (session, is_ahead) in [(1, true), (2, false)] {
-        start(1, &|| if is_ahead { SystemTime::now() + MONTH } else { SystemTime::now() - MONTH });
+        start(1, &|| {
+            if is_ahead {
+                SystemTime::now() + MONTH
+            } else {
+                SystemTime::now() - MONTH
+            }
+        });
         let skew_days = |node| (cluster.node(node).status().clock.ahead_of_cluster_ms as f64 / 86_400_000.0).round();
         let expected = [if is_ahead { 30.0 } else { -30.0 }, 0.0, 0.0];
-        wait_until("the wrong clock is reported, and no other", || [1, 2, 3].map(skew_days) == expected);
+        wait_until("the wrong clock is reported, and no other", || {
+            [1, 2, 3].map(skew_days) == expected
+        });
         let mut client = Client::open(&cluster, session);
         for home in [1, 0, 2].map(GroupId) {
-            let (name, node) = (format!("{session}-{home}").into(), NewNode::Directory { placement: Some(home) });
-            let create = FsOp::Create { parent: ROOT, name, node, mode: 0o755, uid: 0, gid: 0, home };
+            let (name, node) = (
+                format!("{session}-{home}").into(),
+                NewNode::Directory { placement: Some(home) },
+            );
+            let create = FsOp::Create {
+                parent: ROOT,
+                name,
+                node,
+                mode: 0o755,
+                uid: 0,
+                gid: 0,
+                home,
+            };
             let outcome = client.update(&cluster, &create);
             assert!(matches!(outcome, Ok(Done::Node { .. })), "{outcome:?}");
         }

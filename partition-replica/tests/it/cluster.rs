@@ -29,12 +29,18 @@ pub fn timeouts() -> Timeouts {
 
 /// The preferred voters lead from the start, and no stall of the machine deposes them.
 pub fn steady_timeouts() -> Timeouts {
-    Timeouts { election: 2 * HANG, ..timeouts() }
+    Timeouts {
+        election: 2 * HANG,
+        ..timeouts()
+    }
 }
 
 /// See [`Cluster::wait_for_flush`].
 pub fn flushing_timeouts() -> Timeouts {
-    Timeouts { state_flush: Duration::from_millis(300), ..timeouts() }
+    Timeouts {
+        state_flush: Duration::from_millis(300),
+        ..timeouts()
+    }
 }
 
 pub struct Cluster {
@@ -60,7 +66,11 @@ impl Cluster {
     }
 
     pub fn start_with_sole_voter(group: GroupId, node: u32) -> Cluster {
-        let limits = Limits { state_memory_bytes: 16 << 20, log_segment_bytes: 24 << 20, ..Limits::default() };
+        let limits = Limits {
+            state_memory_bytes: 16 << 20,
+            log_segment_bytes: 24 << 20,
+            ..Limits::default()
+        };
         let mut cluster = Cluster::stopped(steady_timeouts(), limits, 0);
         cluster.groups[usize::from(group.0)].voters = vec![ReplicaId(node)];
         (1..=3).for_each(|node| cluster.start_node(node));
@@ -69,7 +79,11 @@ impl Cluster {
     }
 
     pub fn start_with(timeouts: Timeouts) -> Cluster {
-        let limits = Limits { state_memory_bytes: 16 << 20, log_segment_bytes: 24 << 20, ..Limits::default() };
+        let limits = Limits {
+            state_memory_bytes: 16 << 20,
+            log_segment_bytes: 24 << 20,
+            ..Limits::default()
+        };
         Cluster::start_limited(timeouts, limits)
     }
 
@@ -93,7 +107,9 @@ impl Cluster {
     pub fn stopped(timeouts: Timeouts, limits: Limits, spares: u32) -> Cluster {
         let ca = ClusterCa::create("test").unwrap();
         // Ports are free as long as the sockets that found them are the only ones to use them.
-        let sockets: Vec<UdpSocket> = (0..3 + spares).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
+        let sockets: Vec<UdpSocket> = (0..3 + spares)
+            .map(|_| UdpSocket::bind("127.0.0.1:0").unwrap())
+            .collect();
         let info = |number: u32| NodeInfo {
             number: ReplicaId(number),
             name: format!("node-{number}"),
@@ -101,7 +117,9 @@ impl Cluster {
             region: format!("region-{number}"),
         };
         let infos: Vec<NodeInfo> = (1..=3 + spares).map(info).collect();
-        let identities = (1..=3 + spares).map(|n| (n, ca.issue(Role::Node, &format!("node-{n}")).unwrap())).collect();
+        let identities = (1..=3 + spares)
+            .map(|n| (n, ca.issue(Role::Node, &format!("node-{n}")).unwrap()))
+            .collect();
         let group = |id: u16| GroupInfo {
             id: GroupId(id),
             name: format!("group-{id}"),
@@ -111,7 +129,16 @@ impl Cluster {
         };
         let groups = (0..GROUPS).map(group).collect();
         let folder = tempfile::tempdir().unwrap();
-        Cluster { ca, folder, nodes: Mutex::default(), infos, identities, groups, timeouts, limits }
+        Cluster {
+            ca,
+            folder,
+            nodes: Mutex::default(),
+            infos,
+            identities,
+            groups,
+            timeouts,
+            limits,
+        }
     }
 
     pub fn config(&self, node: u32) -> NodeConfig {
@@ -200,7 +227,10 @@ impl Cluster {
 
     pub fn client_endpoint(&self, name: &str) -> EndpointConfig {
         let identity = self.ca.issue(Role::Client, name).unwrap();
-        EndpointConfig { bind: "127.0.0.1:0".parse().unwrap(), ..EndpointConfig::client(identity) }
+        EndpointConfig {
+            bind: "127.0.0.1:0".parse().unwrap(),
+            ..EndpointConfig::client(identity)
+        }
     }
 
     pub fn status(&self, node: u32) -> NodeStatus {
@@ -210,7 +240,10 @@ impl Cluster {
     /// Each running node's view of a group.
     pub fn statuses(&self, group: GroupId) -> BTreeMap<u32, GroupStatus> {
         let status = |(&number, node): (&u32, &Node)| {
-            let found = whole_status(node).groups.into_iter().find(|status| status.group == group.0);
+            let found = whole_status(node)
+                .groups
+                .into_iter()
+                .find(|status| status.group == group.0);
             found.map(|status| (number, status))
         };
         self.nodes.lock().iter().filter_map(status).collect()
@@ -218,7 +251,10 @@ impl Cluster {
 
     pub fn primary(&self, group: GroupId) -> Option<ReplicaId> {
         let statuses = self.statuses(group);
-        statuses.iter().find(|(_, status)| status.role == ReplicaRole::Primary).map(|(&node, _)| ReplicaId(node))
+        statuses
+            .iter()
+            .find(|(_, status)| status.role == ReplicaRole::Primary)
+            .map(|(&node, _)| ReplicaId(node))
     }
 
     pub fn wait_for_primary(&self, group: GroupId) -> ReplicaId {
@@ -227,14 +263,23 @@ impl Cluster {
 
     /// Until the state on disk has all that is applied by now. A node that shuts down does not wait for a slow disk.
     pub fn wait_for_flush(&self, group: GroupId) {
-        let applied = self.statuses(group).values().map(|status| status.applied_index).max().unwrap();
+        let applied = self
+            .statuses(group)
+            .values()
+            .map(|status| status.applied_index)
+            .max()
+            .unwrap();
         wait_until("the state is flushed", || {
-            self.statuses(group).values().all(|status| status.flushed_index >= applied)
+            self.statuses(group)
+                .values()
+                .all(|status| status.flushed_index >= applied)
         });
     }
 
     pub fn wait_for_primaries(&self) {
-        wait_until("every group has a primary", || (0..GROUPS).all(|group| self.primary(GroupId(group)).is_some()));
+        wait_until("every group has a primary", || {
+            (0..GROUPS).all(|group| self.primary(GroupId(group)).is_some())
+        });
     }
 
     /// All running voters have applied everything and are equal.
@@ -254,7 +299,10 @@ impl Cluster {
                     assert_eq!(pair[0].digest, pair[1].digest, "group {group}: {seen}");
                 }
                 for (index, digest) in &pair[0].digests {
-                    assert!(pair[1].digests.get(index).is_none_or(|other| other == digest), "group {group} at {index}");
+                    assert!(
+                        pair[1].digests.get(index).is_none_or(|other| other == digest),
+                        "group {group} at {index}"
+                    );
                 }
             }
         }

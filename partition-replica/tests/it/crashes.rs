@@ -16,12 +16,19 @@ use crate::cluster::{Cluster, flushing_timeouts, steady_timeouts, wait_until};
 fn nothing_acknowledged_is_lost_when_all_nodes_crash_again_and_again() {
     let cluster = Cluster::start();
     let mut client = Client::open(&cluster, 1);
-    let dirs = [client.placed_directory(&cluster, 1), client.placed_directory(&cluster, 2)];
+    let dirs = [
+        client.placed_directory(&cluster, 1),
+        client.placed_directory(&cluster, 2),
+    ];
     let mut made = Vec::new();
     for round in 0..4 {
         for count in 0..25 {
             let (dir, name) = (dirs[count % 2], format!("r{round}-{count}"));
-            made.push((dir, name.clone(), client.create(&cluster, dir, &name, NewNode::File, dir.home)));
+            made.push((
+                dir,
+                name.clone(),
+                client.create(&cluster, dir, &name, NewNode::File, dir.home),
+            ));
         }
         for node in 1..=3 {
             cluster.crash(node);
@@ -32,7 +39,11 @@ fn nothing_acknowledged_is_lost_when_all_nodes_crash_again_and_again() {
         cluster.wait_for_primaries();
         for (dir, name, file) in &made {
             let node = 1 + round % 3;
-            assert_eq!(client.lookup(&cluster, node, *dir, name), Some(*file), "{name} after crash {round}");
+            assert_eq!(
+                client.lookup(&cluster, node, *dir, name),
+                Some(*file),
+                "{name} after crash {round}"
+            );
         }
     }
     cluster.check_digests();
@@ -53,13 +64,20 @@ fn majority_goes_on_without_any_one_node_and_takes_it_back() {
             let statuses = cluster.status(node).groups;
             statuses.len() == 4
                 && statuses.iter().all(|group| {
-                    let committed =
-                        cluster.statuses(GroupId(group.group)).values().map(|other| other.committed_index).max();
+                    let committed = cluster
+                        .statuses(GroupId(group.group))
+                        .values()
+                        .map(|other| other.committed_index)
+                        .max();
                     Some(group.applied_index) == committed
                 })
         });
         for dir in &dirs {
-            assert!(client.lookup(&cluster, node, *dir, &format!("without-{node}")).is_some());
+            assert!(
+                client
+                    .lookup(&cluster, node, *dir, &format!("without-{node}"))
+                    .is_some()
+            );
         }
     }
     cluster.check_digests();
@@ -117,9 +135,15 @@ fn data_directory_in_use_or_of_another_node_is_refused() {
 #[test]
 fn session_of_a_silent_client_expires_and_a_live_one_stays() {
     let lease = Duration::from_millis(2500);
-    let cluster = Cluster::start_with(Timeouts { session_lease: lease, ..steady_timeouts() });
-    let sessions =
-        || (0..4).flat_map(|group| cluster.statuses(GroupId(group)).into_values()).map(|status| status.sessions);
+    let cluster = Cluster::start_with(Timeouts {
+        session_lease: lease,
+        ..steady_timeouts()
+    });
+    let sessions = || {
+        (0..4)
+            .flat_map(|group| cluster.statuses(GroupId(group)).into_values())
+            .map(|status| status.sessions)
+    };
     let mut session = 0;
 
     // A stall as long as the lease silences both.
@@ -189,7 +213,11 @@ fn commands_under_way_while_nodes_crash_execute_exactly_once() {
             .collect();
         for round in 0..8_u32 {
             std::thread::sleep(Duration::from_millis(300));
-            let victims = if round % 4 == 3 { 1..=3 } else { 1 + round % 3..=1 + round % 3 };
+            let victims = if round % 4 == 3 {
+                1..=3
+            } else {
+                1 + round % 3..=1 + round % 3
+            };
             victims.clone().for_each(|node| cluster.crash(node));
             std::thread::sleep(Duration::from_millis(u64::from(round % 3) * 700));
             victims.for_each(|node| cluster.start_node(node));
@@ -205,7 +233,12 @@ fn commands_under_way_while_nodes_crash_execute_exactly_once() {
         let mut found = Files::new();
         let mut after = 0;
         loop {
-            let op = ReadOp::ReadDir { dir: dir.ino, after, limit: 1000, plus: false };
+            let op = ReadOp::ReadDir {
+                dir: dir.ino,
+                after,
+                limit: 1000,
+                plus: false,
+            };
             let Ok(ReadAnswer::Entries { entries, end }) = reader.read(&cluster, 1 + at as u32, dir.home, op) else {
                 panic!()
             };
@@ -217,14 +250,23 @@ fn commands_under_way_while_nodes_crash_execute_exactly_once() {
                 break;
             }
         }
-        let expected: Files =
-            all.iter().filter(|((dir, _), _)| *dir == at).map(|(key, &file)| (key.clone(), file)).collect();
+        let expected: Files = all
+            .iter()
+            .filter(|((dir, _), _)| *dir == at)
+            .map(|(key, &file)| (key.clone(), file))
+            .collect();
         assert_eq!(found, expected);
     }
 }
 
 fn touch() -> FsOp {
-    FsOp::SetAttr { node: ROOT, set: SetAttr { mode: Some(0o755), ..SetAttr::default() } }
+    FsOp::SetAttr {
+        node: ROOT,
+        set: SetAttr {
+            mode: Some(0o755),
+            ..SetAttr::default()
+        },
+    }
 }
 
 /// `count` updates of the root, many at a time, through its primary.
@@ -236,7 +278,11 @@ pub fn touch_root(cluster: &Cluster, client: &mut Client, count: usize) {
 
 #[test]
 fn log_is_cut_once_all_voters_have_it_and_the_state_is_flushed() {
-    let limits = Limits { state_memory_bytes: 16 << 20, log_cache_bytes: 64 << 10, ..Limits::default() };
+    let limits = Limits {
+        state_memory_bytes: 16 << 20,
+        log_cache_bytes: 64 << 10,
+        ..Limits::default()
+    };
     let cluster = Cluster::start_limited(flushing_timeouts(), limits);
     let mut client = Client::open(&cluster, 1);
     let group = GroupId::GLOBAL;
@@ -248,12 +294,23 @@ fn log_is_cut_once_all_voters_have_it_and_the_state_is_flushed() {
     let primary = cluster.wait_for_primary(group);
     let lagging = 1 + primary.0 % 3;
     cluster.crash(lagging);
-    let missed_from = cluster.statuses(group).values().map(|status| status.last_index).max().unwrap() + 1;
+    let missed_from = cluster
+        .statuses(group)
+        .values()
+        .map(|status| status.last_index)
+        .max()
+        .unwrap()
+        + 1;
     touch_root(&cluster, &mut client, 3000);
     std::thread::sleep(Duration::from_millis(1500));
-    assert!(first(primary.0) <= missed_from, "the log is kept for the unreachable voter");
+    assert!(
+        first(primary.0) <= missed_from,
+        "the log is kept for the unreachable voter"
+    );
     cluster.start_node(lagging);
-    wait_until("all have cut their log again", || (1..=3).all(|node| first(node) > 3900));
+    wait_until("all have cut their log again", || {
+        (1..=3).all(|node| first(node) > 3900)
+    });
     cluster.check_digests();
     for node in 1..=3 {
         cluster.crash(node);

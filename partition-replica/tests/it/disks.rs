@@ -18,7 +18,13 @@ use crate::crashes::touch_root;
 pub fn start_on_new_disk(cluster: &Cluster, node: u32) {
     let config = cluster.config(node);
     std::fs::remove_dir_all(&config.data_dir).unwrap();
-    cluster.start_configured(node, partition_replica::NodeConfig { first_start: FirstStart::NewDisk, ..config });
+    cluster.start_configured(
+        node,
+        partition_replica::NodeConfig {
+            first_start: FirstStart::NewDisk,
+            ..config
+        },
+    );
 }
 
 /// True if all groups have that disk of that node as a voter, by the logs of all nodes.
@@ -47,22 +53,36 @@ fn wiped_disk_is_not_counted_and_becomes_another_voter() {
     let mut made = Vec::new();
     for count in 0..60 {
         let (dir, name) = (dirs[count % 3], format!("before-{count}"));
-        made.push((dir, name.clone(), client.create(&cluster, dir, &name, NewNode::File, dir.home)));
+        made.push((
+            dir,
+            name.clone(),
+            client.create(&cluster, dir, &name, NewNode::File, dir.home),
+        ));
     }
     for node in 1..=3 {
         cluster.crash(node);
         start_on_new_disk(&cluster, node);
-        wait_until("the groups have taken the new disk in", || is_voter_everywhere(&cluster, node));
+        wait_until("the groups have taken the new disk in", || {
+            is_voter_everywhere(&cluster, node)
+        });
         for dir in &dirs {
             let name = format!("without-{node}");
-            made.push((*dir, name.clone(), client.create(&cluster, *dir, &name, NewNode::File, dir.home)));
+            made.push((
+                *dir,
+                name.clone(),
+                client.create(&cluster, *dir, &name, NewNode::File, dir.home),
+            ));
         }
     }
     // By now no disk of the founding is left.
     cluster.check_digests();
     for (dir, name, file) in &made {
         for node in 1..=3 {
-            assert_eq!(client.lookup(&cluster, node, *dir, name), Some(*file), "{name} on node {node}");
+            assert_eq!(
+                client.lookup(&cluster, node, *dir, name),
+                Some(*file),
+                "{name} on node {node}"
+            );
         }
     }
     for node in 1..=3 {
@@ -71,7 +91,10 @@ fn wiped_disk_is_not_counted_and_becomes_another_voter() {
     for node in 1..=3 {
         cluster.start_configured(
             node,
-            partition_replica::NodeConfig { first_start: FirstStart::No, ..cluster.config(node) },
+            partition_replica::NodeConfig {
+                first_start: FirstStart::No,
+                ..cluster.config(node)
+            },
         );
     }
     cluster.wait_for_primaries();
@@ -127,10 +150,19 @@ fn node_whose_reader_meets_a_bad_row_ends() {
     let op = metadata::wire::read::ReadOp::GetAttr { ino: file.ino };
     wait_until("the node has stopped", || {
         let (group, session, clock) = (dir.home, client.session, client.clock.clone());
-        let read = Request::Read { group, session, clock, linearizable: false, op: op.clone() };
+        let read = Request::Read {
+            group,
+            session,
+            clock,
+            linearizable: false,
+            op: op.clone(),
+        };
         let reply = client.ask(&cluster, node, read);
         assert!(!matches!(reply, Some(Reply::Read { .. })), "{reply:?}");
-        matches!(cluster.node(node.0).failure(), Some(partition_replica::NodeFailure::CorruptState(_)))
+        matches!(
+            cluster.node(node.0).failure(),
+            Some(partition_replica::NodeFailure::CorruptState(_))
+        )
     });
     cluster.crash(node.0);
     cluster.wait_for_primaries();
@@ -142,12 +174,15 @@ fn node_whose_reader_meets_a_bad_row_ends() {
 pub fn change_rows(folder: &std::path::Path, ino: InodeId, change: fn(&[u8]) -> Vec<u8>) -> usize {
     let options = rocksdb::Options::default();
     let families = rocksdb::DB::list_cf(&options, folder).unwrap();
-    let db = wait_for("the node has closed its state", || rocksdb::DB::open_cf(&options, folder, &families).ok());
+    let db = wait_for("the node has closed its state", || {
+        rocksdb::DB::open_cf(&options, folder, &families).ok()
+    });
     let mut spoilt = 0;
     for family in families.iter().filter_map(|name| db.cf_handle(name)) {
         let rows = db.iterator_cf(family, rocksdb::IteratorMode::Start).map(Result::unwrap);
         let rows: Vec<_> = rows.filter(|(key, _)| key[1..] == ino.0.to_be_bytes()).collect();
-        rows.iter().for_each(|(key, value)| db.put_cf(family, key, change(value)).unwrap());
+        rows.iter()
+            .for_each(|(key, value)| db.put_cf(family, key, change(value)).unwrap());
         db.flush_cf(family).unwrap();
         spoilt += rows.len();
     }
@@ -172,7 +207,9 @@ fn fill_root(cluster: &Cluster, client: &mut Client, count: usize) {
         let make = |at: usize| FsOp::Create {
             parent: ROOT,
             name: format!("link-{batch}-{at}").into(),
-            node: NewNode::Symlink { target: vec![b'x'; 4000].into() },
+            node: NewNode::Symlink {
+                target: vec![b'x'; 4000].into(),
+            },
             mode: 0o777,
             uid: 0,
             gid: 0,
@@ -191,7 +228,9 @@ fn wait_for_catch_up(cluster: &Cluster, node: u32) {
     wait_until("the node has caught up", || {
         let statuses = cluster.statuses(GroupId::GLOBAL);
         let committed = statuses.values().map(|status| status.committed_index).max();
-        statuses.get(&node).is_some_and(|status| Some(status.applied_index) == committed)
+        statuses
+            .get(&node)
+            .is_some_and(|status| Some(status.applied_index) == committed)
     });
 }
 
@@ -212,7 +251,10 @@ fn follower_whose_entries_were_dropped_gets_a_copy_of_the_state_while_the_group_
     cluster.start_node(lagging);
     let file = client.create(&cluster, ROOT, "meanwhile", NewNode::File, group);
     wait_for_catch_up(&cluster, lagging);
-    assert!(cluster.statuses(group)[&lagging].first_index > 1000, "by the log it could not");
+    assert!(
+        cluster.statuses(group)[&lagging].first_index > 1000,
+        "by the log it could not"
+    );
     assert_eq!(client.lookup(&cluster, lagging, ROOT, "meanwhile"), Some(file));
     cluster.check_digests();
     // What took the place of the old state is there after a crash, and counts.
@@ -262,7 +304,9 @@ fn wiped_disk_gets_a_copy_though_its_node_is_killed_again_and_again_meanwhile() 
     }
     println!("interrupted {interrupted} times");
     assert!(interrupted > 0, "no state transfer was seen in progress");
-    wait_until("the groups have taken the new disk in", || is_voter_everywhere(&cluster, wiped));
+    wait_until("the groups have taken the new disk in", || {
+        is_voter_everywhere(&cluster, wiped)
+    });
     wait_for_catch_up(&cluster, wiped);
     assert!(client.lookup(&cluster, wiped, ROOT, "link-0-0").is_some());
     cluster.check_digests();
@@ -270,7 +314,10 @@ fn wiped_disk_gets_a_copy_though_its_node_is_killed_again_and_again_meanwhile() 
 
 #[test]
 fn node_that_stops_in_order_hands_its_groups_over() {
-    let cluster = Cluster::start_with(Timeouts { election: Duration::from_secs(6), ..timeouts() });
+    let cluster = Cluster::start_with(Timeouts {
+        election: Duration::from_secs(6),
+        ..timeouts()
+    });
     let mut client = Client::open(&cluster, 1);
 
     // A node that stops does not wait long for its successors, so on a busy machine it may come to an election.

@@ -73,8 +73,16 @@ fn data_of_a_cluster_of_the_same_name_with_another_authority_are_refused() {
 
 /// On node 2 alone.
 fn young(disk: Option<Incarnation>) -> GroupInfo {
-    let founded = Some(Founded { disk, level: Level::NEWEST });
-    GroupInfo { id: YOUNG, name: "young".into(), voters: vec![ReplicaId(2)], founded }
+    let founded = Some(Founded {
+        disk,
+        level: Level::NEWEST,
+    });
+    GroupInfo {
+        id: YOUNG,
+        name: "young".into(),
+        voters: vec![ReplicaId(2)],
+        founded,
+    }
 }
 
 fn learn(cluster: &Cluster, group: &GroupInfo) {
@@ -99,7 +107,10 @@ fn group_is_founded_and_deleted_while_its_nodes_run() {
     assert!(cluster.statuses(YOUNG).is_empty());
     learn(&cluster, &group);
     wait_until("the group has a primary again", || is_led(&cluster));
-    assert!(cluster.statuses(YOUNG)[&2].last_index > founded.last_index, "the replica continues its log");
+    assert!(
+        cluster.statuses(YOUNG)[&2].last_index > founded.last_index,
+        "the replica continues its log"
+    );
     // It is deleted while the node does not know of it, and a late word does not bring it back.
     cluster.crash(2);
     cluster.start_node(2);
@@ -117,7 +128,13 @@ fn group_begins_on_the_disk_that_was_meant_and_on_no_other() {
     let cluster = Cluster::start();
     cluster.crash(2);
     std::fs::remove_dir_all(cluster.config(2).data_dir).unwrap();
-    cluster.start_configured(2, NodeConfig { first_start: FirstStart::NewDisk, ..cluster.config(2) });
+    cluster.start_configured(
+        2,
+        NodeConfig {
+            first_start: FirstStart::NewDisk,
+            ..cluster.config(2)
+        },
+    );
     let disk = cluster.node(2).status().disk.unwrap();
     let disk = Incarnation(u64::from_str_radix(&disk, 16).unwrap());
     learn(&cluster, &young(Some(disk)));
@@ -125,8 +142,18 @@ fn group_begins_on_the_disk_that_was_meant_and_on_no_other() {
     // The next disk has forgotten what this one has promised.
     cluster.crash(2);
     std::fs::remove_dir_all(cluster.config(2).data_dir).unwrap();
-    cluster.start_configured(2, NodeConfig { first_start: FirstStart::NewDisk, ..cluster.config(2) });
+    cluster.start_configured(
+        2,
+        NodeConfig {
+            first_start: FirstStart::NewDisk,
+            ..cluster.config(2)
+        },
+    );
     learn(&cluster, &young(Some(disk)));
     std::thread::sleep(4 * cluster.timeouts.election);
-    assert_eq!((cluster.statuses(YOUNG).len(), is_led(&cluster)), (1, false), "the replica exists, but does not vote");
+    assert_eq!(
+        (cluster.statuses(YOUNG).len(), is_led(&cluster)),
+        (1, false),
+        "the replica exists, but does not vote"
+    );
 }

@@ -25,7 +25,10 @@ fn change_inode(cluster: &Cluster, nodes: &[u32], inode: NodeRef, change: fn(&[u
     cluster.wait_for_flush(GROUP);
     nodes.iter().for_each(|&node| cluster.shut_down(node));
     for &node in nodes {
-        assert_eq!(change_rows(&cluster.config(node).data_dir.join("state"), inode.ino, change), 1);
+        assert_eq!(
+            change_rows(&cluster.config(node).data_dir.join("state"), inode.ino, change),
+            1
+        );
     }
     nodes.iter().for_each(|&node| cluster.start_node(node));
     cluster.wait_for_primaries();
@@ -37,23 +40,44 @@ fn undecodable(_: &[u8]) -> Vec<u8> {
 
 /// Sets a directory's last cookie, which precedes three zeros, to the largest number: the next name overflows it.
 fn without_cookies(row: &[u8]) -> Vec<u8> {
-    let [head @ .., 0..0x80, 0, 0, 0] = row else { panic!("not a small directory: {row:?}") };
+    let [head @ .., 0..0x80, 0, 0, 0] = row else {
+        panic!("not a small directory: {row:?}")
+    };
     [head, &[0xff; 9], &[1, 0, 0, 0]].concat()
 }
 
 fn chmod(node: NodeRef) -> FsOp {
-    FsOp::SetAttr { node, set: SetAttr { mode: Some(0o700), ..SetAttr::default() } }
+    FsOp::SetAttr {
+        node,
+        set: SetAttr {
+            mode: Some(0o700),
+            ..SetAttr::default()
+        },
+    }
 }
 
 fn create(parent: NodeRef, name: &'static str) -> FsOp {
-    FsOp::Create { parent, name: name.into(), node: NewNode::File, mode: 0o644, uid: 0, gid: 0, home: parent.home }
+    FsOp::Create {
+        parent,
+        name: name.into(),
+        node: NewNode::File,
+        mode: 0o644,
+        uid: 0,
+        gid: 0,
+        home: parent.home,
+    }
 }
 
 /// Submits the commands together until a replica has halted. Then waits until all have, and returns their halt.
 fn halt_all(cluster: &Cluster, client: &mut Client, commands: &[&Command]) -> HaltStatus {
     wait_until("a replica halts", || {
-        let Some(primary) = cluster.primary(GROUP) else { return false };
-        let updates = commands.iter().map(|&command| Request::Update { group: GROUP, command: command.clone() });
+        let Some(primary) = cluster.primary(GROUP) else {
+            return false;
+        };
+        let updates = commands.iter().map(|&command| Request::Update {
+            group: GROUP,
+            command: command.clone(),
+        });
         client.pipeline(cluster, primary.0, updates.collect());
         cluster.statuses(GROUP).values().any(|status| status.halt.is_some())
     });
@@ -62,19 +86,28 @@ fn halt_all(cluster: &Cluster, client: &mut Client, commands: &[&Command]) -> Ha
 
 fn common_halt(cluster: &Cluster) -> HaltStatus {
     wait_until("all replicas halt", || {
-        cluster.statuses(GROUP).values().all(|status| status.role == ReplicaRole::Halted)
+        cluster
+            .statuses(GROUP)
+            .values()
+            .all(|status| status.role == ReplicaRole::Halted)
     });
     let statuses = cluster.statuses(GROUP);
     let halt = statuses[&1].halt.clone().unwrap();
     for (&node, status) in &statuses {
-        assert_eq!((status.halt.as_ref(), status.applied_index), (Some(&halt), halt.index - 1));
+        assert_eq!(
+            (status.halt.as_ref(), status.applied_index),
+            (Some(&halt), halt.index - 1)
+        );
         assert_eq!(cluster.node(node).failure(), None);
     }
     halt
 }
 
 fn ask_to_skip(cluster: &Cluster, certificate: &str, index: u64) -> Reply {
-    let skip = Request::Operate(Operation::Skip { group: GROUP, index: LogIndex(index) });
+    let skip = Request::Operate(Operation::Skip {
+        group: GROUP,
+        index: LogIndex(index),
+    });
     Client::with_certificate(cluster, 99, certificate).answer(cluster, ReplicaId(1), &skip)
 }
 
@@ -102,13 +135,20 @@ fn majority_with_a_bad_row_halts_and_gets_copies_from_the_intact_voter() {
     reader.subscribe(&cluster, 2, GROUP);
     assert!(client.update(&cluster, &chmod(file)).is_ok());
     wait_until("the reader's cache is invalidated", || {
-        reader.received(2).iter().any(|told| matches!(told, ToClient::Event(event) if event.invalidate_all))
+        reader
+            .received(2)
+            .iter()
+            .any(|told| matches!(told, ToClient::Event(event) if event.invalidate_all))
     });
     cluster.check_digests();
     for node in 1..=3 {
         assert_eq!(cluster.node(node).failure(), None);
         assert_eq!(cluster.statuses(GROUP)[&node].halt, None);
-        assert!(client.read(&cluster, node, GROUP, ReadOp::GetAttr { ino: file.ino }).is_ok());
+        assert!(
+            client
+                .read(&cluster, node, GROUP, ReadOp::GetAttr { ino: file.ino })
+                .is_ok()
+        );
     }
 }
 
@@ -116,17 +156,29 @@ fn majority_with_a_bad_row_halts_and_gets_copies_from_the_intact_voter() {
 fn entry_that_panics_everywhere_halts_only_its_group_until_it_is_skipped() {
     let cluster = Cluster::start_with(flushing_timeouts());
     let mut client = Client::open(&cluster, 1);
-    let (dir, elsewhere) = (client.placed_directory(&cluster, GROUP.0), client.placed_directory(&cluster, 2));
+    let (dir, elsewhere) = (
+        client.placed_directory(&cluster, GROUP.0),
+        client.placed_directory(&cluster, 2),
+    );
     let bad = client.create(&cluster, dir, "bad", NewNode::Directory { placement: None }, GROUP);
     change_inode(&cluster, &[1, 2, 3], bad, without_cookies);
     let mut commands =
         [create(dir, "before"), create(bad, "fatal"), create(dir, "after")].map(|op| client.command(&op));
     commands.iter_mut().for_each(|command| command.acknowledged_below = 0);
     let halt = halt_all(&cluster, &mut client, &commands.each_ref());
-    assert_eq!((&*halt.operation, halt.command.clone()), ("Create", Some(commands[1].id.to_string())));
-    assert!(halt.problem.contains("overflow") && halt.subjects[0].contains("fatal"), "{halt}");
+    assert_eq!(
+        (&*halt.operation, halt.command.clone()),
+        ("Create", Some(commands[1].id.to_string()))
+    );
+    assert!(
+        halt.problem.contains("overflow") && halt.subjects[0].contains("fatal"),
+        "{halt}"
+    );
     let read = client.read_request(GROUP, ReadOp::GetAttr { ino: dir.ino }, false);
-    assert!(matches!(client.answer(&cluster, ReplicaId(1), &read), Reply::UnknownGroup { .. }));
+    assert!(matches!(
+        client.answer(&cluster, ReplicaId(1), &read),
+        Reply::UnknownGroup { .. }
+    ));
 
     restart_all(&cluster);
     assert_eq!(common_halt(&cluster), halt, "the replay meets the same entry");
@@ -138,7 +190,11 @@ fn entry_that_panics_everywhere_halts_only_its_group_until_it_is_skipped() {
         other => panic!("{other:?}"),
     };
     assert_eq!(refusal("somebody", halt.index), Refusal::NotPermitted);
-    assert!(refusal(OPERATOR, halt.index - 1).to_string().contains("not halted at that entry"));
+    assert!(
+        refusal(OPERATOR, halt.index - 1)
+            .to_string()
+            .contains("not halted at that entry")
+    );
 
     cluster.crash(3);
     skip(&cluster, halt.index);
@@ -158,18 +214,38 @@ fn entry_that_panics_everywhere_halts_only_its_group_until_it_is_skipped() {
 /// The cluster is at the level of the last release, as it is when a new program is installed to get it going again.
 #[test]
 fn skipped_contribution_is_refused_by_all_destinations_and_unlocks_their_keys() {
-    let limits = Limits { state_memory_bytes: 16 << 20, log_segment_bytes: 24 << 20, ..Limits::default() };
+    let limits = Limits {
+        state_memory_bytes: 16 << 20,
+        log_segment_bytes: 24 << 20,
+        ..Limits::default()
+    };
     let cluster = Cluster::stopped(flushing_timeouts(), limits, 0);
     for node in 1..=3 {
-        cluster.start_configured(node, NodeConfig { founding_level: Level(4), ..cluster.config(node) });
+        cluster.start_configured(
+            node,
+            NodeConfig {
+                founding_level: Level(4),
+                ..cluster.config(node)
+            },
+        );
     }
     let mut client = Client::open(&cluster, 1);
-    let (dir, far) = (client.placed_directory(&cluster, GROUP.0), client.placed_directory(&cluster, 2));
+    let (dir, far) = (
+        client.placed_directory(&cluster, GROUP.0),
+        client.placed_directory(&cluster, 2),
+    );
     let file = client.create(&cluster, dir, "file", NewNode::File, GROUP);
     change_inode(&cluster, &[1, 2, 3], file, undecodable);
-    let link = client.command(&FsOp::Link { node: file, parent: far, name: "link".into() });
+    let link = client.command(&FsOp::Link {
+        node: file,
+        parent: far,
+        name: "link".into(),
+    });
     let halt = halt_all(&cluster, &mut client, &[&link]);
-    assert_eq!((&*halt.operation, &halt.destinations[..], halt.is_decided), ("Link", &[1, 2][..], false));
+    assert_eq!(
+        (&*halt.operation, &halt.destinations[..], halt.is_decided),
+        ("Link", &[1, 2][..], false)
+    );
     skip(&cluster, halt.index);
     assert_eq!(client.submit(&cluster, &link).0, Err(SKIPPED));
     client.create(&cluster, far, "link", NewNode::File, far.home);

@@ -54,29 +54,63 @@ fn commands_that_make_no_sense_change_nothing() {
     let mut client = Client::open(&cluster, 1);
     let destinations = [
         vec![],
-        vec![Destination { group: GroupId(0), footprint: vec![].into() }],
+        vec![Destination {
+            group: GroupId(0),
+            footprint: vec![].into(),
+        }],
         vec![
-            Destination { group: GroupId(0), footprint: vec![].into() },
-            Destination { group: GroupId(0), footprint: vec![].into() },
+            Destination {
+                group: GroupId(0),
+                footprint: vec![].into(),
+            },
+            Destination {
+                group: GroupId(0),
+                footprint: vec![].into(),
+            },
         ],
         vec![
-            Destination { group: GroupId(1), footprint: vec![].into() },
-            Destination { group: GroupId(0), footprint: vec![].into() },
+            Destination {
+                group: GroupId(1),
+                footprint: vec![].into(),
+            },
+            Destination {
+                group: GroupId(0),
+                footprint: vec![].into(),
+            },
         ],
         vec![
-            Destination { group: GroupId(0), footprint: vec![].into() },
-            Destination { group: GroupId(999), footprint: vec![].into() },
+            Destination {
+                group: GroupId(0),
+                footprint: vec![].into(),
+            },
+            Destination {
+                group: GroupId(999),
+                footprint: vec![].into(),
+            },
         ],
         vec![
-            Destination { group: GroupId(0), footprint: vec![].into() },
-            Destination { group: GroupId(3), footprint: vec![].into() },
+            Destination {
+                group: GroupId(0),
+                footprint: vec![].into(),
+            },
+            Destination {
+                group: GroupId(3),
+                footprint: vec![].into(),
+            },
         ],
     ];
     let before = client.lookup(&cluster, 1, ROOT, "x");
     for (sequence, destinations) in (1..).zip(destinations) {
-        for payload in [Bytes::new(), Bytes::from_static(&[1, 200, 3]), Bytes::from(vec![9; 100_000])] {
+        for payload in [
+            Bytes::new(),
+            Bytes::from_static(&[1, 200, 3]),
+            Bytes::from(vec![9; 100_000]),
+        ] {
             let command = Command {
-                id: CommandId { session: client.session, sequence: sequence * 10 + payload.len() as u64 % 7 },
+                id: CommandId {
+                    session: client.session,
+                    sequence: sequence * 10 + payload.len() as u64 % 7,
+                },
                 acknowledged_below: 0,
                 clock: VectorClock::new(),
                 destinations: destinations.clone(),
@@ -84,7 +118,14 @@ fn commands_that_make_no_sense_change_nothing() {
             };
             for node in 1..=3 {
                 let group = GroupId(0);
-                client.answer(&cluster, ReplicaId(node), &Request::Update { group, command: command.clone() });
+                client.answer(
+                    &cluster,
+                    ReplicaId(node),
+                    &Request::Update {
+                        group,
+                        command: command.clone(),
+                    },
+                );
             }
         }
     }
@@ -98,7 +139,9 @@ fn made_up_sessions_cannot_subscribe_others_or_exhaust_the_node() {
     let cluster = Cluster::start_steady();
     let mut client = Client::open(&cluster, 1);
     for session in 0..2000 {
-        let body = Request::KeepAlive { session: SessionId(session) };
+        let body = Request::KeepAlive {
+            session: SessionId(session),
+        };
         client.answer(&cluster, ReplicaId(1), &body);
     }
     client.create(&cluster, ROOT, "fine", NewNode::File, GroupId::GLOBAL);

@@ -24,9 +24,19 @@ fn measure_creates_in_one_group() {
     let dirs: Vec<_> = (0..8)
         .map(|count| {
             let name = format!("d{count}");
-            let parent = if count == 0 { client.placed_directory(&cluster, 1) } else { crate::client::ROOT };
-            let node = NewNode::Directory { placement: Some(GroupId(1)) };
-            if count == 0 { parent } else { client.create(&cluster, parent, &name, node, GroupId(1)) }
+            let parent = if count == 0 {
+                client.placed_directory(&cluster, 1)
+            } else {
+                crate::client::ROOT
+            };
+            let node = NewNode::Directory {
+                placement: Some(GroupId(1)),
+            };
+            if count == 0 {
+                parent
+            } else {
+                client.create(&cluster, parent, &name, node, GroupId(1))
+            }
         })
         .collect();
     let primary = cluster.primary(GroupId(1)).unwrap();
@@ -50,7 +60,10 @@ fn measure_creates_in_one_group() {
                     home: GroupId(1),
                 };
                 let command = client.command(&op);
-                requests.push(Request::Update { group: GroupId(1), command });
+                requests.push(Request::Update {
+                    group: GroupId(1),
+                    command,
+                });
             }
             for reply in client.pipeline(&cluster, primary.0, requests) {
                 assert!(matches!(reply, Reply::Updated { outcome: Ok(_), .. }), "{reply:?}");
@@ -67,7 +80,10 @@ fn measure_creates_in_one_group() {
         );
     }
     let storage = cluster.node(1).status().storage;
-    println!("all three nodes and the client: {} MiB resident", storage.resident_bytes >> 20);
+    println!(
+        "all three nodes and the client: {} MiB resident",
+        storage.resident_bytes >> 20
+    );
     cluster.check_digests();
     let cpu = cpu_ms();
     std::thread::sleep(std::time::Duration::from_secs(3));

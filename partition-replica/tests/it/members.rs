@@ -17,7 +17,11 @@ use crate::crashes::touch_root;
 const GROUP: GroupId = GroupId::GLOBAL;
 
 fn cluster(timeouts: Timeouts, spares: u32) -> Cluster {
-    let limits = Limits { state_memory_bytes: 16 << 20, group_log_entries_max: 300, ..Limits::default() };
+    let limits = Limits {
+        state_memory_bytes: 16 << 20,
+        group_log_entries_max: 300,
+        ..Limits::default()
+    };
     Cluster::start_with_spares(timeouts, limits, spares)
 }
 
@@ -29,11 +33,17 @@ struct Operator {
 
 impl Operator {
     fn new(cluster: &Cluster) -> Operator {
-        Operator { client: Client::with_certificate(cluster, 999, OPERATOR), newest: None }
+        Operator {
+            client: Client::with_certificate(cluster, 999, OPERATOR),
+            newest: None,
+        }
     }
 
     fn ask(&mut self, cluster: &Cluster, node: u32, operation: Operation) -> Operated {
-        match self.client.answer(cluster, ReplicaId(node), &Request::Operate(operation)) {
+        match self
+            .client
+            .answer(cluster, ReplicaId(node), &Request::Operate(operation))
+        {
             Reply::Operated(done) => done,
             other => panic!("{other:?}"),
         }
@@ -55,14 +65,20 @@ impl Operator {
     fn members(&mut self, cluster: &Cluster) -> Membership {
         let mut members = None;
         wait_until("the primary reports the members", || {
-            let reply = cluster.primary(GROUP).and_then(|primary| self.client.ask(cluster, primary, Request::Members));
+            let reply = cluster
+                .primary(GROUP)
+                .and_then(|primary| self.client.ask(cluster, primary, Request::Members));
             if let Some(Reply::Members(directory)) = reply {
                 members = directory.groups.into_iter().find(|found| found.group == GROUP);
             }
             members.is_some()
         });
         let told = members.unwrap().members;
-        let newest = self.newest.take().filter(|newest| newest.version > told.version).unwrap_or(told);
+        let newest = self
+            .newest
+            .take()
+            .filter(|newest| newest.version > told.version)
+            .unwrap_or(told);
         self.newest = Some(newest.clone());
         newest
     }
@@ -70,7 +86,9 @@ impl Operator {
     /// Until it is committed.
     fn change(&mut self, cluster: &Cluster, change: MemberChange) {
         wait_until("the change is logged", || {
-            let Some(primary) = cluster.primary(GROUP) else { return false };
+            let Some(primary) = cluster.primary(GROUP) else {
+                return false;
+            };
             match self.ask(cluster, primary.0, Operation::Change { group: GROUP, change }) {
                 Operated::Logged(_) | Operated::Refused(Refusal::Change(ChangeRefused::AlreadyThere(_))) => true,
                 Operated::Refused(Refusal::Change(ChangeRefused::NotAMember(_))) => {
@@ -90,8 +108,15 @@ impl Operator {
     }
 
     fn remove(&mut self, cluster: &Cluster, node: u32) {
-        self.change(cluster, MemberChange::Remove { replica: ReplicaId(node) });
-        wait_until("the replica is not a member", || self.members(cluster).member(ReplicaId(node)).is_none());
+        self.change(
+            cluster,
+            MemberChange::Remove {
+                replica: ReplicaId(node),
+            },
+        );
+        wait_until("the replica is not a member", || {
+            self.members(cluster).member(ReplicaId(node)).is_none()
+        });
     }
 }
 
@@ -110,13 +135,25 @@ fn status(cluster: &Cluster, node: u32) -> Option<GroupStatus> {
 
 fn restart(cluster: &Cluster, node: u32) {
     cluster.crash(node);
-    cluster.start_configured(node, NodeConfig { first_start: FirstStart::No, ..cluster.config(node) });
+    cluster.start_configured(
+        node,
+        NodeConfig {
+            first_start: FirstStart::No,
+            ..cluster.config(node)
+        },
+    );
 }
 
 fn root_of(cluster: &Cluster, node: u32, client: &mut Client) -> Reply {
     let (session, clock) = (client.session, client.clock.clone());
     let op = ReadOp::GetAttr { ino: InodeId::ROOT };
-    let request = Request::Read { group: GROUP, session, clock, linearizable: false, op };
+    let request = Request::Read {
+        group: GROUP,
+        session,
+        clock,
+        linearizable: false,
+        op,
+    };
     client.answer(cluster, ReplicaId(node), &request)
 }
 
@@ -126,7 +163,10 @@ fn check_digests(cluster: &Cluster) {
     wait_until("members are equal", || {
         let statuses = cluster.statuses(GROUP);
         let last = statuses.values().map(|status| status.last_index).max();
-        seen = statuses.values().map(|status| (status.applied_index, status.digest.clone())).collect();
+        seen = statuses
+            .values()
+            .map(|status| (status.applied_index, status.digest.clone()))
+            .collect();
         statuses.values().all(|status| Some(status.applied_index) == last)
     });
     assert!(seen.windows(2).all(|pair| pair[0] == pair[1]), "{seen:?}");
@@ -137,7 +177,11 @@ fn replica_that_was_never_taken_in_shows_nothing_disturbs_nobody_and_may_go() {
     let cluster = cluster(flushing_timeouts(), 1);
     let (mut operator, mut client) = (Operator::new(&cluster), Client::open(&cluster, 1));
     let incarnation = operator.host(&cluster, 4);
-    assert_eq!(operator.host(&cluster, 4), incarnation, "asked again it is the same one");
+    assert_eq!(
+        operator.host(&cluster, 4),
+        incarnation,
+        "asked again it is the same one"
+    );
     for _ in 0..2 {
         let reply = root_of(&cluster, 4, &mut client);
         assert!(matches!(reply, Reply::UnknownGroup { .. }), "{reply:?}");
@@ -166,7 +210,9 @@ fn learner_follows_by_log_or_copy_is_read_and_leaves_nothing_when_removed() {
     let (mut operator, mut client) = (Operator::new(&cluster), Client::open(&cluster, 1));
     touch_root(&cluster, &mut client, 700);
     let primary = cluster.wait_for_primary(GROUP).0;
-    wait_until("the log was cut", || status(&cluster, primary).unwrap().first_index > 300);
+    wait_until("the log was cut", || {
+        status(&cluster, primary).unwrap().first_index > 300
+    });
     let mut incarnations = Vec::new();
     for round in 0..2 {
         let (replica, incarnation) = (ReplicaId(4), operator.host(&cluster, 4));
@@ -176,7 +222,9 @@ fn learner_follows_by_log_or_copy_is_read_and_leaves_nothing_when_removed() {
         );
         incarnations.push(incarnation);
         operator.change(&cluster, MemberChange::AddLearner { replica, incarnation });
-        wait_until("the change is committed", || operator.members(&cluster).member(replica).is_some());
+        wait_until("the change is committed", || {
+            operator.members(&cluster).member(replica).is_some()
+        });
         let refused = operator.unhost(&cluster, 4);
         assert_eq!(refused, Operated::Refused(Refusal::StillMember));
         // Whatever the copy had come to.
@@ -184,11 +232,22 @@ fn learner_follows_by_log_or_copy_is_read_and_leaves_nothing_when_removed() {
         let name = format!("file-{round}");
         let file = client.create(&cluster, ROOT, &name, NewNode::File, GROUP);
         wait_until("the learner shows it", || {
-            matches!(root_of(&cluster, 4, &mut client), Reply::Read { result: Ok(ReadAnswer::Attr(_)), .. })
+            matches!(
+                root_of(&cluster, 4, &mut client),
+                Reply::Read {
+                    result: Ok(ReadAnswer::Attr(_)),
+                    ..
+                }
+            )
         });
         assert_eq!(client.lookup(&cluster, 4, ROOT, &name), Some(file));
         let members = wait_for("the group has a primary", || primary_status(&cluster)).members;
-        assert!(members.iter().any(|member| member.node == 4 && member.role == MembershipRole::Learner), "{members:?}");
+        assert!(
+            members
+                .iter()
+                .any(|member| member.node == 4 && member.role == MembershipRole::Learner),
+            "{members:?}"
+        );
         check_digests(&cluster);
         operator.remove(&cluster, 4);
         if round == 0 {
@@ -214,7 +273,9 @@ fn group_whose_founders_have_all_been_replaced_is_found_by_those_who_restart() {
         operator.remove(&cluster, old);
         assert_eq!(operator.unhost(&cluster, old), Operated::Unhosted);
     }
-    wait_until("the new voters lead", || cluster.primary(GROUP).is_some_and(|primary| primary.0 > 3));
+    wait_until("the new voters lead", || {
+        cluster.primary(GROUP).is_some_and(|primary| primary.0 > 3)
+    });
     check_digests(&cluster);
     // Those who host the other groups know by what they have kept.
     for node in 1..=3 {
@@ -229,19 +290,41 @@ fn group_whose_founders_have_all_been_replaced_is_found_by_those_who_restart() {
         cluster.crash(node);
     }
     for node in 1..=6 {
-        cluster.start_configured(node, NodeConfig { first_start: FirstStart::No, ..cluster.config(node) });
+        cluster.start_configured(
+            node,
+            NodeConfig {
+                first_start: FirstStart::No,
+                ..cluster.config(node)
+            },
+        );
     }
     cluster.wait_for_primaries();
     for node in 1..=3 {
-        assert!(status(&cluster, node).is_none(), "a founder that was removed does not come back");
+        assert!(
+            status(&cluster, node).is_none(),
+            "a founder that was removed does not come back"
+        );
     }
     made.push(client.create(&cluster, ROOT, "after", NewNode::File, GROUP));
     // Over two groups: the other one asks those whom it knows.
-    let placed =
-        client.create(&cluster, ROOT, "across", NewNode::Directory { placement: Some(GroupId(3)) }, GroupId(3));
-    assert_eq!(client.lookup(&cluster, 4, ROOT, "across").map(|found| found.ino), Some(placed.ino));
+    let placed = client.create(
+        &cluster,
+        ROOT,
+        "across",
+        NewNode::Directory {
+            placement: Some(GroupId(3)),
+        },
+        GroupId(3),
+    );
+    assert_eq!(
+        client.lookup(&cluster, 4, ROOT, "across").map(|found| found.ino),
+        Some(placed.ino)
+    );
     for (name, file) in ["before", "after"].into_iter().zip(&made) {
-        assert_eq!(client.lookup(&cluster, 5, ROOT, name).map(|found| found.ino), Some(file.ino));
+        assert_eq!(
+            client.lookup(&cluster, 5, ROOT, name).map(|found| found.ino),
+            Some(file.ino)
+        );
     }
     client.create(&cluster, dir, "elsewhere", NewNode::File, dir.home);
     check_digests(&cluster);
@@ -252,10 +335,16 @@ fn only_operators_change_members_and_nonsense_is_refused() {
     let cluster = cluster(steady_timeouts(), 1);
     let (mut operator, mut client) = (Operator::new(&cluster), Client::open(&cluster, 1));
     let primary = cluster.wait_for_primary(GROUP);
-    let remove = Operation::Change { group: GROUP, change: MemberChange::Remove { replica: ReplicaId(1) } };
+    let remove = Operation::Change {
+        group: GROUP,
+        change: MemberChange::Remove { replica: ReplicaId(1) },
+    };
     for operation in [remove, Operation::Host { group: GROUP }] {
         let reply = client.answer(&cluster, primary, &Request::Operate(operation));
-        assert!(matches!(reply, Reply::Operated(Operated::Refused(Refusal::NotPermitted))), "{reply:?}");
+        assert!(
+            matches!(reply, Reply::Operated(Operated::Refused(Refusal::NotPermitted))),
+            "{reply:?}"
+        );
     }
     let unknown = operator.ask(&cluster, 4, Operation::Host { group: GroupId(77) });
     assert_eq!(unknown, Operated::Refused(Refusal::UnknownGroup));
@@ -265,10 +354,16 @@ fn only_operators_change_members_and_nonsense_is_refused() {
         incarnation: Incarnation::GENESIS,
         keep: vec![ReplicaId(1), ReplicaId(2)],
     };
-    assert!(matches!(operator.ask(&cluster, primary.0, force), Operated::Refused(Refusal::Force(_))));
+    assert!(matches!(
+        operator.ask(&cluster, primary.0, force),
+        Operated::Refused(Refusal::Force(_))
+    ));
     // A member's replica does not end.
     let other = (1..=3).find(|node| *node != primary.0).unwrap();
-    assert_eq!(operator.unhost(&cluster, other), Operated::Refused(Refusal::StillMember));
+    assert_eq!(
+        operator.unhost(&cluster, other),
+        Operated::Refused(Refusal::StillMember)
+    );
 }
 
 #[test]
@@ -279,10 +374,21 @@ fn change_that_was_planned_for_other_members_is_refused() {
 
     let change = MemberChange::Remove { replica: ReplicaId(4) };
     wait_until("the change is logged", || {
-        let Some(primary) = cluster.primary(GROUP) else { return false };
+        let Some(primary) = cluster.primary(GROUP) else {
+            return false;
+        };
         let current = operator.members(&cluster).version;
-        let [outdated, fitting] = [0, current]
-            .map(|version| operator.ask(&cluster, primary.0, Operation::ChangeFrom { group: GROUP, version, change }));
+        let [outdated, fitting] = [0, current].map(|version| {
+            operator.ask(
+                &cluster,
+                primary.0,
+                Operation::ChangeFrom {
+                    group: GROUP,
+                    version,
+                    change,
+                },
+            )
+        });
         assert!(matches!(outdated, Operated::Refused(_)), "{outdated:?}");
         matches!(fitting, Operated::Logged(_))
     });
@@ -294,28 +400,54 @@ fn node_of_a_lost_region_keeps_its_old_replica_until_that_is_discarded() {
     let mut operator = Operator::new(&cluster);
     let old = operator.members(&cluster);
     let members = old.forced(*old.member(ReplicaId(1)).unwrap(), &[]);
-    wait_until("the replica has its level", || status(&cluster, 2).is_some_and(|replica| replica.applied_index > 0));
+    wait_until("the replica has its level", || {
+        status(&cluster, 2).is_some_and(|replica| replica.applied_index > 0)
+    });
     cluster.node(2).note_lost_regions(vec!["region-2".into()]);
 
-    let refused = operator.ask(&cluster, 2, Operation::Unhost { group: GROUP, members: members.clone() });
+    let refused = operator.ask(
+        &cluster,
+        2,
+        Operation::Unhost {
+            group: GROUP,
+            members: members.clone(),
+        },
+    );
     assert!(
         matches!(&refused, Operated::Refused(Refusal::Failed(why)) if why.contains("region return")),
         "{refused:?}"
     );
     assert!(status(&cluster, 2).is_some());
-    assert_eq!(operator.ask(&cluster, 2, Operation::Discard { group: GROUP, members }), Operated::Unhosted);
+    assert_eq!(
+        operator.ask(&cluster, 2, Operation::Discard { group: GROUP, members }),
+        Operated::Unhosted
+    );
 }
 
 #[test]
 fn old_primary_takes_no_update_once_the_topology_has_its_failover() {
     let cluster = Cluster::start_with_sole_voter(GROUP, 1);
     let mut client = Client::open(&cluster, 1);
-    let command = client.command(&metadata::wire::op::FsOp::SetData { home: GROUP, regions: vec![1] });
+    let command = client.command(&metadata::wire::op::FsOp::SetData {
+        home: GROUP,
+        regions: vec![1],
+    });
     let update = Request::Update { group: GROUP, command };
 
-    cluster.node(1).set_fenced_groups([(GROUP, multicast::ids::LogIndex(1))].into());
-    assert_eq!(client.answer(&cluster, ReplicaId(1), &update), Reply::NotPrimary { group: GROUP, primary: None });
+    cluster
+        .node(1)
+        .set_fenced_groups([(GROUP, multicast::ids::LogIndex(1))].into());
+    assert_eq!(
+        client.answer(&cluster, ReplicaId(1), &update),
+        Reply::NotPrimary {
+            group: GROUP,
+            primary: None
+        }
+    );
 
     cluster.node(1).set_fenced_groups([].into());
-    assert!(matches!(client.answer(&cluster, ReplicaId(1), &update), Reply::Updated { .. }));
+    assert!(matches!(
+        client.answer(&cluster, ReplicaId(1), &update),
+        Reply::Updated { .. }
+    ));
 }

@@ -15,7 +15,10 @@ use crate::cluster::{Cluster, steady_timeouts, wait_until};
 
 #[test]
 fn read_with_a_clock_ahead_of_the_replica_waits_for_it() {
-    let cluster = Cluster::start_with(Timeouts { parked_read: Duration::from_millis(400), ..steady_timeouts() });
+    let cluster = Cluster::start_with(Timeouts {
+        parked_read: Duration::from_millis(400),
+        ..steady_timeouts()
+    });
     let (mut reader, mut writer) = (Client::open(&cluster, 1), Client::open(&cluster, 2));
     let seen = writer.clock.index(GroupId::GLOBAL);
     reader.clock.advance(GroupId::GLOBAL, LogIndex(seen.0 + 1_000_000));
@@ -28,7 +31,10 @@ fn read_with_a_clock_ahead_of_the_replica_waits_for_it() {
         let name = format!("f{round}");
         writer.create(&cluster, ROOT, &name, NewNode::File, GroupId::GLOBAL);
         for node in 1..=3 {
-            assert!(writer.lookup(&cluster, node, ROOT, &name).is_some(), "round {round} at node {node}");
+            assert!(
+                writer.lookup(&cluster, node, ROOT, &name).is_some(),
+                "round {round} at node {node}"
+            );
         }
     }
 }
@@ -62,7 +68,10 @@ fn invalidation_comes_before_every_reply_that_depends_on_it() {
                 }
             });
             let found = found.expect("the name was read, so its change is reported");
-            let reply = seen.iter().rposition(|message| matches!(message, ToClient::Reply { .. })).unwrap();
+            let reply = seen
+                .iter()
+                .rposition(|message| matches!(message, ToClient::Reply { .. }))
+                .unwrap();
             assert!(found < reply);
         }
     }
@@ -81,7 +90,11 @@ fn follower_tells_a_client_at_once_that_it_has_executed_what_the_primary_answers
     let from = author.subscribe(&cluster, follower, group);
     author.learn(group, &from);
     let events = |author: &Client| {
-        author.received(follower).iter().filter(|message| matches!(message, ToClient::Event(_))).count()
+        author
+            .received(follower)
+            .iter()
+            .filter(|message| matches!(message, ToClient::Event(_)))
+            .count()
     };
     let mut number = 0;
 
@@ -120,9 +133,17 @@ fn outcome_of_an_update_may_be_cached_until_the_stream_tells_of_a_change() {
     let execute = |client: &mut Client, command: &Command| match client.ask_primary(
         &cluster,
         group,
-        &Request::Update { group, command: command.clone() },
+        &Request::Update {
+            group,
+            command: command.clone(),
+        },
     ) {
-        Reply::Updated { outcome: Ok(done), position, is_noted, .. } => (done, position, is_noted),
+        Reply::Updated {
+            outcome: Ok(done),
+            position,
+            is_noted,
+            ..
+        } => (done, position, is_noted),
         other => panic!("{other:?}"),
     };
     let command = author.command(&create("before"));
@@ -133,15 +154,30 @@ fn outcome_of_an_update_may_be_cached_until_the_stream_tells_of_a_change() {
     let command = author.command(&create("file"));
     let (done, position, is_noted) = execute(&mut author, &command);
     assert!(is_noted);
-    let Done::Node { attr, directories, .. } = done else { panic!("{done:?}") };
+    let Done::Node { attr, directories, .. } = done else {
+        panic!("{done:?}")
+    };
     assert_eq!(directories.len(), 1, "{directories:?}");
     check_stream(&author.received(node), group);
     let told = author.received(node).len();
 
-    let file = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
+    let file = NodeRef {
+        ino: attr.ino,
+        kind: attr.kind,
+        home: attr.home,
+    };
     assert!(
         other
-            .update(&cluster, &FsOp::SetAttr { node: file, set: SetAttr { mode: Some(0o600), ..SetAttr::default() } })
+            .update(
+                &cluster,
+                &FsOp::SetAttr {
+                    node: file,
+                    set: SetAttr {
+                        mode: Some(0o600),
+                        ..SetAttr::default()
+                    }
+                }
+            )
             .is_ok()
     );
     other.create(&cluster, ROOT, "neighbour", NewNode::File, group);
@@ -159,7 +195,10 @@ fn outcome_of_an_update_may_be_cached_until_the_stream_tells_of_a_change() {
             }
         })
         .collect();
-    assert!(keys.contains(&key_inode(attr.ino)) && keys.contains(&key_inode(InodeId::ROOT)), "{keys:?}");
+    assert!(
+        keys.contains(&key_inode(attr.ino)) && keys.contains(&key_inode(InodeId::ROOT)),
+        "{keys:?}"
+    );
     assert!(position.index > LogIndex::ZERO);
     check_stream(&received, group);
 }
@@ -173,12 +212,25 @@ fn check_stream(messages: &[ToClient], group: GroupId) {
                 assert!(event.index > reached, "events continue");
                 reached = event.index;
             }
-            ToClient::Reply { body: Reply::Session(position), .. } => reached = reached.max(position.index),
             ToClient::Reply {
-                body: Reply::Read { position, .. } | Reply::Updated { position, is_noted: true, .. },
+                body: Reply::Session(position),
+                ..
+            } => reached = reached.max(position.index),
+            ToClient::Reply {
+                body:
+                    Reply::Read { position, .. }
+                    | Reply::Updated {
+                        position,
+                        is_noted: true,
+                        ..
+                    },
                 ..
             } => {
-                assert!(position.index <= reached, "{} before its event, at {reached}", position.index);
+                assert!(
+                    position.index <= reached,
+                    "{} before its event, at {reached}",
+                    position.index
+                );
             }
             ToClient::Event(_)
             | ToClient::Reply { .. }
@@ -198,7 +250,12 @@ fn listing_of_many_names_is_the_same_everywhere() {
     for count in 0..300 {
         client.create(&cluster, dir, &format!("f{count}"), NewNode::File, GroupId(3));
     }
-    let op = ReadOp::ReadDir { dir: dir.ino, after: 0, limit: 1000, plus: true };
+    let op = ReadOp::ReadDir {
+        dir: dir.ino,
+        after: 0,
+        limit: 1000,
+        plus: true,
+    };
     let mut listings = Vec::new();
     for node in 1..=3 {
         match client.read(&cluster, node, GroupId(3), op.clone()) {

@@ -25,8 +25,14 @@ const FAR: GroupId = GroupId(1);
 const ON_NODE_3: GroupId = GroupId(3);
 const OWN: Label = Label(1);
 const FOREIGN: Label = Label(2);
-const MACHINE: Introduction = Introduction { secret: Secret([1; 32]), nonce: 0 };
-const TOKEN: Introduction = Introduction { secret: Secret([2; 32]), nonce: 0 };
+const MACHINE: Introduction = Introduction {
+    secret: Secret([1; 32]),
+    nonce: 0,
+};
+const TOKEN: Introduction = Introduction {
+    secret: Secret([2; 32]),
+    nonce: 0,
+};
 
 /// A subvolume's root, a file in it, and a directory in another group.
 #[derive(Clone, Copy)]
@@ -47,7 +53,10 @@ struct Scene {
 
 fn stranger(cluster: &Cluster, session: u64, introduction: Option<Introduction>) -> Client {
     let identity = cluster.ca.issue(Role::Tenant, "acme").unwrap();
-    let config = EndpointConfig { bind: "127.0.0.1:0".parse().unwrap(), ..EndpointConfig::client(identity) };
+    let config = EndpointConfig {
+        bind: "127.0.0.1:0".parse().unwrap(),
+        ..EndpointConfig::client(identity)
+    };
     Client::with_endpoint(config, session, introduction)
 }
 
@@ -61,22 +70,58 @@ impl Scene {
         let cluster = Cluster::start_with_sole_voter(ON_NODE_3, 3);
         let mut victim = Client::open(&cluster, 1);
         let [own, foreign] = [(OWN, "own"), (FOREIGN, "foreign")].map(|(label, name)| {
-            let root = victim.create(&cluster, ROOT, name, NewNode::Subvolume { placement: None, label }, HOME);
+            let root = victim.create(
+                &cluster,
+                ROOT,
+                name,
+                NewNode::Subvolume { placement: None, label },
+                HOME,
+            );
             for home in [HOME, FAR] {
                 victim.update(&cluster, &quota(home, label, 1, None)).unwrap();
             }
             let far = victim.create(&cluster, root, "far", NewNode::Directory { placement: Some(FAR) }, FAR);
-            Tree { root, far, file: victim.create(&cluster, root, "file", NewNode::File, HOME) }
+            Tree {
+                root,
+                far,
+                file: victim.create(&cluster, root, "file", NewNode::File, HOME),
+            }
         });
-        let paths = [PathStep { parent: ROOT.ino, name: "own".into(), child: own.root.ino }].into();
+        let paths = [PathStep {
+            parent: ROOT.ino,
+            name: "own".into(),
+            child: own.root.ino,
+        }]
+        .into();
         let acme = Tenant {
             epoch: 0,
-            grant: Grant { rights: [(OWN, Right::Write)].into(), paths, ..Grant::default() },
+            grant: Grant {
+                rights: [(OWN, Right::Write)].into(),
+                paths,
+                ..Grant::default()
+            },
             machines: [(MACHINE.secret.hash(), "gpu".into())].into(),
-            tokens: [(TOKEN.secret.hash(), Token { expires: TimeNs(i64::MAX), uses: 1 })].into(),
+            tokens: [(
+                TOKEN.secret.hash(),
+                Token {
+                    expires: TimeNs(i64::MAX),
+                    uses: 1,
+                },
+            )]
+            .into(),
         };
-        let access = Access { tenants: [("acme".into(), acme)].into(), ..Access::default() };
-        let mut scene = Scene { tenant: introduced(&cluster, &access, MACHINE), victim, cluster, access, own, foreign };
+        let access = Access {
+            tenants: [("acme".into(), acme)].into(),
+            ..Access::default()
+        };
+        let mut scene = Scene {
+            tenant: introduced(&cluster, &access, MACHINE),
+            victim,
+            cluster,
+            access,
+            own,
+            foreign,
+        };
         scene.change(|_| {});
         for group in [HOME, FAR] {
             scene.tenant.open_session(&scene.cluster, group);
@@ -113,7 +158,10 @@ impl Scene {
     }
 
     fn is_refused(&mut self, request: Request) -> bool {
-        matches!(self.tenant.answer(&self.cluster, ReplicaId(1), &request), Reply::Invalid(_))
+        matches!(
+            self.tenant.answer(&self.cluster, ReplicaId(1), &request),
+            Reply::Invalid(_)
+        )
     }
 
     fn denial(&self, introduction: Introduction) -> Option<Denial> {
@@ -141,34 +189,89 @@ fn create(parent: NodeRef, name: &str, uid: u32) -> FsOp {
 }
 
 fn write(node: NodeRef, change: Change) -> FsOp {
-    FsOp::Write { node, at: WriteAt::Offsets, changes: vec![change], size_min: 0, mtime: None, kill_privileges: false }
+    FsOp::Write {
+        node,
+        at: WriteAt::Offsets,
+        changes: vec![change],
+        size_min: 0,
+        mtime: None,
+        kill_privileges: false,
+    }
 }
 
 fn blob(writer: u64, label: Label, fresh: bool) -> Change {
-    let blob = BlobId { origin: 1, writer, sequence: BlobId::sequence_of(label, (1 << 40) - 1) };
-    Change::Blob { offset: 0, len: 9000, source: BlobRange::from(BlobRef::new(blob, 9000, 0)), fresh }
+    let blob = BlobId {
+        origin: 1,
+        writer,
+        sequence: BlobId::sequence_of(label, (1 << 40) - 1),
+    };
+    Change::Blob {
+        offset: 0,
+        len: 9000,
+        source: BlobRange::from(BlobRef::new(blob, 9000, 0)),
+        fresh,
+    }
 }
 
 fn quota(home: GroupId, label: Label, version: u64, inodes: Option<u64>) -> FsOp {
-    let terms = Terms { version, quota: Quota { bytes: None, inodes }, excess: Amount::ZERO };
-    FsOp::Share { home, label, change: Box::new(ShareChange { terms, totals: Totals::default(), keep: None }) }
+    let terms = Terms {
+        version,
+        quota: Quota { bytes: None, inodes },
+        excess: Amount::ZERO,
+    };
+    FsOp::Share {
+        home,
+        label,
+        change: Box::new(ShareChange {
+            terms,
+            totals: Totals::default(),
+            keep: None,
+        }),
+    }
 }
 
 fn chmod(node: NodeRef, mode: u16) -> FsOp {
-    FsOp::SetAttr { node, set: SetAttr { mode: Some(mode), ..SetAttr::default() } }
+    FsOp::SetAttr {
+        node,
+        set: SetAttr {
+            mode: Some(mode),
+            ..SetAttr::default()
+        },
+    }
 }
 
 /// Begins a journal if there are `leases`, which it asks for with all below them.
 fn batch(leases: &[NodeRef], ops: impl IntoIterator<Item = FsOp>) -> FsOp {
-    let entries = ops.into_iter().map(|op| Entry { time: TimeNs(1), op: encode_op(&op) }).collect();
+    let entries = ops
+        .into_iter()
+        .map(|op| Entry {
+            time: TimeNs(1),
+            op: encode_op(&op),
+        })
+        .collect();
     let mut requests = vec![LeaseRequest::SUBVOLUMES, LeaseRequest::RENEWAL];
-    requests.extend(leases.iter().map(|node| LeaseRequest { inodes: vec![node.ino], below: Some(node.ino) }));
-    requests.extend(leases.iter().map(|node| LeaseRequest { inodes: Vec::new(), below: Some(node.ino) }));
-    FsOp::Batch(Batch { home: HOME, journal: 1, begins: !leases.is_empty(), entries, requests, ends: false })
+    requests.extend(leases.iter().map(|node| LeaseRequest {
+        inodes: vec![node.ino],
+        below: Some(node.ino),
+    }));
+    requests.extend(leases.iter().map(|node| LeaseRequest {
+        inodes: Vec::new(),
+        below: Some(node.ino),
+    }));
+    FsOp::Batch(Batch {
+        home: HOME,
+        journal: 1,
+        begins: !leases.is_empty(),
+        entries,
+        requests,
+        ends: false,
+    })
 }
 
 fn journal(outcome: Outcome) -> BatchOutcome {
-    let Ok(Done::Batch(outcome)) = outcome else { panic!("{outcome:?}") };
+    let Ok(Done::Batch(outcome)) = outcome else {
+        panic!("{outcome:?}")
+    };
     *outcome
 }
 
@@ -176,10 +279,21 @@ fn journal(outcome: Outcome) -> BatchOutcome {
 fn write_cannot_name_another_writer_or_share_a_foreign_blob() {
     let mut scene = Scene::new();
     let (file, own, victim) = (scene.own.file, scene.tenant.session.0, scene.victim.session.0);
-    scene.as_victim(&write(scene.foreign.file, blob(victim, FOREIGN, true))).unwrap();
-    assert_eq!(scene.update(&write(file, blob(victim, OWN, true))), error(Errno::NotPermitted));
-    assert_eq!(scene.update(&write(file, blob(victim, FOREIGN, false))), error(Errno::Forbidden));
-    assert_eq!(scene.update(&batch(&[], [write(file, blob(victim, FOREIGN, false))])), error(Errno::Forbidden));
+    scene
+        .as_victim(&write(scene.foreign.file, blob(victim, FOREIGN, true)))
+        .unwrap();
+    assert_eq!(
+        scene.update(&write(file, blob(victim, OWN, true))),
+        error(Errno::NotPermitted)
+    );
+    assert_eq!(
+        scene.update(&write(file, blob(victim, FOREIGN, false))),
+        error(Errno::Forbidden)
+    );
+    assert_eq!(
+        scene.update(&batch(&[], [write(file, blob(victim, FOREIGN, false))])),
+        error(Errno::Forbidden)
+    );
     scene.update(&write(file, blob(own, OWN, true))).unwrap();
 }
 
@@ -189,11 +303,22 @@ fn session_of_another_client_cannot_be_named() {
     let (group, session) = (HOME, scene.victim.session);
     assert!(scene.is_refused(Request::CloseSession { group, session }));
     assert!(scene.is_refused(Request::Subscribe { group, session }));
-    assert!(scene.is_refused(Request::OpenSession { group, session, label: String::new() }));
-    assert!(scene.is_refused(Request::Holding(Holding { session, through: Vec::new(), open: Vec::new() })));
+    assert!(scene.is_refused(Request::OpenSession {
+        group,
+        session,
+        label: String::new()
+    }));
+    assert!(scene.is_refused(Request::Holding(Holding {
+        session,
+        through: Vec::new(),
+        open: Vec::new()
+    })));
     let mut command = scene.tenant.command(&chmod(scene.own.file, 0));
     (command.id.session, command.id.sequence, command.acknowledged_below) = (session, 1000, 1000);
-    assert_eq!(scene.tenant.submit(&scene.cluster, &command).0, error(Errno::NotPermitted));
+    assert_eq!(
+        scene.tenant.submit(&scene.cluster, &command).0,
+        error(Errno::NotPermitted)
+    );
     scene.as_victim(&chmod(scene.foreign.file, 0)).unwrap();
 }
 
@@ -203,7 +328,10 @@ fn journal_gets_no_foreign_lease_and_no_entry_for_root() {
     let Scene { own, foreign, .. } = scene;
     let granted = journal(scene.update(&batch(&[ROOT, foreign.root, foreign.file, own.root], []))).granted;
     assert!(granted.contains(&own.root.ino) && granted.iter().all(|ino| [own.root.ino, own.file.ino].contains(ino)));
-    assert_eq!(scene.update(&batch(&[], [create(own.root, "x", 0)])), error(Errno::NotPermitted));
+    assert_eq!(
+        scene.update(&batch(&[], [create(own.root, "x", 0)])),
+        error(Errno::NotPermitted)
+    );
     assert_eq!(
         journal(scene.update(&batch(&[], [create(own.root, "x", 7), create(foreign.root, "x", 7)]))).executed,
         1
@@ -227,22 +355,56 @@ fn history_shows_only_the_granted_subvolume() {
     let Scene { own, foreign, .. } = scene;
     let switch_on = FsOp::Catalog(CatalogChange::SetWindow { seconds: 3600 });
     assert_eq!(scene.update(&switch_on), error(Errno::NotPermitted));
-    assert_eq!(scene.update(&FsOp::Retain { home: FAR, retention: Retention::default() }), error(Errno::NotPermitted));
+    assert_eq!(
+        scene.update(&FsOp::Retain {
+            home: FAR,
+            retention: Retention::default()
+        }),
+        error(Errno::NotPermitted)
+    );
     scene.as_victim(&switch_on).unwrap();
     let from = scene.end_moment();
     for dir in [ROOT, foreign.root, own.root] {
         scene.as_victim(&create(dir, "new", 0)).unwrap();
     }
     let to = scene.end_moment();
-    let Ok(ReadAnswer::Touched(page)) = scene.read(ReadOp::Touched { from, to, position: "".into() }) else { panic!() };
-    let names = page.items.into_iter().map(|(_, item)| item).filter(|item| !matches!(item, Touched::Inode(_)));
+    let Ok(ReadAnswer::Touched(page)) = scene.read(ReadOp::Touched {
+        from,
+        to,
+        position: "".into(),
+    }) else {
+        panic!()
+    };
+    let names = page
+        .items
+        .into_iter()
+        .map(|(_, item)| item)
+        .filter(|item| !matches!(item, Touched::Inode(_)));
     assert_eq!(Vec::from_iter(names), [Touched::Added(own.root.ino, "new".into())]);
-    assert_eq!(scene.read(ReadOp::Touched { from, to, position: SCAN.into() }), error(Errno::OutOfRange));
+    assert_eq!(
+        scene.read(ReadOp::Touched {
+            from,
+            to,
+            position: SCAN.into()
+        }),
+        error(Errno::OutOfRange)
+    );
 
-    let list = |dir: NodeRef| ReadOp::ReadDir { dir: dir.ino, after: 0, limit: 9, plus: true }.at(to);
+    let list = |dir: NodeRef| {
+        ReadOp::ReadDir {
+            dir: dir.ino,
+            after: 0,
+            limit: 9,
+            plus: true,
+        }
+        .at(to)
+    };
     assert_eq!(scene.read(list(foreign.root)), error(Errno::Forbidden));
     assert!(matches!(scene.read(list(ROOT)), Ok(ReadAnswer::Entries { entries, .. }) if entries.len() == 1));
-    let names = |node: NodeRef| ReadOp::Names { ino: node.ino, moment: to };
+    let names = |node: NodeRef| ReadOp::Names {
+        ino: node.ino,
+        moment: to,
+    };
     wait_until("names are indexed", || {
         scene.read(names(own.file)) == Ok(ReadAnswer::Names(vec![(own.root.ino, "file".into())]))
     });
@@ -254,7 +416,9 @@ fn history_shows_only_the_granted_subvolume() {
 #[test]
 fn moment_far_ahead_does_not_spread() {
     let mut scene = Scene::new();
-    scene.as_victim(&FsOp::Catalog(CatalogChange::SetWindow { seconds: 3600 })).unwrap();
+    scene
+        .as_victim(&FsOp::Catalog(CatalogChange::SetWindow { seconds: 3600 }))
+        .unwrap();
     let present = scene.end_moment();
     scene.tenant.clock.advance_moment(present.after_seconds(86_400));
     scene.update(&chmod(scene.own.file, 0)).unwrap();
@@ -266,8 +430,18 @@ fn moment_far_ahead_does_not_spread() {
 fn foreign_lease_is_not_recalled() {
     let mut scene = Scene::new();
     let Scene { own, foreign, .. } = scene;
-    assert_eq!(journal(scene.as_victim(&batch(&[foreign.file], []))).granted, [foreign.file.ino]);
-    for op in [chmod(foreign.file, 0), FsOp::Link { node: foreign.file, parent: own.far, name: "x".into() }] {
+    assert_eq!(
+        journal(scene.as_victim(&batch(&[foreign.file], []))).granted,
+        [foreign.file.ino]
+    );
+    for op in [
+        chmod(foreign.file, 0),
+        FsOp::Link {
+            node: foreign.file,
+            parent: own.far,
+            name: "x".into(),
+        },
+    ] {
         assert_eq!(scene.update(&op), error(Errno::Forbidden));
     }
     let outcome = journal(scene.as_victim(&batch(&[], [])));
@@ -282,13 +456,29 @@ fn invalidation_does_not_confirm_a_guessed_name() {
     scene.tenant.subscribe(&scene.cluster, 1, HOME);
     let unborn = InodeId(foreign.file.ino.0 + 1);
     for parent in [ROOT.ino, foreign.root.ino, unborn, own.root.ino] {
-        assert_eq!(scene.read(ReadOp::Lookup { parent, name: "guess".into() }).is_ok(), parent == own.root.ino);
+        assert_eq!(
+            scene
+                .read(ReadOp::Lookup {
+                    parent,
+                    name: "guess".into()
+                })
+                .is_ok(),
+            parent == own.root.ino
+        );
     }
     assert_eq!(
-        scene.tenant.rename(&scene.cluster, (own.far, "x"), source, (foreign.root, "guess")),
+        scene
+            .tenant
+            .rename(&scene.cluster, (own.far, "x"), source, (foreign.root, "guess")),
         error(Errno::Forbidden)
     );
-    let born = scene.victim.create(&scene.cluster, foreign.root, "d", NewNode::Directory { placement: None }, HOME);
+    let born = scene.victim.create(
+        &scene.cluster,
+        foreign.root,
+        "d",
+        NewNode::Directory { placement: None },
+        HOME,
+    );
     assert_eq!(born.ino, unborn);
     for dir in [ROOT, foreign.root, born, own.root] {
         scene.as_victim(&create(dir, "guess", 0)).unwrap();
@@ -306,13 +496,26 @@ fn session_keeps_only_removed_files_of_its_own_subvolumes() {
     assert!(scene.is_refused(Request::Open(vec![foreign.file.ino])));
     for tree in [own, foreign] {
         scene
-            .as_victim(&FsOp::Unlink { parent: tree.root, name: "file".into(), target: tree.file, keep_open: false })
+            .as_victim(&FsOp::Unlink {
+                parent: tree.root,
+                name: "file".into(),
+                target: tree.file,
+                keep_open: false,
+            })
             .unwrap();
     }
     wait_until("the foreign file is gone", || {
         scene.update(&chmod(own.file, 0)).unwrap();
-        scene.as_victim(&FsOp::ReleaseOrphans { home: HOME, inodes: vec![foreign.file.ino] }).unwrap();
-        scene.victim.read(&scene.cluster, 1, HOME, ReadOp::GetAttr { ino: foreign.file.ino }).is_err()
+        scene
+            .as_victim(&FsOp::ReleaseOrphans {
+                home: HOME,
+                inodes: vec![foreign.file.ino],
+            })
+            .unwrap();
+        scene
+            .victim
+            .read(&scene.cluster, 1, HOME, ReadOp::GetAttr { ino: foreign.file.ino })
+            .is_err()
     });
 }
 
@@ -320,8 +523,17 @@ fn session_keeps_only_removed_files_of_its_own_subvolumes() {
 fn foreign_inodes_among_ancestors_or_accessed_files_are_refused() {
     let mut scene = Scene::new();
     let Scene { own, foreign, .. } = scene;
-    let source = scene.victim.create(&scene.cluster, own.root, "d", NewNode::Directory { placement: None }, HOME);
-    let disguised = NodeRef { ino: foreign.file.ino, ..own.root };
+    let source = scene.victim.create(
+        &scene.cluster,
+        own.root,
+        "d",
+        NewNode::Directory { placement: None },
+        HOME,
+    );
+    let disguised = NodeRef {
+        ino: foreign.file.ino,
+        ..own.root
+    };
     let rename = FsOp::Rename {
         from_parent: own.root,
         from_name: "d".into(),
@@ -331,14 +543,23 @@ fn foreign_inodes_among_ancestors_or_accessed_files_are_refused() {
         target: None,
         mode: RenameMode::Replace,
         ancestors: vec![
-            Ancestor { dir: own.far, parent: disguised.ino },
-            Ancestor { dir: disguised, parent: ROOT.ino },
+            Ancestor {
+                dir: own.far,
+                parent: disguised.ino,
+            },
+            Ancestor {
+                dir: disguised,
+                parent: ROOT.ino,
+            },
         ],
         keep_open: false,
     };
     assert_eq!(scene.update(&rename), error(Errno::Forbidden));
     assert_eq!(
-        scene.update(&FsOp::Accessed { home: HOME, files: vec![(foreign.file.ino, TimeNs(1))] }),
+        scene.update(&FsOp::Accessed {
+            home: HOME,
+            files: vec![(foreign.file.ino, TimeNs(1))]
+        }),
         error(Errno::Forbidden)
     );
 }
@@ -350,7 +571,13 @@ fn set_uid_file_can_be_neither_made_nor_written() {
     assert_eq!(scene.update(&chmod(file, 0o4777)), error(Errno::NotPermitted));
     scene.as_victim(&chmod(file, 0o4777)).unwrap();
     assert_eq!(
-        scene.update(&write(file, Change::Inline { offset: 0, bytes: "code".into() })),
+        scene.update(&write(
+            file,
+            Change::Inline {
+                offset: 0,
+                bytes: "code".into()
+            }
+        )),
         error(Errno::NotPermitted)
     );
     assert_eq!(journal(scene.update(&batch(&[file], []))).granted, []);
@@ -364,7 +591,9 @@ fn clock_that_a_silent_group_cannot_confirm_is_declined() {
     scene.tenant.clock.advance(ON_NODE_3, LogIndex(5000));
     let command = scene.tenant.command(&chmod(scene.own.file, 0));
     let primary = scene.cluster.wait_for_primary(HOME);
-    let reply = scene.tenant.answer(&scene.cluster, primary, &Request::Update { group: HOME, command });
+    let reply = scene
+        .tenant
+        .answer(&scene.cluster, primary, &Request::Update { group: HOME, command });
     assert!(matches!(reply, Reply::Unavailable { .. }), "{reply:?}");
     scene.as_victim(&chmod(scene.own.file, 0)).unwrap();
     assert!(scene.victim.clock.index(ON_NODE_3) < LogIndex(5000));
@@ -374,27 +603,69 @@ fn clock_that_a_silent_group_cannot_confirm_is_declined() {
 fn status_rows_and_foreign_keys_are_refused() {
     let mut scene = Scene::new();
     assert!(scene.is_refused(Request::Status));
-    for op in [ReadOp::Access { known: 1 }, ReadOp::Accounts { from: OWN }, ReadOp::Subvolume(FOREIGN)] {
+    for op in [
+        ReadOp::Access { known: 1 },
+        ReadOp::Accounts { from: OWN },
+        ReadOp::Subvolume(FOREIGN),
+    ] {
         assert_eq!(scene.read(op), error(Errno::Forbidden));
     }
-    let blob = BlobId { origin: 1, writer: 1, sequence: BlobId::sequence_of(FOREIGN, 1) };
-    let version = Some(metadata::wire::access::KeyVersion { master: 1, generation: 0 });
-    for voucher in [None, Some(Voucher { blob, proof: Secret::default() })] {
-        assert!(scene.is_refused(Request::Key { label: FOREIGN, version, voucher }));
+    let blob = BlobId {
+        origin: 1,
+        writer: 1,
+        sequence: BlobId::sequence_of(FOREIGN, 1),
+    };
+    let version = Some(metadata::wire::access::KeyVersion {
+        master: 1,
+        generation: 0,
+    });
+    for voucher in [
+        None,
+        Some(Voucher {
+            blob,
+            proof: Secret::default(),
+        }),
+    ] {
+        assert!(scene.is_refused(Request::Key {
+            label: FOREIGN,
+            version,
+            voucher
+        }));
     }
-    assert!(!scene.is_refused(Request::Key { label: OWN, version, voucher: None }));
-    wait_until("the channel is refused at once", || scene.tenant.is_refused(&scene.cluster, INSPECT_CHANNEL));
+    assert!(!scene.is_refused(Request::Key {
+        label: OWN,
+        version,
+        voucher: None
+    }));
+    wait_until("the channel is refused at once", || {
+        scene.tenant.is_refused(&scene.cluster, INSPECT_CHANNEL)
+    });
     assert!(!scene.victim.is_refused(&scene.cluster, INSPECT_CHANNEL));
 }
 
 #[test]
 fn certificate_or_token_alone_reads_nothing_and_revocation_disconnects() {
     let mut scene = Scene::new();
-    assert_eq!(stranger(&scene.cluster, 0, None).ask(&scene.cluster, ReplicaId(1), Request::Members), None);
-    assert_eq!(scene.denial(Introduction { secret: Secret::default(), nonce: 0 }), Some(Denial::Revoked));
+    assert_eq!(
+        stranger(&scene.cluster, 0, None).ask(&scene.cluster, ReplicaId(1), Request::Members),
+        None
+    );
+    assert_eq!(
+        scene.denial(Introduction {
+            secret: Secret::default(),
+            nonce: 0
+        }),
+        Some(Denial::Revoked)
+    );
     let mut holder = introduced(&scene.cluster, &scene.access, TOKEN);
-    assert_eq!(holder.read(&scene.cluster, 1, HOME, ReadOp::Usage), error(Errno::NotPermitted));
-    assert_eq!(holder.update(&scene.cluster, &chmod(scene.own.file, 0)), error(Errno::NotPermitted));
+    assert_eq!(
+        holder.read(&scene.cluster, 1, HOME, ReadOp::Usage),
+        error(Errno::NotPermitted)
+    );
+    assert_eq!(
+        holder.update(&scene.cluster, &chmod(scene.own.file, 0)),
+        error(Errno::NotPermitted)
+    );
     scene.read(ReadOp::Usage).unwrap();
     scene.change(|tenant| tenant.machines.clear());
     assert_eq!(scene.tenant.ask(&scene.cluster, ReplicaId(1), Request::Members), None);
@@ -411,10 +682,17 @@ fn connections_sessions_and_requests_are_limited() {
     let mut other = introduced(&scene.cluster, &scene.access, second);
     other.clock = scene.tenant.clock.clone();
     other.read(&scene.cluster, 2, HOME, ReadOp::Usage).unwrap();
-    let open = Request::OpenSession { group: HOME, session: other.session, label: String::new() };
+    let open = Request::OpenSession {
+        group: HOME,
+        session: other.session,
+        label: String::new(),
+    };
     assert_eq!(
         other.answer(&scene.cluster, ReplicaId(2), &open),
-        Reply::Unavailable { group: HOME, why: Denial::Busy.to_string() }
+        Reply::Unavailable {
+            group: HOME,
+            why: Denial::Busy.to_string()
+        }
     );
     let started = std::time::Instant::now();
     scene.tenant.pipeline(&scene.cluster, 1, vec![Request::Members; 700]);

@@ -50,11 +50,19 @@ pub struct Report {
 
 /// Walks the tree. `client` must come from [`maintenance::compactor::connect`].
 pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: &Progress) -> Result<Report> {
-    let top = client.stat(plan.path).await.map_err(|error| connect::path_failure(plan.path, error))?;
+    let top = client
+        .stat(plan.path)
+        .await
+        .map_err(|error| connect::path_failure(plan.path, error))?;
     let counter = progress.count("entries");
     let report = &RefCell::new(Report::default());
     let is_in_use = &|region| is_in_use(cluster, region);
-    let how = &Compaction { scope: Scope::All, is_dry_run: plan.is_dry_run, is_in_use, pace: &|_| Duration::ZERO };
+    let how = &Compaction {
+        scope: Scope::All,
+        is_dry_run: plan.is_dry_run,
+        is_in_use,
+        pace: &|_| Duration::ZERO,
+    };
     // Called for each inode. `Some(path)` makes the walk descend into a directory, whose entries then get that path as
     // `visit.above`. `None` means that there is nothing to descend into.
     let compact = |visit: Visit<Arc<str>>| async move {
@@ -73,7 +81,10 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
                 report.blobs += done.blobs;
                 report.bytes += done.bytes;
                 if done.is_busy {
-                    report.note(&path, &"a mount's journal holds the file, or it is being truncated: try again later");
+                    report.note(
+                        &path,
+                        &"a mount's journal holds the file, or it is being truncated: try again later",
+                    );
                 }
             }
             Err(error @ Error::Data(_)) => report.note(&path, &error),
@@ -82,8 +93,16 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         Ok(None)
     };
 
-    let walk = Walk { at_once: FILES_AT_ONCE, ..Walk::CONTENTS };
-    match client.fs().trees().walk(walk, (top.node(), plan.path.into()), compact, shown(&counter)).await {
+    let walk = Walk {
+        at_once: FILES_AT_ONCE,
+        ..Walk::CONTENTS
+    };
+    match client
+        .fs()
+        .trees()
+        .walk(walk, (top.node(), plan.path.into()), compact, shown(&counter))
+        .await
+    {
         Ok(_) => Ok(report.take()),
         Err(Error::Posix(Errno::EOPNOTSUPP)) => {
             let problem = format!("compaction needs level {COMPACTION_LEVEL}: run `globalfs upgrade finish` first");

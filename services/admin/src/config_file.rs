@@ -43,7 +43,12 @@ pub(crate) fn replace(file: &Path, text: &str) -> Result {
     let write = || {
         let file = fs::canonicalize(file)?;
         let permissions = fs::metadata(&file)?.permissions();
-        net::replace_file(&file, &file.with_extension("toml.new"), text.as_bytes(), Some(permissions))
+        net::replace_file(
+            &file,
+            &file.with_extension("toml.new"),
+            text.as_bytes(),
+            Some(permissions),
+        )
     };
     write().or_kind_with(ErrorKind::Other, || file.display().to_string())
 }
@@ -62,18 +67,27 @@ pub(crate) fn edited(file: &Cluster, change: impl FnOnce(&mut DocumentMut)) -> R
 pub(crate) fn entry<'d>(document: &'d mut DocumentMut, kind: &str, name: &str) -> Option<&'d mut dyn TableLike> {
     let tables: Vec<&mut dyn TableLike> = match document.get_mut(kind)? {
         Item::ArrayOfTables(tables) => tables.iter_mut().map(|table| table as _).collect(),
-        other => other.as_array_mut()?.iter_mut().filter_map(|one| Some(one.as_inline_table_mut()? as _)).collect(),
+        other => other
+            .as_array_mut()?
+            .iter_mut()
+            .filter_map(|one| Some(one.as_inline_table_mut()? as _))
+            .collect(),
     };
-    tables.into_iter().find(|table| table.get("name").and_then(Item::as_str) == Some(name))
+    tables
+        .into_iter()
+        .find(|table| table.get("name").and_then(Item::as_str) == Some(name))
 }
 
 /// Names another bucket for a region, if the file has that region.
 pub(crate) fn set_bucket(document: &mut DocumentMut, file: &Cluster, region: &str, bucket: &BucketConfig) {
-    let bucket =
-        BucketConfig { create: bucket.create, ..portable(file.file.parent().unwrap_or(Path::new("/")), bucket) };
-    if let (Some(table), Ok(value)) =
-        (entry(document, "region", region), template::inline_table(&bucket).parse::<Value>())
-    {
+    let bucket = BucketConfig {
+        create: bucket.create,
+        ..portable(file.file.parent().unwrap_or(Path::new("/")), bucket)
+    };
+    if let (Some(table), Ok(value)) = (
+        entry(document, "region", region),
+        template::inline_table(&bucket).parse::<Value>(),
+    ) {
         table.insert("bucket", toml_edit::value(value));
     }
 }

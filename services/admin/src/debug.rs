@@ -33,8 +33,13 @@ const COMMANDS: [&str; 8] = [
     "data status --deadline 3s",
     "identity list",
 ];
-const SYSTEM_FILES: [&str; 5] =
-    ["/proc/version", "/proc/meminfo", "/proc/loadavg", "/proc/net/snmp", "/etc/os-release"];
+const SYSTEM_FILES: [&str; 5] = [
+    "/proc/version",
+    "/proc/meminfo",
+    "/proc/loadavg",
+    "/proc/net/snmp",
+    "/etc/os-release",
+];
 
 /// The archive's name, and the inputs that only the caller knows.
 pub struct Plan {
@@ -60,7 +65,10 @@ pub struct Archive {
 /// because the archive includes the output of its subcommands.
 pub fn write(cluster: &Cluster, plan: Plan, progress: &Progress) -> Result<Archive> {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    let path = plan.output.clone().unwrap_or_else(|| format!("globalfs-debug-{now}.tar.gz").into());
+    let path = plan
+        .output
+        .clone()
+        .unwrap_or_else(|| format!("globalfs-debug-{now}.tar.gz").into());
     let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
     let file = file.or_kind_with(ErrorKind::InvalidInput, || format!("--output {}", path.display()))?;
     let parts = gather(cluster, plan, progress);
@@ -76,7 +84,10 @@ pub fn write(cluster: &Cluster, plan: Plan, progress: &Progress) -> Result<Archi
         archive.into_inner()?.finish()?.sync_all()
     };
     write().with_context(|| path.display().to_string())?;
-    Ok(Archive { path, parts: parts.into_iter().map(|(name, _)| name).collect() })
+    Ok(Archive {
+        path,
+        parts: parts.into_iter().map(|(name, _)| name).collect(),
+    })
 }
 
 /// Collects the archive's files, each as its name and its text.
@@ -91,13 +102,21 @@ fn gather(cluster: &Cluster, plan: Plan, progress: &Progress) -> Vec<(String, St
     // Each command waits for nodes that are down, so the commands run concurrently.
     std::thread::scope(|scope| {
         let run = |words: &str| {
-            let text =
-                output_of(Command::new("/proc/self/exe").arg("--config").arg(&cluster.file).args(words.split(' ')));
+            let text = output_of(
+                Command::new("/proc/self/exe")
+                    .arg("--config")
+                    .arg(&cluster.file)
+                    .args(words.split(' ')),
+            );
             counter.advance(1);
             (format!("{}.txt", words.replace(" --", " ").replace(' ', "-")), text)
         };
-        parts
-            .extend(COMMANDS.map(|words| scope.spawn(move || run(words))).into_iter().flat_map(|thread| thread.join()));
+        parts.extend(
+            COMMANDS
+                .map(|words| scope.spawn(move || run(words)))
+                .into_iter()
+                .flat_map(|thread| thread.join()),
+        );
     });
     drop(counter);
     let mounts = plan.mounts.into_iter().map(|(entry, report)| {
@@ -106,20 +125,46 @@ fn gather(cluster: &Cluster, plan: Plan, progress: &Progress) -> Vec<(String, St
             "point": entry.point.display().to_string(), "source": entry.source.to_string_lossy(), "report": report,
         })
     });
-    parts.push(("mounts.json".into(), format!("{:#}\n", json!(mounts.collect::<Vec<_>>()))));
+    parts.push((
+        "mounts.json".into(),
+        format!("{:#}\n", json!(mounts.collect::<Vec<_>>())),
+    ));
     parts.push((
         "system.txt".into(),
-        SYSTEM_FILES.map(|path| format!("==> {path}\n{}\n", end_of(Path::new(path)))).concat(),
+        SYSTEM_FILES
+            .map(|path| format!("==> {path}\n{}\n", end_of(Path::new(path))))
+            .concat(),
     ));
-    let journal = ["--unit", "globalfs-*", "--lines", "20000", "--no-pager", "--output", "short-iso-precise"];
-    parts.push(("journal.txt".into(), output_of(Command::new("journalctl").args(journal))));
+    let journal = [
+        "--unit",
+        "globalfs-*",
+        "--lines",
+        "20000",
+        "--no-pager",
+        "--output",
+        "short-iso-precise",
+    ];
+    parts.push((
+        "journal.txt".into(),
+        output_of(Command::new("journalctl").args(journal)),
+    ));
     // `globalfs up` keeps its logs in the directory `log` beside the configuration.
-    let of_up =
-        fs::read_dir(cluster.file.with_file_name("log")).into_iter().flatten().flatten().map(|entry| entry.path());
-    let logs =
-        of_up.chain(plan.mount_logs).filter(|path| path.is_file() && path.extension().is_some_and(|end| end == "log"));
+    let of_up = fs::read_dir(cluster.file.with_file_name("log"))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    let logs = of_up
+        .chain(plan.mount_logs)
+        .filter(|path| path.is_file() && path.extension().is_some_and(|end| end == "log"));
     for (number, log) in logs.chain(plan.logs).enumerate() {
-        parts.push((format!("logs/{number}-{}", log.file_name().unwrap_or_default().to_string_lossy()), end_of(&log)));
+        parts.push((
+            format!(
+                "logs/{number}-{}",
+                log.file_name().unwrap_or_default().to_string_lossy()
+            ),
+            end_of(&log),
+        ));
     }
     parts
 }
@@ -135,7 +180,9 @@ fn end_of(path: &Path) -> String {
     let read = || {
         let (mut file, mut bytes) = (File::open(path)?, Vec::new());
         file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_BYTES_MAX)))?;
-        file.take(LOG_BYTES_MAX).read_to_end(&mut bytes).map(|_| String::from_utf8_lossy(&bytes).into_owned())
+        file.take(LOG_BYTES_MAX)
+            .read_to_end(&mut bytes)
+            .map(|_| String::from_utf8_lossy(&bytes).into_owned())
     };
     read().unwrap_or_else(|error| format!("cannot read the file: {error}\n"))
 }

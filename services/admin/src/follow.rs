@@ -43,7 +43,10 @@ pub async fn add_learners<'a>(
 ) -> Result<Vec<Replica<'a>>> {
     let cluster = operator.cluster;
     let region = &cluster.region(region)?.name;
-    let named = groups.iter().map(|name| Ok(cluster.group(name)?.id)).collect::<Result<Vec<_>>>()?;
+    let named = groups
+        .iter()
+        .map(|name| Ok(cluster.group(name)?.id))
+        .collect::<Result<Vec<_>>>()?;
     let nodes: Vec<&Node> = cluster.nodes.iter().filter(|node| node.region == *region).collect();
     if nodes.is_empty() {
         return Err(without_nodes(region));
@@ -53,16 +56,30 @@ pub async fn add_learners<'a>(
     for group in cluster.groups.iter().filter(is_chosen) {
         let members = operator.members(group).await?;
         let has_voter = |node: &&&Node| members.member(node.id).is_some_and(|member| member.is_voter());
-        if let Some(node) = nodes.iter().filter(|node| members.member(node.id).is_some()).max_by_key(has_voter) {
+        if let Some(node) = nodes
+            .iter()
+            .filter(|node| members.member(node.id).is_some())
+            .max_by_key(has_voter)
+        {
             if !has_voter(&node) {
                 learners.push((group, *node));
             }
-            replicas.push(Replica { group, node, is_added: false });
+            replicas.push(Replica {
+                group,
+                node,
+                is_added: false,
+            });
             continue;
         }
-        let node = choose_node(operator, &nodes, group).await.ok_or_else(|| silent(region))?;
+        let node = choose_node(operator, &nodes, group)
+            .await
+            .ok_or_else(|| silent(region))?;
         ensure_learner(operator, group, node).await?;
-        replicas.push(Replica { group, node, is_added: true });
+        replicas.push(Replica {
+            group,
+            node,
+            is_added: true,
+        });
         learners.push((group, node));
     }
     // Only now, so that all learners catch up at the same time. Those of an interrupted run are among them.
@@ -83,7 +100,9 @@ pub async fn add_learners<'a>(
 pub(crate) async fn prepare_promise(operator: &Operator<'_>, regions: &[&Region], groups: &[GroupId]) -> Result {
     // The setting changes in all regions with `auto`. In a cluster of up to three regions none is selective, but it
     // would become so when the cluster grows.
-    let automatic = regions.iter().filter(|region| region.is_in_use() && region.follow == Some(Follow::Auto));
+    let automatic = regions
+        .iter()
+        .filter(|region| region.is_in_use() && region.follow == Some(Follow::Auto));
     let automatic = Vec::from_iter(automatic.map(|region| &region.name));
     if automatic.is_empty() || operator.cluster.roster.is_none() {
         return Ok(());
@@ -100,7 +119,9 @@ pub(crate) async fn prepare_promise(operator: &Operator<'_>, regions: &[&Region]
 
     let completion = complete_regions(operator, &selective, true).await;
     for (group, node) in &completion.added {
-        operator.progress.step(format!("{} is a learner of group {}", node.name, group.name));
+        operator
+            .progress
+            .step(format!("{} is a learner of group {}", node.name, group.name));
     }
 
     // Some learner is missing. Try those of `groups` again, and fail only if one of them cannot be added.
@@ -118,7 +139,10 @@ pub(crate) async fn prepare_promise(operator: &Operator<'_>, regions: &[&Region]
 /// The cluster's file, unless it would override a change of these regions' setting.
 fn load_without_override(operator: &Operator<'_>, names: &[&String]) -> Result<Cluster> {
     let file = Cluster::load(&operator.cluster.file)?;
-    if let Some(name) = names.iter().find(|name| file.region(name).is_ok_and(|own| own.follow.is_some())) {
+    if let Some(name) = names
+        .iter()
+        .find(|name| file.region(name).is_ok_and(|own| own.follow.is_some()))
+    {
         let problem = format!(
             "writers are to wait for region {name}, so it must follow every group: remove its `follow = \"auto\"` \
              from {} and from every copy of that file",
@@ -140,7 +164,9 @@ async fn follow_everything(operator: &Operator<'_>, file: &Cluster, names: &[&St
     topology::change(operator.client, file, set).await?;
 
     for name in names {
-        operator.progress.step(format!("region {name} follows every group from now on, because writers wait for it"));
+        operator.progress.step(format!(
+            "region {name} follows every group from now on, because writers wait for it"
+        ));
     }
     Ok(())
 }
@@ -167,7 +193,9 @@ pub async fn complete<'a>(operator: &Operator<'a>, waits: bool) -> Completion<'a
 pub(crate) async fn complete_region(operator: &Operator<'_>, region: &Region) -> BTreeSet<GroupId> {
     let completion = complete_regions(operator, &[region], true).await;
     for (group, node) in &completion.added {
-        operator.progress.step(format!("{} is a learner of group {}", node.name, group.name));
+        operator
+            .progress
+            .step(format!("{} is a learner of group {}", node.name, group.name));
     }
     if let Some(problem) = completion.problem {
         operator.progress.warn(problem);
@@ -214,7 +242,9 @@ async fn complete_regions<'a>(operator: &Operator<'a>, regions: &[&Region], wait
     // Only now, so that all learners catch up at the same time.
     for (position, (group, node)) in completion.added.iter().enumerate() {
         if let Err(failure) = operator.await_member(group, node, TargetRole::Learner).await {
-            completion.unfinished.extend(completion.added[position..].iter().map(|(group, _)| group.id));
+            completion
+                .unfinished
+                .extend(completion.added[position..].iter().map(|(group, _)| group.id));
             completion.problem.get_or_insert(failure.message());
             break;
         }
@@ -225,9 +255,15 @@ async fn complete_regions<'a>(operator: &Operator<'a>, regions: &[&Region], wait
 /// After `leaving` has left a group, gives its region a learner on another node if it follows and has no replica left.
 /// Only warns on failure, because the node must be able to leave anyway.
 pub(crate) async fn hand_over<'a>(operator: &Operator<'a>, group: &Group, leaving: &Node) -> Option<&'a Node> {
-    let region = operator.cluster.region(&leaving.region).ok().filter(|region| region.gets_learners())?;
+    let region = operator
+        .cluster
+        .region(&leaving.region)
+        .ok()
+        .filter(|region| region.gets_learners())?;
     let add = async { add_learner(operator, region, group, &operator.members(group).await?, Some(leaving)).await };
-    add.await.inspect_err(|failure| operator.progress.warn(lack(region, group, failure))).ok()?
+    add.await
+        .inspect_err(|failure| operator.progress.warn(lack(region, group, failure)))
+        .ok()?
 }
 
 /// Returns the node of the new learner; `None` if the region has a member already, or no node other than `except`.
@@ -243,7 +279,9 @@ pub(crate) async fn add_learner<'a>(
     if nodes.is_empty() || nodes.iter().any(|node| members.member(node.id).is_some()) {
         return Ok(None);
     }
-    let node = choose_node(operator, &nodes, group).await.ok_or_else(|| silent(&region.name))?;
+    let node = choose_node(operator, &nodes, group)
+        .await
+        .ok_or_else(|| silent(&region.name))?;
     ensure_learner(operator, group, node).await?;
     Ok(Some(node))
 }
@@ -273,7 +311,10 @@ fn without_nodes(region: &str) -> Failure {
 }
 
 fn silent(region: &str) -> Failure {
-    Failure::new(ErrorKind::Unavailable, format!("no node of region {region} answers: see `globalfs status`"))
+    Failure::new(
+        ErrorKind::Unavailable,
+        format!("no node of region {region} answers: see `globalfs status`"),
+    )
 }
 
 /// The live node with the least work, unless an interrupted run has left a replica of the group on another. As for the
@@ -282,10 +323,16 @@ async fn choose_node<'a>(operator: &Operator<'_>, nodes: &[&'a Node], group: &Gr
     let live = operator.statuses().await.into_iter().filter_map(|(id, status)| {
         let lacks_group = status.groups.iter().all(|hosted| hosted.group != group.id.0);
         let node = *nodes.iter().find(|node| node.id == id)?;
-        let is_drained = operator.cluster.roster.as_ref().is_some_and(|roster| roster.drained.contains(&node.name));
+        let is_drained = operator
+            .cluster
+            .roster
+            .as_ref()
+            .is_some_and(|roster| roster.drained.contains(&node.name));
         let regional = status.groups.iter().filter(|hosted| hosted.group != GroupId::GLOBAL.0);
         // A group's first voter is its preferred primary.
-        let work: usize = regional.map(|hosted| 1 + usize::from(hosted.voters.first() == Some(&id.0))).sum();
+        let work: usize = regional
+            .map(|hosted| 1 + usize::from(hosted.voters.first() == Some(&id.0)))
+            .sum();
         Some((node, (is_drained, lacks_group, work, status.groups.len())))
     });
     live.min_by_key(|(_, rank)| *rank).map(|(node, _)| node)

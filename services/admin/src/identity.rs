@@ -56,7 +56,9 @@ pub struct Inventory {
 impl Inventory {
     /// Whether all current certificates are valid.
     pub fn is_valid(&self) -> bool {
-        self.certificates.iter().all(|found| found.is_replaced || found.standing == CertificateStatus::Valid)
+        self.certificates
+            .iter()
+            .all(|found| found.is_replaced || found.standing == CertificateStatus::Valid)
     }
 }
 
@@ -100,7 +102,10 @@ fn trust(cluster: &Cluster) -> Result<Trust> {
 /// The authority that issues certificates.
 pub fn authority(cluster: &Cluster) -> Result<ClusterCa> {
     let ca = ClusterCa::load(&cluster.authority_file(), &cluster.tls.join("ca.key"));
-    ca.or_kind_with(ErrorKind::Config, || "issuing certificates requires ca.key: run this on the machine that has it")
+    ca.or_kind_with(
+        ErrorKind::Config,
+        || "issuing certificates requires ca.key: run this on the machine that has it",
+    )
 }
 
 /// All certificates in the directory, current ones before replaced ones.
@@ -109,7 +114,12 @@ fn found(cluster: &Cluster, trust: &Trust) -> Result<Vec<Certificate>> {
     for (folder, is_replaced) in [(cluster.tls.clone(), false), (cluster.tls.join(REPLACED), true)] {
         for path in certificates(&folder)? {
             let (peer, facts, standing) = describe(&path, trust).or_kind(ErrorKind::Config)?;
-            found.push(Certificate { peer, facts, standing, is_replaced });
+            found.push(Certificate {
+                peer,
+                facts,
+                standing,
+                is_replaced,
+            });
         }
     }
     found.sort_by(|a, b| (a.is_replaced, &a.peer, &a.facts.serial).cmp(&(b.is_replaced, &b.peer, &b.facts.serial)));
@@ -120,12 +130,19 @@ fn certificates(folder: &Path) -> Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(folder) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(error).with_context(|| folder.display().to_string()).or_kind(ErrorKind::Other),
+        Err(error) => {
+            return Err(error)
+                .with_context(|| folder.display().to_string())
+                .or_kind(ErrorKind::Other);
+        }
     };
     let mut paths = Vec::new();
     for entry in entries {
         let path = entry.with_context(|| folder.display().to_string())?.path();
-        let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+        let name = path
+            .file_name()
+            .map(|name| name.to_string_lossy().into_owned())
+            .unwrap_or_default();
         let is_members = name.starts_with("client.") || name.starts_with("node.");
         if is_members && name.ends_with(".crt") {
             paths.push(path);
@@ -164,14 +181,21 @@ impl Certificate {
 pub fn issue(cluster: &Cluster, name: &str) -> Result<Issued> {
     let (certificate, key) = cluster.identity_files(Role::Client, name);
     if certificate.exists() || key.exists() {
-        let problem =
-            format!("{} exists already; `globalfs identity renew client.{name}` replaces it", certificate.display());
+        let problem = format!(
+            "{} exists already; `globalfs identity renew client.{name}` replaces it",
+            certificate.display()
+        );
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
-    let identity = authority(cluster)?.issue(Role::Client, name).or_kind(ErrorKind::InvalidInput)?;
+    let identity = authority(cluster)?
+        .issue(Role::Client, name)
+        .or_kind(ErrorKind::InvalidInput)?;
     identity.save(&certificate, &key).or_kind(ErrorKind::Other)?;
-    enlist(cluster, &PeerName::client(name))
-        .inspect_err(|_| [&certificate, &key].into_iter().for_each(|file| _ = fs::remove_file(file)))?;
+    enlist(cluster, &PeerName::client(name)).inspect_err(|_| {
+        [&certificate, &key]
+            .into_iter()
+            .for_each(|file| _ = fs::remove_file(file))
+    })?;
     Ok(Issued {
         member: format!("client.{name}"),
         certificate,
@@ -215,17 +239,32 @@ fn member(text: &str) -> Result<(Role, String)> {
 /// fail.
 pub fn renew(cluster: &Cluster, members: &[String], all: bool, on_issued: impl Fn(&Issued)) -> Result<Vec<Issued>> {
     let ca = authority(cluster)?;
-    let present: Vec<Certificate> =
-        found(cluster, ca.trust())?.into_iter().filter(|found| !found.is_replaced).collect();
+    let present: Vec<Certificate> = found(cluster, ca.trust())?
+        .into_iter()
+        .filter(|found| !found.is_replaced)
+        .collect();
     let wanted = members.iter().map(|text| member(text)).collect::<Result<Vec<_>>>()?;
-    if let Some((role, name)) = wanted.iter().find(|(role, name)| !present.iter().any(|found| found.is(*role, name))) {
+    if let Some((role, name)) = wanted
+        .iter()
+        .find(|(role, name)| !present.iter().any(|found| found.is(*role, name)))
+    {
         let (certificate, _) = cluster.identity_files(*role, name);
-        return Err(Failure::new(ErrorKind::Config, format!("certificate {} does not exist", certificate.display())));
+        return Err(Failure::new(
+            ErrorKind::Config,
+            format!("certificate {} does not exist", certificate.display()),
+        ));
     }
     let mut made = Vec::new();
-    for found in present.iter().filter(|found| all || wanted.iter().any(|(role, name)| found.is(*role, name))) {
+    for found in present
+        .iter()
+        .filter(|found| all || wanted.iter().any(|(role, name)| found.is(*role, name)))
+    {
         let (certificate, key) = cluster.identity_files(found.peer.role, &found.peer.name);
-        let serial = if cluster.enrolment.as_ref().is_some_and(|own| own.machine.peers().contains(&found.peer)) {
+        let serial = if cluster
+            .enrolment
+            .as_ref()
+            .is_some_and(|own| own.machine.peers().contains(&found.peer))
+        {
             // A server keeps the key by which the roster knows it.
             let public = PrivateKey::load(&key)?.public();
             cluster.home().write(&certificate, ca.certify(&found.peer, &public)?)?;
@@ -234,7 +273,12 @@ pub fn renew(cluster: &Cluster, members: &[String], all: bool, on_issued: impl F
             let serial = replace(cluster, &ca, found)?;
             enlist(cluster, &found.peer).map(|()| serial)?
         };
-        let issued = Issued { member: found.member(), certificate, key, serial };
+        let issued = Issued {
+            member: found.member(),
+            certificate,
+            key,
+            serial,
+        };
         on_issued(&issued);
         made.push(issued);
     }
@@ -269,7 +313,10 @@ pub fn readmit(cluster: &Cluster, ca: &ClusterCa, name: &str, topology: &mut Top
         return Err(Failure::new(ErrorKind::Conflict, problem));
     };
     if !topology.revoke(earlier.iter().map(|found| &found.facts.serial)) {
-        return Err(Failure::new(ErrorKind::Conflict, format!("{LIST_IS_FULL}: choose a name other than {name:?}")));
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("{LIST_IS_FULL}: choose a name other than {name:?}"),
+        ));
     }
     topology.removed_caches.remove(name);
     replace(cluster, ca, last).map(drop)
@@ -280,20 +327,27 @@ fn select(cluster: &Cluster, what: &[String], only_replaced: bool) -> Result<Vec
     let found = found(cluster, &trust(cluster)?)?;
     let mut revoked = Vec::new();
     if what.is_empty() {
-        let replaced = found.iter().filter(|found| found.is_replaced && found.standing != CertificateStatus::Revoked);
+        let replaced = found
+            .iter()
+            .filter(|found| found.is_replaced && found.standing != CertificateStatus::Revoked);
         revoked.extend(replaced.map(|found| (found.facts.serial.clone(), found.member())));
     }
     for text in what {
         let is_name = text.len() < SERIAL_DIGITS_MIN || found.iter().any(|found| found.peer.name == *text);
         let by_number = text.parse::<Serial>().ok().filter(|_| !is_name);
         if let Some(serial) = by_number {
-            let whose =
-                found.iter().find(|found| found.facts.serial == serial).map(Certificate::member).unwrap_or_default();
+            let whose = found
+                .iter()
+                .find(|found| found.facts.serial == serial)
+                .map(Certificate::member)
+                .unwrap_or_default();
             revoked.push((serial, whose));
             continue;
         }
         let (role, name) = member(text)?;
-        let of_it = found.iter().filter(|found| found.is(role, &name) && (found.is_replaced || !only_replaced));
+        let of_it = found
+            .iter()
+            .filter(|found| found.is(role, &name) && (found.is_replaced || !only_replaced));
         let before = revoked.len();
         revoked.extend(of_it.map(|found| (found.facts.serial.clone(), found.member())));
         let joined = cluster
@@ -301,10 +355,17 @@ fn select(cluster: &Cluster, what: &[String], only_replaced: bool) -> Result<Vec
             .iter()
             .flat_map(|roster| &roster.machines)
             .filter(|(id, _)| !only_replaced && revoked.iter().all(|(serial, _)| serial.to_string() != **id));
-        let joined = Vec::from_iter(
-            joined.filter(|(_, machine)| machine.peers().contains(&PeerName { role, name: name.clone() })),
+        let joined = Vec::from_iter(joined.filter(|(_, machine)| {
+            machine.peers().contains(&PeerName {
+                role,
+                name: name.clone(),
+            })
+        }));
+        revoked.extend(
+            joined
+                .into_iter()
+                .filter_map(|(id, _)| Some((id.parse().ok()?, format!("{role}.{name}")))),
         );
-        revoked.extend(joined.into_iter().filter_map(|(id, _)| Some((id.parse().ok()?, format!("{role}.{name}")))));
         if revoked.len() == before {
             let problem = format!(
                 "no matching certificate of {role}.{name} is on this machine: give its serial number. Only \
@@ -334,7 +395,11 @@ pub fn record_replaced(cluster: &Cluster, member: String) -> Result {
 /// were only taken off the roster.
 fn publish(file: &Cluster, revoked: &[(Serial, String)], progress: &Progress) -> Result<bool> {
     let trust = trust(file)?;
-    let serials: BTreeSet<&Serial> = revoked.iter().map(|(serial, _)| serial).chain(trust.revoked()).collect();
+    let serials: BTreeSet<&Serial> = revoked
+        .iter()
+        .map(|(serial, _)| serial)
+        .chain(trust.revoked())
+        .collect();
     let mut has_room = true;
     let add = |next: &mut Topology, level| {
         if level < REVOCATION_LEVEL {
@@ -357,9 +422,13 @@ fn publish(file: &Cluster, revoked: &[(Serial, String)], progress: &Progress) ->
         }
     };
     let cluster = topology::current(file.clone());
-    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&cluster, None, PUBLISH_TIMEOUT)? };
-    let publishing =
-        connect::with_client(&cluster, &client_options, async |client| topology::change(client, file, add).await);
+    let client_options = ClientOptions {
+        emulated: false,
+        ..ClientOptions::tool(&cluster, None, PUBLISH_TIMEOUT)?
+    };
+    let publishing = connect::with_client(&cluster, &client_options, async |client| {
+        topology::change(client, file, add).await
+    });
     process::runtime()?.block_on(publishing)?;
     if cluster.is_topology_unknown {
         progress.warn(topology::unknown(&cluster));
@@ -369,9 +438,15 @@ fn publish(file: &Cluster, revoked: &[(Serial, String)], progress: &Progress) ->
 
 /// Revokes certificates, given by member or serial number, here and in the cluster. Only warns if it cannot publish.
 pub fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, progress: &Progress) -> Result<Revocation> {
-    let known = if cluster.enrolment.is_some() { topology::required(cluster)? } else { cluster.clone() };
+    let known = if cluster.enrolment.is_some() {
+        topology::required(cluster)?
+    } else {
+        cluster.clone()
+    };
     let revoked = select(&known, what, only_replaced)?;
-    let mut holders = revoked.iter().filter_map(|(serial, _)| known.roster.as_ref()?.machines.get(&serial.to_string()));
+    let mut holders = revoked
+        .iter()
+        .filter_map(|(serial, _)| known.roster.as_ref()?.machines.get(&serial.to_string()));
     if let Some(Machine { name, .. }) = holders.find(|machine| machine.kind == Kind::Server) {
         return Err(Failure::new(
             ErrorKind::Conflict,
@@ -411,26 +486,44 @@ pub fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, progress:
             file.display()
         ));
     }
-    Ok(Revocation { revoked, file, is_published: published.is_ok() })
+    Ok(Revocation {
+        revoked,
+        file,
+        is_published: published.is_ok(),
+    })
 }
 
 /// The short ids of the tokens that these machines have joined with, and that are still valid.
 fn open_tokens<'a>(cluster: &'a Cluster, revoked: &[(Serial, String)]) -> BTreeSet<&'a String> {
-    let Some(roster) = &cluster.roster else { return BTreeSet::new() };
-    let used = revoked.iter().filter_map(|(serial, _)| roster.machines.get(&serial.to_string())?.token.as_ref());
+    let Some(roster) = &cluster.roster else {
+        return BTreeSet::new();
+    };
+    let used = revoked
+        .iter()
+        .filter_map(|(serial, _)| roster.machines.get(&serial.to_string())?.token.as_ref());
     let now_s = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
 
-    used.filter(|short| roster.tokens.iter().any(|(id, token)| id.starts_with(*short) && token.end(now_s).is_none()))
-        .collect()
+    used.filter(|short| {
+        roster
+            .tokens
+            .iter()
+            .any(|(id, token)| id.starts_with(*short) && token.end(now_s).is_none())
+    })
+    .collect()
 }
 
 /// A client whose name was taken has joined as `NAME-c2`, and may be the machine that the operator means.
 fn warn_of_namesakes(cluster: &Cluster, revoked: &[(Serial, String)], progress: &Progress) {
     for (id, Machine { name, .. }) in cluster.roster.iter().flat_map(|roster| &roster.machines) {
-        let Some((wish, _)) = name.rsplit_once("-c").filter(|(_, number)| number.parse::<u32>().is_ok()) else {
+        let Some((wish, _)) = name
+            .rsplit_once("-c")
+            .filter(|(_, number)| number.parse::<u32>().is_ok())
+        else {
             continue;
         };
-        let is_namesake = revoked.iter().any(|(_, holder)| holder.strip_prefix("client.") == Some(wish));
+        let is_namesake = revoked
+            .iter()
+            .any(|(_, holder)| holder.strip_prefix("client.") == Some(wish));
         if is_namesake && revoked.iter().all(|(serial, _)| serial.to_string() != *id) {
             progress.warn(format!(
                 "{name} is still accepted; if that is the same machine as {wish}, run `globalfs identity revoke {name}`"
@@ -459,16 +552,21 @@ pub fn drop_authority(cluster: &Cluster) -> Result<Fingerprint> {
     let (file, mut trust) = (cluster.authority_file(), trust(cluster)?);
     let authorities = trust.authorities().or_kind(ErrorKind::Config)?;
     let Some(((newest, _), old)) = authorities.split_last().filter(|(_, old)| !old.is_empty()) else {
-        let problem =
-            format!("{} has only one authority: create another with `globalfs identity authority new`", file.display());
+        let problem = format!(
+            "{} has only one authority: create another with `globalfs identity authority new`",
+            file.display()
+        );
         return Err(Failure::new(ErrorKind::Conflict, problem));
     };
     for (hash, _) in old {
         trust.drop_authority(*hash).or_kind(ErrorKind::Other)?;
     }
     let is_left_out = |found: &Certificate| !found.is_replaced && found.standing == CertificateStatus::Unknown;
-    let left_out: Vec<String> =
-        found(cluster, &trust)?.iter().filter(|found| is_left_out(found)).map(Certificate::member).collect();
+    let left_out: Vec<String> = found(cluster, &trust)?
+        .iter()
+        .filter(|found| is_left_out(found))
+        .map(Certificate::member)
+        .collect();
     if !left_out.is_empty() {
         let problem = format!(
             "{} would no longer be trusted: first run `globalfs identity renew --all` and copy the new certificates; \
@@ -489,7 +587,11 @@ mod tests {
 
     fn states(cluster: &Cluster, name: &str) -> Vec<(CertificateStatus, bool)> {
         let found = found(cluster, &trust(cluster).unwrap()).unwrap();
-        found.iter().filter(|found| found.peer.name == name).map(|found| (found.standing, found.is_replaced)).collect()
+        found
+            .iter()
+            .filter(|found| found.peer.name == name)
+            .map(|found| (found.standing, found.is_replaced))
+            .collect()
     }
 
     #[test]
@@ -503,17 +605,33 @@ mod tests {
         cluster.identity(Role::Client, "laptop").unwrap();
 
         renew(&cluster, &["client.laptop".into()], false, |_| ()).unwrap();
-        assert_eq!(states(&cluster, "laptop"), [(CertificateStatus::Valid, false), (CertificateStatus::Valid, true)]);
+        assert_eq!(
+            states(&cluster, "laptop"),
+            [(CertificateStatus::Valid, false), (CertificateStatus::Valid, true)]
+        );
         record_replaced(&cluster, "client.laptop".into()).unwrap();
-        assert_eq!(states(&cluster, "laptop"), [(CertificateStatus::Valid, false), (CertificateStatus::Revoked, true)]);
+        assert_eq!(
+            states(&cluster, "laptop"),
+            [(CertificateStatus::Valid, false), (CertificateStatus::Revoked, true)]
+        );
         cluster.identity(Role::Client, "laptop").unwrap();
         record(&cluster, &select(&cluster, &["laptop".into()], false).unwrap()).unwrap();
         assert!(!list(&cluster).unwrap().is_valid());
-        assert!(cluster.identity(Role::Client, "laptop").unwrap_err().message().contains("revoked"));
+        assert!(
+            cluster
+                .identity(Role::Client, "laptop")
+                .unwrap_err()
+                .message()
+                .contains("revoked")
+        );
         renew(&cluster, &["laptop".into()], false, |_| ()).unwrap();
         assert!(list(&cluster).unwrap().is_valid());
 
-        assert_eq!(drop_authority(&cluster).unwrap_err().kind, ErrorKind::Conflict, "there is no other one");
+        assert_eq!(
+            drop_authority(&cluster).unwrap_err().kind,
+            ErrorKind::Conflict,
+            "there is no other one"
+        );
         new_authority(&cluster).unwrap();
         assert_eq!(
             drop_authority(&cluster).unwrap_err().kind,
@@ -529,10 +647,20 @@ mod tests {
                 "{name}: the cluster stays what it was"
             );
         }
-        assert_eq!(states(&cluster, "us-1"), [(CertificateStatus::Valid, false), (CertificateStatus::Unknown, true)]);
-        assert_eq!(renew(&cluster, &["client.nobody".into()], false, |_| ()).unwrap_err().kind, ErrorKind::Config);
         assert_eq!(
-            revoke(&cluster, &["phone".into()], false, &Progress::default()).unwrap_err().kind,
+            states(&cluster, "us-1"),
+            [(CertificateStatus::Valid, false), (CertificateStatus::Unknown, true)]
+        );
+        assert_eq!(
+            renew(&cluster, &["client.nobody".into()], false, |_| ())
+                .unwrap_err()
+                .kind,
+            ErrorKind::Config
+        );
+        assert_eq!(
+            revoke(&cluster, &["phone".into()], false, &Progress::default())
+                .unwrap_err()
+                .kind,
             ErrorKind::Config
         );
     }

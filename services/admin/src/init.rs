@@ -67,8 +67,14 @@ fn addresses(layout: &Layout) -> Result<Vec<(String, Vec<String>)>> {
     for (at, region) in layout.regions.iter().enumerate() {
         let mut nodes = Vec::new();
         for number in 0..per_region {
-            let host = &layout.hosts[if hosts > regions { at * per_region + number } else { at % hosts }];
-            let host = host.replace("{region}", region).replace("{node}", &template::node_name(region, number + 1));
+            let host = &layout.hosts[if hosts > regions {
+                at * per_region + number
+            } else {
+                at % hosts
+            }];
+            let host = host
+                .replace("{region}", region)
+                .replace("{node}", &template::node_name(region, number + 1));
             let taken = used.entry(host.clone()).or_default();
             let port = u16::try_from(u32::from(layout.port) + *taken).map_err(|_| {
                 Failure::new(
@@ -79,7 +85,11 @@ fn addresses(layout: &Layout) -> Result<Vec<(String, Vec<String>)>> {
             *taken += 1;
             // An IPv6 host needs brackets.
             let literal_v6 = host.contains(':') && !host.starts_with('[');
-            nodes.push(if literal_v6 { format!("[{host}]:{port}") } else { format!("{host}:{port}") });
+            nodes.push(if literal_v6 {
+                format!("[{host}]:{port}")
+            } else {
+                format!("{host}:{port}")
+            });
         }
         planned.push((region.clone(), nodes));
     }
@@ -94,8 +104,12 @@ fn buckets(layout: &Layout) -> Result<Vec<BucketConfig>> {
             format!("{given} --bucket options for {regions} regions: give one for each, or one with {{region}} in it");
         return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
-    let texts =
-        layout.buckets.iter().cycle().zip(&layout.regions).map(|(text, region)| text.replace("{region}", region));
+    let texts = layout
+        .buckets
+        .iter()
+        .cycle()
+        .zip(&layout.regions)
+        .map(|(text, region)| text.replace("{region}", region));
     texts.map(|text| config::bucket_option(&text)).collect()
 }
 
@@ -117,7 +131,10 @@ pub fn create_encrypted(dir: &Path, plan: &Plan) -> Result<Cluster> {
 fn create_with(dir: &Path, plan: &Plan, starts_here: bool, keys: &str) -> Result<Cluster> {
     let (file, tls) = (dir.join(FILE_NAME), dir.join("tls"));
     let (new_file, new_tls) = (dir.join("cluster.toml.unfinished"), dir.join("tls.unfinished"));
-    let stamps = plan.nodes().into_iter().map(|(name, _)| dir.join("nodes").join(name).join("stamp"));
+    let stamps = plan
+        .nodes()
+        .into_iter()
+        .map(|(name, _)| dir.join("nodes").join(name).join("stamp"));
     for path in [file.clone(), tls.clone()].into_iter().chain(stamps) {
         if path.symlink_metadata().is_ok() {
             let problem = format!("{} exists already; nothing was changed", path.display());
@@ -128,9 +145,13 @@ fn create_with(dir: &Path, plan: &Plan, starts_here: bool, keys: &str) -> Result
     // Parse before writing: this validates the names and addresses from the command line.
     Cluster::parse(&file, &text).map_err(|error| {
         let message = error.to_string();
-        let problem = message.split_once(": ").map_or(message.as_str(), |(_, problem)| problem);
+        let problem = message
+            .split_once(": ")
+            .map_or(message.as_str(), |(_, problem)| problem);
         // Lines of a file that is never written help nobody.
-        let problem = problem.split_once("; the other is in line").map_or(problem, |(problem, _)| problem);
+        let problem = problem
+            .split_once("; the other is in line")
+            .map_or(problem, |(problem, _)| problem);
         Failure::new(ErrorKind::InvalidInput, problem)
     })?;
     fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
@@ -138,7 +159,12 @@ fn create_with(dir: &Path, plan: &Plan, starts_here: bool, keys: &str) -> Result
         fs::remove_dir_all(&new_tls).with_context(|| new_tls.display().to_string())?;
     }
     let nodes = plan.nodes().into_iter().map(|(name, _)| name).collect();
-    certificates(&new_tls, &plan.cluster, nodes, plan.regions.iter().map(|(name, _)| name.clone()).collect())?;
+    certificates(
+        &new_tls,
+        &plan.cluster,
+        nodes,
+        plan.regions.iter().map(|(name, _)| name.clone()).collect(),
+    )?;
     write_secret(&new_tls.join(config::KEY_FILE), keys.as_bytes())?;
     if starts_here {
         begin(plan.nodes().iter().map(|(name, _)| dir.join("nodes").join(name)))?;
@@ -172,14 +198,21 @@ pub fn finish(dir: &Path) -> Result {
 /// Creates a directory with a new authority, and certificates for these nodes, these regions' mounts and the admin.
 pub(crate) fn certificates(tls: &Path, cluster: &str, nodes: Vec<String>, regions: Vec<String>) -> Result {
     let mut builder = fs::DirBuilder::new();
-    builder.mode(0o700).create(tls).with_context(|| tls.display().to_string())?;
+    builder
+        .mode(0o700)
+        .create(tls)
+        .with_context(|| tls.display().to_string())?;
     let ca = ClusterCa::create(cluster).or_kind(ErrorKind::InvalidInput)?;
-    ca.save(&tls.join("ca.crt"), &tls.join("ca.key")).or_kind(ErrorKind::Other)?;
+    ca.save(&tls.join("ca.crt"), &tls.join("ca.key"))
+        .or_kind(ErrorKind::Other)?;
     let nodes = nodes.into_iter().map(|name| (Role::Node, name));
     let mounts = regions.into_iter().map(|region| (Role::Client, region));
     for (role, name) in nodes.chain(mounts).chain([(Role::Client, TOOL_CLIENT.to_owned())]) {
         let identity = ca.issue(role, &name).or_kind(ErrorKind::InvalidInput)?;
-        let (certificate, key) = (tls.join(format!("{role}.{name}.crt")), tls.join(format!("{role}.{name}.key")));
+        let (certificate, key) = (
+            tls.join(format!("{role}.{name}.crt")),
+            tls.join(format!("{role}.{name}.key")),
+        );
         identity.save(&certificate, &key).or_kind(ErrorKind::Other)?;
     }
     Ok(())
@@ -193,7 +226,12 @@ pub(crate) fn create_key_file(tls: &Path) -> Result {
 pub(crate) fn write_secret(file: &Path, bytes: &[u8]) -> Result {
     let unfinished = file.with_extension("unfinished");
     // Created first, so that it is never readable by others.
-    let created = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&unfinished);
+    let created = fs::OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&unfinished);
     // The process that reads the old file may run as another user than this command.
     let keep_owner = |new: File| match fs::metadata(file) {
         Ok(old) if rustix::process::geteuid().is_root() => fchown(new, Some(old.uid()), Some(old.gid())),
@@ -239,7 +277,13 @@ pub fn free_addresses(count: usize) -> Result<Vec<String>> {
 pub fn new_volume() -> Volume {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    Volume { created_unix_s: since.as_secs(), uid, gid, level: Level::NEWEST, ..Volume::default() }
+    Volume {
+        created_unix_s: since.as_secs(),
+        uid,
+        gid,
+        level: Level::NEWEST,
+        ..Volume::default()
+    }
 }
 
 /// A plan for one machine, on ports that are currently free.
@@ -250,7 +294,11 @@ pub fn plan_of_one_machine(regions: &[String], nodes_per_region: u16) -> Result<
     }
     let per_region = usize::from(nodes_per_region);
     let addresses = free_addresses(per_region * regions.len())?;
-    let regions = regions.iter().cloned().zip(addresses.chunks(per_region).map(<[String]>::to_vec)).collect();
+    let regions = regions
+        .iter()
+        .cloned()
+        .zip(addresses.chunks(per_region).map(<[String]>::to_vec))
+        .collect();
     Ok(Plan {
         cluster: "globalfs".into(),
         regions,
@@ -274,13 +322,19 @@ mod tests {
         let cluster = create(folder.path(), &plan, false).unwrap();
         assert_eq!(cluster.nodes.len(), 4);
         for node in &cluster.nodes {
-            assert_eq!(cluster.identity(Role::Node, &node.name).unwrap().peer_name().name, node.name);
+            assert_eq!(
+                cluster.identity(Role::Node, &node.name).unwrap().peer_name().name,
+                node.name
+            );
         }
         for client in ["us", "eu", TOOL_CLIENT] {
             cluster.identity(Role::Client, client).unwrap();
         }
         let before = fs::read(&cluster.file).unwrap();
-        assert_eq!(create(folder.path(), &plan, true).unwrap_err().kind, ErrorKind::Conflict);
+        assert_eq!(
+            create(folder.path(), &plan, true).unwrap_err().kind,
+            ErrorKind::Conflict
+        );
         assert_eq!(fs::read(&cluster.file).unwrap(), before);
         assert!(
             !folder.path().join("nodes").exists(),
@@ -297,7 +351,10 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(&path, "mine").unwrap();
             finish(folder.path()).unwrap();
-            assert_eq!(create(folder.path(), &plan, true).unwrap_err().kind, ErrorKind::Conflict);
+            assert_eq!(
+                create(folder.path(), &plan, true).unwrap_err().kind,
+                ErrorKind::Conflict
+            );
             assert_eq!(fs::read(&path).unwrap(), b"mine");
         }
     }
@@ -305,7 +362,9 @@ mod tests {
     #[test]
     fn interrupted_creation_is_restarted_or_finished() {
         let folder = tempfile::tempdir().unwrap();
-        let (plan, at) = (plan_of_one_machine(&["us".into()], 1).unwrap(), |name: &str| folder.path().join(name));
+        let (plan, at) = (plan_of_one_machine(&["us".into()], 1).unwrap(), |name: &str| {
+            folder.path().join(name)
+        });
         fs::create_dir(at("tls.unfinished")).unwrap();
         fs::write(at("tls.unfinished/ca.key"), "half").unwrap();
         finish(folder.path()).unwrap();
@@ -313,7 +372,10 @@ mod tests {
         // Before the last step.
         fs::rename(&cluster.file, at("cluster.toml.unfinished")).unwrap();
         finish(folder.path()).unwrap();
-        Cluster::load(&cluster.file).unwrap().identity(Role::Node, "us-1").unwrap();
+        Cluster::load(&cluster.file)
+            .unwrap()
+            .identity(Role::Node, "us-1")
+            .unwrap();
     }
 
     #[test]

@@ -76,7 +76,12 @@ pub enum TargetRole {
 impl Operator<'_> {
     /// The name of a node.
     pub fn name(&self, node: ReplicaId) -> String {
-        let found = self.cluster.nodes.iter().chain(&self.cluster.removed).find(|known| known.id == node);
+        let found = self
+            .cluster
+            .nodes
+            .iter()
+            .chain(&self.cluster.removed)
+            .find(|known| known.id == node);
         found.map_or_else(|| node.to_string(), |node| node.name.clone())
     }
 
@@ -94,7 +99,10 @@ impl Operator<'_> {
             .iter()
             .map(|node| {
                 let (client, id) = (self.client.clone(), node.id);
-                (id, tokio::spawn(async move { tokio::time::timeout(STATUS_TIMEOUT, client.node_status(id)).await }))
+                (
+                    id,
+                    tokio::spawn(async move { tokio::time::timeout(STATUS_TIMEOUT, client.node_status(id)).await }),
+                )
             })
             .collect();
         let mut found = Vec::new();
@@ -112,10 +120,16 @@ impl Operator<'_> {
     pub async fn explaining_delays<T>(&self, work: impl Future<Output = T>) -> T {
         let explain = async {
             let statuses = self.statuses().await;
-            let silent = self.cluster.nodes.iter().filter(|node| statuses.iter().all(|(id, _)| *id != node.id));
+            let silent = self
+                .cluster
+                .nodes
+                .iter()
+                .filter(|node| statuses.iter().all(|(id, _)| *id != node.id));
             let silent = Vec::from_iter(silent.map(|node| node.name.as_str())).join(", ");
             if !silent.is_empty() && !statuses.is_empty() {
-                self.progress.step(format!("no answer from {silent}, so each step takes a few seconds longer"));
+                self.progress.step(format!(
+                    "no answer from {silent}, so each step takes a few seconds longer"
+                ));
             }
             std::future::pending().await
         };
@@ -127,7 +141,11 @@ impl Operator<'_> {
 
     /// A replica's status, as its own node reports it.
     pub async fn replica(&self, group: GroupId, node: ReplicaId) -> Option<GroupStatus> {
-        self.node_status(node).await?.groups.into_iter().find(|found| found.group == group.0)
+        self.node_status(node)
+            .await?
+            .groups
+            .into_iter()
+            .find(|found| found.group == group.0)
     }
 
     /// The group's primary, waited for if there is none just now.
@@ -171,8 +189,10 @@ impl Operator<'_> {
                 Ok(Some(found)) => return Ok(found.members),
                 Err(error) if Instant::now() >= until => return Err(client_failure(error)),
                 Ok(None) if Instant::now() >= until => {
-                    let problem =
-                        format!("the primary of group {} reports no members: see `globalfs status`", group.name);
+                    let problem = format!(
+                        "the primary of group {} reports no members: see `globalfs status`",
+                        group.name
+                    );
                     return Err(Failure::new(ErrorKind::Unavailable, problem));
                 }
                 _ => tokio::time::sleep(PAUSE).await,
@@ -202,8 +222,15 @@ impl Operator<'_> {
         loop {
             let primary = self.primary(group).await?;
             let request = match checked_version.filter(|_| primary.status.level >= REGISTRY_LEVEL.0) {
-                Some(version) => Operation::ChangeFrom { group: group.id, version, change },
-                None => Operation::Change { group: group.id, change },
+                Some(version) => Operation::ChangeFrom {
+                    group: group.id,
+                    version,
+                    change,
+                },
+                None => Operation::Change {
+                    group: group.id,
+                    change,
+                },
             };
             let answer = self.client.operate(primary.node, request).await;
             let problem = match answer {
@@ -225,7 +252,11 @@ impl Operator<'_> {
                 // The change may be in effect already, usually from an earlier attempt whose reply was lost.
                 Ok(Reply::Operated(Operated::Refused(refusal))) => {
                     let members = self.members(group).await?;
-                    return if is_done(&members) { Ok(members) } else { Err(self.refused(group, change, &refusal)) };
+                    return if is_done(&members) {
+                        Ok(members)
+                    } else {
+                        Err(self.refused(group, change, &refusal))
+                    };
                 }
                 Ok(_) => "the group's primary has changed".to_owned(),
                 Err(error) => error.to_string(),
@@ -292,7 +323,15 @@ impl Operator<'_> {
     /// Stops the node's replica and deletes its data. `members` is the committed membership without the node, which
     /// usually has not received it. Returns false if the node is unreachable.
     pub async fn unhost(&self, group: &Group, node: ReplicaId, members: Membership) -> Result<bool> {
-        self.end_replica(group, node, Operation::Unhost { group: group.id, members }).await
+        self.end_replica(
+            group,
+            node,
+            Operation::Unhost {
+                group: group.id,
+                members,
+            },
+        )
+        .await
     }
 
     /// As `unhost`, for a replica that a failover has left behind, which its node protects from level 8 on.
@@ -306,28 +345,41 @@ impl Operator<'_> {
         if level < GENERATION_LEVEL {
             return self.unhost(group, node, members).await;
         }
-        self.end_replica(group, node, Operation::Discard { group: group.id, members }).await
+        self.end_replica(
+            group,
+            node,
+            Operation::Discard {
+                group: group.id,
+                members,
+            },
+        )
+        .await
     }
 
     async fn end_replica(&self, group: &Group, node: ReplicaId, request: Operation) -> Result<bool> {
         match self.client.operate(node, request).await {
             Ok(Reply::Operated(Operated::Unhosted)) => Ok(true),
-            Ok(Reply::Operated(Operated::Refused(refusal))) => {
-                Err(Failure::new(ErrorKind::Conflict, format!("{}: group {}: {refusal}", self.name(node), group.name)))
-            }
+            Ok(Reply::Operated(Operated::Refused(refusal))) => Err(Failure::new(
+                ErrorKind::Conflict,
+                format!("{}: group {}: {refusal}", self.name(node), group.name),
+            )),
             Ok(_) | Err(_) => Ok(false),
         }
     }
 
     fn unreachable(&self, node: &Node, error: &fs_client::Error) -> Failure {
-        Failure::new(ErrorKind::Unavailable, format!("node {} does not answer: {error}", node.name))
+        Failure::new(
+            ErrorKind::Unavailable,
+            format!("node {} does not answer: {error}", node.name),
+        )
     }
 
     fn not_done(&self, node: &Node, reply: Reply) -> Failure {
         match reply {
-            Reply::Operated(Operated::Refused(Refusal::NotPermitted)) => {
-                Failure::new(ErrorKind::NotPermitted, format!("{}: {}", node.name, Refusal::NotPermitted))
-            }
+            Reply::Operated(Operated::Refused(Refusal::NotPermitted)) => Failure::new(
+                ErrorKind::NotPermitted,
+                format!("{}: {}", node.name, Refusal::NotPermitted),
+            ),
             Reply::Operated(Operated::Refused(refusal)) => {
                 Failure::new(ErrorKind::Other, format!("{}: {refusal}", node.name))
             }
@@ -364,9 +416,16 @@ impl Operator<'_> {
         // replica.
         let replica = node.id;
         let known = members.member(replica);
-        let change = match (known.map(|member| (member.role, member.incarnation == incarnation)), wanted) {
+        let change = match (
+            known.map(|member| (member.role, member.incarnation == incarnation)),
+            wanted,
+        ) {
             (Some((MemberRole::Voter, true)), _) | (Some((MemberRole::Learner, true)), TargetRole::Learner) => {
-                let role = if known.is_some_and(|member| member.is_voter()) { "voter" } else { "learner" };
+                let role = if known.is_some_and(|member| member.is_voter()) {
+                    "voter"
+                } else {
+                    "learner"
+                };
                 let problem = format!("{} is already a {role} of group {}", node.name, group.name);
                 return Err(Failure::new(ErrorKind::Conflict, problem));
             }
@@ -393,11 +452,17 @@ impl Operator<'_> {
             return Ok(false);
         }
 
-        let is_learner = members.member(replica).is_some_and(|member| member.role == MemberRole::Learner);
+        let is_learner = members
+            .member(replica)
+            .is_some_and(|member| member.role == MemberRole::Learner);
         if is_learner && wanted == TargetRole::Voter {
-            let is_in =
-                |members: &Membership| members.member(replica).is_some_and(|member| member.role != MemberRole::Learner);
-            self.change(group, MemberChange::AddVoter { replica, incarnation }, is_in).await?;
+            let is_in = |members: &Membership| {
+                members
+                    .member(replica)
+                    .is_some_and(|member| member.role != MemberRole::Learner)
+            };
+            self.change(group, MemberChange::AddVoter { replica, incarnation }, is_in)
+                .await?;
         }
         Ok(true)
     }
@@ -414,7 +479,12 @@ impl Operator<'_> {
             let primary = self.primary(group).await?;
             let goal = *goal.get_or_insert(primary.status.committed_index);
             let own = self.replica(group.id, node.id).await;
-            let role = primary.status.members.iter().find(|member| member.node == node.id.0).map(|found| &found.role);
+            let role = primary
+                .status
+                .members
+                .iter()
+                .find(|member| member.node == node.id.0)
+                .map(|found| &found.role);
             let applied = own.as_ref().map_or(0, |own| own.applied_index);
             let is_there = match wanted {
                 TargetRole::Voter => role == Some(&MembershipRole::Voter),
@@ -479,16 +549,27 @@ impl Operator<'_> {
 
     /// All promises, as the judge sees them now.
     pub async fn assess(&self) -> Assessment<'_> {
-        Assessment::make(self.client, self.cluster, &status::ask(self.client, self.cluster, STATUS_TIMEOUT).await).await
+        Assessment::make(
+            self.client,
+            self.cluster,
+            &status::ask(self.client, self.cluster, STATUS_TIMEOUT).await,
+        )
+        .await
     }
 
     /// Asks the judge which promises a change of a group's members would break. Only those with `sync` rest on members.
     pub(crate) async fn breaches(&self, group: &Group, change: impl FnOnce(&mut Vec<Member>)) -> Vec<String> {
         let registry = tokio::time::timeout(2 * STATUS_TIMEOUT, self.client.registry()).await;
-        if registry.into_iter().flatten().all(|registry| registry.intents().all(|intent| intent.policy.sync == 0)) {
+        if registry
+            .into_iter()
+            .flatten()
+            .all(|registry| registry.intents().all(|intent| intent.policy.sync == 0))
+        {
             return Vec::new();
         }
-        self.assess().await.breaches(|facts| change(&mut facts.groups.entry(group.id).or_default().members))
+        self.assess()
+            .await
+            .breaches(|facts| change(&mut facts.groups.entry(group.id).or_default().members))
     }
 
     /// Fails below the level that `what` needs.
@@ -519,36 +600,60 @@ impl Operator<'_> {
 
     /// Removes the member, unless the members are newer than `checked_version`. Returns the present ones.
     pub(crate) async fn remove_from(&self, group: &Group, checked_version: u64, node: ReplicaId) -> Result<Membership> {
-        let breaches = self.breaches(group, |members| members.retain(|member| member.node != node)).await;
+        let breaches = self
+            .breaches(group, |members| members.retain(|member| member.node != node))
+            .await;
         self.progress.confirm(breaches).await?;
 
         // Do not query the membership again: a newly elected primary may still report an older one.
         let change = MemberChange::Remove { replica: node };
-        self.change_from(group, Some(checked_version), change, |members| members.member(node).is_none()).await
+        self.change_from(group, Some(checked_version), change, |members| {
+            members.member(node).is_none()
+        })
+        .await
     }
 }
 
 /// Whether a refusal goes away without the operator's help.
 pub fn is_transient(refused: ChangeRefused) -> bool {
-    matches!(refused, ChangeRefused::NotPrimary { .. } | ChangeRefused::NotReady | ChangeRefused::UnderWay)
+    matches!(
+        refused,
+        ChangeRefused::NotPrimary { .. } | ChangeRefused::NotReady | ChangeRefused::UnderWay
+    )
 }
 
 /// Finds a group's primary in the statuses. If there are several, the highest ballot wins.
 pub(crate) fn primary_of(group: GroupId, statuses: Vec<(ReplicaId, NodeStatus)>) -> Option<Primary> {
     let replicas = statuses.into_iter().flat_map(|(node, status)| {
-        status.groups.into_iter().filter(move |found| found.group == group.0).map(move |found| (node, found))
+        status
+            .groups
+            .into_iter()
+            .filter(move |found| found.group == group.0)
+            .map(move |found| (node, found))
     });
     let primaries = replicas.filter(|(_, status)| status.role == ReplicaRole::Primary);
     let newest = primaries.max_by_key(|(_, status)| status.ballot_round)?;
-    Some(Primary { node: newest.0, status: newest.1 })
+    Some(Primary {
+        node: newest.0,
+        status: newest.1,
+    })
 }
 
 fn catch_up(name: &str, own: Option<&GroupStatus>, committed: u64) -> String {
-    let Some(own) = own else { return format!("{name} does not answer") };
+    let Some(own) = own else {
+        return format!("{name} does not answer");
+    };
     match own.copies.iter().find(|copy| !copy.is_sent) {
         Some(copy) => {
-            format!("{name} is receiving a state transfer: {}, about {} %", ByteSize(copy.bytes), copy.percent)
+            format!(
+                "{name} is receiving a state transfer: {}, about {} %",
+                ByteSize(copy.bytes),
+                copy.percent
+            )
         }
-        None => format!("{name} lacks {} of {committed} log entries", committed.saturating_sub(own.applied_index)),
+        None => format!(
+            "{name} lacks {} of {committed} log entries",
+            committed.saturating_sub(own.applied_index)
+        ),
     }
 }

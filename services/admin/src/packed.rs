@@ -47,7 +47,10 @@ pub fn bodies<'t>(text: &'t str, prefix: &'t str) -> impl Iterator<Item = &'t st
 pub fn unpack<T: DeserializeOwned>(body: &str) -> Option<T> {
     // A password manager's export escapes the line ends.
     let body = body.replace("\\n", "").replace("\\r", "");
-    let mut digits = Vec::from_iter(body.bytes().filter(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte)));
+    let mut digits = Vec::from_iter(
+        body.bytes()
+            .filter(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte)),
+    );
     // Trailing text can leave any number of digits, so pad with zero bits to a length that always decodes.
     digits.resize(digits.len().next_multiple_of(4), b'A');
 
@@ -65,7 +68,9 @@ pub fn find_token<T: DeserializeOwned>(text: &str, prefix: &str) -> Result<Optio
         return Err(invalid("the input has several tokens: pass only one"));
     }
 
-    unpack(body).map(Some).ok_or_else(|| invalid("the token is damaged or incomplete: copy the whole line again"))
+    unpack(body)
+        .map(Some)
+        .ok_or_else(|| invalid("the token is damaged or incomplete: copy the whole line again"))
 }
 
 #[cfg(test)]
@@ -79,7 +84,10 @@ mod tests {
         for document in ["a", "ab", "abc"] {
             let line = pack("gfx1-", &document).unwrap();
             let (head, tail) = line.split_at(20);
-            for text in [format!("'{line}'"), format!("The gfx1- one:\n> {head}\n> {tail}\nvalid for 1h")] {
+            for text in [
+                format!("'{line}'"),
+                format!("The gfx1- one:\n> {head}\n> {tail}\nvalid for 1h"),
+            ] {
                 assert_eq!(find(&text).unwrap().unwrap(), document);
             }
             for text in [format!("{}\nvalid for 1h", &line[..line.len() - 8]), line.repeat(2)] {

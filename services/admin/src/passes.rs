@@ -41,13 +41,22 @@ pub(crate) struct Passes<'a> {
 
 impl<'a> Passes<'a> {
     pub async fn begin(operator: &'a Operator<'a>) -> Passes<'a> {
-        Passes { checksums: Some(read_checksums(operator).await), ..Passes::single(operator) }
+        Passes {
+            checksums: Some(read_checksums(operator).await),
+            ..Passes::single(operator)
+        }
     }
 
     /// Yields each group once, for a report that must not wait for groups that are down.
     pub fn single(operator: &'a Operator<'a>) -> Passes<'a> {
         let waiting = Vec::from_iter(operator.cluster.groups.iter().rev());
-        Passes { operator, waiting, checksums: None, passes: 1, has_given_up: false }
+        Passes {
+            operator,
+            waiting,
+            checksums: None,
+            passes: 1,
+            has_given_up: false,
+        }
     }
 
     /// The next group to survey, or `None` at the end. Call this only when the survey of the previous group has ended.
@@ -64,7 +73,12 @@ impl<'a> Passes<'a> {
                 return None;
             }
 
-            self.waiting.extend(groups.iter().rev().filter(|group| may_have_arrival(group.id, &before, &now)));
+            self.waiting.extend(
+                groups
+                    .iter()
+                    .rev()
+                    .filter(|group| may_have_arrival(group.id, &before, &now)),
+            );
             self.checksums = Some(now);
             self.passes += 1;
             sleep(ARRIVAL_TIME).await;
@@ -82,18 +96,32 @@ impl<'a> Passes<'a> {
 
 /// True if a file has arrived in the group between the two readings, or if the group did not answer one of them.
 fn may_have_arrival(group: GroupId, before: &Checksums, now: &Checksums) -> bool {
-    before.get(&group).zip(now.get(&group)).is_none_or(|(before, now)| before.arrived != now.arrived)
+    before
+        .get(&group)
+        .zip(now.get(&group))
+        .is_none_or(|(before, now)| before.arrived != now.arrived)
 }
 
 async fn read_checksums(operator: &Operator<'_>) -> Checksums {
     let read = async |group: GroupId| {
         operator.client.catch_up_with(group).await.ok()?;
         // The question names no blobs, because only the checksums that come with its answer are needed.
-        match operator.client.query(group, ReadOp::BlobsInUse { blobs: Vec::new() }).await {
+        match operator
+            .client
+            .query(group, ReadOp::BlobsInUse { blobs: Vec::new() })
+            .await
+        {
             Ok(Ok(ReadAnswer::BlobsInUse { moves, .. })) => Some((group, moves)),
             _ => None,
         }
     };
-    let answers = join_all(operator.cluster.groups.iter().map(|group| timeout(ANSWER_TIMEOUT, read(group.id)))).await;
+    let answers = join_all(
+        operator
+            .cluster
+            .groups
+            .iter()
+            .map(|group| timeout(ANSWER_TIMEOUT, read(group.id))),
+    )
+    .await;
     answers.into_iter().filter_map(|answer| answer.ok()?).collect()
 }

@@ -52,15 +52,20 @@ impl PendingRemoval {
     /// Adds the announcement to the topology, or adopts an existing one for the same node.
     fn enter(topology: &mut Topology, node: &str) -> PendingRemoval {
         let since = *topology.pending_removals.entry(node.into()).or_insert(topology.version);
-        PendingRemoval { node: node.into(), since }
+        PendingRemoval {
+            node: node.into(),
+            since,
+        }
     }
 
     /// Marks the node as removed, unless the removal was cancelled. `checked` is the cluster as the checks saw it.
     pub(crate) fn commit(&self, topology: &mut Topology, checked: &Cluster) -> Result {
         let name = &self.node;
         let is_cancelled = topology.pending_removals.remove(name) != Some(self.since);
-        let mut unchecked =
-            topology.groups.iter().filter(|group| !group.removed && checked.group(&group.name).is_err());
+        let mut unchecked = topology
+            .groups
+            .iter()
+            .filter(|group| !group.removed && checked.group(&group.name).is_err());
         let is_new_founder = unchecked.any(|group| group.voters.contains(name));
         if (is_cancelled || is_new_founder) && !is_removed(topology, name) {
             let problem = format!(
@@ -69,7 +74,11 @@ impl PendingRemoval {
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
 
-        topology.nodes.iter_mut().filter(|node| node.name == *name).for_each(|node| node.removed = true);
+        topology
+            .nodes
+            .iter_mut()
+            .filter(|node| node.name == *name)
+            .for_each(|node| node.removed = true);
         Ok(())
     }
 }
@@ -120,7 +129,9 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary directory");
         let plan = init::plan_of_one_machine(&["eu".into()], 2)?;
         let cluster = init::create(folder.path(), &plan, true)?;
-        let topology = &mut Topology::default().with_file(&cluster, TOPOLOGY_LEVEL).expect("a valid file");
+        let topology = &mut Topology::default()
+            .with_file(&cluster, TOPOLOGY_LEVEL)
+            .expect("a valid file");
         let first = PendingRemoval::enter(topology, "eu-2");
         cancel(topology, "eu-2")?;
         assert!(first.commit(&mut topology.clone(), &cluster).is_err());
@@ -139,10 +150,20 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary directory");
         let plan = init::plan_of_one_machine(&["eu".into()], 3)?;
         let cluster = init::create(folder.path(), &plan, true)?;
-        let topology = &mut Topology::default().with_file(&cluster, TOPOLOGY_LEVEL).expect("a valid file");
-        topology.groups.push(GroupEntry { name: "new".into(), voters: vec!["eu-2".into()], ..GroupEntry::default() });
+        let topology = &mut Topology::default()
+            .with_file(&cluster, TOPOLOGY_LEVEL)
+            .expect("a valid file");
+        topology.groups.push(GroupEntry {
+            name: "new".into(),
+            voters: vec!["eu-2".into()],
+            ..GroupEntry::default()
+        });
 
-        assert!(PendingRemoval::enter(topology, "eu-2").commit(topology, &cluster).is_err());
+        assert!(
+            PendingRemoval::enter(topology, "eu-2")
+                .commit(topology, &cluster)
+                .is_err()
+        );
         PendingRemoval::enter(topology, "eu-3").commit(topology, &cluster)
     }
 }

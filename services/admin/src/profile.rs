@@ -45,7 +45,11 @@ impl Profile {
     /// Counts the lines of an access log. With a `depth`, paths are cut after that many names.
     pub fn add_lines(&mut self, mut lines: impl BufRead, depth: Option<usize>) -> anyhow::Result<()> {
         let mut line = Vec::new();
-        while (&mut lines).take(ATTRIBUTE_BYTES_MAX as u64).read_until(b'\n', &mut line)? > 0 {
+        while (&mut lines)
+            .take(ATTRIBUTE_BYTES_MAX as u64)
+            .read_until(b'\n', &mut line)?
+            > 0
+        {
             let text = line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&line).trim_ascii();
             match serde_json::from_slice(text) {
                 Ok(access) => self.add(&access, depth),
@@ -82,9 +86,21 @@ impl Profile {
         let end = depth
             .and_then(|depth| access.path.match_indices('/').nth(depth))
             .map_or(access.path.len(), |(at, _)| at.max(1));
-        let process = if access.process.is_empty() { "(kernel)" } else { &access.process };
-        for (costs, key) in self.costs.iter_mut().zip([access.op.as_str(), &access.path[..end], process]) {
-            let key = if costs.len() < KEYS_MAX || costs.contains_key(key) { key } else { "(others)" };
+        let process = if access.process.is_empty() {
+            "(kernel)"
+        } else {
+            &access.process
+        };
+        for (costs, key) in self
+            .costs
+            .iter_mut()
+            .zip([access.op.as_str(), &access.path[..end], process])
+        {
+            let key = if costs.len() < KEYS_MAX || costs.contains_key(key) {
+                key
+            } else {
+                "(others)"
+            };
             let cost = costs.entry(key.into()).or_default();
             cost.count += 1;
             cost.seconds += access.seconds;
@@ -99,7 +115,13 @@ impl Profile {
         self.costs.each_ref().map(|costs| {
             let mut all: Vec<_> = costs.iter().collect();
             all.sort_by(|one, other| other.1.seconds.total_cmp(&one.1.seconds));
-            all.into_iter().take(rows).map(|(name, cost)| Cost { name: name.clone(), ..cost.clone() }).collect()
+            all.into_iter()
+                .take(rows)
+                .map(|(name, cost)| Cost {
+                    name: name.clone(),
+                    ..cost.clone()
+                })
+                .collect()
         })
     }
 }

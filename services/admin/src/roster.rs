@@ -30,9 +30,19 @@ fn no_roster() -> Failure {
 
 /// Returns the roster. Fails if the cluster has none, or if `cluster` lacks it because no server has answered.
 pub fn of(cluster: &Cluster) -> Result<&Roster> {
-    let silence =
-        || Failure::new(ErrorKind::Unavailable, "no server answers with the cluster's roster: see `globalfs status`");
-    cluster.roster.as_deref().ok_or_else(|| if cluster.enrolment.is_some() { silence() } else { no_roster() })
+    let silence = || {
+        Failure::new(
+            ErrorKind::Unavailable,
+            "no server answers with the cluster's roster: see `globalfs status`",
+        )
+    };
+    cluster.roster.as_deref().ok_or_else(|| {
+        if cluster.enrolment.is_some() {
+            silence()
+        } else {
+            no_roster()
+        }
+    })
 }
 
 /// Edits the roster, and returns the cluster with the result.
@@ -42,7 +52,10 @@ pub async fn change(
     mut edit: impl FnMut(&mut Roster) -> Result,
 ) -> Result<Cluster> {
     let file = Cluster::load(&cluster.file)?;
-    let next = topology::change(client, &file, |next, _| edit(next.roster.as_mut().ok_or_else(no_roster)?)).await?;
+    let next = topology::change(client, &file, |next, _| {
+        edit(next.roster.as_mut().ok_or_else(no_roster)?)
+    })
+    .await?;
     Ok(file.with_topology(&next))
 }
 
@@ -61,11 +74,20 @@ pub async fn note(client: &Client, cluster: &Cluster, edit: impl Fn(&mut Roster)
 /// Pins a group, so that the planner does not undo an operator's change of its members. A failure is only a warning,
 /// because members must be changeable while `global` is down.
 pub(crate) async fn pin(client: &Client, cluster: &Cluster, Group { name, .. }: &Group, progress: &Progress) {
-    if cluster.roster.as_ref().is_none_or(|roster| roster.pinned.contains(name)) {
+    if cluster
+        .roster
+        .as_ref()
+        .is_none_or(|roster| roster.pinned.contains(name))
+    {
         return;
     }
 
-    match timeout(ANSWER_TIMEOUT, note(client, cluster, |roster| _ = roster.pinned.insert(name.clone()))).await {
+    match timeout(
+        ANSWER_TIMEOUT,
+        note(client, cluster, |roster| _ = roster.pinned.insert(name.clone())),
+    )
+    .await
+    {
         Ok(Ok(())) => progress.warn(format!(
             "the servers leave the members of group {name} to you from now on; `globalfs group auto {name}` ends that"
         )),
@@ -79,7 +101,9 @@ pub(crate) async fn pin(client: &Client, cluster: &Cluster, Group { name, .. }: 
 pub async fn release(client: &Client, cluster: &Cluster, group: Option<&Group>) -> Result {
     of(cluster)?;
     let forget = |roster: &mut Roster| {
-        roster.pinned.retain(|pinned| group.is_some_and(|group| group.name != *pinned));
+        roster
+            .pinned
+            .retain(|pinned| group.is_some_and(|group| group.name != *pinned));
         roster.drained.retain(|_| group.is_some());
     };
     note(client, cluster, forget).await
@@ -88,10 +112,18 @@ pub async fn release(client: &Client, cluster: &Cluster, group: Option<&Group>) 
 /// Adds a certificate to the roster, if there is one. The certificate was issued into this machine's directory, and
 /// will be copied to another machine.
 pub fn list_issued(topology: &mut Topology, cluster: &Cluster, role: Role, name: &str) -> Result {
-    let Some(roster) = &mut topology.roster else { return Ok(()) };
-    let (_, facts, _) =
-        net::pki::describe(&cluster.identity_files(role, name).0, &Trust::load(&cluster.authority_file())?)?;
-    let kind = if role == Role::Node { Kind::IssuedNode } else { Kind::IssuedClient };
+    let Some(roster) = &mut topology.roster else {
+        return Ok(());
+    };
+    let (_, facts, _) = net::pki::describe(
+        &cluster.identity_files(role, name).0,
+        &Trust::load(&cluster.authority_file())?,
+    )?;
+    let kind = if role == Role::Node {
+        Kind::IssuedNode
+    } else {
+        Kind::IssuedClient
+    };
     roster.machines.entry(facts.serial.to_string()).or_insert(Machine {
         name: name.into(),
         kind,
@@ -112,8 +144,14 @@ pub async fn check_dispensable(
     node: &Node,
     must_be_replaced: bool,
 ) -> Result<Quorums> {
-    let mut quorums = Quorums { node: node.name.clone(), groups: Vec::new() };
-    let (members, reports) = tokio::join!(Members::ask(client, cluster), status::ask(client, cluster, ANSWER_TIMEOUT));
+    let mut quorums = Quorums {
+        node: node.name.clone(),
+        groups: Vec::new(),
+    };
+    let (members, reports) = tokio::join!(
+        Members::ask(client, cluster),
+        status::ask(client, cluster, ANSWER_TIMEOUT)
+    );
     for group in &cluster.groups {
         let voters = members.voters(group.id);
         if voters.iter().any(|voter| voter.id == node.id)
@@ -129,11 +167,18 @@ pub async fn check_dispensable(
         }
 
         let answers = |voter: &&&Node| {
-            voter.id != node.id && reports.iter().any(|report| report.name == voter.name && report.answer.is_ok())
+            voter.id != node.id
+                && reports
+                    .iter()
+                    .any(|report| report.name == voter.name && report.answer.is_ok())
         };
         if voters.iter().any(|voter| voter.id == node.id) {
             let others = voters.iter().filter(answers).map(|voter| voter.name.clone()).collect();
-            quorums.groups.push(Quorum { group: group.name.clone(), seats: members.seats(group.id), others });
+            quorums.groups.push(Quorum {
+                group: group.name.clone(),
+                seats: members.seats(group.id),
+                others,
+            });
         }
     }
     quorums.check(&Topology::default()).map(|()| quorums)
@@ -162,7 +207,9 @@ impl Quorums {
             !topology.nodes.iter().any(|node| node.removed && node.name == **name) || !Safeguard::RemovalQuorums.is_on()
         };
         let is_lost = |quorum: &&Quorum| 2 * quorum.others.iter().filter(is_left).count() <= quorum.seats;
-        let Some(Quorum { group, .. }) = self.groups.iter().find(is_lost) else { return Ok(()) };
+        let Some(Quorum { group, .. }) = self.groups.iter().find(is_lost) else {
+            return Ok(());
+        };
 
         let node = &self.node;
         let problem = format!(

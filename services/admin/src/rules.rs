@@ -32,8 +32,16 @@ pub struct Shown {
 pub async fn list(client: &Client, cluster: &Cluster) -> Result<Vec<Shown>> {
     let mut all = Vec::new();
     for rule in &cluster.rules {
-        let groups = rule.groups.iter().map(|(region, group)| (region.clone(), cluster.group_name(*group))).collect();
-        all.push(Shown { path: path_of(client, rule).await?, depth: rule.depth, groups });
+        let groups = rule
+            .groups
+            .iter()
+            .map(|(region, group)| (region.clone(), cluster.group_name(*group)))
+            .collect();
+        all.push(Shown {
+            path: path_of(client, rule).await?,
+            depth: rule.depth,
+            groups,
+        });
     }
     all.sort_by(|one, other| one.path.cmp(&other.path));
     Ok(all)
@@ -54,7 +62,10 @@ pub(crate) async fn path_of(client: &Client, rule: &Rule) -> Result<Option<Strin
     match found {
         Ok(path) => Ok(Some(if path.is_empty() { "/".into() } else { path })),
         Err(Errno::ESTALE) => Ok(None),
-        Err(errno) => Err(connect::path_failure("the directory of a rule of `place auto`", errno.into())),
+        Err(errno) => Err(connect::path_failure(
+            "the directory of a rule of `place auto`",
+            errno.into(),
+        )),
     }
 }
 
@@ -62,7 +73,11 @@ pub(crate) async fn path_of(client: &Client, rule: &Rule) -> Result<Option<Strin
 pub(crate) async fn is_unit(client: &Client, cluster: &Cluster, path: &str) -> Result<bool> {
     let deepest = cluster.rules.iter().map(|rule| rule.depth).max().unwrap_or(0);
     for (depth, above) in (1..=deepest).zip(Path::new(path).ancestors().skip(1).filter_map(Path::to_str)) {
-        let ino = client.stat(above).await.map_err(|error| connect::path_failure(above, error))?.ino;
+        let ino = client
+            .stat(above)
+            .await
+            .map_err(|error| connect::path_failure(above, error))?
+            .ino;
         if let Some(rule) = cluster.rules.iter().find(|rule| rule.directory.ino == ino) {
             return Ok(rule.depth == depth);
         }
@@ -72,6 +87,9 @@ pub(crate) async fn is_unit(client: &Client, cluster: &Cluster, path: &str) -> R
 
 /// Waits until clients have stopped following a rule that has changed.
 pub(crate) async fn await_clients(progress: &Progress) {
-    progress.step(format!("waiting {} s for mounts to learn where new directories go", PROPAGATION.as_secs()));
+    progress.step(format!(
+        "waiting {} s for mounts to learn where new directories go",
+        PROPAGATION.as_secs()
+    ));
     tokio::time::sleep(PROPAGATION).await;
 }

@@ -12,5 +12,8 @@ pub(crate) fn vital_region<'a>(voters: &[&'a Node]) -> Option<&'a str> {
 /// group's voters are spread over regions (`survives` lists them), and the directory's policy makes writers wait for
 /// copies in other regions. The first alone is not enough, because the group may also hold other trees.
 pub(crate) fn surviving_group<'a>(cluster: &'a Cluster, dir: &Attr) -> Option<&'a Group> {
-    cluster.groups.iter().find(|group| group.id == dir.home && !group.survives.is_empty() && dir.waits_for_copies())
+    cluster
+        .groups
+        .iter()
+        .find(|group| group.id == dir.home && !group.survives.is_empty() && dir.waits_for_copies())
 }

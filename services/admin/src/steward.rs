@@ -96,7 +96,12 @@ enum Step {
 ///   so the tree is only audited.
 /// - `Removed`: the top is gone. The intent stays for a restore.
 fn next_step(intent: &Intent, seen: Option<(Intent, bool)>, is_audit_due: bool) -> Option<Step> {
-    let with_state = |state| Some(Step::Revise(Intent { state, ..intent.clone() }));
+    let with_state = |state| {
+        Some(Step::Revise(Intent {
+            state,
+            ..intent.clone()
+        }))
+    };
     match (&intent.state, seen) {
         (IntentState::Removed, None) => None,
         (_, None) => with_state(IntentState::Removed),
@@ -147,11 +152,18 @@ impl Steward {
     async fn mend_groups(&self, facts: Facts) {
         let cluster = &self.present.borrow().clone();
         if facts.outdated_suspensions().next().is_some() {
-            self.attempt(cluster, async |enforcer, _| enforcer.spread_suspensions(&facts).await).await;
+            self.attempt(cluster, async |enforcer, _| enforcer.spread_suspensions(&facts).await)
+                .await;
         }
         for group in facts.groups_with_uncovered() {
             self.attempt(cluster, async |enforcer, _| {
-                enforcer.client.fs().trees().cover_recorded(group).await.map_err(client_failure)
+                enforcer
+                    .client
+                    .fs()
+                    .trees()
+                    .cover_recorded(group)
+                    .await
+                    .map_err(client_failure)
             })
             .await;
         }
@@ -162,7 +174,10 @@ impl Steward {
         let cluster = &self.present.borrow().clone();
         let outdated = source::outdated(&self.client, cluster).await;
         if !outdated.is_empty() {
-            self.attempt(cluster, async |enforcer, _| source::update(enforcer.client, cluster, &outdated).await).await;
+            self.attempt(cluster, async |enforcer, _| {
+                source::update(enforcer.client, cluster, &outdated).await
+            })
+            .await;
         }
     }
 
@@ -175,10 +190,13 @@ impl Steward {
     fn is_current(&self, known: &Registry) -> bool {
         let requested = |registry: &Registry| {
             Vec::from_iter(
-                registry.all_intents().map(|intent| (intent.top.ino, intent.policy.clone(), intent.survival.clone())),
+                registry
+                    .all_intents()
+                    .map(|intent| (intent.top.ino, intent.policy.clone(), intent.survival.clone())),
             )
         };
-        self.leading().is_some_and(|now| now.version == known.version || requested(&now) == requested(known))
+        self.leading()
+            .is_some_and(|now| now.version == known.version || requested(&now) == requested(known))
     }
 
     /// Checks the top of every intent, and takes the steps that are due. `audits_due` has the time of each tree's next
@@ -213,7 +231,9 @@ impl Steward {
                 RETRY_PAUSE
             };
             // For a tree that is new to this steward, the pause counts from the last change of its intent.
-            let due = audits_due.entry(intent.top.ino).or_insert_with(|| Instant::now() + pause.saturating_sub(idle));
+            let due = audits_due
+                .entry(intent.top.ino)
+                .or_insert_with(|| Instant::now() + pause.saturating_sub(idle));
 
             let step = match self.inspect_top(cluster, intent).await {
                 // Beyond the newest `REMOVED_MAX` intents of removed trees.
@@ -237,7 +257,10 @@ impl Steward {
         }
 
         if !revisions.is_empty() {
-            self.attempt(cluster, async |enforcer, _| revise_all(enforcer.client, registry, revisions).await).await;
+            self.attempt(cluster, async |enforcer, _| {
+                revise_all(enforcer.client, registry, revisions).await
+            })
+            .await;
         }
 
         for (intent, step) in walks {
@@ -265,7 +288,9 @@ impl Steward {
     /// `None` if the top was removed.
     async fn inspect_top(&self, cluster: &Cluster, intent: &Intent) -> fs_client::Result<Option<(Intent, bool)>> {
         let fs = self.client.fs();
-        let Some(found) = fs.trees().find(intent.top, &intent.path).await? else { return Ok(None) };
+        let Some(found) = fs.trees().find(intent.top, &intent.path).await? else {
+            return Ok(None);
+        };
         let policy = fs.writes().inode_policy(found.attr.node()).await?;
         Ok(Some((
             relocated(intent, &found),
@@ -279,10 +304,21 @@ impl Steward {
         let options = ClientOptions::of_node(&self.node, "steward", cluster.timeouts.deadline);
         let progress = &Progress::default();
         let done = connect::with_client(cluster, &options, async |client| {
-            work(&Enforcer { client, cluster, progress }, &options).await
+            work(
+                &Enforcer {
+                    client,
+                    cluster,
+                    progress,
+                },
+                &options,
+            )
+            .await
         });
         if let Err(failure) = done.await {
-            tracing::warn!(problem = failure.message(), "the repair of a promise is postponed; see `globalfs doctor`");
+            tracing::warn!(
+                problem = failure.message(),
+                "the repair of a promise is postponed; see `globalfs doctor`"
+            );
         }
     }
 }
@@ -301,7 +337,12 @@ async fn revise_all(client: &Client, known: &Registry, revisions: Vec<(Subject, 
             None => trees.erase(subject, version).await.map(drop),
         }
     };
-    stream::iter(revisions).map(write).buffer_unordered(REVISIONS_AT_ONCE).try_collect().await.map_err(client_failure)
+    stream::iter(revisions)
+        .map(write)
+        .buffer_unordered(REVISIONS_AT_ONCE)
+        .try_collect()
+        .await
+        .map_err(client_failure)
 }
 
 /// Carries out a step that walks a tree. Returns whether the tree was seen to follow its intent. Here `strays` are the
@@ -315,7 +356,12 @@ async fn take_step(
 ) -> Result<bool> {
     let trees = enforcer.client.fs().trees();
     let registry = enforcer.client.registry().await.map_err(client_failure)?;
-    let erase = async |subject| trees.erase(subject, Some(known.version_of(subject))).await.map_err(client_failure);
+    let erase = async |subject| {
+        trees
+            .erase(subject, Some(known.version_of(subject)))
+            .await
+            .map_err(client_failure)
+    };
     match step {
         Step::Erase | Step::Revise(_) => Ok(true),
         Step::PassOnIntent => enforcer.pass_on_intent(intent).await.map(|()| true),
@@ -330,7 +376,16 @@ async fn take_step(
                 (Some(stray), IntentState::Disputed(_)) => IntentState::Disputed(stray.clone()),
                 (Some(_), _) => IntentState::Applying,
             };
-            enforcer.revise(intent, Intent { state, groups: audit.groups, ..intent.clone() }).await?;
+            enforcer
+                .revise(
+                    intent,
+                    Intent {
+                        state,
+                        groups: audit.groups,
+                        ..intent.clone()
+                    },
+                )
+                .await?;
             Ok(audit.strays.is_empty())
         }
         Step::Settle => {
@@ -339,7 +394,9 @@ async fn take_step(
             // where no concurrent rename can hide a stray.
             let audit = enforcer.settle(intent.top.ino, Some(options)).await?;
             // Erase the records of interrupted commands that had nothing left to do but apply this intent.
-            let finished = known.commands().filter(|command| command.record.ends_with == Some(intent.top.ino));
+            let finished = known
+                .commands()
+                .filter(|command| command.record.ends_with == Some(intent.top.ino));
             for command in finished.filter(|_| audit.strays.is_empty() && !audit.has_nested) {
                 erase(Subject::Command(command.record.id)).await?;
             }
@@ -356,8 +413,15 @@ mod tests {
     use super::*;
 
     fn intent(state: IntentState) -> Intent {
-        let top = NodeRef { ino: InodeId(5), kind: FileKind::Directory, home: GroupId(1) };
-        Intent { state, ..client_core::intents::inherited(top, "/a", None) }
+        let top = NodeRef {
+            ino: InodeId(5),
+            kind: FileKind::Directory,
+            home: GroupId(1),
+        };
+        Intent {
+            state,
+            ..client_core::intents::inherited(top, "/a", None)
+        }
     }
 
     fn step(state: IntentState, is_followed: bool, is_audit_due: bool) -> Option<Step> {
@@ -367,9 +431,15 @@ mod tests {
     #[test]
     fn weakened_tree_is_repaired_unless_it_was_so_at_the_upgrade() {
         assert_eq!(step(IntentState::Applied, true, false), None);
-        assert_eq!(step(IntentState::Applied, false, false), Some(Step::Revise(intent(IntentState::Applying))));
+        assert_eq!(
+            step(IntentState::Applied, false, false),
+            Some(Step::Revise(intent(IntentState::Applying)))
+        );
         assert_eq!(step(IntentState::Applying, true, false), Some(Step::Settle));
-        assert_eq!(step(IntentState::Disputed("/a/b".into()), false, true), Some(Step::Audit));
+        assert_eq!(
+            step(IntentState::Disputed("/a/b".into()), false, true),
+            Some(Step::Audit)
+        );
     }
 
     #[test]
@@ -379,6 +449,9 @@ mod tests {
             Some(Step::Revise(intent(IntentState::Removed)))
         );
         assert_eq!(next_step(&intent(IntentState::Removed), None, true), None);
-        assert_eq!(step(IntentState::Removed, true, false), Some(Step::Revise(intent(IntentState::Applying))));
+        assert_eq!(
+            step(IntentState::Removed, true, false),
+            Some(Step::Revise(intent(IntentState::Applying)))
+        );
     }
 }

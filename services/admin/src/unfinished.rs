@@ -44,24 +44,42 @@ impl<'a> Unfinished<'a> {
     ) -> Unfinished<'a> {
         // The id is a hash of the target, so a later command on the same target replaces the record.
         let id = key_dirent(InodeId::ROOT, target.as_bytes()).0 as u32;
-        let registry =
-            timeout(REGISTRY_TIMEOUT, client.registry()).await.ok().and_then(|read| read.ok()).unwrap_or_default();
-        let earlier = registry.commands().map(|command| command.record).find(|record| record.id == id).cloned();
+        let registry = timeout(REGISTRY_TIMEOUT, client.registry())
+            .await
+            .ok()
+            .and_then(|read| read.ok())
+            .unwrap_or_default();
+        let earlier = registry
+            .commands()
+            .map(|command| command.record)
+            .find(|record| record.id == id)
+            .cloned();
 
         let words = words.iter().map(|word| (*word).to_owned()).collect();
-        let voters = earlier.as_ref().map(|earlier| earlier.voters.clone()).unwrap_or_default();
+        let voters = earlier
+            .as_ref()
+            .map(|earlier| earlier.voters.clone())
+            .unwrap_or_default();
         Unfinished {
             client,
             progress,
             kind,
-            record: RefCell::new(CommandRecord { id, words, voters, ..CommandRecord::default() }),
+            record: RefCell::new(CommandRecord {
+                id,
+                words,
+                voters,
+                ..CommandRecord::default()
+            }),
             earlier,
         }
     }
 
     /// Adds arguments to the line if `is_given`.
     pub fn option(self, is_given: bool, words: &[&str]) -> Self {
-        self.record.borrow_mut().words.extend(words.iter().filter(|_| is_given).map(|word| (*word).to_owned()));
+        self.record
+            .borrow_mut()
+            .words
+            .extend(words.iter().filter(|_| is_given).map(|word| (*word).to_owned()));
         self
     }
 
@@ -126,7 +144,10 @@ impl<'a> Unfinished<'a> {
 fn leftover(own: CommandRecord, earlier: Option<CommandRecord>, failure: &Failure) -> Option<CommandRecord> {
     match failure.kind {
         ErrorKind::InvalidInput | ErrorKind::Conflict | ErrorKind::NotPermitted | ErrorKind::Interrupted => earlier,
-        _ => Some(CommandRecord { failure: Some(failure.message().chars().take(FAILURE_CHARS_MAX).collect()), ..own }),
+        _ => Some(CommandRecord {
+            failure: Some(failure.message().chars().take(FAILURE_CHARS_MAX).collect()),
+            ..own
+        }),
     }
 }
 
@@ -135,10 +156,17 @@ fn leftover(own: CommandRecord, earlier: Option<CommandRecord>, failure: &Failur
 pub async fn forget(client: &Client, what: &str) -> Result {
     let trees = client.fs().trees();
     let registry = client.registry().await.map_err(client_failure)?;
-    let command = registry.commands().find(|command| u32::from_str_radix(what, 16) == Ok(command.record.id));
+    let command = registry
+        .commands()
+        .find(|command| u32::from_str_radix(what, 16) == Ok(command.record.id));
     let mut subjects = Vec::from_iter(command.map(|command| Subject::Command(command.record.id)));
     for intent in registry.all_intents().filter(|intent| intent.path == what) {
-        if trees.find(intent.top, &intent.path).await.map_err(client_failure)?.is_none() {
+        if trees
+            .find(intent.top, &intent.path)
+            .await
+            .map_err(client_failure)?
+            .is_none()
+        {
             subjects.push(Subject::Tree(intent.top.ino));
         }
     }
@@ -160,14 +188,20 @@ mod tests {
 
     #[test]
     fn refusal_leaves_what_was_there_and_an_outage_leaves_the_line() {
-        let record = |word: &str| CommandRecord { words: vec![word.into()], ..CommandRecord::default() };
+        let record = |word: &str| CommandRecord {
+            words: vec![word.into()],
+            ..CommandRecord::default()
+        };
         let left = |earlier, kind| leftover(record("new"), earlier, &Failure::new(kind, "why"));
 
         assert_eq!(left(None, ErrorKind::Conflict), None);
         assert_eq!(left(Some(record("old")), ErrorKind::Conflict), Some(record("old")));
         assert_eq!(
             left(None, ErrorKind::Unavailable),
-            Some(CommandRecord { failure: Some("why".into()), ..record("new") })
+            Some(CommandRecord {
+                failure: Some("why".into()),
+                ..record("new")
+            })
         );
     }
 }

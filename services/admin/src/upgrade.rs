@@ -32,7 +32,10 @@ pub struct Survey<'a> {
 impl<'a> Survey<'a> {
     /// Asks all nodes.
     pub async fn make(operator: &'a Operator<'a>) -> Survey<'a> {
-        Survey { operator, nodes: operator.statuses().await.into_iter().collect() }
+        Survey {
+            operator,
+            nodes: operator.statuses().await.into_iter().collect(),
+        }
     }
 
     /// True if no node has answered.
@@ -47,38 +50,56 @@ impl<'a> Survey<'a> {
 
     /// The group's level according to its primary, if it has one.
     pub fn level(&self, group: &Group) -> Option<u16> {
-        let statuses = self.nodes.iter().map(|(&node, status)| (node, status.clone())).collect();
+        let statuses = self
+            .nodes
+            .iter()
+            .map(|(&node, status)| (node, status.clone()))
+            .collect();
         primary_of(group.id, statuses).map(|primary| primary.status.level)
     }
 
     /// Why the upgrade cannot be finished now, if it cannot.
     pub fn obstacle(&self) -> Option<Failure> {
-        self.operator.cluster.nodes.iter().find_map(|node| match self.knows(node.id) {
-            None => {
-                let problem = format!(
-                    "node {} does not answer, so its version is unknown: start it, or remove it from the cluster",
-                    node.name
-                );
-                Some(Failure::new(ErrorKind::Unavailable, problem))
-            }
-            Some(known) if known < Level::NEWEST.0 => {
-                let problem =
-                    format!("node {} still runs an older version: install the new one and restart the node", node.name);
-                Some(Failure::new(ErrorKind::Conflict, problem))
-            }
-            Some(_) => None,
-        })
+        self.operator
+            .cluster
+            .nodes
+            .iter()
+            .find_map(|node| match self.knows(node.id) {
+                None => {
+                    let problem = format!(
+                        "node {} does not answer, so its version is unknown: start it, or remove it from the cluster",
+                        node.name
+                    );
+                    Some(Failure::new(ErrorKind::Unavailable, problem))
+                }
+                Some(known) if known < Level::NEWEST.0 => {
+                    let problem = format!(
+                        "node {} still runs an older version: install the new one and restart the node",
+                        node.name
+                    );
+                    Some(Failure::new(ErrorKind::Conflict, problem))
+                }
+                Some(_) => None,
+            })
     }
 
     /// Whether all groups are at the newest level.
     pub fn is_finished(&self) -> bool {
-        self.operator.cluster.groups.iter().all(|group| self.level(group).is_some_and(|level| level >= Level::NEWEST.0))
+        self.operator
+            .cluster
+            .groups
+            .iter()
+            .all(|group| self.level(group).is_some_and(|level| level >= Level::NEWEST.0))
     }
 
     /// The document that `upgrade status --json` prints.
     pub fn to_json(&self) -> Value {
-        let nodes =
-            self.operator.cluster.nodes.iter().map(|node| json!({ "name": node.name, "knows": self.knows(node.id) }));
+        let nodes = self
+            .operator
+            .cluster
+            .nodes
+            .iter()
+            .map(|node| json!({ "name": node.name, "knows": self.knows(node.id) }));
         let groups = self.operator.cluster.groups.iter();
         let groups = groups.map(|group| json!({ "name": group.name, "level": self.level(group) }));
         json!({
@@ -102,10 +123,27 @@ pub async fn finish(operator: &Operator<'_>) -> Result {
         raise(operator, group).await?;
     }
 
-    let Operator { client, cluster, progress, .. } = *operator;
+    let Operator {
+        client,
+        cluster,
+        progress,
+        ..
+    } = *operator;
     client.level(GroupId::GLOBAL).await.map_err(client_failure)?;
-    Enforcer { client, cluster, progress }.derive().await?;
-    for alarm in operator.assess().await.alarms().into_iter().filter(|alarm| alarm.is_problem) {
+    Enforcer {
+        client,
+        cluster,
+        progress,
+    }
+    .derive()
+    .await?;
+    for alarm in operator
+        .assess()
+        .await
+        .alarms()
+        .into_iter()
+        .filter(|alarm| alarm.is_problem)
+    {
         progress.warn(format!("{}. {}", alarm.what, alarm.action));
     }
     Ok(())
@@ -121,11 +159,16 @@ async fn raise(operator: &Operator<'_>, group: &Group) -> Result {
             return Ok(());
         }
         if Instant::now() >= until {
-            let problem =
-                format!("group {} is still at level {}: {problem}; try again", group.name, primary.status.level);
+            let problem = format!(
+                "group {} is still at level {}: {problem}; try again",
+                group.name, primary.status.level
+            );
             return Err(Failure::new(ErrorKind::Unavailable, problem));
         }
-        let operation = Operation::RaiseLevel { group: group.id, level: Level::NEWEST };
+        let operation = Operation::RaiseLevel {
+            group: group.id,
+            level: Level::NEWEST,
+        };
         match operator.client.operate(primary.node, operation).await {
             Ok(Reply::Operated(Operated::Logged(_))) => {
                 "the change of level has not been committed".clone_into(&mut problem)
@@ -137,7 +180,10 @@ async fn raise(operator: &Operator<'_>, group: &Group) -> Result {
                 problem = refused.to_string();
             }
             Ok(Reply::Operated(Operated::Refused(refusal))) => {
-                return Err(Failure::new(ErrorKind::Unavailable, format!("group {}: {refusal}", group.name)));
+                return Err(Failure::new(
+                    ErrorKind::Unavailable,
+                    format!("group {}: {refusal}", group.name),
+                ));
             }
             Ok(_) => "the group's primary has changed".clone_into(&mut problem),
             Err(error) => problem = error.to_string(),

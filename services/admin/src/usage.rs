@@ -60,14 +60,23 @@ impl Usage {
     /// Outputs the paths, one per line, and returns the failure that refuses the removal.
     pub fn refuse(&self, progress: &Progress, what: &str, remedy: &str) -> Failure {
         self.output_paths(progress);
-        let some = self.paths.iter().take(3).map(|path| plain(path)).collect::<Vec<_>>().join(", ");
+        let some = self
+            .paths
+            .iter()
+            .take(3)
+            .map(|path| plain(path))
+            .collect::<Vec<_>>()
+            .join(", ");
         let such_as = match self.paths.len() {
             0 => " without a name, which are still open or were just removed".to_owned(),
             _ => format!(", such as {some}"),
         };
         Failure::new(
             ErrorKind::Conflict,
-            format!("{what} {} files and directories{such_as}: {remedy}; nothing was removed", self.count),
+            format!(
+                "{what} {} files and directories{such_as}: {remedy}; nothing was removed",
+                self.count
+            ),
         )
     }
 }
@@ -84,7 +93,10 @@ pub async fn files_of(
     let usage = scan(operator, client_options, Location::Blobs(blobs)).await;
     usage
         .inspect_err(|failure| {
-            operator.progress.warn(format!("cannot find the files of the affected blobs: {}", failure.message()))
+            operator.progress.warn(format!(
+                "cannot find the files of the affected blobs: {}",
+                failure.message()
+            ))
         })
         .unwrap_or_default()
         .by_blob
@@ -112,12 +124,17 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
             };
             Failure::new(ErrorKind::Unavailable, problem)
         };
-        let primary = operator.primary(group).await.map_err(|failure| unseen(&failure.message()))?;
+        let primary = operator
+            .primary(group)
+            .await
+            .map_err(|failure| unseen(&failure.message()))?;
         let node = operator.cluster.nodes.iter().find(|node| node.id == primary.node);
         let node = node.ok_or_else(|| unseen("the primary is not a known node of the cluster"))?;
         let addresses = node.resolve()?;
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect_any(&addresses, &node.name)).await;
-        let connection = connecting.map_err(|_| unseen("no answer"))?.map_err(|error| unseen(&error.to_string()))?;
+        let connection = connecting
+            .map_err(|_| unseen("no answer"))?
+            .map_err(|error| unseen(&error.to_string()))?;
         let mut see = |seen: ScanFact| {
             let ino = match &seen {
                 ScanFact::Reference { ino, blob, .. } if location == Location::Bucket(blob.origin) => Some(*ino),
@@ -127,18 +144,32 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
                 }
                 &ScanFact::Inode { ino, kind, nlink, .. } if location == Location::Group(group.id) => {
                     if kind != FileKind::Directory && nlink > 1 {
-                        let node = NodeRef { ino, kind, home: group.id };
-                        linked.extend(
-                            (linked.len() < PATHS_MAX).then_some((ino, NamedInode { node, names: Vec::new() })),
-                        );
+                        let node = NodeRef {
+                            ino,
+                            kind,
+                            home: group.id,
+                        };
+                        linked.extend((linked.len() < PATHS_MAX).then_some((
+                            ino,
+                            NamedInode {
+                                node,
+                                names: Vec::new(),
+                            },
+                        )));
                         linked_count += 1;
                     }
                     nameless_count += u64::from(nlink == 0);
                     Some(ino)
                 }
                 ScanFact::Name { dir, name, node } => {
-                    let dir = NodeRef { ino: *dir, kind: FileKind::Directory, home: group.id };
-                    linked.entry(node.ino).and_modify(|file| file.names.push((dir, name.clone())));
+                    let dir = NodeRef {
+                        ino: *dir,
+                        kind: FileKind::Directory,
+                        home: group.id,
+                    };
+                    linked
+                        .entry(node.ino)
+                        .and_modify(|file| file.names.push((dir, name.clone())));
                     None
                 }
                 _ => None,
@@ -151,7 +182,11 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
             }
 
             // The names of all groups are kept, to resolve inodes to paths at the end.
-            if matches!(seen, ScanFact::Name { .. }) { cross.add(group.id, seen) } else { Ok(()) }
+            if matches!(seen, ScanFact::Name { .. }) {
+                cross.add(group.id, seen)
+            } else {
+                Ok(())
+            }
         };
 
         // `true` asks for the facts that `see` needs, and not only for problems.
@@ -159,11 +194,20 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
         looked.map_err(|failed| unseen(&failed.why))?;
     }
     endpoint.close().await;
-    let paths = cross.paths(&found).map_err(|error| Failure::new(ErrorKind::Other, error))?;
+    let paths = cross
+        .paths(&found)
+        .map_err(|error| Failure::new(ErrorKind::Other, error))?;
     let mut by_blob: BTreeMap<BlobId, Vec<String>> = BTreeMap::new();
     for (blob, ino) in references {
         by_blob.entry(blob).or_default().extend(paths.get(&ino).cloned());
     }
     let paths = paths.into_values().collect::<BTreeSet<String>>().into_iter().collect();
-    Ok(Usage { count, by_blob, paths, linked_count, nameless_count, linked: linked.into_values().collect() })
+    Ok(Usage {
+        count,
+        by_blob,
+        paths,
+        linked_count,
+        nameless_count,
+        linked: linked.into_values().collect(),
+    })
 }

@@ -52,21 +52,36 @@ pub struct Report {
 pub fn run(paths: &[PathBuf], action: Warm, threads: u16, progress: &Progress) -> Result<Report> {
     let mut walked = Tally::default();
     let files = walk(paths, &mut walked)?;
-    let Tally { bytes, mut cached, mut problems } = pass(&files, action, threads, progress);
+    let Tally {
+        bytes,
+        mut cached,
+        mut problems,
+    } = pass(&files, action, threads, progress);
     if action == Warm::Load {
         cached = pass(&files, Warm::Check, threads, progress).cached;
     }
     problems.append(&mut walked.problems);
-    Ok(Report { files: files.len(), bytes, cached, problems })
+    Ok(Report {
+        files: files.len(),
+        bytes,
+        cached,
+        problems,
+    })
 }
 
 /// Reads a list of paths from a file, or from the standard input if the name is `-`.
 pub fn read_list(list: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let reader: Box<dyn Read> =
-        if list == Path::new("-") { Box::new(std::io::stdin()) } else { Box::new(fs::File::open(list)?) };
+    let reader: Box<dyn Read> = if list == Path::new("-") {
+        Box::new(std::io::stdin())
+    } else {
+        Box::new(fs::File::open(list)?)
+    };
     let mut bytes = Vec::new();
     reader.take(LIST_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    anyhow::ensure!(bytes.len() as u64 <= LIST_BYTES_MAX, "the list exceeds the size limit: name directories instead");
+    anyhow::ensure!(
+        bytes.len() as u64 <= LIST_BYTES_MAX,
+        "the list exceeds the size limit: name directories instead"
+    );
     parse_list(&bytes)
 }
 
@@ -78,7 +93,9 @@ fn parse_list(bytes: &[u8]) -> anyhow::Result<Vec<PathBuf>> {
     );
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
     let ends: &[u8] = if bytes.contains(&0) { b"\0" } else { b"\r\n" };
-    let lines = bytes.split(|byte| ends.contains(byte)).filter(|line| !line.trim_ascii().is_empty());
+    let lines = bytes
+        .split(|byte| ends.contains(byte))
+        .filter(|line| !line.trim_ascii().is_empty());
     Ok(lines.map(|line| OsStr::from_bytes(line).into()).collect())
 }
 
@@ -96,7 +113,10 @@ fn walk(paths: &[PathBuf], tally: &mut Tally) -> Result<Vec<(PathBuf, u64)>> {
         if !devices.contains(&found.dev()) {
             let real = fs::canonicalize(top).or_kind_with(ErrorKind::InvalidInput, || top.display().to_string())?;
             mounts::holding(&real)?.ok_or_else(|| {
-                Failure::new(ErrorKind::InvalidInput, format!("{} is not in a GlobalFS mount", top.display()))
+                Failure::new(
+                    ErrorKind::InvalidInput,
+                    format!("{} is not in a GlobalFS mount", top.display()),
+                )
             })?;
             devices.push(found.dev());
         }
@@ -139,8 +159,10 @@ fn pass(files: &[(PathBuf, u64)], action: Warm, threads: u16, progress: &Progres
                 while let Some((path, len)) = files.get(next.fetch_add(1, Ordering::Relaxed)) {
                     let mut offset = Some(0);
                     while let Some(from) = offset {
-                        let warmed = step(path, action, from)
-                            .unwrap_or_else(|why| Warmed { problem: Some(why), ..Warmed::default() });
+                        let warmed = step(path, action, from).unwrap_or_else(|why| Warmed {
+                            problem: Some(why),
+                            ..Warmed::default()
+                        });
                         counter.advance(warmed.next.unwrap_or(*len).saturating_sub(from));
                         let mut tally = tally.lock();
                         (tally.bytes, tally.cached, offset) =
@@ -176,9 +198,19 @@ mod tests {
 
     #[test]
     fn lists_are_read_as_editors_and_find_write_them() {
-        for list in [&b"/a b\n/c\n"[..], b"\xef\xbb\xbf/a b\r\n\r\n/c", b"/a b\r/c\r", b"/a b\0/c\0"] {
+        for list in [
+            &b"/a b\n/c\n"[..],
+            b"\xef\xbb\xbf/a b\r\n\r\n/c",
+            b"/a b\r/c\r",
+            b"/a b\0/c\0",
+        ] {
             assert_eq!(parse_list(list).unwrap(), ["/a b", "/c"].map(PathBuf::from), "{list:?}");
         }
-        assert!(parse_list(b"\xff\xfe/\0a\0").unwrap_err().to_string().contains("UTF-16"));
+        assert!(
+            parse_list(b"\xff\xfe/\0a\0")
+                .unwrap_err()
+                .to_string()
+                .contains("UTF-16")
+        );
     }
 }

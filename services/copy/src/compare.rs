@@ -35,7 +35,9 @@ pub async fn need((from, original): Side<'_>, (into, copy): Side<'_>) -> Need {
     }
 
     // An object in a bucket has no owner, mode or xattrs to compare.
-    let (Some(present), Some(owner)) = (copy.owner, original.owner) else { return Need::Nothing };
+    let (Some(present), Some(owner)) = (copy.owner, original.owner) else {
+        return Need::Nothing;
+    };
     let wanted = into.owner_for(present, owner, original.kind);
     let nothing_if = |is_equal| if is_equal { Need::Nothing } else { Need::Content };
     if original.kind == Kind::Symlink {
@@ -70,7 +72,11 @@ fn of_attributes((present, old): (Owner, &Xattrs), (wanted, new): (Owner, &Xattr
     let may_gain_readers = (present.uid, present.gid) != (wanted.uid, wanted.gid)
         || wanted.mode & !present.mode & READ_AND_RUN_BITS != 0
         || value_of(old, acl::ACCESS) != value_of(new, acl::ACCESS);
-    if is_privileged || may_gain_readers { Need::Content } else { Need::Attributes }
+    if is_privileged || may_gain_readers {
+        Need::Content
+    } else {
+        Need::Attributes
+    }
 }
 
 #[cfg(test)]
@@ -81,7 +87,10 @@ mod tests {
 
     fn change(old: (u32, u16, &[&'static [u8]]), new: (u32, u16, &[&'static [u8]])) -> Need {
         let [old, new] = [old, new].map(|(uid, mode, names)| {
-            let xattrs: Xattrs = names.iter().map(|name| (Bytes::from_static(name), Bytes::new())).collect();
+            let xattrs: Xattrs = names
+                .iter()
+                .map(|name| (Bytes::from_static(name), Bytes::new()))
+                .collect();
             (Owner { uid, gid: 0, mode }, xattrs)
         });
         of_attributes((old.0, &old.1), (new.0, &new.1))
@@ -89,7 +98,10 @@ mod tests {
 
     #[test]
     fn harmless_changes_are_made_in_place() {
-        assert_eq!(change((0, 0o4755, &[CAPABILITIES]), (0, 0o4755, &[CAPABILITIES])), Need::Nothing);
+        assert_eq!(
+            change((0, 0o4755, &[CAPABILITIES]), (0, 0o4755, &[CAPABILITIES])),
+            Need::Nothing
+        );
         assert_eq!(change((0, 0o4755, &[CAPABILITIES]), (0, 0o700, &[])), Need::Attributes);
         assert_eq!(change((0, 0o444, &[]), (0, 0o644, &[b"user.note"])), Need::Attributes);
     }

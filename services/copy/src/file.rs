@@ -36,14 +36,28 @@ impl FileCopy {
             }
             _ => Need::Content,
         };
-        FileCopy { from, entry, into, path, old, need }
+        FileCopy {
+            from,
+            entry,
+            into,
+            path,
+            old,
+            need,
+        }
     }
 
     /// Returns true if the file needs no work, and then counts it in the report as ignored or unchanged.
     pub fn count_if_done(&mut self, state: &State) -> bool {
         if state.leaves_out(self.entry.kind) {
-            let what = if self.entry.kind == Kind::Special { "a device, pipe or socket" } else { "a symbolic link" };
-            state.progress.warn(format_args!("{:?} is {what}, and is left out", String::from_utf8_lossy(&self.path)));
+            let what = if self.entry.kind == Kind::Special {
+                "a device, pipe or socket"
+            } else {
+                "a symbolic link"
+            };
+            state.progress.warn(format_args!(
+                "{:?} is {what}, and is left out",
+                String::from_utf8_lossy(&self.path)
+            ));
             state.report.lock().ignored += 1;
             return true;
         }
@@ -74,7 +88,10 @@ impl FileCopy {
     }
 
     fn as_first(&self) -> FirstName {
-        FirstName { path: self.path.clone(), kept: self.kept() }
+        FirstName {
+            path: self.path.clone(),
+            kept: self.kept(),
+        }
     }
 
     /// True if this path and `first` already name the same up-to-date file of the target.
@@ -83,7 +100,11 @@ impl FileCopy {
     }
 
     pub fn bytes_to_copy(&self) -> u64 {
-        if self.entry.kind == Kind::File && self.need == Need::Content { self.entry.size } else { 0 }
+        if self.entry.kind == Kind::File && self.need == Need::Content {
+            self.entry.size
+        } else {
+            0
+        }
     }
 
     /// Does the work and counts it in the report. True if it has changed anything, or would have in a dry run.
@@ -96,7 +117,14 @@ impl FileCopy {
             state.report.lock().unchanged += 1;
             return Ok(false);
         }
-        state.did(if met == Need::Content { Action::Copy } else { Action::Update }, &self.path);
+        state.did(
+            if met == Need::Content {
+                Action::Copy
+            } else {
+                Action::Update
+            },
+            &self.path,
+        );
         let mut report = state.report.lock();
         report.bytes = report.bytes.saturating_add(self.bytes_to_copy());
         Ok(true)
@@ -104,15 +132,19 @@ impl FileCopy {
 
     /// Writes what the copy lacks, except in a dry run. Returns the need that it has met.
     async fn write(&self, state: &State) -> io::Result<Need> {
-        let Some(into) = self.into.as_ref().filter(|_| !state.options.dry_run) else { return Ok(self.need) };
+        let Some(into) = self.into.as_ref().filter(|_| !state.options.dry_run) else {
+            return Ok(self.need);
+        };
         let (_, name) = split(&self.path);
         match (self.need, &self.old) {
             (Need::Nothing, _) => {}
             (Need::Attributes, Some(old)) => {
-                into.set_attributes(old, &self.entry, self.from.xattrs(&self.entry).await?).await?
+                into.set_attributes(old, &self.entry, self.from.xattrs(&self.entry).await?)
+                    .await?
             }
             _ if self.entry.kind == Kind::Symlink => {
-                into.symlink(&name, self.from.read_link(&self.entry).await?, &self.entry).await?
+                into.symlink(&name, self.from.read_link(&self.entry).await?, &self.entry)
+                    .await?
             }
             _ => {
                 self.copy_content(state, into, &name).await?;
@@ -126,7 +158,9 @@ impl FileCopy {
     /// then linked to it.
     async fn write_or_link(&self, state: &State, identity: Identity) -> io::Result<Need> {
         let first = state.first_name(identity);
-        let first = first.get_or_try_init(|| async { self.write(state).await.map(|_| self.as_first()) }).await?;
+        let first = first
+            .get_or_try_init(|| async { self.write(state).await.map(|_| self.as_first()) })
+            .await?;
         if first.path == self.path {
             return Ok(self.need);
         }
@@ -141,7 +175,9 @@ impl FileCopy {
         match into.link(&name, &*descend(top, &directory).await?, &first_name).await {
             // The names are in different subvolumes or local file systems.
             Err(error) if error.kind() == io::ErrorKind::CrossesDevices => self.write(state).await,
-            linked => linked.map(|()| state.counter.advance(self.bytes_to_copy())).map(|()| Need::Content),
+            linked => linked
+                .map(|()| state.counter.advance(self.bytes_to_copy()))
+                .map(|()| Need::Content),
         }
     }
 
@@ -171,7 +207,9 @@ impl FileCopy {
                 .filter(|now| now.kind == Kind::File)
                 .ok_or(io::ErrorKind::NotFound)?;
         }
-        Err(io::Error::other("the file keeps changing while it is read: copy it later, or from a snapshot"))
+        Err(io::Error::other(
+            "the file keeps changing while it is read: copy it later, or from a snapshot",
+        ))
     }
 }
 
@@ -181,7 +219,10 @@ async fn pour(state: &State, source: &Opened, writer: &mut dyn Writer) -> io::Re
     let mut done = 0;
     if !writer.share(source).await? {
         let ranges = source.data.clone().into_iter().flat_map(|range| {
-            range.clone().step_by(PIECE_BYTES as usize).map(move |start| start..range.end.min(start + PIECE_BYTES))
+            range
+                .clone()
+                .step_by(PIECE_BYTES as usize)
+                .map(move |start| start..range.end.min(start + PIECE_BYTES))
         });
         let reads = ranges.map(|range| async move { io::Result::Ok((range.start, source.reader.read(range).await?)) });
         let mut pieces = stream::iter(reads).buffered(source.reader.reads_at_once()).boxed();
@@ -192,5 +233,8 @@ async fn pour(state: &State, source: &Opened, writer: &mut dyn Writer) -> io::Re
             state.counter.advance(end - std::mem::replace(&mut done, end));
         }
     }
-    writer.finish().await.map(|()| state.counter.advance(source.entry.size.saturating_sub(done)))
+    writer
+        .finish()
+        .await
+        .map(|()| state.counter.advance(source.entry.size.saturating_sub(done)))
 }

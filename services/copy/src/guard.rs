@@ -28,7 +28,12 @@ struct View {
 
 /// Refuses a harmful plan. Otherwise returns the mount points below the target, as paths relative to it.
 pub fn check(plan: &Plan, progress: &Progress) -> Result<Vec<Bytes>> {
-    let Plan { source, target, options, .. } = plan;
+    let Plan {
+        source,
+        target,
+        options,
+        ..
+    } = plan;
     // A container may lack /proc.
     let table = mounts::table().unwrap_or_default();
     let (of_source, of_target) = (views(plan, source, &table), views(plan, target, &table));
@@ -39,7 +44,9 @@ pub fn check(plan: &Plan, progress: &Progress) -> Result<Vec<Bytes>> {
         )));
     }
     if options.delete && target.contains(source) {
-        return Err(invalid(format!("--delete would delete the source, because {source} is inside {target}")));
+        return Err(invalid(format!(
+            "--delete would delete the source, because {source} is inside {target}"
+        )));
     }
     if options.delete && reaches(plan, &of_target, &of_source) {
         return Err(invalid(format!(
@@ -48,15 +55,28 @@ pub fn check(plan: &Plan, progress: &Progress) -> Result<Vec<Bytes>> {
     }
     check_buckets(plan, progress)?;
 
-    Ok(mounts_below(target, &table).map(|(way, _)| way.join(&b'/').into()).collect())
+    Ok(mounts_below(target, &table)
+        .map(|(way, _)| way.join(&b'/').into())
+        .collect())
 }
 
 /// Refuses an end that is inside a region's bucket. Also refuses one that contains such a bucket, if it is the source
 /// or if `--delete` applies to it.
-fn check_buckets(Plan { source, target, options, cluster, .. }: &Plan, progress: &Progress) -> Result {
+fn check_buckets(
+    Plan {
+        source,
+        target,
+        options,
+        cluster,
+        ..
+    }: &Plan,
+    progress: &Progress,
+) -> Result {
     let Some(cluster) = cluster else { return Ok(()) };
     for region in &cluster.regions {
-        let Ok(own) = Location::parse(region.bucket.url.trim_start_matches("file://").as_ref()) else { continue };
+        let Ok(own) = Location::parse(region.bucket.url.trim_start_matches("file://").as_ref()) else {
+            continue;
+        };
         let touches = |end: &Location, goes_below| own.contains(end) || (goes_below && end.contains(&own));
         if touches(source, true) || touches(target, options.delete) {
             let name = &region.name;
@@ -67,14 +87,19 @@ fn check_buckets(Plan { source, target, options, cluster, .. }: &Plan, progress:
         }
     }
     if cluster.is_topology_unknown && options.delete && !target.is_in_volume() {
-        progress.warn(format!("--delete spares only the buckets that are known: {}", topology::unknown(cluster)));
+        progress.warn(format!(
+            "--delete spares only the buckets that are known: {}",
+            topology::unknown(cluster)
+        ));
     }
     Ok(())
 }
 
 /// True if walking the end with the views `walked` leads to the other end, through directories that the filter admits.
 fn reaches(plan: &Plan, walked: &[View], other: &[View]) -> bool {
-    let Some(top) = other.iter().find(|view| view.way.is_empty()) else { return false };
+    let Some(top) = other.iter().find(|view| view.way.is_empty()) else {
+        return false;
+    };
     walked.iter().filter(|view| view.volume == top.volume).any(|view| {
         way_in_volume(&view.names, &top.names).is_some_and(|rest| {
             let way = [&view.way[..], rest].concat();
@@ -88,17 +113,30 @@ fn views(plan: &Plan, end: &Location, table: &[MountEntry]) -> Vec<View> {
     let Some(top) = end.local_path() else {
         let cluster = plan.cluster.as_ref().filter(|_| end.is_in_volume());
         let volume = cluster.and_then(|cluster| cluster.file.canonicalize().ok());
-        return Vec::from_iter(volume.map(|volume| View { way: Vec::new(), volume, names: end.names.clone() }));
+        return Vec::from_iter(volume.map(|volume| View {
+            way: Vec::new(),
+            volume,
+            names: end.names.clone(),
+        }));
     };
 
     // A mount that cannot tell what it shows is dead, and the copy fails there.
     let view = |way, mount: &MountEntry, path: &Path| {
         // A mounted snapshot is left out, because no copy can change it.
         let volume = mount.origin().filter(|_| !mount.is_snapshot())?.1.canonicalize().ok()?;
-        Some(View { way, volume, names: names_of(mounts::volume_path(mount, path).ok()?.as_bytes()) })
+        Some(View {
+            way,
+            volume,
+            names: names_of(mounts::volume_path(mount, path).ok()?.as_bytes()),
+        })
     };
-    let own = mounts::holding_resolved(&top).ok().flatten().and_then(|mount| view(Vec::new(), &mount, &top));
-    own.into_iter().chain(mounts_below(end, table).filter_map(|(way, mount)| view(way, mount, &mount.point))).collect()
+    let own = mounts::holding_resolved(&top)
+        .ok()
+        .flatten()
+        .and_then(|mount| view(Vec::new(), &mount, &top));
+    own.into_iter()
+        .chain(mounts_below(end, table).filter_map(|(way, mount)| view(way, mount, &mount.point)))
+        .collect()
 }
 
 /// The mounts strictly below a local end, each with the path from the end to its mount point.

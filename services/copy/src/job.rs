@@ -76,7 +76,11 @@ enum Step {
 }
 
 fn join(path: &[u8], name: &Bytes) -> Bytes {
-    if path.is_empty() { name.clone() } else { [path, name].join(&b'/').into() }
+    if path.is_empty() {
+        name.clone()
+    } else {
+        [path, name].join(&b'/').into()
+    }
 }
 
 /// Orders by name. In a bucket, an object and a prefix can have the same name. The prefix then comes first, so it is
@@ -111,20 +115,30 @@ pub async fn copy_tree(state: &Arc<State>, top: Job) {
     };
     // A file that has failed may be one of these under a new name.
     if has_failed && !surpluses.is_empty() {
-        return state.progress.warn("--delete was not applied, because some paths have failed");
+        return state
+            .progress
+            .warn("--delete was not applied, because some paths have failed");
     }
 
     let admitted = |surplus: &Surplus| {
-        let admits =
-            |entry: &&Entry| state.options.filter.admits(&join(&surplus.path, &entry.name), entry.is_directory());
+        let admits = |entry: &&Entry| {
+            state
+                .options
+                .filter
+                .admits(&join(&surplus.path, &entry.name), entry.is_directory())
+        };
         surplus.entries.iter().filter(admits).count()
     };
     let count: usize = surpluses.iter().map(admitted).sum();
     if count > 0 && !state.options.dry_run {
-        state.progress.step(format_args!("deleting {count} names that the source lacks, with all below them"));
+        state.progress.step(format_args!(
+            "deleting {count} names that the source lacks, with all below them"
+        ));
     }
     let remove = |surplus: Surplus| async move { _ = state.check(&surplus.path.clone(), surplus.remove(state).await) };
-    stream::iter(surpluses).for_each_concurrent(DIRECTORIES_AT_ONCE, remove).await;
+    stream::iter(surpluses)
+        .for_each_concurrent(DIRECTORIES_AT_ONCE, remove)
+        .await;
 }
 
 /// Reports the names with a backslash that the target bucket does not list as they were written. Some stores turn a
@@ -134,7 +148,9 @@ async fn check_doubtful_names(state: &State) {
     let doubtful = std::mem::take(&mut *state.doubtful.lock());
     for (directory, mut names) in doubtful {
         let listed = async { descend(top, &directory).await?.list().await }.await;
-        let Some(listed) = state.check(&directory, listed) else { continue };
+        let Some(listed) = state.check(&directory, listed) else {
+            continue;
+        };
         for entry in listed {
             names.remove(&entry.name);
         }
@@ -150,7 +166,11 @@ impl Job {
     /// Records an error as a failure of this directory, and notices if the directory has vanished from the source.
     async fn check<T>(&self, state: &State, result: io::Result<T>) -> Option<T> {
         match self.source.entry.as_ref().filter(|_| !self.path.is_empty()) {
-            Some(entry) => state.check_entry(&self.path, (&self.source.parent, entry), result).await,
+            Some(entry) => {
+                state
+                    .check_entry(&self.path, (&self.source.parent, entry), result)
+                    .await
+            }
             None => state.check(&self.path, result),
         }
     }
@@ -159,7 +179,10 @@ impl Job {
     /// warning then appears once per subtree.
     fn ends_encryption(&self, from: &Dir, into: &Dir) -> bool {
         let ends = |from: &Dir, into: &Dir| from.is_encrypted() && !into.is_encrypted();
-        let has_ended = self.target.as_ref().is_some_and(|target| ends(&self.source.parent, &target.parent));
+        let has_ended = self
+            .target
+            .as_ref()
+            .is_some_and(|target| ends(&self.source.parent, &target.parent));
         ends(from, into) && (self.path.is_empty() || !has_ended)
     }
 
@@ -169,21 +192,30 @@ impl Job {
         let turn = state.listings.acquire().await;
         state.check_running()?;
         let from = self.source.open().await?;
-        let into = futures::future::OptionFuture::from(self.target.as_ref().map(Place::open)).await.transpose()?;
+        let into = futures::future::OptionFuture::from(self.target.as_ref().map(Place::open))
+            .await
+            .transpose()?;
         if into.as_ref().is_some_and(|into| self.ends_encryption(&from, into)) {
             state.warn_of_plain_text(&self.path);
         }
 
-        let list_target =
-            async { if let (Some(into), false) = (&into, self.is_new) { into.list().await } else { Ok(Vec::new()) } };
+        let list_target = async {
+            if let (Some(into), false) = (&into, self.is_new) {
+                into.list().await
+            } else {
+                Ok(Vec::new())
+            }
+        };
         let (entries, existing) = tokio::try_join!(from.list(), list_target)?;
         // Only a large listing keeps its permit until the job ends.
         let _turn = (entries.len() + existing.len() > SMALL_LISTING).then_some(turn);
 
         // Pair each source entry with its copy and its obstacle, and take both out of `unpaired`. The rest is
         // surplus. The key includes the kind, because in a bucket a name can be an object and a prefix at once.
-        let mut unpaired: BTreeMap<_, _> =
-            existing.into_iter().map(|entry| ((entry.name.clone(), entry.is_directory()), entry)).collect();
+        let mut unpaired: BTreeMap<_, _> = existing
+            .into_iter()
+            .map(|entry| ((entry.name.clone(), entry.is_directory()), entry))
+            .collect();
         let pair = |entry: Entry| {
             let path = join(&self.path, &entry.name);
             // A source entry that is left out, such as a device, pairs only with an entry of its own kind. Any other
@@ -198,7 +230,10 @@ impl Job {
             let item = FileCopy::new(from.clone(), entry, into.clone(), path, old);
             async move { (item.await, obstacle) }
         };
-        let mut items = stream::iter(self.choose(state, entries)).map(pair).buffered(COMPARISONS_AT_ONCE).boxed();
+        let mut items = stream::iter(self.choose(state, entries))
+            .map(pair)
+            .buffered(COMPARISONS_AT_ONCE)
+            .boxed();
         let (mut below, mut work) = (Vec::new(), Vec::new());
         while let Some((mut item, obstacle)) = items.next().await {
             state.check_running()?;
@@ -210,34 +245,70 @@ impl Job {
         }
         drop(items);
 
-        state.expect_bytes(work.iter().map(|(item, _)| item.bytes_to_copy()).fold(0, u64::saturating_add));
+        state.expect_bytes(
+            work.iter()
+                .map(|(item, _)| item.bytes_to_copy())
+                .fold(0, u64::saturating_add),
+        );
 
         // A read-only directory is made writable only if `finish` will set its mode again.
         let gets_mode = !self.path.is_empty() && self.source.entry.as_ref().is_some_and(Entry::has_posix_attributes);
         let mut has_changed = false;
-        if let Some(into) = into.as_ref().filter(|_| gets_mode && !work.is_empty() && !state.options.dry_run) {
+        if let Some(into) = into
+            .as_ref()
+            .filter(|_| gets_mode && !work.is_empty() && !state.options.dry_run)
+        {
             has_changed = into.make_writable().await;
         }
         has_changed |= self.work_on(state, work, &mut below).await?;
 
         let Some(into) = into else { return Ok((below, None)) };
         // Temporary files that a killed run has left are removed even without `--delete`.
-        let (leftovers, entries): (Vec<_>, _) =
-            unpaired.into_values().partition(|entry| entry.name.starts_with(TEMPORARY_PREFIX.as_bytes()));
+        let (leftovers, entries): (Vec<_>, _) = unpaired
+            .into_values()
+            .partition(|entry| entry.name.starts_with(TEMPORARY_PREFIX.as_bytes()));
         if !state.options.dry_run {
             for leftover in &leftovers {
                 has_changed |= into.remove(leftover).await.is_ok();
             }
             self.check(state, self.finish(state, has_changed).await).await;
         }
-        let surplus = Surplus { path: self.path.clone(), entries, original: self.source.entry.clone() };
-        Ok((below, Some(surplus).filter(|surplus| state.options.delete && !surplus.entries.is_empty())))
+        let surplus = Surplus {
+            path: self.path.clone(),
+            entries,
+            original: self.source.entry.clone(),
+        };
+        Ok((
+            below,
+            Some(surplus).filter(|surplus| state.options.delete && !surplus.entries.is_empty()),
+        ))
     }
 
     /// The job for a subdirectory.
-    fn below(FileCopy { from, entry, into, path, old, .. }: FileCopy, is_new: bool) -> Job {
-        let target = into.zip(old).map(|(parent, old)| Place { parent, entry: Some(old) });
-        Job { path, source: Place { parent: from, entry: Some(entry) }, target, is_new }
+    fn below(
+        FileCopy {
+            from,
+            entry,
+            into,
+            path,
+            old,
+            ..
+        }: FileCopy,
+        is_new: bool,
+    ) -> Job {
+        let target = into.zip(old).map(|(parent, old)| Place {
+            parent,
+            entry: Some(old),
+        });
+        Job {
+            path,
+            source: Place {
+                parent: from,
+                entry: Some(entry),
+            },
+            target,
+            is_new,
+        }
     }
 
     /// Returns the entries to copy, sorted. Applies the filter, skips temporary files, and reports as failures the
@@ -286,7 +357,9 @@ impl Job {
         };
 
         for (item, obstacle) in work {
-            let (Ok(turn), state) = (state.turn(item.bytes_to_copy()).await, state.clone()) else { break };
+            let (Ok(turn), state) = (state.turn(item.bytes_to_copy()).await, state.clone()) else {
+                break;
+            };
             tasks.spawn(async move {
                 let (_turn, path, from, entry) = (turn, item.path.clone(), item.from.clone(), item.entry.clone());
                 let brought = bring(&state, item, obstacle).await;
@@ -306,7 +379,14 @@ impl Job {
     /// Sets the directory's attributes. This comes last, because new entries change its time. A top directory that
     /// existed before keeps its own attributes.
     async fn finish(&self, state: &State, has_changed: bool) -> io::Result<()> {
-        let (Some(original), Some(Place { parent, entry: Some(copy) })) = (&self.source.entry, &self.target) else {
+        let (
+            Some(original),
+            Some(Place {
+                parent,
+                entry: Some(copy),
+            }),
+        ) = (&self.source.entry, &self.target)
+        else {
             return Ok(());
         };
         if !state.is_posix || !original.has_posix_attributes() || (!self.is_new && self.path.is_empty()) {
@@ -316,20 +396,32 @@ impl Job {
         if is_untouched && compare::need((&self.source.parent, original), (parent, copy)).await == Need::Nothing {
             return Ok(());
         }
-        parent.set_attributes(copy, original, self.source.parent.xattrs(original).await?).await
+        parent
+            .set_attributes(copy, original, self.source.parent.xattrs(original).await?)
+            .await
     }
 }
 
 /// Removes the obstacle if `--delete` allows, and then copies the file or creates the directory.
 async fn bring(state: &State, mut item: FileCopy, obstacle: Option<Box<Entry>>) -> io::Result<Step> {
     if let (Some(obstacle), Some(into)) = (obstacle, &item.into) {
-        let kind = if obstacle.is_directory() { "a directory" } else { "a file or link" };
+        let kind = if obstacle.is_directory() {
+            "a directory"
+        } else {
+            "a file or link"
+        };
         if !state.options.delete || !remove(state, into, item.path.clone(), *obstacle).await {
-            return Err(io::Error::other(format!("the target has {kind} of this name: remove it, or use --delete")));
+            return Err(io::Error::other(format!(
+                "the target has {kind} of this name: remove it, or use --delete"
+            )));
         }
     }
     if !item.entry.is_directory() {
-        return Ok(if item.run(state).await? { Step::Changed } else { Step::Unchanged });
+        return Ok(if item.run(state).await? {
+            Step::Changed
+        } else {
+            Step::Unchanged
+        });
     }
 
     if let Some(into) = item.into.as_ref().filter(|_| !state.options.dry_run) {
@@ -347,7 +439,9 @@ impl Surplus {
         let Some(top) = &state.top else { return Ok(()) };
         state.check_running()?;
         let has_time = state.is_posix && !state.options.dry_run && !self.path.is_empty();
-        let original = self.original.filter(|original| has_time && original.has_posix_attributes());
+        let original = self
+            .original
+            .filter(|original| has_time && original.has_posix_attributes());
         let dir = descend(top, &self.path).await?;
         let has_other_mode = original.is_some() && dir.make_writable().await;
         remove_all(state, &dir, &self.path, self.entries).await;
@@ -358,7 +452,9 @@ impl Surplus {
         if !has_other_mode && parent.is_as_new(&copy, &original) {
             Ok(())
         } else {
-            parent.set_attributes(&copy, &original, parent.xattrs(&copy).await?).await
+            parent
+                .set_attributes(&copy, &original, parent.xattrs(&copy).await?)
+                .await
         }
     }
 }
@@ -389,7 +485,9 @@ fn remove<'a>(state: &'a State, dir: &'a Dir, path: Bytes, entry: Entry) -> BoxF
             }
             // A mount point or a subvolume's root cannot be removed, so emptying it would only do harm.
             if state.mount_points.contains(&path) {
-                return Err(io::Error::other("this is a mount point, so its files stay: unmount it, or use --exclude"));
+                return Err(io::Error::other(
+                    "this is a mount point, so its files stay: unmount it, or use --exclude",
+                ));
             }
             if entry.is_subvolume_root() {
                 let problem = "this is a subvolume, so its files stay: use `globalfs subvolume delete`, or --exclude";
@@ -425,7 +523,12 @@ mod tests {
 
     #[test]
     fn names_are_ordered_by_their_bytes_and_a_prefix_precedes_its_object() {
-        let sorted = [("B", Kind::File), ("a", Kind::Directory), ("a", Kind::File), ("a.b", Kind::Directory)];
+        let sorted = [
+            ("B", Kind::File),
+            ("a", Kind::Directory),
+            ("a", Kind::File),
+            ("a.b", Kind::Directory),
+        ];
         let mut entries = sorted.map(|(name, kind)| {
             let mut entry = Entry::default();
             (entry.name, entry.kind) = (name.into(), kind);
@@ -433,6 +536,9 @@ mod tests {
         });
         entries.reverse();
         entries.sort_by(order);
-        assert_eq!(entries.map(|entry| (entry.name, entry.kind)), sorted.map(|(name, kind)| (Bytes::from(name), kind)));
+        assert_eq!(
+            entries.map(|entry| (entry.name, entry.kind)),
+            sorted.map(|(name, kind)| (Bytes::from(name), kind))
+        );
     }
 }

@@ -37,7 +37,9 @@ impl Location {
         let (root, path) = if let Some(path) = bytes.strip_prefix(b"globalfs:") {
             (
                 Root::Volume,
-                path.strip_prefix(b"/").ok_or_else(|| invalid("write a path such as globalfs:/eu/data"))?.to_vec(),
+                path.strip_prefix(b"/")
+                    .ok_or_else(|| invalid("write a path such as globalfs:/eu/data"))?
+                    .to_vec(),
             )
         } else if let Some((scheme, rest)) = shown.split_once("://") {
             let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
@@ -56,7 +58,12 @@ impl Location {
         if names.iter().any(|name| name == "..") {
             return Err(invalid("write the path without `..`"));
         }
-        Ok(Location { root, names, is_directory: paths::names_directory(text), shown })
+        Ok(Location {
+            root,
+            names,
+            is_directory: paths::names_directory(text),
+            shown,
+        })
     }
 
     /// True for `globalfs:/PATH`.
@@ -82,20 +89,24 @@ impl Location {
 
     /// The absolute path, if the location is local.
     pub(crate) fn local_path(&self) -> Option<PathBuf> {
-        self.is_local().then(|| Path::new("/").join(OsStr::from_bytes(&self.names.join(&b'/'))))
+        self.is_local()
+            .then(|| Path::new("/").join(OsStr::from_bytes(&self.names.join(&b'/'))))
     }
 }
 
 /// The components of a path, without empty ones and `.`.
 pub(crate) fn names_of(path: &[u8]) -> Vec<Bytes> {
-    let names = path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."));
+    let names = path
+        .split(|byte| *byte == b'/')
+        .filter(|name| !matches!(*name, b"" | b"."));
     names.map(Bytes::copy_from_slice).collect()
 }
 
 /// The path `to` relative to the directory `from`, both in the volume. `None` if it is not at or below `from`, or is
 /// reached through `.snapshots`: a directory does not contain its snapshots.
 pub(crate) fn way_in_volume<'a>(from: &[Bytes], to: &'a [Bytes]) -> Option<&'a [Bytes]> {
-    to.strip_prefix(from).filter(|rest| rest.iter().all(|name| name != ".snapshots"))
+    to.strip_prefix(from)
+        .filter(|rest| rest.iter().all(|name| name != ".snapshots"))
 }
 
 impl fmt::Display for Location {

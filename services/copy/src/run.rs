@@ -30,7 +30,9 @@ pub fn run(plan: &Plan, progress: &Progress) -> Result<Report> {
     let mount_points = guard::check(plan, progress)?;
     let runtime = process::parallel_runtime()?;
     let done = runtime.block_on(async {
-        let Some(client) = plan.connect().await? else { return plan.copy(None, mount_points, progress).await };
+        let Some(client) = plan.connect().await? else {
+            return plan.copy(None, mount_points, progress).await;
+        };
         connect::finish(&client, plan.copy(Some(&client), mount_points, progress).await).await
     });
     runtime.shutdown_timeout(STOP_TIMEOUT);
@@ -41,14 +43,20 @@ pub fn run(plan: &Plan, progress: &Progress) -> Result<Report> {
 fn at(location: &Location) -> impl Fn(io::Error) -> Failure {
     move |error| {
         let Failure { kind, error } = error.into();
-        Failure { kind, error: error.context(location.to_string()) }
+        Failure {
+            kind,
+            error: error.context(location.to_string()),
+        }
     }
 }
 
 impl Plan {
     /// Connects to the cluster, if the plan has one and either end is in the volume.
     async fn connect(&self) -> Result<Option<Client>> {
-        let Some(cluster) = self.cluster.as_ref().filter(|_| self.source.is_in_volume() || self.target.is_in_volume())
+        let Some(cluster) = self
+            .cluster
+            .as_ref()
+            .filter(|_| self.source.is_in_volume() || self.target.is_in_volume())
         else {
             return Ok(None);
         };
@@ -56,13 +64,18 @@ impl Plan {
         let region = match (self.region.as_ref().or(joined), &cluster.region_names()[..]) {
             (Some(region), _) | (None, [region]) => region.clone(),
             (None, all) => {
-                return Err(invalid(format!("name this machine's region with --region: {}", all.join(", "))));
+                return Err(invalid(format!(
+                    "name this machine's region with --region: {}",
+                    all.join(", ")
+                )));
             }
         };
 
         let options =
             ConnectOptions::of_program("copy", region.clone(), self.identity.clone()).memory(self.options.memory / 2);
-        let client = Client::from_config(&cluster.file, options).await.map_err(client_failure)?;
+        let client = Client::from_config(&cluster.file, options)
+            .await
+            .map_err(client_failure)?;
         client.check_publish_level().await.map_err(client_failure)?;
         if self.target.is_in_volume() && client.fs().is_read_only() {
             return Err(Failure::new(
@@ -88,11 +101,18 @@ impl Plan {
             (Root::Bucket(url), _) => {
                 let applies = !self.is_endpoint_only_for_s3 || url.starts_with("s3://");
                 let endpoint = self.buckets.endpoint.clone().filter(|_| applies);
-                let foreign = ForeignBucket::open(&BucketConfig { url: url.clone(), endpoint, ..self.buckets.clone() });
+                let foreign = ForeignBucket::open(&BucketConfig {
+                    url: url.clone(),
+                    endpoint,
+                    ..self.buckets.clone()
+                });
                 // Only the last name is looked up, because the credentials may not allow listing the prefixes above it.
                 let (above, last) = names.split_at(names.len().saturating_sub(1));
                 let check = (!self.trusts_upload_times).then(|| bucket::VersionCheck::new(progress));
-                Ok((bucket::directory(foreign.or_kind(ErrorKind::Config)?, above, check), last))
+                Ok((
+                    bucket::directory(foreign.or_kind(ErrorKind::Config)?, above, check),
+                    last,
+                ))
             }
         }
     }
@@ -116,11 +136,22 @@ impl Plan {
         // As with cp(1), a file goes into a directory, and otherwise takes the target's name.
         let mut new_name = None;
         if file.is_some() && !self.target.is_directory {
-            let replaced = found.entry.take_if(|entry| !entry.is_directory()).map(|entry| entry.name);
+            let replaced = found
+                .entry
+                .take_if(|entry| !entry.is_directory())
+                .map(|entry| entry.name);
             new_name = replaced.or_else(|| missing.split_off_last().cloned());
         }
-        let owner = source.entry.as_ref().and_then(|entry| entry.owner).filter(|_| file.is_none());
-        let (target, top) = self.make_directories(found, missing, owner).await.map_err(at(&self.target))?.unzip();
+        let owner = source
+            .entry
+            .as_ref()
+            .and_then(|entry| entry.owner)
+            .filter(|_| file.is_none());
+        let (target, top) = self
+            .make_directories(found, missing, owner)
+            .await
+            .map_err(at(&self.target))?
+            .unzip();
         if let Some(top) = top.as_ref().filter(|_| file.is_none() && missing.is_empty()) {
             self.confirm_emptying(&source, top, progress).await?;
         }
@@ -130,7 +161,16 @@ impl Plan {
         let work = async {
             match file {
                 None => {
-                    copy_tree(&state, Job { path: Bytes::new(), source, target, is_new: !missing.is_empty() }).await
+                    copy_tree(
+                        &state,
+                        Job {
+                            path: Bytes::new(),
+                            source,
+                            target,
+                            is_new: !missing.is_empty(),
+                        },
+                    )
+                    .await
                 }
                 Some(entry) => {
                     let name = new_name.unwrap_or_else(|| entry.name.clone());
@@ -151,7 +191,9 @@ impl Plan {
             return Ok(());
         }
         // If a listing fails, the copy reports that and deletes nothing.
-        let is_empty = async { source.open().await?.list().await }.await.is_ok_and(|entries| entries.is_empty());
+        let is_empty = async { source.open().await?.list().await }
+            .await
+            .is_ok_and(|entries| entries.is_empty());
         let empties = is_empty && target.list().await.is_ok_and(|entries| !entries.is_empty());
         progress
             .confirm(empties.then(|| format!("{} is empty, so --delete empties {}", self.source, self.target)))
@@ -175,7 +217,11 @@ impl Plan {
         for (count, name) in (1..).zip(missing) {
             let parent = place.open().await?;
             place = Place {
-                entry: Some(parent.make_directory(name, owner.filter(|_| count == missing.len())).await?),
+                entry: Some(
+                    parent
+                        .make_directory(name, owner.filter(|_| count == missing.len()))
+                        .await?,
+                ),
                 parent,
             };
         }
@@ -185,18 +231,31 @@ impl Plan {
 
 /// Follows a path as far as it exists. Returns the last entry that was found, and the names that are missing.
 async fn follow(root: Dir, mut names: &[Bytes]) -> io::Result<(Place, &[Bytes])> {
-    let mut place = Place { parent: root, entry: None };
+    let mut place = Place {
+        parent: root,
+        entry: None,
+    };
     while let Some((name, rest)) = names.split_first() {
         let parent = place.open().await?;
         let Some(entry) = parent.lookup(name).await? else { break };
-        (place, names) = (Place { parent, entry: Some(entry) }, rest);
+        (place, names) = (
+            Place {
+                parent,
+                entry: Some(entry),
+            },
+            rest,
+        );
     }
     Ok((place, names))
 }
 
 /// Copies a source that is a single file. `path` is its name in the target directory.
 async fn copy_file(state: &State, from: Dir, entry: Entry, path: Bytes) -> io::Result<()> {
-    let old = if let Some(top) = &state.top { top.lookup(&path).await? } else { None };
+    let old = if let Some(top) = &state.top {
+        top.lookup(&path).await?
+    } else {
+        None
+    };
     let mut file = FileCopy::new(from, entry, state.top.clone(), path, old).await;
     if state.options.filter.admits(&file.entry.name, false) && !file.count_if_done(state) {
         if file.from.is_encrypted() && state.top.as_ref().is_some_and(|top| !top.is_encrypted()) {
@@ -225,5 +284,8 @@ async fn watch(state: &State, work: impl Future<Output = ()>) -> Result<Report> 
         state.stop();
         let _ = tokio::time::timeout(STOP_TIMEOUT, work).await;
     }
-    Ok(Report { interrupted, ..state.report.lock().clone() })
+    Ok(Report {
+        interrupted,
+        ..state.report.lock().clone()
+    })
 }

@@ -162,9 +162,14 @@ impl State {
     /// Waits until there is memory for a file of this size. Each file is charged at least an equal share for `parallel`
     /// files, so the same semaphore also limits their number.
     pub async fn turn(&self, size: u64) -> io::Result<OwnedSemaphorePermit> {
-        let kib =
-            (size >> 10).min(FILE_KIB_MAX).max(self.options.files_kib() / u64::from(self.options.parallel.max(1)));
-        self.memory.clone().acquire_many_owned(kib as u32).await.map_err(|_| io::ErrorKind::Interrupted.into())
+        let kib = (size >> 10)
+            .min(FILE_KIB_MAX)
+            .max(self.options.files_kib() / u64::from(self.options.parallel.max(1)));
+        self.memory
+            .clone()
+            .acquire_many_owned(kib as u32)
+            .await
+            .map_err(|_| io::ErrorKind::Interrupted.into())
     }
 
     /// True if the target cannot be given this kind.
@@ -191,8 +196,13 @@ impl State {
 
     /// If the target is a bucket, adds the path's first component with a backslash to `doubtful`.
     pub fn note_written(&self, path: &Bytes) {
-        let Some(at) = path.iter().position(|byte| *byte == b'\\').filter(|_| !self.is_posix) else { return };
-        let end = path[at..].iter().position(|byte| *byte == b'/').map_or(path.len(), |len| at + len);
+        let Some(at) = path.iter().position(|byte| *byte == b'\\').filter(|_| !self.is_posix) else {
+            return;
+        };
+        let end = path[at..]
+            .iter()
+            .position(|byte| *byte == b'/')
+            .map_or(path.len(), |len| at + len);
         let (directory, name) = split(&path.slice(..end));
         self.doubtful.lock().entry(directory).or_default().insert(name);
     }
@@ -211,11 +221,19 @@ impl State {
     }
 
     pub fn check_running(&self) -> io::Result<()> {
-        if self.is_stopped.load(Ordering::Relaxed) { Err(io::ErrorKind::Interrupted.into()) } else { Ok(()) }
+        if self.is_stopped.load(Ordering::Relaxed) {
+            Err(io::ErrorKind::Interrupted.into())
+        } else {
+            Ok(())
+        }
     }
 
     pub fn expect_bytes(&self, bytes: u64) {
-        self.counter.set_total(self.found_bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes));
+        self.counter.set_total(
+            self.found_bytes
+                .fetch_add(bytes, Ordering::Relaxed)
+                .saturating_add(bytes),
+        );
     }
 
     /// Counts an action in the report, and passes it to the callback.
@@ -235,14 +253,27 @@ impl State {
 
     /// As [`State::check`], for work on an entry of the source, which may have vanished since it was listed.
     pub async fn check_entry<T>(&self, path: &[u8], (from, entry): (&Dir, &Entry), result: io::Result<T>) -> Option<T> {
-        let is_gone =
-            |error: &io::Error| matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle);
+        let is_gone = |error: &io::Error| {
+            matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle
+            )
+        };
         if result.as_ref().is_err_and(is_gone)
-            && from.lookup(&entry.name).await.map_or_else(|error| is_gone(&error), |found| found.is_none())
+            && from
+                .lookup(&entry.name)
+                .await
+                .map_or_else(|error| is_gone(&error), |found| found.is_none())
             && self.check_running().is_ok()
         {
             self.report.lock().vanished += 1;
-            return self.check(path, Err(io::Error::new(io::ErrorKind::NotFound, "it has vanished from the source")));
+            return self.check(
+                path,
+                Err(io::Error::new(
+                    io::ErrorKind::NotFound,
+                    "it has vanished from the source",
+                )),
+            );
         }
         self.check(path, result)
     }
@@ -267,10 +298,14 @@ impl State {
         let mut report = self.report.lock();
         report.failed += 1;
         if report.failures.len() < FAILURES_LISTED_MAX {
-            report.failures.push(FailedPath { path, error: error.to_string() });
+            report.failures.push(FailedPath {
+                path,
+                error: error.to_string(),
+            });
         }
         if !is_own && self.failures_in_a_row.fetch_add(1, Ordering::Relaxed) + 1 == FAILURES_IN_A_ROW_MAX {
-            self.progress.warn(format_args!("stopping after {FAILURES_IN_A_ROW_MAX} failures in a row"));
+            self.progress
+                .warn(format_args!("stopping after {FAILURES_IN_A_ROW_MAX} failures in a row"));
             self.stop();
         }
         None

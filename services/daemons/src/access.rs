@@ -38,9 +38,14 @@ impl Follower {
     pub fn load(cluster: &Cluster, folder: &Path) -> Result<Follower> {
         let fingerprint = Trust::load(&cluster.authority_file())?.fingerprint().0;
         let bytes = fs::read(folder.join(FILE_NAME)).unwrap_or_default();
-        let saved =
-            bytes.strip_prefix(&fingerprint).and_then(|rest| codec::decode(FILE_VERSION, rest, ACCESS_BYTES_MAX).ok());
-        Ok(Follower { folder: folder.into(), fingerprint, known: saved.unwrap_or_default() })
+        let saved = bytes
+            .strip_prefix(&fingerprint)
+            .and_then(|rest| codec::decode(FILE_VERSION, rest, ACCESS_BYTES_MAX).ok());
+        Ok(Follower {
+            folder: folder.into(),
+            fingerprint,
+            known: saved.unwrap_or_default(),
+        })
     }
 
     /// Calls `enforce` now and after each change. With `may_restore`, it also undoes the loss of changes in a failover.
@@ -64,7 +69,12 @@ impl Follower {
                 }
                 _ => {}
             }
-            sleep(if self.known.tenants.is_empty() { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+            sleep(if self.known.tenants.is_empty() {
+                IDLE_POLL_INTERVAL
+            } else {
+                POLL_INTERVAL
+            })
+            .await;
         }
     }
 

@@ -27,8 +27,15 @@ pub struct Plan {
 
 /// Serves until a signal arrives.
 pub fn run(plan: Plan, program: &Program) -> Result {
-    let Plan { config, client, settings, metrics } = plan;
-    let metrics = metrics.map(|address| http::Server::bind(address, "--metrics")).transpose()?;
+    let Plan {
+        config,
+        client,
+        settings,
+        metrics,
+    } = plan;
+    let metrics = metrics
+        .map(|address| http::Server::bind(address, "--metrics"))
+        .transpose()?;
     let scheme = if settings.tls.is_some() { "https" } else { "http" };
     process::parallel_runtime()?.block_on(async {
         let client = Client::from_config(&config, client).await.map_err(client_failure)?;
@@ -61,9 +68,29 @@ fn render(report: &Report) -> String {
         .responses
         .iter()
         .map(|(op, status, count)| Sample::new(&[("op", op), ("status", &status.to_string())], *count as f64));
-    put(text, "gateway_responses_total", "Responses by operation and HTTP status", responses);
-    put(text, "gateway_received_bytes_total", "Bytes in the bodies of requests", plain(report.received_bytes));
-    put(text, "gateway_sent_bytes_total", "Bytes in the bodies of responses", plain(report.sent_bytes));
-    put(text, "gateway_connections", "Open connections", plain(report.connections));
+    put(
+        text,
+        "gateway_responses_total",
+        "Responses by operation and HTTP status",
+        responses,
+    );
+    put(
+        text,
+        "gateway_received_bytes_total",
+        "Bytes in the bodies of requests",
+        plain(report.received_bytes),
+    );
+    put(
+        text,
+        "gateway_sent_bytes_total",
+        "Bytes in the bodies of responses",
+        plain(report.sent_bytes),
+    );
+    put(
+        text,
+        "gateway_connections",
+        "Open connections",
+        plain(report.connections),
+    );
     all
 }

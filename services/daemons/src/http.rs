@@ -41,9 +41,13 @@ impl FromStr for Address {
     type Err = String;
 
     fn from_str(text: &str) -> std::result::Result<Address, String> {
-        let on_loopback = text.parse().map(|port| SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port));
+        let on_loopback = text
+            .parse()
+            .map(|port| SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port));
         let address = on_loopback.or_else(|_| text.parse());
-        address.map(Address).map_err(|_| format!("{text:?} is neither a port nor an address such as 0.0.0.0:9400"))
+        address
+            .map(Address)
+            .map_err(|_| format!("{text:?} is neither a port nor an address such as 0.0.0.0:9400"))
     }
 }
 
@@ -70,14 +74,19 @@ pub(crate) struct Server {
 impl Server {
     pub(crate) fn new(listener: std::net::TcpListener) -> std::io::Result<Server> {
         listener.set_nonblocking(true)?;
-        Ok(Server { address: listener.local_addr()?, listener })
+        Ok(Server {
+            address: listener.local_addr()?,
+            listener,
+        })
     }
 
     /// `option` names the setting in errors.
     pub(crate) fn bind(Address(address): Address, option: &str) -> Result<Server> {
-        std::net::TcpListener::bind(address).and_then(Server::new).or_kind_with(ErrorKind::Conflict, || {
-            format!("{option}: cannot listen on {address}; choose another address")
-        })
+        std::net::TcpListener::bind(address)
+            .and_then(Server::new)
+            .or_kind_with(ErrorKind::Conflict, || {
+                format!("{option}: cannot listen on {address}; choose another address")
+            })
     }
 
     /// Serves `/metrics` until the process ends. `render` may block.
@@ -103,8 +112,14 @@ impl Server {
         };
         let is_local = self.address.ip().is_loopback();
         let accept = async move || {
-            let (site, room) =
-                (Rc::new(Site { pages: make(), identities, is_local }), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
+            let (site, room) = (
+                Rc::new(Site {
+                    pages: make(),
+                    identities,
+                    is_local,
+                }),
+                Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+            );
             while let Ok(turn) = room.clone().acquire_owned().await {
                 let Ok((stream, _)) = listener.accept().await else {
                     // Out of descriptors, most likely.
@@ -121,7 +136,10 @@ impl Server {
             }
         };
         let run = move || LocalSet::new().block_on(&runtime, accept());
-        std::thread::Builder::new().name("http".into()).spawn(run).context("starting the HTTP server")?;
+        std::thread::Builder::new()
+            .name("http".into())
+            .spawn(run)
+            .context("starting the HTTP server")?;
         Ok(())
     }
 }
@@ -135,9 +153,12 @@ struct Site<P> {
 
 impl<P: AsyncFn(&str) -> Option<Page>> Site<P> {
     async fn accept(&self, stream: TcpStream) -> anyhow::Result<()> {
-        let Some(identities) = &self.identities else { return self.talk(stream).await };
+        let Some(identities) = &self.identities else {
+            return self.talk(stream).await;
+        };
         let identity = identities().map_err(|failure| failure.error)?;
-        self.talk(timeout(HEAD_TIMEOUT, net::accept_https(&identity, stream)).await??).await
+        self.talk(timeout(HEAD_TIMEOUT, net::accept_https(&identity, stream)).await??)
+            .await
     }
 
     async fn talk(&self, stream: impl AsyncRead + AsyncWrite + Unpin) -> anyhow::Result<()> {
@@ -150,16 +171,29 @@ impl<P: AsyncFn(&str) -> Option<Page>> Site<P> {
 
     async fn answer(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         let refusal = |status, text: &'static str| (status, ("text/plain; charset=utf-8", Bytes::from(text)));
-        let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+        let host = request
+            .headers()
+            .get(header::HOST)
+            .and_then(|host| host.to_str().ok())
+            .unwrap_or_default();
         let (status, (kind, body)) = if self.is_local && !is_loopback(host) {
             // This prevents DNS rebinding: any site could point its own name at loopback, and then read the answers in
             // a visitor's browser.
-            refusal(StatusCode::FORBIDDEN, "invalid Host header: use localhost or a loopback address\n")
+            refusal(
+                StatusCode::FORBIDDEN,
+                "invalid Host header: use localhost or a loopback address\n",
+            )
         } else if ![Method::GET, Method::HEAD].contains(request.method()) {
-            refusal(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: this server is read-only\n")
+            refusal(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "method not allowed: this server is read-only\n",
+            )
         } else {
             let page = (self.pages)(request.uri().path()).await;
-            page.map_or_else(|| refusal(StatusCode::NOT_FOUND, "page not found\n"), |page| (StatusCode::OK, page))
+            page.map_or_else(
+                || refusal(StatusCode::NOT_FOUND, "page not found\n"),
+                |page| (StatusCode::OK, page),
+            )
         };
         let mut response = Response::new(Full::new(body));
         *response.status_mut() = status;
@@ -176,7 +210,9 @@ impl<P: AsyncFn(&str) -> Option<Page>> Site<P> {
 }
 
 fn is_loopback(host: &str) -> bool {
-    let Ok(authority) = host.parse::<hyper::http::uri::Authority>() else { return false };
+    let Ok(authority) = host.parse::<hyper::http::uri::Authority>() else {
+        return false;
+    };
     let name = authority.host().trim_matches(['[', ']']);
     name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
@@ -187,9 +223,16 @@ mod tests {
 
     #[test]
     fn a_bare_port_is_on_loopback_and_only_its_names_pass_for_it() {
-        assert_eq!("9400".parse::<Address>().map(|address| address.to_string()), Ok("127.0.0.1:9400".into()));
+        assert_eq!(
+            "9400".parse::<Address>().map(|address| address.to_string()),
+            Ok("127.0.0.1:9400".into())
+        );
         assert!("[::]:1".parse::<Address>().is_ok() && "host".parse::<Address>().is_err());
         assert!(["localhost", "127.0.0.1:80", "[::1]:80"].into_iter().all(is_loopback));
-        assert!(!["", "localhost.example.org", "127.0.0.1.example.org:80"].into_iter().any(is_loopback));
+        assert!(
+            !["", "localhost.example.org", "127.0.0.1.example.org:80"]
+                .into_iter()
+                .any(is_loopback)
+        );
     }
 }

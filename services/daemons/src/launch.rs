@@ -75,7 +75,10 @@ impl Launch {
 
         // systemd refuses a path with `..`, which can be resolved only once its directories exist.
         if let Some(point) = &mut self.mount {
-            point.parent().map_or(Ok(()), fs::create_dir_all).with_context(|| point.display().to_string())?;
+            point
+                .parent()
+                .map_or(Ok(()), fs::create_dir_all)
+                .with_context(|| point.display().to_string())?;
             *point = cluster::paths::absolute(point);
         }
 
@@ -110,7 +113,9 @@ impl Launch {
         match (self.mode, &self.mount) {
             (Mode::Foreground, None) => return serve(cluster, program, on_ready),
             (Mode::Foreground, Some(point)) => {
-                program.progress.notice(format!("this machine is {}, a client", cluster.own_name()));
+                program
+                    .progress
+                    .notice(format!("this machine is {}, a client", cluster.own_name()));
                 return Err(mount(point).arg("--foreground").exec().into());
             }
             (Mode::Background, Some(point)) if is_new || mounts::ours_at(point).is_err() => {
@@ -141,7 +146,10 @@ impl Launch {
 
         let Some(point) = &self.mount else { return Ok(()) };
         let instance = run(Command::new("systemd-escape").arg("--path").arg(point))?;
-        enable(&format!("globalfs-mount@{}.service", instance.trim()), if is_new { "restart" } else { "start" })
+        enable(
+            &format!("globalfs-mount@{}.service", instance.trim()),
+            if is_new { "restart" } else { "start" },
+        )
     }
 }
 
@@ -189,23 +197,38 @@ fn check_system(needs_units: bool) -> Result {
         Path::new("/run/systemd/system").exists()
             && run(Command::new("systemctl").args(["cat", "globalfs-node@.service"])).is_ok()
     };
-    let is_ours =
-        fs::read_link(SYSTEM_FILE).map_or(!Path::new(SYSTEM_FILE).exists(), |target| target.starts_with(SYSTEM_HOME));
+    let is_ours = fs::read_link(SYSTEM_FILE).map_or(!Path::new(SYSTEM_FILE).exists(), |target| {
+        target.starts_with(SYSTEM_HOME)
+    });
     let (kind, problem) = if !rustix::process::geteuid().is_root() {
-        (ErrorKind::NotPermitted, format!("only root can write {SYSTEM_HOME} and enable units"))
+        (
+            ErrorKind::NotPermitted,
+            format!("only root can write {SYSTEM_HOME} and enable units"),
+        )
     } else if !is_ours {
-        (ErrorKind::Conflict, format!("{SYSTEM_FILE} belongs to another installation"))
+        (
+            ErrorKind::Conflict,
+            format!("{SYSTEM_FILE} belongs to another installation"),
+        )
     } else if needs_units && !has_units() {
-        (ErrorKind::Config, "this machine lacks systemd, or the package with the units".into())
+        (
+            ErrorKind::Config,
+            "this machine lacks systemd, or the package with the units".into(),
+        )
     } else {
         return Ok(());
     };
-    Err(Failure::new(kind, format!("{problem}; to run in place, pass --dir DIR --foreground")))
+    Err(Failure::new(
+        kind,
+        format!("{problem}; to run in place, pass --dir DIR --foreground"),
+    ))
 }
 
 /// Enables a unit, then runs `systemctl` on it with `verb`.
 fn enable(unit: &str, verb: &str) -> Result {
-    ["enable", verb].iter().try_for_each(|verb| run(Command::new("systemctl").args([verb, unit])).map(drop))
+    ["enable", verb]
+        .iter()
+        .try_for_each(|verb| run(Command::new("systemctl").args([verb, unit])).map(drop))
 }
 
 /// Runs a command, and returns its standard output. Fails if the command does.
@@ -214,7 +237,10 @@ fn run(command: &mut Command) -> Result<String> {
     if !output.status.success() {
         return Err(Failure::new(
             ErrorKind::Incomplete,
-            format!("{command:?} has failed: {}", String::from_utf8_lossy(&output.stderr).trim()),
+            format!(
+                "{command:?} has failed: {}",
+                String::from_utf8_lossy(&output.stderr).trim()
+            ),
         ));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into())
@@ -246,7 +272,10 @@ fn serve(cluster: Cluster, program: &Program, on_ready: impl FnOnce(&Cluster) + 
         on_ready(&file);
         (outer.on_ready)(&line);
     };
-    std::thread::Builder::new().name("first-start".into()).stack_size(WAITER_STACK_BYTES).spawn(wait)?;
+    std::thread::Builder::new()
+        .name("first-start".into())
+        .stack_size(WAITER_STACK_BYTES)
+        .spawn(wait)?;
 
     let plan = node::Plan {
         name: cluster.own_name().into(),
@@ -262,6 +291,9 @@ fn serve(cluster: Cluster, program: &Program, on_ready: impl FnOnce(&Cluster) + 
     node::run(
         cluster,
         &plan,
-        &Program { on_ready: Arc::new(move |line| _ = announce.send(line.into())), ..program.clone() },
+        &Program {
+            on_ready: Arc::new(move |line| _ = announce.send(line.into())),
+            ..program.clone()
+        },
     )
 }

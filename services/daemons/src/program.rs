@@ -47,7 +47,10 @@ impl Program {
         let code = failure.map_or(0, self.exit_code);
         let ended = std::thread::Builder::new().name("end-within".into()).spawn(move || {
             std::thread::sleep(timeout);
-            tracing::warn!(?timeout, "shutdown timed out; exiting now. Check the disk and the network");
+            tracing::warn!(
+                ?timeout,
+                "shutdown timed out; exiting now. Check the disk and the network"
+            );
             std::process::exit(code);
         });
         if let Err(error) = ended {
@@ -62,7 +65,10 @@ pub(crate) fn installed_path() -> PathBuf {
     if !started.starts_with("/proc") {
         return std::path::absolute(started).unwrap_or_else(|_| started.into());
     }
-    std::env::var_os(INSTALLED_VARIABLE).map(PathBuf::from).or_else(|| std::env::current_exe().ok()).unwrap_or_default()
+    std::env::var_os(INSTALLED_VARIABLE)
+        .map(PathBuf::from)
+        .or_else(|| std::env::current_exe().ok())
+        .unwrap_or_default()
 }
 
 /// The options that make a child call [`bind_to_parent`] with this process.
@@ -103,7 +109,11 @@ pub(crate) fn feed_watchdog() -> bool {
 
 /// Redirects stdin, stdout and stderr to `/dev/null`, so that the parent can go away.
 pub(crate) fn detach_stdio() -> Result {
-    let null = OpenOptions::new().read(true).write(true).open("/dev/null").context("/dev/null")?;
+    let null = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .open("/dev/null")
+        .context("/dev/null")?;
     rustix::stdio::dup2_stdin(&null).context("closing stdin")?;
     rustix::stdio::dup2_stdout(&null).context("closing stdout")?;
     rustix::stdio::dup2_stderr(&null).context("closing stderr")?;

@@ -36,7 +36,10 @@ pub fn run(plan: Plan, program: &Program) -> Result {
     let file = plan.file;
     let cluster = topology::current(file.clone());
     let client_options = ClientOptions {
-        identity: plan.identity.clone().unwrap_or_else(|| cluster.program_identity(&plan.region)),
+        identity: plan
+            .identity
+            .clone()
+            .unwrap_or_else(|| cluster.program_identity(&plan.region)),
         label: format!("replicator, pid {}", std::process::id()),
         ..ClientOptions::tool(&cluster, Some(&plan.region), cluster.timeouts.deadline)?
     };
@@ -63,8 +66,12 @@ pub(crate) fn start(
     let replicator = Replicator::new(client_options, rate);
     let (changes, present) = watch::channel(cluster);
     let changed = move |live: &LiveConfig| _ = changes.send(live.cluster());
-    let following =
-        topology::follow(LiveConfig::new(file, Topology::default()), client.clone(), POLL_INTERVAL, changed);
+    let following = topology::follow(
+        LiveConfig::new(file, Topology::default()),
+        client.clone(),
+        POLL_INTERVAL,
+        changed,
+    );
     let polling = async move {
         loop {
             let cluster = present.borrow().clone();

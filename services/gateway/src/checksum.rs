@@ -97,7 +97,10 @@ impl Checksum {
     /// The checksum among a request's headers or trailers.
     pub fn sent_in(headers: &HeaderMap) -> Result<Option<Checksum>> {
         let mut sent = Algorithm::ALL.into_iter().filter_map(|algorithm| {
-            Some(Checksum(algorithm, String::from_utf8_lossy(headers.get(algorithm.header())?.as_bytes()).into_owned()))
+            Some(Checksum(
+                algorithm,
+                String::from_utf8_lossy(headers.get(algorithm.header())?.as_bytes()).into_owned(),
+            ))
         });
         match (sent.next(), sent.next()) {
             (one, None) => Ok(one),
@@ -107,14 +110,23 @@ impl Checksum {
 
     /// S3's name for the type of the checksum.
     pub fn kind(&self) -> &'static str {
-        if self.1.contains('-') { "COMPOSITE" } else { "FULL_OBJECT" }
+        if self.1.contains('-') {
+            "COMPOSITE"
+        } else {
+            "FULL_OBJECT"
+        }
     }
 
     /// The checksum of an object from the checksums and sizes of its parts. `None` if a part lacks this algorithm, or
     /// if a full-object checksum is asked of an algorithm that is no CRC.
     pub fn join(algorithm: Algorithm, is_composite: bool, parts: &[(Option<&Checksum>, u64)]) -> Option<Checksum> {
         let decode = |&(part, size): &(Option<&Checksum>, u64)| {
-            Some((BASE64_STANDARD.decode(&part.filter(|part| part.0 == algorithm)?.1).ok()?, size))
+            Some((
+                BASE64_STANDARD
+                    .decode(&part.filter(|part| part.0 == algorithm)?.1)
+                    .ok()?,
+                size,
+            ))
         };
         let digests: Vec<(Vec<u8>, u64)> = parts.iter().map(decode).collect::<Option<_>>()?;
         if is_composite {
@@ -124,11 +136,20 @@ impl Checksum {
         }
 
         let (crc, len) = algorithm.crc()?;
-        let whole = digests.iter().filter(|(_, size)| *size > 0).fold(0, |before, (digest, size)| {
-            let part = digest.iter().take(len).fold(0, |value, byte| value << 8 | u64::from(*byte));
-            crc_fast::checksum_combine(crc, before, part, *size)
-        });
-        Some(Checksum(algorithm, BASE64_STANDARD.encode(&whole.to_be_bytes()[8 - len..])))
+        let whole = digests
+            .iter()
+            .filter(|(_, size)| *size > 0)
+            .fold(0, |before, (digest, size)| {
+                let part = digest
+                    .iter()
+                    .take(len)
+                    .fold(0, |value, byte| value << 8 | u64::from(*byte));
+                crc_fast::checksum_combine(crc, before, part, *size)
+            });
+        Some(Checksum(
+            algorithm,
+            BASE64_STANDARD.encode(&whole.to_be_bytes()[8 - len..]),
+        ))
     }
 }
 
@@ -172,14 +193,24 @@ pub struct Verifier {
 impl Verifier {
     /// `wanted` is computed if the request names no algorithm.
     pub fn new(headers: &HeaderMap, wanted: Option<Algorithm>) -> Result<Verifier> {
-        let sent_md5 = headers.get("content-md5").map(|value| BASE64_STANDARD.decode(value).unwrap_or_default());
+        let sent_md5 = headers
+            .get("content-md5")
+            .map(|value| BASE64_STANDARD.decode(value).unwrap_or_default());
         if sent_md5.as_ref().is_some_and(|digest| digest.len() != 16) {
             refuse!(InvalidDigest, "Content-MD5 must be 16 bytes in base64");
         }
-        let trailer = headers.get("x-amz-trailer").map(|name| Algorithm::parse(name.to_str().unwrap_or_default()));
+        let trailer = headers
+            .get("x-amz-trailer")
+            .map(|name| Algorithm::parse(name.to_str().unwrap_or_default()));
         let (trailer, sent) = (trailer.transpose()?, Checksum::sent_in(headers)?);
         let hasher = trailer.or(sent.as_ref().map(|sent| sent.0)).or(wanted).map(Hasher::new);
-        Ok(Verifier { md5: Md5::new(), sent_md5, hasher, sent, has_trailer: trailer.is_some() })
+        Ok(Verifier {
+            md5: Md5::new(),
+            sent_md5,
+            hasher,
+            sent,
+            has_trailer: trailer.is_some(),
+        })
     }
 
     pub fn update(&mut self, bytes: &[u8]) {
@@ -191,16 +222,34 @@ impl Verifier {
 
     /// Fails on any mismatch. Otherwise returns the ETag, which is the MD5 in hexadecimal, and the checksum.
     pub fn finish(self, trailers: &HeaderMap) -> Result<(String, Option<Checksum>)> {
-        let (md5, checksum, trailing) =
-            (self.md5.finalize(), self.hasher.map(Hasher::finish), Checksum::sent_in(trailers)?);
+        let (md5, checksum, trailing) = (
+            self.md5.finalize(),
+            self.hasher.map(Hasher::finish),
+            Checksum::sent_in(trailers)?,
+        );
         if self.has_trailer && trailing.is_none() {
-            refuse!(IncompleteBody, "the checksum that x-amz-trailer announces is missing, so nothing was changed");
+            refuse!(
+                IncompleteBody,
+                "the checksum that x-amz-trailer announces is missing, so nothing was changed"
+            );
         }
         if self.sent_md5.is_some_and(|sent| sent != md5) {
-            refuse!(BadDigest, "the body does not match Content-MD5, so nothing was changed: send it again");
+            refuse!(
+                BadDigest,
+                "the body does not match Content-MD5, so nothing was changed: send it again"
+            );
         }
-        if let Some(wrong) = self.sent.iter().chain(&trailing).find(|sent| Some(*sent) != checksum.as_ref()) {
-            refuse!(BadDigest, "the body does not match {}, so nothing was changed: send it again", wrong.0.header());
+        if let Some(wrong) = self
+            .sent
+            .iter()
+            .chain(&trailing)
+            .find(|sent| Some(*sent) != checksum.as_ref())
+        {
+            refuse!(
+                BadDigest,
+                "the body does not match {}, so nothing was changed: send it again",
+                wrong.0.header()
+            );
         }
         Ok((format!("{:032x}", u128::from_be_bytes(md5)), checksum))
     }
@@ -210,7 +259,11 @@ impl Verifier {
 pub fn etag_of_parts(etags: &[String]) -> String {
     let mut md5 = Md5::new();
     for etag in etags {
-        md5.update(&u128::from_str_radix(etag.get(..32).unwrap_or_default(), 16).unwrap_or_default().to_be_bytes());
+        md5.update(
+            &u128::from_str_radix(etag.get(..32).unwrap_or_default(), 16)
+                .unwrap_or_default()
+                .to_be_bytes(),
+        );
     }
     format!("{:032x}-{}", u128::from_be_bytes(md5.finalize()), etags.len())
 }
@@ -227,10 +280,17 @@ mod tests {
 
     #[test]
     fn crcs_of_parts_join_to_that_of_the_whole() {
-        assert_eq!(of(Algorithm::Crc32, b"123456789").1, BASE64_STANDARD.encode(0xcbf4_3926_u32.to_be_bytes()));
+        assert_eq!(
+            of(Algorithm::Crc32, b"123456789").1,
+            BASE64_STANDARD.encode(0xcbf4_3926_u32.to_be_bytes())
+        );
         for algorithm in Algorithm::ALL {
             let [first, empty, last] = ["1234", "", "56789"].map(|part| of(algorithm, part.as_bytes()));
-            let joined = Checksum::join(algorithm, false, &[(Some(&first), 4), (Some(&empty), 0), (Some(&last), 5)]);
+            let joined = Checksum::join(
+                algorithm,
+                false,
+                &[(Some(&first), 4), (Some(&empty), 0), (Some(&last), 5)],
+            );
             assert_eq!(joined, algorithm.crc().map(|_| of(algorithm, b"123456789")));
             assert_eq!(Checksum::join(algorithm, true, &[(Some(&first), 4), (None, 5)]), None);
         }

@@ -60,13 +60,21 @@ impl From<Error> for S3Error {
         };
         match errno {
             Errno::EROFS => {
-                s3_error!(AccessDenied, "the bucket is read-only: it is a snapshot, or the gateway runs in a mirror")
+                s3_error!(
+                    AccessDenied,
+                    "the bucket is read-only: it is a snapshot, or the gateway runs in a mirror"
+                )
             }
             Errno::EACCES | Errno::EPERM => s3_error!(AccessDenied, "the file system does not permit this request"),
-            Errno::EBUSY => s3_error!(AccessDenied, "the directory is a subvolume: use `globalfs subvolume delete`"),
-            Errno::EDQUOT => {
-                custom(StatusCode::FORBIDDEN, "QuotaExceeded", "the quota is used up: delete objects, or raise it")
-            }
+            Errno::EBUSY => s3_error!(
+                AccessDenied,
+                "the directory is a subvolume: use `globalfs subvolume delete`"
+            ),
+            Errno::EDQUOT => custom(
+                StatusCode::FORBIDDEN,
+                "QuotaExceeded",
+                "the quota is used up: delete objects, or raise it",
+            ),
             Errno::ENOSPC => custom(
                 StatusCode::INSUFFICIENT_STORAGE,
                 "InsufficientStorage",
@@ -77,9 +85,15 @@ impl From<Error> for S3Error {
                 "the cluster has not answered, and a write may still take effect: try again, and see `globalfs status`"
             ),
             Errno::ESTALE | Errno::ENOENT | Errno::EXDEV => {
-                s3_error!(SlowDown, "another client has changed the object or its directory meanwhile: try again")
+                s3_error!(
+                    SlowDown,
+                    "another client has changed the object or its directory meanwhile: try again"
+                )
             }
-            errno => s3_error!(InternalError, "the file system has failed with {errno}: see the gateway's log"),
+            errno => s3_error!(
+                InternalError,
+                "the file system has failed with {errno}: see the gateway's log"
+            ),
         }
     }
 }

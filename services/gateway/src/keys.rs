@@ -61,14 +61,18 @@ impl Key {
     }
 
     pub(crate) fn may_use(&self, bucket: &str) -> bool {
-        self.buckets.as_ref().is_none_or(|buckets| buckets.iter().any(|allowed| allowed == bucket))
+        self.buckets
+            .as_ref()
+            .is_none_or(|buckets| buckets.iter().any(|allowed| allowed == bucket))
     }
 
     /// Why the key is invalid, if it is.
     fn problem(&self) -> Option<String> {
         let is_word = |text: &str| {
             (1..=128).contains(&text.len())
-                && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+                && text
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
         };
         let problem = if !is_word(&self.name) || !is_word(&self.access_key) {
             "its name and its access key must have 1 to 128 letters, digits, dots, hyphens or underscores".into()
@@ -88,9 +92,16 @@ pub fn load(path: &Path) -> Result<Vec<Key>> {
     let mut text = String::new();
     match File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text)) {
         Ok(len) if (len as u64) < FILE_BYTES_MAX => {}
-        Ok(_) => return Err(invalid(format!("the file must be smaller than {} MiB", FILE_BYTES_MAX >> 20))),
+        Ok(_) => {
+            return Err(invalid(format!(
+                "the file must be smaller than {} MiB",
+                FILE_BYTES_MAX >> 20
+            )));
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(invalid("there is no such file; `globalfs gateway key add` creates it".into()));
+            return Err(invalid(
+                "there is no such file; `globalfs gateway key add` creates it".into(),
+            ));
         }
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             return Err(invalid("save the file as UTF-8".into()));
@@ -101,14 +112,26 @@ pub fn load(path: &Path) -> Result<Vec<Key>> {
     // The library's own message would quote the line, which may hold a secret.
     let KeyFile { key: keys } = toml::from_str(&text).map_err(|error| {
         let before = text.bytes().take(error.span().map_or(0, |span| span.start));
-        invalid(format!("line {}: {}", 1 + before.filter(|byte| *byte == b'\n').count(), error.message()))
+        invalid(format!(
+            "line {}: {}",
+            1 + before.filter(|byte| *byte == b'\n').count(),
+            error.message()
+        ))
     })?;
 
     let (mut names, mut access_keys) = (HashSet::new(), HashSet::new());
-    if let Some(key) = keys.iter().find(|key| !names.insert(&key.name) || !access_keys.insert(&key.access_key)) {
-        return Err(invalid(format!("key {:?} has the name or the access key of an earlier one", key.name)));
+    if let Some(key) = keys
+        .iter()
+        .find(|key| !names.insert(&key.name) || !access_keys.insert(&key.access_key))
+    {
+        return Err(invalid(format!(
+            "key {:?} has the name or the access key of an earlier one",
+            key.name
+        )));
     }
-    keys.iter().find_map(Key::problem).map_or(Ok(keys), |problem| Err(invalid(problem)))
+    keys.iter()
+        .find_map(Key::problem)
+        .map_or(Ok(keys), |problem| Err(invalid(problem)))
 }
 
 /// Adds a key, and creates the file if there is none.
@@ -118,8 +141,11 @@ pub fn add(path: &Path, key: &Key) -> Result {
     }
     edit(path, |keys| {
         if keys.iter().any(|known| known.name == key.name) {
-            let problem =
-                format!("{} has a key {:?} already: remove it, or choose another name", path.display(), key.name);
+            let problem = format!(
+                "{} has a key {:?} already: remove it, or choose another name",
+                path.display(),
+                key.name
+            );
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
         keys.push(key.clone());
@@ -129,7 +155,12 @@ pub fn add(path: &Path, key: &Key) -> Result {
 
 /// Removes a key by its name.
 pub fn remove(path: &Path, name: &str) -> Result {
-    let missing = || format!("{} has no key {name:?}: see `globalfs gateway key list`", path.display());
+    let missing = || {
+        format!(
+            "{} has no key {name:?}: see `globalfs gateway key list`",
+            path.display()
+        )
+    };
     edit(path, |keys| match keys.extract_if(.., |key| key.name == name).count() {
         0 => Err(Failure::new(ErrorKind::InvalidInput, missing())),
         _ => Ok(()),
@@ -139,11 +170,15 @@ pub fn remove(path: &Path, name: &str) -> Result {
 /// Applies `change` to the keys under a lock, and replaces the file atomically and durably.
 fn edit(path: &Path, change: impl FnOnce(&mut Vec<Key>) -> Result) -> Result {
     let writing = || format!("writing the keys to {}", path.display());
-    let real = path.canonicalize().or_else(|_| std::path::absolute(path)).or_kind_with(ErrorKind::Config, writing)?;
+    let real = path
+        .canonicalize()
+        .or_else(|_| std::path::absolute(path))
+        .or_kind_with(ErrorKind::Config, writing)?;
     let parent = real.parent().unwrap_or(&real);
     // The lock is on the directory, because a lock on the file would not outlast its replacement.
-    let directory =
-        File::open(parent).and_then(|dir| dir.lock().map(|()| dir)).or_kind_with(ErrorKind::Config, writing)?;
+    let directory = File::open(parent)
+        .and_then(|dir| dir.lock().map(|()| dir))
+        .or_kind_with(ErrorKind::Config, writing)?;
 
     let old = fs::metadata(&real).ok();
     let mut keys = if old.is_some() { load(path)? } else { Vec::new() };

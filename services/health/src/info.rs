@@ -59,20 +59,55 @@ pub struct Info<'a> {
 
 /// Looks up a path in the volume.
 pub async fn of<'a>(client: &Client, cluster: &'a Cluster, path: &str) -> Result<Info<'a>> {
-    let attr = client.stat(path).await.map_err(|error| connect::path_failure(path, error))?;
-    let policy = client.policy(path).await.map_err(|error| connect::path_failure(path, error))?;
-    let policy: Vec<String> = policy.regions.iter().map(|number| region_name(cluster, *number)).collect();
+    let attr = client
+        .stat(path)
+        .await
+        .map_err(|error| connect::path_failure(path, error))?;
+    let policy = client
+        .policy(path)
+        .await
+        .map_err(|error| connect::path_failure(path, error))?;
+    let policy: Vec<String> = policy
+        .regions
+        .iter()
+        .map(|number| region_name(cluster, *number))
+        .collect();
 
-    let (members, pieces) = (Members::ask(client, cluster).await, pieces(client, cluster, &attr).await?);
-    let voters: Vec<&str> = members.voters(attr.home).iter().map(|node| node.name.as_str()).collect();
+    let (members, pieces) = (
+        Members::ask(client, cluster).await,
+        pieces(client, cluster, &attr).await?,
+    );
+    let voters: Vec<&str> = members
+        .voters(attr.home)
+        .iter()
+        .map(|node| node.name.as_str())
+        .collect();
     let all = members.readable(attr.home);
-    let learners: Vec<&str> = all.iter().map(|node| node.name.as_str()).filter(|name| !voters.contains(name)).collect();
+    let learners: Vec<&str> = all
+        .iter()
+        .map(|node| node.name.as_str())
+        .filter(|name| !voters.contains(name))
+        .collect();
     let (group, kind) = (cluster.group_name(attr.home), format!("{:?}", attr.kind).to_lowercase());
 
-    let used_bytes = pieces.iter().filter(|piece| piece.blob.is_some()).map(|piece| piece.bytes).sum();
+    let used_bytes = pieces
+        .iter()
+        .filter(|piece| piece.blob.is_some())
+        .map(|piece| piece.bytes)
+        .sum();
     let blobs: BTreeSet<&BlobRef> = pieces.iter().filter_map(|piece| piece.blob.as_ref()).collect();
     let stored_bytes = blobs.iter().map(|blob| u64::from(blob.len_bytes)).sum();
-    Ok(Info { attr, kind, group, voters, learners, policy, pieces, used_bytes, stored_bytes })
+    Ok(Info {
+        attr,
+        kind,
+        group,
+        voters,
+        learners,
+        policy,
+        pieces,
+        used_bytes,
+        stored_bytes,
+    })
 }
 
 /// Lists the pieces of a file's contents, each with the regions that have its blob. Empty for other kinds of inode.
@@ -80,9 +115,15 @@ async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<P
     // The extents come in pages. `next` is the offset of the next page, and `None` after the last.
     let (mut all, mut next) = (Vec::new(), (attr.kind == FileKind::File && attr.size > 0).then_some(0));
     while let Some(offset) = next {
-        let question = ReadOp::Content { ino: attr.ino, offset, len: attr.size - offset };
-        let Ok(ReadAnswer::Content { content, .. }) =
-            client.query(attr.home, question).await.map_err(connect::client_failure)?
+        let question = ReadOp::Content {
+            ino: attr.ino,
+            offset,
+            len: attr.size - offset,
+        };
+        let Ok(ReadAnswer::Content { content, .. }) = client
+            .query(attr.home, question)
+            .await
+            .map_err(connect::client_failure)?
         else {
             return Err(Failure::new(
                 ErrorKind::Other,
@@ -107,7 +148,15 @@ async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<P
             let object = blob.as_ref().map(|blob| blob.id.object_path());
             let slice = blob.as_ref().and_then(BlobRef::slice);
             let imported_from = slice.map(|slice| format!("{}/{}", slice.object.source, slice.object.key));
-            Piece { offset: extent.offset, bytes: extent.len, kind, object, imported_from, blob, ..Piece::default() }
+            Piece {
+                offset: extent.offset,
+                bytes: extent.len,
+                kind,
+                object,
+                imported_from,
+                blob,
+                ..Piece::default()
+            }
         }));
 
         // The next page begins after the last piece. The loop ends unless that advances within the file.
@@ -117,7 +166,10 @@ async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<P
     all.sort_by_key(|piece| piece.offset);
 
     let blobs: Vec<BlobId> = all.iter().filter_map(|piece| Some(piece.blob.as_ref()?.id)).collect();
-    let places = client.places(attr.home, &blobs).await.map_err(connect::client_failure)?;
+    let places = client
+        .places(attr.home, &blobs)
+        .await
+        .map_err(connect::client_failure)?;
     for (piece, places) in all.iter_mut().filter(|piece| piece.blob.is_some()).zip(places) {
         let places = places.unwrap_or_default();
         piece.stored_in = places
@@ -126,7 +178,11 @@ async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<P
             .filter(|number| !cluster.is_removed(**number))
             .map(|number| region_name(cluster, *number))
             .collect();
-        piece.pending_in = places.pending.iter().map(|(number, _)| region_name(cluster, *number)).collect();
+        piece.pending_in = places
+            .pending
+            .iter()
+            .map(|(number, _)| region_name(cluster, *number))
+            .collect();
     }
     Ok(all)
 }

@@ -16,13 +16,21 @@ pub struct Sample {
 impl Sample {
     /// A sample with these label names and values.
     pub fn new(pairs: &[(&str, &str)], value: f64) -> Sample {
-        Sample { labels: labels(pairs), value }
+        Sample {
+            labels: labels(pairs),
+            value,
+        }
     }
 }
 
 /// Appends a gauge, or a counter if the name ends in `_total`.
 pub fn put(text: &mut String, name: &str, help: &str, samples: impl IntoIterator<Item = Sample>) {
-    head(text, name, help, if name.ends_with("_total") { "counter" } else { "gauge" });
+    head(
+        text,
+        name,
+        help,
+        if name.ends_with("_total") { "counter" } else { "gauge" },
+    );
     for Sample { labels, value } in samples {
         line(text, name, &labels, value);
     }
@@ -37,14 +45,27 @@ pub fn put_histogram<'a>(
 ) {
     head(text, name, help, "histogram");
     for (op, reading) in all {
-        let bounds = BOUNDS_US.iter().map(|us| (*us as f64 / 1e6).to_string()).chain(["+Inf".to_owned()]);
+        let bounds = BOUNDS_US
+            .iter()
+            .map(|us| (*us as f64 / 1e6).to_string())
+            .chain(["+Inf".to_owned()]);
         let mut below = 0;
         for (bound, count) in bounds.zip(&reading.buckets) {
             below += count;
-            line(text, &format!("{name}_bucket"), &labels(&[("op", op), ("le", &bound)]), below as f64);
+            line(
+                text,
+                &format!("{name}_bucket"),
+                &labels(&[("op", op), ("le", &bound)]),
+                below as f64,
+            );
         }
         line(text, &format!("{name}_sum"), &labels(&[("op", op)]), reading.seconds);
-        line(text, &format!("{name}_count"), &labels(&[("op", op)]), reading.count as f64);
+        line(
+            text,
+            &format!("{name}_count"),
+            &labels(&[("op", op)]),
+            reading.count as f64,
+        );
     }
 }
 
@@ -60,7 +81,11 @@ fn line(text: &mut String, name: &str, labels: &str, value: f64) {
 /// Writes label names and values as they appear between the braces.
 pub fn labels(pairs: &[(&str, &str)]) -> String {
     let escaped = |value: &str| value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-    pairs.iter().map(|(name, value)| format!("{name}=\"{}\"", escaped(value))).collect::<Vec<_>>().join(",")
+    pairs
+        .iter()
+        .map(|(name, value)| format!("{name}=\"{}\"", escaped(value)))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 #[cfg(test)]

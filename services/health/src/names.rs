@@ -8,7 +8,9 @@ use metadata::wire::types::{FileKind, InodeId, NodeRef};
 
 /// A region's name, or its number if it is unknown.
 pub fn region_name(cluster: &Cluster, number: u16) -> String {
-    cluster.numbered_region(number).map_or_else(|| format!("number {number}"), |region| region.name.clone())
+    cluster
+        .numbered_region(number)
+        .map_or_else(|| format!("number {number}"), |region| region.name.clone())
 }
 
 /// The [`region_name`] of each number.
@@ -19,7 +21,9 @@ pub fn region_names(cluster: &Cluster, numbers: &[u16]) -> Vec<String> {
 /// A node's name, or its number if it is unknown.
 pub fn node_name(cluster: &Cluster, id: u32) -> String {
     let mut nodes = cluster.nodes.iter().chain(&cluster.removed);
-    nodes.find(|node| node.id.0 == id).map_or_else(|| format!("r{id}"), |node| node.name.clone())
+    nodes
+        .find(|node| node.id.0 == id)
+        .map_or_else(|| format!("r{id}"), |node| node.name.clone())
 }
 
 /// A directory's path, which is empty for the root; `ESTALE` if the directory was removed. `names` caches the names of
@@ -30,7 +34,12 @@ pub async fn directory_path(
     names: &mut BTreeMap<InodeId, Bytes>,
 ) -> Result<String, Errno> {
     let trees = client.fs().trees();
-    let attr = trees.follow(dir).await.map_err(|_| Errno::EIO)?.filter(|attr| attr.nlink > 0).ok_or(Errno::ESTALE)?;
+    let attr = trees
+        .follow(dir)
+        .await
+        .map_err(|_| Errno::EIO)?
+        .filter(|attr| attr.nlink > 0)
+        .ok_or(Errno::ESTALE)?;
     let above = trees.ancestors(&attr).await.map_err(|_| Errno::EIO)?;
 
     let mut path = String::new();
@@ -44,7 +53,10 @@ pub async fn directory_path(
                     .map(|entry| (entry.dirent.ino, entry.name)),
             );
         }
-        path = format!("{path}/{}", String::from_utf8_lossy(names.get(&child.ino).ok_or(Errno::ENOENT)?));
+        path = format!(
+            "{path}/{}",
+            String::from_utf8_lossy(names.get(&child.ino).ok_or(Errno::ENOENT)?)
+        );
     }
     Ok(path)
 }

@@ -46,7 +46,11 @@ impl SourceReport {
     /// How much depends on the source, as a text for people.
     #[must_use]
     pub fn describe_need(&self) -> String {
-        format!("{} in {}", ByteSize(self.bytes), counted(self.slices + self.departed_slices, "slice"))
+        format!(
+            "{} in {}",
+            ByteSize(self.bytes),
+            counted(self.slices + self.departed_slices, "slice")
+        )
     }
 }
 
@@ -84,14 +88,19 @@ impl Dependence {
     /// The report on the source with this name.
     #[must_use]
     pub fn of(&self, cluster: &Cluster, name: &str) -> SourceReport {
-        let mut report = SourceReport { name: name.to_owned(), ..SourceReport::default() };
+        let mut report = SourceReport {
+            name: name.to_owned(),
+            ..SourceReport::default()
+        };
         if let Some(entry) = cluster.sources.get(name) {
             report.url = Some(entry.bucket.url.clone());
             report.state = entry.state;
         }
 
         for (group, sources) in &self.by_group {
-            let Some(known) = sources.get(name).filter(|known| known.is_needed()) else { continue };
+            let Some(known) = sources.get(name).filter(|known| known.is_needed()) else {
+                continue;
+            };
             report.slices += known.slices;
             report.bytes += known.bytes;
             report.departed_slices += known.departed;
@@ -107,6 +116,8 @@ impl Dependence {
         let names = BTreeSet::from_iter(cluster.sources.keys().chain(known_to_groups));
         let is_listed = |report: &SourceReport| report.url.is_some() && report.state != SourceState::Removed;
         let reports = names.into_iter().map(|name| self.of(cluster, name));
-        reports.filter(|report| report.is_needed() || is_listed(report)).collect()
+        reports
+            .filter(|report| report.is_needed() || is_listed(report))
+            .collect()
     }
 }

@@ -7,7 +7,12 @@ use cluster::config::{Cluster, Limits, Volume, template};
 /// The regions `us`, `eu` and `ap`, as `init` lays them out.
 pub fn cluster(nodes_per_region: u16) -> Cluster {
     let region = |(number, name): (u16, &str)| {
-        (name.into(), (0..nodes_per_region).map(|node| format!("127.0.0.1:{}", 4400 + 10 * number + node)).collect())
+        (
+            name.into(),
+            (0..nodes_per_region)
+                .map(|node| format!("127.0.0.1:{}", 4400 + 10 * number + node))
+                .collect(),
+        )
     };
     let plan = template::Plan {
         cluster: "test".into(),

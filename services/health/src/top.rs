@@ -115,11 +115,20 @@ impl Frame {
         };
 
         let region = |name: String| {
-            let nodes = || list(&now.status["nodes"]).iter().enumerate().filter(|(_, node)| node["region"] == name);
-            let requests = |kind| {
-                nodes().fold(0.0, |sum, (at, _)| sum + rate(format!("/nodes/{at}/status/requests/{kind}/count")))
+            let nodes = || {
+                list(&now.status["nodes"])
+                    .iter()
+                    .enumerate()
+                    .filter(|(_, node)| node["region"] == name)
             };
-            let lags = list(&now.status["region_lag"]).iter().filter(|lag| lag["region"] == name);
+            let requests = |kind| {
+                nodes().fold(0.0, |sum, (at, _)| {
+                    sum + rate(format!("/nodes/{at}/status/requests/{kind}/count"))
+                })
+            };
+            let lags = list(&now.status["region_lag"])
+                .iter()
+                .filter(|lag| lag["region"] == name);
             RegionRow {
                 nodes: nodes().count(),
                 nodes_up: nodes().filter(|(_, node)| node["up"] == true).count(),
@@ -148,8 +157,11 @@ impl Frame {
 
         // A mount that is new or has a new process is compared with itself, so that its rates are 0.
         for (point, report) in &now.mounts {
-            let earlier =
-                before.mounts.iter().find(|(other, _)| other == point).and_then(|(_, report)| report.as_ref().ok());
+            let earlier = before
+                .mounts
+                .iter()
+                .find(|(other, _)| other == point)
+                .and_then(|(_, report)| report.as_ref().ok());
             match report {
                 Ok(report) => frame.add_mount(
                     point,
@@ -182,18 +194,28 @@ impl Frame {
         };
 
         // Every report of a process lists all kinds of operation, so the two maps can be paired by position.
-        for ((op, now), before) in
-            now.operations.iter().zip(before.operations.values()).filter(|((_, now), before)| now.count > before.count)
+        for ((op, now), before) in now
+            .operations
+            .iter()
+            .zip(before.operations.values())
+            .filter(|((_, now), before)| now.count > before.count)
         {
-            let (per_second, mean_seconds) =
-                (rate(before.count, now.count), (now.seconds - before.seconds) / (now.count - before.count) as f64);
+            let (per_second, mean_seconds) = (
+                rate(before.count, now.count),
+                (now.seconds - before.seconds) / (now.count - before.count) as f64,
+            );
             row.operations_per_second += per_second;
             match op.as_str() {
                 "read" => row.read_bytes_per_second = rate(before.bytes, now.bytes),
                 "write" => row.written_bytes_per_second = rate(before.bytes, now.bytes),
                 _ => {}
             }
-            self.operations.push(OperationRow { point: point.into(), op: op.clone(), per_second, mean_seconds });
+            self.operations.push(OperationRow {
+                point: point.into(),
+                op: op.clone(),
+                per_second,
+                mean_seconds,
+            });
         }
         self.mounts.push(row);
     }

@@ -33,8 +33,14 @@ impl CloudEntry {
     /// in which the worker runs.
     pub(crate) fn choose(&self, cluster: &Cluster, own: u16, direction: Direction, status: &CopyStatus) {
         let enters = cluster.is_in_cloud_of(own, direction.target) && !cluster.is_in_cloud_of(own, direction.origin);
-        let siblings = status.backlogs.iter().filter(|(other, _)| enters && other.origin == direction.origin);
-        let first = siblings.map(|(other, _)| other.target).filter(|target| cluster.is_in_cloud_of(own, *target)).min();
+        let siblings = status
+            .backlogs
+            .iter()
+            .filter(|(other, _)| enters && other.origin == direction.origin);
+        let first = siblings
+            .map(|(other, _)| other.target)
+            .filter(|target| cluster.is_in_cloud_of(own, *target))
+            .min();
         *self.region.lock() = first.filter(|first| *first != direction.target).map(Region);
     }
 

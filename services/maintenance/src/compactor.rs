@@ -67,20 +67,37 @@ pub struct Compactor {
 
 /// False for a region that was removed or given up.
 pub fn is_in_use(cluster: &Cluster, number: u16) -> bool {
-    cluster.regions.iter().any(|region| region.number == number && region.is_in_use())
+    cluster
+        .regions
+        .iter()
+        .any(|region| region.number == number && region.is_in_use())
 }
 
 /// A client that can compact files, with its store. Must be called inside a runtime.
 pub fn connect(cluster: &Cluster, client_options: &ClientOptions) -> Result<(Client, BlobStore)> {
-    let client_options = &ClientOptions { memory: MEMORY, ..client_options.clone() };
+    let client_options = &ClientOptions {
+        memory: MEMORY,
+        ..client_options.clone()
+    };
     let (endpoint, wan) = connect::endpoint(cluster, client_options)?;
     let store = connect::store_unchecked(cluster, client_options, wan)?;
-    let client = Client::connect(connect::client_config(cluster, client_options), endpoint, Some(store.clone()));
+    let client = Client::connect(
+        connect::client_config(cluster, client_options),
+        endpoint,
+        Some(store.clone()),
+    );
     Ok((client.map_err(connect::client_failure)?, store))
 }
 
 fn now() -> TimeNs {
-    TimeNs(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos().try_into().unwrap_or(i64::MAX))
+    TimeNs(
+        SystemTime::UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .as_nanos()
+            .try_into()
+            .unwrap_or(i64::MAX),
+    )
 }
 
 impl Compactor {
@@ -142,13 +159,19 @@ impl Compactor {
     /// their mounts have abandoned.
     async fn upload_logged(&mut self, group: &LedGroup) {
         let from = self.logged_positions.remove(&group.id).unwrap_or(InodeId(0));
-        let Some(page) = group.read(|store| compaction::logged_files(store, from)) else { return };
+        let Some(page) = group.read(|store| compaction::logged_files(store, from)) else {
+            return;
+        };
         self.logged_positions.extend(page.next.map(|next| (group.id, next)));
 
         let mut by_origin: BTreeMap<u16, Vec<NodeRef>> = BTreeMap::new();
         for (ino, file) in page.files {
             if is_abandoned(file, now()) && !self.postponed.contains_key(&ino) {
-                by_origin.entry(file.origin).or_default().push(NodeRef { ino, kind: FileKind::File, home: group.id });
+                by_origin.entry(file.origin).or_default().push(NodeRef {
+                    ino,
+                    kind: FileKind::File,
+                    home: group.id,
+                });
             }
         }
 
@@ -166,13 +189,28 @@ impl Compactor {
         let client = match self.connected(cluster) {
             Ok(client) => client,
             Err(failure) => {
-                return self.postpone(cluster, home, &Vec::from_iter(files.iter().map(|node| node.ino)), &failure);
+                return self.postpone(
+                    cluster,
+                    home,
+                    &Vec::from_iter(files.iter().map(|node| node.ino)),
+                    &failure,
+                );
             }
         };
         // The safeguard is always on, except where the simulator tests itself.
         let is_in_use = |region| is_in_use(cluster, region) && (region != origin || Safeguard::LoggedOrigins.is_on());
         let substitute = cluster.suspensions().0.get(&origin).copied().flatten();
-        let folded = client.fold_files(home, files, Origin { region: origin, substitute }, &is_in_use).await;
+        let folded = client
+            .fold_files(
+                home,
+                files,
+                Origin {
+                    region: origin,
+                    substitute,
+                },
+                &is_in_use,
+            )
+            .await;
         self.note_use();
 
         self.status.send_modify(|status| status.rewritten_bytes += folded.bytes);
@@ -184,7 +222,9 @@ impl Compactor {
     /// Compacts the due files in one page of the marked ones, and reports those that are done to their group.
     async fn compact_marked(&mut self, group: &LedGroup) {
         let from = self.positions.remove(&group.id).unwrap_or(InodeId(0));
-        let Some(page) = group.read(|store| compaction::candidates(store, from)) else { return };
+        let Some(page) = group.read(|store| compaction::candidates(store, from)) else {
+            return;
+        };
         self.positions.extend(page.next.map(|next| (group.id, next)));
         let mut files = Vec::new();
         for file in page.files.iter().filter(|file| is_due(file, now())) {
@@ -203,7 +243,10 @@ impl Compactor {
     async fn compact_old(&mut self, group: &LedGroup) {
         let path = self.data.join(format!("compact-{}", group.id.0));
         let saved = || fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok());
-        let before = *self.old_positions.entry(group.id).or_insert_with(|| saved().unwrap_or(Some(InodeId(0))));
+        let before = *self
+            .old_positions
+            .entry(group.id)
+            .or_insert_with(|| saved().unwrap_or(Some(InodeId(0))));
         let mut position = before;
         for _ in 0..OLD_PAGES {
             let Some(page) = position.and_then(|from| group.read(|store| compaction::fragmented(store, from))) else {
@@ -216,8 +259,9 @@ impl Compactor {
         }
         self.old_positions.insert(group.id, position);
         if position != before
-            && let Err(error) =
-                serde_json::to_vec(&position).map_err(Into::into).and_then(|text| fs::write(&path, text))
+            && let Err(error) = serde_json::to_vec(&position)
+                .map_err(Into::into)
+                .and_then(|text| fs::write(&path, text))
         {
             tracing::warn!(%error, path = %path.display(), "cannot save the compactor's position; check the disk");
         }
@@ -229,7 +273,16 @@ impl Compactor {
             return false;
         }
         let cluster = self.cluster.borrow().clone();
-        let compacted = self.try_compact(&cluster, NodeRef { ino: file.ino, kind: FileKind::File, home }).await;
+        let compacted = self
+            .try_compact(
+                &cluster,
+                NodeRef {
+                    ino: file.ino,
+                    kind: FileKind::File,
+                    home,
+                },
+            )
+            .await;
         self.note_use();
         compacted.unwrap_or_else(|failure| {
             self.postpone(&cluster, home, &[file.ino], &failure);
@@ -245,7 +298,8 @@ impl Compactor {
             problem = failure.message(),
             "cannot compact a file; it stays as it is. Check `globalfs status` and `globalfs fsck`"
         );
-        self.status.send_modify(|status| status.problem = Some(failure.message().to_owned()));
+        self.status
+            .send_modify(|status| status.problem = Some(failure.message().to_owned()));
 
         let until = Instant::now() + RETRY_PAUSE;
         self.postponed.extend(files.iter().map(|ino| (*ino, until)));
@@ -273,9 +327,21 @@ impl Compactor {
     async fn try_compact(&mut self, cluster: &Cluster, node: NodeRef) -> Result<bool> {
         let client = self.connected(cluster)?;
         let (is_in_use, pace) = (&|region| is_in_use(cluster, region), &|bytes| self.pace.reserve(bytes));
-        match client.compact(node, &Compaction { scope: Scope::All, is_dry_run: false, is_in_use, pace }).await {
+        match client
+            .compact(
+                node,
+                &Compaction {
+                    scope: Scope::All,
+                    is_dry_run: false,
+                    is_in_use,
+                    pace,
+                },
+            )
+            .await
+        {
             Ok(compacted) => {
-                self.status.send_modify(|status| status.rewritten_bytes += compacted.bytes);
+                self.status
+                    .send_modify(|status| status.rewritten_bytes += compacted.bytes);
                 Ok(!compacted.is_busy)
             }
             Err(Error::Posix(Errno::ESTALE)) => Ok(true),

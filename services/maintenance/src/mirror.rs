@@ -26,7 +26,10 @@ pub async fn hold_orphans(
     let mut holder: Option<OrphanHolder> = None;
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let is_mirror = cluster.borrow().region(&node.region).is_ok_and(|region| region.is_read_only());
+        let is_mirror = cluster
+            .borrow()
+            .region(&node.region)
+            .is_ok_and(|region| region.is_read_only());
         if let Some(holder) = holder.take_if(|_| !is_mirror) {
             holder.close().await;
         }

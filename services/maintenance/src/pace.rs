@@ -15,7 +15,10 @@ pub struct Pace {
 
 impl Pace {
     pub fn new(rate: ByteSize) -> Pace {
-        Pace { bytes_per_second: rate.0.max(1), used_until: Mutex::new(Instant::now()) }
+        Pace {
+            bytes_per_second: rate.0.max(1),
+            used_until: Mutex::new(Instant::now()),
+        }
     }
 
     pub fn bytes_per_second(&self) -> u64 {

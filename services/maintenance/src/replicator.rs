@@ -70,7 +70,9 @@ struct Worker {
 
 /// The time since a group's `time`, by this machine's clock; `None` if it has not come.
 pub fn age(time: TimeNs) -> Option<Duration> {
-    (SystemTime::UNIX_EPOCH + Duration::from_nanos(time.0.max(0).unsigned_abs())).elapsed().ok()
+    (SystemTime::UNIX_EPOCH + Duration::from_nanos(time.0.max(0).unsigned_abs()))
+        .elapsed()
+        .ok()
 }
 
 fn is_unattended(backlog: &Backlog) -> bool {
@@ -81,7 +83,14 @@ impl Replicator {
     /// A replicator for the region of `client_options` that copies up to `rate` per second.
     pub fn new(client_options: ClientOptions, rate: ByteSize) -> Arc<Replicator> {
         let (workers, budgets, client, store) = Default::default();
-        Arc::new(Replicator { client_options, pace: Pace::new(rate), workers, budgets, client, store })
+        Arc::new(Replicator {
+            client_options,
+            pace: Pace::new(rate),
+            workers,
+            budgets,
+            client,
+            store,
+        })
     }
 
     /// Starts or wakes the workers that a group has tasks for. With `stands_in`, also for other regions that have no
@@ -94,7 +103,9 @@ impl Replicator {
         let own = cluster.region_number(&self.client_options.region);
         for (direction, backlog) in &status.backlogs {
             let (key, overdue) = ((group, *direction), backlog.next_due().and_then(age));
-            let is_wanted = cluster.numbered_region(direction.target).is_none_or(|target| target.is_in_use());
+            let is_wanted = cluster
+                .numbered_region(direction.target)
+                .is_none_or(|target| target.is_in_use());
             let is_ours = is_wanted && (direction.target == own || (stands_in && is_unattended(backlog)));
             let is_due = is_ours && overdue.is_some_and(|overdue| direction.target == own || overdue >= OVERDUE);
             let mut workers = self.workers.lock();
@@ -138,7 +149,13 @@ impl Replicator {
             connect::learn_regions(cluster, store);
             return Ok(store.clone());
         }
-        Ok(kept.insert(connect::store_unchecked(cluster, &self.client_options, cluster.watch_wan()?)?).clone())
+        Ok(kept
+            .insert(connect::store_unchecked(
+                cluster,
+                &self.client_options,
+                cluster.watch_wan()?,
+            )?)
+            .clone())
     }
 
     fn client(&self, cluster: &Cluster) -> Result<Arc<Client>> {
@@ -163,7 +180,11 @@ impl Replicator {
         worker: &Worker,
     ) -> Result {
         let claim @ Claim { lasts_ms, .. } = Claim {
-            bytes_max: self.pace.bytes_per_second().saturating_mul(CLAIM_SECONDS).min(CLAIM_BYTES_MAX),
+            bytes_max: self
+                .pace
+                .bytes_per_second()
+                .saturating_mul(CLAIM_SECONDS)
+                .min(CLAIM_BYTES_MAX),
             // A copy that arrives after its blob was collected would stay as a stray.
             lasts_ms: CLAIM_LASTS_MAX.min(cluster.timeouts.collect / 4).as_millis().max(1) as u32,
             is_in_target: store.local().0 == direction.target,
@@ -175,11 +196,19 @@ impl Replicator {
             let failure = failure.filter(|_| reports.iter().all(|report| report.failure.is_some()));
             let is_relieved = worker.is_relieved.load(Ordering::Relaxed);
             let claim = (failure.is_none() && !is_relieved).then_some(claim);
-            let op = FsOp::Replicate { home, direction, reports: std::mem::take(&mut reports), claim };
+            let op = FsOp::Replicate {
+                home,
+                direction,
+                reports: std::mem::take(&mut reports),
+                claim,
+            };
             let tasks = match client.update(op).await.map_err(connect::client_failure)? {
                 Ok(Done::Claimed(tasks)) => tasks,
                 other => {
-                    return Err(Failure::new(ErrorKind::Other, format!("unexpected reply from the group: {other:?}")));
+                    return Err(Failure::new(
+                        ErrorKind::Other,
+                        format!("unexpected reply from the group: {other:?}"),
+                    ));
                 }
             };
             if let Some(problem) = failure {
@@ -213,7 +242,10 @@ impl Replicator {
     async fn copy(&self, store: &BlobStore, direction: Direction, task: CopyTask) -> CopyReport {
         let budget = {
             let mut budgets = self.budgets.lock();
-            budgets.entry(direction).or_insert_with(|| Arc::new(Semaphore::new(BYTES_AT_ONCE))).clone()
+            budgets
+                .entry(direction)
+                .or_insert_with(|| Arc::new(Semaphore::new(BYTES_AT_ONCE)))
+                .clone()
         };
         let _room = budget.acquire_many(task.blob.len_bytes.min(BLOB_BYTES_MAX)).await;
         sleep(self.pace.reserve(task.blob.len_bytes.into())).await;

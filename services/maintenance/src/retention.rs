@@ -20,7 +20,13 @@ const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Sends a retention to a group. The update also brings the group to this client's moment.
 pub async fn send(client: &Client, home: GroupId, retention: &Retention) -> fs_client::Result<()> {
-    match client.update(FsOp::Retain { home, retention: retention.clone() }).await? {
+    match client
+        .update(FsOp::Retain {
+            home,
+            retention: retention.clone(),
+        })
+        .await?
+    {
         Ok(_) => Ok(()),
         Err(error) => Err(Errno::from(&error).into()),
     }
@@ -37,13 +43,21 @@ pub async fn distribute(client: Client, cluster: watch::Receiver<Cluster>, led: 
             continue;
         };
         let is_behind = |id: &GroupId| *id != GroupId::GLOBAL && sent.get(id).copied().unwrap_or(0) < version;
-        let behind: Vec<GroupId> = cluster.borrow().groups.iter().map(|group| group.id).filter(is_behind).collect();
+        let behind: Vec<GroupId> = cluster
+            .borrow()
+            .groups
+            .iter()
+            .map(|group| group.id)
+            .filter(is_behind)
+            .collect();
         if behind.is_empty() {
             continue;
         }
         // The retention is read again through the client, which thus learns the global group's moment and passes it on.
         // After a wrong clock, the other groups catch up only in this way.
-        let Ok(Some(status)) = client.history(GroupId::GLOBAL).await else { continue };
+        let Ok(Some(status)) = client.history(GroupId::GLOBAL).await else {
+            continue;
+        };
         let results = join_all(behind.iter().map(|&home| send(&client, home, &status.retention))).await;
         for (group, result) in behind.into_iter().zip(results) {
             match result {

@@ -124,7 +124,11 @@ impl Findings {
 
     fn name(&mut self, blob: BlobId, kind: &str) {
         if self.named.len() < NAMED_MAX {
-            self.named.push(Finding { blob: blob.to_string(), kind: kind.into(), files: Vec::new() });
+            self.named.push(Finding {
+                blob: blob.to_string(),
+                kind: kind.into(),
+                files: Vec::new(),
+            });
         }
     }
 }
@@ -139,7 +143,10 @@ impl Scrub<'_> {
             }
         }
         // In an unmounted disk or another region's bucket everything would look lost.
-        self.store.confirm(self.bucket()).await.or_kind(ErrorKind::Unavailable)?;
+        self.store
+            .confirm(self.bucket())
+            .await
+            .or_kind(ErrorKind::Unavailable)?;
         let spill = self.expected().await?;
         self.counter.set_subject(format!("bucket of {}", self.region.name));
         self.counter.set_total(SHARDS.into());
@@ -155,8 +162,14 @@ impl Scrub<'_> {
         };
         // A failure cancels the later shards, but a trim must reach its last step. Reading contents is limited by
         // bandwidth and memory, not by round trips.
-        let at_once = if self.trims || self.reads_content { 1 } else { SHARDS_AT_ONCE };
-        let mut compared = futures::stream::iter(findings.next_shard..SHARDS).map(compare).buffered(at_once);
+        let at_once = if self.trims || self.reads_content {
+            1
+        } else {
+            SHARDS_AT_ONCE
+        };
+        let mut compared = futures::stream::iter(findings.next_shard..SHARDS)
+            .map(compare)
+            .buffered(at_once);
         while let Some(found) = compared.try_next().await? {
             findings.add_shard(found);
             self.counter.set_done(findings.next_shard.into());
@@ -188,9 +201,15 @@ impl Scrub<'_> {
             let is_node = self.client_options.role == net::Role::Node;
             let voters = members.voters(group.id);
             nodes.sort_by_key(|node| {
-                (is_node && node.region != self.client_options.region, voters.iter().all(|voter| voter.id != node.id))
+                (
+                    is_node && node.region != self.client_options.region,
+                    voters.iter().all(|voter| voter.id != node.id),
+                )
             });
-            let mut done = Err(Failure::new(ErrorKind::Unavailable, format!("group {} has no replica", group.name)));
+            let mut done = Err(Failure::new(
+                ErrorKind::Unavailable,
+                format!("group {} has no replica", group.name),
+            ));
             for node in nodes {
                 let see = |fact| match fact {
                     ScanFact::Held { blob, places, .. }
@@ -204,7 +223,10 @@ impl Scrub<'_> {
                     &endpoint,
                     group,
                     node,
-                    Survey { blobs: true, ..Survey::default() },
+                    Survey {
+                        blobs: true,
+                        ..Survey::default()
+                    },
                     &self.counter,
                     see,
                 )
@@ -225,15 +247,26 @@ impl Scrub<'_> {
         let mut objects = self.store.list(self.bucket(), Some(shard));
         while let Some(object) = objects.try_next().await.or_kind(ErrorKind::Unavailable)? {
             match object {
-                ListedObject::Blob { id, len_bytes, modified } => _ = listed.insert(id, (len_bytes, modified)),
+                ListedObject::Blob {
+                    id,
+                    len_bytes,
+                    modified,
+                } => _ = listed.insert(id, (len_bytes, modified)),
                 ListedObject::Foreign { .. } => findings.foreign += 1,
             }
         }
         findings.blobs += listed.len() as u64;
         findings.bytes += listed.values().map(|(len, _)| len).sum::<u64>();
-        let is_listed = |blob: &BlobRef| listed.get(&blob.id).is_some_and(|(len, _)| *len == u64::from(blob.len_bytes));
-        let suspects: Vec<BlobRef> =
-            expected.iter().filter(|&blob| self.reads_content || !is_listed(blob)).cloned().collect();
+        let is_listed = |blob: &BlobRef| {
+            listed
+                .get(&blob.id)
+                .is_some_and(|(len, _)| *len == u64::from(blob.len_bytes))
+        };
+        let suspects: Vec<BlobRef> = expected
+            .iter()
+            .filter(|&blob| self.reads_content || !is_listed(blob))
+            .cloned()
+            .collect();
         for batch in suspects.chunks(TASKS_MAX) {
             self.repair(batch, &listed, findings).await?;
         }
@@ -249,7 +282,9 @@ impl Scrub<'_> {
     /// Reads the suspects, and reports the bad ones to the groups that still expect them, which request new copies.
     async fn repair(&self, suspects: &[BlobRef], listed: &Listing, findings: &mut Findings) -> Result {
         let verify = |blob: BlobRef| async move { (blob.clone(), self.store.verify(&blob, self.bucket()).await) };
-        let mut verified = futures::stream::iter(suspects.iter().cloned()).map(verify).buffered(READS_AT_ONCE);
+        let mut verified = futures::stream::iter(suspects.iter().cloned())
+            .map(verify)
+            .buffered(READS_AT_ONCE);
         let mut bad = Vec::new();
         while let Some((blob, is_sound)) = verified.next().await {
             match is_sound {
@@ -284,9 +319,19 @@ impl Scrub<'_> {
         if blobs.is_empty() {
             return Ok(());
         }
-        let outcome = self.client.update(FsOp::Missing { home, region: self.region.number, blobs }).await;
+        let outcome = self
+            .client
+            .update(FsOp::Missing {
+                home,
+                region: self.region.number,
+                blobs,
+            })
+            .await;
         outcome.map_err(client_failure)?.map(drop).map_err(|error| {
-            Failure::new(ErrorKind::Other, format!("group {home} rejected the scrub's report: {error:?}"))
+            Failure::new(
+                ErrorKind::Other,
+                format!("group {home} rejected the scrub's report: {error:?}"),
+            )
         })
     }
 
@@ -295,7 +340,11 @@ impl Scrub<'_> {
         let (known, sharing) = (self.places(blobs).await?, self.cluster.sharing_bucket(self.region));
         let mut is_proven = false;
         for (&blob, all) in &known {
-            if !all.values().flat_map(Places::wanted).any(|region| sharing.contains(&region)) {
+            if !all
+                .values()
+                .flat_map(Places::wanted)
+                .any(|region| sharing.contains(&region))
+            {
                 findings.unwanted += 1;
                 if self.trims && !is_proven {
                     crate::ownership::prove(self.client, self.cluster, self.region).await?;
@@ -306,16 +355,30 @@ impl Scrub<'_> {
                 }
             }
         }
-        let is_old = |blob: &BlobId| listed[blob].1.elapsed().is_ok_and(|age| age >= self.cluster.timeouts.stray);
-        let mut unknown: Vec<BlobId> =
-            blobs.iter().copied().filter(|blob| !known.contains_key(blob) && is_old(blob)).collect();
+        let is_old = |blob: &BlobId| {
+            listed[blob]
+                .1
+                .elapsed()
+                .is_ok_and(|age| age >= self.cluster.timeouts.stray)
+        };
+        let mut unknown: Vec<BlobId> = blobs
+            .iter()
+            .copied()
+            .filter(|blob| !known.contains_key(blob) && is_old(blob))
+            .collect();
         for group in &self.cluster.groups {
             if unknown.is_empty() {
                 break;
             }
-            let answer = self.client.query(group.id, ReadOp::BlobsInUse { blobs: unknown.clone() }).await;
+            let answer = self
+                .client
+                .query(group.id, ReadOp::BlobsInUse { blobs: unknown.clone() })
+                .await;
             let Ok(ReadAnswer::BlobsInUse { used, garbage, .. }) = answer.map_err(client_failure)? else {
-                return Err(Failure::new(ErrorKind::Other, format!("cannot list the blobs of group {}", group.name)));
+                return Err(Failure::new(
+                    ErrorKind::Other,
+                    format!("cannot list the blobs of group {}", group.name),
+                ));
             };
             unknown.retain(|blob| !used.contains(blob) && !garbage.contains(blob));
         }
@@ -329,12 +392,21 @@ impl Scrub<'_> {
     /// Deletes a copy, provided that a region which is meant to have the blob has the same bytes. True if it did.
     async fn trim(&self, id: BlobId, len: u64, known: &BTreeMap<GroupId, Places>) -> Result<bool> {
         let Ok(len) = u32::try_from(len) else { return Ok(false) };
-        let Some(here) = self.store.describe_stored(id, len, self.bucket()).await.or_kind(ErrorKind::Unavailable)?
+        let Some(here) = self
+            .store
+            .describe_stored(id, len, self.bucket())
+            .await
+            .or_kind(ErrorKind::Unavailable)?
         else {
             return Ok(false);
         };
         let mut is_elsewhere = false;
-        for region in known.values().flat_map(|places| &places.stored).copied().map(datastore::Region) {
+        for region in known
+            .values()
+            .flat_map(|places| &places.stored)
+            .copied()
+            .map(datastore::Region)
+        {
             // Unless the other bucket has its own stamp (the object that names its owner), it may be this very bucket
             // under another spelling.
             is_elsewhere = is_elsewhere
@@ -345,15 +417,19 @@ impl Scrub<'_> {
         if !is_elsewhere {
             return Ok(false);
         }
-        if let Some((_, error)) =
-            self.store.delete_fenced(&[here.id], Some(self.bucket()), self.cluster.epoch).await.pop()
+        if let Some((_, error)) = self
+            .store
+            .delete_fenced(&[here.id], Some(self.bucket()), self.cluster.epoch)
+            .await
+            .pop()
         {
             return Err(Failure::new(ErrorKind::Other, error));
         }
         // A new policy may just have counted the deleted object as its copy. The copy is then requested again.
         for (group, places) in self.places(&[id]).await?.into_values().flatten() {
             if places.wanted().any(|region| region == self.region.number) {
-                self.report_missing(group, vec![BlobRef::new(id, len, here.crc32c)]).await?;
+                self.report_missing(group, vec![BlobRef::new(id, len, here.crc32c)])
+                    .await?;
             }
         }
         Ok(true)
@@ -380,6 +456,10 @@ impl Scrub<'_> {
     /// Runs `work` for all groups concurrently.
     async fn in_all_groups<T, F: Future<Output = Result<T>>>(&self, work: impl Fn(GroupId) -> F) -> Result<Vec<T>> {
         let groups = Vec::from_iter(self.cluster.groups.iter().map(|group| group.id));
-        futures::stream::iter(groups).map(work).buffered(GROUPS_AT_ONCE).try_collect().await
+        futures::stream::iter(groups)
+            .map(work)
+            .buffered(GROUPS_AT_ONCE)
+            .try_collect()
+            .await
     }
 }

@@ -33,7 +33,10 @@ struct Part {
 impl Spill {
     /// Adds a value to a part.
     pub fn push(&mut self, part: usize, value: &impl serde::Serialize) -> Result<(), Error> {
-        self.put(part, &postcard::to_allocvec(value).map_err(|error| Error::StoreFailed(error.to_string()))?)
+        self.put(
+            part,
+            &postcard::to_allocvec(value).map_err(|error| Error::StoreFailed(error.to_string()))?,
+        )
     }
 
     /// All values of a part.
@@ -65,7 +68,9 @@ impl SpillStore for Spill {
     }
 
     fn read(&self, part: usize, see: SeeBytes<'_>) -> Result<(), Error> {
-        let Some(Part { chunks, recent }) = self.parts.get(&part) else { return Ok(()) };
+        let Some(Part { chunks, recent }) = self.parts.get(&part) else {
+            return Ok(());
+        };
         let mut bytes = Vec::new();
         for (file, &(offset, len)) in self.file.iter().cycle().zip(chunks) {
             bytes.resize(len, 0);
@@ -77,7 +82,10 @@ impl SpillStore for Spill {
 }
 
 fn spill_error(error: io::Error) -> Error {
-    Error::StoreFailed(format!("cannot use a temporary file in {}: {error}", std::env::temp_dir().display()))
+    Error::StoreFailed(format!(
+        "cannot use a temporary file in {}: {error}",
+        std::env::temp_dir().display()
+    ))
 }
 
 #[cfg(test)]

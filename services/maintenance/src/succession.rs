@@ -55,7 +55,11 @@ impl Succession {
         let known = file.exists().then(read).transpose().or_kind_with(ErrorKind::Config, || {
 format!("{} records that the cluster has continued without this node, and cannot be read; delete it only if that no longer holds", file.display())
 })?;
-        Ok(Succession { node: node.clone(), file, known })
+        Ok(Succession {
+            node: node.clone(),
+            file,
+            known,
+        })
     }
 
     /// Whether a restore has replaced the whole cluster.
@@ -94,7 +98,8 @@ format!("{} records that the cluster has continued without this node, and cannot
             .and_then(|region| region.lost.as_ref())
             .filter(|lost| lost.is_suspended && lost.are_groups_forced);
         let logs = lost.into_iter().flat_map(|lost| &lost.known_logs);
-        logs.filter_map(|(name, log)| Some((cluster.group(name).ok()?.id, LogIndex(log.committed)))).collect()
+        logs.filter_map(|(name, log)| Some((cluster.group(name).ok()?.id, LogIndex(log.committed))))
+            .collect()
     }
 
     /// Looks for marks in all buckets.
@@ -105,16 +110,28 @@ format!("{} records that the cluster has continued without this node, and cannot
     /// Looks for marks in the bucket of the node's region and in a random one, so that the cost does not grow with the
     /// cluster.
     pub async fn check_own_and_random(&mut self, cluster: &Cluster) {
-        let other = cluster.regions.choose(&mut rand::rng()).filter(|other| other.name != self.node.region);
-        self.check(cluster, cluster.region(&self.node.region).into_iter().chain(other).collect()).await;
+        let other = cluster
+            .regions
+            .choose(&mut rand::rng())
+            .filter(|other| other.name != self.node.region);
+        self.check(
+            cluster,
+            cluster.region(&self.node.region).into_iter().chain(other).collect(),
+        )
+        .await;
     }
 
     /// Reads the marks in these regions' buckets, and saves a new successor if it makes the node refuse updates.
     /// Buckets that fail are ignored.
     async fn check(&mut self, cluster: &Cluster, regions: Vec<&Region>) {
-        let reads =
-            regions.into_iter().map(|region| timeout(BUCKET_TIMEOUT, read_marks(cluster, region, &self.node.region)));
-        let found = join_all(reads).await.into_iter().filter_map(|read| read.ok()?.ok()?).max();
+        let reads = regions
+            .into_iter()
+            .map(|region| timeout(BUCKET_TIMEOUT, read_marks(cluster, region, &self.node.region)));
+        let found = join_all(reads)
+            .await
+            .into_iter()
+            .filter_map(|read| read.ok()?.ok()?)
+            .max();
         if found <= self.known {
             return;
         }
@@ -133,9 +150,19 @@ format!("{} records that the cluster has continued without this node, and cannot
 pub async fn mark_given_up(cluster: &Cluster, lost: &Region) -> bool {
     let mark = async |region: &Region| {
         let bucket = open(region).await?.owned_by(cluster.owner_of_bucket(region)?);
-        Result::Ok(bucket.put_named(&mark_name(&lost.name), format!("{}\n", cluster.epoch).into()).await?)
+        Result::Ok(
+            bucket
+                .put_named(&mark_name(&lost.name), format!("{}\n", cluster.epoch).into())
+                .await?,
+        )
     };
-    let marks = join_all(cluster.regions.iter().map(|region| timeout(BUCKET_TIMEOUT, mark(region)))).await;
+    let marks = join_all(
+        cluster
+            .regions
+            .iter()
+            .map(|region| timeout(BUCKET_TIMEOUT, mark(region))),
+    )
+    .await;
     marks.into_iter().any(|mark| matches!(mark, Ok(Ok(()))))
 }
 
@@ -152,14 +179,23 @@ async fn read_marks(cluster: &Cluster, region: &Region, own_region: &str) -> Res
         return Ok(Some(Successor::Restore));
     }
 
-    let Some(mark) = bucket.get_named(&mark_name(own_region)).await? else { return Ok(None) };
+    let Some(mark) = bucket.get_named(&mark_name(own_region)).await? else {
+        return Ok(None);
+    };
     // This fails for another cluster's bucket, whose mark must not stop this node.
     bucket.stamp_id(&owner).await?;
-    Ok(String::from_utf8_lossy(&mark).trim().parse().ok().map(|epoch| Successor::Failover { epoch }))
+    Ok(String::from_utf8_lossy(&mark)
+        .trim()
+        .parse()
+        .ok()
+        .map(|epoch| Successor::Failover { epoch }))
 }
 
 async fn open(region: &Region) -> Result<Bucket> {
-    let config = BucketConfig { create: false, ..region.bucket.clone() };
+    let config = BucketConfig {
+        create: false,
+        ..region.bucket.clone()
+    };
     // A directory on a network file system blocks for as long as its server is away.
     Ok(tokio::task::spawn_blocking(move || Bucket::configure(&config)).await??)
 }

@@ -30,7 +30,10 @@ pub async fn ask(
     mut see: impl FnMut(ScanFact) -> std::result::Result<(), metadata::Error>,
 ) -> Result {
     let unread = |why: &dyn std::fmt::Display| {
-        Failure::new(ErrorKind::Unavailable, format!("cannot read group {} on {}: {why}", group.name, node.name))
+        Failure::new(
+            ErrorKind::Unavailable,
+            format!("cannot read group {} on {}: {why}", group.name, node.name),
+        )
     };
     let addresses = node.resolve()?;
     counter.set_subject(format!("group {}", group.name));
@@ -46,8 +49,14 @@ pub async fn ask(
     let began = Instant::now();
     loop {
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect_any(&addresses, &node.name)).await;
-        let connection = connecting.map_err(|_| unread(&"no answer"))?.map_err(|error| unread(&error))?;
-        match inspect::survey(&connection, group.id, asked, &mut count, |state| counter.set_total(state.rows)).await {
+        let connection = connecting
+            .map_err(|_| unread(&"no answer"))?
+            .map_err(|error| unread(&error))?;
+        match inspect::survey(&connection, group.id, asked, &mut count, |state| {
+            counter.set_total(state.rows)
+        })
+        .await
+        {
             Err(failed) if failed.to_string().contains(BUSY) && began.elapsed() < BUSY_TIMEOUT => {
                 tokio::time::sleep(BUSY_PAUSE).await
             }

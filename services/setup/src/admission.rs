@@ -108,49 +108,77 @@ pub fn admit(topology: &mut Topology, token_id: &str, application: &Application,
     token.uses_left -= 1;
     let token = token.clone();
     if token.absence_max_s.is_some() && !application.sends_heartbeats {
-        return Err(conflict("this token makes clients that expire: install a newer release on this machine".into()));
+        return Err(conflict(
+            "this token makes clients that expire: install a newer release on this machine".into(),
+        ));
     }
 
     let region = &application.region;
     let key = application.key.id().to_string();
     if topology.revoked.contains(&key)
-        || topology.roster.as_ref().is_some_and(|roster| roster.machines.contains_key(&key))
+        || topology
+            .roster
+            .as_ref()
+            .is_some_and(|roster| roster.machines.contains_key(&key))
     {
-        return Err(conflict("this machine's key has joined before: run the command again".into()));
+        return Err(conflict(
+            "this machine's key has joined before: run the command again".into(),
+        ));
     }
 
     // Only the second writable region starts copies by default.
     let new_region = enter_region(topology, &token, application)?;
-    let writable = topology.regions.iter().filter(|entry| is_in_use(entry) && entry.access == Access::Write);
+    let writable = topology
+        .regions
+        .iter()
+        .filter(|entry| is_in_use(entry) && entry.access == Access::Write);
     let pair = Some(Vec::from_iter(writable.map(|entry| entry.name.clone()))).filter(|names| names.len() == 2);
-    let copies = pair.filter(|_| new_region.is_some() && application.wants_copies).unwrap_or_default();
+    let copies = pair
+        .filter(|_| new_region.is_some() && application.wants_copies)
+        .unwrap_or_default();
 
     let name = match (token.kind, &application.addresses) {
         (Kind::Server, Some(addresses)) => add_server(topology, &token, application, addresses)?,
         (Kind::Client, None) => {
             // Only a signature of the old key removes the old entry. A name alone would let any holder of a token evict
             // a client.
-            let old = application.succession.as_ref().and_then(|succession| succession.verify(&application.key));
+            let old = application
+                .succession
+                .as_ref()
+                .and_then(|succession| succession.verify(&application.key));
             if let (Some(old), Some(roster)) = (old.map(|id| id.to_string()), &mut topology.roster) {
                 if application.reuses_token && topology.revoked.contains(&old) {
                     let problem =
                         "this machine was revoked: to admit it again, make a token with `globalfs token client`";
                     return Err(Failure::new(ErrorKind::NotPermitted, problem));
                 }
-                roster.machines.retain(|id, machine| *id != old || machine.kind != Kind::Client);
+                roster
+                    .machines
+                    .retain(|id, machine| *id != old || machine.kind != Kind::Client);
             }
 
             let wish = &application.name;
             files::first_free(
                 topology,
-                [wish.clone()].into_iter().chain((2..).map(|number| format!("{wish}-c{number}"))),
+                [wish.clone()]
+                    .into_iter()
+                    .chain((2..).map(|number| format!("{wish}-c{number}"))),
             )
         }
-        (kind, _) => return Err(Failure::new(ErrorKind::NotPermitted, format!("this token is for a {kind}"))),
+        (kind, _) => {
+            return Err(Failure::new(
+                ErrorKind::NotPermitted,
+                format!("this token is for a {kind}"),
+            ));
+        }
     };
     net::pki::check_name(&name).or_kind(ErrorKind::InvalidInput)?;
 
-    let node_number = topology.nodes.iter().find(|node| node.name == name).map(|node| node.number);
+    let node_number = topology
+        .nodes
+        .iter()
+        .find(|node| node.name == name)
+        .map(|node| node.number);
     let machine = Machine {
         name,
         kind: token.kind,
@@ -167,9 +195,19 @@ pub fn admit(topology: &mut Topology, token_id: &str, application: &Application,
     }
 
     roster.machines.insert(key, machine.clone());
-    roster.chores.extend((!copies.is_empty()).then(|| Chore::Copy(copies.clone())));
+    roster
+        .chores
+        .extend((!copies.is_empty()).then(|| Chore::Copy(copies.clone())));
     topology.prune_roster();
-    Ok(Admission { own: Enrolment { machine, region: region.clone() }, node_number, new_region, copies })
+    Ok(Admission {
+        own: Enrolment {
+            machine,
+            region: region.clone(),
+        },
+        node_number,
+        new_region,
+        copies,
+    })
 }
 
 fn conflict(problem: String) -> Failure {
@@ -188,7 +226,10 @@ fn enter_region(
     Application { region, bucket, .. }: &Application,
 ) -> Result<Option<usize>> {
     if (token.kind != Kind::Server || token.replaces.is_some()) && *region != token.region {
-        return Err(Failure::new(ErrorKind::NotPermitted, format!("this token is for region {}", token.region)));
+        return Err(Failure::new(
+            ErrorKind::NotPermitted,
+            format!("this token is for region {}", token.region),
+        ));
     }
 
     let is_same = |one: &BucketConfig, other: &BucketConfig| (&one.url, &one.endpoint) == (&other.url, &other.endpoint);
@@ -224,7 +265,11 @@ fn enter_region(
         }
         (None, _) => {
             let known = Vec::from_iter(
-                topology.regions.iter().filter(|entry| is_in_use(entry)).map(|entry| entry.name.as_str()),
+                topology
+                    .regions
+                    .iter()
+                    .filter(|entry| is_in_use(entry))
+                    .map(|entry| entry.name.as_str()),
             )
             .join(", ");
             Err(Failure::new(
@@ -240,8 +285,13 @@ fn enter_region(
 pub fn predecessor(topology: &Topology, token: &Token, application: &Application) -> Option<String> {
     token.replaces.clone().or_else(|| {
         let [address, _] = application.addresses.as_ref().filter(|_| application.is_replacement)?;
-        let mut neighbours = topology.nodes.iter().filter(|node| node.region == application.region && !node.removed);
-        neighbours.find(|node| node.address == *address).map(|node| node.name.clone())
+        let mut neighbours = topology
+            .nodes
+            .iter()
+            .filter(|node| node.region == application.region && !node.removed);
+        neighbours
+            .find(|node| node.address == *address)
+            .map(|node| node.name.clone())
     })
 }
 
@@ -260,16 +310,28 @@ fn add_server(
 
     // A region's first server leaves a chore, which gives the region a group of its own.
     if topology.nodes.iter().all(|node| node.region != region) {
-        topology.roster.get_or_insert_default().chores.push(Chore::CreateRegionGroup(region.into()));
+        topology
+            .roster
+            .get_or_insert_default()
+            .chores
+            .push(Chore::CreateRegionGroup(region.into()));
     }
 
     let replaced = predecessor(topology, token, application);
-    for old in topology.nodes.iter_mut().filter(|node| Some(&node.name) == replaced.as_ref()) {
+    for old in topology
+        .nodes
+        .iter_mut()
+        .filter(|node| Some(&node.name) == replaced.as_ref())
+    {
         old.removed = true;
     }
 
     let [address, listen] = addresses;
-    if let Some(other) = topology.nodes.iter().find(|node| node.address == *address && !node.removed) {
+    if let Some(other) = topology
+        .nodes
+        .iter()
+        .find(|node| node.address == *address && !node.removed)
+    {
         return Err(conflict(format!(
             "{address} is the address of {0}: if this machine takes its place, pass --replace, or use a token from `globalfs token server --replaces {0}`",
             other.name
@@ -284,8 +346,10 @@ mod tests {
     use super::*;
 
     fn with_token(kind: Kind) -> Topology {
-        let mut topology =
-            Topology { regions: vec![files::new_region("us", &BucketConfig::new("/us"))], ..Topology::default() };
+        let mut topology = Topology {
+            regions: vec![files::new_region("us", &BucketConfig::new("/us"))],
+            ..Topology::default()
+        };
         files::add_node(&mut topology, "us", "a:1", "a:1");
         let token = Token {
             kind,
@@ -331,13 +395,21 @@ mod tests {
     fn client_gets_no_name_or_role_with_other_rights() {
         let mut topology = with_token(Kind::Client);
         for (application, now) in [(server("us"), 0), (server("eu"), 0), (client("late"), 10)] {
-            assert_eq!(admit(&mut topology.clone(), "t", &application, now).unwrap_err().kind, ErrorKind::NotPermitted);
+            assert_eq!(
+                admit(&mut topology.clone(), "t", &application, now).unwrap_err().kind,
+                ErrorKind::NotPermitted
+            );
         }
 
         let names =
             ["admin", "us-1", "us"].map(|wish| admit(&mut topology, "t", &client(wish), 0).unwrap().own.machine.name);
         assert_eq!(names, ["admin-c2", "us-1-c2", "us-c2"]);
-        assert!(admit(&mut topology, "t", &client("fourth"), 0).unwrap_err().message().contains("spent"));
+        assert!(
+            admit(&mut topology, "t", &client("fourth"), 0)
+                .unwrap_err()
+                .message()
+                .contains("spent")
+        );
     }
 
     #[test]
@@ -356,13 +428,28 @@ mod tests {
         let succession = Some(Succession::sign(&old, &successor.key).unwrap());
 
         let applications = [
-            Application { key: old.public(), ..client("app") },
-            Application { succession: succession.clone(), ..client("app") },
-            Application { succession, ..successor },
+            Application {
+                key: old.public(),
+                ..client("app")
+            },
+            Application {
+                succession: succession.clone(),
+                ..client("app")
+            },
+            Application {
+                succession,
+                ..successor
+            },
         ];
         let names =
             applications.map(|application| admit(&mut topology, "t", &application, 0).unwrap().own.machine.name);
         assert_eq!(names, ["app", "app-c2", "app"]);
-        assert!(!topology.roster.unwrap().machines.contains_key(&old.public().id().to_string()));
+        assert!(
+            !topology
+                .roster
+                .unwrap()
+                .machines
+                .contains_key(&old.public().id().to_string())
+        );
     }
 }

@@ -83,7 +83,9 @@ impl Term {
             self.observer = client.ok().map(|client| (client, nodes));
         }
 
-        let Some((client, _)) = &self.observer else { return BTreeMap::new() };
+        let Some((client, _)) = &self.observer else {
+            return BTreeMap::new();
+        };
         directories(client, cluster).await
     }
 }
@@ -140,8 +142,10 @@ impl Autopilot {
     async fn round(&self, cluster: &Cluster, term: &mut Term, now: Duration) -> Duration {
         // A new or restored cluster has no roster yet: its first server writes one.
         let Some(roster) = &cluster.roster else {
-            let begun =
-                as_operator(cluster, async |client| chores::begin(client, &Cluster::load(&cluster.file)?).await).await;
+            let begun = as_operator(cluster, async |client| {
+                chores::begin(client, &Cluster::load(&cluster.file)?).await
+            })
+            .await;
             self.report.send_replace(Some(LayoutReport {
                 problem: begun.err().map(|failure| failure.message()),
                 ..LayoutReport::default()
@@ -157,7 +161,11 @@ impl Autopilot {
         }
 
         let steps = plan(&view);
-        let due = Vec::from_iter(roster.all_chores().filter(|chore| chores::is_due(chore, cluster, &view)));
+        let due = Vec::from_iter(
+            roster
+                .all_chores()
+                .filter(|chore| chores::is_due(chore, cluster, &view)),
+        );
         self.report.send_modify(|report| {
             let report = report.get_or_insert_default();
             report.servers = cluster
@@ -178,11 +186,22 @@ impl Autopilot {
             if !may_act(client, cluster).await? {
                 return Ok(WAITING_PAUSE);
             }
-            let operator = Operator { cluster, client, timeout: CHORE_TIMEOUT, progress: &Progress::default() };
-            let mut results =
-                join_all(steps.iter().map(|(id, step)| take_step(&operator, *id, &view.groups[id], *step))).await;
+            let operator = Operator {
+                cluster,
+                client,
+                timeout: CHORE_TIMEOUT,
+                progress: &Progress::default(),
+            };
+            let mut results = join_all(
+                steps
+                    .iter()
+                    .map(|(id, step)| take_step(&operator, *id, &view.groups[id], *step)),
+            )
+            .await;
             for chore in &due {
-                let done = timeout(CHORE_TIMEOUT, chores::run(&operator, chore, &view)).await.unwrap_or(Ok(()));
+                let done = timeout(CHORE_TIMEOUT, chores::run(&operator, chore, &view))
+                    .await
+                    .unwrap_or(Ok(()));
                 results.push(
                     done.map_err(|failure| Failure::new(failure.kind, format!("{chore}: {}", failure.message()))),
                 );
@@ -215,9 +234,19 @@ impl Autopilot {
 /// Each answering node's `Directory`: what it knows of the groups. Nodes of a lost region are not asked, so that they
 /// keep their replicas for the region's return.
 pub(crate) async fn directories(client: &Client, cluster: &Cluster) -> BTreeMap<ReplicaId, Directory> {
-    let nodes = cluster.nodes.iter().filter(|node| cluster.region(&node.region).is_ok_and(config::Region::is_in_use));
-    let ask =
-        async |node: &Node| Some((node.id, timeout(ANSWER_TIMEOUT, client.node_directory(node.id)).await.ok()?.ok()?));
+    let nodes = cluster
+        .nodes
+        .iter()
+        .filter(|node| cluster.region(&node.region).is_ok_and(config::Region::is_in_use));
+    let ask = async |node: &Node| {
+        Some((
+            node.id,
+            timeout(ANSWER_TIMEOUT, client.node_directory(node.id))
+                .await
+                .ok()?
+                .ok()?,
+        ))
+    };
     join_all(nodes.map(ask)).await.into_iter().flatten().collect()
 }
 
@@ -229,15 +258,25 @@ fn observe(
     watch: &mut Watch,
     now: Duration,
 ) -> View {
-    let selective = cluster.regions.iter().filter(|region| region.is_selective && region.is_in_use());
+    let selective = cluster
+        .regions
+        .iter()
+        .filter(|region| region.is_selective && region.is_in_use());
     let mut view = View {
-        following: cluster.regions.iter().filter(|region| region.follows()).map(|region| region.number).collect(),
+        following: cluster
+            .regions
+            .iter()
+            .filter(|region| region.follows())
+            .map(|region| region.number)
+            .collect(),
         selective: selective.map(|region| region.number).collect(),
         ..View::default()
     };
     let regions = || cluster.regions.iter().chain(&cluster.removed_regions);
     for (at, node) in cluster.nodes.iter().chain(&cluster.removed).enumerate() {
-        let Some(region) = regions().find(|region| region.name == node.region) else { continue };
+        let Some(region) = regions().find(|region| region.name == node.region) else {
+            continue;
+        };
         let presence = match at < cluster.nodes.len() {
             true => watch.observe(
                 node.id,
@@ -249,11 +288,20 @@ fn observe(
         };
         let may_host = region.is_in_use() && !roster.drained.contains(&node.name);
         let may_vote = may_host && !region.is_read_only() && roster.is_server(&node.name);
-        view.servers.insert(node.id, Server { region: region.number, presence, may_host, may_vote });
+        view.servers.insert(
+            node.id,
+            Server {
+                region: region.number,
+                presence,
+                may_host,
+                may_vote,
+            },
+        );
     }
 
     for group in cluster.groups.iter().filter(|group| !group.is_closing) {
-        view.pinned.extend(roster.pinned.contains(&group.name).then_some(group.id));
+        view.pinned
+            .extend(roster.pinned.contains(&group.name).then_some(group.id));
         let reports = Vec::from_iter(
             answers
                 .iter()
@@ -261,18 +309,33 @@ fn observe(
         );
 
         // Replicas may lag, so the membership with the highest version counts.
-        let Some(members) = reports.iter().map(|(_, report)| &report.members).max_by_key(|members| members.version)
+        let Some(members) = reports
+            .iter()
+            .map(|(_, report)| &report.members)
+            .max_by_key(|members| members.version)
         else {
             continue;
         };
         let replicas = reports.iter().filter_map(|(node, report)| {
-            Some((*node, Replica { applied: report.applied?.0, version: report.members.version }))
+            Some((
+                *node,
+                Replica {
+                    applied: report.applied?.0,
+                    version: report.members.version,
+                },
+            ))
         });
-        let survives =
-            group.survives.iter().filter_map(|name| Some(regions().find(|region| region.name == *name)?.number));
+        let survives = group
+            .survives
+            .iter()
+            .filter_map(|name| Some(regions().find(|region| region.name == *name)?.number));
         view.groups.insert(
             group.id,
-            Group { members: members.clone(), replicas: replicas.collect(), survives: survives.collect() },
+            Group {
+                members: members.clone(),
+                replicas: replicas.collect(),
+                survives: survives.collect(),
+            },
         );
     }
     view
@@ -284,7 +347,10 @@ fn observe(
 /// observed: then it finds any running command whose changes the view shows.
 async fn may_act(client: &Client, cluster: &Cluster) -> Result<bool> {
     let registry = client.registry().await.map_err(client_failure)?;
-    if registry.commands().any(|command| is_running(command) && command.kind != CommandKind::Data) {
+    if registry
+        .commands()
+        .any(|command| is_running(command) && command.kind != CommandKind::Data)
+    {
         return Ok(false);
     }
     Ok(topology::fetch(client).await?.version == cluster.topology_version)
@@ -309,12 +375,21 @@ async fn take_step(
     let change = match step {
         Step::Await(_) => return Ok(()),
         Step::Unhost(node) => {
-            return operate(node, Operation::Unhost { group: id, members: members.clone() })
-                .await?
-                .map(drop)
-                .map_err(refused);
+            return operate(
+                node,
+                Operation::Unhost {
+                    group: id,
+                    members: members.clone(),
+                },
+            )
+            .await?
+            .map(drop)
+            .map_err(refused);
         }
-        Step::Host(replica) => match operate(replica, Operation::Host { group: id }).await?.map_err(refused)? {
+        Step::Host(replica) => match operate(replica, Operation::Host { group: id })
+            .await?
+            .map_err(refused)?
+        {
             Operated::Hosted(incarnation) if members.member(replica).is_none() => {
                 MemberChange::AddLearner { replica, incarnation }
             }
@@ -336,7 +411,16 @@ async fn take_step(
 
     // Only the primary can change the members, so try each voter that has answered.
     for voter in members.voters().filter(|voter| replicas.contains_key(&voter.replica)) {
-        match operate(voter.replica, Operation::ChangeFrom { group: id, version: members.version, change }).await {
+        match operate(
+            voter.replica,
+            Operation::ChangeFrom {
+                group: id,
+                version: members.version,
+                change,
+            },
+        )
+        .await
+        {
             Ok(Ok(_)) => {
                 tracing::info!("{what}");
                 return Ok(());
@@ -346,7 +430,10 @@ async fn take_step(
             Err(_) => {}
         }
     }
-    Err(Failure::new(ErrorKind::Unavailable, format!("{what}: the group has no primary, or its members are changing")))
+    Err(Failure::new(
+        ErrorKind::Unavailable,
+        format!("{what}: the group has no primary, or its members are changing"),
+    ))
 }
 
 /// A step as a sentence for the operator.
@@ -359,14 +446,19 @@ fn describe(cluster: &Cluster, group: GroupId, step: Step) -> String {
         Step::Change(MemberChange::Prefer { replica }) => (replica, "becomes the leader of"),
         Step::Change(change) => (change.replica(), "leaves"),
     };
-    format!("{} {what} group {}", node_name(cluster, node.0), cluster.group_name(group))
+    format!(
+        "{} {what} group {}",
+        node_name(cluster, node.0),
+        cluster.group_name(group)
+    )
 }
 
 /// Waits until the planner has seen this server, and has nothing left to do. Returns the cluster with its topology.
 pub async fn await_layout(file: &Cluster, progress: &Progress) -> Result<Cluster> {
-    let cluster =
-        as_operator(&config::contacts::with_saved(file), async |client| watch_planner(client, file, progress).await)
-            .await?;
+    let cluster = as_operator(&config::contacts::with_saved(file), async |client| {
+        watch_planner(client, file, progress).await
+    })
+    .await?;
     recovery::update(&cluster).await.map(|()| cluster)
 }
 
@@ -378,8 +470,18 @@ async fn watch_planner(client: &Client, file: &Cluster, progress: &Progress) -> 
     let mut told = BTreeSet::new();
     let mut advanced = Instant::now();
     loop {
-        let statuses = Operator { cluster: &cluster, client, timeout: DEADLINE, progress }.statuses().await;
-        let report = statuses.into_iter().find_map(|(_, status)| status.observations.layout).unwrap_or_default();
+        let statuses = Operator {
+            cluster: &cluster,
+            client,
+            timeout: DEADLINE,
+            progress,
+        }
+        .statuses()
+        .await;
+        let report = statuses
+            .into_iter()
+            .find_map(|(_, status)| status.observations.layout)
+            .unwrap_or_default();
         if let Ok(topology) = topology::newest(client, &cluster, DEADLINE).await {
             cluster = file.clone().with_topology(&topology);
         }
@@ -388,11 +490,17 @@ async fn watch_planner(client: &Client, file: &Cluster, progress: &Progress) -> 
         if is_seen && report.steps.is_empty() && cluster.roster.is_some() {
             return Ok(cluster);
         }
-        report.steps.iter().filter(|step| told.insert((*step).clone())).for_each(|step| progress.step(step));
+        report
+            .steps
+            .iter()
+            .filter(|step| told.insert((*step).clone()))
+            .for_each(|step| progress.step(step));
         if is_seen && report.problem.is_none() {
             advanced = Instant::now();
         } else if advanced.elapsed() > STALL_MAX {
-            let why = report.problem.unwrap_or_else(|| "the primary of group global does not hear from it".into());
+            let why = report
+                .problem
+                .unwrap_or_else(|| "the primary of group global does not hear from it".into());
             return Err(Failure::new(
                 ErrorKind::Incomplete,
                 format!("{name} has started, but is not ready: {why}; see `globalfs doctor`, and repeat this command"),

@@ -28,37 +28,74 @@ pub(crate) struct Candidate {
 impl Candidate {
     /// Reads the credentials file of a new bucket, which may also allow HTTP.
     pub fn read(mut bucket: BucketConfig) -> Result<Candidate> {
-        let keys = bucket.credentials_file.as_ref().map(|file| read_keys(&bucket, file)).transpose()?;
+        let keys = bucket
+            .credentials_file
+            .as_ref()
+            .map(|file| read_keys(&bucket, file))
+            .transpose()?;
         bucket.allow_http |= keys.as_ref().is_some_and(|keys| keys.allows_http);
-        Candidate::new(BucketWithKeys { bucket, keys: keys.map(|keys| keys.text) })
+        Candidate::new(BucketWithKeys {
+            bucket,
+            keys: keys.map(|keys| keys.text),
+        })
     }
 
     /// A known bucket with other keys.
     pub fn with_keys(bucket: &BucketConfig, keys: &BucketKeys) -> Result<Candidate> {
-        Candidate::new(BucketWithKeys { bucket: bucket.clone(), keys: Some(keys.text.clone()) })
+        Candidate::new(BucketWithKeys {
+            bucket: bucket.clone(),
+            keys: Some(keys.text.clone()),
+        })
     }
 
     pub fn new(BucketWithKeys { bucket, keys }: BucketWithKeys) -> Result<Candidate> {
-        let Some(text) = keys else { return Ok(Candidate { config: bucket, keys: None }) };
+        let Some(text) = keys else {
+            return Ok(Candidate {
+                config: bucket,
+                keys: None,
+            });
+        };
         let mut file = File::from(memfd_create("keys", MemfdFlags::CLOEXEC)?);
         file.write_all(text.as_bytes())?;
 
         let credentials_file = Some(format!("/proc/self/fd/{}", file.as_raw_fd()).into());
-        Ok(Candidate { config: BucketConfig { credentials_file, ..bucket }, keys: Some((text, file)) })
+        Ok(Candidate {
+            config: BucketConfig {
+                credentials_file,
+                ..bucket
+            },
+            keys: Some((text, file)),
+        })
     }
 
     /// The candidate as it is sent to another process. If the bucket is a directory, that process must find it, and not
     /// create one of its own.
     pub fn for_service(&self) -> BucketWithKeys {
-        let bucket = BucketConfig { create: false, credentials_file: None, ..self.config.clone() };
-        BucketWithKeys { bucket, keys: self.keys.as_ref().map(|(text, _)| text.clone()) }
+        let bucket = BucketConfig {
+            create: false,
+            credentials_file: None,
+            ..self.config.clone()
+        };
+        BucketWithKeys {
+            bucket,
+            keys: self.keys.as_ref().map(|(text, _)| text.clone()),
+        }
     }
 
     /// The bucket as all machines will know it, and its keys as the secret at `path`.
     pub fn shared(&self, path: String) -> (BucketConfig, Option<Secret>) {
-        let keys = self.keys.as_ref().map(|(text, _)| checks::secret(path, text.clone().into()));
+        let keys = self
+            .keys
+            .as_ref()
+            .map(|(text, _)| checks::secret(path, text.clone().into()));
         let credentials_file = keys.as_ref().map(|keys| keys.path.clone().into());
-        (BucketConfig { credentials_file, ..self.config.clone() }, keys)
+        (
+            BucketConfig {
+                credentials_file,
+                ..self.config.clone()
+            },
+            keys,
+        )
     }
 
     /// Tries each kind of request that a server makes. With an `owner`, the bucket must also have that owner's stamp,
@@ -68,7 +105,10 @@ impl Candidate {
         if let Some(owner) = owner
             && bucket.stamp_id(owner).await.or_kind(ErrorKind::Config)?.is_none()
         {
-            return Err(Failure::new(ErrorKind::Config, "the keys lead to a bucket without this region's stamp"));
+            return Err(Failure::new(
+                ErrorKind::Config,
+                "the keys lead to a bucket without this region's stamp",
+            ));
         }
 
         bucket.check().await.or_kind(ErrorKind::Config)?;

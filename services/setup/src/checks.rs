@@ -83,9 +83,9 @@ impl Site {
         let port = self.listen.map_or(PORT, |listen| listen.port());
         let address = match &self.address {
             Some(whole) if config::check_address(whole).is_ok() => whole.clone(),
-            Some(host) => {
-                host.parse::<IpAddr>().map_or(format!("{host}:{port}"), |ip| SocketAddr::new(ip, port).to_string())
-            }
+            Some(host) => host
+                .parse::<IpAddr>()
+                .map_or(format!("{host}:{port}"), |ip| SocketAddr::new(ip, port).to_string()),
             None => {
                 let bound = self.listen.map(|listen| listen.ip()).filter(|ip| !ip.is_unspecified());
                 SocketAddr::new(bound.map_or_else(|| own_ip(peer), Ok)?, port).to_string()
@@ -101,7 +101,9 @@ impl Site {
 
         // Only a literal loopback address is bound as it is. A host name that resolves to one does not count, because
         // Debian resolves a machine's own name to a loopback address.
-        let is_loopback = address.parse::<SocketAddr>().is_ok_and(|literal| literal.ip().is_loopback());
+        let is_loopback = address
+            .parse::<SocketAddr>()
+            .is_ok_and(|literal| literal.ip().is_loopback());
         let listen = self.listen.unwrap_or(if is_loopback {
             resolved
         } else {
@@ -114,8 +116,12 @@ impl Site {
     pub(crate) fn check_repetition(&self, cluster: &Cluster) -> Result {
         // `cluster.toml` has the original address and bucket, and the node's saved topology has the present ones. The
         // options may match either.
-        let saved = cluster.node(cluster.own_name()).map(|node| Topology::load(&node.data)).unwrap_or_default();
-        self.compare(cluster).or_else(|_| self.compare(&cluster.clone().with_topology(&saved)))
+        let saved = cluster
+            .node(cluster.own_name())
+            .map(|node| Topology::load(&node.data))
+            .unwrap_or_default();
+        self.compare(cluster)
+            .or_else(|_| self.compare(&cluster.clone().with_topology(&saved)))
     }
 
     /// Fails if an option differs from what `cluster` says about this machine.
@@ -123,17 +129,26 @@ impl Site {
         let Some(own) = &cluster.enrolment else { return Ok(()) };
         let name = &own.machine.name;
         let bucket = &cluster.region(&own.region)?.bucket;
-        let is_other_address =
-            |given: &String| cluster.node(name).is_ok_and(|node| !is_same_address(given, &node.address));
+        let is_other_address = |given: &String| {
+            cluster
+                .node(name)
+                .is_ok_and(|node| !is_same_address(given, &node.address))
+        };
         let differences = [
-            (self.region.as_ref().is_some_and(|region| *region != own.region), "region"),
+            (
+                self.region.as_ref().is_some_and(|region| *region != own.region),
+                "region",
+            ),
             (
                 self.bucket()?.is_some_and(|given| {
                     config::place_of(&BucketConfig::new(given.url)).0 != config::place_of(bucket).0
                 }),
                 "bucket, which `globalfs region set` changes",
             ),
-            (self.address.as_ref().is_some_and(is_other_address), "address, which `globalfs node set` changes"),
+            (
+                self.address.as_ref().is_some_and(is_other_address),
+                "address, which `globalfs node set` changes",
+            ),
         ];
 
         match differences.into_iter().find(|(differs, _)| *differs) {
@@ -157,7 +172,11 @@ pub(crate) fn is_same_address(given: &str, address: &str) -> bool {
 
 /// The wildcard address of the same family as `like`.
 fn any_ip(like: SocketAddr) -> IpAddr {
-    if like.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
+    if like.is_ipv6() {
+        Ipv6Addr::UNSPECIFIED.into()
+    } else {
+        Ipv4Addr::UNSPECIFIED.into()
+    }
 }
 
 /// This machine's IP address on the route to `peer`. Connecting a UDP socket only asks the routing table: nothing is
@@ -165,15 +184,26 @@ fn any_ip(like: SocketAddr) -> IpAddr {
 fn own_ip(peer: SocketAddr) -> Result<IpAddr> {
     let route =
         UdpSocket::bind((any_ip(peer), 0)).and_then(|socket| socket.connect(peer).and_then(|()| socket.local_addr()));
-    Ok(route.or_kind_with(ErrorKind::InvalidInput, || "cannot guess this machine's address; pass --address")?.ip())
+    Ok(route
+        .or_kind_with(
+            ErrorKind::InvalidInput,
+            || "cannot guess this machine's address; pass --address",
+        )?
+        .ip())
 }
 
 /// Checks a region's name. It also names the region's group and, with a number appended, its servers.
 pub(crate) fn check_region(name: &str) -> Result {
     let names = [name, &format!("{name}-9999")].map(net::pki::check_name);
-    names.into_iter().collect::<net::Result<()>>().or_kind_with(ErrorKind::InvalidInput, || "--region")?;
+    names
+        .into_iter()
+        .collect::<net::Result<()>>()
+        .or_kind_with(ErrorKind::InvalidInput, || "--region")?;
     if ["global", config::TOOL_CLIENT].contains(&name) {
-        return Err(Failure::new(ErrorKind::InvalidInput, format!("--region: the name {name} is reserved")));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            format!("--region: the name {name} is reserved"),
+        ));
     }
     Ok(())
 }
@@ -195,7 +225,10 @@ pub(crate) async fn open_unused(config: &BucketConfig) -> Result<Bucket> {
     let bucket = Bucket::open(config).await.or_kind(ErrorKind::Config)?;
     bucket.check_missing_object().await.or_kind(ErrorKind::Config)?;
 
-    let has_backup = bucket.has_named(maintenance::backup::names::FOLDER).await.or_kind(ErrorKind::Config)?;
+    let has_backup = bucket
+        .has_named(maintenance::backup::names::FOLDER)
+        .await
+        .or_kind(ErrorKind::Config)?;
     if has_backup || bucket.has_blobs().await.or_kind(ErrorKind::Config)? {
         return Err(bucket_taken(config));
     }
@@ -216,15 +249,22 @@ pub(crate) fn bucket_taken(bucket: &BucketConfig) -> Failure {
 /// A new secret. Its version is the time in milliseconds, so that it also exceeds versions that a failover or an
 /// interruption has kept out of the roster.
 pub(crate) fn secret(path: String, bytes: Vec<u8>) -> Secret {
-    Secret { path, version: since_epoch().as_millis() as u64, bytes }
+    Secret {
+        path,
+        version: since_epoch().as_millis() as u64,
+        bytes,
+    }
 }
 
 /// Stamps a region's bucket, unless it has this cluster's stamp.
 pub(crate) async fn stamp(cluster: &Cluster, region: &str) -> Result {
     let region = cluster.region(region)?;
     let owner = cluster.owner_of_bucket(region)?;
-    let bucket =
-        Bucket::configure(&BucketConfig { create: true, ..region.bucket.clone() }).or_kind(ErrorKind::Config)?;
+    let bucket = Bucket::configure(&BucketConfig {
+        create: true,
+        ..region.bucket.clone()
+    })
+    .or_kind(ErrorKind::Config)?;
     let start = Instant::now();
     let checked = bucket.clone().owned_by(owner.clone()).check().await;
 
@@ -242,7 +282,10 @@ pub(crate) async fn stamp(cluster: &Cluster, region: &str) -> Result {
             checked.and(read).or_kind(ErrorKind::Config)?;
             Err(Failure::new(
                 ErrorKind::Config,
-                format!("cannot write the object `globalfs-bucket` in {}: check the keys' permissions", bucket.url()),
+                format!(
+                    "cannot write the object `globalfs-bucket` in {}: check the keys' permissions",
+                    bucket.url()
+                ),
             ))
         }
     }

@@ -54,9 +54,15 @@ pub async fn begin(client: &Client, file: &Cluster) -> Result {
 /// The servers of a region that may vote and answer steadily.
 fn ready_in<'a>(cluster: &'a Cluster, view: &View, region: &str) -> Vec<&'a Node> {
     let is_ready = |node: &Node| {
-        view.servers.get(&node.id).is_some_and(|server| server.may_vote && server.presence == Presence::Steady)
+        view.servers
+            .get(&node.id)
+            .is_some_and(|server| server.may_vote && server.presence == Presence::Steady)
     };
-    cluster.nodes.iter().filter(|node| node.region == region && is_ready(node)).collect()
+    cluster
+        .nodes
+        .iter()
+        .filter(|node| node.region == region && is_ready(node))
+        .collect()
 }
 
 /// Whether the servers that a chore needs are ready.
@@ -65,7 +71,10 @@ pub fn is_due(chore: &Chore, cluster: &Cluster, view: &View) -> bool {
         // A new group needs one server. After a restore the region's group exists elsewhere, and must not lose voters
         // by moving.
         Chore::CreateRegionGroup(region) => {
-            let planned = cluster.group(region).ok().filter(|group| !view.pinned.contains(&group.id));
+            let planned = cluster
+                .group(region)
+                .ok()
+                .filter(|group| !view.pinned.contains(&group.id));
             let group = planned.and_then(|group| view.groups.get(&group.id));
             ready_in(cluster, view, region).len() >= group.map_or(1, |group| group.members.voters().count())
         }
@@ -85,10 +94,21 @@ pub fn is_due(chore: &Chore, cluster: &Cluster, view: &View) -> bool {
 
 /// Does a chore, and takes it off the roster.
 pub async fn run(operator: &Operator<'_>, chore: &Chore, view: &View) -> Result {
-    let Operator { client, cluster, progress, .. } = *operator;
+    let Operator {
+        client,
+        cluster,
+        progress,
+        ..
+    } = *operator;
     match chore {
         Chore::ApplyDefaults => {
-            let rule = place::auto::Plan { path: "/", regions: &[], depth: Some(1), creates: false, is_dry_run: false };
+            let rule = place::auto::Plan {
+                path: "/",
+                regions: &[],
+                depth: Some(1),
+                creates: false,
+                is_dry_run: false,
+            };
             place::auto::set(client, cluster, &rule, progress).await?;
             history::switch_on(client, cluster, None, progress).await?;
             // `true`: do not ask the operator to confirm that the backup's key is saved.
@@ -123,7 +143,9 @@ async fn move_back(operator: &Operator<'_>, group: &str, region: &str, view: &Vi
                 && !view.pinned.contains(&group.id)
                 && !ready_in(cluster, view, region).is_empty() =>
         {
-            relocate::run(operator, &Cluster::load(&cluster.file)?, group, region, false).await.map(drop)
+            relocate::run(operator, &Cluster::load(&cluster.file)?, group, region, false)
+                .await
+                .map(drop)
         }
         _ => Ok(()),
     }
@@ -139,15 +161,27 @@ async fn create_region_group(operator: &Operator<'_>, Region { name, .. }: &Regi
             return relocate::run(operator, file, group, name, false).await.map(drop);
         }
         Ok(group) => group.voters.clone(),
-        Err(_) => ready_in(cluster, view, name).iter().take(1).map(|node| node.name.clone()).collect(),
+        Err(_) => ready_in(cluster, view, name)
+            .iter()
+            .take(1)
+            .map(|node| node.name.clone())
+            .collect(),
     };
-    let group = founding::found(operator, file, name, &founder, false).await?.group(name)?.id;
+    let group = founding::found(operator, file, name, &founder, false)
+        .await?
+        .group(name)?
+        .id;
 
     // Record the group in the root's *intent*, the stored form of the protection that was asked for the tree. The
     // backup and the checks of that protection read it. The group has the root's policy, so unlike `place auto` this
     // need not walk the tree.
     let root = client.fs().table().directory(InodeId::ROOT);
-    client.fs().trees().note_groups(root, &[group].into()).await.map_err(client_failure)?;
+    client
+        .fs()
+        .trees()
+        .note_groups(root, &[group].into())
+        .await
+        .map_err(client_failure)?;
     let extend = |next: &mut Topology, _| {
         for rule in next.rules.iter_mut().filter(|rule| rule.directory == InodeId::ROOT.0) {
             rule.groups.insert(name.clone(), name.clone());

@@ -34,7 +34,11 @@ pub(crate) struct DemandPoll {
 impl DemandPoll {
     /// Fills in [`View::demand`]. If the promises cannot be read, it stays empty, so that no learner is dropped.
     pub(crate) async fn complete(&mut self, view: &mut View, client: &Client, cluster: &Cluster, now: Duration) {
-        let Some(own) = cluster.node(cluster.own_name()).ok().filter(|_| !view.selective.is_empty()) else {
+        let Some(own) = cluster
+            .node(cluster.own_name())
+            .ok()
+            .filter(|_| !view.selective.is_empty())
+        else {
             *self = DemandPoll::default();
             return;
         };
@@ -56,7 +60,9 @@ impl DemandPoll {
             reads = self.new_reads(client, cluster).await;
         }
 
-        let readers = self.readers.get_or_insert_with(|| Readers::new(cluster.timeouts.unfollow.as_millis() as u64));
+        let readers = self
+            .readers
+            .get_or_insert_with(|| Readers::new(cluster.timeouts.unfollow.as_millis() as u64));
         for (&id, group) in &view.groups {
             for &region in &view.selective {
                 let is_here = |server| view.servers.get(server).is_some_and(|known| known.region == region);
@@ -75,14 +81,25 @@ impl DemandPoll {
 
     /// The reads since the last poll, by group and region.
     async fn new_reads(&mut self, client: &Client, cluster: &Cluster) -> BTreeMap<(GroupId, u16), u64> {
-        let operator = Operator { cluster, client, timeout: crate::DEADLINE, progress: &Progress::default() };
+        let operator = Operator {
+            cluster,
+            client,
+            timeout: crate::DEADLINE,
+            progress: &Progress::default(),
+        };
         let mut reads: BTreeMap<(GroupId, u16), u64> = BTreeMap::new();
         for (node, status) in operator.statuses().await {
-            let Some(before) = self.counters.insert(node, status.group_reads.clone()) else { continue };
+            let Some(before) = self.counters.insert(node, status.group_reads.clone()) else {
+                continue;
+            };
             for (group, total) in status.group_reads {
                 // A node's restart resets its counter. Then all of the total is new.
-                let new = total.checked_sub(before.get(&group).copied().unwrap_or(0)).unwrap_or(total);
-                let sum = reads.entry((GroupId(group), cluster.region_number(&status.region))).or_default();
+                let new = total
+                    .checked_sub(before.get(&group).copied().unwrap_or(0))
+                    .unwrap_or(total);
+                let sum = reads
+                    .entry((GroupId(group), cluster.region_number(&status.region)))
+                    .or_default();
                 *sum = sum.saturating_add(new);
             }
         }

@@ -42,14 +42,22 @@ impl LastHeard {
     pub fn silences(&mut self, roster: &Roster) -> Silences {
         self.0.retain(|id, _| roster.machines.contains_key(id));
         expiring(roster)
-            .map(|(id, _)| (id.clone(), self.0.entry(id.clone()).or_insert_with(Instant::now).elapsed()))
+            .map(|(id, _)| {
+                (
+                    id.clone(),
+                    self.0.entry(id.clone()).or_insert_with(Instant::now).elapsed(),
+                )
+            })
             .collect()
     }
 }
 
 /// The clients that can expire, with the ids of their keys.
 fn expiring(roster: &Roster) -> impl Iterator<Item = (&String, &Machine)> {
-    roster.machines.iter().filter(|(_, machine)| machine.absence_max_s.is_some())
+    roster
+        .machines
+        .iter()
+        .filter(|(_, machine)| machine.absence_max_s.is_some())
 }
 
 /// One server's region, and its answer if it has given one.
@@ -59,13 +67,20 @@ struct Report<'a> {
 }
 
 fn has_expired(id: &str, client: &Machine, reports: &[Report<'_>]) -> bool {
-    let near = reports.iter().filter(|report| client.region.as_deref() == Some(report.region));
+    let near = reports
+        .iter()
+        .filter(|report| client.region.as_deref() == Some(report.region));
     let is_region_heard = 2 * near.clone().filter(|report| report.silences.is_some()).count() >= near.count();
 
     // The shortest silence counts. A server that does not know the client yet prevents its expiry.
     let answers = reports.iter().filter_map(|report| report.silences.as_ref());
-    let silence = answers.map(|silences| silences.get(id).map_or(0, Duration::as_secs)).min();
-    is_region_heard && silence.zip(client.absence_max_s).is_some_and(|(silence, max)| silence > max)
+    let silence = answers
+        .map(|silences| silences.get(id).map_or(0, Duration::as_secs))
+        .min();
+    is_region_heard
+        && silence
+            .zip(client.absence_max_s)
+            .is_some_and(|(silence, max)| silence > max)
 }
 
 /// Removes expired clients whenever this server leads the global group. Never returns.
@@ -76,22 +91,40 @@ pub(crate) async fn run(present: watch::Receiver<Cluster>, leads: watch::Receive
         let cluster = present.borrow().clone();
         let is_leader = *leads.borrow();
         if is_leader && let Err(failure) = round(&cluster).await {
-            tracing::warn!(problem = failure.message(), "cannot remove expired clients; trying again later");
+            tracing::warn!(
+                problem = failure.message(),
+                "cannot remove expired clients; trying again later"
+            );
         }
     }
 }
 
 async fn round(cluster: &Cluster) -> Result {
-    let Some(roster) = cluster.roster.as_deref().filter(|roster| expiring(roster).next().is_some()) else {
+    let Some(roster) = cluster
+        .roster
+        .as_deref()
+        .filter(|roster| expiring(roster).next().is_some())
+    else {
         return Ok(());
     };
 
     let endpoint = enrolment::endpoint(cluster)?;
     let mut servers = enrolment::servers(cluster);
     servers.retain(|server| cluster.region(&server.region).is_ok_and(Region::is_in_use));
-    let answers = join_all(servers.iter().map(|server| enrolment::call(&endpoint, server, &Request::Silences))).await;
+    let answers = join_all(
+        servers
+            .iter()
+            .map(|server| enrolment::call(&endpoint, server, &Request::Silences)),
+    )
+    .await;
     let reports = Vec::from_iter(
-        servers.into_iter().zip(answers).map(|(Node { region, .. }, answer)| Report { region, silences: answer.ok() }),
+        servers
+            .into_iter()
+            .zip(answers)
+            .map(|(Node { region, .. }, answer)| Report {
+                region,
+                silences: answer.ok(),
+            }),
     );
 
     let expired = BTreeMap::from_iter(expiring(roster).filter(|(id, client)| has_expired(id, client, &reports)));

@@ -30,12 +30,22 @@ const INPUT_BYTES_MAX: u64 = 16 << 10;
 /// Creates the directory, and locks other commands out of it until the returned file is dropped.
 pub(crate) fn lock_directory(home: &Home) -> Result<File> {
     let shown = || home.0.display().to_string();
-    DirBuilder::new().recursive(true).mode(0o700).create(&home.0).with_context(shown)?;
-    File::open(home.0.join("..")).and_then(|parent| parent.sync_all()).with_context(shown)?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&home.0)
+        .with_context(shown)?;
+    File::open(home.0.join(".."))
+        .and_then(|parent| parent.sync_all())
+        .with_context(shown)?;
 
     let lock = File::create(home.0.join("lock")).with_context(shown)?;
-    lock.try_lock()
-        .map_err(|_| Failure::new(ErrorKind::Conflict, format!("another command is setting up {}", shown())))?;
+    lock.try_lock().map_err(|_| {
+        Failure::new(
+            ErrorKind::Conflict,
+            format!("another command is setting up {}", shown()),
+        )
+    })?;
     Ok(lock)
 }
 
@@ -44,8 +54,13 @@ pub(crate) fn lock_directory(home: &Home) -> Result<File> {
 pub(crate) fn existing(home: &Home) -> Result<Option<Cluster>> {
     let file = home.0.join(FILE_NAME);
     let cluster = file.exists().then(|| Cluster::load(&file)).transpose()?;
-    let has_node =
-        || fs::read_dir(&home.0).into_iter().flatten().flatten().any(|entry| entry.path().join("stamp").exists());
+    let has_node = || {
+        fs::read_dir(&home.0)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .any(|entry| entry.path().join("stamp").exists())
+    };
 
     // Keys beside a file `lock` were left by an interrupted `setup` or `join`, and may be replaced.
     let is_foreign = match &cluster {
@@ -91,7 +106,10 @@ pub(crate) fn new_region(name: &str, bucket: &BucketConfig) -> RegionEntry {
     RegionEntry {
         name: name.into(),
         // With `create`, a machine that has not mounted the shared disk would write to a local directory.
-        bucket: BucketConfig { create: false, ..bucket.clone() },
+        bucket: BucketConfig {
+            create: false,
+            ..bucket.clone()
+        },
         follow: true,
         follow_auto: true,
         cloud: None,
@@ -123,10 +141,24 @@ pub(crate) fn add_node(topology: &mut Topology, region: &str, address: &str, lis
 /// The first of `names` that no machine, node, region or the operator has. Rights go with the name in a certificate, so
 /// a used name would give the new machine the rights of another holder.
 pub(crate) fn first_free(topology: &Topology, mut names: impl Iterator<Item = String>) -> String {
-    let machines = topology.roster.iter().flat_map(|roster| roster.machines.values()).map(|machine| &machine.name);
-    let nodes = topology.nodes.iter().map(|node| &node.name).chain(&topology.removed_caches);
-    let taken = Vec::from_iter(machines.chain(nodes).chain(topology.regions.iter().map(|region| &region.name)));
-    names.find(|name| !taken.contains(&name) && name != cluster::config::TOOL_CLIENT).unwrap_or_default()
+    let machines = topology
+        .roster
+        .iter()
+        .flat_map(|roster| roster.machines.values())
+        .map(|machine| &machine.name);
+    let nodes = topology
+        .nodes
+        .iter()
+        .map(|node| &node.name)
+        .chain(&topology.removed_caches);
+    let taken = Vec::from_iter(
+        machines
+            .chain(nodes)
+            .chain(topology.regions.iter().map(|region| &region.name)),
+    );
+    names
+        .find(|name| !taken.contains(&name) && name != cluster::config::TOOL_CLIENT)
+        .unwrap_or_default()
 }
 
 /// Writes the [`DRAFT`], and loads it. It has enough of the topology to find the cluster and its buckets, and nothing
@@ -137,15 +169,30 @@ pub(crate) fn draft(home: &Home, settings: &str, topology: &Topology) -> Result<
         "# [limits] and [timeouts] may be edited. The cluster keeps the rest up to date elsewhere.\n{settings}"
     );
     for RegionEntry { name, bucket, .. } in &topology.regions {
-        text += &format!("\n[[region]]\nname = {}\nbucket = {}\n", quoted(name), template::inline_table(bucket));
+        text += &format!(
+            "\n[[region]]\nname = {}\nbucket = {}\n",
+            quoted(name),
+            template::inline_table(bucket)
+        );
     }
 
     // The draft names the founding voters of `global`, so it must list their nodes even if they were removed.
-    let founders =
-        topology.groups.first().map_or_else(|| vec![topology.nodes[0].name.clone()], |global| global.voters.clone());
-    for node in topology.nodes.iter().filter(|node| !node.removed || founders.contains(&node.name)) {
-        text +=
-            &format!("\n[[node]]\n{}", toml::to_string(&NodeEntry { former_addresses: Vec::new(), ..node.clone() })?);
+    let founders = topology
+        .groups
+        .first()
+        .map_or_else(|| vec![topology.nodes[0].name.clone()], |global| global.voters.clone());
+    for node in topology
+        .nodes
+        .iter()
+        .filter(|node| !node.removed || founders.contains(&node.name))
+    {
+        text += &format!(
+            "\n[[node]]\n{}",
+            toml::to_string(&NodeEntry {
+                former_addresses: Vec::new(),
+                ..node.clone()
+            })?
+        );
     }
     text += &format!("\n[[group]]\nname = \"global\"\nvoters = {}\n", Value::from(founders));
 
@@ -155,15 +202,24 @@ pub(crate) fn draft(home: &Home, settings: &str, topology: &Topology) -> Result<
 
 /// Issues a certificate of `key` for each name under which the machine may act.
 pub(crate) fn certify(authority: &ClusterCa, machine: &Machine, key: &PublicKey) -> Result<Files> {
-    let certificates = machine.peers().into_iter().map(|peer| Ok((peer.to_string(), authority.certify(&peer, key)?)));
-    Ok(Files { certificates: certificates.collect::<Result<_>>()?, secrets: Vec::new() })
+    let certificates = machine
+        .peers()
+        .into_iter()
+        .map(|peer| Ok((peer.to_string(), authority.certify(&peer, key)?)));
+    Ok(Files {
+        certificates: certificates.collect::<Result<_>>()?,
+        secrets: Vec::new(),
+    })
 }
 
 /// Writes the machine's key, certificates, secrets and enrolment into the draft's directory, in place of any earlier
 /// identity. Returns the draft, loaded again.
 pub(crate) fn enrol(draft: &Cluster, own: &Enrolment, key: &PrivateKey, files: &Files) -> Result<Cluster> {
     for entry in fs::read_dir(&draft.tls)?.flatten() {
-        if ["node.", "client."].iter().any(|role| entry.file_name().to_string_lossy().starts_with(role)) {
+        if ["node.", "client."]
+            .iter()
+            .any(|role| entry.file_name().to_string_lossy().starts_with(role))
+        {
             fs::remove_file(entry.path())?;
         }
     }

@@ -38,7 +38,9 @@ pub(crate) const VIA_DEFAULT_ROUTE: SocketAddr =
 /// The existing cluster if the machine is set up already, or `None` if it is not. Fails if the command contradicts that
 /// earlier setup.
 pub fn repeated(site: &Site, restores: bool, progress: &Progress) -> Result<Option<Cluster>> {
-    let Some(cluster) = files::existing(&site.home)? else { return Ok(None) };
+    let Some(cluster) = files::existing(&site.home)? else {
+        return Ok(None);
+    };
     let dir = site.home.0.display();
     if !cluster.is_server() || (restores && cluster.volume.restored.is_none()) {
         return Err(Failure::new(
@@ -55,21 +57,31 @@ pub fn repeated(site: &Site, restores: bool, progress: &Progress) -> Result<Opti
 /// Founds a cluster. The file `tuning` has its `[limits]` and `[timeouts]`.
 pub async fn found(site: &Site, tuning: Option<&Path>, encrypts: bool) -> Result<Cluster> {
     let (Some(region), Some(bucket)) = (&site.region, site.bucket()?) else {
-        return Err(Failure::new(ErrorKind::InvalidInput, "a new cluster needs --region and --bucket"));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            "a new cluster needs --region and --bucket",
+        ));
     };
     checks::check_region(region)?;
     let master_keys = Keyring::generate();
     let settings = settings(tuning, encrypts.then_some(&master_keys))?;
     let [address, listen] = site.addresses(VIA_DEFAULT_ROUTE)?;
     let candidate = Candidate::read(bucket)?;
-    let clock_error = checks::open_unused(&candidate.config).await?.clock_error().await.or_kind(ErrorKind::Config)?;
+    let clock_error = checks::open_unused(&candidate.config)
+        .await?
+        .clock_error()
+        .await
+        .or_kind(ErrorKind::Config)?;
     checks::check_clock(clock_error, "the bucket's server")?;
 
     let home = &site.home;
     let _lock = lock_incomplete(site)?;
     // Split the bucket into the settings that all machines will share and the file of its keys, in generation 0.
     let (bucket, keys) = candidate.shared(bucket_keys(region, 0));
-    let mut topology = Topology { regions: vec![files::new_region(region, &bucket)], ..Topology::default() };
+    let mut topology = Topology {
+        regions: vec![files::new_region(region, &bucket)],
+        ..Topology::default()
+    };
     let name = files::add_node(&mut topology, region, &address, &listen);
     rehearsal::ask(site, &name, &candidate)?;
 
@@ -126,21 +138,31 @@ pub async fn restore(
 fn lock_incomplete(site: &Site) -> Result<fs::File> {
     let lock = files::lock_directory(&site.home)?;
     match files::existing(&site.home)? {
-        Some(_) => {
-            Err(Failure::new(ErrorKind::Conflict, format!("another command has set up {}", site.home.0.display())))
-        }
+        Some(_) => Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("another command has set up {}", site.home.0.display()),
+        )),
         None => Ok(lock),
     }
 }
 
 /// The shared sections of a new `cluster.toml`. `encrypting` has the master keys if contents are to be encrypted.
 fn settings(tuning: Option<&Path>, encrypting: Option<&String>) -> Result<String> {
-    let Volume { created_unix_s, uid, gid, level, .. } = init::new_volume();
+    let Volume {
+        created_unix_s,
+        uid,
+        gid,
+        level,
+        ..
+    } = init::new_volume();
     let mut text = format!(
         "cluster = {NAME:?}\n\n[volume]\ncreated_unix_s = {created_unix_s}\nuid = {uid}\ngid = {gid}\nlevel = {level}\n"
     );
     if let Some(keys) = encrypting {
-        text += &format!("key = \"{}\"\n", Keyring::parse(keys).map_err(anyhow::Error::msg)?.newest());
+        text += &format!(
+            "key = \"{}\"\n",
+            Keyring::parse(keys).map_err(anyhow::Error::msg)?.newest()
+        );
     }
 
     let Some(file) = tuning else { return Ok(text) };
@@ -149,7 +171,10 @@ fn settings(tuning: Option<&Path>, encrypting: Option<&String>) -> Result<String
     if let Some(other) = table.keys().find(|key| !["limits", "timeouts"].contains(&key.as_str())) {
         return Err(Failure::new(
             ErrorKind::Config,
-            format!("{} has `{other}`, but may have only [limits] and [timeouts]", file.display()),
+            format!(
+                "{} has `{other}`, but may have only [limits] and [timeouts]",
+                file.display()
+            ),
         ));
     }
     Ok(format!("{text}\n{}", toml::to_string(&table)?))
@@ -173,7 +198,9 @@ fn complete(draft: &Cluster) -> Result<Cluster> {
     let key = PrivateKey::generate()?;
     let mut issued = files::certify(&identity::authority(draft)?, &own.machine, &key.public())?;
     for path in [AUTHORITY_KEY, MASTER_KEYS] {
-        issued.secrets.push(checks::secret(path.into(), files::read_input(&home.0.join(path))?));
+        issued
+            .secrets
+            .push(checks::secret(path.into(), files::read_input(&home.0.join(path))?));
     }
     files::enrol(draft, &own, &key, &issued)?;
 

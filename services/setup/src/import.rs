@@ -21,14 +21,22 @@ use crate::secrets;
 
 /// Runs the import of `plan`. `own_region` is the region of the operator's client.
 pub async fn run(operator: &Operator<'_>, mut plan: Plan, own_region: &str) -> Result<Report> {
-    let Operator { client, cluster, progress, .. } = *operator;
+    let Operator {
+        client,
+        cluster,
+        progress,
+        ..
+    } = *operator;
     let Some(file) = plan.access.credentials_file.clone() else {
         let prepared = import::prepare(operator, &plan, own_region).await?;
         check_replacement(cluster, &plan, &prepared, |known| *known == prepared.bucket)?;
         return import::run(operator, &plan, &prepared).await;
     };
     if cluster.roster.is_none() && file.metadata().is_ok_and(|found| !found.is_file()) {
-        let problem = format!("--keys: all machines will read {} again, so it must be a file", plain_path(&file));
+        let problem = format!(
+            "--keys: all machines will read {} again, so it must be a file",
+            plain_path(&file)
+        );
         return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
 
@@ -40,7 +48,9 @@ pub async fn run(operator: &Operator<'_>, mut plan: Plan, own_region: &str) -> R
     let mut prepared = import::prepare(operator, &plan, own_region).await?;
 
     if cluster.roster.is_none() {
-        let file = file.canonicalize().or_kind_with(ErrorKind::Config, || plain_path(&file))?;
+        let file = file
+            .canonicalize()
+            .or_kind_with(ErrorKind::Config, || plain_path(&file))?;
         if !cluster.sources.contains_key(&prepared.name) {
             progress.notice(format!("every node and mount needs the keys in {}", plain_path(&file)));
         }
@@ -56,8 +66,13 @@ pub async fn run(operator: &Operator<'_>, mut plan: Plan, own_region: &str) -> R
         // Publishing a secret outdates the operator's saved recovery file, which has the keys for a restore. So a
         // repeated import does not publish unchanged keys.
         let is_known = std::fs::read(cluster.home().0.join(&secret.path)).is_ok_and(|known| known == secret.bytes)
-            && cluster.roster.iter().any(|roster| roster.secrets.contains_key(&secret.path));
-        check_replacement(cluster, &plan, &prepared, |known| is_known && known.credentials_file.is_some())?;
+            && cluster
+                .roster
+                .iter()
+                .any(|roster| roster.secrets.contains_key(&secret.path));
+        check_replacement(cluster, &plan, &prepared, |known| {
+            is_known && known.credentials_file.is_some()
+        })?;
         if !is_known {
             // Published keys replace those of their path at once, before the source is registered. So first check that
             // no other command has changed them meanwhile.
@@ -80,7 +95,10 @@ fn check_replacement(
     prepared: &Prepared,
     has_same_keys: impl FnOnce(&BucketConfig) -> bool,
 ) -> Result {
-    let known = cluster.sources.get(&prepared.name).filter(|known| known.state != SourceState::Removed);
+    let known = cluster
+        .sources
+        .get(&prepared.name)
+        .filter(|known| known.state != SourceState::Removed);
     if plan.replaces_keys || known.is_none_or(|known| has_same_keys(&known.bucket)) {
         return Ok(());
     }

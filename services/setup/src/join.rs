@@ -78,7 +78,9 @@ pub struct Plan<'a> {
 /// The existing cluster if this machine has joined already, or `None` if it must join. A client joins anew if the token
 /// is another one, or if the client is locked out. For a server, another token is an error.
 pub async fn repeated(site: &Site, token: Option<&Invitation>) -> Result<Option<Cluster>> {
-    let Some(cluster) = files::existing(&site.home)? else { return Ok(None) };
+    let Some(cluster) = files::existing(&site.home)? else {
+        return Ok(None);
+    };
     let own = cluster.enrolment.as_ref().map(|own| &own.machine);
     let is_repetition = match token {
         Some(token) => has_joined_with(&cluster, token) && (cluster.is_server() || !is_locked_out(&cluster).await),
@@ -99,16 +101,30 @@ pub async fn repeated(site: &Site, token: Option<&Invitation>) -> Result<Option<
 }
 
 fn has_joined_with(cluster: &Cluster, token: &Invitation) -> bool {
-    cluster.enrolment.as_ref().is_some_and(|own| own.machine.token.as_ref() == Some(&token.id))
+    cluster
+        .enrolment
+        .as_ref()
+        .is_some_and(|own| own.machine.token.as_ref() == Some(&token.id))
 }
 
 /// Whether the servers refuse this machine's key. Only they know if it has expired, because a clone of this machine may
 /// have kept the identity alive. While no server answers, the key counts as valid.
 async fn is_locked_out(file: &Cluster) -> bool {
     let known = contacts::with_saved(file);
-    let Ok(endpoint) = enrolment::endpoint(&known) else { return true };
-    let request = Request::Fetch { has: file.home().versions(), renews: false };
-    let answers = join_all(known.nodes.iter().map(|node| enrolment::call::<Files>(&endpoint, node, &request))).await;
+    let Ok(endpoint) = enrolment::endpoint(&known) else {
+        return true;
+    };
+    let request = Request::Fetch {
+        has: file.home().versions(),
+        renews: false,
+    };
+    let answers = join_all(
+        known
+            .nodes
+            .iter()
+            .map(|node| enrolment::call::<Files>(&endpoint, node, &request)),
+    )
+    .await;
 
     let mut failures = answers.iter().filter_map(|answer| answer.as_ref().err());
     answers.iter().all(Result::is_err) && failures.any(|failure| failure.kind == ErrorKind::NotPermitted)
@@ -139,7 +155,10 @@ pub async fn join(plan: &Plan<'_>) -> Result<Cluster> {
     }
 
     let draft = listed.ok_or_else(|| {
-        Failure::new(ErrorKind::Unavailable, "no server knows this machine yet: run the command again")
+        Failure::new(
+            ErrorKind::Unavailable,
+            "no server knows this machine yet: run the command again",
+        )
     })?;
     let cluster = install_pending(plan, &draft).await?;
     remove(&pending.0)?;
@@ -147,29 +166,50 @@ pub async fn join(plan: &Plan<'_>) -> Result<Cluster> {
 }
 
 fn remove(folder: &Path) -> Result {
-    Ok(if folder.exists() { fs::remove_dir_all(folder) } else { Ok(()) }
-        .with_context(|| folder.display().to_string())?)
+    Ok(if folder.exists() {
+        fs::remove_dir_all(folder)
+    } else {
+        Ok(())
+    }
+    .with_context(|| folder.display().to_string())?)
 }
 
 /// A socket for both families of addresses, if the kernel has them.
 pub(crate) fn dialler(identity: Identity) -> Result<Endpoint> {
     let config = EndpointConfig::client(identity);
-    Ok(Endpoint::bind(EndpointConfig { bind: (Ipv6Addr::UNSPECIFIED, 0).into(), ..config.clone() })
-        .or_else(|_| Endpoint::bind(config))?)
+    Ok(Endpoint::bind(EndpointConfig {
+        bind: (Ipv6Addr::UNSPECIFIED, 0).into(),
+        ..config.clone()
+    })
+    .or_else(|_| Endpoint::bind(config))?)
 }
 
 /// A socket with the token's identity, which accepts the token's servers only with the keys that the token names.
 fn token_endpoint(token: &Invitation, pending: &Home) -> Result<Endpoint> {
-    let parts = [("token.crt", &token.certificate), ("token.key", &token.key), ("tls/ca.crt", &token.authority)];
+    let parts = [
+        ("token.crt", &token.certificate),
+        ("token.key", &token.key),
+        ("tls/ca.crt", &token.authority),
+    ];
     parts.iter().try_for_each(|(path, text)| pending.write(path, text))?;
     let [certificate, key, authority] = parts.map(|(path, _)| pending.0.join(path));
-    let identity = Identity::load(&certificate, &key, &authority)
-        .or_kind_with(ErrorKind::Config, || "the token is not valid here; check this machine's date")?;
+    let identity = Identity::load(&certificate, &key, &authority).or_kind_with(
+        ErrorKind::Config,
+        || "the token is not valid here; check this machine's date",
+    )?;
 
-    let keys =
-        token.servers.iter().map(|server| (PeerName::node(&server.name), server.key.parse().into_iter().collect()));
+    let keys = token
+        .servers
+        .iter()
+        .map(|server| (PeerName::node(&server.name), server.key.parse().into_iter().collect()));
     let list = Denylist::default();
-    list.set(Denied { unless_listed: Some(Listed { keys: keys.collect(), ..Listed::default() }), ..Denied::default() });
+    list.set(Denied {
+        unless_listed: Some(Listed {
+            keys: keys.collect(),
+            ..Listed::default()
+        }),
+        ..Denied::default()
+    });
     dialler(identity.with_denylist(list))
 }
 
@@ -183,8 +223,13 @@ async fn contact(endpoint: &Endpoint, token: &Invitation, failed: &[String]) -> 
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     }
 
-    let dials = servers.iter().map(|server| Box::pin(endpoint.dial(&server.address, &server.name)));
-    Ok(select_ok(dials).await.or_kind_with(ErrorKind::Unavailable, || problem)?.0)
+    let dials = servers
+        .iter()
+        .map(|server| Box::pin(endpoint.dial(&server.address, &server.name)));
+    Ok(select_ok(dials)
+        .await
+        .or_kind_with(ErrorKind::Unavailable, || problem)?
+        .0)
 }
 
 /// Gets an offer from one of the token's servers, and checks this machine's clock against that server's.
@@ -222,8 +267,17 @@ async fn get_offer(endpoint: &Endpoint, token: &Invitation, application: &Applic
 /// A host name as a name for a certificate.
 fn certificate_name(host: &str) -> String {
     let first = host.split('.').next().unwrap_or_default().chars().take(NAME_LEN_MAX);
-    let label = String::from_iter(first.map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' }));
-    Some(label.trim_matches('-')).filter(|label| !label.is_empty()).unwrap_or("client").into()
+    let label = String::from_iter(first.map(|c| {
+        if c.is_ascii_alphanumeric() {
+            c.to_ascii_lowercase()
+        } else {
+            '-'
+        }
+    }));
+    Some(label.trim_matches('-'))
+        .filter(|label| !label.is_empty())
+        .unwrap_or("client")
+        .into()
 }
 
 /// The key with which this machine has joined before.
@@ -239,7 +293,9 @@ async fn apply(plan: &Plan<'_>, pending: &Home) -> Result {
     let region = site.region.as_ref().unwrap_or(&token.region);
     checks::check_region(region)?;
     let candidate = site.bucket()?.map(Candidate::read).transpose()?;
-    let bucket = candidate.as_ref().map(|candidate| candidate.shared(bucket_keys(region, 0)));
+    let bucket = candidate
+        .as_ref()
+        .map(|candidate| candidate.shared(bucket_keys(region, 0)));
 
     let endpoint = token_endpoint(token, pending)?;
     let peer = contact(&endpoint, token, &[]).await?.remote_address();
@@ -257,7 +313,9 @@ async fn apply(plan: &Plan<'_>, pending: &Home) -> Result {
         is_replacement: plan.is_replacement,
         sends_heartbeats: true,
         reuses_token: files::existing(&site.home)?.is_some_and(|cluster| has_joined_with(&cluster, token)),
-        succession: former_key(&site.home).map(|old| Succession::sign(&old, &key.public())).transpose()?,
+        succession: former_key(&site.home)
+            .map(|old| Succession::sign(&old, &key.public()))
+            .transpose()?,
     };
 
     for round in 0..ROUNDS_MAX {
@@ -282,7 +340,10 @@ async fn apply(plan: &Plan<'_>, pending: &Home) -> Result {
             return Ok(());
         }
     }
-    Err(Failure::new(ErrorKind::Conflict, "too many machines are joining at once: run the command again"))
+    Err(Failure::new(
+        ErrorKind::Conflict,
+        "too many machines are joining at once: run the command again",
+    ))
 }
 
 /// Tries all regions' buckets. That of the machine's own region must work, for a server also in its systemd unit.
@@ -300,7 +361,11 @@ async fn check_buckets(
             // A new region's bucket must be unused, or have this region's stamp: the region's other servers may be
             // joining with the same options.
             let opened = checks::open_unused(new).await;
-            return match Bucket::configure(new).or_kind(ErrorKind::Config)?.stamp_id(&owner).await {
+            return match Bucket::configure(new)
+                .or_kind(ErrorKind::Config)?
+                .stamp_id(&owner)
+                .await
+            {
                 Ok(Some(_)) => Ok(()),
                 Ok(None) => opened.map(drop),
                 Err(_) => opened.and(Err(checks::bucket_taken(new))),
@@ -328,9 +393,11 @@ async fn check_buckets(
     match new {
         _ if !draft.is_server() => Ok(()),
         Some(new) => rehearsal::ask(plan.site, &own.machine.name, new),
-        None => {
-            rehearsal::ask(plan.site, &own.machine.name, &Candidate::read(draft.region(&own.region)?.bucket.clone())?)
-        }
+        None => rehearsal::ask(
+            plan.site,
+            &own.machine.name,
+            &Candidate::read(draft.region(&own.region)?.bucket.clone())?,
+        ),
     }
 }
 
@@ -338,7 +405,9 @@ async fn check_buckets(
 async fn check_network(plan: &Plan<'_>, endpoint: &Endpoint, draft: &Cluster, offer: &Offer) -> Result {
     let live = draft.nodes.iter().filter(|node| offer.live.contains(&node.name));
     let dials = join_all(live.map(|node| endpoint.dial(&node.address, &node.name))).await;
-    let Some(error) = dials.into_iter().find_map(net::Result::err) else { return Ok(()) };
+    let Some(error) = dials.into_iter().find_map(net::Result::err) else {
+        return Ok(());
+    };
 
     let problem = format!("a server that runs cannot be reached from here; open its port for this machine: {error}");
     if draft.is_server() {
@@ -350,7 +419,9 @@ async fn check_network(plan: &Plan<'_>, endpoint: &Endpoint, draft: &Cluster, of
 
 /// For a new server: listens at its address, and has the offering server connect to it.
 async fn check_call_back(server: &Connection, draft: &Cluster, offer: &Offer, application: &Application) -> Result {
-    let Some([_, listen]) = &application.addresses else { return Ok(()) };
+    let Some([_, listen]) = &application.addresses else {
+        return Ok(());
+    };
     let identity = draft.identity(Role::Node, &offer.admission.own.machine.name)?;
     let endpoint = Endpoint::bind(EndpointConfig::node(listen.parse()?, identity))?;
     endpoint.listen_tcp()?;
@@ -366,26 +437,40 @@ async fn fetch_if_listed(pending: &Home) -> Result<Option<Cluster>> {
     }
     let draft = Cluster::load(&pending.0.join(DRAFT))?.with_topology(&Topology::load(&pending.0));
     // A run that had lost its name to another machine may have stopped while it wrote the next offer's files.
-    let Ok(endpoint) = enrolment::endpoint(&draft) else { return Ok(None) };
+    let Ok(endpoint) = enrolment::endpoint(&draft) else {
+        return Ok(None);
+    };
 
     let until = Instant::now() + PROPAGATION;
     let fetch = async |server: &Node| loop {
-        match enrolment::call::<Files>(&endpoint, server, &Request::Fetch { has: Versions::new(), renews: false }).await
+        match enrolment::call::<Files>(
+            &endpoint,
+            server,
+            &Request::Fetch {
+                has: Versions::new(),
+                renews: false,
+            },
+        )
+        .await
         {
             Err(failure) if failure.kind == ErrorKind::NotPermitted && Instant::now() < until => sleep(PAUSE).await,
             fetched => break fetched,
         }
     };
-    let others = enrolment::servers(&draft).into_iter().filter(|server| server.name != draft.own_name());
+    let others = enrolment::servers(&draft)
+        .into_iter()
+        .filter(|server| server.name != draft.own_name());
     let answers = join_all(others.map(fetch)).await;
 
     answers.iter().flatten().try_for_each(|files| files.install(&draft))?;
     match answers.iter().any(Result::is_ok) {
         true if !enrolment::lacks_secrets(&draft) => Ok(Some(draft)),
         false
-            if answers
-                .iter()
-                .any(|answer| answer.as_ref().is_err_and(|failure| failure.kind == ErrorKind::NotPermitted)) =>
+            if answers.iter().any(|answer| {
+                answer
+                    .as_ref()
+                    .is_err_and(|failure| failure.kind == ErrorKind::NotPermitted)
+            }) =>
         {
             Ok(None)
         }
@@ -414,7 +499,9 @@ async fn install_pending(plan: &Plan<'_>, draft: &Cluster) -> Result<Cluster> {
     ["tls", "keys"].iter().try_for_each(|name| remove(&home.0.join(name)))?;
 
     home.install(&pending.secrets(Kind::Server, &Versions::new())?)?;
-    let certificates = fs::read_dir(&draft.tls)?.flatten().map(|entry| Path::new("tls").join(entry.file_name()));
+    let certificates = fs::read_dir(&draft.tls)?
+        .flatten()
+        .map(|entry| Path::new("tls").join(entry.file_name()));
     for path in certificates.chain([ENROLMENT.into(), DRAFT.into()]) {
         home.write(&path, fs::read(pending.0.join(&path))?)?;
     }

@@ -39,17 +39,28 @@ const ANNOUNCEMENT_PAUSE: Duration = Duration::from_secs(5);
 /// command `may_move` the server and the cluster has no quorum.
 pub fn learn(site: &Site, may_move: bool) -> Result {
     let Some(given) = &site.address else { return Ok(()) };
-    let Some(file) = files::existing(&site.home)? else { return Ok(()) };
-    let Ok(node) = file.node(file.own_name()) else { return Ok(()) };
+    let Some(file) = files::existing(&site.home)? else {
+        return Ok(());
+    };
+    let Ok(node) = file.node(file.own_name()) else {
+        return Ok(());
+    };
 
     let known = || file.clone().with_topology(&Topology::load(&node.data));
-    let is_known = || known().node(&node.name).is_ok_and(|node| is_same_address(given, &node.address));
+    let is_known = || {
+        known()
+            .node(&node.name)
+            .is_ok_and(|node| is_same_address(given, &node.address))
+    };
     if is_known() {
         return Ok(());
     }
 
     let newest = topology::fetch_blocking(&file, &ClientOptions::tool(&file, None, DEADLINE)?);
-    if let Some(newer) = newest.ok().filter(|newest| newest.rank() > Topology::load(&node.data).rank()) {
+    if let Some(newer) = newest
+        .ok()
+        .filter(|newest| newest.rank() > Topology::load(&node.data).rank())
+    {
         newer.save(&node.data)?;
     }
 
@@ -65,7 +76,11 @@ pub fn learn(site: &Site, may_move: bool) -> Result {
         return Ok(());
     }
 
-    Site { address: None, ..site.clone() }.check_repetition(&file)?;
+    Site {
+        address: None,
+        ..site.clone()
+    }
+    .check_repetition(&file)?;
     let (address, listen) = site.resolve_address(crate::found::VIA_DEFAULT_ROUTE)?;
     site.home.write(PENDING, serde_json::to_vec(&(&address, listen))?)?;
     override_topology(&site.home, &node.name, &address)?;
@@ -88,7 +103,12 @@ fn end_overrides(cluster: &Cluster) -> Result {
     }
 
     let saved = Topology::load(&cluster.node(cluster.own_name())?.data);
-    addresses.retain(|name, address| saved.nodes.iter().any(|entry| entry.name == *name && entry.address != *address));
+    addresses.retain(|name, address| {
+        saved
+            .nodes
+            .iter()
+            .any(|entry| entry.name == *name && entry.address != *address)
+    });
     if addresses.len() < count {
         cluster.home().write(NEW_ADDRESSES, serde_json::to_vec(&addresses)?)?;
     }
@@ -98,13 +118,27 @@ fn end_overrides(cluster: &Cluster) -> Result {
 /// Writes this server's pending address into the topology. Without one, it drops the overrides that are obsolete.
 pub(crate) async fn publish(cluster: &Cluster) -> Result {
     let home = cluster.home();
-    let Some([address, listen]) = home.read::<[String; 2]>(PENDING)? else { return end_overrides(cluster) };
+    let Some([address, listen]) = home.read::<[String; 2]>(PENDING)? else {
+        return end_overrides(cluster);
+    };
     let own = cluster.node(cluster.own_name())?;
-    ping(cluster, &Node { address: address.clone(), ..own.clone() }).await?;
+    ping(
+        cluster,
+        &Node {
+            address: address.clone(),
+            ..own.clone()
+        },
+    )
+    .await?;
 
     let file = Cluster::load(&cluster.file)?;
     as_operator(cluster, async |client| {
-        let operator = Operator { cluster, client, timeout: DEADLINE, progress: &Progress::default() };
+        let operator = Operator {
+            cluster,
+            client,
+            timeout: DEADLINE,
+            progress: &Progress::default(),
+        };
         nodes::set_address(&operator, &file, own, &address, Some(&listen)).await
     })
     .await?;
@@ -113,11 +147,15 @@ pub(crate) async fn publish(cluster: &Cluster) -> Result {
 
 /// Fails unless the server answers at its address. The reply itself is ignored.
 async fn ping(cluster: &Cluster, server: &Node) -> Result {
-    enrolment::call::<serde_json::Value>(&enrolment::endpoint(cluster)?, server, &Request::Holders).await.map(drop)
+    enrolment::call::<serde_json::Value>(&enrolment::endpoint(cluster)?, server, &Request::Holders)
+        .await
+        .map(drop)
 }
 
 fn has_ever_moved(cluster: &Cluster) -> bool {
-    let Ok(own) = cluster.node(cluster.own_name()) else { return false };
+    let Ok(own) = cluster.node(cluster.own_name()) else {
+        return false;
+    };
     cluster.home().0.join(PENDING).exists()
         || Topology::load(&own.data)
             .nodes
@@ -157,7 +195,10 @@ pub(crate) async fn adopt_address(cluster: &Cluster, name: &str, address: String
         return Ok(());
     }
 
-    let moved = Node { address, ..known.clone() };
+    let moved = Node {
+        address,
+        ..known.clone()
+    };
     ping(cluster, &moved).await?;
     override_topology(&cluster.home(), name, &moved.address)?;
     nodes::record_address(&Cluster::load(&cluster.file)?, &moved, cluster.region(&moved.region)?)

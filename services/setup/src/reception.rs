@@ -67,7 +67,16 @@ impl Reception {
             .await;
     }
 
-    async fn serve(&self, Incoming { peer, sender, mut receiver, connection, .. }: Incoming) {
+    async fn serve(
+        &self,
+        Incoming {
+            peer,
+            sender,
+            mut receiver,
+            connection,
+            ..
+        }: Incoming,
+    ) {
         receiver.limit_frames(REQUEST_BYTES_MAX);
         let (Ok(Ok(Some(frame))), Some(key)) = (timeout(SHORT_TIMEOUT, receiver.recv()).await, connection.peer_key())
         else {
@@ -90,12 +99,21 @@ impl Reception {
     }
 
     async fn answer_member(&self, cluster: &Cluster, key: &PublicKey, frame: &[u8]) -> Result<Value> {
-        let forbidden = || Failure::new(ErrorKind::NotPermitted, "the roster does not give this machine that right");
-        let machine = roster::of(cluster)?.machines.get(&key.id().to_string()).ok_or_else(forbidden)?;
+        let forbidden = || {
+            Failure::new(
+                ErrorKind::NotPermitted,
+                "the roster does not give this machine that right",
+            )
+        };
+        let machine = roster::of(cluster)?
+            .machines
+            .get(&key.id().to_string())
+            .ok_or_else(forbidden)?;
         match (serde_json::from_slice(frame)?, machine.kind) {
             (Request::Fetch { mut has, renews }, Kind::Server | Kind::Client) => {
-                let renewed =
-                    renews.then(|| files::certify(&identity::authority(cluster)?, machine, key)).transpose()?;
+                let renewed = renews
+                    .then(|| files::certify(&identity::authority(cluster)?, machine, key))
+                    .transpose()?;
                 let secrets = cluster.home().secrets(machine.kind, &has)?;
 
                 // Record only known secrets and listed machines, so that `holders` stays bounded.
@@ -104,23 +122,45 @@ impl Reception {
                 let names = BTreeSet::from_iter(roster::of(cluster)?.machines.values().map(|machine| &machine.name));
                 self.holders.borrow_mut().retain(|name, _| names.contains(name));
                 self.holders.borrow_mut().insert(machine.name.clone(), has);
-                Ok(json!(Files { secrets, ..renewed.unwrap_or_default() }))
+                Ok(json!(Files {
+                    secrets,
+                    ..renewed.unwrap_or_default()
+                }))
             }
-            (Request::Store { secrets, topology_version }, Kind::Server) => {
+            (
+                Request::Store {
+                    secrets,
+                    topology_version,
+                },
+                Kind::Server,
+            ) => {
                 // With an older topology than the sender's, this server might pass the secrets to a removed machine.
                 let mut present = self.present.clone();
-                let learning =
-                    timeout(SHORT_TIMEOUT, present.wait_for(|cluster| cluster.topology_version >= topology_version));
-                drop(learning.await.or_kind_with(ErrorKind::Unavailable, || "its topology is behind")??);
+                let learning = timeout(
+                    SHORT_TIMEOUT,
+                    present.wait_for(|cluster| cluster.topology_version >= topology_version),
+                );
+                drop(
+                    learning
+                        .await
+                        .or_kind_with(ErrorKind::Unavailable, || "its topology is behind")??,
+                );
                 cluster.home().install(&secrets).map(|()| Value::Null)
             }
             (Request::Holders, Kind::Server) => Ok(json!(*self.holders.borrow())),
-            (Request::Try { region, candidate, is_same_bucket }, Kind::Server) => {
-                Ok(json!(rotation::objection(cluster, cluster.region(&region)?, *candidate, is_same_bucket).await?))
-            }
-            (Request::Moved { address }, Kind::Server) => {
-                new_address::adopt_address(cluster, &machine.name, address).await.map(|()| Value::Null)
-            }
+            (
+                Request::Try {
+                    region,
+                    candidate,
+                    is_same_bucket,
+                },
+                Kind::Server,
+            ) => Ok(json!(
+                rotation::objection(cluster, cluster.region(&region)?, *candidate, is_same_bucket).await?
+            )),
+            (Request::Moved { address }, Kind::Server) => new_address::adopt_address(cluster, &machine.name, address)
+                .await
+                .map(|()| Value::Null),
             (Request::Heartbeat, Kind::Client) => {
                 self.last_heard.borrow_mut().note(key.id().to_string());
                 Ok(Value::Null)
@@ -189,7 +229,11 @@ impl Applicant<'_> {
         let admission = self.admit(&mut topology)?;
         // Update this server's own secrets before passing them on. An applicant gets only those of a client.
         enrolment::refresh(cluster).await?;
-        let mut files = files::certify(&identity::authority(cluster)?, &admission.own.machine, &self.application.key)?;
+        let mut files = files::certify(
+            &identity::authority(cluster)?,
+            &admission.own.machine,
+            &self.application.key,
+        )?;
         files.secrets = cluster.home().secrets(Kind::Client, &Versions::new())?;
 
         // Ask each node about its groups, only to learn which nodes answer.
@@ -222,21 +266,32 @@ impl Applicant<'_> {
             "{region} and the other regions will keep replicas of each other's names, attributes and small files"
         )];
 
-        let policy = self.client.copies(GroupId::GLOBAL).await.map_err(client_failure)?.unwrap_or_default().policy;
+        let policy = self
+            .client
+            .copies(GroupId::GLOBAL)
+            .await
+            .map_err(client_failure)?
+            .unwrap_or_default()
+            .policy;
         let targets = region_names(cluster, &policy.unwrap_or_default().regions).join(" and ");
         // `copies` has two regions if the join starts copies between the existing region and the new one.
         if let ([first, _], Some((bucket, _))) = (&copies[..], &self.application.bucket) {
             let sizes = join_all(
-                cluster.groups.iter().map(|group| timeout(SHORT_TIMEOUT, self.client.query(group.id, ReadOp::Usage))),
+                cluster
+                    .groups
+                    .iter()
+                    .map(|group| timeout(SHORT_TIMEOUT, self.client.query(group.id, ReadOp::Usage))),
             )
             .await;
             let bytes: Option<u64> = sizes
                 .into_iter()
-                .map(
-                    |size| {
-                        if let ReadAnswer::Usage { bytes, .. } = size.ok()?.ok()?.ok()? { Some(bytes) } else { None }
-                    },
-                )
+                .map(|size| {
+                    if let ReadAnswer::Usage { bytes, .. } = size.ok()?.ok()?.ok()? {
+                        Some(bytes)
+                    } else {
+                        None
+                    }
+                })
                 .sum();
             let amount = bytes.map_or("of an unknown size".into(), |bytes| {
                 format!("now {:.2} GiB", bytes as f64 / f64::from(1 << 30))
@@ -258,11 +313,16 @@ impl Applicant<'_> {
     /// Connects to a new server at its address, to prove that the cluster can reach it there.
     async fn call_back(&self, offered: &Admission) -> Result {
         self.admit(&mut agreed_topology(self.client).await?)?;
-        let Some([address, _]) = &self.application.addresses else { return Ok(()) };
+        let Some([address, _]) = &self.application.addresses else {
+            return Ok(());
+        };
 
         // Dial without the roster's list of keys: another applicant may have got the offered name meanwhile.
         let options = fs_client::connect::ClientOptions::tool(self.file, None, SHORT_TIMEOUT)?;
-        let identity = self.file.identity(options.role, &options.identity)?.with_denylist(Default::default());
+        let identity = self
+            .file
+            .identity(options.role, &options.identity)?
+            .with_denylist(Default::default());
         let endpoint = crate::join::dialler(identity)?;
         let called = endpoint.dial(address, &offered.own.machine.name).await;
         called.map(drop).or_kind_with(ErrorKind::Config, || format!("the cluster cannot reach this machine at {address}; open that port for UDP, or correct it with --address"))
@@ -288,7 +348,12 @@ impl Applicant<'_> {
         };
 
         // The servers must have a new region's keys before the topology names its bucket.
-        if let Some((bucket, keys)) = self.application.bucket.as_ref().filter(|_| offered.new_region.is_some()) {
+        if let Some((bucket, keys)) = self
+            .application
+            .bucket
+            .as_ref()
+            .filter(|_| offered.new_region.is_some())
+        {
             secrets::spread(self.client, cluster, keys.as_slice()).await?;
             let bucket =
                 config::located(&cluster.home().0, files::new_region("", bucket).bucket).map_err(anyhow::Error::msg)?;

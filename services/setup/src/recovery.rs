@@ -61,7 +61,10 @@ pub async fn update(cluster: &Cluster) -> Result {
         return Ok(());
     }
 
-    let topology = as_operator(cluster, async |client| topology::newest(client, cluster, DEADLINE).await).await?;
+    let topology = as_operator(cluster, async |client| {
+        topology::newest(client, cluster, DEADLINE).await
+    })
+    .await?;
     let cluster = &cluster.clone().with_topology(&topology);
     // Fetch the secrets that this server lacks. Against no known versions, `secrets` then returns all of them.
     enrolment::refresh(cluster).await?;
@@ -77,7 +80,9 @@ pub async fn update(cluster: &Cluster) -> Result {
     };
     let packed = packed::pack(PREFIX, &recovery)?;
     let lines = Vec::from_iter(packed.as_bytes().chunks(LINE_BYTES).map(String::from_utf8_lossy));
-    cluster.home().write(FILE_NAME, format!("{HEADING}\n{}\n", lines.join("\n")))
+    cluster
+        .home()
+        .write(FILE_NAME, format!("{HEADING}\n{}\n", lines.join("\n")))
 }
 
 /// Checks the recovery file `saved` by running all steps of a restore that change nothing. On a server of the `running`
@@ -121,12 +126,16 @@ pub async fn verify(
 impl Recovery {
     /// Reads a file, also with notes around it, or after a password manager has joined its lines.
     pub fn load(file: &Path) -> Result<Recovery> {
-        let text =
-            File::open(file).and_then(packed::read).or_kind_with(ErrorKind::Config, || file.display().to_string())?;
+        let text = File::open(file)
+            .and_then(packed::read)
+            .or_kind_with(ErrorKind::Config, || file.display().to_string())?;
         let mut bodies = packed::bodies(&text, PREFIX);
         let recovery = bodies.next().and_then(packed::unpack);
         if bodies.next().is_some() {
-            let problem = format!("{} has several recovery files in it: keep only the newest", file.display());
+            let problem = format!(
+                "{} has several recovery files in it: keep only the newest",
+                file.display()
+            );
             return Err(Failure::new(ErrorKind::Config, problem));
         }
 
@@ -141,13 +150,18 @@ impl Recovery {
     /// A message for each bucket whose key file is not in the recovery file. This machine may have such a key file, but
     /// a new one would not.
     fn missing_keys(&self) -> impl Iterator<Item = String> {
-        self.regions.iter().filter(|entry| !entry.removed).filter_map(|RegionEntry { name, bucket, .. }| {
-            let file = bucket.credentials_file.as_ref()?.display().to_string();
-            let is_missing = self.secrets.iter().all(|secret| secret.path != file);
-            is_missing.then(|| {
-                format!("the recovery file lacks {file}: run `globalfs region set {name} --bucket URL --keys {file}`")
+        self.regions
+            .iter()
+            .filter(|entry| !entry.removed)
+            .filter_map(|RegionEntry { name, bucket, .. }| {
+                let file = bucket.credentials_file.as_ref()?.display().to_string();
+                let is_missing = self.secrets.iter().all(|secret| secret.path != file);
+                is_missing.then(|| {
+                    format!(
+                        "the recovery file lacks {file}: run `globalfs region set {name} --bucket URL --keys {file}`"
+                    )
+                })
             })
-        })
     }
 
     /// Adds the keys in `file`, which may be newer than the recovery file, to be tried on a region's buckets.
@@ -163,15 +177,23 @@ impl Recovery {
             *known = home::bucket_keys(region, 0).into();
         }
 
-        self.supplied.push(Supplied { region: region.into(), file: file.into(), bytes: files::read_input(file)? });
+        self.supplied.push(Supplied {
+            region: region.into(),
+            file: file.into(),
+            bytes: files::read_input(file)?,
+        });
         Ok(())
     }
 
     /// If the options have `--region` and `--bucket`, gives that region this bucket and its keys.
     pub fn replace_bucket(&mut self, site: &Site) -> Result {
-        let (Some(region), Some(bucket)) = (&site.region, site.bucket()?) else { return Ok(()) };
+        let (Some(region), Some(bucket)) = (&site.region, site.bucket()?) else {
+            return Ok(());
+        };
         // `unpack` refuses an unknown region.
-        let Some(entry) = self.regions.iter_mut().find(|entry| entry.name == *region) else { return Ok(()) };
+        let Some(entry) = self.regions.iter_mut().find(|entry| entry.name == *region) else {
+            return Ok(());
+        };
 
         let (bucket, keys) =
             Candidate::read(bucket)?.shared(home::bucket_keys(region, entry.history.replaced.len() + 1));
@@ -188,7 +210,11 @@ impl Recovery {
             ..Topology::default()
         };
         let names = Vec::from_iter(
-            topology.regions.iter().filter(|entry| entry.lost.is_none()).map(|entry| entry.name.clone()),
+            topology
+                .regions
+                .iter()
+                .filter(|entry| entry.lost.is_none())
+                .map(|entry| entry.name.clone()),
         );
         let Some(own) = names.iter().find(|name| region.is_none_or(|region| region == *name)) else {
             return Err(Failure::new(
@@ -201,7 +227,11 @@ impl Recovery {
 
         // Overwrite the secrets: an earlier attempt may have left wrong keys with a later version, which `install`
         // would keep.
-        for secret in self.secrets.iter().filter(|secret| home::is_for(Kind::Server, &secret.path)) {
+        for secret in self
+            .secrets
+            .iter()
+            .filter(|secret| home::is_for(Kind::Server, &secret.path))
+        {
             home.write(&secret.path, &secret.bytes)?;
         }
         home.install(&self.secrets)?;

@@ -44,7 +44,9 @@ pub(crate) async fn install(draft: &Cluster, supplied: &[Supplied], progress: &P
         let before = installed.len();
         let cluster = known.as_ref().unwrap_or(draft);
         for (keys, result) in supplied.iter().zip(&mut results) {
-            let Ok(region) = cluster.region(&keys.region) else { continue };
+            let Ok(region) = cluster.region(&keys.region) else {
+                continue;
+            };
             let tried = keys.try_on(draft, region).await;
             if let Ok(secret) = &tried
                 && installed.insert(secret.path.clone())
@@ -61,7 +63,9 @@ pub(crate) async fn install(draft: &Cluster, supplied: &[Supplied], progress: &P
         if known.is_some() && installed.len() == before {
             break;
         }
-        known = backup::newest_topology(draft).await?.map(|topology| draft.clone().with_topology(&topology));
+        known = backup::newest_topology(draft)
+            .await?
+            .map(|topology| draft.clone().with_topology(&topology));
         if known.is_none() {
             break;
         }
@@ -70,11 +74,15 @@ pub(crate) async fn install(draft: &Cluster, supplied: &[Supplied], progress: &P
     for (keys @ Supplied { region, file, .. }, result) in supplied.iter().zip(results) {
         match result {
             Some(Ok(_)) => {}
-            Some(Err(failure)) => {
-                progress.warn(format!("--keys-of {region}={} is not used: {}", file.display(), failure.message()))
-            }
+            Some(Err(failure)) => progress.warn(format!(
+                "--keys-of {region}={} is not used: {}",
+                file.display(),
+                failure.message()
+            )),
             None => {
-                progress.warn(format!("--keys-of: no region {region} was found so far; check its spelling"));
+                progress.warn(format!(
+                    "--keys-of: no region {region} was found so far; check its spelling"
+                ));
                 draft.home().install(keys.for_unknown_bucket().as_slice())?;
             }
         }
@@ -87,7 +95,9 @@ impl Supplied {
     /// it joined after the last record. Its kind of store is unknown, so each kind is tried.
     fn for_unknown_bucket(&self) -> Option<Secret> {
         let extract = |url| BucketKeys::extract(&BucketConfig::new(url), &self.file, &self.bytes).ok();
-        let keys = ["s3://unknown", "az://unknown", "gs://unknown"].into_iter().find_map(extract)?;
+        let keys = ["s3://unknown", "az://unknown", "gs://unknown"]
+            .into_iter()
+            .find_map(extract)?;
         Some(checks::secret(home::bucket_keys(&self.region, 0), keys.text.into()))
     }
 
@@ -109,7 +119,12 @@ impl Supplied {
 
 /// The path of a region's keys within the machine's directory, if they are a secret that the cluster keeps.
 fn secret_path<'a>(draft: &Cluster, region: &'a Region) -> Option<&'a str> {
-    let path = region.bucket.credentials_file.as_ref()?.strip_prefix(draft.home().0).ok()?;
+    let path = region
+        .bucket
+        .credentials_file
+        .as_ref()?
+        .strip_prefix(draft.home().0)
+        .ok()?;
     path.to_str().filter(|path| home::is_for(Kind::Client, path))
 }
 
@@ -144,5 +159,12 @@ pub(crate) async fn require(draft: &Cluster, known: Option<&Cluster>) -> Result 
         "nothing was changed, because keys are missing or outdated. Use a newer recovery file, or pass:\n  {}",
         lacking.join("\n  ")
     );
-    Err(Failure::new(if known.is_some() { ErrorKind::Damaged } else { ErrorKind::Config }, problem))
+    Err(Failure::new(
+        if known.is_some() {
+            ErrorKind::Damaged
+        } else {
+            ErrorKind::Config
+        },
+        problem,
+    ))
 }

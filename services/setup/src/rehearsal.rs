@@ -25,7 +25,11 @@ const ANSWER: &str = "rehearsal-answer.json";
 pub(crate) fn ask(site: &Site, node: &str, candidate: &Candidate) -> Result {
     let Some(run_unit) = site.run_unit else { return Ok(()) };
     let home = &site.home;
-    let clear = || [REQUEST, ANSWER].iter().for_each(|name| _ = fs::remove_file(home.0.join(name)));
+    let clear = || {
+        [REQUEST, ANSWER]
+            .iter()
+            .for_each(|name| _ = fs::remove_file(home.0.join(name)))
+    };
 
     clear();
     home.write(REQUEST, serde_json::to_vec(&candidate.for_service())?)?;
@@ -52,10 +56,17 @@ pub(crate) fn ask(site: &Site, node: &str, candidate: &Candidate) -> Result {
 
 /// The node's side: answers the request in the machine's directory. Returns false if there is none.
 pub fn answer(home: &Home) -> Result<bool> {
-    let request = home.read(REQUEST).ok().flatten().filter(|_| !home.0.join(FILE_NAME).exists());
+    let request = home
+        .read(REQUEST)
+        .ok()
+        .flatten()
+        .filter(|_| !home.0.join(FILE_NAME).exists());
     let Some(request) = request else { return Ok(false) };
 
     let checked = process::runtime()?.block_on(Candidate::new(request)?.check(None));
-    home.write(ANSWER, serde_json::to_vec(&checked.map_err(|failure| failure.message()))?)?;
+    home.write(
+        ANSWER,
+        serde_json::to_vec(&checked.map_err(|failure| failure.message()))?,
+    )?;
     Ok(true)
 }

@@ -47,8 +47,10 @@ pub struct Rotated {
 pub async fn rotate(operator: &Operator<'_>, region: &Region, file: &Path, is_forced: bool) -> Result<Rotated> {
     let cluster = operator.cluster;
     let Some((path, _)) = secret_of(cluster, roster::of(cluster)?, region) else {
-        let problem =
-            format!("the cluster keeps no keys for the bucket of {}: name the bucket with --bucket too", region.name);
+        let problem = format!(
+            "the cluster keeps no keys for the bucket of {}: name the bucket with --bucket too",
+            region.name
+        );
         return Err(Failure::new(ErrorKind::Config, problem));
     };
 
@@ -60,7 +62,11 @@ pub async fn rotate(operator: &Operator<'_>, region: &Region, file: &Path, is_fo
     tried.map_err(|failure| {
         Failure::new(
             failure.kind,
-            format!("trying the keys in {}: {}; nothing was changed", file.display(), failure.message()),
+            format!(
+                "trying the keys in {}: {}; nothing was changed",
+                file.display(),
+                failure.message()
+            ),
         )
     })?;
 
@@ -81,7 +87,11 @@ async fn refuse_copy(Region { name, bucket, .. }: &Region, new: &Candidate) -> R
         return Ok(());
     }
 
-    let probe = async { Bucket::configure(&new.config)?.is_visible_through(&Bucket::configure(bucket)?).await };
+    let probe = async {
+        Bucket::configure(&new.config)?
+            .is_visible_through(&Bucket::configure(bucket)?)
+            .await
+    };
     let doubt = match probe.await {
         Ok(true) => return Ok(()),
         Ok(false) => "it lacks what is written to the present one".into(),
@@ -96,7 +106,12 @@ async fn refuse_copy(Region { name, bucket, .. }: &Region, new: &Candidate) -> R
 
 /// Replaces the keys at `path` with ones that were tried.
 async fn commit(operator: &Operator<'_>, region: &Region, path: &str, keys: BucketKeys) -> Result<Rotated> {
-    let Operator { client, cluster, progress, .. } = *operator;
+    let Operator {
+        client,
+        cluster,
+        progress,
+        ..
+    } = *operator;
     enrolment::refresh(cluster).await?;
     let new = keys.checksum();
     let old = checksum_of(region);
@@ -114,7 +129,11 @@ async fn commit(operator: &Operator<'_>, region: &Region, path: &str, keys: Buck
     }
 
     let lacking = secrets::publish(client, cluster, checks::secret(path.into(), keys.text.into()), progress).await?;
-    Ok(Rotated { lacking, sharing: users_of_retired_keys(operator, region, new).await?, is_repetition })
+    Ok(Rotated {
+        lacking,
+        sharing: users_of_retired_keys(operator, region, new).await?,
+        is_repetition,
+    })
 }
 
 fn checksum_of(region: &Region) -> Option<u32> {
@@ -123,7 +142,10 @@ fn checksum_of(region: &Region) -> Option<u32> {
 
 /// The path and version of a region's keys.
 fn secret_of<'a>(cluster: &Cluster, roster: &'a Roster, region: &Region) -> Option<(&'a String, &'a u64)> {
-    roster.secrets.iter().find(|(path, _)| region.bucket.credentials_file == Some(cluster.home().0.join(path)))
+    roster
+        .secrets
+        .iter()
+        .find(|(path, _)| region.bucket.credentials_file == Some(cluster.home().0.join(path)))
 }
 
 /// The other regions that use keys which `region` has retired. They may have got them while this command ran, so the
@@ -132,11 +154,15 @@ async fn users_of_retired_keys(operator: &Operator<'_>, region: &Region, new: Op
     let cluster =
         &Cluster::load(&operator.cluster.file)?.with_topology(&crate::agreed_topology(operator.client).await?);
     enrolment::refresh(cluster).await?;
-    let Some(retired) = roster::of(cluster)?.retired_keys.get(&region.name) else { return Ok(Vec::new()) };
+    let Some(retired) = roster::of(cluster)?.retired_keys.get(&region.name) else {
+        return Ok(Vec::new());
+    };
 
     let is_retired = |checksum: u32| retired.contains(&checksum) && Some(checksum) != new;
-    let users =
-        cluster.regions.iter().filter(|other| other.name != region.name && checksum_of(other).is_some_and(is_retired));
+    let users = cluster
+        .regions
+        .iter()
+        .filter(|other| other.name != region.name && checksum_of(other).is_some_and(is_retired));
     Ok(users.map(|other| other.name.clone()).collect())
 }
 
@@ -148,7 +174,12 @@ pub async fn prepare_bucket(
     option: &str,
     keys: Option<&Path>,
 ) -> Result<(String, Option<Rotated>)> {
-    let Operator { client, cluster, progress, .. } = *operator;
+    let Operator {
+        client,
+        cluster,
+        progress,
+        ..
+    } = *operator;
     if cluster.roster.is_none() && keys.is_none() {
         return Ok((option.into(), None));
     }
@@ -169,14 +200,22 @@ pub async fn prepare_bucket(
     let in_place = present.map(|(path, _)| path.clone()).filter(|_| {
         let credentials_file = region.bucket.credentials_file.clone();
         region.bucket
-            == datastore::BucketConfig { credentials_file, create: region.bucket.create, ..candidate.config.clone() }
+            == datastore::BucketConfig {
+                credentials_file,
+                create: region.bucket.create,
+                ..candidate.config.clone()
+            }
     });
     let path = in_place.unwrap_or_else(|| unused_path(cluster, region));
 
-    let (bucket, Some(secret)) = candidate.shared(path.clone()) else { return Ok((option.into(), None)) };
+    let (bucket, Some(secret)) = candidate.shared(path.clone()) else {
+        return Ok((option.into(), None));
+    };
     let rotated = match candidate.config.credentials_file.as_ref().filter(|_| is_same_bucket) {
         Some(file) => Some(commit(operator, region, &path, read_keys(&bucket, file)?).await?),
-        None => secrets::publish(client, cluster, secret, progress).await.map(|_| None)?,
+        None => secrets::publish(client, cluster, secret, progress)
+            .await
+            .map(|_| None)?,
     };
 
     // A repeated move to another bucket finds the same bucket and keys, but has replaced no keys: report no rotation.
@@ -189,7 +228,10 @@ pub async fn prepare_bucket(
 /// to the present bucket.
 fn unused_path(cluster: &Cluster, region: &Region) -> String {
     let is_used = |path: &String| {
-        cluster.regions.iter().any(|other| other.bucket.credentials_file == Some(cluster.home().0.join(path)))
+        cluster
+            .regions
+            .iter()
+            .any(|other| other.bucket.credentials_file == Some(cluster.home().0.join(path)))
     };
     let mut paths = (region.history.replaced.len() + 1..).map(|generation| home::bucket_keys(&region.name, generation));
     paths.find(|path| !is_used(path)).unwrap_or_default()
@@ -204,18 +246,31 @@ async fn try_everywhere(
     is_same_bucket: bool,
 ) -> Result {
     let cluster = operator.cluster;
-    candidate.check(is_same_bucket.then_some(&cluster.owner_of_bucket(region)?)).await?;
+    candidate
+        .check(is_same_bucket.then_some(&cluster.owner_of_bucket(region)?))
+        .await?;
 
     let endpoint = enrolment::endpoint(cluster)?;
-    let request =
-        Request::Try { region: region.name.clone(), candidate: candidate.for_service().into(), is_same_bucket };
+    let request = Request::Try {
+        region: region.name.clone(),
+        candidate: candidate.for_service().into(),
+        is_same_bucket,
+    };
     let ask = async |server: &Node| {
-        let connection = timeout(DIAL_TIMEOUT, endpoint.dial(&server.address, &server.name)).await.ok()?.ok()?;
-        timeout(TRIAL_TIMEOUT, enrolment::ask::<Option<String>>(&connection, &request)).await.ok()?.ok()
+        let connection = timeout(DIAL_TIMEOUT, endpoint.dial(&server.address, &server.name))
+            .await
+            .ok()?
+            .ok()?;
+        timeout(TRIAL_TIMEOUT, enrolment::ask::<Option<String>>(&connection, &request))
+            .await
+            .ok()?
+            .ok()
     };
 
     // A server that was removed a moment ago must not get the keys.
-    let cluster = &cluster.clone().with_topology(&crate::agreed_topology(operator.client).await?);
+    let cluster = &cluster
+        .clone()
+        .with_topology(&crate::agreed_topology(operator.client).await?);
     let servers = enrolment::servers(cluster);
     for (Node { name, .. }, answer) in servers.iter().zip(join_all(servers.iter().copied().map(ask)).await) {
         match answer {
@@ -225,9 +280,9 @@ async fn try_everywhere(
                     format!("server {name}, which has its own user and environment, cannot use the bucket: {problem}");
                 return Err(Failure::new(ErrorKind::Config, problem));
             }
-            None => operator
-                .progress
-                .warn(format!("server {name} has not tried the bucket, because it is down or of an older release")),
+            None => operator.progress.warn(format!(
+                "server {name} has not tried the bucket, because it is down or of an older release"
+            )),
         }
     }
     Ok(())

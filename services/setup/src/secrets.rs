@@ -33,11 +33,20 @@ const RELOAD: Duration = Duration::from_secs(1);
 /// of the voters of `global`.
 pub(crate) async fn spread(client: &Client, cluster: &Cluster, secrets: &[Secret]) -> Result<BTreeSet<String>> {
     let endpoint = enrolment::endpoint(cluster)?;
-    let request = Request::Store { secrets: secrets.into(), topology_version: cluster.topology_version };
-    let store =
-        async |server: &Node| enrolment::call(&endpoint, server, &request).await.ok().map(|()| server.name.clone());
-    let (stored, members) =
-        tokio::join!(join_all(enrolment::servers(cluster).into_iter().map(store)), Members::ask(client, cluster));
+    let request = Request::Store {
+        secrets: secrets.into(),
+        topology_version: cluster.topology_version,
+    };
+    let store = async |server: &Node| {
+        enrolment::call(&endpoint, server, &request)
+            .await
+            .ok()
+            .map(|()| server.name.clone())
+    };
+    let (stored, members) = tokio::join!(
+        join_all(enrolment::servers(cluster).into_iter().map(store)),
+        Members::ask(client, cluster)
+    );
 
     let holders = BTreeSet::from_iter(stored.into_iter().flatten());
     let voters = members.voters(GroupId::GLOBAL);
@@ -68,13 +77,20 @@ pub(crate) async fn publish(
     let mut holders = spread(client, cluster, &[secret]).await?;
 
     let raise = |roster: &mut config::roster::Roster| {
-        roster.secrets.entry(path.into()).and_modify(|known| *known = version.max(*known)).or_insert(version);
+        roster
+            .secrets
+            .entry(path.into())
+            .and_modify(|known| *known = version.max(*known))
+            .or_insert(version);
 
         Ok(())
     };
     let cluster = &roster::change(client, cluster, raise).await?;
     recovery::update(cluster).await?;
-    progress.notice(format!("the recovery file has changed: save {} again", recovery::path(cluster).display()));
+    progress.notice(format!(
+        "the recovery file has changed: save {} again",
+        recovery::path(cluster).display()
+    ));
 
     let machines = roster::of(cluster)?.machines.values();
     let mut lacking =
@@ -97,13 +113,24 @@ pub(crate) async fn publish(
                 return Err(Failure::new(ErrorKind::Conflict, problem));
             }
 
-            return Ok(lacking.iter().map(|machine| format!("{} ({})", machine.name, machine.kind)).collect());
+            return Ok(lacking
+                .iter()
+                .map(|machine| format!("{} ({})", machine.name, machine.kind))
+                .collect());
         }
 
         sleep(POLL_INTERVAL).await;
         let ask = |server| enrolment::call::<BTreeMap<String, Versions>>(&endpoint, server, &Request::Holders);
-        let reports = join_all(enrolment::servers(cluster).into_iter().map(ask)).await.into_iter().flatten().flatten();
-        holders.extend(reports.filter(|(_, has)| has.get(path) >= Some(&version)).map(|(name, _)| name));
+        let reports = join_all(enrolment::servers(cluster).into_iter().map(ask))
+            .await
+            .into_iter()
+            .flatten()
+            .flatten();
+        holders.extend(
+            reports
+                .filter(|(_, has)| has.get(path) >= Some(&version))
+                .map(|(name, _)| name),
+        );
     }
 }
 

@@ -84,7 +84,11 @@ pub struct Plan<'a> {
 /// Creates a token and enters it in the roster. Returns its short id and its line.
 pub async fn issue(client: &Client, cluster: &Cluster, plan: &Plan<'_>) -> Result<(String, String)> {
     let roster = roster::of(cluster)?;
-    let valid_max = if plan.absence_max.is_some() { FLEET_VALID_MAX } else { VALID_MAX };
+    let valid_max = if plan.absence_max.is_some() {
+        FLEET_VALID_MAX
+    } else {
+        VALID_MAX
+    };
     if plan.valid.as_secs() == 0 || plan.valid > valid_max {
         return Err(Failure::new(
             ErrorKind::InvalidInput,
@@ -95,7 +99,10 @@ pub async fn issue(client: &Client, cluster: &Cluster, plan: &Plan<'_>) -> Resul
         check_expiry(client, absence_max).await?;
     }
 
-    let own = cluster.enrolment.as_ref().map_or(&cluster.regions[0].name, |own| &own.region);
+    let own = cluster
+        .enrolment
+        .as_ref()
+        .map_or(&cluster.regions[0].name, |own| &own.region);
     let mut region = &cluster.region(plan.region.unwrap_or(own))?.name;
     if let Some(old) = plan.replaces.map(|name| cluster.node(name)).transpose()? {
         // Fails unless each group in which the old server votes has a quorum without it, and (`true`) has its members
@@ -121,11 +128,19 @@ pub async fn issue(client: &Client, cluster: &Cluster, plan: &Plan<'_>) -> Resul
     roster::change(client, cluster, |roster| add(roster, &id, &token, now)).await?;
 
     let contact = |node: &cluster::config::Node| {
-        let (key, _) =
-            roster.machines.iter().find(|(_, machine)| machine.kind == Kind::Server && machine.name == node.name)?;
-        Some(Contact { name: node.name.clone(), address: node.address.clone(), key: key.clone() })
+        let (key, _) = roster
+            .machines
+            .iter()
+            .find(|(_, machine)| machine.kind == Kind::Server && machine.name == node.name)?;
+        Some(Contact {
+            name: node.name.clone(),
+            address: node.address.clone(),
+            key: key.clone(),
+        })
     };
-    let servers = enrolment::servers(cluster).into_iter().filter(|node| Some(node.name.as_str()) != plan.replaces);
+    let servers = enrolment::servers(cluster)
+        .into_iter()
+        .filter(|node| Some(node.name.as_str()) != plan.replaces);
     let invitation = Invitation {
         kind: plan.kind,
         id: short(&id).into(),
@@ -141,7 +156,10 @@ pub async fn issue(client: &Client, cluster: &Cluster, plan: &Plan<'_>) -> Resul
 /// Fails if clients cannot be made to expire after `absence_max`.
 async fn check_expiry(client: &Client, absence_max: Duration) -> Result {
     if absence_max < ABSENCE_MIN {
-        return Err(Failure::new(ErrorKind::InvalidInput, format!("--expire-after must be at least {ABSENCE_MIN:?}")));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            format!("--expire-after must be at least {ABSENCE_MIN:?}"),
+        ));
     }
 
     // An older server would drop the expiry when it writes the roster back.
@@ -155,7 +173,9 @@ async fn check_expiry(client: &Client, absence_max: Duration) -> Result {
 /// Enters a token in the roster. Drops the tokens that expired long ago and, if the roster is full, all ended ones.
 fn add(roster: &mut Roster, id: &str, token: &Token, now: u64) -> Result {
     let is_crowded = roster.tokens.len() >= TOKENS_MAX;
-    roster.tokens.retain(|_, old| now < old.expires_unix_s + KEPT_S && !(is_crowded && old.end(now).is_some()));
+    roster
+        .tokens
+        .retain(|_, old| now < old.expires_unix_s + KEPT_S && !(is_crowded && old.end(now).is_some()));
     if roster.tokens.len() >= TOKENS_MAX {
         return Err(Failure::new(
             ErrorKind::Conflict,

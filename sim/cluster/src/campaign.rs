@@ -44,7 +44,9 @@ pub fn run(jobs: impl Iterator<Item = Job> + Send, json: bool) -> Result<bool> {
     thread::scope(|scope| {
         let count = thread::available_parallelism().map_or(1, NonZero::get);
         let workers = Vec::from_iter((0..count).map(|_| scope.spawn(work)));
-        workers.into_iter().try_for_each(|worker| worker.join().expect("a worker only waits for processes"))
+        workers
+            .into_iter()
+            .try_for_each(|worker| worker.join().expect("a worker only waits for processes"))
     })?;
     bar.finish_and_clear();
 
@@ -80,13 +82,21 @@ fn sum_up(played: &[(Job, Report)], seconds: u64) {
 
     let failed = played.iter().filter(|(_, report)| !report.failures.is_empty()).count();
     let minutes = played.iter().map(|(_, report)| report.virtual_seconds).sum::<u64>() / 60;
-    println!("{} clusters, {failed} failed; {minutes} virtual minutes in {seconds} s", played.len());
+    println!(
+        "{} clusters, {failed} failed; {minutes} virtual minutes in {seconds} s",
+        played.len()
+    );
 }
 
 /// Drops each step of a seed without which its first failure is still of the same kind. Returns the remaining steps.
 pub fn shrink(seed: u64, steps: Option<Vec<usize>>, without: Option<Safeguard>) -> Result<Vec<usize>> {
     let failure = |steps: &[usize]| -> Result<Option<String>> {
-        let report = Job::Seed { seed, steps: Some(steps.into()), without }.run(Stdio::null(), None)?;
+        let report = Job::Seed {
+            seed,
+            steps: Some(steps.into()),
+            without,
+        }
+        .run(Stdio::null(), None)?;
         Ok(report.failures.into_iter().next().map(|failure| failure.kind))
     };
     let mut steps = steps.unwrap_or_else(|| search::all_steps(seed));

@@ -20,7 +20,10 @@ const IN_NEITHER: Reasons = &[
           backup status, backup verify, upgrade status, history status, snapshot list, snapshot diff, \
           token list, tenant list, cache list, identity list, source list",
     ),
-    ("it needs the kernel or other programs", "up, csi, mount, umount, reload, sync, clock, warmup, bench, wan"),
+    (
+        "it needs the kernel or other programs",
+        "up, csi, mount, umount, reload, sync, clock, warmup, bench, wan",
+    ),
     ("it changes only local files", "gateway key, identity authority"),
     ("nodes run the same service", "replicate"),
     ("it needs a replica that a bug has halted", "group skip"),
@@ -35,22 +38,49 @@ const NOT_DRAWN: Reasons = &[(
 
 /// The further commands that the table may lack.
 const WITHOUT_CELLS: Reasons = &[
-    ("it changes no tree, replica or bucket", "cache, identity, tenant, join, key, history, snapshot, node set, token"),
-    ("it only adds", "node add, region add, region follow, group add-learner, place apply, data scrub, source adopt"),
-    ("every cluster of the table runs it", "init, group create, subvolume create, backup on"),
-    ("it ends the protection that it names, and no other", "quota set, backup off"),
-    ("it refuses while anything needs its subject", "node remove, region remove, group delete, source remove"),
-    ("its files count as kept only once they are copied: see test_import.py", "import"),
-    ("it follows a disaster", "backup restore, region failover, region return, group recover, fsck"),
+    (
+        "it changes no tree, replica or bucket",
+        "cache, identity, tenant, join, key, history, snapshot, node set, token",
+    ),
+    (
+        "it only adds",
+        "node add, region add, region follow, group add-learner, place apply, data scrub, source adopt",
+    ),
+    (
+        "every cluster of the table runs it",
+        "init, group create, subvolume create, backup on",
+    ),
+    (
+        "it ends the protection that it names, and no other",
+        "quota set, backup off",
+    ),
+    (
+        "it refuses while anything needs its subject",
+        "node remove, region remove, group delete, source remove",
+    ),
+    (
+        "its files count as kept only once they are copied: see test_import.py",
+        "import",
+    ),
+    (
+        "it follows a disaster",
+        "backup restore, region failover, region return, group recover, fsck",
+    ),
     ("it is a part of `group add-voter`", "group promote"),
-    ("its planner weakens no group: see sim/src/layout.rs", "setup, group auto"),
+    (
+        "its planner weakens no group: see sim/src/layout.rs",
+        "setup, group auto",
+    ),
     ("it needs an older release: see test_doctor.py", "upgrade finish"),
 ];
 
 /// The full names of all commands below `command` that have no subcommands, such as `data set`.
 fn leaves(command: &clap::Command) -> Vec<String> {
     let with_parent = |one: &clap::Command| match one.has_subcommands() {
-        true => leaves(one).iter().map(|leaf| format!("{} {leaf}", one.get_name())).collect(),
+        true => leaves(one)
+            .iter()
+            .map(|leaf| format!("{} {leaf}", one.get_name()))
+            .collect(),
         false => vec![one.get_name().to_owned()],
     };
     command.get_subcommands().flat_map(with_parent).collect()
@@ -59,19 +89,42 @@ fn leaves(command: &clap::Command) -> Vec<String> {
 /// The commands that none of `lines` runs, and that neither `IN_NEITHER` nor `reasons` excuses.
 fn uncovered<'a>(lines: impl Iterator<Item = &'a str>, reasons: Reasons) -> Vec<String> {
     let played = Vec::from_iter(lines.map(command_of));
-    let excused = Vec::from_iter(IN_NEITHER.iter().chain(reasons).flat_map(|(_, names)| names.split(", ")));
-    let is_excused = |name: &str| excused.iter().any(|excuse| format!("{name} ").starts_with(&format!("{excuse} ")));
-    leaves(&globalfs::command_tree()).into_iter().filter(|name| !played.contains(name) && !is_excused(name)).collect()
+    let excused = Vec::from_iter(
+        IN_NEITHER
+            .iter()
+            .chain(reasons)
+            .flat_map(|(_, names)| names.split(", ")),
+    );
+    let is_excused = |name: &str| {
+        excused
+            .iter()
+            .any(|excuse| format!("{name} ").starts_with(&format!("{excuse} ")))
+    };
+    leaves(&globalfs::command_tree())
+        .into_iter()
+        .filter(|name| !played.contains(name) && !is_excused(name))
+        .collect()
 }
 
 #[test]
 fn search_draws_every_command() {
-    let lines = [ON_DATA, ON_MEMBERS, ON_NODES, OTHERS].into_iter().flatten().flat_map(|command| command.lines);
-    assert_eq!(uncovered(lines.copied(), NOT_DRAWN), [""; 0], "add these to search/commands.rs, or give a reason");
+    let lines = [ON_DATA, ON_MEMBERS, ON_NODES, OTHERS]
+        .into_iter()
+        .flatten()
+        .flat_map(|command| command.lines);
+    assert_eq!(
+        uncovered(lines.copied(), NOT_DRAWN),
+        [""; 0],
+        "add these to search/commands.rs, or give a reason"
+    );
 }
 
 #[test]
 fn table_has_every_command() {
     let names = ON_TREES.iter().chain(ON_CLUSTERS).map(|action| action.name);
-    assert_eq!(uncovered(names, WITHOUT_CELLS), [""; 0], "add these to table/actions.rs, or give a reason");
+    assert_eq!(
+        uncovered(names, WITHOUT_CELLS),
+        [""; 0],
+        "add these to table/actions.rs, or give a reason"
+    );
 }

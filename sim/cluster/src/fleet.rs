@@ -38,7 +38,12 @@ pub struct Fleet {
 impl Fleet {
     fn new(regions: usize, authority: Option<Host>) -> Fleet {
         let buckets = (0..regions).map(|region| Bucket::create(&format!("data-{}", REGIONS[region]), region));
-        Fleet { authority, servers: Vec::new(), buckets: buckets.collect(), names_given: 0 }
+        Fleet {
+            authority,
+            servers: Vec::new(),
+            buckets: buckets.collect(),
+            names_given: 0,
+        }
     }
 
     /// Founds a cluster of `setup`, with `sizes[r]` servers in region `r`. `timeouts` are lines of `cluster.toml`.
@@ -48,12 +53,18 @@ impl Fleet {
         let first = Host::new("us-1", 0)?;
         fs::write(first.path("settings"), format!("{LIMITS}[timeouts]\n{timeouts}"))?;
         first
-            .start(&format!("setup {} {} --settings ~/settings", site(&first), new_region(&first)?), "")
+            .start(
+                &format!("setup {} {} --settings ~/settings", site(&first), new_region(&first)?),
+                "",
+            )
             .await_ready()?;
         fleet.servers.push(first.clone());
 
         let token = first.must("token server --uses 20")?.stdout;
-        let all = sizes.iter().enumerate().flat_map(|(region, size)| (1..=*size).map(move |number| (region, number)));
+        let all = sizes
+            .iter()
+            .enumerate()
+            .flat_map(|(region, size)| (1..=*size).map(move |number| (region, number)));
         for (region, number) in all.skip(1) {
             let host = Host::new(&format!("{}-{number}", REGIONS[region]), region)?;
             // Only the first server of a region names the region's bucket.
@@ -62,7 +73,8 @@ impl Fleet {
             } else {
                 String::new()
             };
-            host.start(&format!("join {} {bucket}", site(&host)), &token).await_ready()?;
+            host.start(&format!("join {} {bucket}", site(&host)), &token)
+                .await_ready()?;
             fleet.servers.push(host);
         }
         Ok(fleet)
@@ -93,13 +105,20 @@ impl Fleet {
 
     /// The first start of all nodes of a cluster of `init`.
     pub fn found_nodes(&self) -> Checked {
-        let nodes: Checked<Vec<_>> = self.servers.iter().map(|host| self.install_node(host, "--found")).collect();
+        let nodes: Checked<Vec<_>> = self
+            .servers
+            .iter()
+            .map(|host| self.install_node(host, "--found"))
+            .collect();
         nodes?.iter().try_for_each(Running::await_ready)?;
 
         // After a restore the file still names the nodes of a lost region, which can get no learners. `place apply`
         // then ends with 6, partly done.
         let is_whole = (0..self.buckets.len()).all(|region| self.servers.iter().any(|host| host.region == region));
-        self.operator().insist("place apply")?.expect(if is_whole { &[0] } else { &[0, 6] }).map(drop)
+        self.operator()
+            .insist("place apply")?
+            .expect(if is_whole { &[0] } else { &[0, 6] })
+            .map(drop)
     }
 
     /// Gives `host` the files of a node from the operator's machine, and starts the node with `option`.
@@ -113,7 +132,12 @@ impl Fleet {
     fn distribute(&self, host: &Host, identity: &str) -> Checked {
         host.receive(
             self.operator(),
-            &["cluster.toml", "tls/ca.crt", &format!("tls/{identity}.crt"), &format!("tls/{identity}.key")],
+            &[
+                "cluster.toml",
+                "tls/ca.crt",
+                &format!("tls/{identity}.crt"),
+                &format!("tls/{identity}.key"),
+            ],
         )
     }
 
@@ -189,8 +213,13 @@ impl Fleet {
         if self.authority.is_some() {
             self.distribute(&host, &format!("client.{}", REGIONS[region]))?;
         } else {
-            let token = self.operator().insist(&format!("token client --region {}", REGIONS[region]))?.expect(&[0])?;
-            host.start(&format!("join --dir ~/globalfs --name {}", host.name), &token.stdout).finish()?.expect(&[0])?;
+            let token = self
+                .operator()
+                .insist(&format!("token client --region {}", REGIONS[region]))?
+                .expect(&[0])?;
+            host.start(&format!("join --dir ~/globalfs --name {}", host.name), &token.stdout)
+                .finish()?
+                .expect(&[0])?;
         }
         Ok(host)
     }
@@ -208,12 +237,20 @@ impl Fleet {
 
 /// The options of `setup` and `join` that say where a server runs: its directory, region and address.
 pub fn site(host: &Host) -> String {
-    format!("{IN_PLACE} --region {} --address {}", REGIONS[host.region], host.address())
+    format!(
+        "{IN_PLACE} --region {} --address {}",
+        REGIONS[host.region],
+        host.address()
+    )
 }
 
 /// The options of `setup` and `join` that name the bucket of a new region, and its credentials.
 fn new_region(host: &Host) -> Checked<String> {
-    Ok(format!("--bucket s3://data-{} {}", REGIONS[host.region], keys_option(host)?))
+    Ok(format!(
+        "--bucket s3://data-{} {}",
+        REGIONS[host.region],
+        keys_option(host)?
+    ))
 }
 
 /// Writes the buckets' credentials to a file on `host`, and returns the option that names the file.

@@ -55,7 +55,12 @@ impl Host {
         let folder = root().join(machine.address().to_string());
         fs::create_dir_all(&folder)?;
         machine.state(|machine| machine.folder = folder.clone());
-        Ok(Host { name: name.into(), region, machine, folder })
+        Ok(Host {
+            name: name.into(),
+            region,
+            machine,
+            folder,
+        })
     }
 
     pub fn address(&self) -> String {
@@ -85,16 +90,25 @@ impl Host {
         let line = line.trim_start_matches("globalfs ");
         note(&self.name, format_args!("$ globalfs {line}"));
         let words = shlex::split(line).expect("a command line has balanced quotes");
-        let expand = |word: &String| word.strip_prefix("~/").map_or(word.into(), |name| self.path(name).into());
+        let expand = |word: &String| {
+            word.strip_prefix("~/")
+                .map_or(word.into(), |name| self.path(name).into())
+        };
 
         let mut arguments: Vec<OsString> = vec!["globalfs".into(), "--config".into(), self.config().into()];
         arguments.extend(words.iter().map(expand));
         let process = self.machine.start(input, move || {
             let exit = globalfs::run(&arguments);
             // `ExitCode` does not reveal its number, so compare it with each byte.
-            (0..=u8::MAX).find(|code| ExitCode::from(*code) == exit).expect("an exit code is a byte")
+            (0..=u8::MAX)
+                .find(|code| ExitCode::from(*code) == exit)
+                .expect("an exit code is a byte")
         });
-        Running { host: self.name.clone(), command: command_of(line), process }
+        Running {
+            host: self.name.clone(),
+            command: command_of(line),
+            process,
+        }
     }
 
     /// Runs a command to its end, whatever its exit code.
@@ -157,14 +171,30 @@ impl Running {
         report::quote(&stdout);
         report::quote(&stderr);
         report::count(&outcome);
-        require(!stderr.contains("For more information, try '--help'"), "a command line is invalid", &stderr)?;
-        Ok(Done { outcome, code: ending.code(), is_killed: ending == Ending::Killed, stdout, stderr })
+        require(
+            !stderr.contains("For more information, try '--help'"),
+            "a command line is invalid",
+            &stderr,
+        )?;
+        Ok(Done {
+            outcome,
+            code: ending.code(),
+            is_killed: ending == Ending::Killed,
+            stdout,
+            stderr,
+        })
     }
 
     /// Waits until a server prints that it is ready. Returns false if the server ends instead.
     pub fn becomes_ready(&self) -> Checked<bool> {
         let until = kernel::now() + HANG;
-        while !self.process.output().stdout.lines().any(|line| line.starts_with("ready ")) {
+        while !self
+            .process
+            .output()
+            .stdout
+            .lines()
+            .any(|line| line.starts_with("ready "))
+        {
             if self.process.wait(Duration::from_millis(100)).is_some() || kernel::now() > until {
                 return self.finish().map(|_| false);
             }

@@ -28,7 +28,11 @@ const SCRATCH: &str = "/dev/shm";
 #[derive(Clone, Serialize, Deserialize)]
 pub enum Job {
     /// Plays the given `steps` of a seed, or all if `None`. `without` plants a bug by switching a safeguard off.
-    Seed { seed: u64, steps: Option<Vec<usize>>, without: Option<Safeguard> },
+    Seed {
+        seed: u64,
+        steps: Option<Vec<usize>>,
+        without: Option<Safeguard>,
+    },
     /// Plays a part of the table. With `is_sample`, each command is killed at only one of its steps.
     Table { part: table::Part, is_sample: bool },
     /// Plays a fixed race.
@@ -39,27 +43,53 @@ impl Job {
     /// Runs the job in a child process, which writes its timeline to `timeline`. A crash of the child is a failure in
     /// the report.
     pub fn run(&self, timeline: Stdio, log: Option<&str>) -> Result<Report> {
-        let folder = tempfile::Builder::new().prefix("globalfs-sim-").tempdir_in(SCRATCH).context(SCRATCH)?;
+        let folder = tempfile::Builder::new()
+            .prefix("globalfs-sim-")
+            .tempdir_in(SCRATCH)
+            .context(SCRATCH)?;
         let mut command = Command::new("/proc/self/exe");
-        command.arg("--job").arg(serde_json::to_string(self)?).args(log.map(|filter| format!("--log={filter}")));
-        command.env_clear().env("TMPDIR", folder.path()).current_dir(&folder).stderr(timeline);
+        command
+            .arg("--job")
+            .arg(serde_json::to_string(self)?)
+            .args(log.map(|filter| format!("--log={filter}")));
+        command
+            .env_clear()
+            .env("TMPDIR", folder.path())
+            .current_dir(&folder)
+            .stderr(timeline);
         let output = command.output().context("starting a simulation")?;
 
         Ok(serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
             let failure = Failure::new("the simulation has crashed", output.status);
-            Report { failures: vec![failure], ..Report::default() }
+            Report {
+                failures: vec![failure],
+                ..Report::default()
+            }
         }))
     }
 
     /// The child's side of `run`: plays the job in this process, prints its report, and exits.
     pub fn simulate_here(self, log: Option<&str>) -> Result<Infallible> {
-        setrlimit(Resource::Cpu, Rlimit { current: Some(CPU_SECONDS_MAX), maximum: Some(CPU_SECONDS_MAX) })?;
+        setrlimit(
+            Resource::Cpu,
+            Rlimit {
+                current: Some(CPU_SECONDS_MAX),
+                maximum: Some(CPU_SECONDS_MAX),
+            },
+        )?;
         set_parent_process_death_signal(Some(Signal::KILL))?;
         let filter = log.map(str::parse).transpose().context("--log")?;
         let seed = if let Job::Seed { seed, .. } = self { seed } else { 0 };
 
-        if let Job::Seed { without: Some(safeguard), .. } = self {
-            ensure!(safeguard.disable(), "--without needs a build with all features: use ./x sim cluster");
+        if let Job::Seed {
+            without: Some(safeguard),
+            ..
+        } = self
+        {
+            ensure!(
+                safeguard.disable(),
+                "--without needs a build with all features: use ./x sim cluster"
+            );
         }
         sim_machine::simulate(seed, move || {
             report::record(filter, || match &self {
@@ -80,15 +110,28 @@ impl fmt::Display for Job {
             Job::Seed { seed, steps, without } => {
                 write!(f, "--seed {seed}")?;
                 if let Some(steps) = steps {
-                    write!(f, " --steps {}", Vec::from_iter(steps.iter().map(usize::to_string)).join(","))?;
+                    write!(
+                        f,
+                        " --steps {}",
+                        Vec::from_iter(steps.iter().map(usize::to_string)).join(",")
+                    )?;
                 }
                 without.map_or(Ok(()), |safeguard| write!(f, " --without {safeguard:?}"))
             }
             Job::Table { part, is_sample } => {
-                write!(f, "--table {}{}", shell_word(&part.to_string()), if *is_sample { " --sample" } else { "" })
+                write!(
+                    f,
+                    "--table {}{}",
+                    shell_word(&part.to_string()),
+                    if *is_sample { " --sample" } else { "" }
+                )
             }
             Job::Scenario(scenario) => {
-                write!(f, "--scenario {}", scenario.to_possible_value().ok_or(fmt::Error)?.get_name())
+                write!(
+                    f,
+                    "--scenario {}",
+                    scenario.to_possible_value().ok_or(fmt::Error)?.get_name()
+                )
             }
         }
     }

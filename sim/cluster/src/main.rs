@@ -121,7 +121,15 @@ fn run(args: &Args) -> Result<bool> {
         } else {
             args.steps.clone()
         };
-        return campaign::replay(&Job::Seed { seed, steps, without: args.without }, args.log.as_deref(), args.json);
+        return campaign::replay(
+            &Job::Seed {
+                seed,
+                steps,
+                without: args.without,
+            },
+            args.log.as_deref(),
+            args.json,
+        );
     }
 
     if let Some(scenario) = args.scenario {
@@ -129,7 +137,10 @@ fn run(args: &Args) -> Result<bool> {
     }
 
     if let Some(name) = &args.table {
-        let job = |part| Job::Table { part, is_sample: args.sample };
+        let job = |part| Job::Table {
+            part,
+            is_sample: args.sample,
+        };
 
         // An exact name selects one cluster, with its timeline. Any other name is a prefix.
         if let Some(part) = table::Part::named(name) {
@@ -143,10 +154,24 @@ fn run(args: &Args) -> Result<bool> {
         return campaign::run(parts.into_iter().map(job), args.json);
     }
 
-    let first = if args.fresh { SystemTime::UNIX_EPOCH.elapsed()?.as_micros() as u64 } else { args.from };
-    let time = args.minutes.map_or(Ok(Duration::MAX), |minutes| Duration::try_from_secs_f64(minutes * 60.0))?;
+    let first = if args.fresh {
+        SystemTime::UNIX_EPOCH.elapsed()?.as_micros() as u64
+    } else {
+        args.from
+    };
+    let time = args
+        .minutes
+        .map_or(Ok(Duration::MAX), |minutes| Duration::try_from_secs_f64(minutes * 60.0))?;
     let began = Instant::now();
-    let seeds =
-        (first..u64::MAX).take(args.seeds.map_or(usize::MAX, NonZero::get)).take_while(|_| began.elapsed() < time);
-    campaign::run(seeds.map(|seed| Job::Seed { seed, steps: None, without: args.without }), args.json)
+    let seeds = (first..u64::MAX)
+        .take(args.seeds.map_or(usize::MAX, NonZero::get))
+        .take_while(|_| began.elapsed() < time);
+    campaign::run(
+        seeds.map(|seed| Job::Seed {
+            seed,
+            steps: None,
+            without: args.without,
+        }),
+        args.json,
+    )
 }

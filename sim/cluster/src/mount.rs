@@ -65,12 +65,22 @@ impl Mount {
         let own = host.clone();
         let process = host.machine.start("", move || {
             let served = serve(&own, durability, features, &sender);
-            served.inspect_err(|failure| eprintln!("{}", failure.message())).is_err().into()
+            served
+                .inspect_err(|failure| eprintln!("{}", failure.message()))
+                .is_err()
+                .into()
         });
 
         let (client, runtime) = receive(process, &started)
             .ok_or_else(|| Failure::new("a mount does not start", process.output().stderr))?;
-        Ok(Mount { host: host.clone(), durability, features, process, client, runtime })
+        Ok(Mount {
+            host: host.clone(),
+            durability,
+            features,
+            process,
+            client,
+            runtime,
+        })
     }
 
     /// Runs `work` in the mount's process, and waits for its result. Fails if the mount dies.
@@ -127,7 +137,11 @@ impl Mount {
     pub fn sync(&self, path: &str) -> Result<()> {
         self.at(path, |client, path| async move {
             client.open(&path, OpenOptions::read_only()).await?.sync().await?;
-            Ok(client.fs().writes().sync_dir(client.stat(split(&path).0).await?.ino).await?)
+            Ok(client
+                .fs()
+                .writes()
+                .sync_dir(client.stat(split(&path).0).await?.ino)
+                .await?)
         })
     }
 
@@ -139,7 +153,9 @@ impl Mount {
         if path != "/" {
             self.make_directories(split(path).0)?;
         }
-        self.at(path, |client, path| async move { client.mkdir(&path, 0o777, None).await.map(drop) })
+        self.at(path, |client, path| async move {
+            client.mkdir(&path, 0o777, None).await.map(drop)
+        })
     }
 
     pub fn rename(&self, from: &str, to: &str) -> Result<()> {
@@ -154,7 +170,11 @@ impl Mount {
             let directory = client.stat(directory).await?.node();
             let node = client.fs().writes().settled_node(client.stat(&from).await?.ino).await?;
             client.fs().names().check_link_border(node, directory).await?;
-            client.fs().names().link(node, directory, &name.to_owned().into()).await?;
+            client
+                .fs()
+                .names()
+                .link(node, directory, &name.to_owned().into())
+                .await?;
             Ok(())
         })
     }
@@ -167,7 +187,13 @@ impl Mount {
             let (directory, name) = split(&to);
             let parent = client.stat(directory).await?.node();
             let node = client.stat(&from).await?.node();
-            let outcome = client.update(FsOp::Link { node, parent, name: name.to_owned().into() }).await?;
+            let outcome = client
+                .update(FsOp::Link {
+                    node,
+                    parent,
+                    name: name.to_owned().into(),
+                })
+                .await?;
             outcome.map(drop).map_err(|_| Errno::EAGAIN.into())
         })
     }
@@ -234,7 +260,10 @@ fn receive<T>(process: Process, receiver: &mpsc::Receiver<T>) -> Option<T> {
             received => return received.ok(),
         }
     }
-    report::fail(Failure::new("a call of a mount hangs", process.machine().state(|machine| machine.name.clone())));
+    report::fail(Failure::new(
+        "a call of a mount hangs",
+        process.machine().state(|machine| machine.name.clone()),
+    ));
     None
 }
 
@@ -243,7 +272,10 @@ fn receive<T>(process: Process, receiver: &mpsc::Receiver<T>) -> Option<T> {
 fn serve(
     host: &Host,
     durability: Durability,
-    Features { log_first, shares_cache }: Features,
+    Features {
+        log_first,
+        shares_cache,
+    }: Features,
     started: &mpsc::Sender<(&'static Client, Handle)>,
 ) -> cluster::error::Result {
     let region = REGIONS[host.region];
@@ -252,7 +284,12 @@ fn serve(
     let options = ClientOptions {
         identity: file.mount_identity(region),
         label: host.name.clone(),
-        settings: ClientSettings { durability, log_first, is_mirror: location.is_mirror, ..ClientSettings::default() },
+        settings: ClientSettings {
+            durability,
+            log_first,
+            is_mirror: location.is_mirror,
+            ..ClientSettings::default()
+        },
         ..ClientOptions::tool(&location.cluster, Some(region), file.timeouts.deadline)?
     };
 
@@ -264,7 +301,10 @@ fn serve(
         if shares_cache {
             // A name in place of a disk cache's folder tells the mounts of one machine apart.
             let folder = PathBuf::from(format!("/{:?}", Process::current()));
-            let setting = ShareCache::On { ip: Some(host.machine.address().into()), port: 0 };
+            let setting = ShareCache::On {
+                ip: Some(host.machine.address().into()),
+                port: 0,
+            };
             if let Some(sharing) = Sharing::new(setting, &attachment, &options, Some(&folder)) {
                 sharing.start()?.await_first_list().await;
             }

@@ -54,7 +54,10 @@ pub type Checked<T = ()> = Result<T, Failure>;
 
 impl Failure {
     pub fn new(kind: impl Into<String>, detail: impl Display) -> Failure {
-        Failure { kind: kind.into(), detail: detail.to_string() }
+        Failure {
+            kind: kind.into(),
+            detail: detail.to_string(),
+        }
     }
 }
 
@@ -62,7 +65,10 @@ impl Failure {
 impl<E: std::error::Error> From<E> for Failure {
     #[track_caller]
     fn from(error: E) -> Failure {
-        Failure::new("a call fails without a fault", format!("{error}, at {}", panic::Location::caller()))
+        Failure::new(
+            "a call fails without a fault",
+            format!("{error}, at {}", panic::Location::caller()),
+        )
     }
 }
 
@@ -102,8 +108,15 @@ pub fn note(who: &str, what: impl Display) {
 
 /// Adds a process's output to the timeline, but not to the hash.
 pub fn quote(text: &str) {
-    let limit = if REPORT.lock().is_verbose { usize::MAX } else { QUOTED_BYTES_MAX };
-    for line in text[..text.floor_char_boundary(limit)].lines().filter(|line| !line.is_empty()) {
+    let limit = if REPORT.lock().is_verbose {
+        usize::MAX
+    } else {
+        QUOTED_BYTES_MAX
+    };
+    for line in text[..text.floor_char_boundary(limit)]
+        .lines()
+        .filter(|line| !line.is_empty())
+    {
         print("", format_args!("  | {line}"));
     }
 }
@@ -140,8 +153,11 @@ impl<S: Subscriber> tracing_subscriber::Layer<S> for Logs {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut text = String::new();
         event.record(&mut |field: &tracing::field::Field, value: &dyn fmt::Debug| {
-            let _ =
-                if field.name() == "message" { write!(text, "{value:?}") } else { write!(text, " {field}={value:?}") };
+            let _ = if field.name() == "message" {
+                write!(text, "{value:?}")
+            } else {
+                write!(text, " {field}={value:?}")
+            };
         });
 
         if event.metadata().target() == steps::TARGET {

@@ -69,7 +69,11 @@ fn new_primary_during_rest() -> Checked {
 
     note("", "all servers die");
     fleet.servers.iter().for_each(|host| host.machine.halt());
-    require(us_bucket.count_objects("meta") == resting, "the scenario has missed the rest", "us")?;
+    require(
+        us_bucket.count_objects("meta") == resting,
+        "the scenario has missed the rest",
+        "us",
+    )?;
     fleet.operator().must("backup verify").map(drop)
 }
 
@@ -80,7 +84,11 @@ fn removal_of_sole_replica() -> Checked {
     let fleet = Fleet::set_up(&[3, 3], "", true)?;
 
     let of_voter = fleet.operator().must("node remove us-3 --lost")?;
-    require(!of_voter.said().contains(WARNING), "a warning of a replica that has neighbours", of_voter.said())?;
+    require(
+        !of_voter.said().contains(WARNING),
+        "a warning of a replica that has neighbours",
+        of_voter.said(),
+    )?;
 
     note("eu-2", "becomes a learner, but gets no log entry");
     // The line from `us` to `eu`.
@@ -89,7 +97,11 @@ fn removal_of_sole_replica() -> Checked {
     sleep(Duration::from_secs(3));
 
     let of_learner = fleet.operator().must("node remove eu-1 --lost")?;
-    require(of_learner.said().contains(WARNING), "no warning of a region's only replica", of_learner.said())
+    require(
+        of_learner.said().contains(WARNING),
+        "no warning of a region's only replica",
+        of_learner.said(),
+    )
 }
 
 /// A repetition may report that the tree takes writes only if it has given the substitute the learners that it lacked.
@@ -115,23 +127,38 @@ fn late_substitute() -> Checked {
     // Exit code 6 means that only a part of the work was done.
     operator.run(FAILOVER)?.expect(&[0, 6])?;
 
-    note("", "sa answers for the plan, and is down again before it gets its learners");
+    note(
+        "",
+        "sa answers for the plan, and is down again before it gets its learners",
+    );
     Fleet::boot(sa_server);
     sleep(Duration::from_secs(10));
     let running = operator.start(&format!("{FAILOVER} --json"), "");
     sleep(Duration::from_secs(15));
     sa_server.machine.halt();
     let done = running.finish()?.expect(&[0, 6])?;
-    require(done.stderr.contains("/ap/tree takes writes"), "the scenario has missed the plan", done.said())?;
+    require(
+        done.stderr.contains("/ap/tree takes writes"),
+        "the scenario has missed the plan",
+        done.said(),
+    )?;
     let is_admitted = done.json()["promises"][0]["takes_writes"] == false;
-    require(is_admitted, "a failover promises writes without its substitute", done.said())?;
+    require(
+        is_admitted,
+        "a failover promises writes without its substitute",
+        done.said(),
+    )?;
 
     Fleet::boot(sa_server);
     sleep(Duration::from_secs(10));
     operator.run(FAILOVER)?.expect(&[0, 6])?;
 
     let created = mount.create("/ap/tree/file", Bytes::from_static(b"content"));
-    require(created.is_ok(), "a tree takes no writes after a failover", format!("{created:?}"))
+    require(
+        created.is_ok(),
+        "a tree takes no writes after a failover",
+        format!("{created:?}"),
+    )
 }
 
 /// Only `global` could say that the backup is off. A restore would lose what the other groups commit meanwhile.
@@ -143,7 +170,11 @@ fn verify_without_global() -> Checked {
     note("", "the backup is switched off, but its objects stay");
     let saved = Vec::from_iter(fleet.buckets.iter().map(Bucket::contents));
     fleet.operator().must("backup off --yes")?;
-    fleet.buckets.iter().zip(&saved).for_each(|(bucket, contents)| bucket.reset_to(contents));
+    fleet
+        .buckets
+        .iter()
+        .zip(&saved)
+        .for_each(|(bucket, contents)| bucket.reset_to(contents));
 
     note("us-1", "dies with the only replica of global");
     fleet.servers[0].machine.halt();

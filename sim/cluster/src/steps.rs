@@ -37,13 +37,25 @@ struct Progress {
 /// number of steps that it has taken.
 pub fn follow(command: &Running, fatal: Option<usize>) -> usize {
     let process = command.process;
-    WATCHED.lock().insert(process, Progress { count: 0, last: String::new(), fatal });
+    WATCHED.lock().insert(
+        process,
+        Progress {
+            count: 0,
+            last: String::new(),
+            fatal,
+        },
+    );
 
     let until = kernel::now() + HANG;
     let mut waits = 0;
     while process.ending().is_none() && kernel::now() < until {
         sleep(POLL_INTERVAL);
-        let announced = process.output().stderr.lines().filter(|line| line.starts_with(WAIT)).count();
+        let announced = process
+            .output()
+            .stderr
+            .lines()
+            .filter(|line| line.starts_with(WAIT))
+            .count();
         if announced > std::mem::replace(&mut waits, announced) {
             observe(process, WAIT);
         }
@@ -54,7 +66,10 @@ pub fn follow(command: &Running, fatal: Option<usize>) -> usize {
 /// Counts the event `what` if it begins a new step of a followed command, and kills the command at its fatal step.
 pub fn observe(process: Process, what: &str) {
     let mut watched = WATCHED.lock();
-    let Some(progress) = watched.get_mut(&process).filter(|progress| what == REQUEST || what != progress.last) else {
+    let Some(progress) = watched
+        .get_mut(&process)
+        .filter(|progress| what == REQUEST || what != progress.last)
+    else {
         return;
     };
     progress.last = what.into();

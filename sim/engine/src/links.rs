@@ -10,7 +10,9 @@ pub struct FifoLinks<E> {
 
 impl<E> Default for FifoLinks<E> {
     fn default() -> Self {
-        FifoLinks { last_arrival: BTreeMap::new() }
+        FifoLinks {
+            last_arrival: BTreeMap::new(),
+        }
     }
 }
 

@@ -11,7 +11,10 @@ pub struct EventQueue<E> {
 
 impl<E> Default for EventQueue<E> {
     fn default() -> Self {
-        EventQueue { heap: BinaryHeap::new(), pushed: 0 }
+        EventQueue {
+            heap: BinaryHeap::new(),
+            pushed: 0,
+        }
     }
 }
 
@@ -19,7 +22,11 @@ impl<E> EventQueue<E> {
     /// Schedules an event for the time `at`.
     pub fn push(&mut self, at: u64, event: E) {
         self.pushed += 1;
-        self.heap.push(Scheduled { at, number: self.pushed, event });
+        self.heap.push(Scheduled {
+            at,
+            number: self.pushed,
+            event,
+        });
     }
 
     /// Removes the earliest event and returns it with its time.
@@ -29,7 +36,11 @@ impl<E> EventQueue<E> {
 
     /// Like [`EventQueue::pop`], but leaves events that are due after `deadline`.
     pub fn pop_until(&mut self, deadline: u64) -> Option<(u64, E)> {
-        if self.heap.peek()?.at <= deadline { self.pop() } else { None }
+        if self.heap.peek()?.at <= deadline {
+            self.pop()
+        } else {
+            None
+        }
     }
 
     /// The number of events ever scheduled.

@@ -17,7 +17,10 @@ impl Rnd {
     }
 
     /// A uniform 64-bit number.
-    #[allow(clippy::should_implement_trait, reason = "the stream never ends, so there is no `None`")]
+    #[allow(
+        clippy::should_implement_trait,
+        reason = "the stream never ends, so there is no `None`"
+    )]
     pub fn next(&mut self) -> u64 {
         self.0.next_u64()
     }

@@ -9,5 +9,6 @@ static START: LazyLock<World> = LazyLock::new(|| World::new(None).unwrap());
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let mut world = START.clone();
-    data.split(|byte| *byte == b'~').for_each(|request| world.send(request).unwrap());
+    data.split(|byte| *byte == b'~')
+        .for_each(|request| world.send(request).unwrap());
 });

@@ -50,14 +50,22 @@ pub struct Contents(InMemory);
 impl Bucket {
     /// Makes the empty bucket `s3://NAME`.
     pub fn create(name: &str, region: usize) -> Bucket {
-        let bucket = Bucket(Arc::new(Mutex::new(State { region, objects: Arc::default(), outages: 0 })));
+        let bucket = Bucket(Arc::new(Mutex::new(State {
+            region,
+            objects: Arc::default(),
+            outages: 0,
+        })));
         BUCKETS.lock().insert(name.into(), bucket.clone());
         bucket
     }
 
     /// Begins or ends an outage. Several may overlap.
     pub fn count_outage(&self, begins: bool) {
-        if begins { self.0.lock().outages += 1 } else { self.0.lock().outages -= 1 }
+        if begins {
+            self.0.lock().outages += 1
+        } else {
+            self.0.lock().outages -= 1
+        }
     }
 
     /// A copy of the bucket's objects.
@@ -105,12 +113,17 @@ impl Bucket {
 
 /// Completes an operation of the in-memory store without a runtime.
 fn at_once<T>(work: impl Future<Output = Result<T>>) -> T {
-    work.now_or_never().and_then(Result::ok).expect("a store in memory neither waits nor fails")
+    work.now_or_never()
+        .and_then(Result::ok)
+        .expect("a store in memory neither waits nor fails")
 }
 
 /// A client of the bucket `name` for the caller's machine. A missing bucket shows only at the first request.
 pub(crate) fn open(name: &str) -> Arc<dyn ObjectStore> {
-    Arc::new(Client { name: name.into(), machine: Machine::current() })
+    Arc::new(Client {
+        name: name.into(),
+        machine: Machine::current(),
+    })
 }
 
 /// One machine's client of a bucket. The machine's region and faults decide how its requests fare.
@@ -124,8 +137,15 @@ impl Client {
     /// Simulates one network trip, of a request or of a response: waits for its delay, and applies the present faults.
     /// Returns the bucket's objects if the message arrives.
     async fn travel(&self) -> Result<Arc<InMemory>> {
-        let failure = |why: &str| Error::Generic { store: "S3", source: why.into() };
-        let bucket = BUCKETS.lock().get(&*self.name).cloned().ok_or_else(|| failure("NoSuchBucket"))?;
+        let failure = |why: &str| Error::Generic {
+            store: "S3",
+            source: why.into(),
+        };
+        let bucket = BUCKETS
+            .lock()
+            .get(&*self.name)
+            .cloned()
+            .ok_or_else(|| failure("NoSuchBucket"))?;
         let machine = self.machine.state(|machine| machine.clone());
         let line = || network::line(machine.region, bucket.0.lock().region, |line| *line);
         sleep(kernel::jittered(line().delay + SERVICE_TIME)).await;
@@ -135,7 +155,10 @@ impl Client {
             return Err(failure("the connection has timed out"));
         }
         if machine.is_denied {
-            return Err(Error::PermissionDenied { path: self.name.to_string(), source: "ExpiredToken".into() });
+            return Err(Error::PermissionDenied {
+                path: self.name.to_string(),
+                source: "ExpiredToken".into(),
+            });
         }
         while line().are_buckets_stalled {
             sleep(CONNECT_TIMEOUT).await;
@@ -176,7 +199,9 @@ impl ObjectStore for Client {
 
     fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
         let client = self.clone();
-        async move { Ok(client.travel().await?.delete_stream(locations)) }.try_flatten_stream().boxed()
+        async move { Ok(client.travel().await?.delete_stream(locations)) }
+            .try_flatten_stream()
+            .boxed()
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {

@@ -50,7 +50,10 @@ impl Coroutine {
             YIELDER.set(yielder);
             body();
         });
-        Coroutine { inner: ManuallyDrop::new(inner), thread_pointer: new_thread_storage() }
+        Coroutine {
+            inner: ManuallyDrop::new(inner),
+            thread_pointer: new_thread_storage(),
+        }
     }
 
     /// Runs the coroutine until it suspends or ends. Not inlined, so that no address of a thread-local variable is
@@ -74,7 +77,9 @@ impl Coroutine {
 /// Suspends the calling coroutine, and returns to the scheduler.
 pub fn suspend() {
     // SAFETY: the yielder lives on this coroutine's stack until its body ends.
-    unsafe { YIELDER.get().as_ref() }.expect("only a simulated thread waits").suspend(());
+    unsafe { YIELDER.get().as_ref() }
+        .expect("only a simulated thread waits")
+        .suspend(());
 }
 
 /// Starts a donor thread, waits for its exit, and returns its thread pointer.
@@ -104,7 +109,15 @@ fn new_thread_storage() -> usize {
         assert_eq!(error, 0, "cannot start a thread: check `ulimit -u`");
 
         while IS_RUNNING.load(Ordering::SeqCst) == 1 {
-            real::syscall(libc::SYS_futex, IS_RUNNING.as_ptr() as usize, libc::FUTEX_WAIT as usize, 1, 0, 0, 0);
+            real::syscall(
+                libc::SYS_futex,
+                IS_RUNNING.as_ptr() as usize,
+                libc::FUTEX_WAIT as usize,
+                1,
+                0,
+                0,
+                0,
+            );
         }
     }
     THREAD_POINTER.load(Ordering::SeqCst)

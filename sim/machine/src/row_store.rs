@@ -39,11 +39,21 @@ pub fn open(folder: &Path, wanted: &[String]) -> Result<Arc<dyn RowStore>> {
     for entry in fs::read_dir(folder).map_err(failed)?.flatten() {
         if let Some(name) = entry.file_name().to_string_lossy().strip_suffix(FAMILY_SUFFIX) {
             let rows = postcard::from_bytes(&fs::read(entry.path()).map_err(failed)?).map_err(failed)?;
-            families.insert(name.to_owned(), Table { file: entry.path(), rows: Arc::new(Mutex::new(Arc::new(rows))) });
+            families.insert(
+                name.to_owned(),
+                Table {
+                    file: entry.path(),
+                    rows: Arc::new(Mutex::new(Arc::new(rows))),
+                },
+            );
         }
     }
 
-    let database = Database { folder: folder.into(), families: Mutex::new(families), snapshots: Arc::default() };
+    let database = Database {
+        folder: folder.into(),
+        families: Mutex::new(families),
+        snapshots: Arc::default(),
+    };
     for name in wanted.iter().filter(|name| database.family(name).is_none()) {
         database.create_family(name)?;
     }
@@ -70,17 +80,27 @@ impl RowStore for Database {
     }
 
     fn family(&self, name: &str) -> Option<Arc<dyn Family<'_> + '_>> {
-        Some(Arc::new(Handle { database: self, table: self.families.lock().get(name)?.clone() }))
+        Some(Arc::new(Handle {
+            database: self,
+            table: self.families.lock().get(name)?.clone(),
+        }))
     }
 
     fn create_family(&self, name: &str) -> Result<()> {
-        let table = Table { file: self.folder.join(format!("{name}{FAMILY_SUFFIX}")), rows: Arc::default() };
+        let table = Table {
+            file: self.folder.join(format!("{name}{FAMILY_SUFFIX}")),
+            rows: Arc::default(),
+        };
         self.families.lock().insert(name.into(), table.clone());
         table.save()
     }
 
     fn drop_family(&self, name: &str) -> Result<()> {
-        let table = self.families.lock().remove(name).ok_or_else(|| failed(format!("no column family {name}")))?;
+        let table = self
+            .families
+            .lock()
+            .remove(name)
+            .ok_or_else(|| failed(format!("no column family {name}")))?;
         fs::remove_file(table.file).map_err(failed)
     }
 
@@ -122,7 +142,10 @@ struct Handle<'s> {
 
 impl Handle<'_> {
     fn view(&self) -> View {
-        View { rows: self.table.rows.lock().clone(), _counted: self.database.snapshots.clone() }
+        View {
+            rows: self.table.rows.lock().clone(),
+            _counted: self.database.snapshots.clone(),
+        }
     }
 }
 
@@ -183,7 +206,9 @@ impl Rows for View {
     }
 
     fn scan(&self, prefix: &[u8], start: &[u8], limit: usize) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        let rows = self.rows.range::<[u8], _>((Bound::Included(start.max(prefix)), Bound::Unbounded));
+        let rows = self
+            .rows
+            .range::<[u8], _>((Bound::Included(start.max(prefix)), Bound::Unbounded));
         let wanted = rows.take_while(|(key, _)| key.starts_with(prefix)).take(limit);
         Ok(wanted.map(|(key, value)| (key.to_vec(), value.to_vec())).collect())
     }

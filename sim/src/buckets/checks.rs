@@ -22,15 +22,22 @@ impl World {
         for group in GROUPS {
             // A group's policy is owed only once the group has applied it to all extents. Blobs that only history
             // refers to get it in a later pass (`applies_policy`).
-            let policy =
-                self.groups.status(group)?.policy.filter(|policy| policy.unscanned.is_none()).unwrap_or_default();
+            let policy = self
+                .groups
+                .status(group)?
+                .policy
+                .filter(|policy| policy.unscanned.is_none())
+                .unwrap_or_default();
             let present = live([self.groups.store(group)])?;
             let history = self.groups.read(group, &ReadOp::History)?;
             let covers_past = matches!(history, ReadAnswer::History(status) if !status.recorder.applies_policy);
             for (ino, blob, places) in held(self.groups.store(group))? {
                 let is_present = present.contains(&(ino, blob.id));
-                let own =
-                    self.files.iter().filter(|file| is_present && file.node.ino == ino).flat_map(|file| &file.regions);
+                let own = self
+                    .files
+                    .iter()
+                    .filter(|file| is_present && file.node.ino == ino)
+                    .flat_map(|file| &file.regions);
                 let of_group = policy.regions.iter().filter(|_| is_present || covers_past);
                 let is_wanted = |region: &&u16| places.wanted().any(|wanted| wanted == **region);
                 if let Some(region) = of_group.chain(own).find(|region| !is_wanted(region)) {
@@ -42,13 +49,19 @@ impl World {
                 self.check_places(group, blob.id, &places)?;
             }
         }
-        self.mirror.stores.iter().try_for_each(|store| self.check_stored(store, "the mirror"))?;
+        self.mirror
+            .stores
+            .iter()
+            .try_for_each(|store| self.check_stored(store, "the mirror"))?;
         self.check_given_up()
     }
 
     pub(super) fn check_stored(&self, store: &MemStore, whose: &str) -> Checked {
         match held(store)?.iter().find(|(_, blob, _)| !self.is_stored(blob.id)) {
-            Some((ino, blob, _)) => Err(format!("file {ino} of {whose} refers to {}, which no bucket has", blob.id)),
+            Some((ino, blob, _)) => Err(format!(
+                "file {ino} of {whose} refers to {}, which no bucket has",
+                blob.id
+            )),
             None => Ok(()),
         }
     }
@@ -62,10 +75,15 @@ impl World {
             return Err(format!("{blob} of group {group} has left its last bucket"));
         }
         if let Some(region) = places.stored.iter().find(|region| !may_count(**region)) {
-            return Err(format!("group {group} records {blob} as stored in region {region}, which lacks it"));
+            return Err(format!(
+                "group {group} records {blob} as stored in region {region}, which lacks it"
+            ));
         }
-        let counted =
-            if self.has(BucketBug::RiskCountsPending) { places.wanted().collect() } else { places.stored.clone() };
+        let counted = if self.has(BucketBug::RiskCountsPending) {
+            places.wanted().collect()
+        } else {
+            places.stored.clone()
+        };
         for lost in REGIONS {
             let is_at_risk = counted.iter().all(|region| *region == lost);
             if !is_at_risk && !REGIONS.into_iter().any(|other| other != lost && may_count(other)) {
@@ -77,8 +95,14 @@ impl World {
 
     /// Checks that all background work has finished, long after the last update and fault.
     pub(super) fn check_end(&self) -> Checked {
-        let stores = GROUPS.into_iter().map(|group| (group, self.groups.store(group))).collect();
-        if let Some(violation) = metadata::check::check(&stores).map_err(|error| error.to_string())?.first() {
+        let stores = GROUPS
+            .into_iter()
+            .map(|group| (group, self.groups.store(group)))
+            .collect();
+        if let Some(violation) = metadata::check::check(&stores)
+            .map_err(|error| error.to_string())?
+            .first()
+        {
             return Err(violation.to_string());
         }
         let usage = [self.usage(GROUPS[0])?, self.usage(GROUPS[1])?];
@@ -87,20 +111,33 @@ impl World {
                 return Err(format!("group {group} keeps past rows after history was switched off"));
             }
             let status = self.groups.status(group)?;
-            if status.backlogs.iter().any(|(_, backlog)| backlog.pending() + backlog.bytes > 0) {
+            if status
+                .backlogs
+                .iter()
+                .any(|(_, backlog)| backlog.pending() + backlog.bytes > 0)
+            {
                 return Err(format!("group {group} never completes its copies: {status:?}"));
             }
             for (_, blob, places) in held(self.groups.store(group))? {
-                if let Some(region) = places.wanted().find(|region| !self.objects.contains(&(*region, blob.id))) {
+                if let Some(region) = places
+                    .wanted()
+                    .find(|region| !self.objects.contains(&(*region, blob.id)))
+                {
                     return Err(format!("region {region} never gets {} of group {group}", blob.id));
                 }
             }
             let marked =
                 compaction::candidates(self.groups.store(group), InodeId(0)).map_err(|error| error.to_string())?;
             if let Some(file) = marked.files.iter().find(|file| file.candidate.wear != Wear::default()) {
-                return Err(format!("file {} of group {group} stays marked for compaction", file.ino));
+                return Err(format!(
+                    "file {} of group {group} stays marked for compaction",
+                    file.ino
+                ));
             }
-            if let Some(blob) = garbage.iter().find(|blob| usage.iter().all(|(used, _)| !used.contains(blob))) {
+            if let Some(blob) = garbage
+                .iter()
+                .find(|blob| usage.iter().all(|(used, _)| !used.contains(blob)))
+            {
                 return Err(format!("{blob} of group {group} is never collected"));
             }
         }

@@ -33,8 +33,14 @@ pub struct Collector {
 
 impl Default for Collector {
     fn default() -> Collector {
-        let times = CollectorTimes { grace: GRACE, ..CollectorTimes::default() };
-        Collector { schedules: GROUPS.map(|_| GarbageSchedule::new(times)), last_used: BTreeMap::new() }
+        let times = CollectorTimes {
+            grace: GRACE,
+            ..CollectorTimes::default()
+        };
+        Collector {
+            schedules: GROUPS.map(|_| GarbageSchedule::new(times)),
+            last_used: BTreeMap::new(),
+        }
     }
 }
 
@@ -43,14 +49,22 @@ impl World {
     /// lag, which lengthens the grace period.
     pub(super) fn collect(&mut self, home: GroupId, lag_ns: u64, view: &ClusterView) -> Checked {
         let (now, number) = (Duration::from_nanos(self.now), usize::from(home.0));
-        self.collector.last_used.extend(held(self.groups.store(home))?.into_iter().map(|(_, blob, _)| (blob.id, now)));
+        self.collector.last_used.extend(
+            held(self.groups.store(home))?
+                .into_iter()
+                .map(|(_, blob, _)| (blob.id, now)),
+        );
         let (schedule, store) = (&mut self.collector.schedules[number], self.groups.store(home));
         let mut listing = schedule.begin_listing(garbage_last(store).map_err(|error| error.to_string())?, now);
         while let Some(PageRequest { doubtful, after, limit }) = listing.next_page() {
             let page = numbered_garbage(store, doubtful, after, limit).map_err(|error| error.to_string())?;
             schedule.add_page(&mut listing, page, now);
         }
-        for batch in schedule.due(listing, now, Duration::from_nanos(lag_ns)).blobs.chunks(BATCH_BLOBS_MAX) {
+        for batch in schedule
+            .due(listing, now, Duration::from_nanos(lag_ns))
+            .blobs
+            .chunks(BATCH_BLOBS_MAX)
+        {
             let deleted = self.delete_free(home, batch, view)?;
             self.collector.schedules[number].attempted(batch, &deleted, now);
             if !deleted.gone.is_empty() {
@@ -67,12 +81,19 @@ impl World {
         let imbalance = AtomicU64::new(0);
         // No decision is made while a region is lost, so the blobs are tried again later.
         let Some(mut decision) = Decision::new(view.clone(), Some(home), blobs, &imbalance) else {
-            return Ok(Deleted { again: true, ..Deleted::default() });
+            return Ok(Deleted {
+                again: true,
+                ..Deleted::default()
+            });
         };
         loop {
             match decision.step() {
                 Step::Ask(request) => decision.answer(self.serve(home, request)?),
-                Step::Done(Verdict::Delete { free, handed_over, epoch }) => {
+                Step::Done(Verdict::Delete {
+                    free,
+                    handed_over,
+                    epoch,
+                }) => {
                     self.check_grace(&free)?;
                     let mut deleted = self.delete_fenced(free, epoch);
                     // Another group lists these as garbage too and will delete them, so this group only drops them.
@@ -87,8 +108,15 @@ impl World {
     /// Readers may use a blob for the grace period after its last reference, in whichever group that was.
     fn check_grace(&self, free: &[BlobId]) -> Checked {
         let now = Duration::from_nanos(self.now);
-        match free.iter().find(|blob| self.collector.last_used.get(blob).is_some_and(|used| now - *used < GRACE)) {
-            Some(blob) => Err(format!("{blob} is freed within the grace period after its last reference")),
+        match free.iter().find(|blob| {
+            self.collector
+                .last_used
+                .get(blob)
+                .is_some_and(|used| now - *used < GRACE)
+        }) {
+            Some(blob) => Err(format!(
+                "{blob} is freed within the grace period after its last reference"
+            )),
             None => Ok(()),
         }
     }
@@ -97,7 +125,11 @@ impl World {
         match request {
             Request::Groups => Ok(Answer::Groups(GROUPS.into())),
             Request::Usage { group, blobs } => match self.groups.read(group, &ReadOp::BlobsInUse { blobs })? {
-                ReadAnswer::BlobsInUse { mut used, mut garbage, moves } => {
+                ReadAnswer::BlobsInUse {
+                    mut used,
+                    mut garbage,
+                    moves,
+                } => {
                     if group != home && self.has(BucketBug::CollectAlone) {
                         used.clear();
                     }
@@ -116,12 +148,18 @@ impl World {
 
     fn log_collected(&mut self, home: GroupId, blobs: Vec<BlobId>) -> Checked {
         let outcome = self.groups.submit(&FsOp::Collected { home, blobs })?;
-        outcome.map(drop).map_err(|error| format!("group {home} rejected the collector's update: {error:?}"))
+        outcome
+            .map(drop)
+            .map_err(|error| format!("group {home} rejected the collector's update: {error:?}"))
     }
 
     /// The buckets' part: they delete only while all are reachable, and none has a later epoch.
     fn delete_fenced(&mut self, free: Vec<BlobId>, epoch: u64) -> Deleted {
-        let failed = |problem: &str| Deleted { gone: Vec::new(), problem: Some(problem.into()), again: true };
+        let failed = |problem: &str| Deleted {
+            gone: Vec::new(),
+            problem: Some(problem.into()),
+            again: true,
+        };
         if free.is_empty() {
             return Deleted::default();
         }
@@ -134,6 +172,10 @@ impl World {
         }
         self.objects.retain(|(_, blob)| !free.contains(blob));
         self.coverage.collected += free.len() as u64;
-        Deleted { gone: free, problem: None, again: false }
+        Deleted {
+            gone: free,
+            problem: None,
+            again: false,
+        }
     }
 }

@@ -33,25 +33,51 @@ impl World {
             if !is_wanted {
                 continue;
             }
-            let node = NodeRef { ino: file.ino, kind: FileKind::File, home };
-            let Some(layout) = self.layout(node)?.filter(|layout| !layout.is_busy) else { continue };
-            let regions = Regions { local: *self.rnd.pick(&REGIONS), writer: None, is_in_use: &|_| true, sync: 0 };
+            let node = NodeRef {
+                ino: file.ino,
+                kind: FileKind::File,
+                home,
+            };
+            let Some(layout) = self.layout(node)?.filter(|layout| !layout.is_busy) else {
+                continue;
+            };
+            let regions = Regions {
+                local: *self.rnd.pick(&REGIONS),
+                writer: None,
+                is_in_use: &|_| true,
+                sync: 0,
+            };
             for batch in plan(&layout, Scope::All, regions) {
                 self.upload_batch(node, &batch);
             }
             let files = vec![(file.ino, file.candidate.wear)];
-            self.groups.submit(&FsOp::Compacted { home, files })?.map_err(|error| format!("{error:?}"))?;
+            self.groups
+                .submit(&FsOp::Compacted { home, files })?
+                .map_err(|error| format!("{error:?}"))?;
         }
         Ok(())
     }
 
     fn upload_batch(&mut self, node: NodeRef, batch: &Batch) {
         self.blobs_written += 1;
-        let id = BlobId { origin: batch.origin, writer: 1, sequence: self.blobs_written };
-        let bytes = batch.pieces.iter().flat_map(|piece| self.bytes_of(&piece.source, piece.len)).collect();
+        let id = BlobId {
+            origin: batch.origin,
+            writer: 1,
+            sequence: self.blobs_written,
+        };
+        let bytes = batch
+            .pieces
+            .iter()
+            .flat_map(|piece| self.bytes_of(&piece.source, piece.len))
+            .collect();
         self.rewritten.insert(id, bytes);
         let mut rewrite = batch.rewrite(node, BlobRef::new(id, batch.bytes() as u32, 1));
-        let reached: Vec<u16> = batch.places.iter().copied().filter(|region| self.is_there(*region)).collect();
+        let reached: Vec<u16> = batch
+            .places
+            .iter()
+            .copied()
+            .filter(|region| self.is_there(*region))
+            .collect();
         self.objects.extend(reached.iter().map(|region| (*region, id)));
         if !self.has(BucketBug::RewriteBeforeCopies) {
             // Name only the regions that were reached. The group must notice by itself that others are missing.
@@ -89,19 +115,29 @@ impl World {
             .iter()
             .any(|(_, blob, places)| blob.id == id && !places.pending.is_empty())
         {
-            return Err(format!("file {} refers to {id} before all regions of its policies have that", node.ino));
+            return Err(format!(
+                "file {} refers to {id} before all regions of its policies have that",
+                node.ino
+            ));
         }
         // The file was one inline piece (a tail). A restore of an earlier moment may show this blob in its place.
         if let Some(history) = self.history.as_mut().filter(|_| is_one_tail && bytes > 0) {
             history.folds.insert((node.ino, id), self.groups.moment);
         }
-        *(if bytes > 0 { &mut self.coverage.rewrites } else { &mut self.coverage.discarded }) += 1;
+        *(if bytes > 0 {
+            &mut self.coverage.rewrites
+        } else {
+            &mut self.coverage.discarded
+        }) += 1;
         Ok(())
     }
 
     /// `None` if the file is not in that group.
     fn layout(&self, node: NodeRef) -> Checked<Option<Layout>> {
-        let op = ReadOp::Layout { ino: node.ino, offset: 0 };
+        let op = ReadOp::Layout {
+            ino: node.ino,
+            offset: 0,
+        };
         match metadata::read::answer::read(self.groups.store(node.home), node.home, &op)
             .map_err(|error| error.to_string())?
         {
@@ -113,7 +149,9 @@ impl World {
     /// Each byte of a file that is not in a hole, with its offset.
     fn content(&self, node: NodeRef) -> Checked<Vec<(u64, Byte)>> {
         let pieces = self.layout(node)?.into_iter().flat_map(|layout| layout.pieces);
-        Ok(pieces.flat_map(|piece| (piece.offset..).zip(self.bytes_of(&piece.source, piece.len))).collect())
+        Ok(pieces
+            .flat_map(|piece| (piece.offset..).zip(self.bytes_of(&piece.source, piece.len)))
+            .collect())
     }
 
     fn bytes_of(&self, source: &Source, len: u64) -> Vec<Byte> {

@@ -62,14 +62,22 @@ pub struct Failover {
 
 impl World {
     pub(super) fn fail_over(&mut self, step: Step) -> Checked {
-        let epoch = if self.has(BucketBug::ReuseEpoch) { 1 } else { self.failover.epoch + 1 };
+        let epoch = if self.has(BucketBug::ReuseEpoch) {
+            1
+        } else {
+            self.failover.epoch + 1
+        };
         match step {
             // The mirror has nothing before the first round.
             Step::Cut if self.mirror.stores.is_empty() => return self.repeat(step),
             Step::Cut => self.failover.is_cut = true,
             Step::Fence if !REGIONS.iter().any(|region| self.is_there(*region)) => return self.repeat(step),
             Step::Fence => {
-                for region in REGIONS.into_iter().filter(|region| self.is_there(*region)).collect::<Vec<_>>() {
+                for region in REGIONS
+                    .into_iter()
+                    .filter(|region| self.is_there(*region))
+                    .collect::<Vec<_>>()
+                {
                     self.failover.bucket_epochs[usize::from(region)] = epoch;
                 }
             }
@@ -91,7 +99,9 @@ impl World {
         if self.has(BucketBug::ForceBeforeFence) {
             steps.swap(1, 2);
         }
-        let Some(next) = steps.into_iter().skip_while(|other| *other != step).nth(1) else { return };
+        let Some(next) = steps.into_iter().skip_while(|other| *other != step).nth(1) else {
+            return;
+        };
         let delay = match next {
             Step::Cut if self.now > LAST_BEGIN_NS => return,
             Step::Return => self.rnd.range(50, 90),
@@ -105,17 +115,29 @@ impl World {
     /// The groups go on from the mirror's states.
     fn force(&mut self) -> Checked {
         let (groups, collector) = (self.groups.clone(), std::mem::take(&mut self.collector));
-        let view = ClusterView { has_lost_region: false, ..self.collector_view() };
+        let view = ClusterView {
+            has_lost_region: false,
+            ..self.collector_view()
+        };
         let files = std::mem::replace(&mut self.files, self.mirror.files.clone());
-        self.failover.given_up = Some(GivenUp { groups, files, collector, view });
+        self.failover.given_up = Some(GivenUp {
+            groups,
+            files,
+            collector,
+            view,
+        });
         self.failover.is_cut = false;
         self.groups.stores.clone_from(&self.mirror.stores);
         // The lost updates may have recorded that a bucket lacks an object. The mirror's states do not know of that, so
         // the checks must count such losses as unnoticed again.
         for group in GROUPS {
             for (_, blob, places) in held(self.groups.store(group))? {
-                let lacking = places.stored.iter().filter(|region| !self.objects.contains(&(**region, blob.id)));
-                self.unnoticed.extend(lacking.flat_map(|&region| GROUPS.map(|any| (any, region, blob.id))));
+                let lacking = places
+                    .stored
+                    .iter()
+                    .filter(|region| !self.objects.contains(&(**region, blob.id)));
+                self.unnoticed
+                    .extend(lacking.flat_map(|&region| GROUPS.map(|any| (any, region, blob.id))));
             }
         }
         // Reports that are under way go to the old primaries.
@@ -128,7 +150,9 @@ impl World {
 
     /// The users and the collector of the region that was given up go on.
     pub(super) fn run_given_up(&mut self) -> Checked {
-        let Some(mut region) = self.failover.given_up.take() else { return Ok(()) };
+        let Some(mut region) = self.failover.given_up.take() else {
+            return Ok(());
+        };
         self.within(2 * SECOND, Event::GivenUp);
         region.groups.now = self.now.max(region.groups.now);
         self.swap_sides(&mut region);
@@ -161,7 +185,11 @@ impl World {
 
     /// True if a bucket has a later epoch than `known`.
     pub(super) fn is_fenced(&self, known: u64) -> bool {
-        let asked = if self.has(BucketBug::ReadOneEpoch) { 1 } else { REGIONS.len() };
+        let asked = if self.has(BucketBug::ReadOneEpoch) {
+            1
+        } else {
+            REGIONS.len()
+        };
         self.failover.bucket_epochs[..asked].iter().any(|epoch| *epoch > known)
     }
 

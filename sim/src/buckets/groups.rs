@@ -47,7 +47,15 @@ pub fn held(store: &MemStore) -> Checked<Vec<(InodeId, BlobRef, Places)>> {
         }
         Ok(())
     };
-    survey(store, Survey { blobs: true, ..Survey::default() }, &mut see).map_err(text)?;
+    survey(
+        store,
+        Survey {
+            blobs: true,
+            ..Survey::default()
+        },
+        &mut see,
+    )
+    .map_err(text)?;
     Ok(all)
 }
 
@@ -55,25 +63,50 @@ pub fn held(store: &MemStore) -> Checked<Vec<(InodeId, BlobRef, Places)>> {
 pub fn live<'s>(stores: impl IntoIterator<Item = &'s MemStore>) -> Checked<BTreeSet<(InodeId, BlobId)>> {
     let mut all = BTreeSet::new();
     let mut see = |fact| {
-        if let ScanFact::Piece { ino, source: Source::Blob(range), .. } = fact {
+        if let ScanFact::Piece {
+            ino,
+            source: Source::Blob(range),
+            ..
+        } = fact
+        {
             all.insert((ino, range.blob.id));
         }
         Ok(())
     };
     for store in stores {
-        survey(store, Survey { changed_since: Some(TimeNs(0)), ..Survey::default() }, &mut see).map_err(text)?;
+        survey(
+            store,
+            Survey {
+                changed_since: Some(TimeNs(0)),
+                ..Survey::default()
+            },
+            &mut see,
+        )
+        .map_err(text)?;
     }
     Ok(all)
 }
 
 impl Groups {
     pub fn new(step_rows: usize) -> Checked<Groups> {
-        let mut groups = Groups { stores: Vec::new(), now: 0, moment: Moment::ZERO, step_rows, sequence: 0 };
+        let mut groups = Groups {
+            stores: Vec::new(),
+            now: 0,
+            moment: Moment::ZERO,
+            step_rows,
+            sequence: 0,
+        };
         for group in GROUPS {
             let mut store = MemStore::new();
             let mut overlay = Overlay::new(&store).map_err(text)?;
-            let first =
-                Genesis { inline_bytes_max: 10, uid: 0, gid: 0, mode: 0o755, time: TimeNs(0), is_encrypted: false };
+            let first = Genesis {
+                inline_bytes_max: 10,
+                uid: 0,
+                gid: 0,
+                mode: 0o755,
+                time: TimeNs(0),
+                is_encrypted: false,
+            };
             genesis(&mut overlay, group, &first).map_err(text)?;
             store.apply(overlay.into_writes());
             groups.stores.push(store);
@@ -106,7 +139,10 @@ impl Groups {
     pub fn submit(&mut self, op: &FsOp) -> Checked<Outcome> {
         (self.sequence, self.now) = (self.sequence + 1, self.now + 1);
         let command = Command {
-            id: CommandId { session: SESSION, sequence: self.sequence },
+            id: CommandId {
+                session: SESSION,
+                sequence: self.sequence,
+            },
             acknowledged_below: 0,
             clock: VectorClock::new(),
             destinations: op.destinations(),
@@ -124,7 +160,9 @@ impl Groups {
     }
 
     pub fn read(&self, group: GroupId, op: &ReadOp) -> Checked<ReadAnswer> {
-        read(self.store(group), group, op).map_err(text)?.map_err(|error| format!("{op:?} was refused: {error:?}"))
+        read(self.store(group), group, op)
+            .map_err(text)?
+            .map_err(|error| format!("{op:?} was refused: {error:?}"))
     }
 
     pub fn status(&self, group: GroupId) -> Checked<CopyStatus> {

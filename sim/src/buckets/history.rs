@@ -46,19 +46,30 @@ impl World {
         self.distribute()?;
         self.beat()?;
         self.change(CatalogChange::Complete)?;
-        if self.rnd.chance(700) { self.change(CatalogChange::SetBackup(true)) } else { Ok(()) }
+        if self.rnd.chance(700) {
+            self.change(CatalogChange::SetBackup(true))
+        } else {
+            Ok(())
+        }
     }
 
     /// Ends a moment. After the last update, history is switched off.
     pub(super) fn step_history(&mut self) -> Checked {
-        let Some(mut past) = self.history.take() else { return Ok(()) };
+        let Some(mut past) = self.history.take() else {
+            return Ok(());
+        };
         let closed = self.groups.moment;
         past.states.insert(closed, live(&self.groups.stores)?);
         self.beat()?;
         if self.is_busy() {
             let name = self.rnd.below(SNAPSHOT_NAMES).to_string();
             match self.rnd.below(12) {
-                0 => self.change(CatalogChange::Snapshot { name, moment: closed, time: None, lifetime_s: None })?,
+                0 => self.change(CatalogChange::Snapshot {
+                    name,
+                    moment: closed,
+                    time: None,
+                    lifetime_s: None,
+                })?,
                 1 => self.change(CatalogChange::DropSnapshot { name })?,
                 _ => {}
             }
@@ -96,7 +107,12 @@ impl World {
         if self.has(BucketBug::PrunePastHorizon) {
             retention.horizon = self.groups.moment;
         }
-        self.groups.submit(&FsOp::Retain { home: GROUPS[1], retention }).map(drop)
+        self.groups
+            .submit(&FsOp::Retain {
+                home: GROUPS[1],
+                retention,
+            })
+            .map(drop)
     }
 
     /// Begins the next moment in all groups. Each also gets some ticks, on which it prunes expired history, because the
@@ -116,7 +132,10 @@ impl World {
     }
 
     fn back_up(&mut self, past: &mut History, moment: Moment) -> Checked {
-        if backup::status(self.groups.store(GroupId::GLOBAL)).map_err(text)?.is_none() {
+        if backup::status(self.groups.store(GroupId::GLOBAL))
+            .map_err(text)?
+            .is_none()
+        {
             return Ok(());
         }
         // The groups may share a bucket that is full.
@@ -130,7 +149,11 @@ impl World {
                 past.backups.insert(group, (self.groups.store(group).clone(), moment));
             }
             if (is_written || self.has(BucketBug::IgnoreBackupAge)) && self.rnd.chance(900) {
-                self.change(CatalogChange::BackedUp { group, moment, groups: GROUPS.into() })?;
+                self.change(CatalogChange::BackedUp {
+                    group,
+                    moment,
+                    groups: GROUPS.into(),
+                })?;
             }
         }
         Ok(())
@@ -142,8 +165,14 @@ impl World {
         let Some(progress) = progress.filter(|progress| progress.time.is_some() && self.rnd.chance(150)) else {
             return Ok(());
         };
-        let states = past.backups.iter().map(|(group, (store, closed))| (*group, (store, *closed))).collect();
-        let target = Target::choose(&states).map_err(text)?.filter(|target| target.moment >= progress.point);
+        let states = past
+            .backups
+            .iter()
+            .map(|(group, (store, closed))| (*group, (store, *closed)))
+            .collect();
+        let target = Target::choose(&states)
+            .map_err(text)?
+            .filter(|target| target.moment >= progress.point);
         let target = target.ok_or_else(|| format!("the backup does not reach moment {}", progress.point))?;
         let mut restored = BTreeMap::new();
         for (&group, (store, _)) in &past.backups {
@@ -158,7 +187,10 @@ impl World {
         // Ignore the blobs that stand for a tail which was still inline at the restored moment.
         blobs.retain(|blob| past.folds.get(blob).is_none_or(|folded| *folded <= target.moment));
         if blobs != past.states[&target.moment] {
-            return Err(format!("a restore does not have the contents of moment {}", target.moment));
+            return Err(format!(
+                "a restore does not have the contents of moment {}",
+                target.moment
+            ));
         }
         self.coverage.restores += 1;
         Ok(())
@@ -167,7 +199,9 @@ impl World {
     fn check_kept(&self, past: &History, retention: &Retention) -> Checked {
         for (moment, blobs) in past.states.iter().filter(|(moment, _)| retention.keeps(**moment)) {
             if let Some((ino, blob)) = blobs.iter().find(|(_, blob)| !self.is_stored(*blob)) {
-                return Err(format!("at moment {moment} file {ino} refers to {blob}, which no bucket has"));
+                return Err(format!(
+                    "at moment {moment} file {ino} refers to {blob}, which no bucket has"
+                ));
             }
         }
         Ok(())
@@ -177,7 +211,8 @@ impl World {
     fn delete_saved_blobs(&mut self) -> Checked {
         let used: BTreeSet<BlobId> = live(&self.groups.stores)?.into_iter().map(|(_, blob)| blob).collect();
         for (_, saved, _) in held(self.groups.store(GroupId::GLOBAL))? {
-            self.objects.retain(|(_, blob)| *blob != saved.id || used.contains(blob));
+            self.objects
+                .retain(|(_, blob)| *blob != saved.id || used.contains(blob));
         }
         Ok(())
     }

@@ -238,7 +238,9 @@ pub fn run(seed: u64, bug: Option<BucketBug>) -> Result<Coverage, String> {
     // A second generator chooses between a failover, history, and neither. Chances are in thousandths.
     let scenario_rnd = &mut Rnd::new(seed, 1);
     if scenario_rnd.chance(300) {
-        world.queue.push(scenario_rnd.range(10, 60) * SECOND, Event::Failover(Step::Cut));
+        world
+            .queue
+            .push(scenario_rnd.range(10, 60) * SECOND, Event::Failover(Step::Cut));
     } else if scenario_rnd.chance(500) {
         world.start_history()?;
     }
@@ -246,7 +248,9 @@ pub fn run(seed: u64, bug: Option<BucketBug>) -> Result<Coverage, String> {
         world.now = at;
         // Each command advances the groups' clock by a nanosecond, so that clock may be ahead. It must not go back.
         world.groups.now = at.max(world.groups.now);
-        world.handle(event).map_err(|what| format!("at {} ms: {what}", at / MS))?;
+        world
+            .handle(event)
+            .map_err(|what| format!("at {} ms: {what}", at / MS))?;
     }
     world.check_end()?;
     Ok(world.coverage)
@@ -268,7 +272,10 @@ impl World {
     }
 
     fn start_services(&mut self) {
-        for event in [Event::Update, Event::Fault, Event::Round].into_iter().chain(REGIONS.map(Event::Scrub)) {
+        for event in [Event::Update, Event::Fault, Event::Round]
+            .into_iter()
+            .chain(REGIONS.map(Event::Scrub))
+        {
             self.within(5 * SECOND, event);
         }
     }

@@ -28,7 +28,10 @@ use crate::rng::Rnd;
 const REGIONS: [u16; 4] = [0, 1, 2, 3];
 /// The writer's region.
 const LOCAL: u16 = 0;
-const BUCKETS: Buckets<'_> = Buckets { local: LOCAL, are_same: &|one, other| one == other };
+const BUCKETS: Buckets<'_> = Buckets {
+    local: LOCAL,
+    are_same: &|one, other| one == other,
+};
 /// The file's group, and another one whose entries the writer sees.
 const HOME: usize = 0;
 const OTHER: usize = 1;
@@ -97,7 +100,9 @@ pub fn run_surviving(seed: u64, bug: Option<BucketBug>) -> Result<Coverage, Stri
 fn play(mut world: World) -> Checked<Coverage> {
     while let Some((at, event)) = world.queue.pop_until(RUN_NS) {
         (world.now, world.groups.now) = (at, at.max(world.groups.now));
-        world.handle(event).map_err(|what| format!("amid overwrites, at {} ms: {what}", at / MS))?;
+        world
+            .handle(event)
+            .map_err(|what| format!("amid overwrites, at {} ms: {what}", at / MS))?;
     }
     Ok(world.coverage)
 }
@@ -106,7 +111,10 @@ impl World {
     fn new(mut rnd: Rnd, bug: Option<BucketBug>, survives: bool) -> Checked<World> {
         let (regions, sync) = *rnd.pick(&[(&[0, 1][..], 1), (&[0, 1, 2], 1), (&[1], 1), (&[0, 1, 2, 3], 2)]);
         let (regions, sync) = if survives { (&REGIONS[..3], 1) } else { (regions, sync) };
-        let policy = InodePolicy { regions: regions.to_vec(), sync };
+        let policy = InodePolicy {
+            regions: regions.to_vec(),
+            sync,
+        };
         // The possible regions of the voters: `layouts` for the file's group, and `others` for the other group.
         let mut layouts = vec![vec![LOCAL], vec![LOCAL, LOCAL, 3], vec![0, 1, 2]];
         // A policy of one region cannot keep a log from being only in that one.
@@ -118,9 +126,23 @@ impl World {
         let (home, other) = (rnd.pick(&layouts).clone(), rnd.pick(&others).clone());
         let mut groups = Groups::new(1024)?;
         let (name, node) = ("file".into(), NewNode::File);
-        let create = FsOp::Create { parent: ROOT, name, node, mode: 0o644, uid: 0, gid: 0, home: ROOT.home };
-        let Ok(Done::Node { attr, .. }) = groups.submit(&create)? else { return Err(format!("{create:?} failed")) };
-        let set = groups.submit(&FsOp::SetInodeData { node: attr.node(), policy: policy.clone(), from: 0 })?;
+        let create = FsOp::Create {
+            parent: ROOT,
+            name,
+            node,
+            mode: 0o644,
+            uid: 0,
+            gid: 0,
+            home: ROOT.home,
+        };
+        let Ok(Done::Node { attr, .. }) = groups.submit(&create)? else {
+            return Err(format!("{create:?} failed"));
+        };
+        let set = groups.submit(&FsOp::SetInodeData {
+            node: attr.node(),
+            policy: policy.clone(),
+            from: 0,
+        })?;
         set.map_err(|error| format!("the file's policy was refused: {error:?}"))?;
         let mut queue = EventQueue::default();
         queue.push(0, Event::Flush);
@@ -135,7 +157,12 @@ impl World {
             groups,
             file: attr.node(),
             policy,
-            logs: [home, other].map(|voters| Log { voters, len: 0, prefixes: Default::default(), promised: 0 }),
+            logs: [home, other].map(|voters| Log {
+                voters,
+                len: 0,
+                prefixes: Default::default(),
+                promised: 0,
+            }),
             contents: vec![BTreeSet::new()],
             objects: BTreeMap::new(),
             dead: Vec::new(),
@@ -188,7 +215,12 @@ impl World {
     fn append(&mut self, group: usize) {
         let log = &mut self.logs[group];
         log.len += 1;
-        let mut alive: Vec<u16> = log.voters.iter().copied().filter(|region| !self.dead.contains(region)).collect();
+        let mut alive: Vec<u16> = log
+            .voters
+            .iter()
+            .copied()
+            .filter(|region| !self.dead.contains(region))
+            .collect();
         self.rnd.shuffle(&mut alive);
         for region in &alive[..=log.voters.len() / 2] {
             log.prefixes[usize::from(*region)] = log.len;
@@ -200,7 +232,11 @@ impl World {
     }
 
     fn new_blob(&mut self, origin: u16, regions: &[u16]) -> BlobId {
-        let blob = BlobId { origin, writer: 1, sequence: self.objects.len() as u64 + 1 };
+        let blob = BlobId {
+            origin,
+            writer: 1,
+            sequence: self.objects.len() as u64 + 1,
+        };
         self.objects.insert(blob, regions.iter().copied().collect());
         blob
     }
@@ -212,7 +248,10 @@ impl World {
         match self.rnd.below(10) {
             0..2 => {
                 let offset = self.rnd.below(200);
-                self.write(Change::Tail { offset, bytes: vec![1; 8].into() })?;
+                self.write(Change::Tail {
+                    offset,
+                    bytes: vec![1; 8].into(),
+                })?;
             }
             2 => self.fold_tails()?,
             _ => {
@@ -222,7 +261,11 @@ impl World {
                 for region in need.among {
                     self.soon(Event::Put(region, blob));
                 }
-                return if self.bug == Some(BucketBug::CommitBeforeCopies) { self.name(blob) } else { Ok(()) };
+                return if self.bug == Some(BucketBug::CommitBeforeCopies) {
+                    self.name(blob)
+                } else {
+                    Ok(())
+                };
             }
         }
         self.end_flush();
@@ -238,7 +281,10 @@ impl World {
         };
         let is_stored = !self.dead.contains(&region) && !self.rnd.chance(100);
         tally.note(if is_stored { Attempt::Done } else { Attempt::Failed });
-        self.objects.entry(blob).or_default().extend(is_stored.then_some(region));
+        self.objects
+            .entry(blob)
+            .or_default()
+            .extend(is_stored.then_some(region));
         // True: enough regions have the blob. False: too many puts have failed. `None`: it depends on the open puts.
         match tally.verdict() {
             Some(true) => {
@@ -260,30 +306,73 @@ impl World {
     fn name(&mut self, blob: BlobId) -> Checked {
         let source = BlobRange::from(BlobRef::new(blob, BLOB_BYTES, 1));
         let (offset, len) = (self.rnd.below(200), self.rnd.range(1, BLOB_BYTES.into()));
-        self.write(Change::Blob { offset, len, source, fresh: true })
+        self.write(Change::Blob {
+            offset,
+            len,
+            source,
+            fresh: true,
+        })
     }
 
     fn write(&mut self, change: Change) -> Checked {
         let (node, at, changes) = (self.file, WriteAt::Offsets, vec![change]);
-        self.commit(&FsOp::Write { node, at, changes, size_min: 0, mtime: None, kill_privileges: false })
+        self.commit(&FsOp::Write {
+            node,
+            at,
+            changes,
+            size_min: 0,
+            mtime: None,
+            kill_privileges: false,
+        })
     }
 
     fn commit(&mut self, op: &FsOp) -> Checked {
-        self.groups.submit(op)?.map_err(|error| format!("{op:?} was refused: {error:?}"))?;
-        self.contents.push(live([self.groups.store(self.file.home)])?.into_iter().map(|(_, blob)| blob).collect());
+        self.groups
+            .submit(op)?
+            .map_err(|error| format!("{op:?} was refused: {error:?}"))?;
+        self.contents.push(
+            live([self.groups.store(self.file.home)])?
+                .into_iter()
+                .map(|(_, blob)| blob)
+                .collect(),
+        );
         self.append(HOME);
         Ok(())
     }
 
     fn fold_tails(&mut self) -> Checked {
-        let answer = self.groups.read(self.file.home, &ReadOp::Layout { ino: self.file.ino, offset: 0 })?;
-        let ReadAnswer::Layout(layout) = answer else { return Err(format!("unexpected reply to Layout: {answer:?}")) };
-        let sync = if self.bug == Some(BucketBug::FoldIgnoresSync) { 0 } else { self.policy.sync };
+        let answer = self.groups.read(
+            self.file.home,
+            &ReadOp::Layout {
+                ino: self.file.ino,
+                offset: 0,
+            },
+        )?;
+        let ReadAnswer::Layout(layout) = answer else {
+            return Err(format!("unexpected reply to Layout: {answer:?}"));
+        };
+        let sync = if self.bug == Some(BucketBug::FoldIgnoresSync) {
+            0
+        } else {
+            self.policy.sync
+        };
         let scope = *self.rnd.pick(&[Scope::Tails, Scope::All]);
         let writer = (scope == Scope::Tails).then_some(LOCAL);
-        for batch in plan(&layout, scope, Regions { local: LOCAL, writer, is_in_use: &|_| true, sync }) {
+        for batch in plan(
+            &layout,
+            scope,
+            Regions {
+                local: LOCAL,
+                writer,
+                is_in_use: &|_| true,
+                sync,
+            },
+        ) {
             if scope == Scope::Tails && !batch.places.contains(&LOCAL) {
-                return Err(format!("a writer folds its tails into {:?}, and not into its own region", batch.places));
+                return Err(format!(
+                    "a writer folds its tails into {:?}, and not into its own region",
+                    batch.places
+                ));
             }
             if batch.places.iter().all(|region| !self.dead.contains(region)) {
                 let blob = BlobRef::new(self.new_blob(batch.origin, &batch.places), batch.bytes() as u32, 1);
@@ -310,9 +399,16 @@ impl World {
 
     /// Ends an `fsync` that has what it needs, or has waited until its deadline.
     fn step_fsync(&mut self) -> Checked {
-        let (&Wait::Logs(since, seen), true) = (&self.wait, self.can_write()) else { return Ok(()) };
+        let (&Wait::Logs(since, seen), true) = (&self.wait, self.can_write()) else {
+            return Ok(());
+        };
         let (policy, losses) = (&self.policy.regions[..], BUCKETS.further(&self.policy).count);
-        let writer = &Writer { local: &LOCAL, policy, losses, home: &self.logs[HOME].voters };
+        let writer = &Writer {
+            local: &LOCAL,
+            policy,
+            losses,
+            home: &self.logs[HOME].voters,
+        };
         let is_given_up = !self.has_quorum(OTHER)
             && may_give_up(writer, &self.logs[OTHER].voters)
             && self.bug != Some(BucketBug::AwaitDeadGroups);
@@ -320,7 +416,10 @@ impl World {
             let log = &self.logs[group];
             let mut need = log_need(writer, &log.voters);
             if self.bug == Some(BucketBug::CountHomeRegion) {
-                need = Need { count: need.count, ..BUCKETS.further(&self.policy) };
+                need = Need {
+                    count: need.count,
+                    ..BUCKETS.further(&self.policy)
+                };
             }
             let mut tally = Tally::new(&need);
             let has = |region: &&u16| !self.dead.contains(region) && log.prefixes[usize::from(**region)] >= seen[group];
@@ -353,9 +452,17 @@ impl World {
         let losses = (0..1_u32 << REGIONS.len()).filter(|set| set.count_ones() <= self.policy.sync.into());
         for set in losses.filter(|set| self.dead.iter().all(|region| set >> region & 1 == 1)) {
             let (lost, left): (Vec<u16>, Vec<u16>) = REGIONS.iter().partition(|region| set >> **region & 1 == 1);
-            let best = |log: &Log| left.iter().map(|region| log.prefixes[usize::from(*region)]).max().unwrap_or(0);
+            let best = |log: &Log| {
+                left.iter()
+                    .map(|region| log.prefixes[usize::from(*region)])
+                    .max()
+                    .unwrap_or(0)
+            };
             if let Some(log) = self.logs.iter().find(|log| best(log) < log.promised) {
-                return Err(format!("entry {} was synced, and is lost with the regions {lost:?}", log.promised));
+                return Err(format!(
+                    "entry {} was synced, and is lost with the regions {lost:?}",
+                    log.promised
+                ));
             }
             let is_lost = |blob: &&BlobId| self.objects[*blob].iter().all(|region| lost.contains(region));
             if let Some(blob) = self.contents[best(&self.logs[HOME])].iter().find(is_lost) {

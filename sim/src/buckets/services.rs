@@ -26,9 +26,17 @@ impl World {
         self.within(if self.is_busy() { 2 * SECOND } else { 8 * SECOND }, Event::Round);
         self.step_history()?;
         if self.now >= self.mirror_cut_until && !self.failover.is_cut {
-            self.mirror = Mirror { stores: self.groups.stores.clone(), files: self.files.clone(), as_of: self.now };
+            self.mirror = Mirror {
+                stores: self.groups.stores.clone(),
+                files: self.files.clone(),
+                as_of: self.now,
+            };
         }
-        let lag = if self.has(BucketBug::CollectBehindMirror) { 0 } else { self.now - self.mirror.as_of };
+        let lag = if self.has(BucketBug::CollectBehindMirror) {
+            0
+        } else {
+            self.now - self.mirror.as_of
+        };
         for home in GROUPS {
             self.groups.on(home, |namespace| namespace.tick())?;
             self.claim(home)?;
@@ -39,12 +47,25 @@ impl World {
     }
 
     fn claim(&mut self, home: GroupId) -> Checked {
-        for (direction, _) in
-            self.groups.status(home)?.backlogs.into_iter().filter(|(_, backlog)| backlog.pending() > 0)
+        for (direction, _) in self
+            .groups
+            .status(home)?
+            .backlogs
+            .into_iter()
+            .filter(|(_, backlog)| backlog.pending() > 0)
         {
             let bytes_max = self.rnd.range(1, 8) * u64::from(BLOB_BYTES);
-            let claim = Some(Claim { bytes_max, lasts_ms: CLAIM_MS, is_in_target: true });
-            let outcome = self.groups.submit(&FsOp::Replicate { home, direction, reports: Vec::new(), claim })?;
+            let claim = Some(Claim {
+                bytes_max,
+                lasts_ms: CLAIM_MS,
+                is_in_target: true,
+            });
+            let outcome = self.groups.submit(&FsOp::Replicate {
+                home,
+                direction,
+                reports: Vec::new(),
+                claim,
+            })?;
             let Ok(Done::Claimed(tasks)) = outcome else {
                 return Err(format!("unexpected reply to a claim: {outcome:?}"));
             };
@@ -60,7 +81,11 @@ impl World {
 
     /// A replicator may hang for longer than its claim lasts.
     pub(super) fn soon_or_late(&mut self, event: Event) {
-        let most = if self.is_busy() && self.rnd.chance(200) { 40 * SECOND } else { 500 * MS };
+        let most = if self.is_busy() && self.rnd.chance(200) {
+            40 * SECOND
+        } else {
+            500 * MS
+        };
         self.within(most, event);
     }
 
@@ -72,13 +97,20 @@ impl World {
     pub(super) fn copy(&mut self, work: Work) -> Checked {
         let (_, direction, task) = &work;
         let (target, blob) = (direction.target, task.blob.id);
-        let has_source = REGIONS.iter().any(|region| self.is_there(*region) && self.objects.contains(&(*region, blob)));
+        let has_source = REGIONS
+            .iter()
+            .any(|region| self.is_there(*region) && self.objects.contains(&(*region, blob)));
         let is_copied = has_source && self.is_there(target);
         if is_copied {
             self.objects.insert((target, blob));
-            self.unnoticed.retain(|(_, region, lost)| (*region, *lost) != (target, blob));
+            self.unnoticed
+                .retain(|(_, region, lost)| (*region, *lost) != (target, blob));
         }
-        *(if is_copied { &mut self.coverage.copied } else { &mut self.coverage.failed }) += 1;
+        *(if is_copied {
+            &mut self.coverage.copied
+        } else {
+            &mut self.coverage.failed
+        }) += 1;
         // Sometimes the replicator dies before it reports.
         if self.is_busy() && self.rnd.chance(100) {
             self.coverage.unreported += u64::from(is_copied);
@@ -91,24 +123,43 @@ impl World {
     pub(super) fn report(&mut self, (home, direction, task): Work, is_copied: bool) -> Checked {
         let mut number = task.number;
         if self.has(BucketBug::LateReportCounts) {
-            let all = held(self.groups.store(home))?.into_iter().filter(|(_, blob, _)| *blob == task.blob);
+            let all = held(self.groups.store(home))?
+                .into_iter()
+                .filter(|(_, blob, _)| *blob == task.blob);
             let mut pending = all.flat_map(|(_, _, places)| places.pending);
-            number = pending.find(|(region, _)| *region == direction.target).map_or(number, |(_, newest)| newest);
+            number = pending
+                .find(|(region, _)| *region == direction.target)
+                .map_or(number, |(_, newest)| newest);
         }
         let failure = (!is_copied).then(|| "no bucket is reachable".to_owned());
-        let reports = vec![CopyReport { blob: task.blob.id, number, failure }];
-        self.groups.submit(&FsOp::Replicate { home, direction, reports, claim: None }).map(drop)
+        let reports = vec![CopyReport {
+            blob: task.blob.id,
+            number,
+            failure,
+        }];
+        self.groups
+            .submit(&FsOp::Replicate {
+                home,
+                direction,
+                reports,
+                claim: None,
+            })
+            .map(drop)
     }
 
     /// Looks for lost objects in a region's bucket. The report arrives later, when the files may have changed.
     pub(super) fn scrub(&mut self, region: u16) -> Checked {
-        self.within(if self.is_busy() { 20 * SECOND } else { 100 * SECOND }, Event::Scrub(region));
+        self.within(
+            if self.is_busy() { 20 * SECOND } else { 100 * SECOND },
+            Event::Scrub(region),
+        );
         if !self.is_there(region) {
             return Ok(());
         }
         for group in GROUPS {
-            let expected =
-                held(self.groups.store(group))?.into_iter().filter(|(_, _, places)| places.stored.contains(&region));
+            let expected = held(self.groups.store(group))?
+                .into_iter()
+                .filter(|(_, _, places)| places.stored.contains(&region));
             let mut lost: Vec<BlobRef> = expected.map(|(_, blob, _)| blob).collect();
             lost.retain(|blob| !self.objects.contains(&(region, blob.id)));
             lost.retain(|blob| !self.has(BucketBug::SkipOriginals) || blob.id.origin != region);
@@ -127,14 +178,24 @@ impl World {
             self.unnoticed.remove(&(home, region, blob.id));
         }
         let outcome = self.groups.submit(&FsOp::Missing { home, region, blobs })?;
-        outcome.map(drop).map_err(|error| format!("a scrub's report was refused: {error:?}"))
+        outcome
+            .map(drop)
+            .map_err(|error| format!("a scrub's report was refused: {error:?}"))
     }
 
     /// The blobs that a group refers to, and those that are its garbage.
     pub(super) fn usage(&self, group: GroupId) -> Checked<(Vec<BlobId>, Vec<BlobId>)> {
-        let blobs =
-            (1..=self.blobs_written).flat_map(|sequence| REGIONS.map(|origin| BlobId { origin, writer: 1, sequence }));
-        match self.groups.read(group, &ReadOp::BlobsInUse { blobs: blobs.collect() })? {
+        let blobs = (1..=self.blobs_written).flat_map(|sequence| {
+            REGIONS.map(|origin| BlobId {
+                origin,
+                writer: 1,
+                sequence,
+            })
+        });
+        match self
+            .groups
+            .read(group, &ReadOp::BlobsInUse { blobs: blobs.collect() })?
+        {
             ReadAnswer::BlobsInUse { used, garbage, .. } => Ok((used, garbage)),
             other => Err(format!("unexpected reply to BlobsInUse: {other:?}")),
         }

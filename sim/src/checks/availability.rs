@@ -25,13 +25,25 @@ const PATIENCE_MS: u64 = 9_000;
 /// # Errors
 /// The first call that has waited for too long.
 pub fn check(world: &World) -> Result<(), String> {
-    let Some((outage, died)) = world.options.faults.outage.zip(world.disaster_at()) else { return Ok(()) };
-    let is_dead =
-        |group: &GroupId| world.options.groups[group].iter().all(|id| world.options.nodes[id] == outage.region);
+    let Some((outage, died)) = world.options.faults.outage.zip(world.disaster_at()) else {
+        return Ok(());
+    };
+    let is_dead = |group: &GroupId| {
+        world.options.groups[group]
+            .iter()
+            .all(|id| world.options.nodes[id] == outage.region)
+    };
     let dead: BTreeSet<GroupId> = world.options.groups.keys().copied().filter(is_dead).collect();
 
-    for client in world.clients.iter().filter(|client| !world.network.is_isolated(End::Client(client.number))) {
-        let mut late = client.pending.values().filter(|pending| world.now > pending.since.max(died) + PATIENCE_MS * MS);
+    for client in world
+        .clients
+        .iter()
+        .filter(|client| !world.network.is_isolated(End::Client(client.number)))
+    {
+        let mut late = client
+            .pending
+            .values()
+            .filter(|pending| world.now > pending.since.max(died) + PATIENCE_MS * MS);
         if let Some(pending) = late.find(|pending| !may_wait(world, &dead, &pending.ask)) {
             return Err(format!(
                 "client {} has waited since {} ms for {:?}, which needs nothing of the dead groups {dead:?}",
@@ -47,7 +59,10 @@ pub fn check(world: &World) -> Result<(), String> {
 /// Whether the call needs a dead group, or conflicts with a stuck command.
 fn may_wait(world: &World, dead: &BTreeSet<GroupId>, ask: &Ask) -> bool {
     let waits_in = |group: GroupId, conflicts: &dyn Fn(Key, Mode) -> bool| {
-        dead.contains(&group) || stuck_keys(world, dead, group).into_iter().any(|(key, mode)| conflicts(key, mode))
+        dead.contains(&group)
+            || stuck_keys(world, dead, group)
+                .into_iter()
+                .any(|(key, mode)| conflicts(key, mode))
     };
 
     match ask {
@@ -65,7 +80,10 @@ fn may_wait(world: &World, dead: &BTreeSet<GroupId>, ask: &Ask) -> bool {
             waits_in(destination.group, &|key, stuck| {
                 // An update that only relies on a directory (`Read`) must overtake stuck changes of its entries.
                 let conflicts = |own: Mode| own.conflicts(stuck) && (own, stuck) != (Mode::Read, Mode::Add);
-                destination.footprint.iter().any(|&(touched, own)| touched == key && conflicts(own))
+                destination
+                    .footprint
+                    .iter()
+                    .any(|&(touched, own)| touched == key && conflicts(own))
             })
         }),
         _ => false,
@@ -75,10 +93,14 @@ fn may_wait(world: &World, dead: &BTreeSet<GroupId>, ask: &Ask) -> bool {
 /// The keys in `group` of its unfinished commands that have a dead destination.
 fn stuck_keys(world: &World, dead: &BTreeSet<GroupId>, group: GroupId) -> Vec<(Key, Mode)> {
     // Use the most advanced replica's state, because there is no primary during a hand-over.
-    let states =
-        world.nodes.values().filter_map(|node| Some(node.replicas.get(&group)?.live.as_ref()?.ordering().order()));
+    let states = world
+        .nodes
+        .values()
+        .filter_map(|node| Some(node.replicas.get(&group)?.live.as_ref()?.ordering().order()));
     let newest = states.max_by_key(|order| order.applied());
     let commands = newest.into_iter().flat_map(OrderState::all_unfinished);
     let stuck = commands.filter(|command| command.groups().any(|destination| dead.contains(&destination)));
-    stuck.flat_map(|command| command.footprint(group).unwrap_or_default().iter().copied()).collect()
+    stuck
+        .flat_map(|command| command.footprint(group).unwrap_or_default().iter().copied())
+        .collect()
 }

@@ -44,7 +44,9 @@ impl Past {
     }
 
     fn has(&self, number: usize) -> bool {
-        self.0.get(number / 64).is_some_and(|word| word >> (number % 64) & 1 == 1)
+        self.0
+            .get(number / 64)
+            .is_some_and(|word| word >> (number % 64) & 1 == 1)
     }
 
     fn merge(&mut self, other: &Past) {
@@ -105,18 +107,35 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                     causes.knew.entry(number).or_insert(past);
                 }
             }
-            Observation::Replied { at, client, id, group, outcome } => {
-                let Some(&number) = history.numbers.get(id) else { continue };
+            Observation::Replied {
+                at,
+                client,
+                id,
+                group,
+                outcome,
+            } => {
+                let Some(&number) = history.numbers.get(id) else {
+                    continue;
+                };
                 if history.first(number).is_some_and(is_release) {
                     continue;
                 }
                 let directories = outcome.as_ref().map_or(&[][..], Done::directories).iter();
                 let elsewhere = directories.filter(|attr| attr.home != *group);
-                let told = elsewhere.map(|attr| AnnouncedAttr { attr: attr.clone(), number });
+                let told = elsewhere.map(|attr| AnnouncedAttr {
+                    attr: attr.clone(),
+                    number,
+                });
                 announced.entry(*client).or_default().extend(told);
                 if history.executions[number].len() > 1 {
-                    let files = outcome.iter().flat_map(Done::inodes).filter(|attr| attr.kind == FileKind::File);
-                    let files = files.map(|attr| AnnouncedAttr { attr: attr.clone(), number });
+                    let files = outcome
+                        .iter()
+                        .flat_map(Done::inodes)
+                        .filter(|attr| attr.kind == FileKind::File);
+                    let files = files.map(|attr| AnnouncedAttr {
+                        attr: attr.clone(),
+                        number,
+                    });
                     contributed.entry(*client).or_default().extend(files);
                 }
                 acknowledged.entry(*group).or_default().push((*at, number));
@@ -127,13 +146,28 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                 asked.insert((*client, *ask), pasts.entry(*client).or_default().clone());
             }
             Observation::Listing { client, listed } => {
-                let spans: Vec<Span> =
-                    listed.pieces.iter().filter_map(|(ask, _)| listed_at.get(&(*client, *ask)).copied()).collect();
+                let spans: Vec<Span> = listed
+                    .pieces
+                    .iter()
+                    .filter_map(|(ask, _)| listed_at.get(&(*client, *ask)).copied())
+                    .collect();
                 ledger.check_listed(listed, &spans).map_err(|what| {
-                    format!("client {client} listed {} of {} at {spans:?}: {what}", listed.dir, listed.group)
+                    format!(
+                        "client {client} listed {} of {} at {spans:?}: {what}",
+                        listed.dir, listed.group
+                    )
                 })?;
             }
-            Observation::Read { ask, client, group, op, result, index, how: ReadSource::Cache { told }, .. } => {
+            Observation::Read {
+                ask,
+                client,
+                group,
+                op,
+                result,
+                index,
+                how: ReadSource::Cache { told },
+                ..
+            } => {
                 let past = asked.remove(&(*client, *ask)).unwrap_or_default();
                 // Assume the earliest state that the client's past allows; it need not know later ones.
                 let files = contributed.get(client).map_or(&[][..], Vec::as_slice);
@@ -145,8 +179,19 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                 let position = told_most.entry((*client, *group)).or_default();
                 *position = told.0.max(*position);
                 let position = *position;
-                let pending =
-                    || causes.announced(ledger, StreamRead { group: *group, op, position }, result, own, &past);
+                let pending = || {
+                    causes.announced(
+                        ledger,
+                        StreamRead {
+                            group: *group,
+                            op,
+                            position,
+                        },
+                        result,
+                        own,
+                        &past,
+                    )
+                };
                 let Some(shown) = shown.or_else(pending) else {
                     let why = match spans.last().and_then(misses) {
                         Some((_, missed)) => format!("{} at {:?}", history.ids[missed], history.index(missed, *group)),
@@ -159,14 +204,29 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                 };
                 // The same names may recur, so the answer could be from any of these spans.
                 if let (ReadOp::ReadDir { .. }, Some(last)) = (op, spans.last()) {
-                    listed_at.insert((*client, *ask), Span { from: shown, until: last.until });
+                    listed_at.insert(
+                        (*client, *ask),
+                        Span {
+                            from: shown,
+                            until: last.until,
+                        },
+                    );
                 }
                 for number in causes.seen_by(*group, op, shown) {
                     let closed = causes.close(number);
                     pasts.entry(*client).or_default().merge(&closed);
                 }
             }
-            Observation::Read { ask, since, client, group, op, result, index, how } => {
+            Observation::Read {
+                ask,
+                since,
+                client,
+                group,
+                op,
+                result,
+                index,
+                how,
+            } => {
                 if let Some(answer) = ledger.answer_at(*group, op, index.0) {
                     fits(op, result, answer).then_some(()).ok_or_else(|| {
                         format!(
@@ -176,7 +236,13 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                     })?;
                 }
                 if let ReadOp::ReadDir { .. } = op {
-                    listed_at.insert((*client, *ask), Span { from: index.0, until: index.0 });
+                    listed_at.insert(
+                        (*client, *ask),
+                        Span {
+                            from: index.0,
+                            until: index.0,
+                        },
+                    );
                 }
                 // Use the past at the time of the request: later events are concurrent with the read.
                 let mut past = asked.remove(&(*client, *ask)).unwrap_or_default();
@@ -193,7 +259,9 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                     let before = |number: usize| told.iter().any(|&(at, other)| other == number && at < *since);
                     if let Some((_, missed)) = causes.misses(*group, op, index.0, before) {
                         let id = history.ids[missed];
-                        return Err(format!("a linearizable read of {op:?} at {index} of {group} missed {id}"));
+                        return Err(format!(
+                            "a linearizable read of {op:?} at {index} of {group} missed {id}"
+                        ));
                     }
                 }
                 for number in causes.seen_by(*group, op, index.0) {
@@ -224,7 +292,10 @@ impl<'a> Causes<'a> {
                         saw[number].extend(before.iter().copied());
                     }
                     if mode.changes() && has_changed(execution) {
-                        changes.entry((group, key)).or_default().push((execution.index.0, number));
+                        changes
+                            .entry((group, key))
+                            .or_default()
+                            .push((execution.index.0, number));
                         if mode == Mode::Write {
                             before.clear();
                         }
@@ -233,7 +304,13 @@ impl<'a> Causes<'a> {
                 }
             }
         }
-        Causes { history, saw, knew: HashMap::new(), closed: HashMap::new(), changes }
+        Causes {
+            history,
+            saw,
+            knew: HashMap::new(),
+            closed: HashMap::new(),
+            changes,
+        }
     }
 
     /// The transitive closure: a command with all its direct and indirect causes.
@@ -244,8 +321,11 @@ impl<'a> Causes<'a> {
                 open.pop();
                 continue;
             }
-            let missing: Vec<usize> =
-                self.saw[next].iter().copied().filter(|saw| !self.closed.contains_key(saw)).collect();
+            let missing: Vec<usize> = self.saw[next]
+                .iter()
+                .copied()
+                .filter(|saw| !self.closed.contains_key(saw))
+                .collect();
             if !missing.is_empty() && open.len() <= self.saw.len() * 2 {
                 open.extend(missing);
                 continue;
@@ -267,7 +347,9 @@ impl<'a> Causes<'a> {
     /// groups that only adds to a directory, if the directory's attributes are *provisional*: marked as possibly
     /// incomplete, because a change of its entries waits for a silent group.
     fn may_lack(&self, result: &ReadResult, number: usize) -> bool {
-        let Ok(ReadAnswer::Attr(attr)) = result else { return false };
+        let Ok(ReadAnswer::Attr(attr)) = result else {
+            return false;
+        };
         let executions = &self.history.executions[number];
         let adds = |execution: &&Execution| footprint(execution).contains(&(key_inode(attr.ino), Mode::Add));
         attr.is_provisional() && executions.len() > 1 && executions.get(&attr.home).is_some_and(adds)
@@ -277,7 +359,11 @@ impl<'a> Causes<'a> {
     fn misses(&self, group: GroupId, op: &ReadOp, index: u64, in_past: impl Fn(usize) -> bool) -> Option<(Key, usize)> {
         for key in op.keys() {
             let changes = self.changes.get(&(group, key)).map_or(&[][..], Vec::as_slice);
-            let missed = changes.iter().rev().take_while(|(at, _)| *at > index).find(|(_, number)| in_past(*number));
+            let missed = changes
+                .iter()
+                .rev()
+                .take_while(|(at, _)| *at > index)
+                .find(|(_, number)| in_past(*number));
             if let Some(&(_, number)) = missed {
                 return Some((key, number));
             }
@@ -319,18 +405,33 @@ impl<'a> Causes<'a> {
     /// commands does. A truncated file may have lost blocks since its contribution, and its client learns that only
     /// when the stream, at `position`, passes the command.
     fn without_blocks(&self, result: &ReadResult, files: &[AnnouncedAttr], position: u64) -> ReadResult {
-        let Ok(ReadAnswer::Attr(told)) = result else { return result.clone() };
-        let is_ahead = |number| self.history.index(number, told.home).is_none_or(|executed| executed >= position);
+        let Ok(ReadAnswer::Attr(told)) = result else {
+            return result.clone();
+        };
+        let is_ahead = |number| {
+            self.history
+                .index(number, told.home)
+                .is_none_or(|executed| executed >= position)
+        };
         let is_contributed = files.iter().any(|file| file.attr == **told && is_ahead(file.number));
         let allocated = if is_contributed { 0 } else { told.allocated };
-        Ok(ReadAnswer::Attr(Box::new(Attr { allocated, ..Attr::clone(told) })))
+        Ok(ReadAnswer::Attr(Box::new(Attr {
+            allocated,
+            ..Attr::clone(told)
+        })))
     }
 
     /// The commands whose effect a read at that index shows.
     fn seen_by(&self, group: GroupId, op: &ReadOp, index: u64) -> Vec<usize> {
         let changes = op.keys().into_iter().filter_map(|key| self.changes.get(&(group, key)));
-        let seen = changes.flatten().filter(|(at, _)| *at <= index).map(|(_, number)| *number);
-        debug_assert!(self.history.ids.len() == self.saw.len(), "one list of causes per command");
+        let seen = changes
+            .flatten()
+            .filter(|(at, _)| *at <= index)
+            .map(|(_, number)| *number);
+        debug_assert!(
+            self.history.ids.len() == self.saw.len(),
+            "one list of causes per command"
+        );
         seen.collect()
     }
 }
@@ -343,9 +444,12 @@ fn is_release(execution: &Execution) -> bool {
 /// False for a refused command, for a release, and for a rename between two names of one inode.
 fn has_changed(execution: &Execution) -> bool {
     let idle = match &*execution.op {
-        FsOp::Rename { source, target: Some(target), mode, .. } => {
-            source.ino == target.ino && *mode != RenameMode::NoReplace
-        }
+        FsOp::Rename {
+            source,
+            target: Some(target),
+            mode,
+            ..
+        } => source.ino == target.ino && *mode != RenameMode::NoReplace,
         _ => false,
     };
     execution.outcome.is_ok() && !idle && !is_release(execution)

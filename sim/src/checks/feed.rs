@@ -33,24 +33,52 @@ impl Stores<'_> {
 
     /// The whole volume at a moment.
     fn tree(&self, moment: Moment) -> Result<Tree, String> {
-        let root = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
+        let root = NodeRef {
+            ino: InodeId::ROOT,
+            kind: FileKind::Directory,
+            home: GroupId::GLOBAL,
+        };
         let (mut tree, mut left) = (Tree::new(), vec![(Vec::new(), root)]);
         while let Some((path, NodeRef { ino, home, kind })) = left.pop() {
             let Ok(ReadAnswer::Attr(attr)) = self.answer(home, &ReadOp::GetAttr { ino }.at(moment))? else {
                 return Err(format!("inode {ino} cannot be read at moment {moment}"));
             };
-            let list = ReadOp::ReadDir { dir: ino, after: 0, limit: 1000, plus: false }.at(moment);
+            let list = ReadOp::ReadDir {
+                dir: ino,
+                after: 0,
+                limit: 1000,
+                plus: false,
+            }
+            .at(moment);
             if let Ok(ReadAnswer::Entries { entries, .. }) = self.answer(home, &list)? {
-                left.extend(entries.into_iter().map(|entry| ([&path[..], b"/", &entry.name].concat(), entry.dirent)));
+                left.extend(
+                    entries
+                        .into_iter()
+                        .map(|entry| ([&path[..], b"/", &entry.name].concat(), entry.dirent)),
+                );
             }
             // The count in the attributes includes a data policy, which programs do not see.
             let Ok(ReadAnswer::Xattrs(names)) = self.answer(home, &ReadOp::ListXattr { ino }.at(moment))? else {
                 return Err(format!("the xattrs of inode {ino} cannot be read at moment {moment}"));
             };
-            let Attr { mode, uid, gid, size, data_version, .. } = *attr;
+            let Attr {
+                mode,
+                uid,
+                gid,
+                size,
+                data_version,
+                ..
+            } = *attr;
             tree.insert(
                 path,
-                (ino, mode, uid, gid, names.len(), (kind == FileKind::File).then_some((size, data_version))),
+                (
+                    ino,
+                    mode,
+                    uid,
+                    gid,
+                    names.len(),
+                    (kind == FileKind::File).then_some((size, data_version)),
+                ),
             );
         }
         Ok(tree)
@@ -69,14 +97,26 @@ impl Source<String> for Stores<'_> {
 
 /// `models` names the kept moments, in order.
 pub fn check(stores: &BTreeMap<GroupId, MemStore>, models: &[(Moment, Model)]) -> Result<(), String> {
-    let moments: Vec<Moment> = models.iter().step_by(models.len().div_ceil(SPANS).max(1)).map(|(at, _)| *at).collect();
+    let moments: Vec<Moment> = models
+        .iter()
+        .step_by(models.len().div_ceil(SPANS).max(1))
+        .map(|(at, _)| *at)
+        .collect();
     let whole = models.first().zip(models.last()).map(|(first, last)| (first.0, last.0));
     let stores = Stores(stores);
     for (from, to) in moments.windows(2).map(|pair| (pair[0], pair[1])).chain(whole) {
         let (old, new) = (stores.tree(from)?, stores.tree(to)?);
         // The root, and some paths that may exist in only one of the trees.
-        for root in old.keys().take(1).chain(old.keys().chain(new.keys()).skip(1).step_by(7)) {
-            let names: Vec<Bytes> = root.split(|byte| *byte == b'/').skip(1).map(Bytes::copy_from_slice).collect();
+        for root in old
+            .keys()
+            .take(1)
+            .chain(old.keys().chain(new.keys()).skip(1).step_by(7))
+        {
+            let names: Vec<Bytes> = root
+                .split(|byte| *byte == b'/')
+                .skip(1)
+                .map(Bytes::copy_from_slice)
+                .collect();
             let changes = finish(changes::between(&stores, &names, from, to)).map_err(|why| format!("{why:?}"));
             let (old, new) = (below(&old, root), below(&new, root));
             let copy = changes.clone().and_then(|changes| apply(&old, &changes, &new));
@@ -107,12 +147,20 @@ fn rest<'p>(path: &'p [u8], dir: &[u8]) -> Option<&'p [u8]> {
 }
 
 fn below(tree: &Tree, root: &[u8]) -> Tree {
-    tree.iter().filter_map(|(path, inode)| Some((rest(path, root)?.to_vec(), *inode))).collect()
+    tree.iter()
+        .filter_map(|(path, inode)| Some((rest(path, root)?.to_vec(), *inode)))
+        .collect()
 }
 
 /// Does what a consumer does: it takes from `new` only the paths that a change names.
 fn apply(old: &Tree, changes: &[Change], new: &Tree) -> Result<Tree, String> {
-    let key = |path: &Bytes| if path.is_empty() { Vec::new() } else { [b"/", &path[..]].concat() };
+    let key = |path: &Bytes| {
+        if path.is_empty() {
+            Vec::new()
+        } else {
+            [b"/", &path[..]].concat()
+        }
+    };
     let moves = changes.iter().filter_map(|change| match &change.kind {
         ChangeKind::Removed => Some((key(&change.path), None)),
         ChangeKind::Renamed { from } => Some((key(from), Some(key(&change.path)))),

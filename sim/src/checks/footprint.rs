@@ -97,7 +97,12 @@ pub struct Operation {
 impl Operation {
     /// All registers that the operation tests or changes.
     pub fn registers(&self) -> impl Iterator<Item = &Register> {
-        let before = self.before.iter().flatten().chain(&self.after).map(|atom| &atom.register);
+        let before = self
+            .before
+            .iter()
+            .flatten()
+            .chain(&self.after)
+            .map(|atom| &atom.register);
         before.chain(self.effects.iter().map(|(register, _)| register))
     }
 
@@ -110,7 +115,10 @@ impl Operation {
     }
 
     fn leaves(&mut self, register: Register, number: u64) {
-        self.after.push(Condition { register, test: Test::Is(Value::Is(number)) });
+        self.after.push(Condition {
+            register,
+            test: Test::Is(Value::Is(number)),
+        });
     }
 }
 
@@ -207,11 +215,21 @@ impl Operation {
             _ => None,
         };
         match op {
-            FsOp::Create { parent, name, node, home, .. } => {
+            FsOp::Create {
+                parent,
+                name,
+                node,
+                home,
+                ..
+            } => {
                 if node.placement().is_none() {
                     self.needs(Register::Placement(parent.ino), Test::Is(Value::Is(u64::from(home.0))));
                 }
-                self.name_appears(*parent, name, told.map_or(Value::Something, |attr| Value::Is(attr.ino.0)));
+                self.name_appears(
+                    *parent,
+                    name,
+                    told.map_or(Value::Something, |attr| Value::Is(attr.ino.0)),
+                );
                 if let Some(attr) = told {
                     self.create(*parent, attr, u64::from(home.0));
                 }
@@ -239,7 +257,12 @@ impl Operation {
                     self.leaves(Register::Links(node.ino), u64::from(attr.nlink));
                 }
             }
-            FsOp::Unlink { parent, name, target, .. } | FsOp::Rmdir { parent, name, target, .. } => {
+            FsOp::Unlink {
+                parent, name, target, ..
+            }
+            | FsOp::Rmdir {
+                parent, name, target, ..
+            } => {
                 self.needs(Register::Name(parent.ino, name.clone()), is(target.ino));
                 self.does(Register::Name(parent.ino, name.clone()), Effect::Set(Value::Nothing));
                 self.does(Register::Entries(parent.ino), Effect::Add(-1));
@@ -251,7 +274,13 @@ impl Operation {
             }
             FsOp::Rename { .. } => self.rename(op),
             FsOp::Publish(publish) => self.publish(publish, told),
-            FsOp::Write { node, at, changes, size_min, .. } => {
+            FsOp::Write {
+                node,
+                at,
+                changes,
+                size_min,
+                ..
+            } => {
                 let appended_at = match done {
                     Some(Done::Node { appended_at, .. }) => *appended_at,
                     _ => None,
@@ -269,7 +298,10 @@ impl Operation {
             }
             FsOp::SetPlacement { dir, placement } => {
                 self.needs(Register::Entries(dir.ino), Test::AtLeast(0));
-                self.does(Register::Placement(dir.ino), Effect::Set(Value::Is(u64::from(placement.0))));
+                self.does(
+                    Register::Placement(dir.ino),
+                    Effect::Set(Value::Is(u64::from(placement.0))),
+                );
             }
             FsOp::MoveInodes { inodes, to } => {
                 for NamedInode { node, names } in inodes {
@@ -310,7 +342,9 @@ impl Operation {
             // A new file, whose number no client has received.
             (_, None, None) => Value::Something,
         };
-        let Some(replaced) = publish.replaced else { return self.name_appears(*parent, name, value) };
+        let Some(replaced) = publish.replaced else {
+            return self.name_appears(*parent, name, value);
+        };
         self.needs(Register::Name(parent.ino, name.clone()), is(replaced.node.ino));
         self.does(Register::Name(parent.ino, name.clone()), Effect::Set(value));
         self.loses_name(&replaced.node);
@@ -319,7 +353,14 @@ impl Operation {
     /// A file can be linked if it has a name, or was created nameless and has never had one.
     fn gains_name(&mut self, ino: InodeId) {
         let either = [Register::Links(ino), Register::Nameless(ino)];
-        self.before.push(either.map(|register| Condition { register, test: Test::AtLeast(1) }).into());
+        self.before.push(
+            either
+                .map(|register| Condition {
+                    register,
+                    test: Test::AtLeast(1),
+                })
+                .into(),
+        );
         self.does(Register::Nameless(ino), Effect::Set(Value::Nothing));
         self.does(Register::Links(ino), Effect::Add(1));
     }
@@ -355,7 +396,17 @@ impl Operation {
     }
 
     fn rename(&mut self, op: &FsOp) {
-        let FsOp::Rename { from_parent, from_name, source, to_parent, to_name, target, mode, ancestors, .. } = op
+        let FsOp::Rename {
+            from_parent,
+            from_name,
+            source,
+            to_parent,
+            to_name,
+            target,
+            mode,
+            ancestors,
+            ..
+        } = op
         else {
             return;
         };
@@ -363,7 +414,10 @@ impl Operation {
         let to = Register::Name(to_parent.ino, to_name.clone());
         let wanted = target.filter(|_| *mode != RenameMode::NoReplace);
         self.needs(from.clone(), is(source.ino));
-        self.needs(to.clone(), wanted.map_or(Test::Is(Value::Nothing), |target| is(target.ino)));
+        self.needs(
+            to.clone(),
+            wanted.map_or(Test::Is(Value::Nothing), |target| is(target.ino)),
+        );
         if wanted.is_some_and(|target| target.ino == source.ino) {
             return;
         }

@@ -36,8 +36,15 @@ pub struct Fork {
 
 impl Fork {
     pub(crate) fn new(ballot: Ballot, log: &LogImage, survivors: &[ReplicaId]) -> Fork {
-        let kept = log.entries.iter().map(|(&index, entry)| (index, (entry.ballot, xxh3_64(&entry.record))));
-        Fork { ballot, survivors: survivors.to_vec(), kept: kept.collect() }
+        let kept = log
+            .entries
+            .iter()
+            .map(|(&index, entry)| (index, (entry.ballot, xxh3_64(&entry.record))));
+        Fork {
+            ballot,
+            survivors: survivors.to_vec(),
+            kept: kept.collect(),
+        }
     }
 
     fn is_trimmed(&self, index: LogIndex) -> bool {
@@ -58,7 +65,10 @@ impl Fork {
 
     /// True if this disk's log has an entry that the group has gone on without.
     pub(crate) fn abandons_any(&self, disk: &Disk, group: GroupId) -> bool {
-        disk.image(group).entries.values().any(|entry| self.abandons(entry.position()))
+        disk.image(group)
+            .entries
+            .values()
+            .any(|entry| self.abandons(entry.position()))
     }
 }
 
@@ -68,10 +78,14 @@ impl Fork {
 /// # Errors
 /// The first thing that is wrong.
 pub fn check(world: &World) -> Result<(), String> {
-    for (id, &group, replica) in
-        world.nodes.values().flat_map(|node| node.replicas.iter().map(|(group, replica)| (node.id, group, replica)))
+    for (id, &group, replica) in world
+        .nodes
+        .values()
+        .flat_map(|node| node.replicas.iter().map(|(group, replica)| (node.id, group, replica)))
     {
-        let Some(live) = replica.live.as_ref().filter(|live| !live.view.header.is_quarantined) else { continue };
+        let Some(live) = replica.live.as_ref().filter(|live| !live.view.header.is_quarantined) else {
+            continue;
+        };
         if stored_digest(&live.store).ok() != world.ledger.digest(group) {
             return Err(format!("{id} serves {group} from a state that the group has abandoned"));
         }
@@ -98,22 +112,49 @@ pub fn check(world: &World) -> Result<(), String> {
 /// # Errors
 /// The first command that is half done, or else the first inconsistency.
 pub fn check_tree(world: &World) -> Result<(), String> {
-    let Some(outage) = world.options.faults.outage else { return check_repaired(world) };
+    let Some(outage) = world.options.faults.outage else {
+        return check_repaired(world);
+    };
 
     // A group's stake is what the loss of its part of a command costs: with `Agreement` the groups disagree until a
     // repair, and with `Takeover` an inode that left another group is lost. While the learners are cut off, a command
     // waits for a second region only for `Takeover`, so only those parts must have survived.
-    let kept = if outage.are_learners_cut { Stake::Takeover } else { Stake::Agreement };
-    let succeeded = || world.ledger.executed.values().flatten().filter(|execution| execution.outcome.is_ok());
+    let kept = if outage.are_learners_cut {
+        Stake::Takeover
+    } else {
+        Stake::Agreement
+    };
+    let succeeded = || {
+        world
+            .ledger
+            .executed
+            .values()
+            .flatten()
+            .filter(|execution| execution.outcome.is_ok())
+    };
     let done = BTreeSet::from_iter(succeeded().map(|execution| (execution.command.id, execution.group)));
-    for Execution { command, op, group, outcome, .. } in succeeded() {
+    for Execution {
+        command,
+        op,
+        group,
+        outcome,
+        ..
+    } in succeeded()
+    {
         if outage.are_learners_cut && !has_given_up_inode(op, outcome, *group) {
             continue;
         }
 
         let is_owed = |other: &GroupId| op.stake(*other) >= kept;
-        if let Some(other) = command.groups().filter(is_owed).find(|&other| !done.contains(&(command.id, other))) {
-            return Err(format!("after the failover {} is done in {group}, but not in {other}: {op:?}", command.id));
+        if let Some(other) = command
+            .groups()
+            .filter(is_owed)
+            .find(|&other| !done.contains(&(command.id, other)))
+        {
+            return Err(format!(
+                "after the failover {} is done in {group}, but not in {other}: {op:?}",
+                command.id
+            ));
         }
     }
 
@@ -126,9 +167,19 @@ fn has_given_up_inode(op: &FsOp, outcome: &Outcome, group: GroupId) -> bool {
     match (op, outcome) {
         (FsOp::MoveInode { node, to, .. }, _) => has_left(node, *to),
         (FsOp::MoveInodes { inodes, to }, _) => inodes.iter().any(|inode| has_left(&inode.node, *to)),
-        (FsOp::Rename { source, target: expected, .. }, Ok(Done::Renamed { attr, target, .. })) => {
+        (
+            FsOp::Rename {
+                source,
+                target: expected,
+                ..
+            },
+            Ok(Done::Renamed { attr, target, .. }),
+        ) => {
             has_left(source, attr.home)
-                || target.as_ref().zip(*expected).is_some_and(|(now, before)| has_left(&before, now.home))
+                || target
+                    .as_ref()
+                    .zip(*expected)
+                    .is_some_and(|(now, before)| has_left(&before, now.home))
         }
         _ => false,
     }
@@ -155,6 +206,9 @@ fn check_repaired(world: &World) -> Result<(), String> {
     };
 
     let found = metadata::check::check(&stores).map_err(|error| error.to_string())?;
-    let left = found.iter().find(is_repairable).filter(|_| world.options.founding_level >= REPAIR_LEVEL);
+    let left = found
+        .iter()
+        .find(is_repairable)
+        .filter(|_| world.options.founding_level >= REPAIR_LEVEL);
     left.map_or(Ok(()), |violation| Err(format!("after the repairs: {violation}")))
 }

@@ -83,10 +83,22 @@ impl Held {
             (FsOp::Unlink { target, keep_open, .. } | FsOp::Rmdir { target, keep_open, .. }, Ok(_)) => {
                 (target, *keep_open)
             }
-            (FsOp::Rename { target: Some(target), mode, keep_open, .. }, Ok(_)) if mode.replaces() => {
-                (target, *keep_open)
-            }
-            (FsOp::Publish(Publish { replaced: Some(replaced), .. }), Ok(_)) => (&replaced.node, replaced.keep_open),
+            (
+                FsOp::Rename {
+                    target: Some(target),
+                    mode,
+                    keep_open,
+                    ..
+                },
+                Ok(_),
+            ) if mode.replaces() => (target, *keep_open),
+            (
+                FsOp::Publish(Publish {
+                    replaced: Some(replaced),
+                    ..
+                }),
+                Ok(_),
+            ) => (&replaced.node, replaced.keep_open),
             (FsOp::CreateNameless { .. }, Ok(Done::Node { attr, .. })) => {
                 self.orphans.insert(attr.ino, BTreeSet::from([session]));
                 return;
@@ -102,13 +114,22 @@ impl Held {
         };
         if target.home == execution.group && matches!(fate(order, state, target.ino), Some(Fate::Orphan | Fate::Gone)) {
             self.removed.insert(target.ino);
-            self.orphans.insert(target.ino, order.sessions().filter(|&other| other != session || keep_open).collect());
+            self.orphans.insert(
+                target.ino,
+                order
+                    .sessions()
+                    .filter(|&other| other != session || keep_open)
+                    .collect(),
+            );
         }
     }
 
     fn check_orphans(&mut self, order: &OrderState, state: &dyn Store, handles: &Handles) -> Result<(), String> {
         for (ino, sessions) in std::mem::take(&mut self.orphans) {
-            let user = sessions.iter().copied().find(|&session| handles.contains(&(ino, session)));
+            let user = sessions
+                .iter()
+                .copied()
+                .find(|&session| handles.contains(&(ino, session)));
             match fate(order, state, ino) {
                 Some(Fate::Gone) if user.is_some() => {
                     return Err(format!("inode {ino} is deleted while {user:?} has it open"));
@@ -117,7 +138,9 @@ impl Held {
                 Some(Fate::Orphan)
                     if !order.sessions().any(|session| may_hold(state, session, ino)) && is_idle(state) =>
                 {
-                    return Err(format!("inode {ino} has no name and no holder, and nothing will delete it"));
+                    return Err(format!(
+                        "inode {ino} has no name and no holder, and nothing will delete it"
+                    ));
                 }
                 Some(Fate::Orphan) => self.kept_open.extend(user.map(|_| ino)),
                 None => {}
@@ -128,13 +151,25 @@ impl Held {
     }
 
     fn play_lock(&mut self, execution: &Execution) -> Result<(), String> {
-        let FsOp::Lock { node, owner, flock, range, kind, .. } = *execution.op else { return Ok(()) };
+        let FsOp::Lock {
+            node,
+            owner,
+            flock,
+            range,
+            kind,
+            ..
+        } = *execution.op
+        else {
+            return Ok(());
+        };
         let locker = (execution.command.id.session, owner);
         let bytes = (range.start..=range.end).map(|offset| (node.ino, flock, offset));
         let excludes = |held: LockKind| kind.is_some_and(|kind| kind == LockKind::Write || held == LockKind::Write);
         let held = bytes.clone().filter_map(|byte| self.locks.get(&byte)).flatten();
-        let in_the_way: Vec<SessionId> =
-            held.filter(|(other, held)| **other != locker && excludes(**held)).map(|(other, _)| other.0).collect();
+        let in_the_way: Vec<SessionId> = held
+            .filter(|(other, held)| **other != locker && excludes(**held))
+            .map(|(other, _)| other.0)
+            .collect();
         match &execution.outcome {
             Ok(_) if in_the_way.is_empty() => {
                 for byte in bytes {
@@ -143,10 +178,18 @@ impl Held {
                     locks.extend(kind.map(|kind| (locker, kind)));
                 }
             }
-            Ok(_) => return Err(format!("{:?} is granted although it conflicts with {in_the_way:?}", execution.op)),
+            Ok(_) => {
+                return Err(format!(
+                    "{:?} is granted although it conflicts with {in_the_way:?}",
+                    execution.op
+                ));
+            }
             Err(OpError::LockHeld { session, .. }) if in_the_way.contains(session) => self.conflicts += 1,
             Err(OpError::LockHeld { session, .. }) => {
-                return Err(format!("{:?} is refused for a lock that session {session} does not have", execution.op));
+                return Err(format!(
+                    "{:?} is refused for a lock that session {session} does not have",
+                    execution.op
+                ));
             }
             Err(_) => {}
         }
@@ -156,14 +199,29 @@ impl Held {
     /// Asks the state about each byte that is locked, or was until this entry, as `F_GETLK` of a stranger would.
     fn check_locks(&mut self, order: &OrderState, state: &dyn Store) -> Result<(), String> {
         for (&(ino, flock, offset), locks) in &mut self.locks {
-            let (range, kind) = (LockRange { start: offset, end: offset }, LockKind::Write);
-            let test = ReadOp::TestLock { ino, owner: u64::MAX, flock, range, kind, session: SessionId(0) };
+            let (range, kind) = (
+                LockRange {
+                    start: offset,
+                    end: offset,
+                },
+                LockKind::Write,
+            );
+            let test = ReadOp::TestLock {
+                ino,
+                owner: u64::MAX,
+                flock,
+                range,
+                kind,
+                session: SessionId(0),
+            };
             match read(order, state, &test) {
                 Some(Ok(ReadAnswer::Lock(Some((session, ..))))) if locks.keys().any(|held| held.0 == session) => {}
                 Some(Ok(ReadAnswer::Lock(None)) | Err(OpError::Moved { .. })) if locks.is_empty() => {}
                 Some(Err(OpError::Errno(Errno::StaleHandle))) => locks.clear(),
                 Some(found) => {
-                    return Err(format!("byte {offset} of inode {ino} has {found:?}, not the locks {locks:?}"));
+                    return Err(format!(
+                        "byte {offset} of inode {ino} has {found:?}, not the locks {locks:?}"
+                    ));
                 }
                 None => {}
             }
@@ -179,11 +237,15 @@ fn may_hold(state: &dyn Store, session: SessionId, ino: InodeId) -> bool {
 }
 
 fn check_release(execution: &Execution, state: &dyn Store) -> Result<(), String> {
-    let (FsOp::ReleaseOrphans { inodes, .. }, Ok(_)) = (&*execution.op, &execution.outcome) else { return Ok(()) };
+    let (FsOp::ReleaseOrphans { inodes, .. }, Ok(_)) = (&*execution.op, &execution.outcome) else {
+        return Ok(());
+    };
     let session = execution.command.id.session;
     let (held, _) = orphans_held(state, session, None, usize::MAX).unwrap_or_default();
     let kept = held.iter().find(|ino| inodes.contains(ino));
-    kept.map_or(Ok(()), |ino| Err(format!("session {session} holds inode {ino} after its release")))
+    kept.map_or(Ok(()), |ino| {
+        Err(format!("session {session} holds inode {ino} after its release"))
+    })
 }
 
 /// A multi-group command relies on the inodes that its contribution has found. Checks that no such orphan is deleted
@@ -195,7 +257,9 @@ fn check_relied_on(
     has_contributed: impl Fn(CommandId) -> bool,
 ) -> Result<(), String> {
     for ino in orphans.filter(|_| order.level() >= HOLDERS_LEVEL) {
-        let lock = order.changing_locks().find(|&(key, _, id)| key == key_inode(ino) && has_contributed(id));
+        let lock = order
+            .changing_locks()
+            .find(|&(key, _, id)| key == key_inode(ino) && has_contributed(id));
         if let Some((_, _, id)) = lock
             && matches!(fate(order, state, ino), Some(Fate::Gone))
         {

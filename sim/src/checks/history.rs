@@ -33,7 +33,11 @@ impl<'a> History<'a> {
     /// # Errors
     /// If a group has executed something twice.
     pub fn new(ledger: &'a Ledger) -> Result<History<'a>, String> {
-        let mut history = History { ids: Vec::new(), numbers: HashMap::new(), executions: Vec::new() };
+        let mut history = History {
+            ids: Vec::new(),
+            numbers: HashMap::new(),
+            executions: Vec::new(),
+        };
         for (&group, executed) in &ledger.executed {
             for execution in executed {
                 let id = execution.command.id;
@@ -89,13 +93,23 @@ impl<'a> History<'a> {
                     if let Some(other) = updates.insert((*client, *update), *id)
                         && other != *id
                     {
-                        return Err(format!("one update of client {client} was executed as {other} and as {id}"));
+                        return Err(format!(
+                            "one update of client {client} was executed as {other} and as {id}"
+                        ));
                     }
                 }
-                Observation::Replied { id, group, outcome, client, .. } => {
+                Observation::Replied {
+                    id,
+                    group,
+                    outcome,
+                    client,
+                    ..
+                } => {
                     let number = self.numbers.get(id);
                     let Some(executed) = number.and_then(|&number| self.executions[number].get(group)) else {
-                        return Err(format!("{id} was acknowledged to client {client} by {group} and is lost"));
+                        return Err(format!(
+                            "{id} was acknowledged to client {client} by {group} and is lost"
+                        ));
                     };
                     if !is_told(&executed.outcome, outcome) {
                         return Err(format!(
@@ -124,7 +138,11 @@ impl<'a> History<'a> {
         }
         self.add_time(&mut graph, ledger);
         graph.sort(self.ids.len()).map_err(|left| {
-            let some: Vec<String> = left.iter().take(6).map(|&number| self.ids[number].to_string()).collect();
+            let some: Vec<String> = left
+                .iter()
+                .take(6)
+                .map(|&number| self.ids[number].to_string())
+                .collect();
             format!(
                 "no order of {} commands is consistent with all groups and with real time; examples: {some:?}",
                 left.len()
@@ -164,7 +182,12 @@ impl<'a> History<'a> {
                 match mode {
                     Mode::Read => before.read.push(number),
                     Mode::Add => before.added.push(number),
-                    Mode::Write => *before = KeyAccesses { written: Some(number), ..KeyAccesses::default() },
+                    Mode::Write => {
+                        *before = KeyAccesses {
+                            written: Some(number),
+                            ..KeyAccesses::default()
+                        }
+                    }
                 }
             }
             if let Some(key) = born(execution) {
@@ -217,7 +240,9 @@ struct KeyAccesses {
 #[must_use]
 pub fn footprint(execution: &Execution) -> Footprint {
     let destinations = execution.op.destinations();
-    let own = destinations.into_iter().find(|destination| destination.group == execution.group);
+    let own = destinations
+        .into_iter()
+        .find(|destination| destination.group == execution.group);
     own.map(|destination| destination.footprint).unwrap_or_default()
 }
 
@@ -237,7 +262,9 @@ fn born(execution: &Execution) -> Option<Key> {
 
 /// True if a reply matches the executed outcome. It may omit the directories, which may have changed since.
 fn is_told(executed: &Outcome, told: &Outcome) -> bool {
-    let (Ok(executed), Ok(told)) = (executed, told) else { return executed == told };
+    let (Ok(executed), Ok(told)) = (executed, told) else {
+        return executed == told;
+    };
     let mut executed = executed.clone();
     if told.directories().is_empty() {
         match &mut executed {
@@ -274,7 +301,10 @@ struct Graph {
 
 impl Graph {
     fn new(count: usize) -> Graph {
-        Graph { out: vec![Vec::new(); count], incoming: vec![0; count] }
+        Graph {
+            out: vec![Vec::new(); count],
+            incoming: vec![0; count],
+        }
     }
 
     fn vertex(&mut self) -> usize {
@@ -306,6 +336,10 @@ impl Graph {
                 }
             }
         }
-        if order.len() == count { Ok(order) } else { Err((0..count).filter(|at| self.incoming[*at] > 0).collect()) }
+        if order.len() == count {
+            Ok(order)
+        } else {
+            Err((0..count).filter(|at| self.incoming[*at] > 0).collect())
+        }
     }
 }

@@ -195,7 +195,10 @@ pub fn query_key(group: GroupId, op: &ReadOp) -> QueryKey {
         linearizable: false,
         op: op.clone(),
     };
-    let bytes = codec::encode_to_node(&metadata::wire::protocol::ToNode { request: 0, body: question });
+    let bytes = codec::encode_to_node(&metadata::wire::protocol::ToNode {
+        request: 0,
+        body: question,
+    });
     (group, bytes.to_vec())
 }
 
@@ -205,15 +208,21 @@ impl Ledger {
         let at = (entry.group, entry.index);
         if let Some(record) = entry.record {
             let known = *self.records.entry(at).or_insert(record);
-            self.expect(known == record, || format!("{} has two records at {}", entry.group, entry.index));
+            self.expect(known == record, || {
+                format!("{} has two records at {}", entry.group, entry.index)
+            });
         }
         if let Some(digest) = entry.digest {
             let known = *self.digests.entry(at).or_insert(digest);
-            self.expect(known == digest, || format!("{} has two states at {}", entry.group, entry.index));
+            self.expect(known == digest, || {
+                format!("{} has two states at {}", entry.group, entry.index)
+            });
         }
         if let Some(digest) = entry.order_digest {
             let known = *self.order_digests.entry(at).or_insert(digest);
-            self.expect(known == digest, || format!("{} has two orders at {}", entry.group, entry.index));
+            self.expect(known == digest, || {
+                format!("{} has two orders at {}", entry.group, entry.index)
+            });
         }
         let last = self.last.entry(entry.group).or_default();
         if entry.index <= *last {
@@ -244,10 +253,17 @@ impl Ledger {
             return;
         }
         let (group, index) = (order.group(), order.applied());
-        let execution = self.executed.get(&group).and_then(|all| all.last()).filter(|last| last.index == index);
+        let execution = self
+            .executed
+            .get(&group)
+            .and_then(|all| all.last())
+            .filter(|last| last.index == index);
         let has_contributed = |id| self.contributed.contains_key(&(group, id)) && !self.vetoed.contains(&id);
         if let Err(what) =
-            self.held.entry(group).or_default().follow(execution, order, state, &self.handles, has_contributed)
+            self.held
+                .entry(group)
+                .or_default()
+                .follow(execution, order, state, &self.handles, has_contributed)
         {
             self.violations.push(format!("{what}, at {index} of {group}"));
         }
@@ -261,20 +277,29 @@ impl Ledger {
         executed.retain(|execution| execution.outcome.is_ok() || !self.vetoed.contains(&execution.command.id));
         executed.sort_by_key(|execution| {
             let contributed = self.contributed.get(&(group, execution.command.id));
-            contributed.filter(|_| execution.outcome.is_err()).copied().unwrap_or(execution.index)
+            contributed
+                .filter(|_| execution.outcome.is_err())
+                .copied()
+                .unwrap_or(execution.index)
         });
         executed
     }
 
     /// A group was forced: forgets the entries that its survivor lacks.
     pub fn fork(&mut self, group: GroupId, fork: Fork) {
-        let is_lost = |&index: &LogIndex| self.record(group, index).is_some_and(|record| !fork.keeps(index, record));
+        let is_lost = |&index: &LogIndex| {
+            self.record(group, index)
+                .is_some_and(|record| !fork.keeps(index, record))
+        };
         if let Some(lost) = (1..=self.last(group).0).map(LogIndex).find(is_lost) {
             let is_kept = |at: &(GroupId, LogIndex)| at.0 != group || at.1 < lost;
             self.records.retain(|at, _| is_kept(at));
             self.digests.retain(|at, _| is_kept(at));
             self.order_digests.retain(|at, _| is_kept(at));
-            self.executed.entry(group).or_default().retain(|execution| execution.index < lost);
+            self.executed
+                .entry(group)
+                .or_default()
+                .retain(|execution| execution.index < lost);
             self.last.insert(group, LogIndex(lost.0 - 1));
             self.has_lost_entries = true;
         }
@@ -284,7 +309,10 @@ impl Ledger {
     /// True if the group was forced to go on without the entry of this index and ballot.
     #[must_use]
     pub fn is_abandoned(&self, group: GroupId, index: LogIndex, ballot: Option<Ballot>) -> bool {
-        self.forks.get(&group).zip(ballot).is_some_and(|(fork, ballot)| fork.abandons(Position { index, ballot }))
+        self.forks
+            .get(&group)
+            .zip(ballot)
+            .is_some_and(|(fork, ballot)| fork.abandons(Position { index, ballot }))
     }
 
     /// The digest of a group's newest state.
@@ -302,7 +330,9 @@ impl Ledger {
     /// A replica has installed a state transfer. Its digests must match those recorded for that index.
     pub fn installed(&mut self, group: GroupId, index: LogIndex, digest: u128, order_digest: u64) {
         if let Some(&known) = self.digests.get(&(group, index)) {
-            self.expect(known == digest, || format!("a state transfer of {group} at {index} has different rows"));
+            self.expect(known == digest, || {
+                format!("a state transfer of {group} at {index} has different rows")
+            });
         }
         if let Some(&known) = self.order_digests.get(&(group, index)) {
             self.expect(known == order_digest, || {
@@ -312,16 +342,23 @@ impl Ledger {
     }
 
     fn execute(&mut self, entry: &Entry<'_>, command: &Arc<Command>, state: &dyn Store) {
-        let reply = entry.applied.reply.as_ref().and_then(|reply| reply.result.as_ref().ok());
+        let reply = entry
+            .applied
+            .reply
+            .as_ref()
+            .and_then(|reply| reply.result.as_ref().ok());
         let outcome = reply.and_then(|bytes: &Bytes| codec::decode_outcome(bytes).ok());
         let op = codec::decode_op(&command.payload);
         let (Some(outcome), Ok(op)) = (outcome, op) else {
-            return self.violations.push(format!("{} executed without an outcome", command.id));
+            return self
+                .violations
+                .push(format!("{} executed without an outcome", command.id));
         };
         if !self.has_lost_entries
             && let Err(what) = self.quotas.follow(entry.group, &op, &outcome, state)
         {
-            self.violations.push(format!("{what}, at {} of {}", entry.index, entry.group));
+            self.violations
+                .push(format!("{what}, at {} of {}", entry.index, entry.group));
         }
         let entry_op = batch_entry(&op, Some(&outcome));
         if outcome.is_ok() && (entry_op.is_some() || OpKind::of(&op) != OpKind::Batch) {
@@ -344,7 +381,9 @@ impl Ledger {
             self.moved.entry((entry.group, node.ino)).or_default().push(entry.index);
         }
         if let Ok(Done::Moved(moved)) = &outcome {
-            moved.iter().for_each(|ino| self.moved.entry((entry.group, *ino)).or_default().push(entry.index));
+            moved
+                .iter()
+                .for_each(|ino| self.moved.entry((entry.group, *ino)).or_default().push(entry.index));
         }
         let execution = Execution {
             group: entry.group,
@@ -373,14 +412,19 @@ impl Ledger {
     /// How many reads were answered.
     #[must_use]
     pub fn reads(&self) -> u64 {
-        self.seen.iter().filter(|seen| matches!(seen, Observation::Read { .. })).count() as u64
+        self.seen
+            .iter()
+            .filter(|seen| matches!(seen, Observation::Read { .. }))
+            .count() as u64
     }
 }
 
 /// The only entry of a batch, unless the outcome says that it did not execute.
 #[must_use]
 pub fn batch_entry(op: &FsOp, outcome: Option<&Outcome>) -> Option<FsOp> {
-    let FsOp::Batch(Batch { entries, .. }) = op else { return None };
+    let FsOp::Batch(Batch { entries, .. }) = op else {
+        return None;
+    };
     let may_have_executed = outcome.is_none_or(|outcome| matches!(outcome, Ok(Done::Batch(done)) if done.executed > 0));
     codec::decode_op(&entries.first().filter(|_| may_have_executed)?.op).ok()
 }
@@ -388,7 +432,12 @@ pub fn batch_entry(op: &FsOp, outcome: Option<&Outcome>) -> Option<FsOp> {
 /// The question for all names of a directory.
 #[must_use]
 pub fn all_names(dir: InodeId) -> ReadOp {
-    ReadOp::ReadDir { dir, after: 0, limit: 1000, plus: false }
+    ReadOp::ReadDir {
+        dir,
+        after: 0,
+        limit: 1000,
+        plus: false,
+    }
 }
 
 /// Questions whose answers an update may have changed.
@@ -407,11 +456,24 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
             inodes.push(node.ino);
             names.push((parent.ino, name.clone()));
         }
-        FsOp::Unlink { parent, name, target, .. } | FsOp::Rmdir { parent, name, target, .. } => {
+        FsOp::Unlink {
+            parent, name, target, ..
+        }
+        | FsOp::Rmdir {
+            parent, name, target, ..
+        } => {
             inodes.push(target.ino);
             names.push((parent.ino, name.clone()));
         }
-        FsOp::Rename { from_parent, from_name, source, to_parent, to_name, target, .. } => {
+        FsOp::Rename {
+            from_parent,
+            from_name,
+            source,
+            to_parent,
+            to_name,
+            target,
+            ..
+        } => {
             inodes.push(source.ino);
             inodes.extend(target.map(|target| target.ino));
             names.push((from_parent.ino, from_name.clone()));
@@ -467,6 +529,11 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
     let mut dirs: Vec<InodeId> = names.iter().map(|(parent, _)| *parent).collect();
     dirs.sort_unstable();
     dirs.dedup();
-    let of_inodes = inodes.into_iter().map(|ino| ReadOp::GetAttr { ino }).chain(dirs.into_iter().map(all_names));
-    of_inodes.chain(names.into_iter().map(|(parent, name)| ReadOp::Lookup { parent, name })).collect()
+    let of_inodes = inodes
+        .into_iter()
+        .map(|ino| ReadOp::GetAttr { ino })
+        .chain(dirs.into_iter().map(all_names));
+    of_inodes
+        .chain(names.into_iter().map(|(parent, name)| ReadOp::Lookup { parent, name }))
+        .collect()
 }

@@ -88,17 +88,29 @@ fn pieces(operations: &[Operation]) -> Vec<BTreeSet<&Register>> {
         pieces.extend(registers.iter().map(|register| BTreeSet::from([*register])));
         pieces.insert(registers);
     }
-    pieces.into_iter().filter(|registers| !registers.is_empty()).take(PIECES_MAX).collect()
+    pieces
+        .into_iter()
+        .filter(|registers| !registers.is_empty())
+        .take(PIECES_MAX)
+        .collect()
 }
 
 /// True if the projection on these registers is linearizable; false if the search gave up.
 fn search(operations: &[Operation], registers: &BTreeSet<&Register>) -> Result<bool, String> {
-    let numbers: BTreeMap<&Register, usize> =
-        registers.iter().enumerate().map(|(number, register)| (*register, number)).collect();
+    let numbers: BTreeMap<&Register, usize> = registers
+        .iter()
+        .enumerate()
+        .map(|(number, register)| (*register, number))
+        .collect();
     let known: BTreeSet<u64> = operations.iter().filter_map(|operation| operation.creates).collect();
-    let steps: Vec<Projection<'_>> =
-        operations.iter().filter_map(|operation| Projection::new(operation, &numbers)).collect();
-    let values = registers.iter().map(|register| initial_value(register, &known)).collect();
+    let steps: Vec<Projection<'_>> = operations
+        .iter()
+        .filter_map(|operation| Projection::new(operation, &numbers))
+        .collect();
+    let values = registers
+        .iter()
+        .map(|register| initial_value(register, &known))
+        .collect();
     let mut search = Search {
         known,
         placed: vec![false; steps.len()],
@@ -135,16 +147,30 @@ impl<'a> Projection<'a> {
         let number = |register: &Register| numbers.get(register).copied();
         // Drop a disjunction unless all its registers are searched: another one might satisfy it.
         let clause = |atoms: &'a Vec<Condition>| {
-            let seen: Vec<_> = atoms.iter().filter_map(|atom| Some((number(&atom.register)?, atom))).collect();
+            let seen: Vec<_> = atoms
+                .iter()
+                .filter_map(|atom| Some((number(&atom.register)?, atom)))
+                .collect();
             (seen.len() == atoms.len()).then_some(seen)
         };
         let before: Vec<Vec<(usize, &Condition)>> = operation.before.iter().filter_map(clause).collect();
-        let effects: Vec<(usize, Effect)> =
-            operation.effects.iter().filter_map(|(register, effect)| Some((number(register)?, *effect))).collect();
-        let after: Vec<(usize, &Condition)> =
-            operation.after.iter().filter_map(|atom| Some((number(&atom.register)?, atom))).collect();
+        let effects: Vec<(usize, Effect)> = operation
+            .effects
+            .iter()
+            .filter_map(|(register, effect)| Some((number(register)?, *effect)))
+            .collect();
+        let after: Vec<(usize, &Condition)> = operation
+            .after
+            .iter()
+            .filter_map(|atom| Some((number(&atom.register)?, atom)))
+            .collect();
         let shows = !before.is_empty() || !effects.is_empty() || !after.is_empty();
-        shows.then_some(Projection { operation, before, effects, after })
+        shows.then_some(Projection {
+            operation,
+            before,
+            effects,
+            after,
+        })
     }
 }
 
@@ -169,7 +195,9 @@ impl Search<'_> {
         let open = || self.steps.iter().zip(&self.placed).filter(|(_, placed)| !**placed);
         // Only an operation that was called before the earliest outstanding return can come next. If no return is
         // outstanding, the remaining operations are unanswered and need not take effect.
-        let Some(deadline) = open().filter_map(|(step, _)| step.operation.ended).min() else { return Some(true) };
+        let Some(deadline) = open().filter_map(|(step, _)| step.operation.ended).min() else {
+            return Some(true);
+        };
         if !self.tried.insert(self.fingerprint()) {
             return Some(false);
         }
@@ -179,7 +207,11 @@ impl Search<'_> {
         // Try the earliest return first, and unanswered operations last.
         next.sort_by_key(|&at| self.steps[at].operation.ended.unwrap_or(usize::MAX));
         if self.deepest.0 <= count {
-            let blocked: Vec<&str> = next.iter().take(3).map(|&at| self.steps[at].operation.words.as_str()).collect();
+            let blocked: Vec<&str> = next
+                .iter()
+                .take(3)
+                .map(|&at| self.steps[at].operation.words.as_str())
+                .collect();
             self.deepest = (count, blocked.join(" nor "));
         }
         for at in next {
@@ -198,11 +230,15 @@ impl Search<'_> {
 
     /// Applies a step; false if it cannot be here.
     fn take(&mut self, at: usize) -> bool {
-        let Search { steps, known, values, .. } = self;
+        let Search {
+            steps, known, values, ..
+        } = self;
         let step = &steps[at];
         let holds = step.before.iter().all(|clause| match clause.as_slice() {
             [(register, atom)] => atom.bind(&mut values[*register], known),
-            atoms => atoms.iter().any(|(register, atom)| atom.bind(&mut values[*register].clone(), known)),
+            atoms => atoms
+                .iter()
+                .any(|(register, atom)| atom.bind(&mut values[*register].clone(), known)),
         });
         if !holds {
             return false;
@@ -210,7 +246,9 @@ impl Search<'_> {
         for (register, effect) in &step.effects {
             values[*register] = effect.on(values[*register]);
         }
-        step.after.iter().all(|(register, atom)| atom.bind(&mut values[*register], known))
+        step.after
+            .iter()
+            .all(|(register, atom)| atom.bind(&mut values[*register], known))
     }
 
     fn fingerprint(&self) -> u128 {

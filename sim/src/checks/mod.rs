@@ -66,11 +66,16 @@ pub fn black_box(world: &World) -> Result<SearchStats, Failure> {
 fn play(_ledger: &Ledger, history: &History<'_>, order: &[usize]) -> Result<Model, String> {
     let mut model = Model::default();
     for &number in order {
-        let Some(execution) = history.first(number) else { continue };
+        let Some(execution) = history.first(number) else {
+            continue;
+        };
         model.play(&execution.op, &execution.outcome).map_err(|why| {
             let id = history.ids[number];
             let (at, group) = (execution.index, execution.group);
-            format!("{why}: {id} at {at} of {group}: {:?} returned {:?}", execution.op, execution.outcome)
+            format!(
+                "{why}: {id} at {at} of {group}: {:?} returned {:?}",
+                execution.op, execution.outcome
+            )
         })?;
     }
     Ok(model)

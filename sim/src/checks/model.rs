@@ -95,7 +95,10 @@ impl Model {
     }
 
     fn is_empty(&self, dir: InodeId) -> bool {
-        self.entries.range((dir, Bytes::new())..).next().is_none_or(|((parent, _), _)| *parent != dir)
+        self.entries
+            .range((dir, Bytes::new())..)
+            .next()
+            .is_none_or(|((parent, _), _)| *parent != dir)
     }
 
     /// True if `dir` is `above` or a descendant of it, or if the chain of parents has a cycle.
@@ -108,7 +111,9 @@ impl Model {
             if at == InodeId::ROOT {
                 return false;
             }
-            let Some(parent) = self.nodes.get(&at).and_then(|node| node.parent) else { return false };
+            let Some(parent) = self.nodes.get(&at).and_then(|node| node.parent) else {
+                return false;
+            };
             at = parent;
             steps += 1;
         }
@@ -122,38 +127,98 @@ impl Model {
         if node.kind != FileKind::Directory || node.names == 0 {
             return node.names;
         }
-        let children = self.entries.range((ino, Bytes::new())..).take_while(|((parent, _), _)| *parent == ino);
-        let is_dir = |child: &InodeId| self.nodes.get(child).is_some_and(|node| node.kind == FileKind::Directory);
+        let children = self
+            .entries
+            .range((ino, Bytes::new())..)
+            .take_while(|((parent, _), _)| *parent == ino);
+        let is_dir = |child: &InodeId| {
+            self.nodes
+                .get(child)
+                .is_some_and(|node| node.kind == FileKind::Directory)
+        };
         2 + children.filter(|(_, child)| is_dir(child)).count() as u32
     }
 
     fn play_done(&mut self, op: &FsOp, done: &Done) -> CheckResult {
         match (op, done) {
-            (FsOp::Create { parent, name, node, home, .. }, Done::Node { attr, .. }) => {
-                self.create(*parent, name, node, *home, attr)
-            }
-            (FsOp::CreateWritten { parent, name, ino, changes, .. }, Done::Node { attr, .. }) => {
+            (
+                FsOp::Create {
+                    parent,
+                    name,
+                    node,
+                    home,
+                    ..
+                },
+                Done::Node { attr, .. },
+            ) => self.create(*parent, name, node, *home, attr),
+            (
+                FsOp::CreateWritten {
+                    parent,
+                    name,
+                    ino,
+                    changes,
+                    ..
+                },
+                Done::Node { attr, .. },
+            ) => {
                 expect(attr.ino == *ino, "a file did not get its reserved inode number")?;
-                self.create(*parent, name, &NewNode::File, parent.home, &Attr { size: 0, ..Attr::clone(attr) })?;
+                self.create(
+                    *parent,
+                    name,
+                    &NewNode::File,
+                    parent.home,
+                    &Attr {
+                        size: 0,
+                        ..Attr::clone(attr)
+                    },
+                )?;
                 self.write(*ino, WriteAt::Offsets, changes, 0, attr, None)
             }
             (FsOp::CreateNameless { parent, .. }, Done::Node { attr, .. }) => {
                 expect(self.is_alive(parent.ino), "an inode was created in a deleted directory")?;
                 let (kind, home) = (FileKind::File, parent.home);
-                let new = Node { kind, names: 0, size: 0, home, placement: home, parent: None, is_nameless: true };
-                expect(self.nodes.insert(attr.ino, new).is_none(), "an inode number was allocated twice")
+                let new = Node {
+                    kind,
+                    names: 0,
+                    size: 0,
+                    home,
+                    placement: home,
+                    parent: None,
+                    is_nameless: true,
+                };
+                expect(
+                    self.nodes.insert(attr.ino, new).is_none(),
+                    "an inode number was allocated twice",
+                )
             }
             (FsOp::Link { node, parent, name }, Done::Node { attr, .. }) => {
                 expect(self.is_alive(parent.ino), "a link was created in a deleted directory")?;
-                expect(self.name(parent.ino, name).is_none(), "a link was created under an existing name")?;
-                let is_first = self.nodes.get_mut(&node.ino).is_some_and(|node| std::mem::take(&mut node.is_nameless));
-                expect(is_first || self.is_alive(node.ino), "a link was created to an inode without names")?;
+                expect(
+                    self.name(parent.ino, name).is_none(),
+                    "a link was created under an existing name",
+                )?;
+                let is_first = self
+                    .nodes
+                    .get_mut(&node.ino)
+                    .is_some_and(|node| std::mem::take(&mut node.is_nameless));
+                expect(
+                    is_first || self.is_alive(node.ino),
+                    "a link was created to an inode without names",
+                )?;
                 self.entries.insert((parent.ino, name.clone()), node.ino);
                 self.change_names(node.ino, 1);
                 expect(attr.nlink == self.links(node.ino), "a link returned a wrong link count")
             }
-            (FsOp::Unlink { parent, name, target, .. }, Done::Removed { .. } | Done::Batch(_)) => {
-                expect(self.name(parent.ino, name) == Some(target.ino), "a nonexistent name was removed")?;
+            (
+                FsOp::Unlink {
+                    parent, name, target, ..
+                },
+                Done::Removed { .. } | Done::Batch(_),
+            ) => {
+                expect(
+                    self.name(parent.ino, name) == Some(target.ino),
+                    "a nonexistent name was removed",
+                )?;
                 self.entries.remove(&(parent.ino, name.clone()));
                 self.change_names(target.ino, -1);
                 expect(
@@ -161,8 +226,16 @@ impl Model {
                     "a removal returned a wrong link count",
                 )
             }
-            (FsOp::Rmdir { parent, name, target, .. }, Done::Removed { .. }) => {
-                expect(self.name(parent.ino, name) == Some(target.ino), "a nonexistent directory was removed")?;
+            (
+                FsOp::Rmdir {
+                    parent, name, target, ..
+                },
+                Done::Removed { .. },
+            ) => {
+                expect(
+                    self.name(parent.ino, name) == Some(target.ino),
+                    "a nonexistent directory was removed",
+                )?;
                 expect(self.is_empty(target.ino), "a non-empty directory was removed")?;
                 self.entries.remove(&(parent.ino, name.clone()));
                 self.change_names(target.ino, -1);
@@ -170,9 +243,16 @@ impl Model {
             }
             (FsOp::Publish(publish), _) => self.publish(publish, done),
             (FsOp::Rename { .. }, Done::Renamed { attr, target, .. }) => self.rename(op, attr, target.as_deref()),
-            (FsOp::Write { node, at, changes, size_min, .. }, Done::Node { attr, appended_at, .. }) => {
-                self.write(node.ino, *at, changes, *size_min, attr, *appended_at)
-            }
+            (
+                FsOp::Write {
+                    node,
+                    at,
+                    changes,
+                    size_min,
+                    ..
+                },
+                Done::Node { attr, appended_at, .. },
+            ) => self.write(node.ino, *at, changes, *size_min, attr, *appended_at),
             (FsOp::WriteAndSet { node, at, changes, set }, Done::Node { attr, .. }) => {
                 expect(set.mode.is_none_or(|mode| attr.mode == mode), "a mode was not set")?;
                 self.write(node.ino, *at, changes, 0, attr, None)
@@ -181,9 +261,14 @@ impl Model {
                 if let (Some(size), Some(node)) = (set.size, self.nodes.get_mut(&node.ino)) {
                     node.size = size;
                 }
-                let Some(attr) = done.inodes().next() else { return Ok(()) };
+                let Some(attr) = done.inodes().next() else {
+                    return Ok(());
+                };
                 expect(set.mode.is_none_or(|mode| attr.mode == mode), "a mode was not set")?;
-                expect(self.nodes.get(&node.ino).is_some_and(|node| same_size(node, attr)), "a size is wrong")
+                expect(
+                    self.nodes.get(&node.ino).is_some_and(|node| same_size(node, attr)),
+                    "a size is wrong",
+                )
             }
             (FsOp::SetPlacement { dir, placement }, Done::Node { .. }) => {
                 expect(self.is_alive(dir.ino), "a deleted directory was placed")?;
@@ -193,31 +278,42 @@ impl Model {
                 Ok(())
             }
             (FsOp::MoveInode { parent, name, node, to }, Done::Node { attr, .. }) => {
-                expect(self.name(parent.ino, name) == Some(node.ino), "a nonexistent inode was moved")?;
+                expect(
+                    self.name(parent.ino, name) == Some(node.ino),
+                    "a nonexistent inode was moved",
+                )?;
                 expect(attr.home == *to, "an inode moved to the wrong group")?;
                 self.settle(attr);
                 Ok(())
             }
             (FsOp::MoveInodes { inodes, to }, Done::Moved(moved)) => {
                 for NamedInode { node, names } in inodes.iter().filter(|inode| moved.contains(&inode.node.ino)) {
-                    let are_its = names.iter().all(|(dir, name)| self.name(dir.ino, name) == Some(node.ino));
-                    let known =
-                        self.nodes.get_mut(&node.ino).filter(|known| are_its && known.names as usize == names.len());
+                    let are_its = names
+                        .iter()
+                        .all(|(dir, name)| self.name(dir.ino, name) == Some(node.ino));
+                    let known = self
+                        .nodes
+                        .get_mut(&node.ino)
+                        .filter(|known| are_its && known.names as usize == names.len());
                     let known = known.ok_or("an inode moved with other names than its own")?;
                     (known.home, known.placement) = (*to, *to);
                 }
                 Ok(())
             }
-            (FsOp::Register(change), _) => {
-                expect(self.replaced_records.insert(change.expected), "two changes replaced the same record")
-            }
+            (FsOp::Register(change), _) => expect(
+                self.replaced_records.insert(change.expected),
+                "two changes replaced the same record",
+            ),
             (FsOp::Access(_), _) => {
                 let is_first = replaced_version(op).is_none_or(|version| self.replaced_access.insert(version));
                 expect(is_first, "two changes replaced the same access document")
             }
             (FsOp::SetTopology { after, .. }, Done::Nothing) => {
                 self.topology += 1;
-                expect(self.topology == after + 1, "a topology replaced a version that its client had not seen")
+                expect(
+                    self.topology == after + 1,
+                    "a topology replaced a version that its client had not seen",
+                )
             }
             _ => Ok(()),
         }
@@ -226,7 +322,11 @@ impl Model {
     /// Plays a `Publish`, which gives a name to a finished file or removes the name, as the ordinary updates that have
     /// the same effect: unlink, create, write and link.
     fn publish(&mut self, publish: &Publish, done: &Done) -> CheckResult {
-        let (parent, name, mut inodes) = (publish.parent, publish.name.clone(), done.inodes().cloned().map(Box::new));
+        let (parent, name, mut inodes) = (
+            publish.parent,
+            publish.name.clone(),
+            done.inodes().cloned().map(Box::new),
+        );
         let mut next_inode = || inodes.next().ok_or("a publication did not return its inodes");
         let file = publish.file.as_ref().map(|_| next_inode()).transpose()?;
         if let Some(replaced) = publish.replaced {
@@ -234,16 +334,46 @@ impl Model {
             let is_unchanged = replaced.data_version.is_none_or(|version| version == attr.data_version)
                 && self.nodes.get(&attr.ino).is_some_and(|node| same_size(node, &attr));
             expect(is_unchanged, "a file was replaced although its content had changed")?;
-            let unlink = FsOp::Unlink { parent, name: name.clone(), target: replaced.node, keep_open: false };
-            self.play_done(&unlink, &Done::Removed { attr, directories: Vec::new() })?;
+            let unlink = FsOp::Unlink {
+                parent,
+                name: name.clone(),
+                target: replaced.node,
+                keep_open: false,
+            };
+            self.play_done(
+                &unlink,
+                &Done::Removed {
+                    attr,
+                    directories: Vec::new(),
+                },
+            )?;
         }
         let Some(attr) = file else { return Ok(()) };
-        let done = Done::Node { attr: attr.clone(), appended_at: None, directories: Vec::new() };
+        let done = Done::Node {
+            attr: attr.clone(),
+            appended_at: None,
+            directories: Vec::new(),
+        };
         if let Some(content) = publish.new_content() {
-            self.play_done(&FsOp::CreateNameless { parent, mode: 0, uid: 0, gid: 0 }, &done)?;
+            self.play_done(
+                &FsOp::CreateNameless {
+                    parent,
+                    mode: 0,
+                    uid: 0,
+                    gid: 0,
+                },
+                &done,
+            )?;
             self.write(attr.ino, WriteAt::Offsets, &content.changes, 0, &attr, None)?;
         }
-        self.play_done(&FsOp::Link { node: publish.nameless().unwrap_or(attr.node()), parent, name }, &done)
+        self.play_done(
+            &FsOp::Link {
+                node: publish.nameless().unwrap_or(attr.node()),
+                parent,
+                name,
+            },
+            &done,
+        )
     }
 
     fn change_names(&mut self, ino: InodeId, by: i32) {
@@ -264,38 +394,78 @@ impl Model {
 
     fn create(&mut self, parent: NodeRef, name: &Bytes, node: &NewNode, home: GroupId, attr: &Attr) -> CheckResult {
         expect(self.is_alive(parent.ino), "an inode was created in a deleted directory")?;
-        expect(self.name(parent.ino, name).is_none(), "an inode was created under an existing name")?;
-        expect(!self.nodes.contains_key(&attr.ino), "an inode number was allocated twice")?;
+        expect(
+            self.name(parent.ino, name).is_none(),
+            "an inode was created under an existing name",
+        )?;
+        expect(
+            !self.nodes.contains_key(&attr.ino),
+            "an inode number was allocated twice",
+        )?;
         let inherits = node.placement().is_none();
         let placement = self.nodes.get(&parent.ino).map(|node| node.placement);
-        expect(!inherits || placement == Some(home), "an inode was created outside its directory's placement")?;
+        expect(
+            !inherits || placement == Some(home),
+            "an inode was created outside its directory's placement",
+        )?;
         let directory = attr.kind == FileKind::Directory;
         self.entries.insert((parent.ino, name.clone()), attr.ino);
         let parent = directory.then_some(parent.ino);
-        let new =
-            Node { kind: attr.kind, names: 1, size: attr.size, home, placement: home, parent, is_nameless: false };
+        let new = Node {
+            kind: attr.kind,
+            names: 1,
+            size: attr.size,
+            home,
+            placement: home,
+            parent,
+            is_nameless: false,
+        };
         self.nodes.insert(attr.ino, new);
         expect(attr.nlink == self.links(attr.ino), "a new inode has a wrong link count")
     }
 
     fn rename(&mut self, op: &FsOp, attr: &Attr, told: Option<&Attr>) -> CheckResult {
-        let FsOp::Rename { from_parent, from_name, source, to_parent, to_name, target, mode, .. } = op else {
+        let FsOp::Rename {
+            from_parent,
+            from_name,
+            source,
+            to_parent,
+            to_name,
+            target,
+            mode,
+            ..
+        } = op
+        else {
             return Ok(());
         };
         let (from, to) = ((from_parent.ino, from_name.clone()), (to_parent.ino, to_name.clone()));
-        expect(self.entries.get(&from) == Some(&source.ino), "a nonexistent name was renamed")?;
+        expect(
+            self.entries.get(&from) == Some(&source.ino),
+            "a nonexistent name was renamed",
+        )?;
         let found = self.entries.get(&to).copied();
-        let wanted = target.filter(|_| *mode != RenameMode::NoReplace).map(|target| target.ino);
+        let wanted = target
+            .filter(|_| *mode != RenameMode::NoReplace)
+            .map(|target| target.ino);
         expect(found == wanted, "a rename replaced an unexpected target")?;
         if wanted == Some(source.ino) {
             return Ok(());
         }
-        expect(self.is_alive(to_parent.ino), "an inode was renamed into a deleted directory")?;
-        let is_dir = |ino: InodeId| self.nodes.get(&ino).is_some_and(|node| node.kind == FileKind::Directory);
+        expect(
+            self.is_alive(to_parent.ino),
+            "an inode was renamed into a deleted directory",
+        )?;
+        let is_dir = |ino: InodeId| {
+            self.nodes
+                .get(&ino)
+                .is_some_and(|node| node.kind == FileKind::Directory)
+        };
         let loops = is_dir(source.ino) && self.lies_in(to_parent.ino, source.ino);
         expect(!loops, "a directory was renamed into itself")?;
         if *mode == RenameMode::Exchange {
-            let Some(target) = wanted else { return Err("an exchange succeeded without a target".to_owned()) };
+            let Some(target) = wanted else {
+                return Err("an exchange succeeded without a target".to_owned());
+            };
             let loops = is_dir(target) && self.lies_in(from_parent.ino, target);
             expect(!loops, "a directory was exchanged into itself")?;
             self.entries.insert(from, target);
@@ -305,7 +475,10 @@ impl Model {
             }
         } else {
             if let Some(target) = wanted {
-                expect(!is_dir(target) || self.is_empty(target), "a non-empty directory was replaced")?;
+                expect(
+                    !is_dir(target) || self.is_empty(target),
+                    "a non-empty directory was replaced",
+                )?;
                 self.change_names(target, -1);
             }
             self.entries.remove(&from);
@@ -333,9 +506,14 @@ impl Model {
         attr: &Attr,
         appended_at: Option<u64>,
     ) -> CheckResult {
-        let Some(file) = self.nodes.get_mut(&ino) else { return Err("a deleted file was written to".to_owned()) };
+        let Some(file) = self.nodes.get_mut(&ino) else {
+            return Err("a deleted file was written to".to_owned());
+        };
         let base = if at == WriteAt::End { file.size } else { 0 };
-        expect(appended_at == (at == WriteAt::End).then_some(base), "an append did not write at the end of the file")?;
+        expect(
+            appended_at == (at == WriteAt::End).then_some(base),
+            "an append did not write at the end of the file",
+        )?;
         for change in changes {
             let (offset, len) = change.range();
             if matches!(
@@ -354,10 +532,18 @@ impl Model {
         // The catalog, which has the settings of history and the snapshots, is not modelled: it also changes with time,
         // by log records that are no commands. Its rules have direct tests.
         if let (FsOp::Catalog(_), OpError::Errno(errno)) = (op, error) {
-            let is_rule = matches!(errno, Errno::Exists | Errno::NotFound | Errno::StaleHandle | Errno::OutOfRange);
+            let is_rule = matches!(
+                errno,
+                Errno::Exists | Errno::NotFound | Errno::StaleHandle | Errno::OutOfRange
+            );
             return expect(is_rule, "the catalog has no such refusal");
         }
-        let Operands { dirs, nodes, present, free } = Operands::of(op);
+        let Operands {
+            dirs,
+            nodes,
+            present,
+            free,
+        } = Operands::of(op);
         let refs = || dirs.iter().chain(&nodes);
         let is_wrong = |node: &&NodeRef| self.nodes.get(&node.ino).is_none_or(|known| known.home != node.home);
         let holds = match error {
@@ -388,7 +574,16 @@ impl Model {
     }
 
     fn would_loop(&self, op: &FsOp) -> bool {
-        let FsOp::Rename { from_parent, source, to_parent, target, .. } = op else { return false };
+        let FsOp::Rename {
+            from_parent,
+            source,
+            to_parent,
+            target,
+            ..
+        } = op
+        else {
+            return false;
+        };
         let back = target.is_some_and(|target| self.lies_in(from_parent.ino, target.ino));
         self.lies_in(to_parent.ino, source.ino) || back
     }
@@ -411,7 +606,11 @@ impl Model {
 
 fn replaced_version(op: &FsOp) -> Option<u64> {
     let FsOp::Access(change) = op else { return None };
-    if let AccessChange::Replace { next, .. } = &**change { Some(next.version) } else { None }
+    if let AccessChange::Replace { next, .. } = &**change {
+        Some(next.version)
+    } else {
+        None
+    }
 }
 
 fn is_too_much_for_new_file(op: &FsOp, facts: &[Fact]) -> bool {
@@ -420,7 +619,10 @@ fn is_too_much_for_new_file(op: &FsOp, facts: &[Fact]) -> bool {
         (FsOp::Publish(publish), [Fact::Attr(attr)]) => publish.nodes().all(|node| node.ino != attr.ino),
         _ => false,
     };
-    let inline = op.changes().iter().filter(|change| matches!(change, Change::Inline { .. }));
+    let inline = op
+        .changes()
+        .iter()
+        .filter(|change| matches!(change, Change::Inline { .. }));
     let inline_bytes: u64 = inline.map(|change| change.range().1).sum();
     is_about_new_file && (op.has_tail() || inline_bytes > u64::from(INLINE_BYTES_MAX))
 }
@@ -455,12 +657,27 @@ impl Operands {
                 named.nodes.push(*node);
                 named.free.push((parent.ino, name.clone()));
             }
-            FsOp::Unlink { parent, name, target, .. } | FsOp::Rmdir { parent, name, target, .. } => {
+            FsOp::Unlink {
+                parent, name, target, ..
+            }
+            | FsOp::Rmdir {
+                parent, name, target, ..
+            } => {
                 named.dirs.push(*parent);
                 named.nodes.push(*target);
                 named.present.push((parent.ino, name.clone()));
             }
-            FsOp::Rename { from_parent, from_name, source, to_parent, to_name, target, mode, ancestors, .. } => {
+            FsOp::Rename {
+                from_parent,
+                from_name,
+                source,
+                to_parent,
+                to_name,
+                target,
+                mode,
+                ancestors,
+                ..
+            } => {
                 named.dirs.extend([*from_parent, *to_parent]);
                 named.dirs.extend(ancestors.iter().map(|ancestor| ancestor.dir));
                 named.nodes.push(*source);
@@ -474,7 +691,9 @@ impl Operands {
             }
             FsOp::Repair(repair) => {
                 named.dirs.extend(repair.names.iter().map(|entry| entry.dir));
-                named.present.extend(repair.names.iter().map(|entry| (entry.dir.ino, entry.name.clone())));
+                named
+                    .present
+                    .extend(repair.names.iter().map(|entry| (entry.dir.ino, entry.name.clone())));
             }
             FsOp::MoveInodes { inodes, .. } => {
                 named.dirs.extend(names_of(inodes).map(|(dir, _)| *dir));

@@ -19,7 +19,9 @@ impl World {
     pub(crate) fn check_quorums(&mut self, address: Address) {
         let (group, id) = address;
         let Some(node) = self.nodes.get(&id) else { return };
-        let Some(live) = node.replicas.get(&group).and_then(|replica| replica.live.as_ref()) else { return };
+        let Some(live) = node.replicas.get(&group).and_then(|replica| replica.live.as_ref()) else {
+            return;
+        };
         let core = live.ordering();
         if core.primary() != Some(id) {
             return;
@@ -31,7 +33,9 @@ impl World {
             return;
         }
         if checked.ballot < ballot && !self.majority(group, &status.membership, |image| image.promised >= ballot) {
-            return self.violate(format!("{id} leads {group} in {ballot:?}, which no majority of voters has promised"));
+            return self.violate(format!(
+                "{id} leads {group} in {ballot:?}, which no majority of voters has promised"
+            ));
         }
         // Entries committed before this ballot had another quorum. An entry that the primary has not logged yet is
         // covered by the check of a later one.
@@ -70,7 +74,9 @@ impl World {
     pub(crate) fn check_log(&mut self, group: GroupId, id: ReplicaId) {
         let hole = self.nodes.get(&id).and_then(|node| node.disk.hole(group));
         if let Some((from, until)) = hole {
-            self.violate(format!("the log of {group} at {id} spans {from} to {until}, but has a gap"));
+            self.violate(format!(
+                "the log of {group} at {id} spans {from} to {until}, but has a gap"
+            ));
         }
     }
 }
@@ -80,15 +86,20 @@ impl World {
 /// # Errors
 /// The first record that differs.
 pub fn check(world: &World) -> Result<(), String> {
-    for (node, &group, replica) in
-        world.nodes.values().flat_map(|node| node.replicas.iter().map(move |(group, replica)| (node, group, replica)))
+    for (node, &group, replica) in world
+        .nodes
+        .values()
+        .flat_map(|node| node.replicas.iter().map(move |(group, replica)| (node, group, replica)))
     {
         let Some(live) = &replica.live else { continue };
         let applied = live.ordering().order().applied();
         for (index, record) in node.disk.records(group, applied) {
             let is_abandoned = world.ledger.is_abandoned(group, index, node.disk.ballot(group, index));
             if !is_abandoned && world.ledger.record(group, index).is_some_and(|known| known != record) {
-                return Err(format!("the log of {group} at {} has a different entry at {index}", node.id));
+                return Err(format!(
+                    "the log of {group} at {} has a different entry at {index}",
+                    node.id
+                ));
             }
         }
     }

@@ -36,11 +36,22 @@ impl Quotas {
         }
         let before = self.accounts.remove(&group).unwrap_or_default();
         // A fault may have corrupted a row.
-        let Ok(accounts) = subvolume::accounts(state, Label::NONE) else { return Ok(()) };
+        let Ok(accounts) = subvolume::accounts(state, Label::NONE) else {
+            return Ok(());
+        };
         // An ordinary update of one group may grow an account only by the room that it had.
-        let is_exempt = matches!(op, FsOp::Batch(_) | FsOp::Create { node: NewNode::Subvolume { .. }, .. });
+        let is_exempt = matches!(
+            op,
+            FsOp::Batch(_)
+                | FsOp::Create {
+                    node: NewNode::Subvolume { .. },
+                    ..
+                }
+        );
         for (label, account) in accounts.iter().filter(|_| !is_exempt && op.destinations().len() == 1) {
-            let growth = before.get(label).map_or(Amount::ZERO, |before| account.used - before.used);
+            let growth = before
+                .get(label)
+                .map_or(Amount::ZERO, |before| account.used - before.used);
             if !(account.room() + growth).covers(growth) {
                 return Err(format!("subvolume {label} has grown beyond its share: {account:?}"));
             }
@@ -48,7 +59,11 @@ impl Quotas {
         self.accounts.insert(group, accounts.into_iter().collect());
         // No group may hold a larger share than the ledger has issued to it.
         for (label, ledger) in &self.ledgers {
-            for (group, account) in self.accounts.iter().filter_map(|(group, all)| Some((group, all.get(label)?))) {
+            for (group, account) in self
+                .accounts
+                .iter()
+                .filter_map(|(group, all)| Some((group, all.get(label)?)))
+            {
                 let issued = ledger.groups.get(group).copied().unwrap_or_default().held();
                 if (issued - account.totals.held()).deficit() != Amount::ZERO {
                     return Err(format!(

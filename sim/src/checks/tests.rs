@@ -23,20 +23,39 @@ const HERE: GroupId = GroupId(0);
 const THERE: GroupId = GroupId(1);
 
 fn id(session: u64) -> CommandId {
-    CommandId { session: SessionId(session), sequence: 1 }
+    CommandId {
+        session: SessionId(session),
+        sequence: 1,
+    }
 }
 
 fn node(ino: u64, kind: FileKind, home: GroupId) -> NodeRef {
-    NodeRef { ino: InodeId::new(home, ino), kind, home }
+    NodeRef {
+        ino: InodeId::new(home, ino),
+        kind,
+        home,
+    }
 }
 
 fn create(parent: NodeRef, name: &'static str, home: GroupId) -> FsOp {
     let node = NewNode::Directory { placement: Some(home) };
-    FsOp::Create { parent, name: name.into(), node, mode: 0o755, uid: 0, gid: 0, home }
+    FsOp::Create {
+        parent,
+        name: name.into(),
+        node,
+        mode: 0o755,
+        uid: 0,
+        gid: 0,
+        home,
+    }
 }
 
 fn made(node: NodeRef, directories: Vec<Attr>) -> Outcome {
-    Ok(Done::Node { attr: Box::new(Attr::blank(node)), appended_at: None, directories })
+    Ok(Done::Node {
+        attr: Box::new(Attr::blank(node)),
+        appended_at: None,
+        directories,
+    })
 }
 
 fn execute(ledger: &mut Ledger, places: &[(GroupId, u64)], id: CommandId, op: &FsOp, outcome: &Outcome) {
@@ -49,8 +68,14 @@ fn execute(ledger: &mut Ledger, places: &[(GroupId, u64)], id: CommandId, op: &F
             payload: codec::encode_op(op),
         };
         let (command, op, outcome) = (Arc::new(command), Arc::new(op.clone()), outcome.clone());
-        let execution =
-            Execution { moment: multicast::Moment::ZERO, group, index: LogIndex(index), command, op, outcome };
+        let execution = Execution {
+            moment: multicast::Moment::ZERO,
+            group,
+            index: LogIndex(index),
+            command,
+            op,
+            outcome,
+        };
         ledger.executed.entry(group).or_default().push(execution);
     }
 }
@@ -59,12 +84,30 @@ fn execute(ledger: &mut Ledger, places: &[(GroupId, u64)], id: CommandId, op: &F
 #[test]
 fn what_names_an_inode_comes_behind_what_has_made_it() {
     let (dir, file) = (node(7, FileKind::Directory, THERE), node(8, FileKind::File, THERE));
-    let (make, link) = (create(dir, "a", THERE), FsOp::Link { node: file, parent: ROOT, name: "b".into() });
+    let (make, link) = (
+        create(dir, "a", THERE),
+        FsOp::Link {
+            node: file,
+            parent: ROOT,
+            name: "b".into(),
+        },
+    );
     let mut ledger = Ledger::default();
     execute(&mut ledger, &[(THERE, 5)], id(2), &make, &made(file, Vec::new()));
-    execute(&mut ledger, &[(HERE, 3), (THERE, 6)], id(1), &link, &made(file, Vec::new()));
+    execute(
+        &mut ledger,
+        &[(HERE, 3), (THERE, 6)],
+        id(1),
+        &link,
+        &made(file, Vec::new()),
+    );
     let history = History::new(&ledger).unwrap();
-    let order: Vec<CommandId> = history.order(&ledger).unwrap().into_iter().map(|number| history.ids[number]).collect();
+    let order: Vec<CommandId> = history
+        .order(&ledger)
+        .unwrap()
+        .into_iter()
+        .map(|number| history.ids[number])
+        .collect();
     assert_eq!(order, [id(2), id(1)]);
 }
 
@@ -79,23 +122,40 @@ fn answers_what_was_foretold(told: u64) -> Result<(), String> {
         parent: Some(InodeId::ROOT),
         ..Attr::blank(ROOT)
     };
-    let announced = Attr { mtime: TimeNs(9), ..root(2) };
+    let announced = Attr {
+        mtime: TimeNs(9),
+        ..root(2)
+    };
     let mut ledger = Ledger::default();
     let own = create(ROOT, "own", THERE);
     let outcome = made(node(5, FileKind::Directory, THERE), vec![announced.clone()]);
     let question = ReadOp::GetAttr { ino: InodeId::ROOT };
     for (session, name, index) in [(2, "early", 16), (3, "late", 18)] {
         let stranger = made(node(session, FileKind::Directory, HERE), Vec::new());
-        execute(&mut ledger, &[(HERE, index)], id(session), &create(ROOT, name, HERE), &stranger);
+        execute(
+            &mut ledger,
+            &[(HERE, index)],
+            id(session),
+            &create(ROOT, name, HERE),
+            &stranger,
+        );
     }
     execute(&mut ledger, &[(HERE, 19), (THERE, 7)], id(1), &own, &outcome);
     for (index, size) in [(16, 1), (18, 2), (19, 3)] {
         let was = Ok(ReadAnswer::Attr(Box::new(root(size))));
-        ledger.versions.entry(query_key(HERE, &question)).or_default().push((LogIndex(index), was));
+        ledger
+            .versions
+            .entry(query_key(HERE, &question))
+            .or_default()
+            .push((LogIndex(index), was));
     }
     let command = ledger.executed[&HERE][2].command.clone();
     for (index, change) in [(15, Change::Locked(command)), (17, Change::Committed(id(1)))] {
-        let applied = Applied { index: LogIndex(index), change, reply: None };
+        let applied = Applied {
+            index: LogIndex(index),
+            change,
+            reply: None,
+        };
         let (record, digest, order_digest) = (None, None, None);
         let entry = Entry {
             group: HERE,
@@ -109,8 +169,19 @@ fn answers_what_was_foretold(told: u64) -> Result<(), String> {
         ledger.applied(&entry, &MemStore::new());
     }
     let client = 0;
-    ledger.seen.push(Observation::Submitted { client, update: 1, id: id(1), op: Arc::new(own) });
-    ledger.seen.push(Observation::Replied { at: 1, client, id: id(1), group: THERE, outcome });
+    ledger.seen.push(Observation::Submitted {
+        client,
+        update: 1,
+        id: id(1),
+        op: Arc::new(own),
+    });
+    ledger.seen.push(Observation::Replied {
+        at: 1,
+        client,
+        id: id(1),
+        group: THERE,
+        outcome,
+    });
     ledger.seen.push(Observation::Asked { client, ask: 2 });
     ledger.seen.push(Observation::Read {
         ask: 2,
@@ -137,18 +208,44 @@ fn answers_that_a_file_exists(op: FsOp, file: NodeRef, versions: &[(u64, Option<
     let found = |node: NodeRef| ReadAnswer::Attr(Box::new(Attr::blank(node)));
     let (question, outcome) = (ReadOp::GetAttr { ino: file.ino }, made(file, Vec::new()));
     let mut ledger = Ledger::default();
-    let places: Vec<_> = op.destinations().iter().map(|destination| (destination.group, 33)).collect();
+    let places: Vec<_> = op
+        .destinations()
+        .iter()
+        .map(|destination| (destination.group, 33))
+        .collect();
     execute(&mut ledger, &places, id(1), &op, &outcome);
     let answer = |node: Option<NodeRef>| node.map(found).ok_or(OpError::Errno(Errno::StaleHandle));
     let versions = versions.iter().map(|&(index, node)| (LogIndex(index), answer(node)));
-    ledger.versions.insert(query_key(file.home, &question), versions.collect());
+    ledger
+        .versions
+        .insert(query_key(file.home, &question), versions.collect());
     let client = 0;
-    ledger.seen.push(Observation::Submitted { client, update: 1, id: id(1), op: Arc::new(op) });
-    ledger.seen.push(Observation::Replied { at: 1, client, id: id(1), group: HERE, outcome });
+    ledger.seen.push(Observation::Submitted {
+        client,
+        update: 1,
+        id: id(1),
+        op: Arc::new(op),
+    });
+    ledger.seen.push(Observation::Replied {
+        at: 1,
+        client,
+        id: id(1),
+        group: HERE,
+        outcome,
+    });
     ledger.seen.push(Observation::Asked { client, ask: 2 });
     let (group, result, index) = (file.home, Ok(found(file)), LogIndex(23));
     let how = ReadSource::Cache { told: index };
-    ledger.seen.push(Observation::Read { ask: 2, since: 2, client, group, op: question, result, index, how });
+    ledger.seen.push(Observation::Read {
+        ask: 2,
+        since: 2,
+        client,
+        group,
+        op: question,
+        result,
+        index,
+        how,
+    });
     causal::check(&ledger, &History::new(&ledger).unwrap())
 }
 
@@ -167,13 +264,21 @@ fn a_file_that_its_client_has_moved_in_exists_although_a_stranger_has_just_misse
         ancestors: Vec::new(),
         keep_open: false,
     };
-    assert_eq!(answers_that_a_file_exists(rename, arrived, &[(30, None), (33, Some(arrived))]), Ok(()));
+    assert_eq!(
+        answers_that_a_file_exists(rename, arrived, &[(30, None), (33, Some(arrived))]),
+        Ok(())
+    );
 }
 
 #[test]
 fn a_file_that_its_client_has_removed_does_not_exist() {
     let target = node(8, FileKind::File, THERE);
-    let unlink = FsOp::Unlink { parent: ROOT, name: "a".into(), target, keep_open: false };
+    let unlink = FsOp::Unlink {
+        parent: ROOT,
+        name: "a".into(),
+        target,
+        keep_open: false,
+    };
     let verdict = answers_that_a_file_exists(unlink, target, &[(5, Some(target)), (33, None)]);
     assert!(verdict.unwrap_err().contains("answered GetAttr"));
 }
@@ -181,12 +286,21 @@ fn a_file_that_its_client_has_removed_does_not_exist() {
 #[test]
 fn a_directory_that_was_asked_for_before_it_was_made_has_no_names() {
     let (dir, file) = (node(7, FileKind::Directory, THERE), node(8, FileKind::File, THERE));
-    let question = ReadOp::Lookup { parent: dir.ino, name: "a".into() };
+    let question = ReadOp::Lookup {
+        parent: dir.ino,
+        name: "a".into(),
+    };
     let mut ledger = Ledger::default();
-    ledger.versions.insert(query_key(THERE, &question), vec![(LogIndex(7), Err(OpError::Errno(Errno::StaleHandle)))]);
+    ledger.versions.insert(
+        query_key(THERE, &question),
+        vec![(LogIndex(7), Err(OpError::Errno(Errno::StaleHandle)))],
+    );
     let true_until = |found| {
         let spans = ledger.when_true(THERE, &question, &Ok(ReadAnswer::Lookup(found)), 41);
         spans.last().map(|span| span.until)
     };
-    assert_eq!((true_until(None), true_until(Some((file, None)))), (Some(u64::MAX), None));
+    assert_eq!(
+        (true_until(None), true_until(Some((file, None)))),
+        (Some(u64::MAX), None)
+    );
 }

@@ -28,7 +28,9 @@ impl Ledger {
             ReadOp::ReadDir { dir, .. } => all_names(*dir),
             _ => op.clone(),
         };
-        self.versions.get(&query_key(group, &question)).map_or(&[][..], Vec::as_slice)
+        self.versions
+            .get(&query_key(group, &question))
+            .map_or(&[][..], Vec::as_slice)
     }
 
     /// Indexes at which the read's directory entered or left the group; each restarts the history of its names.
@@ -42,7 +44,10 @@ impl Ledger {
 
     /// The correct answer at an index, if one was recorded.
     pub fn answer_at(&self, group: GroupId, op: &ReadOp, index: u64) -> Option<&ReadResult> {
-        if !matches!(op, ReadOp::Lookup { .. } | ReadOp::GetAttr { .. } | ReadOp::ReadDir { .. }) {
+        if !matches!(
+            op,
+            ReadOp::Lookup { .. } | ReadOp::GetAttr { .. } | ReadOp::ReadDir { .. }
+        ) {
             return None;
         }
         let versions = self.versions_of(group, op);
@@ -57,7 +62,10 @@ impl Ledger {
     pub fn when_true(&self, group: GroupId, op: &ReadOp, told: &ReadResult, newest: u64) -> Vec<Span> {
         let versions = self.versions_of(group, op);
         if !self.moves_of(group, op).is_empty() {
-            return vec![Span { from: 0, until: u64::MAX }];
+            return vec![Span {
+                from: 0,
+                until: u64::MAX,
+            }];
         }
         let end = |at: usize| versions.get(at).map_or(newest, |(next, _)| next.0 - 1);
         let has_no_names = match told {
@@ -73,8 +81,17 @@ impl Ledger {
         let is_shown = |was: &ReadResult| if was.is_ok() { fits(op, told, was) } else { has_no_names };
         let fitting = versions.iter().enumerate().filter(|(_, (_, was))| is_shown(was));
         // The last version stays correct beyond `newest`, also across an own update that leaves the answer as it is.
-        let until = |at: usize| if at + 1 == versions.len() { u64::MAX } else { end(at + 1) };
-        spans.extend(fitting.map(|(at, (since, _))| Span { from: since.0, until: until(at).max(since.0) }));
+        let until = |at: usize| {
+            if at + 1 == versions.len() {
+                u64::MAX
+            } else {
+                end(at + 1)
+            }
+        };
+        spans.extend(fitting.map(|(at, (since, _))| Span {
+            from: since.0,
+            until: until(at).max(since.0),
+        }));
         let later = spans.iter().position(|span| span.from > newest).unwrap_or(spans.len());
         spans.truncate(later + 1);
         spans
@@ -86,7 +103,9 @@ impl Ledger {
     /// # Errors
     /// If a page is older than its predecessor, or a name is missing, repeated or invented.
     pub fn check_listed(&self, listed: &Listing, spans: &[Span]) -> Result<(), String> {
-        let Some(&Span { from: first, .. }) = spans.first() else { return Ok(()) };
+        let Some(&Span { from: first, .. }) = spans.first() else {
+            return Ok(());
+        };
         let mut last = first;
         for span in spans {
             last = last.max(span.from);
@@ -101,7 +120,10 @@ impl Ledger {
         let versions = self.versions_of(listed.group, &op);
         let begin = versions.partition_point(|(at, _)| at.0 <= first);
         let end = versions.partition_point(|(at, _)| at.0 <= last);
-        let was = begin.checked_sub(1).map(|at| names(&versions[at].1)).unwrap_or_default();
+        let was = begin
+            .checked_sub(1)
+            .map(|at| names(&versions[at].1))
+            .unwrap_or_default();
         let (mut always, mut ever) = (was.clone(), was);
         for (_, answer) in &versions[begin..end] {
             let now = names(answer);
@@ -135,7 +157,9 @@ fn names(answer: &ReadResult) -> BTreeSet<(u64, Bytes)> {
 
 /// True if a client's answer is that of the state, or, of a directory's names, the piece that was asked for.
 pub fn fits(op: &ReadOp, told: &ReadResult, was: &ReadResult) -> bool {
-    let ReadOp::ReadDir { after, limit, .. } = op else { return shows(told, was) };
+    let ReadOp::ReadDir { after, limit, .. } = op else {
+        return shows(told, was);
+    };
     let (Ok(ReadAnswer::Entries { entries, end }), Ok(ReadAnswer::Entries { entries: all, .. })) = (told, was) else {
         // A directory that is gone, or was elsewhere.
         return true;
@@ -145,7 +169,11 @@ pub fn fits(op: &ReadOp, told: &ReadResult, was: &ReadResult) -> bool {
     let is_full = entries.len() as u64 == u64::from(*limit) || entries.len() < rest.len();
     entries.len() <= rest.len()
         && entries.iter().zip(&rest).all(same)
-        && if *end { entries.len() == rest.len() } else { is_full && !entries.is_empty() }
+        && if *end {
+            entries.len() == rest.len()
+        } else {
+            is_full && !entries.is_empty()
+        }
 }
 
 /// True if an answer matches the state's. A lookup's attributes are optional and belong to another query; a stale
@@ -160,8 +188,17 @@ fn shows(told: &ReadResult, was: &ReadResult) -> bool {
         // directory's *provisional* attributes, which are marked as possibly incomplete, have a version of their own.
         (Ok(ReadAnswer::Attr(told)), Ok(ReadAnswer::Attr(was))) => {
             let Attr { allocated, .. } = **was;
-            let data_version = if told.is_provisional() { was.data_version } else { told.data_version };
-            told.allocated <= allocated && Attr { allocated, data_version, ..Attr::clone(told) } == **was
+            let data_version = if told.is_provisional() {
+                was.data_version
+            } else {
+                told.data_version
+            };
+            told.allocated <= allocated
+                && Attr {
+                    allocated,
+                    data_version,
+                    ..Attr::clone(told)
+                } == **was
         }
         _ => told == was,
     }

@@ -82,8 +82,12 @@ impl Checks {
             Done::Node { attr, .. } | Done::Removed { attr, .. } | Done::Renamed { attr, .. } => Some((**attr).clone()),
             _ => None,
         };
-        let inodes =
-            op.guarded_inodes().iter().map(|node| node.ino).chain(attr.as_ref().map(|attr| attr.ino)).collect();
+        let inodes = op
+            .guarded_inodes()
+            .iter()
+            .map(|node| node.ino)
+            .chain(attr.as_ref().map(|attr| attr.ino))
+            .collect();
         let entry = Answered {
             group,
             thread,
@@ -106,9 +110,14 @@ impl Checks {
     pub fn check_may_send(&self, mount: usize, thread: usize, after: usize, home: Option<GroupId>) -> Checked {
         let record = &self.mounts[mount];
         if record.to_stop.contains(&thread) {
-            return Err(format!("thread {thread} of mount {mount} continues after its lost entry"));
+            return Err(format!(
+                "thread {thread} of mount {mount} continues after its lost entry"
+            ));
         }
-        match record.entries[..after].iter().find(|entry| entry.is_open() && Some(entry.group) != home) {
+        match record.entries[..after]
+            .iter()
+            .find(|entry| entry.is_open() && Some(entry.group) != home)
+        {
             Some(entry) => Err(format!("an update of mount {mount} overtakes {:?}", entry.op)),
             None => Ok(()),
         }
@@ -124,9 +133,10 @@ impl Checks {
         let since = self.mounts[mount].leased_at.get(&node.ino).copied().unwrap_or_default();
         let mut changes = self.changes.get(&(node.home, node.ino)).into_iter().flatten();
         match changes.find(|(index, by)| since < *index && *index <= seen && *by != Some(mount)) {
-            Some((index, _)) => {
-                Err(format!("the local rows of mount {mount} lack the change of {} at {index}", node.ino))
-            }
+            Some((index, _)) => Err(format!(
+                "the local rows of mount {mount} lack the change of {} at {index}",
+                node.ino
+            )),
             None => Ok(()),
         }
     }
@@ -140,7 +150,10 @@ impl Checks {
         if !is_right {
             return Err(format!("fsync of {ino} on mount {mount} misreports a loss"));
         }
-        match record.entries[..after].iter().find(|entry| entry.is_open() && entry.inodes.contains(&ino)) {
+        match record.entries[..after]
+            .iter()
+            .find(|entry| entry.is_open() && entry.inodes.contains(&ino))
+        {
             Some(entry) => Err(format!("fsync of {ino} on mount {mount} returns before {:?}", entry.op)),
             None => Ok(()),
         }
@@ -153,7 +166,11 @@ impl Checks {
             return Err(format!("mount {mount} has lost entries without a fault: {}", loss.why));
         }
         let record = &mut self.mounts[mount];
-        let mut entries = record.entries.iter_mut().rev().filter(|entry| entry.group == loss.group);
+        let mut entries = record
+            .entries
+            .iter_mut()
+            .rev()
+            .filter(|entry| entry.group == loss.group);
         for op in loss.ops.iter().rev() {
             let entry = entries.next().filter(|entry| entry.op == *op && !entry.is_lost);
             let entry = entry.ok_or_else(|| format!("mount {mount} reports the wrong loss: {op:?}"))?;
@@ -184,7 +201,8 @@ impl Checks {
     }
 
     fn end_leases(&mut self, group: GroupId, mount: usize) {
-        self.leases.retain(|(home, _), holder| (*home, *holder) != (group, mount));
+        self.leases
+            .retain(|(home, _), holder| (*home, *holder) != (group, mount));
     }
 
     /// A group has executed a command on the state `before`.
@@ -201,13 +219,17 @@ impl Checks {
                 self.executed_batch(group, index, before, command, batch, outcome)
             }
             (_, Err(_)) => Ok(()),
-            (op, Ok(_)) => op.guarded_inodes().iter().filter(|node| node.home == group).try_for_each(|node| {
-                self.changes.entry((group, node.ino)).or_default().push((index, None));
-                match self.leases.get(&(group, node.ino)) {
-                    Some(holder) => Err(format!("{op:?} changed an inode that mount {holder} has leased")),
-                    None => Ok(()),
-                }
-            }),
+            (op, Ok(_)) => op
+                .guarded_inodes()
+                .iter()
+                .filter(|node| node.home == group)
+                .try_for_each(|node| {
+                    self.changes.entry((group, node.ino)).or_default().push((index, None));
+                    match self.leases.get(&(group, node.ino)) {
+                        Some(holder) => Err(format!("{op:?} changed an inode that mount {holder} has leased")),
+                        None => Ok(()),
+                    }
+                }),
         }
     }
 
@@ -248,15 +270,24 @@ impl Checks {
         let mut store = before.clone();
         let mut namespace = Namespace::open(group, &mut store).map_err(|error| error.to_string())?;
         let entries = &mut self.mounts[mount].entries;
-        let mut next =
-            entries.iter().rposition(|entry| entry.group == group && entry.is_committed).map_or(0, |at| at + 1);
+        let mut next = entries
+            .iter()
+            .rposition(|entry| entry.group == group && entry.is_committed)
+            .map_or(0, |at| at + 1);
         for entry in &batch.entries {
             let op = decode_op(&entry.op).map_err(|error| error.to_string())?;
-            let single =
-                FsOp::Batch(Batch { entries: vec![entry.clone()], requests: Vec::new(), ends: false, ..*batch });
+            let single = FsOp::Batch(Batch {
+                entries: vec![entry.clone()],
+                requests: Vec::new(),
+                ends: false,
+                ..*batch
+            });
             namespace.execute(
                 TimeNs(0),
-                &Command { payload: encode_op(&single), ..command.clone() },
+                &Command {
+                    payload: encode_op(&single),
+                    ..command.clone()
+                },
                 &Contributions::new(),
             );
             let is_as_told = |told: &Attr| match read(namespace.store(), group, &ReadOp::GetAttr { ino: told.ino }) {
@@ -266,15 +297,24 @@ impl Checks {
             let is_it = |told: &Answered| told.op == op && told.attr.as_ref().is_none_or(is_as_told);
             // If an entry remains that is not lost, the first such must be this one. Otherwise the batch was only late,
             // and may commit any lost entry that matches.
-            let mut candidates = entries.iter().enumerate().skip(next).filter(|(_, told)| told.group == group);
+            let mut candidates = entries
+                .iter()
+                .enumerate()
+                .skip(next)
+                .filter(|(_, told)| told.group == group);
             let found = match candidates.clone().find(|(_, told)| !told.is_lost) {
                 Some(open) => Some(open).filter(|(_, told)| is_it(told)),
                 None => candidates.find(|(_, told)| is_it(told)),
             };
             let Some((at, _)) = found else {
-                let told = entries.iter().rfind(|told| told.op == op).and_then(|told| told.attr.as_ref());
+                let told = entries
+                    .iter()
+                    .rfind(|told| told.op == op)
+                    .and_then(|told| told.attr.as_ref());
                 let is = told.map(|told| read(namespace.store(), group, &ReadOp::GetAttr { ino: told.ino }));
-                return Err(format!("{op:?} of mount {mount} is out of order, or returns {is:?} instead of {told:?}"));
+                return Err(format!(
+                    "{op:?} of mount {mount} is out of order, or returns {is:?} instead of {told:?}"
+                ));
             };
             if !entries[at].is_stored {
                 return Err(format!("{op:?} of mount {mount} is committed without its data"));
@@ -282,7 +322,9 @@ impl Checks {
             // A journal holds a lease on each inode that it changes, also on those that it has just created.
             for &ino in &entries[at].inodes {
                 if let Some(other) = self.leases.insert((group, ino), mount).filter(|other| *other != mount) {
-                    return Err(format!("{op:?} of mount {mount} changes {ino}, which mount {other} holds"));
+                    return Err(format!(
+                        "{op:?} of mount {mount} changes {ino}, which mount {other} holds"
+                    ));
                 }
                 self.changes.entry((group, ino)).or_default().push((index, Some(mount)));
             }
@@ -304,11 +346,16 @@ impl World {
                 return Err(format!("a journal of mount {number} never ends"));
             }
             if let Some(entry) = self.checks.mounts[number].entries.iter().find(|entry| entry.is_open()) {
-                return Err(format!("{:?} of mount {number} is neither committed nor reported lost", entry.op));
+                return Err(format!(
+                    "{:?} of mount {number} is neither committed nor reported lost",
+                    entry.op
+                ));
             }
         }
         let stores = GROUPS.into_iter().map(|id| (id, &self.group(id).store)).collect();
         let violations = metadata::check::check(&stores).map_err(|error| error.to_string())?;
-        violations.first().map_or(Ok(()), |violation| Err(violation.to_string()))
+        violations
+            .first()
+            .map_or(Ok(()), |violation| Err(violation.to_string()))
     }
 }

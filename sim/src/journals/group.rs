@@ -38,10 +38,22 @@ impl Group {
     pub fn new(id: GroupId) -> Checked<Group> {
         let mut store = MemStore::new();
         let mut overlay = Overlay::new(&store).map_err(|error| error.to_string())?;
-        let first = Genesis { inline_bytes_max: 64, uid: 0, gid: 0, mode: 0o755, time: TimeNs(0), is_encrypted: false };
+        let first = Genesis {
+            inline_bytes_max: 64,
+            uid: 0,
+            gid: 0,
+            mode: 0o755,
+            time: TimeNs(0),
+            is_encrypted: false,
+        };
         genesis(&mut overlay, id, &first).map_err(|error| error.to_string())?;
         store.apply(overlay.into_writes());
-        Ok(Group { order: OrderState::without_rows(id), store, prepared: BTreeMap::new(), finished: BTreeMap::new() })
+        Ok(Group {
+            order: OrderState::without_rows(id),
+            store,
+            prepared: BTreeMap::new(),
+            finished: BTreeMap::new(),
+        })
     }
 
     /// The clock of a client that has seen this state.
@@ -70,8 +82,14 @@ impl Planted<'_, '_> {
     fn context<'c>(&self, context: &Context<'c>, command: &Command) -> Context<'c> {
         let is_batch = matches!(decode_op(&command.payload), Ok(FsOp::Batch(_)));
         match self.bug {
-            Some(JournalBug::IgnoreLeases) if !is_batch => Context { level: Level(JOURNAL_LEVEL.0 - 1), ..*context },
-            Some(JournalBug::GrantBesidePrepared) => Context { locked: LockedKeys::default(), ..*context },
+            Some(JournalBug::IgnoreLeases) if !is_batch => Context {
+                level: Level(JOURNAL_LEVEL.0 - 1),
+                ..*context
+            },
+            Some(JournalBug::GrantBesidePrepared) => Context {
+                locked: LockedKeys::default(),
+                ..*context
+            },
             _ => *context,
         }
     }
@@ -109,7 +127,12 @@ impl World {
 
     /// Later than all before it, in every group.
     fn timestamp(&self) -> Timestamp {
-        Timestamp(self.groups.iter().map(|group| group.order.clock().0 + 1).fold(self.now, u64::max))
+        Timestamp(
+            self.groups
+                .iter()
+                .map(|group| group.order.clock().0 + 1)
+                .fold(self.now, u64::max),
+        )
     }
 
     /// Applies the group's next log entry, checks it, and tells the streams. Also returns its contribution, if any.
@@ -118,7 +141,11 @@ impl World {
         let mut contribution = Bytes::new();
         let mut overlay = Overlay::new(&group.store).map_err(|error| error.to_string())?;
         let namespace = Namespace::open(id, &mut overlay).map_err(|error| error.to_string())?;
-        let mut machine = Planted { namespace, bug, contribution: &mut contribution };
+        let mut machine = Planted {
+            namespace,
+            bug,
+            contribution: &mut contribution,
+        };
         let applied = group.order.apply(group.order.applied().next(), record, &mut machine);
         if let Some(error) = machine.namespace.failure() {
             return Err(format!("group {id} has stopped: {error}"));
@@ -126,14 +153,19 @@ impl World {
         let revoked = machine.namespace.take_changes().revoked;
         let writes = overlay.into_writes();
         if let (Change::Executed(command), Some(outcome)) = (&applied.change, outcome_of(&applied)) {
-            self.checks.executed((id, applied.index), &group.store, command, &outcome)?;
+            self.checks
+                .executed((id, applied.index), &group.store, command, &outcome)?;
         }
         group.store.apply(writes);
         for session in revoked.iter() {
             self.checks.revoked(id, mount_of(*session));
         }
         for mount in 0..MOUNTS {
-            self.tell(mount, id, revoked.contains(&session_of(mount)) && !self.has(JournalBug::HideRevocation));
+            self.tell(
+                mount,
+                id,
+                revoked.contains(&session_of(mount)) && !self.has(JournalBug::HideRevocation),
+            );
         }
         Ok((applied, contribution))
     }
@@ -148,7 +180,13 @@ impl World {
     pub(super) fn found(&mut self, group: GroupId) -> Checked {
         self.apply(group, &Record::Level { level: Level::NEWEST })?;
         for session in (0..MOUNTS).map(session_of) {
-            self.apply(group, &Record::SessionOpen { session, timestamp: self.timestamp() })?;
+            self.apply(
+                group,
+                &Record::SessionOpen {
+                    session,
+                    timestamp: self.timestamp(),
+                },
+            )?;
         }
         Ok(())
     }
@@ -156,8 +194,20 @@ impl World {
     /// The group closes a mount's session, and the mount registers again.
     pub(super) fn expire(&mut self, mount: usize, group: GroupId) -> Checked {
         let session = session_of(mount);
-        self.apply(group, &Record::SessionClose { sessions: vec![session], timestamp: self.timestamp() })?;
-        self.apply(group, &Record::SessionOpen { session, timestamp: self.timestamp() })?;
+        self.apply(
+            group,
+            &Record::SessionClose {
+                sessions: vec![session],
+                timestamp: self.timestamp(),
+            },
+        )?;
+        self.apply(
+            group,
+            &Record::SessionOpen {
+                session,
+                timestamp: self.timestamp(),
+            },
+        )?;
         self.mounts[mount].note_expiry(group);
         Ok(())
     }
@@ -168,13 +218,21 @@ impl World {
         if groups.iter().any(|group| self.group(*group).prepared.contains_key(&id)) {
             return Ok(());
         }
-        if groups.iter().any(|group| self.mounts[mount_of(id.session)].has_expired(*group, id)) {
+        if groups
+            .iter()
+            .any(|group| self.mounts[mount_of(id.session)].has_expired(*group, id))
+        {
             self.reply(groups[0], id, None);
         } else if groups.iter().any(|group| self.group(*group).holds_back(command)) {
             self.after(5 * MS, Event::Arrive(command.clone()));
         } else if let [group] = groups[..] {
-            let (applied, _) =
-                self.apply(group, &Record::Single { command: command.clone(), timestamp: self.timestamp() })?;
+            let (applied, _) = self.apply(
+                group,
+                &Record::Single {
+                    command: command.clone(),
+                    timestamp: self.timestamp(),
+                },
+            )?;
             self.reply(group, id, outcome_of(&applied));
         } else if self.group(groups[0]).finished.contains_key(&id) {
             // Its reply is lost for good.
@@ -182,7 +240,13 @@ impl World {
         } else {
             let timestamp = self.timestamp();
             for group in groups {
-                self.apply(group, &Record::Prepare { command: command.clone(), timestamp })?;
+                self.apply(
+                    group,
+                    &Record::Prepare {
+                        command: command.clone(),
+                        timestamp,
+                    },
+                )?;
                 self.group_mut(group).prepared.insert(id, (command.clone(), None));
                 let delay = self.rnd.range(1, 150) * MS;
                 self.after(delay, Event::Commit { group, id });
@@ -192,10 +256,20 @@ impl World {
     }
 
     pub(super) fn commit(&mut self, group: GroupId, id: CommandId) -> Checked {
-        let (applied, value) = self.apply(group, &Record::Commit { id, timestamp: self.timestamp() })?;
+        let (applied, value) = self.apply(
+            group,
+            &Record::Commit {
+                id,
+                timestamp: self.timestamp(),
+            },
+        )?;
         let depends_on = Arc::new(self.group(group).order.depends_on().clone());
         if let Some((_, contribution)) = self.group_mut(group).prepared.get_mut(&id) {
-            *contribution = Some(Contribution { value, index: applied.index, depends_on });
+            *contribution = Some(Contribution {
+                value,
+                index: applied.index,
+                depends_on,
+            });
         }
         let delay = self.rnd.range(1, 300) * MS;
         self.after(delay, Event::Finish { group, id });
@@ -208,13 +282,20 @@ impl World {
         let other = GroupId(1 - group.0);
         let finished = self.group(other).finished.get(&id);
         let is_last = finished.is_some();
-        let theirs = finished.or_else(|| self.group(other).prepared.get(&id)?.1.as_ref()).cloned();
+        let theirs = finished
+            .or_else(|| self.group(other).prepared.get(&id)?.1.as_ref())
+            .cloned();
         let Some(theirs) = theirs else {
             self.after(10 * MS, Event::Finish { group, id });
             return Ok(());
         };
-        let (applied, _) =
-            self.apply(group, &Record::Finish { id, contributions: [(other, theirs)].into_iter().collect() })?;
+        let (applied, _) = self.apply(
+            group,
+            &Record::Finish {
+                id,
+                contributions: [(other, theirs)].into_iter().collect(),
+            },
+        )?;
         let own = self.group_mut(group).prepared.remove(&id).and_then(|(_, own)| own);
         self.group_mut(group).finished.extend(own.map(|own| (id, own)));
         if is_last {
@@ -226,7 +307,11 @@ impl World {
     fn reply(&mut self, group: GroupId, id: CommandId, outcome: Option<Outcome>) {
         let mount = mount_of(id.session);
         if let Some(delay) = self.delay_to_primary(mount, group) {
-            let message = Message::Updated { id, outcome, seen: self.group(group).seen() };
+            let message = Message::Updated {
+                id,
+                outcome,
+                seen: self.group(group).seen(),
+            };
             self.after(delay, Event::Deliver { mount, group, message });
         }
     }
@@ -234,7 +319,15 @@ impl World {
     pub(super) fn serve_read(&mut self, mount: usize, thread: usize, id: GroupId, op: &ReadOp) -> Checked {
         let group = self.group(id);
         let result = read(&group.store, id, op).map_err(|error| error.to_string())?;
-        self.send_by_replica(mount, id, Message::Read { thread, result, seen: group.seen() });
+        self.send_by_replica(
+            mount,
+            id,
+            Message::Read {
+                thread,
+                result,
+                seen: group.seen(),
+            },
+        );
         Ok(())
     }
 }

@@ -188,8 +188,17 @@ pub fn run(seed: u64, bug: Option<JournalBug>) -> Result<Coverage, String> {
     let mounts = (0..MOUNTS).map(|number| Mount::new(number, &mut rnd)).collect();
     let groups = GROUPS.into_iter().map(Group::new).collect::<Checked<_>>()?;
     let checks = Checks::default();
-    let mut world =
-        World { now: 0, busy_until: 0, sharing, queue: EventQueue::default(), rnd, bug, groups, mounts, checks };
+    let mut world = World {
+        now: 0,
+        busy_until: 0,
+        sharing,
+        queue: EventQueue::default(),
+        rnd,
+        bug,
+        groups,
+        mounts,
+        checks,
+    };
     world.set_up()?;
     if has_faults {
         world.checks.has_faults = true;
@@ -202,7 +211,9 @@ pub fn run(seed: u64, bug: Option<JournalBug>) -> Result<Coverage, String> {
     }
     while let Some((at, event)) = world.queue.pop_until(QUIET_NS) {
         world.now = at;
-        world.handle(event).map_err(|what| format!("at {} ms: {what}", at / MS))?;
+        world
+            .handle(event)
+            .map_err(|what| format!("at {} ms: {what}", at / MS))?;
     }
     world.check_end()?;
     Ok(world.checks.coverage)
@@ -234,12 +245,20 @@ impl World {
         match event {
             Event::Step { mount, thread } => self.step(mount, thread),
             Event::Poll { mount } => self.poll(mount),
-            Event::Uploaded { mount, entry: (number, position) } => self.end_upload(mount, number, position),
+            Event::Uploaded {
+                mount,
+                entry: (number, position),
+            } => self.end_upload(mount, number, position),
             Event::Resend { id } => self.resend(id),
             Event::Arrive(command) => self.arrive(&command),
             Event::Commit { group, id } => self.commit(group, id),
             Event::Finish { group, id } => self.finish(group, id),
-            Event::Read { mount, thread, group, op } => self.serve_read(mount, thread, group, &op),
+            Event::Read {
+                mount,
+                thread,
+                group,
+                op,
+            } => self.serve_read(mount, thread, group, &op),
             Event::Deliver { mount, group, message } => self.deliver(mount, group, message),
             Event::Fault => self.fault(),
             Event::Crash => self.crash(),

@@ -92,7 +92,10 @@ impl Mount {
             progress,
             threads: (0..THREADS).map(|_| Thread::default()).collect(),
             directories: Vec::new(),
-            links: GROUPS.map(|_| Link { one_way_ns: *rnd.pick(&[1, 1, 10, 70]) * MS, ..Link::default() }),
+            links: GROUPS.map(|_| Link {
+                one_way_ns: *rnd.pick(&[1, 1, 10, 70]) * MS,
+                ..Link::default()
+            }),
             frozen_until: 0,
             unanswered: BTreeMap::new(),
             next_sequence: 1,
@@ -123,18 +126,37 @@ impl World {
 
     pub(super) fn send_by_replica(&mut self, mount: usize, group: GroupId, message: Message) {
         let link = &mut self.mounts[mount].links[usize::from(group.0)];
-        link.last_arrival = link.last_arrival.max(self.now.max(link.replica_cut_until) + link.one_way_ns);
-        self.queue.push(link.last_arrival, Event::Deliver { mount, group, message });
+        link.last_arrival = link
+            .last_arrival
+            .max(self.now.max(link.replica_cut_until) + link.one_way_ns);
+        self.queue
+            .push(link.last_arrival, Event::Deliver { mount, group, message });
     }
 
     /// Sends an update as a new command, for a thread or else for the group's journal.
     pub(super) fn submit(&mut self, mount: usize, thread: Option<usize>, op: &FsOp) -> CommandId {
         let own = &mut self.mounts[mount];
-        let id = CommandId { session: session_of(mount), sequence: own.next_sequence };
+        let id = CommandId {
+            session: session_of(mount),
+            sequence: own.next_sequence,
+        };
         own.next_sequence += 1;
         let (clock, destinations, payload) = (own.progress.clock(), op.destinations(), encode_op(op));
-        let command = Arc::new(Command { id, acknowledged_below: 0, clock, destinations, payload });
-        own.unanswered.insert(id, Unanswered { command: command.clone(), thread, since: self.now });
+        let command = Arc::new(Command {
+            id,
+            acknowledged_below: 0,
+            clock,
+            destinations,
+            payload,
+        });
+        own.unanswered.insert(
+            id,
+            Unanswered {
+                command: command.clone(),
+                thread,
+                since: self.now,
+            },
+        );
         self.transmit(command);
         id
     }
@@ -149,8 +171,13 @@ impl World {
 
     pub(super) fn resend(&mut self, id: CommandId) -> Checked {
         let mount = mount_of(id.session);
-        let Some(Unanswered { command, thread, since }) = self.mounts[mount].unanswered.get(&id) else { return Ok(()) };
-        let (command, is_batch) = (command.clone(), thread.is_none() && !self.mounts[mount].closing.contains(&id));
+        let Some(Unanswered { command, thread, since }) = self.mounts[mount].unanswered.get(&id) else {
+            return Ok(());
+        };
+        let (command, is_batch) = (
+            command.clone(),
+            thread.is_none() && !self.mounts[mount].closing.contains(&id),
+        );
         if self.now - since >= DEADLINE_NS {
             return self.answer(id, None);
         }
@@ -188,7 +215,9 @@ impl World {
     /// Ends a command; without an outcome it is given up.
     fn answer(&mut self, id: CommandId, outcome: Option<Outcome>) -> Checked {
         let (mount, now) = (mount_of(id.session), self.time());
-        let Some(Unanswered { command, thread, .. }) = self.mounts[mount].unanswered.remove(&id) else { return Ok(()) };
+        let Some(Unanswered { command, thread, .. }) = self.mounts[mount].unanswered.remove(&id) else {
+            return Ok(());
+        };
         if let Some(thread) = thread {
             return self.handle_outcome(mount, thread, outcome);
         }
@@ -199,7 +228,9 @@ impl World {
             }
             return Ok(());
         }
-        let loss = self.mounts[mount].journals.handle_reply(now, group, outcome.ok_or_else(String::new));
+        let loss = self.mounts[mount]
+            .journals
+            .handle_reply(now, group, outcome.ok_or_else(String::new));
         if let Some(loss) = loss {
             self.checks.lost(mount, &loss)?;
         }
@@ -213,7 +244,10 @@ impl World {
         let dead = std::mem::replace(&mut self.mounts[mount].journals, new_journals(mount, &mut self.rnd));
         let mut inodes = &dead.lost_inodes() | &dead.uncommitted_inodes();
         inodes.retain(|_| !self.has(JournalBug::InheritNoInodes));
-        let origins = dead.origins_at_risk().filter(|_| !self.has(JournalBug::InheritNoOrigins)).collect();
+        let origins = dead
+            .origins_at_risk()
+            .filter(|_| !self.has(JournalBug::InheritNoOrigins))
+            .collect();
         self.checks.crashed(mount, &inodes);
         let own = &mut self.mounts[mount];
         (own.first_id, own.earlier_entries) = (own.first_id + (1 << 32), self.checks.accepted(mount));
@@ -221,7 +255,10 @@ impl World {
         own.journals.resume(own.first_id, inodes, origins, owes_loss);
         own.closing.clear();
         own.threads.iter_mut().for_each(Thread::repeat_call);
-        for thread in std::mem::take(&mut own.unanswered).into_values().filter_map(|sent| sent.thread) {
+        for thread in std::mem::take(&mut own.unanswered)
+            .into_values()
+            .filter_map(|sent| sent.thread)
+        {
             self.handle_outcome(mount, thread, None)?;
         }
         for group in GROUPS {
@@ -231,7 +268,11 @@ impl World {
     }
 
     fn close_earlier_journals(&mut self, mount: usize, group: GroupId) {
-        let id = self.submit(mount, None, &FsOp::Batch(Journals::closing_batch(group, self.mounts[mount].first_id)));
+        let id = self.submit(
+            mount,
+            None,
+            &FsOp::Batch(Journals::closing_batch(group, self.mounts[mount].first_id)),
+        );
         self.mounts[mount].closing.insert(id);
     }
 
@@ -259,9 +300,14 @@ impl World {
         let fails = self.checks.has_faults && self.rnd.chance(10);
         self.checks.set_stored(mount, number, !fails);
         self.checks.coverage.failed_uploads += u64::from(fails);
-        self.mounts[mount]
-            .journals
-            .handle_upload(position, &if fails { Err("the bucket is full".into()) } else { Ok(()) });
+        self.mounts[mount].journals.handle_upload(
+            position,
+            &if fails {
+                Err("the bucket is full".into())
+            } else {
+                Ok(())
+            },
+        );
         self.poll(mount)
     }
 

@@ -17,7 +17,11 @@ use multicast::ids::GroupId;
 use super::{BUSY_NS, Checked, Event, GROUPS, JournalBug, MOUNTS, MS, World};
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
-const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
+const ROOT: NodeRef = NodeRef {
+    ino: InodeId::ROOT,
+    kind: FileKind::Directory,
+    home: GroupId::GLOBAL,
+};
 /// The directories that exist from the start: one per mount and group.
 const SHARED: usize = MOUNTS * GROUPS.len();
 /// A mount works in this many of the directories that it has come across last.
@@ -68,7 +72,15 @@ impl Thread {
 }
 
 fn create(parent: NodeRef, name: Bytes, node: NewNode, home: GroupId) -> FsOp {
-    FsOp::Create { parent, name, node, mode: 0o755, uid: 0, gid: 0, home }
+    FsOp::Create {
+        parent,
+        name,
+        node,
+        mode: 0o755,
+        uid: 0,
+        gid: 0,
+        home,
+    }
 }
 
 impl World {
@@ -92,7 +104,9 @@ impl World {
                 ROOT.home,
                 &ReadOp::Lookup { parent: ROOT.ino, name },
             );
-            let Ok(Ok(ReadAnswer::Lookup(Some((dir, _))))) = found else { return Err(format!("{op:?} failed")) };
+            let Ok(Ok(ReadAnswer::Lookup(Some((dir, _))))) = found else {
+                return Err(format!("{op:?} failed"));
+            };
             shared.push(dir);
         }
         for mount in 0..MOUNTS {
@@ -126,16 +140,30 @@ impl World {
 
     fn end(&mut self, mount: usize, thread: usize) {
         self.mounts[mount].threads[thread].call = None;
-        let pause = if self.rnd.chance(15) { self.rnd.range(500, 2500) } else { self.rnd.range(1, 30) };
+        let pause = if self.rnd.chance(15) {
+            self.rnd.range(500, 2500)
+        } else {
+            self.rnd.range(1, 30)
+        };
         self.after(pause * MS, Event::Step { mount, thread });
     }
 
     pub(super) fn step(&mut self, mount: usize, thread: usize) -> Checked {
         if self.mounts[mount].threads[thread].is_idle() && self.now < self.busy_until {
             let (dir, name) = (self.pick_directory(mount), self.pick_name());
-            self.begin(mount, thread, Stage::Lookup { dir, name, holder: None });
+            self.begin(
+                mount,
+                thread,
+                Stage::Lookup {
+                    dir,
+                    name,
+                    holder: None,
+                },
+            );
         }
-        let Some(Call { after, stage }) = self.mounts[mount].threads[thread].call.clone() else { return Ok(()) };
+        let Some(Call { after, stage }) = self.mounts[mount].threads[thread].call.clone() else {
+            return Ok(());
+        };
         let must_wait = match stage {
             Stage::Lookup { dir, name, .. } => self.look_up(mount, thread, after.0, dir, name)?,
             Stage::Update(op) => self.update(mount, thread, after, &op)?,
@@ -147,7 +175,13 @@ impl World {
 
     /// Performs a call's lookup. Like `update` and `sync`, returns true if the call must wait for a batch's answer.
     fn look_up(&mut self, mount: usize, thread: usize, after: Position, dir: NodeRef, name: Bytes) -> Checked<bool> {
-        let (op, own) = (ReadOp::Lookup { parent: dir.ino, name: name.clone() }, &mut self.mounts[mount]);
+        let (op, own) = (
+            ReadOp::Lookup {
+                parent: dir.ino,
+                name: name.clone(),
+            },
+            &mut self.mounts[mount],
+        );
         match own.journals.read(&own.progress, dir.home, &op, after) {
             ReadStep::Wait => return Ok(true),
             ReadStep::Answer(result) => {
@@ -158,7 +192,15 @@ impl World {
             ReadStep::Send => {
                 let holder = own.journals.holder(dir.home);
                 self.begin(mount, thread, Stage::Lookup { dir, name, holder });
-                self.after(MS, Event::Read { mount, thread, group: dir.home, op });
+                self.after(
+                    MS,
+                    Event::Read {
+                        mount,
+                        thread,
+                        group: dir.home,
+                        op,
+                    },
+                );
             }
         }
         Ok(false)
@@ -166,13 +208,23 @@ impl World {
 
     fn update(&mut self, mount: usize, thread: usize, after: (Position, usize), op: &FsOp) -> Checked<bool> {
         let origin = (!self.has(JournalBug::IgnoreOrigin)).then_some(Origin(thread as u64));
-        let position = if self.has(JournalBug::SkipOrder) { Position::default() } else { after.0 };
+        let position = if self.has(JournalBug::SkipOrder) {
+            Position::default()
+        } else {
+            after.0
+        };
         // Journals do not look at contents, so inline bytes can stand for a blob.
         let uploads = matches!(op, FsOp::Write { .. }) && self.rnd.chance(500);
         let is_uploading = uploads && !self.has(JournalBug::SkipUpload);
         let (now, own) = (self.time(), &mut self.mounts[mount]);
         let losses = own.journals.losses();
-        let caller = Caller { after: position, losses, origin, may_journal: own.has_journals, is_uploading };
+        let caller = Caller {
+            after: position,
+            losses,
+            origin,
+            may_journal: own.has_journals,
+            is_uploading,
+        };
         let entry = (self.checks.accepted(mount), own.journals.position());
         match own.journals.update(now, &own.progress, op, caller) {
             UpdateStep::Wait => return Ok(true),
@@ -186,7 +238,8 @@ impl World {
             }
             UpdateStep::Answer(outcome) => {
                 for node in op.guarded_inodes() {
-                    self.checks.answered_locally(mount, node, own.progress.seen(node.home))?;
+                    self.checks
+                        .answered_locally(mount, node, own.progress.seen(node.home))?;
                 }
                 if let (Ok(done), Some(home)) = (&outcome, op.journal_home()) {
                     self.checks.check_may_send(mount, thread, after.1, Some(home))?;
@@ -202,7 +255,11 @@ impl World {
     }
 
     fn sync(&mut self, mount: usize, thread: usize, after: (Position, usize), ino: InodeId) -> Checked<bool> {
-        let position = if self.has(JournalBug::SkipCommit) { Position::default() } else { after.0 };
+        let position = if self.has(JournalBug::SkipCommit) {
+            Position::default()
+        } else {
+            after.0
+        };
         if !self.mounts[mount].journals.commit(position, Some(ino)) {
             return Ok(true);
         }
@@ -214,7 +271,11 @@ impl World {
 
     pub(super) fn handle_read(&mut self, mount: usize, thread: usize, mut result: ReadResult) -> Checked {
         let own = &self.mounts[mount];
-        let Some(Call { stage: Stage::Lookup { dir, name, holder }, .. }) = own.threads[thread].call.clone() else {
+        let Some(Call {
+            stage: Stage::Lookup { dir, name, holder },
+            ..
+        }) = own.threads[thread].call.clone()
+        else {
             return Err("a read result arrived without a pending read".into());
         };
         if own.journals.amend(&own.progress, dir.home, holder, &mut result) {
@@ -227,7 +288,9 @@ impl World {
 
     /// Begins the call that follows a lookup.
     fn choose(&mut self, mount: usize, thread: usize, dir: NodeRef, name: Bytes, result: &ReadResult) {
-        let Ok(ReadAnswer::Lookup(found)) = result else { return self.end(mount, thread) };
+        let Ok(ReadAnswer::Lookup(found)) = result else {
+            return self.end(mount, thread);
+        };
         // One thread only reads: while a mount is cut off all writers wait, and nobody would ask its copies.
         if thread + 1 == self.mounts[mount].threads.len() {
             return self.end(mount, thread);
@@ -247,24 +310,66 @@ impl World {
         if is_directory {
             self.mounts[mount].directories.push(node);
         }
-        let to_parent = if is_directory || self.rnd.chance(600) { parent } else { self.pick_directory(mount) };
+        let to_parent = if is_directory || self.rnd.chance(600) {
+            parent
+        } else {
+            self.pick_directory(mount)
+        };
         let (to_name, keep_open) = (self.pick_name(), false);
         match self.rnd.below(10) {
-            0..4 if is_directory => FsOp::Rmdir { parent, name, target: node, keep_open },
-            0..4 => FsOp::Unlink { parent, name, target: node, keep_open },
+            0..4 if is_directory => FsOp::Rmdir {
+                parent,
+                name,
+                target: node,
+                keep_open,
+            },
+            0..4 => FsOp::Unlink {
+                parent,
+                name,
+                target: node,
+                keep_open,
+            },
             4..6 => {
                 let (from_parent, from_name, mode, ancestors) = (parent, name, RenameMode::Replace, Vec::new());
                 let (source, target) = (node, None);
-                FsOp::Rename { from_parent, from_name, source, to_parent, to_name, target, mode, ancestors, keep_open }
+                FsOp::Rename {
+                    from_parent,
+                    from_name,
+                    source,
+                    to_parent,
+                    to_name,
+                    target,
+                    mode,
+                    ancestors,
+                    keep_open,
+                }
             }
-            6 if !is_directory => FsOp::Link { node, parent: to_parent, name: to_name },
+            6 if !is_directory => FsOp::Link {
+                node,
+                parent: to_parent,
+                name: to_name,
+            },
             7..9 if !is_directory => {
-                let changes = vec![Change::Inline { offset: 0, bytes: to_name }];
-                FsOp::Write { node, at: WriteAt::End, changes, size_min: 0, mtime: None, kill_privileges: false }
+                let changes = vec![Change::Inline {
+                    offset: 0,
+                    bytes: to_name,
+                }];
+                FsOp::Write {
+                    node,
+                    at: WriteAt::End,
+                    changes,
+                    size_min: 0,
+                    mtime: None,
+                    kill_privileges: false,
+                }
             }
-            _ => {
-                FsOp::SetAttr { node, set: SetAttr { mode: Some(self.rnd.below(0o777) as u16), ..SetAttr::default() } }
-            }
+            _ => FsOp::SetAttr {
+                node,
+                set: SetAttr {
+                    mode: Some(self.rnd.below(0o777) as u16),
+                    ..SetAttr::default()
+                },
+            },
         }
     }
 
@@ -280,7 +385,12 @@ impl World {
             }
             (
                 Some(Err(OpError::Stale(facts))),
-                Some(Stage::Update(FsOp::Rename { to_parent, to_name, target, .. })),
+                Some(Stage::Update(FsOp::Rename {
+                    to_parent,
+                    to_name,
+                    target,
+                    ..
+                })),
             ) => match &facts[..] {
                 [Fact::Name { parent, name, dirent }]
                     if (*parent, name) == (to_parent.ino, &*to_name) && dirent != target =>

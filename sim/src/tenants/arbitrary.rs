@@ -18,7 +18,16 @@ use serde_json::{Error, Result, Value, json};
 use super::volume::{Edge, FOREIGN, NEIGHBOUR, OWN, READABLE};
 use crate::rng::Rnd;
 
-const NAMES: [&str; 8] = ["a0", "b0", "c0", "new", "user.a0", "trusted.a", "security.capability", ""];
+const NAMES: [&str; 8] = [
+    "a0",
+    "b0",
+    "c0",
+    "new",
+    "user.a0",
+    "trusted.a",
+    "security.capability",
+    "",
+];
 
 pub struct Arbitrary<'a> {
     pub rnd: &'a mut Rnd,
@@ -51,10 +60,18 @@ impl Arbitrary<'_> {
         if is_parent || self.rnd.chance(150) {
             self.choose_edge();
         }
-        let node = if is_parent { self.context.1.parent } else { self.context.1.child };
+        let node = if is_parent {
+            self.context.1.parent
+        } else {
+            self.context.1.child
+        };
         let label = *self.rnd.pick(&[OWN, OWN, READABLE, FOREIGN]);
         let session = if self.rnd.chance(700) { self.session } else { NEIGHBOUR };
-        let blob = BlobId { origin: 1, writer: session.0, sequence: BlobId::sequence_of(label, self.rnd.below(9)) };
+        let blob = BlobId {
+            origin: 1,
+            writer: session.0,
+            sequence: BlobId::sequence_of(label, self.rnd.below(9)),
+        };
         Some(match name {
             "GroupId" if self.rnd.chance(300) => json!(self.rnd.below(2)),
             "GroupId" => json!(self.context.1.parent.home),
@@ -72,12 +89,20 @@ impl Arbitrary<'_> {
 
     /// An update that a journal can hold, if one comes up soon.
     fn entry(&mut self) -> Option<FsOp> {
-        (0..8).find_map(|_| FsOp::deserialize(&mut *self).ok().filter(|op| op.journal_home().is_some()))
+        (0..8).find_map(|_| {
+            FsOp::deserialize(&mut *self)
+                .ok()
+                .filter(|op| op.journal_home().is_some())
+        })
     }
 
     pub fn read(&mut self) -> Result<ReadOp> {
         let op = ReadOp::deserialize(&mut *self)?;
-        Ok(if self.rnd.chance(200) { op.at(Moment(self.rnd.range(0, self.moment.0))) } else { op })
+        Ok(if self.rnd.chance(200) {
+            op.at(Moment(self.rnd.range(0, self.moment.0)))
+        } else {
+            op
+        })
     }
 }
 
@@ -121,7 +146,11 @@ impl<'de> Deserializer<'de> for &mut Arbitrary<'_> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        if self.rnd.chance(400) { visitor.visit_some(self) } else { visitor.visit_none() }
+        if self.rnd.chance(400) {
+            visitor.visit_some(self)
+        } else {
+            visitor.visit_none()
+        }
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -153,7 +182,11 @@ impl<'de> Deserializer<'de> for &mut Arbitrary<'_> {
 
     fn deserialize_enum<V: Visitor<'de>>(self, _: &str, variants: &[&str], visitor: V) -> Result<V::Value> {
         // The everyday variants come first.
-        let among = if self.rnd.chance(500) { variants.len() } else { variants.len().div_ceil(4) };
+        let among = if self.rnd.chance(500) {
+            variants.len()
+        } else {
+            variants.len().div_ceil(4)
+        };
         visitor.visit_enum(Variant(self.rnd.index(among) as u32, self))
     }
 }
@@ -164,7 +197,9 @@ impl<'de> SeqAccess<'de> for Fields<'_, '_> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
-        let Some(field) = self.1.split_off_first() else { return Ok(None) };
+        let Some(field) = self.1.split_off_first() else {
+            return Ok(None);
+        };
         self.0.context.0 = field;
         seed.deserialize(&mut *self.0).map(Some)
     }

@@ -107,19 +107,43 @@ pub fn run(seed: u64, bug: Option<TenantBug>) -> Result<Coverage, String> {
         }
         let (session, moment) = (world.tenant.welcome.session, world.volumes[0].moment);
         let edges = [if turn == 1 { std::slice::from_ref(&focus) } else { &own }, &all];
-        let mut arbitrary = Arbitrary { rnd: &mut rnd, edges, session, moment, context: ("", &focus) };
+        let mut arbitrary = Arbitrary {
+            rnd: &mut rnd,
+            edges,
+            session,
+            moment,
+            context: ("", &focus),
+        };
         let update = match turn {
             0 | 1 => Batch::deserialize(&mut arbitrary).map(|mut batch| {
-                let lease = LeaseRequest { inodes: vec![focus.parent.ino, focus.child.ino], below: None };
+                let lease = LeaseRequest {
+                    inodes: vec![focus.parent.ino, focus.child.ino],
+                    below: None,
+                };
                 batch.requests.splice(..0, [LeaseRequest::SUBVOLUMES, lease]);
                 batch.entries.retain(|_| turn == 1);
-                FsOp::Batch(Batch { home: focus.parent.home, journal, begins: turn == 0, ends: turn == 1, ..batch })
+                FsOp::Batch(Batch {
+                    home: focus.parent.home,
+                    journal,
+                    begins: turn == 0,
+                    ends: turn == 1,
+                    ..batch
+                })
             }),
             _ => FsOp::deserialize(&mut arbitrary),
         };
-        let read = |op| Request::Read { group: GROUPS[0], session, clock: VectorClock::new(), linearizable: false, op };
+        let read = |op| Request::Read {
+            group: GROUPS[0],
+            session,
+            clock: VectorClock::new(),
+            linearizable: false,
+            op,
+        };
         let requests = [arbitrary.read().map(read), Request::deserialize(&mut arbitrary)];
-        let requests = requests.into_iter().flatten().map(|body| codec::encode_to_node(&ToNode { request: 0, body }));
+        let requests = requests
+            .into_iter()
+            .flatten()
+            .map(|body| codec::encode_to_node(&ToNode { request: 0, body }));
         for mut bytes in requests.chain(update.iter().map(codec::encode_op)).map(Vec::from) {
             // One message in ten has corrupted bytes.
             while rnd.chance(100) {
@@ -134,24 +158,49 @@ pub fn run(seed: u64, bug: Option<TenantBug>) -> Result<Coverage, String> {
 
 /// Admits a tenant that may write the subvolume `OWN` and read `READABLE`; `roots` are their directory entries.
 fn admit(roots: &[Edge], bug: Option<TenantBug>) -> Checked<Admission> {
-    let step = |edge: &Edge| PathStep { parent: edge.parent.ino, name: edge.name.clone(), child: edge.child.ino };
-    let readable = if bug == Some(TenantBug::WritableReads) { Right::Write } else { Right::Read };
+    let step = |edge: &Edge| PathStep {
+        parent: edge.parent.ino,
+        name: edge.name.clone(),
+        child: edge.child.ino,
+    };
+    let readable = if bug == Some(TenantBug::WritableReads) {
+        Right::Write
+    } else {
+        Right::Read
+    };
     let grant = Grant {
         rights: [(OWN, Right::Write), (READABLE, readable)].into(),
         paths: roots.iter().map(step).collect(),
-        owners: if bug == Some(TenantBug::AnyOwner) { Owners::Any } else { Owners::Squashed },
+        owners: if bug == Some(TenantBug::AnyOwner) {
+            Owners::Any
+        } else {
+            Owners::Squashed
+        },
         ..Grant::default()
     };
     let secret = Secret::default();
-    let tenant = Tenant { grant, machines: [(secret.hash(), "machine".into())].into(), ..Tenant::default() };
-    let access = Access { tenants: [("acme".into(), tenant)].into(), ..Access::default() };
-    access.admit("acme", &Introduction { secret, nonce: 0 }, TimeNs(0)).map_err(|denial| denial.to_string())
+    let tenant = Tenant {
+        grant,
+        machines: [(secret.hash(), "machine".into())].into(),
+        ..Tenant::default()
+    };
+    let access = Access {
+        tenants: [("acme".into(), tenant)].into(),
+        ..Access::default()
+    };
+    access
+        .admit("acme", &Introduction { secret, nonce: 0 }, TimeNs(0))
+        .map_err(|denial| denial.to_string())
 }
 
 /// The reply that both volumes have given; an error if they differ.
 fn same<T: PartialEq + std::fmt::Debug>([one, other]: [Checked<T>; 2]) -> Checked<T> {
     let (one, other) = (one?, other?);
-    if one == other { Ok(one) } else { Err(format!("the reply depends on a secret: {one:?} or {other:?}")) }
+    if one == other {
+        Ok(one)
+    } else {
+        Err(format!("the reply depends on a secret: {one:?} or {other:?}"))
+    }
 }
 
 impl World {
@@ -161,9 +210,19 @@ impl World {
         // The listing is breadth first, so it begins with the roots of `OWN` and `READABLE`.
         let all = volumes[0].edges(ROOT)?;
         let own = volumes[0].edges(all[0].child)?;
-        let others = all[1..].iter().map(|edge| edge.child).filter(|node| own.iter().all(|edge| edge.child != *node));
+        let others = all[1..]
+            .iter()
+            .map(|edge| edge.child)
+            .filter(|node| own.iter().all(|edge| edge.child != *node));
         let (tenant, protected) = (admit(&all[..2], bug)?, others.chain([ROOT]).collect());
-        let mut world = World { volumes, tenant, protected, expected: Vec::new(), bug, coverage: Coverage::default() };
+        let mut world = World {
+            volumes,
+            tenant,
+            protected,
+            expected: Vec::new(),
+            bug,
+            coverage: Coverage::default(),
+        };
         world.expected = world.protected_state()?;
         world.reopen_session().map(|()| world)
     }
@@ -201,7 +260,11 @@ impl World {
 
     fn read(&mut self, op: &ReadOp) -> Checked {
         let is_trusted = self.bug == Some(TenantBug::TrustedReads);
-        let viewer = if is_trusted { Viewer::Trusted } else { Viewer::Tenant(&self.tenant.welcome.grant) };
+        let viewer = if is_trusted {
+            Viewer::Trusted
+        } else {
+            Viewer::Tenant(&self.tenant.welcome.grant)
+        };
         for group in GROUPS {
             let read = |volume: &Volume| {
                 read_as(&volume.stores[usize::from(group.0)], group, op, viewer).map_err(|error| error.to_string())
@@ -217,13 +280,20 @@ impl World {
         if sent.groups().any(|group| !GROUPS.contains(&group)) {
             return Ok(false);
         }
-        let mut request = Request::Update { group: GROUPS[0], command: sent.clone() };
+        let mut request = Request::Update {
+            group: GROUPS[0],
+            command: sent.clone(),
+        };
         let (Ok(()), Request::Update { command, .. }) = (self.tenant.check(&mut request, || Moment::ZERO), request)
         else {
             self.coverage.refused += 1;
             return Ok(false);
         };
-        let command = if self.bug == Some(TenantBug::UnmarkedUpdates) { sent } else { command };
+        let command = if self.bug == Some(TenantBug::UnmarkedUpdates) {
+            sent
+        } else {
+            command
+        };
         let Some(Ok(done)) = same(self.volumes.each_mut().map(|volume| volume.execute(&command)))?.pop() else {
             self.coverage.refused += 1;
             return Ok(true);
@@ -236,16 +306,36 @@ impl World {
                 return Err("the tenant has leased an inode that it may not change".into());
             }
         }
-        let privileged = done.inodes().find(|attr| attr.uid == 0 || attr.gid == 0 || is_privileged(attr));
+        let privileged = done
+            .inodes()
+            .find(|attr| attr.uid == 0 || attr.gid == 0 || is_privileged(attr));
         privileged.map_or(Ok(true), |attr| Err(format!("the tenant has stored {attr:?}")))
     }
 
     /// What a trusted client sees of the protected inodes.
     fn protected_state(&self) -> Checked<Vec<ReadResult>> {
         let reads = |&NodeRef { ino, home, .. }| {
-            let (range, kind) = (LockRange { start: 0, end: i64::MAX as u64 }, LockKind::Write);
-            let lock = |flock| ReadOp::TestLock { ino, owner: 0, flock, range, kind, session: NEIGHBOUR };
-            let list = ReadOp::ReadDir { dir: ino, after: 0, limit: 100, plus: false };
+            let (range, kind) = (
+                LockRange {
+                    start: 0,
+                    end: i64::MAX as u64,
+                },
+                LockKind::Write,
+            );
+            let lock = |flock| ReadOp::TestLock {
+                ino,
+                owner: 0,
+                flock,
+                range,
+                kind,
+                session: NEIGHBOUR,
+            };
+            let list = ReadOp::ReadDir {
+                dir: ino,
+                after: 0,
+                limit: 100,
+                plus: false,
+            };
             // A change of contents or xattrs shows in the attributes.
             [ReadOp::GetAttr { ino }, list, lock(false), lock(true)].map(|op| self.volumes[0].read(home, &op))
         };

@@ -26,7 +26,11 @@ use multicast::{Contributions, Moment};
 use super::Checked;
 
 pub const GROUPS: [GroupId; 2] = [GroupId(0), GroupId(1)];
-pub const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
+pub const ROOT: NodeRef = NodeRef {
+    ino: InodeId::ROOT,
+    kind: FileKind::Directory,
+    home: GroupId::GLOBAL,
+};
 /// The subvolume that the tenant may write.
 pub const OWN: Label = Label(1);
 /// The subvolume that the tenant may only read.
@@ -52,11 +56,24 @@ pub struct Volume {
 
 pub fn command(session: SessionId, op: &FsOp) -> Command {
     let (id, clock) = (CommandId { session, sequence: 1 }, VectorClock::new());
-    Command { id, acknowledged_below: 0, clock, destinations: op.destinations(), payload: codec::encode_op(op) }
+    Command {
+        id,
+        acknowledged_below: 0,
+        clock,
+        destinations: op.destinations(),
+        payload: codec::encode_op(op),
+    }
 }
 
 fn batch(home: GroupId, requests: Vec<LeaseRequest>) -> FsOp {
-    FsOp::Batch(Batch { home, journal: 1, begins: !requests.is_empty(), entries: Vec::new(), requests, ends: false })
+    FsOp::Batch(Batch {
+        home,
+        journal: 1,
+        begins: !requests.is_empty(),
+        entries: Vec::new(),
+        requests,
+        ends: false,
+    })
 }
 
 impl Volume {
@@ -64,8 +81,14 @@ impl Volume {
     pub fn new(secret: u32) -> Checked<Volume> {
         let mut volume = Volume::default();
         for (home, store) in GROUPS.into_iter().zip(&mut volume.stores) {
-            let first =
-                Genesis { inline_bytes_max: 64, uid: 0, gid: 0, mode: 0o755, time: TimeNs(0), is_encrypted: false };
+            let first = Genesis {
+                inline_bytes_max: 64,
+                uid: 0,
+                gid: 0,
+                mode: 0o755,
+                time: TimeNs(0),
+                is_encrypted: false,
+            };
             let mut overlay = Overlay::new(&*store).map_err(|error| error.to_string())?;
             genesis(&mut overlay, home, &first).map_err(|error| error.to_string())?;
             store.apply(overlay.into_writes());
@@ -74,29 +97,65 @@ impl Volume {
             volume.on(home, |namespace| namespace.session_opened(NEIGHBOUR))?;
         }
         volume.submit(&FsOp::Catalog(CatalogChange::SetWindow { seconds: 3600 }))?;
-        let retention = Retention { version: 1, is_on: true, ..Retention::default() };
-        volume.submit(&FsOp::Retain { home: GROUPS[1], retention })?;
+        let retention = Retention {
+            version: 1,
+            is_on: true,
+            ..Retention::default()
+        };
+        volume.submit(&FsOp::Retain {
+            home: GROUPS[1],
+            retention,
+        })?;
         for (label, secret) in [(OWN, 0), (READABLE, 0), (FOREIGN, secret)] {
-            volume.submit(&FsOp::Ledger { label, change: LedgerChange::Open(Quota::default()) })?;
+            volume.submit(&FsOp::Ledger {
+                label,
+                change: LedgerChange::Open(Quota::default()),
+            })?;
             let (home, name) = (GROUPS[1], &format!("s{}", label.0));
-            let root =
-                volume.create(ROOT, (name, secret), NewNode::Subvolume { placement: Some(home), label }, home)?;
-            let terms = Terms { version: 1, ..Terms::default() };
-            let change = Box::new(ShareChange { terms, totals: Totals::default(), keep: None });
+            let root = volume.create(
+                ROOT,
+                (name, secret),
+                NewNode::Subvolume {
+                    placement: Some(home),
+                    label,
+                },
+                home,
+            )?;
+            let terms = Terms {
+                version: 1,
+                ..Terms::default()
+            };
+            let change = Box::new(ShareChange {
+                terms,
+                totals: Totals::default(),
+                keep: None,
+            });
             for home in GROUPS {
-                volume.submit(&FsOp::Share { home, label, change: change.clone() })?;
+                volume.submit(&FsOp::Share {
+                    home,
+                    label,
+                    change: change.clone(),
+                })?;
             }
             for (home, name) in GROUPS.into_iter().zip(["a", "b"]) {
                 let dir = volume.create(root, (name, secret), NewNode::Directory { placement: Some(home) }, home)?;
                 let file = volume.fill(dir, secret)?;
                 if label == FOREIGN {
-                    let requests = vec![LeaseRequest::SUBVOLUMES, LeaseRequest { inodes: vec![file.ino], below: None }];
+                    let requests = vec![
+                        LeaseRequest::SUBVOLUMES,
+                        LeaseRequest {
+                            inodes: vec![file.ino],
+                            below: None,
+                        },
+                    ];
                     volume.submit(&batch(home, requests))?;
                 }
             }
         }
         volume.fill(ROOT, secret)?;
-        GROUPS.into_iter().try_for_each(|home| volume.on(home, |namespace| namespace.tick()))?;
+        GROUPS
+            .into_iter()
+            .try_for_each(|home| volume.on(home, |namespace| namespace.tick()))?;
         Ok(volume)
     }
 
@@ -106,7 +165,10 @@ impl Volume {
         self.create(dir, ("a", secret), NewNode::Directory { placement: None }, dir.home)?;
         self.create(dir, ("b", secret), NewNode::Symlink { target: text.clone() }, dir.home)?;
         let node = self.create(dir, ("c", secret), NewNode::File, dir.home)?;
-        let changes = vec![Change::Inline { offset: 0, bytes: text.clone() }];
+        let changes = vec![Change::Inline {
+            offset: 0,
+            bytes: text.clone(),
+        }];
         self.submit(&FsOp::Write {
             node,
             at: WriteAt::Offsets,
@@ -115,7 +177,12 @@ impl Volume {
             mtime: None,
             kill_privileges: false,
         })?;
-        self.submit(&FsOp::SetXattr { node, name: text.clone(), value: text, condition: XattrCondition::Any })?;
+        self.submit(&FsOp::SetXattr {
+            node,
+            name: text.clone(),
+            value: text,
+            condition: XattrCondition::Any,
+        })?;
         self.create(dir, ("d", secret), NewNode::File, dir.home)
     }
 
@@ -128,14 +195,24 @@ impl Volume {
     ) -> Checked<NodeRef> {
         // The number of an inode for another group depends on a hash of its name, and numbers are no secret.
         let name = format!("{name}{}", if home == parent.home { secret } else { 0 }).into();
-        match self.submit(&FsOp::Create { parent, name, node, mode: 0o755, uid: 1000 + secret, gid: 1000, home })? {
+        match self.submit(&FsOp::Create {
+            parent,
+            name,
+            node,
+            mode: 0o755,
+            uid: 1000 + secret,
+            gid: 1000,
+            home,
+        })? {
             Done::Node { attr, .. } => Ok(attr.node()),
             other => Err(format!("a create has given {other:?}")),
         }
     }
 
     fn submit(&mut self, op: &FsOp) -> Checked<Done> {
-        self.execute(&command(NEIGHBOUR, op))?.swap_remove(0).map_err(|error| format!("{op:?} has failed: {error:?}"))
+        self.execute(&command(NEIGHBOUR, op))?
+            .swap_remove(0)
+            .map_err(|error| format!("{op:?} has failed: {error:?}"))
     }
 
     /// Runs `work` on a group's namespace, and stores the rows that it has written.
@@ -177,7 +254,9 @@ impl Volume {
         }
         let violations = metadata::check::check(&GROUPS.into_iter().zip(&self.stores).collect())
             .map_err(|error| error.to_string())?;
-        violations.first().map_or(Ok(()), |violation| Err(violation.to_string()))
+        violations
+            .first()
+            .map_or(Ok(()), |violation| Err(violation.to_string()))
     }
 
     pub fn read(&self, group: GroupId, op: &ReadOp) -> Checked<ReadResult> {
@@ -189,9 +268,18 @@ impl Volume {
         let (mut edges, mut next): (Vec<Edge>, _) = (Vec::new(), 0);
         let mut current = Some(top);
         while let Some(parent) = current {
-            let list = ReadOp::ReadDir { dir: parent.ino, after: 0, limit: 100, plus: false };
+            let list = ReadOp::ReadDir {
+                dir: parent.ino,
+                after: 0,
+                limit: 100,
+                plus: false,
+            };
             if let Ok(ReadAnswer::Entries { entries, .. }) = self.read(parent.home, &list)? {
-                edges.extend(entries.into_iter().map(|entry| Edge { parent, name: entry.name, child: entry.dirent }));
+                edges.extend(entries.into_iter().map(|entry| Edge {
+                    parent,
+                    name: entry.name,
+                    child: entry.dirent,
+                }));
             }
             (current, next) = (edges.get(next).map(|edge| edge.child), next + 1);
         }

@@ -42,7 +42,11 @@ const BLOB_BYTES: u32 = 1000;
 const XATTR: Bytes = Bytes::from_static(b"user.x");
 
 /// The root.
-pub const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
+pub const ROOT: NodeRef = NodeRef {
+    ino: InodeId::ROOT,
+    kind: FileKind::Directory,
+    home: GroupId::GLOBAL,
+};
 
 /// The inodes that a client has seen.
 #[derive(Debug)]
@@ -55,14 +59,23 @@ pub struct KnownInodes {
 
 impl Default for KnownInodes {
     fn default() -> Self {
-        KnownInodes { dirs: vec![ROOT], others: Vec::new(), homes: BTreeMap::new(), placements: BTreeMap::new() }
+        KnownInodes {
+            dirs: vec![ROOT],
+            others: Vec::new(),
+            homes: BTreeMap::new(),
+            placements: BTreeMap::new(),
+        }
     }
 }
 
 impl KnownInodes {
     fn remember(&mut self, node: NodeRef) {
         self.homes.insert(node.ino, node.home);
-        let list = if node.kind == FileKind::Directory { &mut self.dirs } else { &mut self.others };
+        let list = if node.kind == FileKind::Directory {
+            &mut self.dirs
+        } else {
+            &mut self.others
+        };
         match list.iter_mut().find(|known| known.ino == node.ino) {
             Some(known) => *known = node,
             None => list.push(node),
@@ -77,7 +90,11 @@ impl KnownInodes {
         if attr.kind == FileKind::Directory {
             self.placements.insert(attr.ino, attr.placement);
         }
-        self.remember(NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home });
+        self.remember(NodeRef {
+            ino: attr.ino,
+            kind: attr.kind,
+            home: attr.home,
+        });
     }
 
     fn forget(&mut self, ino: InodeId) {
@@ -86,7 +103,10 @@ impl KnownInodes {
     }
 
     fn at_home(&self, node: NodeRef) -> NodeRef {
-        NodeRef { home: self.homes.get(&node.ino).copied().unwrap_or(node.home), ..node }
+        NodeRef {
+            home: self.homes.get(&node.ino).copied().unwrap_or(node.home),
+            ..node
+        }
     }
 }
 
@@ -189,12 +209,17 @@ impl Application {
             return self.context.draw(|rnd| *rnd.pick(&self.walked));
         }
         let memory = self.memory.borrow();
-        self.context.draw(|rnd| if rnd.chance(250) { ROOT } else { *rnd.pick(&memory.dirs) })
+        self.context
+            .draw(|rnd| if rnd.chance(250) { ROOT } else { *rnd.pick(&memory.dirs) })
     }
 
     fn some_node(&self, files_only: bool) -> Option<NodeRef> {
         let memory = self.memory.borrow();
-        let files = memory.others.iter().copied().filter(|node| !files_only || node.kind == FileKind::File);
+        let files = memory
+            .others
+            .iter()
+            .copied()
+            .filter(|node| !files_only || node.kind == FileKind::File);
         let dirs = memory.dirs.iter().copied().filter(|_| !files_only);
         self.context.draw(|rnd| rnd.choose(files.chain(dirs)))
     }
@@ -213,7 +238,9 @@ impl Application {
         let mut home = self.at_home(node).home;
         for _ in 0..TRIES_MAX {
             let result = self.context.read(home, op.clone(), linearizable).await;
-            let Err(OpError::Moved { ino, home: elsewhere }) = result else { return result };
+            let Err(OpError::Moved { ino, home: elsewhere }) = result else {
+                return result;
+            };
             self.memory.borrow_mut().homes.insert(ino, elsewhere);
             home = elsewhere;
         }
@@ -222,7 +249,16 @@ impl Application {
 
     /// `None` if the read failed; `Some(None)` if the name does not exist.
     async fn lookup(&self, dir: NodeRef, name: &Bytes) -> Option<Option<Dirent>> {
-        match self.read(dir, ReadOp::Lookup { parent: dir.ino, name: name.clone() }).await {
+        match self
+            .read(
+                dir,
+                ReadOp::Lookup {
+                    parent: dir.ino,
+                    name: name.clone(),
+                },
+            )
+            .await
+        {
             Ok(ReadAnswer::Lookup(found)) => {
                 let dirent = found.map(|(dirent, _)| dirent);
                 if let Some(dirent) = dirent {
@@ -250,8 +286,17 @@ impl Application {
         let ino = node.ino;
         let op = match (self.below(3), node.kind) {
             (0, FileKind::Directory) if self.chance(500) => return self.list(node).await,
-            (0, FileKind::Directory) => ReadOp::ReadDir { dir: ino, after: 0, limit: 100, plus: self.chance(500) },
-            (0, FileKind::File) => ReadOp::Content { ino, offset: 0, len: 1 << 20 },
+            (0, FileKind::Directory) => ReadOp::ReadDir {
+                dir: ino,
+                after: 0,
+                limit: 100,
+                plus: self.chance(500),
+            },
+            (0, FileKind::File) => ReadOp::Content {
+                ino,
+                offset: 0,
+                len: 1 << 20,
+            },
             _ => ReadOp::GetAttr { ino },
         };
         match self.read(node, op).await {
@@ -273,7 +318,12 @@ impl Application {
         let (mut home, mut after) = (self.at_home(dir).home, 0);
         let mut pieces = Vec::new();
         for _ in 0..4 * TRIES_MAX {
-            let op = ReadOp::ReadDir { dir: dir.ino, after, limit, plus };
+            let op = ReadOp::ReadDir {
+                dir: dir.ino,
+                after,
+                limit,
+                plus,
+            };
             match self.context.read_numbered(home, op, false).await {
                 (ask, Ok(ReadAnswer::Entries { entries, end })) => {
                     for entry in entries.iter() {
@@ -282,17 +332,30 @@ impl Application {
                     after = entries.last().map_or(after, |entry| entry.cookie);
                     let is_end = end || entries.is_empty();
                     // As `rm -r` does: the next page then follows an entry that is gone.
-                    if let Some(last) =
-                        entries.last().filter(|last| plus && !is_end && last.dirent.kind != FileKind::Directory)
+                    if let Some(last) = entries
+                        .last()
+                        .filter(|last| plus && !is_end && last.dirent.kind != FileKind::Directory)
                     {
                         let parent = NodeRef { home, ..dir };
                         let keep_open = self.is_open(last.dirent.ino);
-                        let unlink = FsOp::Unlink { parent, name: last.name.clone(), target: last.dirent, keep_open };
+                        let unlink = FsOp::Unlink {
+                            parent,
+                            name: last.name.clone(),
+                            target: last.dirent,
+                            keep_open,
+                        };
                         self.update(&mut RetryHints::default(), unlink).await;
                     }
                     pieces.push((ask, entries));
                     if is_end {
-                        return self.context.listed(Listing { group: home, dir: dir.ino, pieces }).await;
+                        return self
+                            .context
+                            .listed(Listing {
+                                group: home,
+                                dir: dir.ino,
+                                pieces,
+                            })
+                            .await;
                     }
                 }
                 (_, Err(OpError::Moved { ino, home: elsewhere })) => {
@@ -308,7 +371,12 @@ impl Application {
     /// Reads all names of a directory after a failed lookup, as a mount does.
     async fn learn_names(&self, dir: NodeRef) {
         if self.read(dir, ReadOp::GetAttr { ino: dir.ino }).await.is_ok() {
-            let all = ReadOp::ReadDir { dir: dir.ino, after: 0, limit: NAMES_ASKED, plus: false };
+            let all = ReadOp::ReadDir {
+                dir: dir.ino,
+                after: 0,
+                limit: NAMES_ASKED,
+                plus: false,
+            };
             if self.read(dir, all).await.is_ok() {
                 self.lookup(dir, &self.name()).await;
             }
@@ -317,7 +385,11 @@ impl Application {
 
     /// `None` if the outcome is unknown, or the groups may not know the operation yet.
     async fn submit(&self, op: FsOp) -> Option<Outcome> {
-        if op.level() <= self.level { self.context.update(op).await } else { None }
+        if op.level() <= self.level {
+            self.context.update(op).await
+        } else {
+            None
+        }
     }
 
     /// Updates an inode, wherever it lives now. `None` unless that succeeded.
@@ -335,7 +407,9 @@ impl Application {
     async fn update(&self, hints: &mut RetryHints, op: FsOp) -> Attempt {
         let growth = op.growth();
         let may_create_file = matches!(op, FsOp::CreateWritten { .. } | FsOp::Publish(_));
-        let Some(outcome) = self.submit(op).await else { return Attempt::Over(None) };
+        let Some(outcome) = self.submit(op).await else {
+            return Attempt::Over(None);
+        };
         if let (Err(OpError::Errno(metadata::wire::outcome::Errno::QuotaExceeded)), Some(growth)) = (&outcome, growth)
             && self.fetch_room(growth).await
         {
@@ -375,7 +449,13 @@ impl Application {
 
     async fn create_file(&self) {
         let symlink = self.chance(100);
-        let node = if symlink { NewNode::Symlink { target: Bytes::from_static(b"x") } } else { NewNode::File };
+        let node = if symlink {
+            NewNode::Symlink {
+                target: Bytes::from_static(b"x"),
+            }
+        } else {
+            NewNode::File
+        };
         self.create(node).await;
     }
 
@@ -392,7 +472,15 @@ impl Application {
                 (parent, memory.placements.get(&dir.ino).copied().unwrap_or(parent.home))
             };
             let home = node.placement().unwrap_or(inherited);
-            let op = FsOp::Create { parent, name: name.clone(), node: node.clone(), mode: 0o755, uid: 1, gid: 1, home };
+            let op = FsOp::Create {
+                parent,
+                name: name.clone(),
+                node: node.clone(),
+                mode: 0o755,
+                uid: 1,
+                gid: 1,
+                home,
+            };
             if let Attempt::Over(_) = self.update(&mut hints, op).await {
                 return;
             }
@@ -412,7 +500,11 @@ impl Application {
                 let memory = self.memory.borrow();
                 (memory.at_home(node), memory.at_home(dir))
             };
-            let op = FsOp::Link { node, parent, name: name.clone() };
+            let op = FsOp::Link {
+                node,
+                parent,
+                name: name.clone(),
+            };
             if let Attempt::Over(_) = self.update(&mut hints, op).await {
                 return;
             }
@@ -424,16 +516,28 @@ impl Application {
         let keep_open = self.chance(200);
         let mut hints = RetryHints::default();
         for _ in 0..TRIES_MAX {
-            let Some(Some(target)) = self.found(&hints, dir, &name).await else { return };
+            let Some(Some(target)) = self.found(&hints, dir, &name).await else {
+                return;
+            };
             let (target, parent) = {
                 let memory = self.memory.borrow();
                 (hints.at_home(target), memory.at_home(dir))
             };
             let (name, keep_open) = (name.clone(), keep_open || self.is_open(target.ino));
             let op = if target.kind == FileKind::Directory {
-                FsOp::Rmdir { parent, name, target, keep_open }
+                FsOp::Rmdir {
+                    parent,
+                    name,
+                    target,
+                    keep_open,
+                }
             } else {
-                FsOp::Unlink { parent, name, target, keep_open }
+                FsOp::Unlink {
+                    parent,
+                    name,
+                    target,
+                    keep_open,
+                }
             };
             if let Attempt::Over(_) = self.update(&mut hints, op).await {
                 return;
@@ -453,17 +557,28 @@ impl Application {
         let (from, to) = (self.some_dir(), self.some_dir());
         let (from_name, to_name) = (self.name(), self.name());
         let mode = self.context.draw(|rnd| {
-            *rnd.pick(&[RenameMode::Replace, RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange])
+            *rnd.pick(&[
+                RenameMode::Replace,
+                RenameMode::Replace,
+                RenameMode::NoReplace,
+                RenameMode::Exchange,
+            ])
         });
         let mut hints = RetryHints::default();
         for _ in 0..TRIES_MAX {
-            let Some(Some(source)) = self.found(&hints, from, &from_name).await else { return };
-            let Some(target) = self.found(&hints, to, &to_name).await else { return };
+            let Some(Some(source)) = self.found(&hints, from, &from_name).await else {
+                return;
+            };
+            let Some(target) = self.found(&hints, to, &to_name).await else {
+                return;
+            };
             if mode == RenameMode::Exchange && target.is_none() {
                 return;
             }
             let (source, target) = (hints.at_home(source), target.map(|target| hints.at_home(target)));
-            let Some(ancestors) = self.ancestors(&hints, from, source, to, target, mode).await else { return };
+            let Some(ancestors) = self.ancestors(&hints, from, source, to, target, mode).await else {
+                return;
+            };
             let (from_parent, to_parent) = {
                 let memory = self.memory.borrow();
                 (memory.at_home(from), memory.at_home(to))
@@ -523,9 +638,15 @@ impl Application {
                 return Some(chain);
             }
             let home = self.memory.borrow().homes.get(&at).copied().unwrap_or(at.birth_group());
-            let asked = NodeRef { ino: at, kind: FileKind::Directory, home };
+            let asked = NodeRef {
+                ino: at,
+                kind: FileKind::Directory,
+                home,
+            };
             let read = self.read(asked, ReadOp::Ancestors { dir: at }).await;
-            let Ok(ReadAnswer::Ancestors(found)) = read else { return None };
+            let Ok(ReadAnswer::Ancestors(found)) = read else {
+                return None;
+            };
             for (dir, parent) in found {
                 if dir.ino == InodeId::ROOT || dir.ino != at {
                     // The root, or a path that contradicts the hints: continue from `at`.
@@ -546,20 +667,28 @@ impl Application {
 
     async fn place(&self) {
         let (dir, placement) = (self.some_dir(), self.some_group());
-        self.update_inode(dir, |dir| FsOp::SetPlacement { dir, placement }).await;
+        self.update_inode(dir, |dir| FsOp::SetPlacement { dir, placement })
+            .await;
     }
 
     async fn move_inode(&self) {
         let (dir, name, to) = (self.some_dir(), self.name(), self.some_group());
         let mut hints = RetryHints::default();
         for _ in 0..TRIES_MAX {
-            let Some(Some(node)) = self.found(&hints, dir, &name).await else { return };
+            let Some(Some(node)) = self.found(&hints, dir, &name).await else {
+                return;
+            };
             let node = hints.at_home(node);
             if node.home == to {
                 return;
             }
             let parent = self.at_home(dir);
-            let op = FsOp::MoveInode { parent, name: name.clone(), node, to };
+            let op = FsOp::MoveInode {
+                parent,
+                name: name.clone(),
+                node,
+                to,
+            };
             match self.update(&mut hints, op).await {
                 Attempt::Over(_) => return,
                 // The inode has other names or is held, and cannot move.
@@ -575,8 +704,16 @@ impl Application {
     }
 
     async fn write_to(&self, node: NodeRef) {
-        let blob = if self.chance(500) { Some(self.context.upload().await) } else { None };
-        let at = if self.chance(400) { WriteAt::End } else { WriteAt::Offsets };
+        let blob = if self.chance(500) {
+            Some(self.context.upload().await)
+        } else {
+            None
+        };
+        let at = if self.chance(400) {
+            WriteAt::End
+        } else {
+            WriteAt::Offsets
+        };
         let offset = if at == WriteAt::End { 0 } else { self.below(40) };
         let len = 1 + self.below(20);
         let byte = b'a' + self.below(26) as u8;
@@ -584,10 +721,20 @@ impl Application {
         for _ in 0..TRIES_MAX {
             let change = match blob {
                 Some(blob) => blob_change(blob, offset, len),
-                None => Change::Inline { offset, bytes: Bytes::from(vec![byte; len as usize]) },
+                None => Change::Inline {
+                    offset,
+                    bytes: Bytes::from(vec![byte; len as usize]),
+                },
             };
             let node = self.at_home(node);
-            let op = FsOp::Write { node, at, changes: vec![change], size_min: 0, mtime: None, kill_privileges: false };
+            let op = FsOp::Write {
+                node,
+                at,
+                changes: vec![change],
+                size_min: 0,
+                mtime: None,
+                kill_privileges: false,
+            };
             match self.update(&mut hints, op).await {
                 Attempt::Over(_) => return,
                 // Too much for the metadata; others write blobs.
@@ -605,14 +752,19 @@ impl Application {
             1 => set.mode = Some(self.below(0o1000) as u16),
             _ => set.mtime = Some(SetTime::At(TimeNs(self.below(1 << 40) as i64))),
         }
-        self.update_inode(node, |node| FsOp::SetAttr { node, set: set.clone() }).await;
+        self.update_inode(node, |node| FsOp::SetAttr { node, set: set.clone() })
+            .await;
     }
 
     /// A file was read: its time of access follows.
     async fn note_access(&self) {
         let Some(node) = self.some_node(true) else { return };
         if let Ok(ReadAnswer::Attr(attr)) = self.read(node, ReadOp::GetAttr { ino: node.ino }).await {
-            self.submit(FsOp::Accessed { home: attr.home, files: vec![(attr.ino, attr.mtime)] }).await;
+            self.submit(FsOp::Accessed {
+                home: attr.home,
+                files: vec![(attr.ino, attr.mtime)],
+            })
+            .await;
         }
     }
 
@@ -620,18 +772,30 @@ impl Application {
         let Some(node) = self.some_node(false) else { return };
         let value = Bytes::from(vec![b'v'; self.below(4) as usize]);
         let condition = XattrCondition::Any;
-        self.update_inode(node, |node| FsOp::SetXattr { node, name: XATTR, value: value.clone(), condition }).await;
+        self.update_inode(node, |node| FsOp::SetXattr {
+            node,
+            name: XATTR,
+            value: value.clone(),
+            condition,
+        })
+        .await;
     }
 
     async fn remove_xattr(&self) {
         let Some(node) = self.some_node(false) else { return };
-        self.update_inode(node, |node| FsOp::RemoveXattr { node, name: XATTR }).await;
+        self.update_inode(node, |node| FsOp::RemoveXattr { node, name: XATTR })
+            .await;
     }
 }
 
 /// A range of a blob that was just uploaded.
 fn blob_change(blob: BlobId, offset: u64, len: u64) -> Change {
-    Change::Blob { offset, len, source: BlobRange::from(BlobRef::new(blob, BLOB_BYTES, 0)), fresh: true }
+    Change::Blob {
+        offset,
+        len,
+        source: BlobRange::from(BlobRef::new(blob, BLOB_BYTES, 0)),
+        fresh: true,
+    }
 }
 
 enum Attempt {
@@ -679,6 +843,9 @@ impl RetryHints {
     }
 
     fn at_home(&self, node: NodeRef) -> NodeRef {
-        NodeRef { home: self.homes.get(&node.ino).copied().unwrap_or(node.home), ..node }
+        NodeRef {
+            home: self.homes.get(&node.ino).copied().unwrap_or(node.home),
+            ..node
+        }
     }
 }

@@ -28,7 +28,10 @@ pub(super) struct OpenFiles {
 impl Application {
     /// A group's stream has reported these orphans.
     pub fn hear_orphans(&self, home: GroupId, inodes: &[InodeId]) {
-        self.files.borrow_mut().orphans.extend(inodes.iter().map(|&ino| (ino, home)));
+        self.files
+            .borrow_mut()
+            .orphans
+            .extend(inodes.iter().map(|&ino| (ino, home)));
     }
 
     /// The files that are open.
@@ -68,7 +71,9 @@ impl Application {
     }
 
     async fn close(&self) {
-        let ino = self.context.draw(|rnd| rnd.choose(self.files.borrow().open.iter().copied()));
+        let ino = self
+            .context
+            .draw(|rnd| rnd.choose(self.files.borrow().open.iter().copied()));
         let Some(ino) = ino else { return };
         self.files.borrow_mut().open.remove(&ino);
         self.context.set_open(ino, false).await;
@@ -92,9 +97,20 @@ impl Application {
 
     /// Opens a file with `O_TMPFILE`, and usually gives it a name, which may be in another group.
     pub(super) async fn create_nameless(&self) {
-        let create = |parent| FsOp::CreateNameless { parent, mode: 0o644, uid: 1, gid: 1 };
-        let Some(Done::Node { attr, .. }) = self.update_inode(self.some_dir(), create).await else { return };
-        let node = NodeRef { ino: attr.ino, kind: FileKind::File, home: attr.home };
+        let create = |parent| FsOp::CreateNameless {
+            parent,
+            mode: 0o644,
+            uid: 1,
+            gid: 1,
+        };
+        let Some(Done::Node { attr, .. }) = self.update_inode(self.some_dir(), create).await else {
+            return;
+        };
+        let node = NodeRef {
+            ino: attr.ino,
+            kind: FileKind::File,
+            home: attr.home,
+        };
         self.hear_orphans(node.home, &[node.ino]);
         self.hold(node).await;
         if self.chance(400) {
@@ -112,8 +128,21 @@ impl Application {
         let files_only = true;
         let Some(node) = self.some_node(files_only) else { return };
         let (owner, flock, start) = (self.below(2), self.chance(200), self.below(LOCKED_BYTES));
-        let range = LockRange { start, end: start + self.below(LOCKED_BYTES - start) };
-        let kind = self.context.draw(|rnd| *rnd.pick(&[None, Some(LockKind::Read), Some(LockKind::Write)]));
-        self.update_inode(node, |node| FsOp::Lock { node, owner, flock, range, kind, pid: 1 }).await;
+        let range = LockRange {
+            start,
+            end: start + self.below(LOCKED_BYTES - start),
+        };
+        let kind = self
+            .context
+            .draw(|rnd| *rnd.pick(&[None, Some(LockKind::Read), Some(LockKind::Write)]));
+        self.update_inode(node, |node| FsOp::Lock {
+            node,
+            owner,
+            flock,
+            range,
+            kind,
+            pid: 1,
+        })
+        .await;
     }
 }

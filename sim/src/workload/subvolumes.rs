@@ -37,13 +37,25 @@ impl Application {
             return;
         }
         let label = Label(1 + self.below(4) as u32);
-        let quota = Quota { bytes: Some(self.below(3000)), inodes: Some(2 + self.below(12)) };
-        let opened = self.submit(FsOp::Ledger { label, change: LedgerChange::Open(quota) }).await;
+        let quota = Quota {
+            bytes: Some(self.below(3000)),
+            inodes: Some(2 + self.below(12)),
+        };
+        let opened = self
+            .submit(FsOp::Ledger {
+                label,
+                change: LedgerChange::Open(quota),
+            })
+            .await;
         if matches!(opened, Some(Ok(_))) && self.labels.take(label) {
             let placement = Some(self.some_group());
             self.create(NewNode::Subvolume { placement, label }).await;
         } else if self.chance(300) {
-            self.submit(FsOp::Ledger { label, change: LedgerChange::SetQuota(quota) }).await;
+            self.submit(FsOp::Ledger {
+                label,
+                change: LedgerChange::SetQuota(quota),
+            })
+            .await;
         }
         self.rebalance(label, None).await;
     }
@@ -54,8 +66,12 @@ impl Application {
 
     /// After a refusal for lack of room: true if another attempt may succeed.
     pub(super) async fn fetch_room(&self, (node, growth): (NodeRef, Amount)) -> bool {
-        let Ok(ReadAnswer::Attr(attr)) = self.read(node, ReadOp::GetAttr { ino: node.ino }).await else { return false };
-        self.rebalance(attr.label(), Some((attr.home, growth))).await.is_some_and(|round| round.has_room_for(growth))
+        let Ok(ReadAnswer::Attr(attr)) = self.read(node, ReadOp::GetAttr { ino: node.ino }).await else {
+            return false;
+        };
+        self.rebalance(attr.label(), Some((attr.home, growth)))
+            .await
+            .is_some_and(|round| round.has_room_for(growth))
     }
 
     /// Plays a round, which may break off. `wanting` is a group and the room that it needs.

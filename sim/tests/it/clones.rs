@@ -20,6 +20,8 @@ fn clones_are_refused_and_restarts_are_not() {
 
 #[test]
 fn admitted_clone_breaks_a_run_that_is_otherwise_clean() {
-    let seed = (1..100).find(|seed| matches!(play(*seed, Some(Bug::AdmitClones)), Verdict::Safety(_))).unwrap();
+    let seed = (1..100)
+        .find(|seed| matches!(play(*seed, Some(Bug::AdmitClones)), Verdict::Safety(_)))
+        .unwrap();
     assert_eq!(play(seed, None), Verdict::Clean, "seed {seed}");
 }

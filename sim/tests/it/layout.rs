@@ -24,7 +24,16 @@ macro_rules! parts {
 }
 
 mod planner_weakens_no_group_and_reaches_the_layout {
-    parts!(part_0 = 0, part_1 = 1, part_2 = 2, part_3 = 3, part_4 = 4, part_5 = 5, part_6 = 6, part_7 = 7);
+    parts!(
+        part_0 = 0,
+        part_1 = 1,
+        part_2 = 2,
+        part_3 = 3,
+        part_4 = 4,
+        part_5 = 5,
+        part_6 = 6,
+        part_7 = 7
+    );
 }
 
 #[test]

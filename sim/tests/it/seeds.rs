@@ -13,7 +13,14 @@ use test_tier::scaled;
 use crate::support::find_planted_bugs;
 
 fn campaign(first: u64, seeds: u64, bug: Option<Bug>) -> Summary {
-    let plan = Plan { first, seeds, time: None, bug, threads: 2, stop_at_failure: true };
+    let plan = Plan {
+        first,
+        seeds,
+        time: None,
+        bug,
+        threads: 2,
+        stop_at_failure: true,
+    };
     play(&plan, |_| {})
 }
 
@@ -21,7 +28,12 @@ fn assert_clean(summary: &Summary) {
     for failed in &summary.failed {
         println!("./x sim --seed {}  # {}: {}", failed.seed, failed.kind, failed.what);
     }
-    assert!(summary.failed.is_empty(), "{} of {} runs failed", summary.failed.len(), summary.runs);
+    assert!(
+        summary.failed.is_empty(),
+        "{} of {} runs failed",
+        summary.failed.len(),
+        summary.runs
+    );
     assert!(summary.executed > 0 && summary.reads > 0);
 }
 
@@ -29,7 +41,10 @@ fn assert_clean(summary: &Summary) {
 #[test]
 fn operator_deletes_no_replica_whose_removal_may_be_lost() {
     let seed = 1_033_600_049_061_587;
-    assert_eq!(run_with(seed, Options::basic(seed), None, false).verdict, Verdict::Clean);
+    assert_eq!(
+        run_with(seed, Options::basic(seed), None, false).verdict,
+        Verdict::Clean
+    );
 }
 
 /// A forced membership loses a subvolume's ledger, and another client draws the same label.
@@ -78,7 +93,10 @@ fn groups_get_time_to_settle_after_slow_clients() {
 #[test]
 fn levels_are_raised_while_the_cluster_works() {
     for seed in 1..=scaled(100) {
-        let options = Options { founding_level: Level::FIRST, ..Options::any_cluster(seed) };
+        let options = Options {
+            founding_level: Level::FIRST,
+            ..Options::any_cluster(seed)
+        };
         let outcome = run_with(seed, options, None, false);
         assert_eq!(outcome.verdict, Verdict::Clean, "seed {seed}");
     }
@@ -96,8 +114,15 @@ fn dead_region_stops_only_its_own_names_and_its_failover_leaves_one_tree() {
 fn same_seed_gives_the_same_run() {
     for seed in 1..=scaled(12) {
         let (first, again, readable) = (run(seed, None, false), run(seed, None, false), run(seed, None, true));
-        assert_eq!((first.trace_hash, first.events), (again.trace_hash, again.events), "seed {seed}");
-        assert_eq!(first.trace_hash, readable.trace_hash, "writing the trace changes nothing, seed {seed}");
+        assert_eq!(
+            (first.trace_hash, first.events),
+            (again.trace_hash, again.events),
+            "seed {seed}"
+        );
+        assert_eq!(
+            first.trace_hash, readable.trace_hash,
+            "writing the trace changes nothing, seed {seed}"
+        );
         assert!(first.lines.is_empty() && !readable.lines.is_empty());
     }
     assert_ne!(run(1, None, false).trace_hash, run(2, None, false).trace_hash);
@@ -108,21 +133,41 @@ fn gaps(summary: &Summary) -> Vec<String> {
     let searchable = summary.runs - summary.forced_with_loss;
     let covered = [
         (summary.quarantined > 0, "no group has noticed a damaged state"),
-        (summary.changes > 0 && summary.disks > 0 && summary.copies > 0, "operators did nothing"),
-        (summary.orphans_kept > 0 && summary.lock_conflicts > 0, "no open file lost its name, or no locks met"),
-        (summary.forced > summary.forced_with_loss && summary.forced_with_loss > 0, "too few groups were forced"),
-        (summary.histories_searched * 10 > searchable * 9, "too many histories were too large to search"),
+        (
+            summary.changes > 0 && summary.disks > 0 && summary.copies > 0,
+            "operators did nothing",
+        ),
+        (
+            summary.orphans_kept > 0 && summary.lock_conflicts > 0,
+            "no open file lost its name, or no locks met",
+        ),
+        (
+            summary.forced > summary.forced_with_loss && summary.forced_with_loss > 0,
+            "too few groups were forced",
+        ),
+        (
+            summary.histories_searched * 10 > searchable * 9,
+            "too many histories were too large to search",
+        ),
     ];
-    let unused = OpKind::all().iter().filter(|kind| !summary.succeeded.contains_key(kind));
-    let gaps = covered.into_iter().filter(|(is_covered, _)| !is_covered).map(|(_, gap)| gap.to_owned());
-    gaps.chain(unused.map(|kind| format!("{kind:?} never succeeded"))).collect()
+    let unused = OpKind::all()
+        .iter()
+        .filter(|kind| !summary.succeeded.contains_key(kind));
+    let gaps = covered
+        .into_iter()
+        .filter(|(is_covered, _)| !is_covered)
+        .map(|(_, gap)| gap.to_owned());
+    gaps.chain(unused.map(|kind| format!("{kind:?} never succeeded")))
+        .collect()
 }
 
 /// Three hundred seeds that nobody has tried before; `SIM_FIRST` repeats a batch. The quick tier is content with a
 /// quarter of them if they exercise everything.
 #[test]
 fn fresh_seeds_are_clean() {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
+    let now = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or(Duration::ZERO);
     let first = std::env::var("SIM_FIRST").ok().and_then(|first| first.parse().ok());
     let first = first.unwrap_or_else(|| now.as_millis() as u64 * 1_000);
     println!("SIM_FIRST={first}");
@@ -145,7 +190,11 @@ const SEEDS_PER_BUG: u64 = 1_500;
 #[test]
 fn every_planted_bug_is_found() {
     // One that seeds show too seldom has a test where it is planted.
-    let bugs: Vec<Bug> = Bug::all().iter().copied().filter(|bug| *bug != Bug::OwnHidesOthers).collect();
+    let bugs: Vec<Bug> = Bug::all()
+        .iter()
+        .copied()
+        .filter(|bug| *bug != Bug::OwnHidesOthers)
+        .collect();
     find_planted_bugs("clusters", &bugs, SEEDS_PER_BUG, |bug, first, seeds| {
         let failed = campaign(first, seeds, Some(bug)).failed.into_iter().next()?;
         println!("{}: seed {}, {}", bug.name(), failed.seed, failed.kind);

@@ -45,7 +45,10 @@ pub fn find_planted_bugs<Bug: Copy + Debug>(
     let (mut found, mut missed) = (String::new(), Vec::new());
     for &bug in bugs {
         let known = known.get(&*format!("{bug:?}")).filter(|_| !is_full());
-        match known.and_then(|seed| search(bug, seed.parse().unwrap(), 1)).or_else(|| search(bug, 1, seeds)) {
+        match known
+            .and_then(|seed| search(bug, seed.parse().unwrap(), 1))
+            .or_else(|| search(bug, 1, seeds))
+        {
             Some(seed) => found += &format!("{bug:?} {seed}\n"),
             None => missed.push(bug),
         }

@@ -24,7 +24,12 @@ fn spread_groups_go_on_within_three_seconds_and_lose_nothing() {
 #[test]
 fn overwritten_files_lose_nothing_with_a_region_and_its_bucket() {
     let runs = (1..=KILLS).map(|seed| run_surviving(seed, None).unwrap_or_else(|what| panic!("seed {seed}: {what}")));
-    let (lost, synced) = runs.fold((0, 0), |all, run| (all.0 + run.regions_lost, all.1 + run.synced_after_loss));
-    assert!(lost == KILLS && synced > KILLS, "{lost} regions were lost, and {synced} writes followed");
+    let (lost, synced) = runs.fold((0, 0), |all, run| {
+        (all.0 + run.regions_lost, all.1 + run.synced_after_loss)
+    });
+    assert!(
+        lost == KILLS && synced > KILLS,
+        "{lost} regions were lost, and {synced} writes followed"
+    );
     assert!((1..=KILLS).any(|seed| run_surviving(seed, Some(BucketBug::CommitBeforeCopies)).is_err()));
 }

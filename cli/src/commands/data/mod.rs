@@ -113,7 +113,11 @@ pub fn run(globals: &Globals, args: &DataArgs) -> Result<Exit> {
     // `set` finds the cluster through its path, so it connects separately.
     if let Action::Set(set_args) = &args.action {
         let target = Target::find(globals, &set_args.path)?;
-        let options = at_primaries(ClientOptions::tool(&target.cluster, target.region.as_deref(), args.deadline.0)?);
+        let options = at_primaries(ClientOptions::tool(
+            &target.cluster,
+            target.region.as_deref(),
+            args.deadline.0,
+        )?);
         let work = async |client: &Client| set::run(client, &target, set_args, args.json).await;
         return runtime.block_on(with_client(&target.cluster, &options, work));
     }
@@ -127,7 +131,12 @@ pub fn run(globals: &Globals, args: &DataArgs) -> Result<Exit> {
     };
     let (cluster, client_options, json) = (&cluster, &at_primaries(options), args.json);
     runtime.block_on(with_client(cluster, client_options, async |client| {
-        let operator = &Operator { cluster, client, timeout: client_options.deadline, progress: &on_terminal(!json) };
+        let operator = &Operator {
+            cluster,
+            client,
+            timeout: client_options.deadline,
+            progress: &on_terminal(!json),
+        };
         match &args.action {
             Action::Status(status_args) => status::run(operator, client_options, status_args, json).await,
             Action::Scrub(scrub_args) | Action::Trim(scrub_args) => {
@@ -143,7 +152,10 @@ pub fn run(globals: &Globals, args: &DataArgs) -> Result<Exit> {
 async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> Result<Exit> {
     let Policies { groups, directories } = data::policies(client, cluster, depth).await?;
     if json {
-        say!("{}", json!({ "schema": 1, "groups": groups, "directories": directories }));
+        say!(
+            "{}",
+            json!({ "schema": 1, "groups": groups, "directories": directories })
+        );
         return Ok(Exit::Done);
     }
     let mut table = Table::new(["group", "contents are stored in"]);
@@ -155,7 +167,11 @@ async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> R
     if !directories.is_empty() {
         let mut own = Table::new(["directory", "also stored in", "close waits for"]);
         for DirectoryPolicy { path, regions, sync } in directories {
-            let regions = if regions.is_empty() { "-".into() } else { regions.join(", ") };
+            let regions = if regions.is_empty() {
+                "-".into()
+            } else {
+                regions.join(", ")
+            };
             own.row(vec![cluster::text::plain(&path), regions, sync.to_string()]);
         }
         say_all(&format!("\n{}", own.render()));

@@ -42,7 +42,12 @@ pub async fn run(
     trims: bool,
     json: bool,
 ) -> Result<Exit> {
-    let plan = Plan { regions: &args.regions, reads_content: args.content, trims, first_shard: args.from };
+    let plan = Plan {
+        regions: &args.regions,
+        reads_content: args.content,
+        trims,
+        first_shard: args.from,
+    };
     let all = scrub::run(operator, client_options, &plan).await?;
     if json {
         let one = |one: &Scrubbed<'_>| {
@@ -50,19 +55,28 @@ pub async fn run(
                 "region": one.region.name, "found": one.findings, "problem": one.problem,
             })
         };
-        say!("{}", json!({ "schema": 1, "buckets": all.iter().map(one).collect::<Vec<_>>() }));
+        say!(
+            "{}",
+            json!({ "schema": 1, "buckets": all.iter().map(one).collect::<Vec<_>>() })
+        );
     } else {
         show(&all, trims);
     }
 
-    let stopped = all.iter().filter_map(|Scrubbed { region, findings, problem }| {
-        Some(format!(
-            "bucket of {}: {}; to resume, name that region and pass --from {}",
-            region.name,
-            problem.as_ref()?,
-            findings.next_shard
-        ))
-    });
+    let stopped = all.iter().filter_map(
+        |Scrubbed {
+             region,
+             findings,
+             problem,
+         }| {
+            Some(format!(
+                "bucket of {}: {}; to resume, name that region and pass --from {}",
+                region.name,
+                problem.as_ref()?,
+                findings.next_shard
+            ))
+        },
+    );
     match stopped.collect::<Vec<_>>().join("; ") {
         stopped if !stopped.is_empty() => Err(Failure::new(ErrorKind::Incomplete, stopped)),
         _ if all
@@ -79,20 +93,34 @@ fn show(all: &[Scrubbed<'_>], trims: bool) {
     let last = if trims { "trimmed" } else { "unwanted" };
     let mut table =
         Table::new(["bucket", "blobs", "bytes", "lost", "damaged", "unknown", last]).right(&[1, 2, 3, 4, 5, 6]);
-    for Scrubbed { region, findings: found, problem } in all {
+    for Scrubbed {
+        region,
+        findings: found,
+        problem,
+    } in all
+    {
         let name = format!("{}{}", region.name, if problem.is_some() { " (in part)" } else { "" });
-        let counts = [found.lost, found.damaged, found.unknown, if trims { found.trimmed } else { found.unwanted }];
+        let counts = [
+            found.lost,
+            found.damaged,
+            found.unknown,
+            if trims { found.trimmed } else { found.unwanted },
+        ];
         let first = [name, found.blobs.to_string(), HumanBytes(found.bytes).to_string()];
         table.row(first.into_iter().chain(counts.map(|count| count.to_string())).collect());
     }
     say_all(&table.render());
 
-    let named = all.iter().flat_map(|one| one.findings.named.iter().map(move |finding| (one.region, finding)));
+    let named = all
+        .iter()
+        .flat_map(|one| one.findings.named.iter().map(move |finding| (one.region, finding)));
     for (region, Finding { blob, kind, files }) in named.take(SHOWN_MAX) {
         say!(
             "{}: {kind} blob {blob}{}",
             region.name,
-            files.first().map_or_else(String::new, |file| format!(" of {}", plain(file)))
+            files
+                .first()
+                .map_or_else(String::new, |file| format!(" of {}", plain(file)))
         );
     }
 

@@ -85,7 +85,10 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
         say!("dropped from the policy: --sync {sync}. `close` and `fsync` wait for fewer regions, or none");
     }
     if let Some(GroupPolicy { group, regions }) = report.still_copied(client, cluster).await? {
-        say!("the policy of group {group} still copies the contents to {}", regions.join(", "));
+        say!(
+            "the policy of group {group} still copies the contents to {}",
+            regions.join(", ")
+        );
     }
     if report.adds_copies {
         say!("`globalfs data status --wait` returns when the copies are made");
@@ -99,11 +102,18 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
 // If the policy of exactly one group was set, names the group's other trees, which it affects too.
 fn show_other_trees(path: &str, report: &Report) {
     const NAMED_MAX: usize = 10;
-    let [GroupPolicy { group, .. }] = &report.groups[..] else { return };
+    let [GroupPolicy { group, .. }] = &report.groups[..] else {
+        return;
+    };
     let holds = match report.other_trees.as_deref() {
         Some([]) => return,
         Some(trees) => {
-            let named = trees.iter().take(NAMED_MAX).map(|tree| plain(tree)).collect::<Vec<_>>().join(", ");
+            let named = trees
+                .iter()
+                .take(NAMED_MAX)
+                .map(|tree| plain(tree))
+                .collect::<Vec<_>>()
+                .join(", ");
             match trees.len().saturating_sub(NAMED_MAX) {
                 0 => format!("also holds {named}"),
                 more => format!("also holds {named} and {more} more trees"),
@@ -111,13 +121,19 @@ fn show_other_trees(path: &str, report: &Report) {
         }
         None => "may also hold other trees (see `globalfs place list`)".to_owned(),
     };
-    say!("group {group} {holds}, and its policy applies there too; with --tree, only {} is changed", plain(path));
+    say!(
+        "group {group} {holds}, and its policy applies there too; with --tree, only {} is changed",
+        plain(path)
+    );
 }
 
 /// Prints one line for all groups with the same regions, in the order of the regions' numbers.
 fn show_policies(cluster: &Cluster, path: &str, report: &Report) {
     let numbers = |names: &[String]| {
-        names.iter().map(|name| cluster.region(name).map_or(u16::MAX, |region| region.number)).collect::<Vec<_>>()
+        names
+            .iter()
+            .map(|name| cluster.region(name).map_or(u16::MAX, |region| region.number))
+            .collect::<Vec<_>>()
     };
     let mut alike: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for GroupPolicy { group, regions } in &report.groups {
@@ -131,7 +147,10 @@ fn show_policies(cluster: &Cluster, path: &str, report: &Report) {
         let (what, rest) = match groups[..] {
             [] => (path.to_owned(), "their group's policy"),
             [group] => (format!("group {group}"), "the policies in `globalfs data list`"),
-            _ => (format!("groups {}", groups.join(", ")), "the policies in `globalfs data list`"),
+            _ => (
+                format!("groups {}", groups.join(", ")),
+                "the policies in `globalfs data list`",
+            ),
         };
         match regions[..] {
             [] => say!("the contents of {what} get no further copies, except by {rest}"),

@@ -32,11 +32,27 @@ pub async fn run(
     args: &StatusArgs,
     json: bool,
 ) -> Result<Exit> {
-    let report = status::report(operator, client_options, Plan { waits: args.wait, names_files: !args.no_names }).await;
+    let report = status::report(
+        operator,
+        client_options,
+        Plan {
+            waits: args.wait,
+            names_files: !args.no_names,
+        },
+    )
+    .await;
     match json {
         true => {
-            let Report { rows, failures, problems, .. } = &report;
-            say!("{}", json!({ "schema": 1, "copies": rows, "failures": failures, "problems": problems }));
+            let Report {
+                rows,
+                failures,
+                problems,
+                ..
+            } = &report;
+            say!(
+                "{}",
+                json!({ "schema": 1, "copies": rows, "failures": failures, "problems": problems })
+            );
         }
         false => show(&report),
     }
@@ -49,7 +65,11 @@ pub async fn run(
     if !report.problems.is_empty() {
         return Err(Failure::new(ErrorKind::Unavailable, report.problems.join("; ")));
     }
-    Ok(if report.sum(|row| row.failed) > 0 { Exit::Problems } else { Exit::Done })
+    Ok(if report.sum(|row| row.failed) > 0 {
+        Exit::Problems
+    } else {
+        Exit::Done
+    })
 }
 
 fn show(report: &Report) {
@@ -67,12 +87,28 @@ fn show(report: &Report) {
     for row in &report.rows {
         let missing = format!("{}{}", if row.scanning { "at least " } else { "" }, row.missing);
         let (bytes, lag) = (HumanBytes(row.missing_bytes).to_string(), format!("{:.0} s", row.lag_s));
-        table.row(vec![row.group.clone(), row.region.clone(), missing, bytes, lag, row.failed.to_string()]);
+        table.row(vec![
+            row.group.clone(),
+            row.region.clone(),
+            missing,
+            bytes,
+            lag,
+            row.failed.to_string(),
+        ]);
     }
     say_all(&table.render());
 
-    for FailedCopy { blob, region, files, reason, .. } in report.failures.iter().take(SHOWN_MAX) {
-        let of = files.first().map_or_else(String::new, |file| format!(" of {}", plain(file)));
+    for FailedCopy {
+        blob,
+        region,
+        files,
+        reason,
+        ..
+    } in report.failures.iter().take(SHOWN_MAX)
+    {
+        let of = files
+            .first()
+            .map_or_else(String::new, |file| format!(" of {}", plain(file)));
         say!("{region} lacks blob {blob}{of}: {reason}");
     }
     if report.failures.len() > SHOWN_MAX {

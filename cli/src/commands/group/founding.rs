@@ -39,7 +39,13 @@ pub struct DeleteArgs {
 pub async fn create(operator: &Operator<'_>, file: &Cluster, args: &CreateArgs) -> Result<Exit> {
     let cluster = founding::create(operator, file, &args.group, &args.on, !args.options.no_wait).await?;
     // The given operator's configuration does not have the new group yet.
-    let (group, operator) = (cluster.group(&args.group)?, &Operator { cluster: &cluster, ..*operator });
+    let (group, operator) = (
+        cluster.group(&args.group)?,
+        &Operator {
+            cluster: &cluster,
+            ..*operator
+        },
+    );
     let summary = format!(
         "group {} is running on {}; `globalfs place set` puts directories there",
         group.name,

@@ -12,10 +12,17 @@ use crate::output::{Table, red, say, say_all, yellow};
 /// Shows all groups, or the one named `only`. Exits with [`Exit::Problems`] if a member is missing or *quarantined*,
 /// that is, out of service because its state differs from a quorum's.
 pub async fn run(operator: &Operator<'_>, only: Option<&str>, json: bool) -> Result<Exit> {
-    let Listing { groups: rows, is_reachable, is_well } = list::list(operator, only).await?;
+    let Listing {
+        groups: rows,
+        is_reachable,
+        is_well,
+    } = list::list(operator, only).await?;
     match json {
         true => {
-            let groups: Vec<Value> = rows.iter().map(|(group, rows)| list::group_json(operator, group, rows)).collect();
+            let groups: Vec<Value> = rows
+                .iter()
+                .map(|(group, rows)| list::group_json(operator, group, rows))
+                .collect();
             say!("{}", json!({ "schema": 1, "groups": groups }));
         }
         false => say_all(&table(operator, &rows)),
@@ -36,8 +43,17 @@ fn table(operator: &Operator<'_>, groups: &[(&Group, Vec<Row>)]) -> String {
             table.row(vec![group.name.clone(), red("no replica answers")]);
         }
         for row in rows {
-            let region = operator.cluster.nodes.iter().find(|node| node.id == row.node).map(|node| node.region.clone());
-            let state = if row.is_well { row.state.clone() } else { yellow(&row.state) };
+            let region = operator
+                .cluster
+                .nodes
+                .iter()
+                .find(|node| node.id == row.node)
+                .map(|node| node.region.clone());
+            let state = if row.is_well {
+                row.state.clone()
+            } else {
+                yellow(&row.state)
+            };
             table.row(vec![
                 group.name.clone(),
                 operator.name(row.node),

@@ -164,7 +164,10 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
         Action::List { .. } => ClientOptions::read_only(&cluster, None, ANSWER_TIMEOUT)?,
         _ => ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)?,
     };
-    let client_options = ClientOptions { emulated: false, ..client_options };
+    let client_options = ClientOptions {
+        emulated: false,
+        ..client_options
+    };
 
     let runtime = process::runtime()?;
     let work = async |client: &fs_client::Client| {
@@ -174,14 +177,21 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
             cluster: &cluster,
             client,
             timeout: options.map_or(ANSWER_TIMEOUT, |options| options.timeout.0),
-            progress: if options.is_some_and(|options| !options.output.json) { &verbose } else { &quiet },
+            progress: if options.is_some_and(|options| !options.output.json) {
+                &verbose
+            } else {
+                &quiet
+            },
         };
         match &args.action {
             Action::List { group, output } => list::run(&operator(None), group.as_deref(), output.json).await,
             Action::Create(args) => founding::create(&operator(Some(&args.options)), &file, args).await,
             Action::Delete(args) => {
                 founding::delete(
-                    &Operator { progress: &on_terminal(!args.output.json), ..operator(None) },
+                    &Operator {
+                        progress: &on_terminal(!args.output.json),
+                        ..operator(None)
+                    },
                     &file,
                     &client_options,
                     args,
@@ -195,9 +205,12 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
                 remove(&operator(Some(&change.options)), change, TargetRole::Learner).await
             }
             Action::RemoveVoter(change) => remove(&operator(Some(&change.options)), change, TargetRole::Voter).await,
-            Action::Replace { group, old, new, options } => {
-                replace(&operator(Some(options)), group, old, new, options).await
-            }
+            Action::Replace {
+                group,
+                old,
+                new,
+                options,
+            } => replace(&operator(Some(options)), group, old, new, options).await,
             Action::Move(args) => relocate::run(&operator(None), &file, args).await,
             Action::Auto { group, output } => release(&operator(None), group.as_deref(), output.json).await,
             Action::Recover(args) => recover::run(&operator(None), &client_options, args).await,
@@ -208,9 +221,14 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
 }
 
 async fn add(operator: &Operator<'_>, change: &Change, wanted: TargetRole) -> Result<Exit> {
-    let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
+    let (group, node) = (
+        operator.cluster.group(&change.group)?,
+        operator.cluster.node(&change.node)?,
+    );
     // `explaining_delays` runs the change, and meanwhile names the silent nodes that slow it down.
-    operator.explaining_delays(membership::add(operator, group, node, wanted, !change.options.no_wait)).await?;
+    operator
+        .explaining_delays(membership::add(operator, group, node, wanted, !change.options.no_wait))
+        .await?;
     conclude(operator, group, &change.options, &added(change, wanted)).await
 }
 
@@ -226,8 +244,13 @@ async fn release(operator: &Operator<'_>, name: Option<&str>, json: bool) -> Res
 }
 
 async fn promote(operator: &Operator<'_>, change: &Change) -> Result<Exit> {
-    let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
-    operator.explaining_delays(membership::promote(operator, group, node, !change.options.no_wait)).await?;
+    let (group, node) = (
+        operator.cluster.group(&change.group)?,
+        operator.cluster.node(&change.node)?,
+    );
+    operator
+        .explaining_delays(membership::promote(operator, group, node, !change.options.no_wait))
+        .await?;
     conclude(operator, group, &change.options, &added(change, TargetRole::Voter)).await
 }
 
@@ -240,7 +263,9 @@ fn added(Change { group, node, options }: &Change, role: TargetRole) -> String {
 async fn remove(operator: &Operator<'_>, change: &Change, kind: TargetRole) -> Result<Exit> {
     let group = operator.cluster.group(&change.group)?;
     let node = operator.cluster.present_or_removed_node(&change.node)?;
-    operator.explaining_delays(membership::remove(operator, group, node, kind)).await?;
+    operator
+        .explaining_delays(membership::remove(operator, group, node, kind))
+        .await?;
     let summary = format!("{} is no longer a member of group {}", node.name, group.name);
     conclude(operator, group, &change.options, &summary).await
 }

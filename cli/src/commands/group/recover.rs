@@ -45,7 +45,11 @@ pub struct RecoverArgs {
 /// Warns of possible losses, asks for confirmation, and forces the new membership.
 pub async fn run(operator: &Operator<'_>, client_options: &ClientOptions, args: &RecoverArgs) -> Result<Exit> {
     let (group, from) = (operator.cluster.group(&args.group)?, operator.cluster.node(&args.from)?);
-    let Recovery { survivor, keep, warning } = recover::plan(operator, group, from, &args.keep).await?;
+    let Recovery {
+        survivor,
+        keep,
+        warning,
+    } = recover::plan(operator, group, from, &args.keep).await?;
     tell!("{warning}");
     confirm(group, args.yes)?;
 
@@ -64,7 +68,11 @@ pub async fn run(operator: &Operator<'_>, client_options: &ClientOptions, args: 
         false => say!("group {} continues with {} as its only voter", group.name, from.name),
     }
     tree.lines().for_each(|line| tell!("{line}"));
-    Ok(if tree.needs_attention() { Exit::Partly } else { Exit::Done })
+    Ok(if tree.needs_attention() {
+        Exit::Partly
+    } else {
+        Exit::Done
+    })
 }
 
 /// Has the operator type the group's name, unless `yes` was given.

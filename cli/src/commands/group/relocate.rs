@@ -40,8 +40,11 @@ pub struct MoveArgs {
 }
 
 pub async fn run(operator: &Operator<'_>, file: &Cluster, args: &MoveArgs) -> Result<Exit> {
-    let operator =
-        &Operator { timeout: args.timeout.0, progress: &args.consent.progress(!args.output.json), ..*operator };
+    let operator = &Operator {
+        timeout: args.timeout.0,
+        progress: &args.consent.progress(!args.output.json),
+        ..*operator
+    };
     let group = operator.cluster.group(&args.group)?;
     let moving = relocate::run(operator, file, group, &args.to, args.dry_run);
     let relocate::Report { from, voters } = operator.explaining_delays(moving).await?;

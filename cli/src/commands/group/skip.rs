@@ -46,9 +46,18 @@ pub async fn run(operator: &Operator<'_>, args: &SkipArgs) -> Result<Exit> {
     // `next` is set if the group has halted again, at a later entry.
     let next = skip::skip(operator, group, entry).await?;
     match (args.output.json, &next) {
-        (true, _) => say!("{}", json!({ "schema": 1, "group": group.name, "skipped": entry, "halt": next })),
-        (false, None) => say!("group {} has skipped entry {entry}; run `globalfs fsck --online`", group.name),
-        (false, Some(next)) => say!("group {} has skipped entry {entry}, and has halted again: {next}", group.name),
+        (true, _) => say!(
+            "{}",
+            json!({ "schema": 1, "group": group.name, "skipped": entry, "halt": next })
+        ),
+        (false, None) => say!(
+            "group {} has skipped entry {entry}; run `globalfs fsck --online`",
+            group.name
+        ),
+        (false, Some(next)) => say!(
+            "group {} has skipped entry {entry}, and has halted again: {next}",
+            group.name
+        ),
     }
     Ok(if next.is_some() { Exit::Problems } else { Exit::Done })
 }

@@ -39,8 +39,15 @@ pub struct AdviseArgs {
 pub fn run(runtime: &Runtime, globals: &Globals, args: &AdviseArgs, deadline: Duration) -> Result<Exit> {
     let (cluster, region) = find::current(globals)?;
     // A network partition of the WAN emulation must not hide nodes from the operator.
-    let options = ClientOptions { emulated: false, ..ClientOptions::read_only(&cluster, region.as_deref(), deadline)? };
-    let plan = advise::Plan { period: args.last.0, saving_min: Duration::from_secs(1), estimates: true };
+    let options = ClientOptions {
+        emulated: false,
+        ..ClientOptions::read_only(&cluster, region.as_deref(), deadline)?
+    };
+    let plan = advise::Plan {
+        period: args.last.0,
+        saving_min: Duration::from_secs(1),
+        estimates: true,
+    };
     runtime.block_on(tool::with_client(&cluster, &options, async |client| {
         let report = advise::report(client, &cluster, plan).await?;
         if args.output.json {
@@ -64,13 +71,29 @@ pub fn duration(seconds: f64) -> String {
 }
 
 // The first three cells of a table row: the path, where it lives, and the updates by region, the most first.
-fn cells(Subtree { path, group, region, updates, .. }: &Subtree) -> Vec<String> {
+fn cells(
+    Subtree {
+        path,
+        group,
+        region,
+        updates,
+        ..
+    }: &Subtree,
+) -> Vec<String> {
     let mut writers = Vec::from_iter(updates);
     writers.sort_by_key(|(_, count)| std::cmp::Reverse(**count));
-    let writers = Vec::from_iter(writers.into_iter().map(|(region, count)| format!("{region} {}", HumanCount(*count))));
+    let writers = Vec::from_iter(
+        writers
+            .into_iter()
+            .map(|(region, count)| format!("{region} {}", HumanCount(*count))),
+    );
     vec![
         plain(path),
-        if group == region { region.clone() } else { format!("{region} (group {group})") },
+        if group == region {
+            region.clone()
+        } else {
+            format!("{region} (group {group})")
+        },
         writers.join(", "),
     ]
 }
@@ -97,10 +120,16 @@ fn print(report: &Report) {
         );
     }
     if !report.silent_nodes.is_empty() {
-        say!("the counts of these nodes are missing: {}", report.silent_nodes.join(", "));
+        say!(
+            "the counts of these nodes are missing: {}",
+            report.silent_nodes.join(", ")
+        );
     }
     if !report.older_clients.is_empty() {
-        say!("these clients are too old to report their updates: {}", report.older_clients.join(", "));
+        say!(
+            "these clients are too old to report their updates: {}",
+            report.older_clients.join(", ")
+        );
     }
 }
 
@@ -127,7 +156,11 @@ fn print_moves(moves: &[Move]) {
             say!("  # {} files stay: they have names outside the directory", takes.kept);
         }
         if one.loses_redundancy {
-            say!("  # group {} outlives any region, and group {} does not", one.tree.group, one.to);
+            say!(
+                "  # group {} outlives any region, and group {} does not",
+                one.tree.group,
+                one.to
+            );
         }
     }
 }

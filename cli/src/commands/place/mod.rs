@@ -201,7 +201,13 @@ fn rule_in_words(path: &str, depth: u8, groups: &BTreeMap<String, String>) -> St
 async fn set_rule(client: &Client, target: &Target, args: &AutoArgs) -> Result<Exit> {
     // No depth means that the rule is removed.
     let (path, depth) = (&target.path, (!args.off).then_some(args.depth));
-    let plan = auto::Plan { path, regions: &args.regions, depth, creates: args.create, is_dry_run: args.dry_run };
+    let plan = auto::Plan {
+        path,
+        regions: &args.regions,
+        depth,
+        creates: args.create,
+        is_dry_run: args.dry_run,
+    };
     let auto::Report { groups, kept_regions } =
         auto::set(client, &target.cluster, &plan, &on_terminal(!args.output.json)).await?;
 
@@ -215,16 +221,26 @@ async fn set_rule(client: &Client, target: &Target, args: &AutoArgs) -> Result<E
     }
 
     match depth {
-        Some(depth) => say!("{}\neach is unavailable while its region is", rule_in_words(path, depth, &groups)),
+        Some(depth) => say!(
+            "{}\neach is unavailable while its region is",
+            rule_in_words(path, depth, &groups)
+        ),
         None => say!("new directories below {} inherit their group", plain(path)),
     }
     if !kept_regions.is_empty() {
-        say!("{} gets its group's data policy as its own: {}", plain(path), kept_regions.join(", "));
+        say!(
+            "{} gets its group's data policy as its own: {}",
+            plain(path),
+            kept_regions.join(", ")
+        );
     }
     if args.dry_run {
         say!("nothing was changed");
     } else if depth.is_some() {
-        say!("running mounts apply the rule within {} s of its change", rules::PROPAGATION.as_secs());
+        say!(
+            "running mounts apply the rule within {} s of its change",
+            rules::PROPAGATION.as_secs()
+        );
     }
     Ok(Exit::Done)
 }

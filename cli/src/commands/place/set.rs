@@ -65,8 +65,12 @@ pub struct SetArgs {
 pub fn run(runtime: &Runtime, globals: &Globals, args: &SetArgs, deadline: Duration) -> Result<Exit> {
     let target = Target::find(globals, &args.path)?;
     // `None` with `--survive`, whose group may not exist yet.
-    let group =
-        args.group.as_ref().filter(|_| args.survive.is_empty()).map(|name| target.cluster.group(name)).transpose()?;
+    let group = args
+        .group
+        .as_ref()
+        .filter(|_| args.survive.is_empty())
+        .map(|name| target.cluster.group(name))
+        .transpose()?;
     group.map_or(Ok(()), |group| place::check(&target.path, group, !args.no_move))?;
 
     let options = ClientOptions::tool(&target.cluster, target.region.as_deref(), deadline)?;
@@ -83,14 +87,29 @@ pub fn run(runtime: &Runtime, globals: &Globals, args: &SetArgs, deadline: Durat
 }
 
 /// Such as "12,400 inodes, 4 s".
-pub fn in_words(Estimate { inodes, is_whole, seconds, .. }: Estimate) -> String {
-    format!("{}{}, {} s", if is_whole { "" } else { "over " }, counted(HumanCount(inodes), "inode"), seconds.ceil())
+pub fn in_words(
+    Estimate {
+        inodes,
+        is_whole,
+        seconds,
+        ..
+    }: Estimate,
+) -> String {
+    format!(
+        "{}{}, {} s",
+        if is_whole { "" } else { "over " },
+        counted(HumanCount(inodes), "inode"),
+        seconds.ceil()
+    )
 }
 
 fn say_estimate(takes: Estimate) {
     say!("the move would take {}", in_words(takes));
     if takes.kept > 0 {
-        say!("{} files would stay in their groups: they have names outside the directory", takes.kept);
+        say!(
+            "{} files would stay in their groups: they have names outside the directory",
+            takes.kept
+        );
     }
 }
 
@@ -98,7 +117,10 @@ fn say_estimate(takes: Estimate) {
 async fn try_out(client: &Client, Target { cluster, path, .. }: &Target, group: &Group, args: &SetArgs) -> Result {
     let takes = Some(estimate::of_path(client, cluster, path, Some(group)).await?).filter(|_| !args.no_move);
     if args.output.json {
-        say!("{}", json!({ "schema": 1, "path": path, "group": group.name, "takes": takes, "dry_run": true }));
+        say!(
+            "{}",
+            json!({ "schema": 1, "path": path, "group": group.name, "takes": takes, "dry_run": true })
+        );
         return Ok(());
     }
     say!("{} would be placed on group {}", plain(path), group.name);
@@ -110,8 +132,10 @@ async fn try_out(client: &Client, Target { cluster, path, .. }: &Target, group: 
 async fn set(client: &Client, Target { cluster, path, .. }: &Target, group: &Group, args: &SetArgs) -> Result {
     let progress = on_terminal(!args.no_move && !args.output.json);
     place::create_own_directory(client, path, group).await?;
-    let place::Report { progress: MoveProgress { moved, kept, .. }, kept_regions } =
-        place::set(client, cluster, path, group, !args.no_move, &progress).await?;
+    let place::Report {
+        progress: MoveProgress { moved, kept, .. },
+        kept_regions,
+    } = place::set(client, cluster, path, group, !args.no_move, &progress).await?;
     if args.output.json {
         let document = json!({
             "schema": 1, "path": path, "group": group.name, "moved": moved, "kept": kept, "kept_regions": kept_regions,
@@ -120,7 +144,12 @@ async fn set(client: &Client, Target { cluster, path, .. }: &Target, group: &Gro
         return Ok(());
     }
 
-    say!("{} is placed on group {}; {} moved", plain(path), group.name, counted(moved, "inode"));
+    say!(
+        "{} is placed on group {}; {} moved",
+        plain(path),
+        group.name,
+        counted(moved, "inode")
+    );
     if kept > 0 {
         say!(
             "{kept} inodes stay in their groups: they have names outside the directory or locks, or are too large to move"
@@ -144,9 +173,25 @@ async fn spread(
     Target { cluster, path, .. }: &Target,
     args: &SetArgs,
 ) -> Result {
-    let operator = Operator { cluster, client, timeout: CATCH_UP_TIMEOUT, progress: &on_terminal(!args.output.json) };
-    let plan = survive::Plan { path, regions: &args.survive, group: args.group.as_deref(), is_dry_run: args.dry_run };
-    let survive::Report { group, voters, moved, update_ms, takes } = survive::set(&operator, options, &plan).await?;
+    let operator = Operator {
+        cluster,
+        client,
+        timeout: CATCH_UP_TIMEOUT,
+        progress: &on_terminal(!args.output.json),
+    };
+    let plan = survive::Plan {
+        path,
+        regions: &args.survive,
+        group: args.group.as_deref(),
+        is_dry_run: args.dry_run,
+    };
+    let survive::Report {
+        group,
+        voters,
+        moved,
+        update_ms,
+        takes,
+    } = survive::set(&operator, options, &plan).await?;
     if args.output.json {
         let update_ms = serde_json::Map::from_iter(update_ms.into_iter().map(|(region, ms)| (region, ms.into())));
         let document = json!({
@@ -160,10 +205,16 @@ async fn spread(
     let (path, voters) = (plain(path), voters.join(", "));
     match takes {
         Some(_) => say!("{path} would be placed on group {group}, with voters on {voters}"),
-        None => say!("{path} outlives any region: group {group} votes on {voters}; {} moved", counted(moved, "inode")),
+        None => say!(
+            "{path} outlives any region: group {group} votes on {voters}; {} moved",
+            counted(moved, "inode")
+        ),
     }
     let prices = Vec::from_iter(update_ms.iter().map(|(region, ms)| format!("{ms:.0} ms from {region}")));
-    say!("each update of that group waits for a second region: {}", prices.join(", "));
+    say!(
+        "each update of that group waits for a second region: {}",
+        prices.join(", ")
+    );
     if let Some(takes) = takes {
         say_estimate(takes);
         say!("nothing was changed");

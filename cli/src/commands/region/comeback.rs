@@ -39,9 +39,18 @@ pub async fn run(
     args: &ReturnArgs,
 ) -> Result<Exit> {
     let region = operator.cluster.region(&args.region)?;
-    let plan = Plan { region, save: args.save.as_deref(), discards: args.discard, is_confirmed: args.yes };
-    let Report { updates, problems, has_returned: returns, failure } =
-        comeback::run(operator, file, client_options, &plan).await?;
+    let plan = Plan {
+        region,
+        save: args.save.as_deref(),
+        discards: args.discard,
+        is_confirmed: args.yes,
+    };
+    let Report {
+        updates,
+        problems,
+        has_returned: returns,
+        failure,
+    } = comeback::run(operator, file, client_options, &plan).await?;
 
     if args.output.json {
         let report = json!({
@@ -65,10 +74,20 @@ pub async fn run(
 }
 
 fn show(cluster: &Cluster, region: &Region, updates: &[Update], has_returned: bool) {
-    for Update { path, kind, conflict, saved, problem } in updates {
+    for Update {
+        path,
+        kind,
+        conflict,
+        saved,
+        problem,
+    } in updates
+    {
         say!("{path}{}", if *kind == "directory" && path != "/" { "/" } else { "" });
         if *conflict {
-            let saved = saved.as_ref().map(|saved| format!("; compare it with {saved}")).unwrap_or_default();
+            let saved = saved
+                .as_ref()
+                .map(|saved| format!("; compare it with {saved}"))
+                .unwrap_or_default();
             tell!(
                 "globalfs: the cluster has its own version of {path}, which may be newer: do not overwrite it{saved}"
             );
@@ -77,8 +96,14 @@ fn show(cluster: &Cluster, region: &Region, updates: &[Update], has_returned: bo
             tell!("globalfs: {path} is not saved: {problem}");
         }
     }
-    let (name, saved) = (&region.name, updates.iter().filter(|update| update.saved.is_some()).count());
-    tell!("{} files and directories have updates that only {name} has; {saved} files are saved", updates.len());
+    let (name, saved) = (
+        &region.name,
+        updates.iter().filter(|update| update.saved.is_some()).count(),
+    );
+    tell!(
+        "{} files and directories have updates that only {name} has; {saved} files are saved",
+        updates.len()
+    );
     if !has_returned {
         return tell!("pass --save DIR --yes to save the files, delete the region's old replicas and let it return");
     }
@@ -87,7 +112,11 @@ fn show(cluster: &Cluster, region: &Region, updates: &[Update], has_returned: bo
     tell!("if you have taken {name} out of a data policy by hand, add it again with `globalfs data set`");
     for group in comeback::displaced_groups(cluster, region) {
         // The servers of `globalfs setup` move a group themselves, unless an operator has chosen its members.
-        match cluster.roster.as_ref().is_some_and(|roster| !roster.pinned.contains(group)) {
+        match cluster
+            .roster
+            .as_ref()
+            .is_some_and(|roster| !roster.pinned.contains(group))
+        {
             true => tell!("the servers move group {group} back"),
             false => tell!("`globalfs group move {group} --to {name}` moves group {group} back"),
         }

@@ -46,8 +46,11 @@ pub async fn run(
     args: &FailoverArgs,
 ) -> Result<Exit> {
     let region = operator.cluster.region(&args.region)?;
-    let choices =
-        Choices { rescue_region: args.to.as_deref(), substitute: args.substitute.as_deref(), given_up: &args.give_up };
+    let choices = Choices {
+        rescue_region: args.to.as_deref(),
+        substitute: args.substitute.as_deref(),
+        given_up: &args.give_up,
+    };
     let plan = failover::plan(operator, client_options, region, &choices).await?;
     // A *promise* is protection that an operator has asked for, such as copies in certain regions.
     for promise in &plan.suspension.promises {
@@ -71,11 +74,20 @@ pub async fn run(
         return Ok(Exit::Done);
     }
 
-    let list = args.list.clone().unwrap_or_else(|| format!("failover-{}.json", region.name).into());
+    let list = args
+        .list
+        .clone()
+        .unwrap_or_else(|| format!("failover-{}.json", region.name).into());
     // `after` is what still exists only in the lost region. `unfenced` has an error for each bucket that could not be
     // closed to that region's nodes, and `tree` the repairs of updates that were left half done.
-    let Outcome { region, risk: after, rescued, unfenced, tree, document } =
-        failover::run(operator, file, client_options, &plan, &list).await?;
+    let Outcome {
+        region,
+        risk: after,
+        rescued,
+        unfenced,
+        tree,
+        document,
+    } = failover::run(operator, file, client_options, &plan, &list).await?;
     let names = plan.forced_names();
     if args.output.json {
         say!("{document}");
@@ -115,5 +127,9 @@ pub async fn run(
             list.display()
         );
     }
-    Ok(if after.is_any() || tree.needs_attention() { Exit::Partly } else { Exit::Done })
+    Ok(if after.is_any() || tree.needs_attention() {
+        Exit::Partly
+    } else {
+        Exit::Done
+    })
 }

@@ -43,7 +43,10 @@ pub async fn run(operator: &Operator<'_>, args: &FollowArgs) -> Result<Exit> {
         let groups = replicas.iter().map(
             |Replica { group, node, is_added }| json!({ "group": group.name, "node": node.name, "added": is_added }),
         );
-        say!("{}", json!({ "schema": 1, "region": region, "groups": groups.collect::<Vec<_>>() }));
+        say!(
+            "{}",
+            json!({ "schema": 1, "region": region, "groups": groups.collect::<Vec<_>>() })
+        );
     } else {
         let mut table = Table::new(["group", "node", "replica"]);
         for Replica { group, node, is_added } in replicas {

@@ -194,9 +194,15 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
     }
 
     let cluster = topology::required(&file)?;
-    let options =
-        if matches!(args.action, Action::Risk { .. }) { ClientOptions::read_only } else { ClientOptions::tool };
-    let mut client_options = ClientOptions { emulated: false, ..options(&cluster, None, ANSWER_TIMEOUT)? };
+    let options = if matches!(args.action, Action::Risk { .. }) {
+        ClientOptions::read_only
+    } else {
+        ClientOptions::tool
+    };
+    let mut client_options = ClientOptions {
+        emulated: false,
+        ..options(&cluster, None, ANSWER_TIMEOUT)?
+    };
     if matches!(args.action, Action::Return(_) | Action::Set(_)) {
         // `return` compares the old replicas with the cluster's state. A causal read could reach an old replica that
         // has not heard of its removal, and show the very updates that the others lack. The scrub in `set` needs the
@@ -206,16 +212,40 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
 
     let progress = on_terminal(!args.action.is_json());
     let work = async |client: &fs_client::Client| {
-        let operator = Operator { cluster: &cluster, client, timeout: ANSWER_TIMEOUT, progress: &progress };
+        let operator = Operator {
+            cluster: &cluster,
+            client,
+            timeout: ANSWER_TIMEOUT,
+            progress: &progress,
+        };
         match &args.action {
             // Handled above, without a client.
             Action::List { .. } => Ok(Exit::Done),
-            Action::Add { region, bucket, bucket_of: other, access, no_check, follow, no_follow, output } => {
+            Action::Add {
+                region,
+                bucket,
+                bucket_of: other,
+                access,
+                no_check,
+                follow,
+                no_follow,
+                output,
+            } => {
                 // `None` if neither flag is given.
                 let follow = (*follow || *no_follow).then(|| (*follow).into());
                 let bucket = chosen_bucket(&cluster, bucket.as_deref(), other.as_deref())?;
-                let new = NewRegion { name: region, bucket, follow, access: *access, is_checked: !no_check };
-                Ok(show_added(&cluster, &add::run(client, &file, &cluster, new).await?, output.json))
+                let new = NewRegion {
+                    name: region,
+                    bucket,
+                    follow,
+                    access: *access,
+                    is_checked: !no_check,
+                };
+                Ok(show_added(
+                    &cluster,
+                    &add::run(client, &file, &cluster, new).await?,
+                    output.json,
+                ))
             }
             Action::Set(args) => set::run(&operator, &file, &client_options, args).await,
             Action::Risk { region, output } => {
@@ -229,12 +259,19 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
                 } else {
                     risk::show(&risk, region)
                 }
-                Ok(if risk.is_any() || risk.may_be_ahead(region) { Exit::Problems } else { Exit::Done })
+                Ok(if risk.is_any() || risk.may_be_ahead(region) {
+                    Exit::Problems
+                } else {
+                    Exit::Done
+                })
             }
             Action::Failover(args) => failover::run(&operator, &file, &client_options, args).await,
             Action::Return(args) => comeback::run(&operator, &file, &client_options, args).await,
             Action::Follow(args) => {
-                let operator = Operator { timeout: args.timeout.0, ..operator };
+                let operator = Operator {
+                    timeout: args.timeout.0,
+                    ..operator
+                };
                 follow::run(&operator, args).await
             }
             Action::Remove { region, force, output } => {
@@ -247,7 +284,10 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
 
 fn list(cluster: &Cluster, json: bool) -> Exit {
     if cluster.is_topology_unknown {
-        tell!("globalfs: no node with a replica of group global answers: {}", topology::unknown(cluster));
+        tell!(
+            "globalfs: no node with a replica of group global answers: {}",
+            topology::unknown(cluster)
+        );
     }
     let nodes = |region: &Region| {
         let nodes = cluster.nodes.iter().filter(|node| node.region == region.name);
@@ -263,7 +303,10 @@ fn list(cluster: &Cluster, json: bool) -> Exit {
             })
         };
         let regions: Vec<_> = cluster.regions.iter().map(region).collect();
-        say!("{}", json!({ "schema": 1, "regions": regions, "topology_unknown": cluster.is_topology_unknown }));
+        say!(
+            "{}",
+            json!({ "schema": 1, "regions": regions, "topology_unknown": cluster.is_topology_unknown })
+        );
         return Exit::Done;
     }
 
@@ -309,7 +352,10 @@ fn show_added(cluster: &Cluster, region: &Region, json: bool) -> Exit {
             json!({ "schema": 1, "region": name, "number": number, "bucket": region.bucket, "follow": follow })
         ),
         false => {
-            say!("{name} is a region of the cluster; its bucket is {}", shown(&region.bucket));
+            say!(
+                "{name} is a region of the cluster; its bucket is {}",
+                shown(&region.bucket)
+            );
             let (certificate, _) = cluster.identity_files(net::Role::Client, name);
             if !certificate.exists() {
                 say!(
@@ -339,7 +385,10 @@ async fn remove(
     let region = operator.cluster.region(name)?;
     let Removed { fate, users } = remove::run(operator, file, client_options, region, force).await?;
     if json {
-        say!("{}", json!({ "schema": 1, "region": name, "bucket": region.bucket, "bucket_used_by": users }));
+        say!(
+            "{}",
+            json!({ "schema": 1, "region": name, "bucket": region.bucket, "bucket_used_by": users })
+        );
         return Ok(Exit::Done);
     }
     say!("region {name} was removed from the cluster; {fate}");

@@ -13,9 +13,14 @@ pub fn show(risk: &Risk<'_>, region: &Region) {
 
     // What becomes of each group. `outside` has its replicas in other regions, the most advanced first. `has_quorum`
     // says that a quorum of its voters is in other regions, and `has_live_quorum` that such a quorum answers.
-    let mut table =
-        Table::new(["group", "without the region", "best replica elsewhere", "log index", "log entries behind"])
-            .right(&[3, 4]);
+    let mut table = Table::new([
+        "group",
+        "without the region",
+        "best replica elsewhere",
+        "log index",
+        "log entries behind",
+    ])
+    .right(&[3, 4]);
     for one in &risk.standings {
         let (fate, node, index) = match one.outside.first() {
             None => ("is lost", "none".to_owned(), "-".to_owned()),
@@ -29,7 +34,9 @@ pub fn show(risk: &Risk<'_>, region: &Region) {
                 replica.applied_index.to_string(),
             ),
         };
-        let behind = one.behind().map_or_else(|| "unknown".into(), |behind| behind.to_string());
+        let behind = one
+            .behind()
+            .map_or_else(|| "unknown".into(), |behind| behind.to_string());
         table.row(vec![one.group.name.clone(), fate.into(), node, index, behind]);
     }
 
@@ -37,7 +44,10 @@ pub fn show(risk: &Risk<'_>, region: &Region) {
     // A horizon is the point up to which other regions know a group that cannot continue without this one.
     let (name, (horizons, is_complete)) = (&region.name, risk.horizons(region));
     let verb = if is_complete { "are" } else { "are known to be" };
-    tell!("{}{count} files and directories {verb} only in {name}, with {bytes} in its bucket", table.render());
+    tell!(
+        "{}{count} files and directories {verb} only in {name}, with {bytes} in its bucket",
+        table.render()
+    );
     // `past` counts the blobs that only past versions of files need.
     if risk.past.blobs > 0 {
         tell!("only {name} has {}", risk.past.describe());

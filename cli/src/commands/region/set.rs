@@ -88,7 +88,10 @@ async fn set_keys(operator: &Operator<'_>, region: &Region, keys: &Path, args: &
     let name = &region.name;
     match args.output.json {
         true => {
-            say!("{}", json!({ "schema": 1, "region": name, "lacking": lacking, "regions_with_old_keys": sharing }))
+            say!(
+                "{}",
+                json!({ "schema": 1, "region": name, "lacking": lacking, "regions_with_old_keys": sharing })
+            )
         }
         false => show_rotation(name, &rotated),
     }
@@ -97,10 +100,21 @@ async fn set_keys(operator: &Operator<'_>, region: &Region, keys: &Path, args: &
 
 // A change of keys is only partly done while machines lack the new keys, or other regions still use the old ones.
 fn exit_after(Rotated { lacking, sharing, .. }: &Rotated) -> Exit {
-    if lacking.is_empty() && sharing.is_empty() { Exit::Done } else { Exit::Partly }
+    if lacking.is_empty() && sharing.is_empty() {
+        Exit::Done
+    } else {
+        Exit::Partly
+    }
 }
 
-fn show_rotation(name: &str, Rotated { lacking, sharing, is_repetition }: &Rotated) {
+fn show_rotation(
+    name: &str,
+    Rotated {
+        lacking,
+        sharing,
+        is_repetition,
+    }: &Rotated,
+) {
     match (lacking.is_empty(), sharing.is_empty()) {
         (true, true) if *is_repetition => {
             say!("{name} had these keys already, and all machines use them; only earlier ones can be deleted")
@@ -149,9 +163,18 @@ async fn set_bucket(
     let rotated = rotated.flatten();
     let exit = rotated.as_ref().map_or(Exit::Done, exit_after);
 
-    let new = NewBucket { bucket: bucket.as_deref(), bucket_of: args.bucket_of.as_deref(), is_forced: args.force };
-    let Switched { regions: names, bucket, copied, requested, fate: old_bucket_fate } =
-        set::bucket(operator, file, client_options, region, &new).await?;
+    let new = NewBucket {
+        bucket: bucket.as_deref(),
+        bucket_of: args.bucket_of.as_deref(),
+        is_forced: args.force,
+    };
+    let Switched {
+        regions: names,
+        bucket,
+        copied,
+        requested,
+        fate: old_bucket_fate,
+    } = set::bucket(operator, file, client_options, region, &new).await?;
     let name = &region.name;
     if args.output.json {
         say!(
@@ -168,7 +191,12 @@ async fn set_bucket(
     if let Some(rotated) = &rotated {
         show_rotation(name, rotated);
     }
-    say!("the bucket of {} is {}; {} copied there", names.join(", "), shown(&bucket), counted(copied, "blob"));
+    say!(
+        "the bucket of {} is {}; {} copied there",
+        names.join(", "),
+        shown(&bucket),
+        counted(copied, "blob")
+    );
     if requested > 0 {
         say!("replicators copy {requested} more: `globalfs data status --wait` returns when that is done");
     }
@@ -176,9 +204,15 @@ async fn set_bucket(
     if let Some(sentence) = old_bucket_fate {
         say!("{sentence}");
         match file.enrolment {
-            Some(_) => say!("save {} again: a restore needs the new bucket", setup::recovery::path(file).display()),
+            Some(_) => say!(
+                "save {} again: a restore needs the new bucket",
+                setup::recovery::path(file).display()
+            ),
             None => {
-                say!("keep a new copy of {} with the key file: a restore needs the new bucket", file.file.display())
+                say!(
+                    "keep a new copy of {} with the key file: a restore needs the new bucket",
+                    file.file.display()
+                )
             }
         }
         say!(

@@ -58,8 +58,10 @@ pub struct StatusArgs {
 pub fn run(globals: &Globals, args: &StatusArgs) -> Result<Exit> {
     let (cluster, region) = find::current(globals)?;
     // A network partition of the WAN emulation must not hide nodes from the operator.
-    let client_options =
-        ClientOptions { emulated: false, ..ClientOptions::read_only(&cluster, region.as_deref(), args.timeout.0)? };
+    let client_options = ClientOptions {
+        emulated: false,
+        ..ClientOptions::read_only(&cluster, region.as_deref(), args.timeout.0)?
+    };
 
     let runtime = process::runtime()?;
     runtime.block_on(tool::with_client(&cluster, &client_options, async |client| {
@@ -76,8 +78,12 @@ pub fn run(globals: &Globals, args: &StatusArgs) -> Result<Exit> {
             (false, false) => {
                 let failures = copies::missing(&cluster, &groups).filter_map(|(_, missing)| missing.failure.as_ref());
                 let failed: BTreeSet<BlobId> = failures.map(|(blob, _)| *blob).collect();
-                let operator =
-                    Operator { cluster: &cluster, client, timeout: args.timeout.0, progress: &on_terminal(false) };
+                let operator = Operator {
+                    cluster: &cluster,
+                    client,
+                    timeout: args.timeout.0,
+                    progress: &on_terminal(false),
+                };
                 // Finding the files of failed copies reads the whole namespace. If that times out, only the blobs are
                 // named, and `data status` can find the files.
                 let files =
@@ -97,7 +103,10 @@ fn verdict(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]
     if nodes.iter().all(|node| node.answer.is_err()) {
         return Exit::Unavailable;
     }
-    if alarms::all(cluster, nodes, groups, promises.alarms()).iter().any(|alarm| alarm.is_problem) {
+    if alarms::all(cluster, nodes, groups, promises.alarms())
+        .iter()
+        .any(|alarm| alarm.is_problem)
+    {
         Exit::Problems
     } else {
         Exit::Done
@@ -119,7 +128,10 @@ fn as_tables(
     text.push_str(&remarks::backup(cluster, groups));
 
     // A region that is down has an alarm of its own, so the lags that it causes are left out.
-    let (outage, mut lags) = (status::outage::Outage::of(cluster, nodes, groups), lag::all(cluster, nodes, groups));
+    let (outage, mut lags) = (
+        status::outage::Outage::of(cluster, nodes, groups),
+        lag::all(cluster, nodes, groups),
+    );
     lags.retain(|lag| !outage.has_region(lag.region) && !outage.has_stopped(lag.group));
     text.push_str(&remarks::lags(cluster, &lags));
     text.push_str(&remarks::missing_copies(cluster, nodes, groups, files));
@@ -128,14 +140,26 @@ fn as_tables(
     let unfinished: Vec<_> = groups
         .iter()
         .filter_map(|view| Some((view, view.best?)))
-        .flat_map(|(view, best)| best.unfinished.iter().chain(&best.held).map(move |command| (view, command)))
+        .flat_map(|(view, best)| {
+            best.unfinished
+                .iter()
+                .chain(&best.held)
+                .map(move |command| (view, command))
+        })
         .collect();
     if !unfinished.is_empty() {
-        text.push_str(&format!("\n{}\n", bold("unfinished multi-group commands, and the commands that they block")));
+        text.push_str(&format!(
+            "\n{}\n",
+            bold("unfinished multi-group commands, and the commands that they block")
+        ));
         text.push_str(&unfinished_table(cluster, &unfinished).render());
     }
 
-    text.push_str(&lines_table(nodes).map(|table| format!("\n{}", table.render())).unwrap_or_default());
+    text.push_str(
+        &lines_table(nodes)
+            .map(|table| format!("\n{}", table.render()))
+            .unwrap_or_default(),
+    );
     text.push_str(&remarks::silences(cluster, groups));
     text.push_str(&remarks::transfers(cluster, nodes));
     text.push_str(&remarks::no_answer(nodes));
@@ -162,7 +186,10 @@ fn nodes_table(nodes: &[NodeReport<'_>]) -> Table {
         let mut row = vec![node.name.to_owned(), node.region.to_owned(), node.address.to_owned()];
         match &node.answer {
             Ok(status) => row.extend([
-                status.failure.as_ref().map_or_else(|| green("up"), |failure| red(&format!("failed: {failure}"))),
+                status
+                    .failure
+                    .as_ref()
+                    .map_or_else(|| green("up"), |failure| red(&format!("failed: {failure}"))),
                 status.pid.to_string(),
                 TimeSpan(Duration::from_secs(status.uptime_ms / 1000)).to_string(),
                 status.clients.to_string(),
@@ -183,15 +210,24 @@ fn lines_table(nodes: &[NodeReport<'_>]) -> Option<Table> {
     // shown in the order of their regions' names.
     let mut lines = Vec::from_iter(status::links::lines(nodes));
     lines.sort_by(|(_, a), (_, b)| {
-        b.loss.total_cmp(&a.loss).then(b.sent_bytes_per_second.cmp(&a.sent_bytes_per_second))
+        b.loss
+            .total_cmp(&a.loss)
+            .then(b.sent_bytes_per_second.cmp(&a.sent_bytes_per_second))
     });
     let mut table = Table::new(["link", "round trip", "sent", "loss"]).right(&[1, 2, 3]);
     lines.truncate(LINES_MAX);
     lines.sort_by_key(|(regions, _)| *regions);
     for ((from, to), line) in &lines {
-        let rtt = line.rtt_us.map_or("-".into(), |us| format!("{:.1} ms", us as f64 / 1e3));
+        let rtt = line
+            .rtt_us
+            .map_or("-".into(), |us| format!("{:.1} ms", us as f64 / 1e3));
         let sent = format!("{:.2} Mbit/s", line.sent_bytes_per_second as f64 * 8e-6);
-        table.row(vec![format!("{from} to {to}"), rtt, sent, format!("{:.1} %", line.loss * 100.0)]);
+        table.row(vec![
+            format!("{from} to {to}"),
+            rtt,
+            sent,
+            format!("{:.1} %", line.loss * 100.0),
+        ]);
     }
     (!lines.is_empty()).then_some(table)
 }
@@ -213,12 +249,19 @@ fn groups_table(cluster: &Cluster, groups: &[GroupView<'_>]) -> Table {
     for view in groups {
         let number = |value: Option<u64>| value.map_or_else(|| "-".into(), |value| value.to_string());
         let up = format!("{}/{}", view.voters_up, view.voters.len());
-        let lag = entries_behind(cluster, view).iter().map(|(node, lag)| format!("{node} {lag}")).collect::<Vec<_>>();
+        let lag = entries_behind(cluster, view)
+            .iter()
+            .map(|(node, lag)| format!("{node} {lag}"))
+            .collect::<Vec<_>>();
         table.row(vec![
             view.group.name.clone(),
             view.voters.join(","),
             view.learners.join(","),
-            if view.voters_up == view.voters.len() { up } else { yellow(&up) },
+            if view.voters_up == view.voters.len() {
+                up
+            } else {
+                yellow(&up)
+            },
             primary_name(cluster, view).unwrap_or_else(|| red("none")),
             number(view.best.map(|best| best.ballot_round)),
             number(view.best.map(|best| best.committed_index)),
@@ -232,7 +275,13 @@ fn groups_table(cluster: &Cluster, groups: &[GroupView<'_>]) -> Table {
 
 fn unfinished_table(cluster: &Cluster, unfinished: &[(&GroupView<'_>, &UnfinishedStatus)]) -> Table {
     let mut table = Table::new(["group", "command", "of groups", "stage", "waits for", "since", "for"]).right(&[5]);
-    let names = |groups: &[u16]| groups.iter().map(|id| cluster.group_name(GroupId(*id))).collect::<Vec<_>>().join(",");
+    let names = |groups: &[u16]| {
+        groups
+            .iter()
+            .map(|id| cluster.group_name(GroupId(*id)))
+            .collect::<Vec<_>>()
+            .join(",")
+    };
     for (view, command) in unfinished {
         table.row(vec![
             view.group.name.clone(),
@@ -269,8 +318,16 @@ mod tests {
     fn table_says_in_few_words_why_a_node_is_down() {
         let lost = net::Error::Lost("node us-1: not connected yet".into());
         let down = StatusError::new(&Error::Net(Arc::new(lost)));
-        let seen = NodeReport { name: "us-1", region: "us", address: "localhost:1", answer: Err(down) };
+        let seen = NodeReport {
+            name: "us-1",
+            region: "us",
+            address: "localhost:1",
+            answer: Err(down),
+        };
         let table = nodes_table(&[seen]).render();
-        assert!(table.contains("down: no connection") && !table.contains("lost"), "{table}");
+        assert!(
+            table.contains("down: no connection") && !table.contains("lost"),
+            "{table}"
+        );
     }
 }

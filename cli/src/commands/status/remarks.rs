@@ -36,12 +36,16 @@ pub fn silences(cluster: &Cluster, groups: &[GroupView<'_>]) -> String {
         let name = &view.group.name;
         if best.held_count > best.held.len() {
             let more = best.held_count - best.held.len();
-            text.push_str(&format!("\ngroup {name}: {more} more commands wait for unfinished ones\n"));
+            text.push_str(&format!(
+                "\ngroup {name}: {more} more commands wait for unfinished ones\n"
+            ));
         }
         for silent in &best.silent_groups {
             let (other, since) = (cluster.group_name(GroupId(silent.group)), since(silent.elapsed_ms));
             let refused = "new commands that involve both groups are refused, and clients retry them";
-            text.push_str(&yellow(&format!("\ngroup {name}: group {other} has not answered for {since}: {refused}\n")));
+            text.push_str(&yellow(&format!(
+                "\ngroup {name}: group {other} has not answered for {since}: {refused}\n"
+            )));
         }
     }
     text
@@ -81,7 +85,11 @@ pub fn no_answer(nodes: &[NodeReport<'_>]) -> String {
 pub fn of_nodes(nodes: &[NodeReport<'_>]) -> String {
     let mut text = String::new();
     for node in nodes {
-        let late = node.answer.iter().flat_map(|status| &status.groups).filter(|group| group.role == ReplicaRole::Late);
+        let late = node
+            .answer
+            .iter()
+            .flat_map(|status| &status.groups)
+            .filter(|group| group.role == ReplicaRole::Late);
         for group in late {
             let name = &group.name;
             text.push_str(&yellow(&format!(
@@ -92,7 +100,10 @@ pub fn of_nodes(nodes: &[NodeReport<'_>]) -> String {
         let Ok(status) = &node.answer else { continue };
         if let Some(problem) = &status.compactor.problem {
             let postponed = status.compactor.postponed;
-            text.push_str(&yellow(&format!("\n{}: the compaction of {postponed} files waits: {problem}\n", node.name)));
+            text.push_str(&yellow(&format!(
+                "\n{}: the compaction of {postponed} files waits: {problem}\n",
+                node.name
+            )));
         }
         let Some(collector) = &status.collector else { continue };
         if collector.waiting > 0 || collector.problem.is_some() {
@@ -115,7 +126,11 @@ pub fn used_and_stored(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> St
         return String::new();
     }
     let used = space::used(groups).fold(0_u64, |all, (_, bytes)| all.saturating_add(bytes));
-    format!("\nfiles use {}; at their latest sweep the buckets stored {}\n", HumanBytes(used), stored.join(", "))
+    format!(
+        "\nfiles use {}; at their latest sweep the buckets stored {}\n",
+        HumanBytes(used),
+        stored.join(", ")
+    )
 }
 
 /// The age of the backup, unless an alarm gives it.
@@ -137,18 +152,31 @@ pub fn missing_copies(
     files: &BTreeMap<BlobId, Vec<String>>,
 ) -> String {
     let line = |(group, missing): (&str, &MissingCopies)| {
-        let (region, bytes, age) =
-            (region_name(cluster, missing.region), HumanBytes(missing.bytes), copies::age(missing).as_secs());
+        let (region, bytes, age) = (
+            region_name(cluster, missing.region),
+            HumanBytes(missing.bytes),
+            copies::age(missing).as_secs(),
+        );
         let lacks = format!(
             "{region} lacks {} ({bytes}) of group {group}, the oldest for {age} s",
             counted(missing.blobs, "blob")
         );
-        let Some((blob, reason)) = &missing.failure else { return format!("{lacks}\n") };
+        let Some((blob, reason)) = &missing.failure else {
+            return format!("{lacks}\n");
+        };
         let file = files.get(blob).and_then(|files| files.first());
         let of = file.map_or_else(String::new, |file| format!(" of {}", plain(file)));
-        red(&format!("{lacks}; `globalfs data status` lists the failed copies, such as blob {blob}{of}: {reason}\n"))
+        red(&format!(
+            "{lacks}; `globalfs data status` lists the failed copies, such as blob {blob}{of}: {reason}\n"
+        ))
     };
-    let scrub = |ScrubStatus { region, repairs, unknown, problem, .. }: &ScrubStatus| match problem {
+    let scrub = |ScrubStatus {
+                     region,
+                     repairs,
+                     unknown,
+                     problem,
+                     ..
+                 }: &ScrubStatus| match problem {
         Some(problem) => Some(yellow(&format!("the scrub of {region} is postponed: {problem}\n"))),
         None => (repairs + unknown > 0).then(|| {
             yellow(&format!(
@@ -157,7 +185,10 @@ pub fn missing_copies(
         }),
     };
     let lacking = copies::missing(cluster, groups).filter(|(_, missing)| missing.blobs > 0);
-    let lines: String = lacking.map(line).chain(copies::scrubs(nodes).filter_map(scrub)).collect();
+    let lines: String = lacking
+        .map(line)
+        .chain(copies::scrubs(nodes).filter_map(scrub))
+        .collect();
     if lines.is_empty() { lines } else { format!("\n{lines}") }
 }
 
@@ -173,7 +204,9 @@ pub fn following_regions(cluster: &Cluster, groups: &[GroupView<'_>]) -> String 
         let missing = following::missing(cluster, region, groups).join(", ");
         if !missing.is_empty() {
             let name = &region.name;
-            text.push_str(&yellow(&format!("{name} has no replica of {missing} yet: run `globalfs place apply`\n")));
+            text.push_str(&yellow(&format!(
+                "{name} has no replica of {missing} yet: run `globalfs place apply`\n"
+            )));
         }
     }
     text
@@ -184,7 +217,9 @@ pub fn lags(cluster: &Cluster, lags: &[Lag<'_>]) -> String {
     let line = |Lag { group, region, time }: &Lag<'_>| {
         yellow(&format!("{region} is {} s behind group {group}\n", time.as_secs()))
     };
-    let shown = lags.iter().filter(|lag| (LAG_SHOWN_MIN..=cluster.timeouts.lag).contains(&lag.time));
+    let shown = lags
+        .iter()
+        .filter(|lag| (LAG_SHOWN_MIN..=cluster.timeouts.lag).contains(&lag.time));
 
     let lines: String = shown.map(line).collect();
     if lines.is_empty() { lines } else { format!("\n{lines}") }
@@ -192,18 +227,31 @@ pub fn lags(cluster: &Cluster, lags: &[Lag<'_>]) -> String {
 
 /// One line for each directory whose move would save much waiting.
 pub fn misplaced(moves: &[Move]) -> String {
-    let line = |Move { tree, to, saves_seconds, .. }: &Move| {
+    let line = |Move {
+                    tree,
+                    to,
+                    saves_seconds,
+                    ..
+                }: &Move| {
         let (path, saved) = (cluster::text::plain(&tree.path), duration(*saves_seconds));
         yellow(&format!(
             "\n{path} would have saved {saved} of waiting in the last hour on group {to}: see `globalfs place advise`"
         ))
     };
-    if moves.is_empty() { String::new() } else { String::from_iter(moves.iter().map(line)) + "\n" }
+    if moves.is_empty() {
+        String::new()
+    } else {
+        String::from_iter(moves.iter().map(line)) + "\n"
+    }
 }
 
 /// Each alarm with its remedy.
 pub fn alarms(alarms: &[Alarm]) -> String {
-    let lines = |Alarm { is_problem, what, action }: &Alarm| {
+    let lines = |Alarm {
+                     is_problem,
+                     what,
+                     action,
+                 }: &Alarm| {
         let colour = if *is_problem { red } else { yellow };
         format!("\n{}\n{action}\n", colour(what))
     };
@@ -213,7 +261,11 @@ pub fn alarms(alarms: &[Alarm]) -> String {
 /// The promises that are not kept, the unfinished commands, and a summary.
 pub fn promises(assessment: &health::promises::Assessment<'_>) -> String {
     let kept = assessment.promises.iter().filter(|one| one.findings.is_empty()).count();
-    let repairing = assessment.promises.iter().filter(|one| Verdict::of(&one.findings) == Verdict::Repairing).count();
+    let repairing = assessment
+        .promises
+        .iter()
+        .filter(|one| Verdict::of(&one.findings) == Verdict::Repairing)
+        .count();
     let summary = match assessment.promises.len() {
         _ if assessment.registry.is_none() => "the promises cannot be read".to_owned(),
         0 => "file contents without a data policy have one copy".to_owned(),

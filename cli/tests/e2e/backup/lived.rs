@@ -42,7 +42,10 @@ fn new_bucket(cluster: &Cluster, name: &str) -> String {
 /// The exit code and the output of a command.
 fn outcome(cluster: &Cluster, arguments: &[&str]) -> (i32, String) {
     let output = cluster.globalfs(arguments);
-    (output.status.code().unwrap(), String::from_utf8_lossy(&output.stdout).into_owned())
+    (
+        output.status.code().unwrap(),
+        String::from_utf8_lossy(&output.stdout).into_owned(),
+    )
 }
 
 /// `verify` and `restore` both refuse for this reason.
@@ -56,7 +59,10 @@ fn both_name(cluster: &Cluster, options: &[&str], loss: &str) {
 #[test]
 fn files_of_the_first_day_lead_to_the_new_bucket_and_the_missing_key_is_named() {
     let mut cluster = Cluster::up(in_regions(&["us"]));
-    let (file, keys) = (cluster.data().join("cluster.toml"), cluster.data().join("tls/content.keys"));
+    let (file, keys) = (
+        cluster.data().join("cluster.toml"),
+        cluster.data().join("tls/content.keys"),
+    );
     switch_on(&cluster);
     cluster.globalfs_ok(&["subvolume", "create", "/us/vault", "--encrypt", "--key-saved"]);
     let (first_file, first_keys) = (text(&file), cluster.folder().join("first.keys"));
@@ -79,8 +85,15 @@ fn files_of_the_first_day_lead_to_the_new_bucket_and_the_missing_key_is_named() 
     cluster.lose_machines();
 
     fs::write(&file, first_file).unwrap();
-    both_name(&cluster, &["--keys", first_keys.to_str().unwrap()], "lacks the master key");
-    let (_, said) = outcome(&cluster, &[&RESTORE[..], &["--keys", first_keys.to_str().unwrap()]].concat());
+    both_name(
+        &cluster,
+        &["--keys", first_keys.to_str().unwrap()],
+        "lacks the master key",
+    );
+    let (_, said) = outcome(
+        &cluster,
+        &[&RESTORE[..], &["--keys", first_keys.to_str().unwrap()]].concat(),
+    );
     assert!(!said.contains("--accept-loss"), "{said}");
     let away = cluster.folder().join("away");
     fs::rename(cluster.bucket("next"), &away).unwrap();
@@ -101,14 +114,25 @@ fn region_that_is_down_costs_the_other_nothing_and_is_named() {
     await_backup(&cluster);
     cluster.process(&Part::Node("eu-1".into())).signal(Signal::STOP);
     let (code, said) = outcome(&cluster, &["backup", "verify"]);
-    assert!(code == 5 && said.contains("the cluster runs, but"), "a young backup that has stalled: {code} {said}");
+    assert!(
+        code == 5 && said.contains("the cluster runs, but"),
+        "a young backup that has stalled: {code} {said}"
+    );
     create(&cluster.path("us", "us/late"), &content(1)).unwrap();
     let segments = || [0, 1].map(|group| objects(&cluster.bucket("us"), group, ".log").len());
     let before = segments();
     eventually("the logs of us to go on", || {
-        segments().iter().zip(before).all(|(now, before)| *now >= before + 3).then_some(())
+        segments()
+            .iter()
+            .zip(before)
+            .all(|(now, before)| *now >= before + 3)
+            .then_some(())
     });
-    assert_eq!(outcome(&cluster, &["region", "risk", "eu"]).0, 5, "nobody knows what it has acknowledged");
+    assert_eq!(
+        outcome(&cluster, &["region", "risk", "eu"]).0,
+        5,
+        "nobody knows what it has acknowledged"
+    );
     cluster.lose_machines();
 
     both_name(&cluster, &[], "the backup of group eu ends at");
@@ -132,12 +156,17 @@ fn name_of_a_file_that_a_stalled_backup_lacks_is_a_named_loss_and_leads_to_no_ot
     fs::write(&aside, "").unwrap();
     let exchange = || rename_with(&folder, &aside, RenameFlags::EXCHANGE).unwrap();
     exchange();
-    ["moved", "linked"].iter().for_each(|name| create(&cluster.path("eu", format!("eu/{name}")), b"own").unwrap());
+    ["moved", "linked"]
+        .iter()
+        .for_each(|name| create(&cluster.path("eu", format!("eu/{name}")), b"own").unwrap());
     fs::rename(cluster.path("eu", "eu/moved"), cluster.path("eu", "us/moved")).unwrap();
     fs::rename(cluster.path("eu", "us/old"), cluster.path("eu", "eu/old")).unwrap();
     fs::hard_link(cluster.path("eu", "eu/linked"), cluster.path("eu", "us/linked")).unwrap();
     let (code, said) = outcome(&cluster, &["backup", "verify"]);
-    assert!(code == 5 && said.contains("the cluster runs, but"), "the stall has only just begun: {code} {said}");
+    assert!(
+        code == 5 && said.contains("the cluster runs, but"),
+        "the stall has only just begun: {code} {said}"
+    );
     cluster.lose_machines();
     exchange();
     both_name(&cluster, &[], "/us/linked");
@@ -153,7 +182,11 @@ fn name_of_a_file_that_a_stalled_backup_lacks_is_a_named_loss_and_leads_to_no_ot
 #[test]
 fn nodes_on_old_disks_leave_the_newer_backup_and_its_blobs_alone() {
     let mut cluster = Cluster::with(in_regions(&["us"]), &[("stray", "\"1m\""), ("collect", "\"1s\"")]);
-    let (node, disk, image) = (Part::Node("us-1".into()), cluster.node_data("us-1"), cluster.folder().join("image"));
+    let (node, disk, image) = (
+        Part::Node("us-1".into()),
+        cluster.node_data("us-1"),
+        cluster.folder().join("image"),
+    );
     switch_on(&cluster);
     cluster.terminate(&node);
     copy_tree(&disk, &image);
@@ -162,7 +195,12 @@ fn nodes_on_old_disks_leave_the_newer_backup_and_its_blobs_alone() {
     await_backup(&cluster);
     cluster.kill_all();
     let long_ago = SystemTime::now() - Duration::from_secs(86_400);
-    File::options().write(true).open(&blobs(&cluster)[0]).unwrap().set_modified(long_ago).unwrap();
+    File::options()
+        .write(true)
+        .open(&blobs(&cluster)[0])
+        .unwrap()
+        .set_modified(long_ago)
+        .unwrap();
     fs::remove_dir_all(&disk).unwrap();
     fs::rename(&image, &disk).unwrap();
 
@@ -206,7 +244,11 @@ fn last_segment_with_an_unknown_key_stops_the_writer_and_a_damaged_one_does_not(
     cluster.start_node("us-1");
     eventually("the status to name the key", || {
         let (code, said) = outcome(&cluster, &["backup", "status"]);
-        assert_eq!(objects(&bucket, 1, ""), before, "the writer has continued a log that it could not compare");
+        assert_eq!(
+            objects(&bucket, 1, ""),
+            before,
+            "the writer has continued a log that it could not compare"
+        );
         (code == 5 && said.contains("group us") && said.contains("which the key file does not have")).then_some(())
     });
 
@@ -219,10 +261,16 @@ fn last_segment_with_an_unknown_key_stops_the_writer_and_a_damaged_one_does_not(
 fn backup_that_was_deleted_is_reported_and_written_again() {
     let cluster = Cluster::with(in_regions(&["us"]), &[("lag", "\"2s\"")]);
     switch_on(&cluster);
-    let is_reported = || outcome(&cluster, &["backup", "status"]).1.contains("no bucket has a checkpoint of group us");
+    let is_reported = || {
+        outcome(&cluster, &["backup", "status"])
+            .1
+            .contains("no bucket has a checkpoint of group us")
+    };
     // The writer may mend it at any time.
     eventually("the report", || {
-        objects(&cluster.bucket("us"), 1, ".checkpoint").iter().for_each(|object| fs::remove_file(object).unwrap());
+        objects(&cluster.bucket("us"), 1, ".checkpoint")
+            .iter()
+            .for_each(|object| fs::remove_file(object).unwrap());
         is_reported().then_some(())
     });
     eventually("a new checkpoint", || (!is_reported()).then_some(()));
@@ -233,28 +281,48 @@ fn backup_that_was_deleted_is_reported_and_written_again() {
 #[test]
 fn rehearsal_takes_no_bucket_of_the_running_cluster() {
     let cluster = Cluster::up(in_regions(&["us"]));
-    cluster.globalfs_ok(&["region", "add", "cloud", "--bucket", &new_bucket(&cluster, "cloud"), "--no-follow"]);
+    cluster.globalfs_ok(&[
+        "region",
+        "add",
+        "cloud",
+        "--bucket",
+        &new_bucket(&cluster, "cloud"),
+        "--no-follow",
+    ]);
     switch_on(&cluster);
     let record = |region| cluster.bucket(region).join("meta/buckets");
-    eventually("the records", || (exists(&record("us")) && exists(&record("cloud"))).then_some(()));
+    eventually("the records", || {
+        (exists(&record("us")) && exists(&record("cloud"))).then_some(())
+    });
     let stamps = || ["us", "cloud"].map(|region| text(&cluster.bucket(region).join("globalfs-bucket")));
     let (before, trial) = (stamps(), cluster.machine("trial", &["node.us-1"]));
     // Objects appear by renames, which a copy of a directory may trip over.
     let node = cluster.process(&Part::Node("us-1".into()));
     node.signal(Signal::STOP);
-    ["us", "cloud"].iter().for_each(|name| copy_tree(&cluster.bucket(name), &cluster.bucket(&format!("copy-{name}"))));
+    ["us", "cloud"]
+        .iter()
+        .for_each(|name| copy_tree(&cluster.bucket(name), &cluster.bucket(&format!("copy-{name}"))));
     node.signal(Signal::CONT);
     let rehearse = |cloud: Option<&str>| {
         let mut file = text(&cluster.data().join("cluster.toml")).replace("buckets/us", "buckets/copy-us");
-        file.extend(
-            cloud.map(|name| format!("[[region]]\nname = \"cloud\"\nbucket.url = {:?}\n", cluster.bucket(name))),
-        );
+        file.extend(cloud.map(|name| {
+            format!(
+                "[[region]]\nname = \"cloud\"\nbucket.url = {:?}\n",
+                cluster.bucket(name)
+            )
+        }));
         fs::write(trial.config(), file).unwrap();
         let output = trial.globalfs(&RESTORE);
-        (output.status.code().unwrap(), String::from_utf8_lossy(&output.stderr).into_owned())
+        (
+            output.status.code().unwrap(),
+            String::from_utf8_lossy(&output.stderr).into_owned(),
+        )
     };
     let (code, said) = rehearse(None);
-    assert!(code == 3 && said.contains("but not the bucket of region cloud"), "{code} {said}");
+    assert!(
+        code == 3 && said.contains("but not the bucket of region cloud"),
+        "{code} {said}"
+    );
     let (code, said) = rehearse(Some("cloud"));
     assert!(code == 9 && said.contains("still runs"), "{code} {said}");
     let (code, said) = rehearse(Some("copy-cloud"));
@@ -277,7 +345,10 @@ fn restore_refills_an_empty_bucket_and_brings_back_cache_nodes_tenants_and_certi
         let token = cluster.folder().join("token");
         fs::write(&token, cluster.globalfs_ok(&["tenant", "token", "acme"])).unwrap();
         let mut command = Command::new(crate::common::cluster::binary());
-        command.args(["join", "--name", "gpu", "--dir"]).arg(&tenant).stdin(File::open(token).unwrap());
+        command
+            .args(["join", "--name", "gpu", "--dir"])
+            .arg(&tenant)
+            .stdin(File::open(token).unwrap());
         let output = command.output().unwrap();
         assert!(output.status.success(), "{output:?}");
     };
@@ -294,7 +365,10 @@ fn restore_refills_an_empty_bucket_and_brings_back_cache_nodes_tenants_and_certi
     fs::remove_dir_all(cluster.bucket("eu")).unwrap();
     fs::create_dir(cluster.bucket("eu")).unwrap();
 
-    assert_eq!(json(&cluster, &RESTORE)["queued_copies"], serde_json::json!({ "eu": 2 }));
+    assert_eq!(
+        json(&cluster, &RESTORE)["queued_copies"],
+        serde_json::json!({ "eu": 2 })
+    );
     assert!(exists(&cluster.data().join("tls/client.laptop.key")));
     cluster.start_anew();
     let _cache = Service::start(&cluster, "us-c1", &["cache", "--name", "us-c1"]);
@@ -302,7 +376,10 @@ fn restore_refills_an_empty_bucket_and_brings_back_cache_nodes_tenants_and_certi
     cluster.globalfs_ok(&["data", "status", "--wait"]);
     assert_eq!(blobs(&cluster).len(), 4);
     cluster.globalfs_ok(&add_cache);
-    assert_eq!(json(&cluster, &["cache", "list"])["caches"].as_array().unwrap().len(), 1);
+    assert_eq!(
+        json(&cluster, &["cache", "list"])["caches"].as_array().unwrap().len(),
+        1
+    );
     cluster.globalfs_ok(&["fsck", "--online"]);
 }
 
@@ -310,7 +387,14 @@ fn restore_refills_an_empty_bucket_and_brings_back_cache_nodes_tenants_and_certi
 fn removed_node_and_lost_region_leave_nothing_unaccounted() {
     let mut cluster = Cluster::up(in_regions(&["us"]));
     switch_on(&cluster);
-    cluster.globalfs_ok(&["region", "add", "sa", "--bucket", &new_bucket(&cluster, "sa"), "--no-follow"]);
+    cluster.globalfs_ok(&[
+        "region",
+        "add",
+        "sa",
+        "--bucket",
+        &new_bucket(&cluster, "sa"),
+        "--no-follow",
+    ]);
     cluster.globalfs_ok(&["identity", "issue", "sa"]);
     cluster.add_node("us-2", "us");
     cluster.globalfs_ok(&["group", "replace", "us", "us-1", "us-2"]);
@@ -337,14 +421,25 @@ fn removed_node_and_lost_region_leave_nothing_unaccounted() {
     // A file in its place, so that `create = true` fails too.
     fs::write(cluster.bucket("sa"), "").unwrap();
     let list = cluster.folder().join("lost.json");
-    fails(&cluster, &["region", "failover", "sa", "--yes", "--list", list.to_str().unwrap()], 6, "snapshots v1");
+    fails(
+        &cluster,
+        &["region", "failover", "sa", "--yes", "--list", list.to_str().unwrap()],
+        6,
+        "snapshots v1",
+    );
     fails(&cluster, &["region", "remove", "sa"], 9, "snapshots v1");
     let forced = cluster.globalfs(&["region", "remove", "sa", "--force"]);
     let warning = String::from_utf8_lossy(&forced.stderr);
-    assert!(forced.status.success() && warning.contains("report the lost versions"), "{warning}");
+    assert!(
+        forced.status.success() && warning.contains("report the lost versions"),
+        "{warning}"
+    );
     await_backup(&cluster);
     let (code, said) = outcome(&cluster, &["fsck", "--online"]);
-    assert!(code == 5 && said.contains("not in its bucket") && !said.contains("kept"), "{code} {said}");
+    assert!(
+        code == 5 && said.contains("not in its bucket") && !said.contains("kept"),
+        "{code} {said}"
+    );
     cluster.lose_machines();
     fs::remove_file(&blobs(&cluster)[0]).unwrap();
     both_name(&cluster, &[], "/us/shared/kept");
@@ -352,7 +447,12 @@ fn removed_node_and_lost_region_leave_nothing_unaccounted() {
     let _second = Service::start(&cluster, "us-2", &["node", "--name", "us-2", "--found"]);
     cluster.start_anew();
     let members = cluster.globalfs_ok(&["group", "list", "us"]);
-    assert!(members.lines().any(|line| line.contains("us-2") && line.contains("voter")), "{members}");
+    assert!(
+        members
+            .lines()
+            .any(|line| line.contains("us-2") && line.contains("voter")),
+        "{members}"
+    );
 }
 
 #[test]

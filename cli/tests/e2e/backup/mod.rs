@@ -34,26 +34,41 @@ fn has_passed(cluster: &Cluster, time: SystemTime) -> bool {
     let time = fs_client::bookmark::format_time(time.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_nanos() as i64);
     let output = cluster.globalfs(&["backup", "status", "--json"]);
     let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    status["restorable_to"].as_str().is_some_and(|restorable| restorable > time.as_str())
+    status["restorable_to"]
+        .as_str()
+        .is_some_and(|restorable| restorable > time.as_str())
 }
 
 /// Waits until the backup has all that was acknowledged so far.
 fn await_backup(cluster: &Cluster) {
     let now = SystemTime::now();
-    eventually("the backup to pass the present", || has_passed(cluster, now).then_some(()));
+    eventually("the backup to pass the present", || {
+        has_passed(cluster, now).then_some(())
+    });
 }
 
 /// The objects of a group in a bucket whose names end so, in the order of their indexes.
 fn objects(bucket: &Path, group: u16, suffix: &str) -> Vec<PathBuf> {
-    let lineages = fs::read_dir(bucket.join(format!("meta/{group}"))).into_iter().flatten().flatten();
-    let all = lineages.flat_map(|lineage| fs::read_dir(lineage.path()).unwrap()).map(|object| object.unwrap().path());
-    Vec::from_iter(all.filter(|path| path.to_str().unwrap().ends_with(suffix)).collect::<BTreeSet<_>>())
+    let lineages = fs::read_dir(bucket.join(format!("meta/{group}")))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let all = lineages
+        .flat_map(|lineage| fs::read_dir(lineage.path()).unwrap())
+        .map(|object| object.unwrap().path());
+    Vec::from_iter(
+        all.filter(|path| path.to_str().unwrap().ends_with(suffix))
+            .collect::<BTreeSet<_>>(),
+    )
 }
 
 #[track_caller]
 fn fails(cluster: &Cluster, arguments: &[&str], code: i32, words: &str) {
     let (found, message) = failure(cluster, arguments);
-    assert!(found == code && message.contains(words), "{arguments:?}: {found} {message}");
+    assert!(
+        found == code && message.contains(words),
+        "{arguments:?}: {found} {message}"
+    );
 }
 
 #[test]
@@ -61,8 +76,14 @@ fn all_nodes_are_lost_under_load_and_s3_has_every_file_of_ten_seconds_before() {
     const MOVED: u8 = 9;
     let folder = tempfile::tempdir().unwrap();
     let clouds = REGIONS.map(|region| Cloud::start(folder.path(), region));
-    let extra = clouds.iter().flat_map(|cloud| ["--bucket".to_owned(), cloud.table.clone()]).collect();
-    let options = Options { extra, ..Options::wan("geo3-fast").separate() };
+    let extra = clouds
+        .iter()
+        .flat_map(|cloud| ["--bucket".to_owned(), cloud.table.clone()])
+        .collect();
+    let options = Options {
+        extra,
+        ..Options::wan("geo3-fast").separate()
+    };
     let mut cluster = Cluster::with(options, &[("collect", "\"1s\"")]);
     let content = |number: usize| Random::new(number as u64).bytes([10, 3000, 70_000][number % 3]);
     let mounts = REGIONS.map(|region| cluster.mount(region));
@@ -103,11 +124,16 @@ fn all_nodes_are_lost_under_load_and_s3_has_every_file_of_ten_seconds_before() {
         }
         clouds[2].state.is_full.store(true, Ordering::Relaxed);
         eventually("a warning about the full bucket", || {
-            cluster.status()["alarms"].to_string().contains("ap-1 cannot write the backup").then_some(())
+            cluster.status()["alarms"]
+                .to_string()
+                .contains("ap-1 cannot write the backup")
+                .then_some(())
         });
         clouds[2].state.is_full.store(false, Ordering::Relaxed);
         sleep(Duration::from_secs(14));
-        eventually("enough files", || (acknowledged.lock().unwrap().len() > 60).then_some(()));
+        eventually("enough files", || {
+            (acknowledged.lock().unwrap().len() > 60).then_some(())
+        });
 
         // A stalled node writes no backup, so the machines are lost at a moment when the nodes keep up.
         let lost_at = eventually("the backup to be less than ten seconds old", || {
@@ -118,7 +144,11 @@ fn all_nodes_are_lost_under_load_and_s3_has_every_file_of_ten_seconds_before() {
         lost_at
     });
     for (cloud, group) in clouds.iter().zip(1..) {
-        assert_eq!(objects(&cloud.folder, group, ".checkpoint").len(), 1, "no restart has needed a new checkpoint");
+        assert_eq!(
+            objects(&cloud.folder, group, ".checkpoint").len(),
+            1,
+            "no restart has needed a new checkpoint"
+        );
         let is_plain = |path: &PathBuf| fs::read(path).unwrap().windows(5).any(|part| part == b"file-");
         assert!(!objects(&cloud.folder, group, "").iter().any(is_plain));
     }
@@ -128,17 +158,27 @@ fn all_nodes_are_lost_under_load_and_s3_has_every_file_of_ten_seconds_before() {
     fs::copy(tls.join("content.keys"), &saved).unwrap();
     fs::remove_dir_all(&tls).unwrap();
     let report = json(&cluster, &[&RESTORE[..], &["--keys", saved.to_str().unwrap()]].concat());
-    assert!(report["losses"] == serde_json::json!([]) && report["snapshots"] == 1, "{report}");
+    assert!(
+        report["losses"] == serde_json::json!([]) && report["snapshots"] == 1,
+        "{report}"
+    );
     cluster.start_anew();
 
     let (mut newest_kept, acknowledged) = (None, acknowledged.into_inner().unwrap());
     for (at, path, number) in &acknowledged {
         match fs::read(mounts[0].join(path)) {
             Ok(found) if found == content(*number) => newest_kept = Some(lost_at.saturating_duration_since(*at)),
-            _ => assert!(lost_at.saturating_duration_since(*at) < Duration::from_secs(10), "{path} is lost"),
+            _ => assert!(
+                lost_at.saturating_duration_since(*at) < Duration::from_secs(10),
+                "{path} is lost"
+            ),
         }
     }
-    println!("the newest of {} files is from {:?} before the loss", acknowledged.len(), newest_kept.unwrap());
+    println!(
+        "the newest of {} files is from {:?} before the loss",
+        acknowledged.len(),
+        newest_kept.unwrap()
+    );
     let mut moved: Vec<String> = (0..3).flat_map(|region| names(&pool(2, region))).collect();
     moved.sort();
     assert_eq!(moved, Vec::from_iter((0..MOVED).map(|number| number.to_string())));
@@ -166,14 +206,21 @@ fn bad_days_of_a_restore_get_an_error_and_change_nothing() {
     await_backup(&cluster);
     fs::write(cluster.path("eu", "eu/later"), "later").unwrap();
     await_backup(&cluster);
-    eventually("a young backup", || (cluster.status()["backup"]["seconds"].as_u64()? < 15).then_some(()));
+    eventually("a young backup", || {
+        (cluster.status()["backup"]["seconds"].as_u64()? < 15).then_some(())
+    });
     fails(&cluster, &RESTORE, 9, "these nodes answer");
     // That needs no certificate. Without a network, only the buckets show that the cluster runs.
-    let (admin, aside) = (cluster.data().join("tls/client.admin.key"), cluster.folder().join("aside"));
+    let (admin, aside) = (
+        cluster.data().join("tls/client.admin.key"),
+        cluster.folder().join("aside"),
+    );
     fs::rename(&admin, &aside).unwrap();
     fails(&cluster, &RESTORE, 9, "these nodes answer");
     let mut offline = std::process::Command::new("unshare");
-    offline.args(["--net", crate::common::cluster::binary(), "--config"]).arg(cluster.data().join("cluster.toml"));
+    offline
+        .args(["--net", crate::common::cluster::binary(), "--config"])
+        .arg(cluster.data().join("cluster.toml"));
     let refused = offline.args(RESTORE).output().unwrap();
     assert!(
         refused.status.code() == Some(9) && String::from_utf8_lossy(&refused.stderr).contains("keep arriving"),
@@ -183,8 +230,14 @@ fn bad_days_of_a_restore_get_an_error_and_change_nothing() {
 
     cluster.lose_machines();
     let (us, eu) = (cluster.bucket("us"), cluster.bucket("eu"));
-    let unchanged =
-        || [us.join("globalfs-bucket"), cluster.data().join("cluster.toml"), admin.clone()].map(|file| text(&file));
+    let unchanged = || {
+        [
+            us.join("globalfs-bucket"),
+            cluster.data().join("cluster.toml"),
+            admin.clone(),
+        ]
+        .map(|file| text(&file))
+    };
     let before = unchanged();
     fs::write(&aside, datastore::Keyring::generate()).unwrap();
     fails(
@@ -217,15 +270,26 @@ fn bad_days_of_a_restore_get_an_error_and_change_nothing() {
 
     // A restore that was interrupted before its last step starts no node, and can be repeated.
     cluster.globalfs_ok(&RESTORE);
-    [&us, &eu].iter().for_each(|bucket| fs::remove_file(bucket.join("meta/restore-1")).unwrap());
-    let output = cluster.machine("early", &["node.us-1"]).globalfs(&["node", "--name", "us-1", "--found"]);
-    assert!(String::from_utf8_lossy(&output.stderr).contains("run it again"), "{output:?}");
+    [&us, &eu]
+        .iter()
+        .for_each(|bucket| fs::remove_file(bucket.join("meta/restore-1")).unwrap());
+    let output = cluster
+        .machine("early", &["node.us-1"])
+        .globalfs(&["node", "--name", "us-1", "--found"]);
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("run it again"),
+        "{output:?}"
+    );
     cluster.globalfs_ok(&RESTORE);
     cluster.start_anew();
     assert_eq!(text(&cluster.path("us", "eu/later")), "later");
     assert!(fs::read(cluster.path("us", "eu/large")).unwrap() == Random::new(1).bytes(100_000));
     cluster.globalfs_ok(&["backup", "off", "--yes"]);
-    assert!([&us, &eu].iter().all(|bucket| (0..3).all(|group| objects(bucket, group, "").is_empty())));
+    assert!(
+        [&us, &eu]
+            .iter()
+            .all(|bucket| (0..3).all(|group| objects(bucket, group, "").is_empty()))
+    );
     // That has also deleted the object that completed the restore.
     switch_on(&cluster);
     await_backup(&cluster);
@@ -258,7 +322,11 @@ fn restore_keeps_later_groups_quotas_and_inode_numbers_and_can_itself_be_restore
         cluster.start_anew();
         assert!(full_summary(&team) == before);
         if round == 1 {
-            let size = || rustix::fs::statvfs(&team).map(|space| space.f_blocks * space.f_frsize).unwrap();
+            let size = || {
+                rustix::fs::statvfs(&team)
+                    .map(|space| space.f_blocks * space.f_frsize)
+                    .unwrap()
+            };
             eventually("df to show the quota", || (size() == 1 << 20).then_some(()));
         }
         refused(create(&team.join("too-much"), &[1; 600_000]), Errno::DQUOT);
@@ -281,18 +349,28 @@ fn stalled_group_holds_the_backup_and_a_cluster_founded_anew_leaves_it_alone() {
     let stalled = cluster.process(&Part::Node("ap-1".into()));
     stalled.signal(Signal::STOP);
     eventually("an alarm about the backup", || {
-        cluster.status()["alarms"].to_string().contains("the backup is").then_some(())
+        cluster.status()["alarms"]
+            .to_string()
+            .contains("the backup is")
+            .then_some(())
     });
     stalled.signal(Signal::CONT);
     await_backup(&cluster);
 
     cluster.lose_machines();
     let long_ago = SystemTime::now() - Duration::from_secs(86_400);
-    File::options().write(true).open(&blobs(&cluster)[0]).unwrap().set_modified(long_ago).unwrap();
+    File::options()
+        .write(true)
+        .open(&blobs(&cluster)[0])
+        .unwrap()
+        .set_modified(long_ago)
+        .unwrap();
     cluster.start_anew();
     assert!(!exists(&cluster.path("us", "us/large")));
     fails(&cluster, &["backup", "on", "--key-saved"], 9, "globalfs backup restore");
-    eventually("the sweep to refuse", || text(&cluster.log("us-1")).contains("no stray is deleted").then_some(()));
+    eventually("the sweep to refuse", || {
+        text(&cluster.log("us-1")).contains("no stray is deleted").then_some(())
+    });
     cluster.lose_machines();
     cluster.globalfs_ok(&RESTORE);
     cluster.start_anew();
@@ -308,8 +386,14 @@ fn group_whose_log_breaks_off_before_the_window_costs_no_other_group() {
     fs::remove_file(objects(&cluster.bucket("eu"), 2, ".log").pop().unwrap()).unwrap();
     // No command allows so short a window.
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let client = Client::from_config(cluster.data().join("cluster.toml"), ConnectOptions::new("us")).await.unwrap();
-        client.update(FsOp::Catalog(CatalogChange::SetWindow { seconds: 1 })).await.unwrap().unwrap();
+        let client = Client::from_config(cluster.data().join("cluster.toml"), ConnectOptions::new("us"))
+            .await
+            .unwrap();
+        client
+            .update(FsOp::Catalog(CatalogChange::SetWindow { seconds: 1 }))
+            .await
+            .unwrap()
+            .unwrap();
         client.close().await.unwrap();
     });
     for region in ["eu", "us"] {
@@ -321,7 +405,10 @@ fn group_whose_log_breaks_off_before_the_window_costs_no_other_group() {
     fails(&cluster, &RESTORE, 5, "the backup of group eu ends at");
     cluster.globalfs_ok(&[&RESTORE[..], &["--accept-loss"]].concat());
     cluster.start_anew();
-    assert_eq!(["eu", "us"].map(|dir| names(&cluster.path("us", dir))), [["early"], ["late"]]);
+    assert_eq!(
+        ["eu", "us"].map(|dir| names(&cluster.path("us", dir))),
+        [["early"], ["late"]]
+    );
     cluster.globalfs_ok(&["fsck", "--online"]);
 }
 
@@ -335,7 +422,9 @@ fn policy_of_two_regions_survives_a_failover_and_the_loss_of_one_bucket_with_all
     cluster.check_digests();
     cluster.kill(&cluster.process(&Part::Node("eu-1".into())));
     let failover = ["region", "failover", "eu"];
-    eventually("eu to count as down", || cluster.globalfs(&failover).status.success().then_some(()));
+    eventually("eu to count as down", || {
+        cluster.globalfs(&failover).status.success().then_some(())
+    });
     let list = cluster.folder().join("lost.json");
     cluster.globalfs_ok(&[&failover[..], &["--yes", "--list", list.to_str().unwrap()]].concat());
     fs::write(cluster.path("us", "eu/later"), "later").unwrap();

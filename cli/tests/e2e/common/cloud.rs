@@ -35,7 +35,11 @@ impl Cloud {
         let (root, keys) = (folder.join(name), folder.join(format!("{name}.keys")));
         let (key, secret) = (name.to_uppercase(), format!("secret-of-{name}"));
         fs::create_dir_all(root.join("data")).unwrap();
-        fs::write(&keys, format!("[default]\naws_access_key_id = {key}\naws_secret_access_key = {secret}\n")).unwrap();
+        fs::write(
+            &keys,
+            format!("[default]\naws_access_key_id = {key}\naws_secret_access_key = {secret}\n"),
+        )
+        .unwrap();
         let mut builder = S3ServiceBuilder::new(s3s_fs::FileSystem::new(&root).unwrap());
         builder.set_auth(SimpleAuth::from_single(key, secret));
         let (s3, state, runtime) = (builder.build(), Arc::<State>::default(), Runtime::new().unwrap());
@@ -46,11 +50,16 @@ impl Cloud {
             let (s3, state) = (s3.clone(), shared.clone());
             async move {
                 let is_for_blob = |method| request.method() == method && request.uri().path().contains("/blobs/");
-                state.blob_reads.fetch_add(is_for_blob(Method::GET).into(), Ordering::Relaxed);
+                state
+                    .blob_reads
+                    .fetch_add(is_for_blob(Method::GET).into(), Ordering::Relaxed);
                 let is_backup = request.method() == Method::PUT && request.uri().path().contains("/meta/");
                 if (is_backup || is_for_blob(Method::PUT)) && state.is_full.load(Ordering::Relaxed) {
                     let body = "<Error><Code>QuotaExceeded</Code><Message>the bucket is full</Message></Error>";
-                    return Ok(Response::builder().status(StatusCode::FORBIDDEN).body(body.to_owned().into()).unwrap());
+                    return Ok(Response::builder()
+                        .status(StatusCode::FORBIDDEN)
+                        .body(body.to_owned().into())
+                        .unwrap());
                 }
                 Service::call(&s3, request).await
             }
@@ -65,6 +74,11 @@ impl Cloud {
         let table = format!(
             "{{ url = \"s3://data\", endpoint = \"http://{address}\", allow_http = true, credentials_file = {keys:?} }}"
         );
-        Cloud { table, folder: root.join("data"), state, _runtime: runtime }
+        Cloud {
+            table,
+            folder: root.join("data"),
+            state,
+            _runtime: runtime,
+        }
     }
 }

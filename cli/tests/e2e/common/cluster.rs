@@ -47,13 +47,23 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         let (limit, regions) = (TEST_LIMIT, REGIONS.map(str::to_owned).to_vec());
-        Options { wan: "lan3".into(), nodes_per_region: 1, limit, extra: Vec::new(), regions, is_separate: false }
+        Options {
+            wan: "lan3".into(),
+            nodes_per_region: 1,
+            limit,
+            extra: Vec::new(),
+            regions,
+            is_separate: false,
+        }
     }
 }
 
 impl Options {
     pub fn wan(preset: &str) -> Self {
-        Options { wan: preset.into(), ..Options::default() }
+        Options {
+            wan: preset.into(),
+            ..Options::default()
+        }
     }
 
     /// Every process sees only its own files: see [`machines`]. Commands run on the operator's machine,
@@ -70,7 +80,11 @@ impl Options {
 
     /// The quick tier starts only these regions: each further one has learners that execute every update.
     pub fn needs(self, regions: &[&str]) -> Self {
-        if test_tier::is_full() || is_reference() { self } else { self.regions(regions) }
+        if test_tier::is_full() || is_reference() {
+            self
+        } else {
+            self.regions(regions)
+        }
     }
 
     pub fn nodes_per_region(mut self, nodes: u32) -> Self {
@@ -123,10 +137,18 @@ impl Process {
         let words = line.split(|byte| *byte == 0).filter(|word| !word.is_empty());
         let argv: Vec<_> = words.map(|word| String::from_utf8_lossy(word).into_owned()).collect();
         let program = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
-        if !program.to_string_lossy().trim_end_matches(" (deleted)").ends_with("/globalfs") {
+        if !program
+            .to_string_lossy()
+            .trim_end_matches(" (deleted)")
+            .ends_with("/globalfs")
+        {
             return None;
         }
-        Some(Process { pid, part: part_of(&argv), argv })
+        Some(Process {
+            pid,
+            part: part_of(&argv),
+            argv,
+        })
     }
 
     pub fn signal(&self, signal: Signal) {
@@ -150,7 +172,10 @@ impl Process {
 
     /// The directories in `/proc` of its threads with this name.
     fn threads(&self, name: &str) -> Vec<PathBuf> {
-        let tasks = fs::read_dir(format!("/proc/{}/task", self.pid)).into_iter().flatten().flatten();
+        let tasks = fs::read_dir(format!("/proc/{}/task", self.pid))
+            .into_iter()
+            .flatten()
+            .flatten();
         let is_named = |task: &PathBuf| fs::read_to_string(task.join("comm")).is_ok_and(|comm| comm.trim() == name);
         tasks.map(|task| task.path()).filter(is_named).collect()
     }
@@ -158,13 +183,17 @@ impl Process {
     pub fn is_alive(&self) -> bool {
         // The first thread is a zombie before the others have closed the process's files.
         let has_threads = || fs::read_dir(format!("/proc/{}/task", self.pid)).is_ok_and(|tasks| tasks.count() > 1);
-        self.state().is_some_and(|state| (state != 'Z' && state != 'X') || has_threads())
+        self.state()
+            .is_some_and(|state| (state != 'Z' && state != 'X') || has_threads())
     }
 
     /// Resident memory in KiB.
     pub fn resident_kib(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or("0");
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmRSS:"))
+            .unwrap_or("0");
         line.split_whitespace().next().unwrap().parse().unwrap()
     }
 }
@@ -172,17 +201,33 @@ impl Process {
 /// How often a thread has gone to sleep, or `None` if it has ended.
 fn sleeps(thread: &Path) -> Option<u64> {
     let status = fs::read_to_string(thread.join("status")).ok()?;
-    status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?.trim().parse().ok()
+    status
+        .lines()
+        .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?
+        .trim()
+        .parse()
+        .ok()
 }
 
 fn part_of(words: &[String]) -> Part {
     let option = |name: &str| {
         let long = format!("--{name}=");
-        let spaced =
-            words.iter().position(|word| *word == format!("--{name}")).and_then(|at| words.get(at + 1).cloned());
-        spaced.or_else(|| words.iter().find_map(|word| word.strip_prefix(&long).map(str::to_owned)))
+        let spaced = words
+            .iter()
+            .position(|word| *word == format!("--{name}"))
+            .and_then(|at| words.get(at + 1).cloned());
+        spaced.or_else(|| {
+            words
+                .iter()
+                .find_map(|word| word.strip_prefix(&long).map(str::to_owned))
+        })
     };
-    match words.iter().skip(1).find(|word| ["up", "node", "mount"].contains(&word.as_str())).map(String::as_str) {
+    match words
+        .iter()
+        .skip(1)
+        .find(|word| ["up", "node", "mount"].contains(&word.as_str()))
+        .map(String::as_str)
+    {
         Some("up") => Part::Up,
         Some("node") => Part::Node(option("name").unwrap_or_default()),
         Some("mount") if words[0] == "globalfs-worker" => Part::Worker(option("region").unwrap_or_default()),
@@ -211,9 +256,17 @@ impl Cluster {
     /// `scripts/with-shared-cluster`, or without that script the test's own.
     pub fn shared() -> Cluster {
         let folder = std::env::var_os("GLOBALFS_TEST_CLUSTER").filter(|_| !is_reference());
-        let Some(folder) = folder.map(PathBuf::from) else { return Cluster::up(Options::default()) };
+        let Some(folder) = folder.map(PathBuf::from) else {
+            return Cluster::up(Options::default());
+        };
 
-        let cluster = Cluster { options: Options::default(), folder, up: None, done: Arc::default(), is_shared: true };
+        let cluster = Cluster {
+            options: Options::default(),
+            folder,
+            up: None,
+            done: Arc::default(),
+            is_shared: true,
+        };
         cluster.watch();
         cluster
     }
@@ -243,7 +296,13 @@ impl Cluster {
         fs::create_dir_all(&folder).unwrap();
         // Some tests act as other users.
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o755)).unwrap();
-        let mut cluster = Cluster { options, folder, up: None, done: Arc::default(), is_shared: false };
+        let mut cluster = Cluster {
+            options,
+            folder,
+            up: None,
+            done: Arc::default(),
+            is_shared: false,
+        };
         cluster.watch();
         match cluster.options.is_separate {
             true => cluster.found_machines(settings),
@@ -263,18 +322,31 @@ impl Cluster {
             return self.start_mounts();
         }
         let mut command = Command::new(binary());
-        command.arg("up").arg("--data").arg(self.data()).arg("--mount").arg(self.mounts());
+        command
+            .arg("up")
+            .arg("--data")
+            .arg(self.data())
+            .arg("--mount")
+            .arg(self.mounts());
         command.args(["--regions", &self.options.regions.join(","), "--wan", &self.options.wan]);
         command.args(["--nodes-per-region", &self.options.nodes_per_region.to_string()]);
         command.args(&self.options.extra);
-        let log = fs::File::options().create(true).append(true).open(self.folder.join("up.stderr.log")).unwrap();
+        let log = fs::File::options()
+            .create(true)
+            .append(true)
+            .open(self.folder.join("up.stderr.log"))
+            .unwrap();
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
         let mut child = command.spawn().unwrap();
         let ready = wait_for_line(child.stdout.take().unwrap(), "ready", self.folder.join("up.stdout.log"));
         self.up = Some(child);
         let started = Instant::now();
         match ready.recv_timeout(HANG) {
-            Ok(()) => eprintln!("cluster ready after {:?} in {}", started.elapsed(), self.folder.display()),
+            Ok(()) => eprintln!(
+                "cluster ready after {:?} in {}",
+                started.elapsed(),
+                self.folder.display()
+            ),
             Err(error) => panic!("globalfs up did not say that it is ready: {error}"),
         }
     }
@@ -361,7 +433,11 @@ impl Cluster {
         }
         // Tests that share a cluster may be threads or processes.
         static EFFECTS: AtomicU64 = AtomicU64::new(0);
-        let effect = format!("{to}/.effect-{}-{}", std::process::id(), EFFECTS.fetch_add(1, Ordering::Relaxed));
+        let effect = format!(
+            "{to}/.effect-{}-{}",
+            std::process::id(),
+            EFFECTS.fetch_add(1, Ordering::Relaxed)
+        );
         fs::write(self.path(from, &effect), b"").unwrap();
         let here = self.path(to, &effect);
         let started = Instant::now();
@@ -387,7 +463,14 @@ impl Cluster {
         fs::create_dir_all(&point).unwrap();
         let config = self.config_for(&format!("second-{region}"), &[&["--region", region], options].concat());
         let log = format!("log={}", self.folder.join(format!("second-{region}.log")).display());
-        let fixed = ["mount", "--config", config.to_str().unwrap(), "--region", region, point.to_str().unwrap()];
+        let fixed = [
+            "mount",
+            "--config",
+            config.to_str().unwrap(),
+            "--region",
+            region,
+            point.to_str().unwrap(),
+        ];
         let arguments = [&fixed[..], &["-o", &log], options].concat();
 
         // A short deadline among the options also limits the start.
@@ -397,7 +480,11 @@ impl Cluster {
         succeeded(&arguments, &output);
 
         let is_part = options.contains(&"--subvolume");
-        assert!(is_mounted(&point) && (is_part || point.join("us").is_dir()), "{} is not mounted", point.display());
+        assert!(
+            is_mounted(&point) && (is_part || point.join("us").is_dir()),
+            "{} is not mounted",
+            point.display()
+        );
         point
     }
 
@@ -417,7 +504,10 @@ impl Cluster {
     /// The `globalfs` command for this cluster, not yet started.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(binary());
-        command.args(arguments).env("GLOBALFS_CONFIG", self.data().join("cluster.toml")).stdin(Stdio::null());
+        command
+            .args(arguments)
+            .env("GLOBALFS_CONFIG", self.data().join("cluster.toml"))
+            .stdin(Stdio::null());
         // A test's mounts leave nothing in the machine's default cache, and find nothing there.
         command.env("GLOBALFS_CACHE_SIZE", "0");
         command
@@ -478,11 +568,15 @@ impl Cluster {
 
     /// Every living process of this cluster.
     pub fn processes(&self) -> Vec<Process> {
-        assert!(!self.is_shared, "a test that kills, cuts or inspects processes needs a cluster of its own");
+        assert!(
+            !self.is_shared,
+            "a test that kills, cuts or inspects processes needs a cluster of its own"
+        );
         let pids = fs::read_dir("/proc").unwrap();
         let pids = pids.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-        let ours =
-            pids.filter_map(Process::read).filter(|process| process.mentions(&self.folder) && process.is_alive());
+        let ours = pids
+            .filter_map(Process::read)
+            .filter(|process| process.mentions(&self.folder) && process.is_alive());
         let mut ours: Vec<_> = ours.collect();
         ours.sort_by(|a, b| (&a.part, a.pid).cmp(&(&b.part, b.pid)));
         ours
@@ -495,10 +589,13 @@ impl Cluster {
 
     /// The node processes, by name.
     pub fn nodes(&self) -> BTreeMap<String, Process> {
-        let named = self.processes().into_iter().filter_map(|process| match process.part.clone() {
-            Part::Node(name) => Some((name, process)),
-            Part::Up | Part::Mount(_) | Part::Worker(_) | Part::Other => None,
-        });
+        let named = self
+            .processes()
+            .into_iter()
+            .filter_map(|process| match process.part.clone() {
+                Part::Node(name) => Some((name, process)),
+                Part::Up | Part::Mount(_) | Part::Worker(_) | Part::Other => None,
+            });
         named.collect()
     }
 
@@ -522,7 +619,9 @@ impl Cluster {
 
         up.signal(Signal::CONT);
         eventually(&format!("{part:?} to run again"), || {
-            self.processes().into_iter().find(|running| running.part == *part && running.pid != process.pid)
+            self.processes()
+                .into_iter()
+                .find(|running| running.part == *part && running.pid != process.pid)
         });
         if let Part::Mount(region) = part {
             // A dead mount fails, and the folder below is no mount.
@@ -572,7 +671,10 @@ impl Cluster {
             let mut digests: BTreeMap<(u64, u64), Vec<String>> = BTreeMap::new();
             let mut newest: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
             for replica in &replicas {
-                let (group, applied) = (replica["group"].as_u64().unwrap(), replica["applied_index"].as_u64().unwrap());
+                let (group, applied) = (
+                    replica["group"].as_u64().unwrap(),
+                    replica["applied_index"].as_u64().unwrap(),
+                );
                 newest.entry(group).or_default().push(applied);
                 let now = replica["digest"].as_str().unwrap().to_owned();
                 digests.entry((group, applied)).or_default().push(now);
@@ -582,11 +684,20 @@ impl Cluster {
                 }
             }
             for ((group, index), found) in &digests {
-                assert!(found.windows(2).all(|pair| pair[0] == pair[1]), "group {group} differs at {index}: {found:?}");
+                assert!(
+                    found.windows(2).all(|pair| pair[0] == pair[1]),
+                    "group {group} differs at {index}: {found:?}"
+                );
             }
             let members = |group: u64| status["groups"][group as usize]["members"].as_array().map(Vec::len);
             let of_global = self.options.regions.len().min(3);
-            let voters = |group: u64| if group == 0 { of_global } else { self.options.nodes_per_region as usize };
+            let voters = |group: u64| {
+                if group == 0 {
+                    of_global
+                } else {
+                    self.options.nodes_per_region as usize
+                }
+            };
             let complete = newest.len() > self.options.regions.len()
                 && Some(newest.len()) == status["groups"].as_array().map(Vec::len)
                 && newest.iter().all(|(group, applied)| {
@@ -605,7 +716,9 @@ impl Cluster {
         let is_whole = |group: &Value| {
             let members = group["members"].as_array().map(Vec::as_slice).unwrap_or_default();
             members.iter().filter(|member| member["role"] == "voter").count() == 3
-                && members.iter().all(|member| member["role"] == "voter" || member["role"] == "learner")
+                && members
+                    .iter()
+                    .all(|member| member["role"] == "voter" || member["role"] == "learner")
                 && group["voters_up"] == 3
                 && group["primary"].is_string()
                 && group["digests_agree"] == true
@@ -617,8 +730,11 @@ impl Cluster {
 
     /// Sum of the resident memory of all processes, KiB, and each one's.
     pub fn resident_kib(&self) -> (u64, Vec<(Part, u64)>) {
-        let each: Vec<_> =
-            self.processes().iter().map(|process| (process.part.clone(), process.resident_kib())).collect();
+        let each: Vec<_> = self
+            .processes()
+            .iter()
+            .map(|process| (process.part.clone(), process.resident_kib()))
+            .collect();
         (each.iter().map(|(_, kib)| kib).sum(), each)
     }
 
@@ -649,7 +765,13 @@ impl Cluster {
                 }
             }
             eprintln!("WATCHDOG: the test did not end within {limit:?}; its processes are killed");
-            let watched = Cluster { options: Options::default(), folder, up: None, done, is_shared: false };
+            let watched = Cluster {
+                options: Options::default(),
+                folder,
+                up: None,
+                done,
+                is_shared: false,
+            };
             watched.print_logs(30);
             for process in watched.processes() {
                 process.signal(Signal::KILL);
@@ -716,17 +838,32 @@ impl Service {
     /// Runs `globalfs` with these arguments until it says that it is ready; `name` is that of its log.
     pub fn start(cluster: &Cluster, name: &str, arguments: &[&str]) -> Service {
         let mut command = Command::new(binary());
-        command.arg("--config").arg(cluster.config_for(name, arguments)).args(arguments);
+        command
+            .arg("--config")
+            .arg(cluster.config_for(name, arguments))
+            .args(arguments);
         Service::of(cluster, name, command)
     }
 
     /// The same for any command that becomes `globalfs`.
     pub fn of(cluster: &Cluster, name: &str, mut command: Command) -> Service {
         let log = fs::File::create(cluster.folder.join(format!("{name}.log"))).unwrap();
-        let mut service = Service(command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn().unwrap());
-        let ready =
-            wait_for_line(service.0.stdout.take().unwrap(), "ready", cluster.folder.join(format!("{name}.out")));
-        ready.recv_timeout(HANG).unwrap_or_else(|error| panic!("{name} is not ready: {error}"));
+        let mut service = Service(
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::piped())
+                .stderr(log)
+                .spawn()
+                .unwrap(),
+        );
+        let ready = wait_for_line(
+            service.0.stdout.take().unwrap(),
+            "ready",
+            cluster.folder.join(format!("{name}.out")),
+        );
+        ready
+            .recv_timeout(HANG)
+            .unwrap_or_else(|error| panic!("{name} is not ready: {error}"));
         service
     }
 }
@@ -745,7 +882,11 @@ fn new_folder() -> PathBuf {
 pub fn succeeded(arguments: &[&str], output: &Output) -> String {
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "globalfs {arguments:?}: {}\n{text}\n{errors}", output.status);
+    assert!(
+        output.status.success(),
+        "globalfs {arguments:?}: {}\n{text}\n{errors}",
+        output.status
+    );
     text
 }
 
@@ -755,7 +896,9 @@ pub fn objects_with<'a>(value: &'a Value, keys: &[&str]) -> Vec<&'a serde_json::
         Value::Array(values) => values.iter().flat_map(|value| objects_with(value, keys)).collect(),
         Value::Object(object) => {
             let this = keys.iter().all(|key| object.contains_key(*key)).then_some(object);
-            this.into_iter().chain(object.values().flat_map(|value| objects_with(value, keys))).collect()
+            this.into_iter()
+                .chain(object.values().flat_map(|value| objects_with(value, keys)))
+                .collect()
         }
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => Vec::new(),
     }
@@ -842,7 +985,10 @@ fn wait_for_line(output: impl std::io::Read + Send + 'static, word: &'static str
 
 fn mounted_below(folder: &Path) -> Vec<PathBuf> {
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
-    let points = table.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
+    let points = table
+        .lines()
+        .filter_map(|line| line.split(' ').nth(4))
+        .map(PathBuf::from);
     points.filter(|point| point.starts_with(folder)).collect()
 }
 
@@ -863,7 +1009,10 @@ fn find_logs(folder: &Path, depth: u32, found: &mut Vec<PathBuf>) {
     let mounted = mounted_below(folder);
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let path = entry.path();
-        if mounted.iter().any(|point| path.starts_with(point) || point.starts_with(&path)) {
+        if mounted
+            .iter()
+            .any(|point| path.starts_with(point) || point.starts_with(&path))
+        {
             continue;
         }
         if path.is_dir() && depth > 0 {

@@ -49,7 +49,10 @@ impl Counters {
                 return None;
             }
             let before = counter.holder.replace(who.to_owned());
-            assert!(before.is_none(), "{who} and {before:?} hold the lock of /{home} at once");
+            assert!(
+                before.is_none(),
+                "{who} and {before:?} hold the lock of /{home} at once"
+            );
             Some(counter.acknowledged.last().copied().unwrap_or(0))
         });
         let Some(least) = least else { return Ok(()) };
@@ -58,9 +61,17 @@ impl Counters {
             counter.holder = None;
             match &written {
                 Ok(value) => {
-                    assert!(counter.acknowledged.insert(*value), "{who} and another one wrote {value} in /{home}")
+                    assert!(
+                        counter.acknowledged.insert(*value),
+                        "{who} and another one wrote {value} in /{home}"
+                    )
                 }
-                Err(_) => *counter = Counter { generation: counter.generation + 1, ..Counter::default() },
+                Err(_) => {
+                    *counter = Counter {
+                        generation: counter.generation + 1,
+                        ..Counter::default()
+                    }
+                }
             }
         });
         // Closing the file gives the lock back, after the books say so.
@@ -71,8 +82,9 @@ impl Counters {
     /// Compares what a mount shows with what was acknowledged. Nobody may be at work.
     pub fn check(&self, mount: &Path) {
         for home in HOMES {
-            let (generation, last) =
-                self.with(home, |counter| (counter.generation, counter.acknowledged.last().copied()));
+            let (generation, last) = self.with(home, |counter| {
+                (counter.generation, counter.acknowledged.last().copied())
+            });
             let Some(last) = last else { continue };
             let text = fs::read_to_string(mount.join(name(home, generation))).unwrap();
             let found: u64 = text.trim().parse().unwrap();
@@ -96,7 +108,10 @@ impl Counters {
                 locks += 1;
             }
         }
-        eprintln!("{locks} locks, refused {refused} times, all free after {:?}", started.elapsed());
+        eprintln!(
+            "{locks} locks, refused {refused} times, all free after {:?}",
+            started.elapsed()
+        );
     }
 
     fn with<T>(&self, home: &'static str, act: impl FnOnce(&mut Counter) -> T) -> T {
@@ -110,7 +125,12 @@ fn name(home: &str, generation: u32) -> String {
 
 fn open(mount: &Path, home: &str, generation: u32) -> io::Result<File> {
     let path = mount.join(name(home, generation));
-    File::options().read(true).write(true).create(true).truncate(false).open(path)
+    File::options()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)
 }
 
 /// Under the lock: what was acknowledged before must be there.
@@ -118,8 +138,15 @@ fn raise(file: &File, home: &str, who: &str, least: u64) -> io::Result<u64> {
     let mut bytes = [0; 21];
     let len = file.read_at(&mut bytes, 0)?;
     let text = std::str::from_utf8(&bytes[..len]).unwrap();
-    let found: u64 = if text.is_empty() { 0 } else { text.trim().parse().unwrap() };
-    assert!(found >= least, "{who} reads {found} in /{home} under the lock, but {least} was acknowledged before");
+    let found: u64 = if text.is_empty() {
+        0
+    } else {
+        text.trim().parse().unwrap()
+    };
+    assert!(
+        found >= least,
+        "{who} reads {found} in /{home} under the lock, but {least} was acknowledged before"
+    );
     file.write_at(format!("{:020}\n", found + 1).as_bytes(), 0)?;
     file.sync_all()?;
     Ok(found + 1)

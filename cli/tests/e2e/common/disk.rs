@@ -12,7 +12,9 @@ pub fn rows(node: &Path, group: u16, prefix: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
     with_state(node, group, |db, family| {
         let family = db.cf_handle(family).unwrap();
         let all = db.iterator_cf(family, rocksdb::IteratorMode::From(prefix, rocksdb::Direction::Forward));
-        let rows = all.map(|row| row.unwrap()).take_while(|(key, _)| key.starts_with(prefix));
+        let rows = all
+            .map(|row| row.unwrap())
+            .take_while(|(key, _)| key.starts_with(prefix));
         rows.map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
     })
 }

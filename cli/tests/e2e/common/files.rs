@@ -23,7 +23,11 @@ pub fn refused<T: Debug, E: Into<io::Error>>(result: Result<T, E>, errno: Errno)
         Ok(answer) => panic!("expected {errno:?}, but it succeeded: {answer:?}"),
         Err(error) => {
             let error = error.into();
-            assert_eq!(error.raw_os_error(), Some(errno.raw_os_error()), "expected {errno:?}, got {error:?}");
+            assert_eq!(
+                error.raw_os_error(),
+                Some(errno.raw_os_error()),
+                "expected {errno:?}, got {error:?}"
+            );
         }
     }
 }
@@ -100,19 +104,30 @@ pub fn seek_hole(file: &File, from: u64) -> rustix::io::Result<u64> {
 }
 
 pub fn set_times(path: &Path, accessed: Timespec, modified: Timespec) -> rustix::io::Result<()> {
-    let times = Timestamps { last_access: accessed, last_modification: modified };
+    let times = Timestamps {
+        last_access: accessed,
+        last_modification: modified,
+    };
     rustix::fs::utimensat(CWD, path, &times, rustix::fs::AtFlags::SYMLINK_NOFOLLOW)
 }
 
 pub fn time(seconds: i64, nanoseconds: i64) -> Timespec {
-    Timespec { tv_sec: seconds, tv_nsec: nanoseconds }
+    Timespec {
+        tv_sec: seconds,
+        tv_nsec: nanoseconds,
+    }
 }
 
 /// Runs a shell script as an unprivileged user; answers whether it succeeded and what it printed.
 pub fn as_user(uid: u32, script: &str, argument: &Path) -> (bool, String) {
     use std::os::unix::process::CommandExt;
     let mut command = Command::new("sh");
-    command.args(["-c", script, "sh"]).arg(argument).uid(uid).gid(uid).current_dir("/");
+    command
+        .args(["-c", script, "sh"])
+        .arg(argument)
+        .uid(uid)
+        .gid(uid)
+        .current_dir("/");
     let output = run(command, HANG);
     let text = [output.stdout, output.stderr].concat();
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
@@ -128,7 +143,13 @@ pub fn lock_open_file(file: &File, how: FlockOperation) -> rustix::io::Result<()
         FlockOperation::NonBlockingLockExclusive => (libc::F_OFD_SETLK, libc::F_WRLCK),
         _ => (libc::F_OFD_SETLK, libc::F_UNLCK),
     };
-    let lock = libc::flock { l_type: kind as i16, l_whence: libc::SEEK_SET as i16, l_start: 0, l_len: 0, l_pid: 0 };
+    let lock = libc::flock {
+        l_type: kind as i16,
+        l_whence: libc::SEEK_SET as i16,
+        l_start: 0,
+        l_len: 0,
+        l_pid: 0,
+    };
     // SAFETY: the kernel reads a lock that lives until it returns.
     match unsafe { libc::fcntl(file.as_raw_fd(), command, &raw const lock) } {
         0 => Ok(()),
@@ -151,7 +172,10 @@ impl SharedMap {
         if start == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
-        Ok(SharedMap { start: start.cast(), len })
+        Ok(SharedMap {
+            start: start.cast(),
+            len,
+        })
     }
 
     pub fn bytes(&mut self) -> &mut [u8] {
@@ -163,7 +187,11 @@ impl SharedMap {
     pub fn sync(&self) -> io::Result<()> {
         // SAFETY: the range is ours.
         let result = unsafe { libc::msync(self.start.cast(), self.len, libc::MS_SYNC) };
-        if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+        if result == 0 {
+            Ok(())
+        } else {
+            Err(io::Error::last_os_error())
+        }
     }
 }
 
@@ -222,7 +250,10 @@ impl Random {
     }
 
     pub fn bytes(&mut self, len: usize) -> Vec<u8> {
-        (0..len.div_ceil(8)).flat_map(|_| self.next().to_le_bytes()).take(len).collect()
+        (0..len.div_ceil(8))
+            .flat_map(|_| self.next().to_le_bytes())
+            .take(len)
+            .collect()
     }
 }
 

@@ -36,12 +36,21 @@ type Files = BTreeMap<String, Vec<u8>>;
 
 impl Content {
     fn file(bytes: &[u8]) -> Content {
-        Content { mode: None, data: Data::File(bytes.to_vec()) }
+        Content {
+            mode: None,
+            data: Data::File(bytes.to_vec()),
+        }
     }
 
     fn directory(files: &[(&str, &[u8])]) -> Content {
-        let files = files.iter().map(|(name, bytes)| ((*name).to_owned(), bytes.to_vec())).collect();
-        Content { mode: None, data: Data::Directory(files) }
+        let files = files
+            .iter()
+            .map(|(name, bytes)| ((*name).to_owned(), bytes.to_vec()))
+            .collect();
+        Content {
+            mode: None,
+            data: Data::Directory(files),
+        }
     }
 
     fn is_directory(&self) -> bool {
@@ -56,11 +65,18 @@ impl Content {
         };
         let data = if found.is_dir() {
             let read = |entry: fs::DirEntry| Ok((entry.file_name().into_string().unwrap(), fs::read(entry.path())?));
-            Data::Directory(fs::read_dir(path)?.map(|entry| read(entry?)).collect::<io::Result<Files>>()?)
+            Data::Directory(
+                fs::read_dir(path)?
+                    .map(|entry| read(entry?))
+                    .collect::<io::Result<Files>>()?,
+            )
         } else {
             Data::File(fs::read(path)?)
         };
-        Ok(Some(Content { mode: Some(found.permissions().mode() & 0o7777), data }))
+        Ok(Some(Content {
+            mode: Some(found.permissions().mode() & 0o7777),
+            data,
+        }))
     }
 
     /// True if this, which is known of a path, is what was found there.
@@ -79,7 +95,10 @@ impl Content {
         let data = match &content.data {
             Data::File(bytes) => format!("a file of {} bytes", bytes.len()),
             Data::Directory(files) => {
-                let files: Vec<_> = files.iter().map(|(name, bytes)| format!("{name}: {}", bytes.len())).collect();
+                let files: Vec<_> = files
+                    .iter()
+                    .map(|(name, bytes)| format!("{name}: {}", bytes.len()))
+                    .collect();
                 format!("a directory with {files:?}")
             }
         };
@@ -89,11 +108,16 @@ impl Content {
 
     /// All that a directory may be while its files are removed.
     fn with_less(&self) -> Possible {
-        let Data::Directory(files) = &self.data else { return vec![Some(self.clone()), None] };
+        let Data::Directory(files) = &self.data else {
+            return vec![Some(self.clone()), None];
+        };
         let some_of = |set: u32| {
             let kept = files.iter().enumerate().filter(|(at, _)| set & (1 << at) != 0);
             let kept = kept.map(|(_, (name, bytes))| (name.clone(), bytes.clone())).collect();
-            Some(Content { mode: self.mode, data: Data::Directory(kept) })
+            Some(Content {
+                mode: self.mode,
+                data: Data::Directory(kept),
+            })
         };
         (0..1 << files.len()).map(some_of).chain([None]).collect()
     }
@@ -119,11 +143,16 @@ pub struct Expected {
 
 impl Expected {
     pub fn always(errors: &'static [i32]) -> Expected {
-        Expected { always: errors, deaths: Arc::default() }
+        Expected {
+            always: errors,
+            deaths: Arc::default(),
+        }
     }
 
     fn covers(&self, error: &io::Error, deaths_before: u64) -> bool {
-        let Some(errno) = error.raw_os_error() else { return false };
+        let Some(errno) = error.raw_os_error() else {
+            return false;
+        };
         let died = deaths_before % 2 == 1 || self.deaths.load(Ordering::SeqCst) != deaths_before;
         self.always.contains(&errno) || (died && OF_DEAD_MOUNTS.contains(&errno))
     }
@@ -183,11 +212,18 @@ impl Worker {
             _ => None,
         };
         let all: Vec<_> = self.paths.iter().filter_map(known).collect();
-        if all.is_empty() { None } else { Some(all[self.random.below(all.len() as u64) as usize].clone()) }
+        if all.is_empty() {
+            None
+        } else {
+            Some(all[self.random.below(all.len() as u64) as usize].clone())
+        }
     }
 
     fn begin(&self) -> Began {
-        Began { deaths: self.expected.deaths.load(Ordering::SeqCst), at: Instant::now() }
+        Began {
+            deaths: self.expected.deaths.load(Ordering::SeqCst),
+            at: Instant::now(),
+        }
     }
 
     /// True if it was acknowledged. What may fail, and how, depends on what is being killed.
@@ -231,11 +267,14 @@ impl Worker {
         let result = create(&self.at(&path), &bytes);
         let done = self.judge(&format!("create {path}"), &began, result);
         let (empty, full) = (Some(Content::file(&[])), Some(Content::file(&bytes)));
-        self.paths.insert(path, if done { vec![full] } else { vec![None, empty, full] });
+        self.paths
+            .insert(path, if done { vec![full] } else { vec![None, empty, full] });
     }
 
     fn replace(&mut self) {
-        let Some((path, old)) = self.known(|content| !content.is_directory()) else { return };
+        let Some((path, old)) = self.known(|content| !content.is_directory()) else {
+            return;
+        };
         let bytes = self.random.bytes(100);
         let new = Content::file(&bytes);
         let fresh = self.fresh("fresh");
@@ -245,13 +284,16 @@ impl Worker {
             self.paths.insert(path, vec![Some(new)]);
         } else {
             self.paths.insert(path, vec![Some(old), Some(new.clone())]);
-            self.paths.insert(fresh, vec![None, Some(Content::file(&[])), Some(new)]);
+            self.paths
+                .insert(fresh, vec![None, Some(Content::file(&[])), Some(new)]);
         }
     }
 
     /// Of a file, or of a folder with all that is in it; more often than not into another group.
     fn rename(&mut self) {
-        let Some((from, content)) = self.known(|_| true) else { return };
+        let Some((from, content)) = self.known(|_| true) else {
+            return;
+        };
         let to = self.fresh("moved");
         let began = self.begin();
         // ENOENT would mean that a retry found its own first execution.
@@ -266,11 +308,14 @@ impl Worker {
     }
 
     fn remove(&mut self) {
-        let Some((path, content)) = self.known(|content| !content.is_directory()) else { return };
+        let Some((path, content)) = self.known(|content| !content.is_directory()) else {
+            return;
+        };
         let began = self.begin();
         let result = fs::remove_file(self.at(&path));
         let done = self.judge(&format!("remove {path}"), &began, result);
-        self.paths.insert(path, if done { vec![None] } else { vec![None, Some(content)] });
+        self.paths
+            .insert(path, if done { vec![None] } else { vec![None, Some(content)] });
     }
 
     /// A folder with two files, one of them in the bucket; or one less, with all that is in it.
@@ -281,7 +326,8 @@ impl Worker {
             let began = self.begin();
             let result = remove_directory(&self.at(&path));
             let done = self.judge(&format!("remove the directory {path}"), &began, result);
-            self.paths.insert(path, if done { vec![None] } else { content.with_less() });
+            self.paths
+                .insert(path, if done { vec![None] } else { content.with_less() });
             return;
         }
         let path = self.fresh("directory");
@@ -308,13 +354,25 @@ impl Worker {
     }
 
     fn set_mode(&mut self) {
-        let Some((path, content)) = self.known(|_| true) else { return };
+        let Some((path, content)) = self.known(|_| true) else {
+            return;
+        };
         let mode = 0o700 | self.random.below(0o100) as u32;
         let began = self.begin();
         let result = fs::set_permissions(self.at(&path), fs::Permissions::from_mode(mode));
-        let changed = Some(Content { mode: Some(mode), ..content.clone() });
+        let changed = Some(Content {
+            mode: Some(mode),
+            ..content.clone()
+        });
         let done = self.judge(&format!("set the mode of {path}"), &began, result);
-        self.paths.insert(path, if done { vec![changed] } else { vec![Some(content), changed] });
+        self.paths.insert(
+            path,
+            if done {
+                vec![changed]
+            } else {
+                vec![Some(content), changed]
+            },
+        );
     }
 
     fn append(&mut self) {
@@ -357,7 +415,11 @@ impl Worker {
         for (from, to, content) in self.moves.drain(..) {
             let found = [read(&from), read(&to)];
             let there = |at: usize| Content::is(&Some(content.clone()), &found[at]) && found[1 - at].is_none();
-            assert!(there(0) || there(1), "{}: {region} finds a half-done move of {from} to {to}", self.name);
+            assert!(
+                there(0) || there(1),
+                "{}: {region} finds a half-done move of {from} to {to}",
+                self.name
+            );
             let [at_from, at_to] = found;
             self.paths.insert(from, vec![at_from]);
             self.paths.insert(to, vec![at_to]);
@@ -377,12 +439,18 @@ fn check_logs(cluster: &Cluster, region: &str, workers: &mut [Worker]) {
             for (_, line, acknowledged) in worker.lines.iter_mut().filter(|(of, _, _)| *of == home) {
                 let times = found.remove(line.as_str()).unwrap_or(0);
                 let right = if *acknowledged { times == 1 } else { times <= 1 };
-                assert!(right, "{region}: the log of /{home} has {times} times {line}, acknowledged: {acknowledged}");
+                assert!(
+                    right,
+                    "{region}: the log of /{home} has {times} times {line}, acknowledged: {acknowledged}"
+                );
                 // Once there, it stays.
                 *acknowledged |= times == 1;
             }
         }
-        assert!(found.is_empty(), "{region}: the log of /{home} has lines that nobody wrote: {found:?}");
+        assert!(
+            found.is_empty(),
+            "{region}: the log of /{home} has lines that nobody wrote: {found:?}"
+        );
     }
 }
 
@@ -390,7 +458,9 @@ fn check_logs(cluster: &Cluster, region: &str, workers: &mut [Worker]) {
 pub fn check_all(cluster: &Cluster, workers: &mut [Worker]) {
     // What a dead client has begun over several groups is finished without it.
     eventually("all commands to finish", || {
-        objects_with(&cluster.status(), &["destinations", "waiting_for"]).is_empty().then_some(())
+        objects_with(&cluster.status(), &["destinations", "waiting_for"])
+            .is_empty()
+            .then_some(())
     });
     cluster.sync_all();
     for region in REGIONS {
@@ -402,8 +472,11 @@ pub fn check_all(cluster: &Cluster, workers: &mut [Worker]) {
     }
     cluster.check_digests();
     let sum = |of: fn(&Worker) -> u64| workers.iter().map(of).sum::<u64>();
-    let (done, failed, paths) =
-        (sum(|worker| worker.acknowledged), sum(|worker| worker.failed), sum(|worker| worker.paths.len() as u64));
+    let (done, failed, paths) = (
+        sum(|worker| worker.acknowledged),
+        sum(|worker| worker.failed),
+        sum(|worker| worker.paths.len() as u64),
+    );
     let slowest = workers.iter().map(|worker| worker.slowest).max().unwrap();
     eprintln!("checked: {done} acknowledged operations, {failed} in vain, {paths} paths, the slowest took {slowest:?}");
 }
@@ -456,7 +529,11 @@ impl Progress<'_> {
 
     /// Waits until every worker has done `more` further operations, and `total` in its life, or until one has failed.
     pub fn await_work(&self, more: u64, total: u64) {
-        let goals: Vec<_> = self.0.iter().map(|(_, done)| total.max(done.load(Ordering::Relaxed) + more)).collect();
+        let goals: Vec<_> = self
+            .0
+            .iter()
+            .map(|(_, done)| total.max(done.load(Ordering::Relaxed) + more))
+            .collect();
         for ((_, done), goal) in self.0.iter().zip(goals) {
             eventually("every worker to get on", || {
                 (done.load(Ordering::Relaxed) >= goal || self.one_has_failed()).then_some(())
@@ -468,7 +545,10 @@ impl Progress<'_> {
 /// Lets all workers work while `disturb` does its worst.
 pub fn work_while(workers: &mut [Worker], disturb: impl FnOnce(&Progress)) {
     let stop = AtomicBool::new(false);
-    let counts: Vec<_> = workers.iter().map(|worker| AtomicU64::new(worker.acknowledged)).collect();
+    let counts: Vec<_> = workers
+        .iter()
+        .map(|worker| AtomicU64::new(worker.acknowledged))
+        .collect();
 
     thread::scope(|scope| {
         let _stop = StopAtEnd(&stop);

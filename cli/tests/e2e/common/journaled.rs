@@ -45,13 +45,25 @@ pub struct JournalWorker {
 impl JournalWorker {
     pub fn new(name: &str, mount: &Path, parents: Vec<String>, random: Random, allowed: Vec<i32>) -> JournalWorker {
         let (name, mount) = (name.to_owned(), mount.to_owned());
-        JournalWorker { name, mount, parents, random, allowed, unchecked: Vec::new(), begun: 0, synced: 0 }
+        JournalWorker {
+            name,
+            mount,
+            parents,
+            random,
+            allowed,
+            unchecked: Vec::new(),
+            begun: 0,
+            synced: 0,
+        }
     }
 
     fn run_series(&mut self) {
         self.begun += 1;
         let parent = &self.parents[self.random.below(self.parents.len() as u64) as usize];
-        let mut series = Series { path: format!("{parent}/{}-{}", self.name, self.begun), possible: vec![None] };
+        let mut series = Series {
+            path: format!("{parent}/{}-{}", self.name, self.begun),
+            possible: vec![None],
+        };
         if let Err(error) = self.change(&mut series) {
             let is_allowed = error.raw_os_error().is_some_and(|errno| self.allowed.contains(&errno));
             assert!(is_allowed, "{}: a change in {} failed: {error}", self.name, series.path);
@@ -70,7 +82,12 @@ impl JournalWorker {
         let at = |name: &str| format!("/proc/self/fd/{}/{name}", directory.as_raw_fd());
         for number in 1..=CHANGES_PER_SERIES {
             let (new, kind) = (format!("file-{number}"), self.random.below(6));
-            let mut existing = || files.keys().nth(self.random.below(files.len().max(1) as u64) as usize).cloned();
+            let mut existing = || {
+                files
+                    .keys()
+                    .nth(self.random.below(files.len().max(1) as u64) as usize)
+                    .cloned()
+            };
             let mut written = None;
             match (kind, existing(), existing()) {
                 (0, Some(name), _) => {
@@ -118,16 +135,24 @@ impl JournalWorker {
                 possible.contains(&found),
                 "{path} has {:?}; since its last fsync it had {:#?}",
                 lengths(&found),
-                possible.iter().map(|state| format!("{:?}", lengths(state))).collect::<Vec<_>>()
+                possible
+                    .iter()
+                    .map(|state| format!("{:?}", lengths(state)))
+                    .collect::<Vec<_>>()
             );
             cut_short += usize::from(possible.len() > 1);
         }
-        eprintln!("{}: checked {count} series, of which {cut_short} ended with an error", self.name);
+        eprintln!(
+            "{}: checked {count} series, of which {cut_short} ended with an error",
+            self.name
+        );
     }
 }
 
 fn lengths(state: &Option<Files>) -> Option<BTreeMap<&String, usize>> {
-    state.as_ref().map(|files| files.iter().map(|(name, content)| (name, content.len())).collect())
+    state
+        .as_ref()
+        .map(|files| files.iter().map(|(name, content)| (name, content.len())).collect())
 }
 
 /// Unlike dropping a file, this returns the error of `close`, which can report a loss.
@@ -136,7 +161,11 @@ fn write_and_close(path: &str, content: &[u8]) -> io::Result<()> {
     let mut file = File::create(path)?;
     file.write_all(content)?;
     // SAFETY: `into_raw_fd` has given up the descriptor, so nothing else uses or closes it.
-    if unsafe { libc::close(file.into_raw_fd()) } == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if unsafe { libc::close(file.into_raw_fd()) } == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 /// Lets the workers work during `disturb`, which must start no process itself: that would close their files.

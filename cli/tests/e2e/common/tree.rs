@@ -20,7 +20,12 @@ pub fn summary(root: &Path) -> BTreeMap<PathBuf, u64> {
 /// As [`summary`], with everything that `stat` tells and that is the same on all mounts of one volume.
 pub fn full_summary(root: &Path) -> BTreeMap<PathBuf, u64> {
     walk(root, |metadata, hasher| {
-        let times = [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()];
+        let times = [
+            metadata.mtime(),
+            metadata.mtime_nsec(),
+            metadata.ctime(),
+            metadata.ctime_nsec(),
+        ];
         let rest = [metadata.ino(), metadata.nlink(), metadata.size(), metadata.rdev()];
         (metadata.uid(), metadata.gid(), times, rest).hash(hasher);
     })
@@ -76,7 +81,11 @@ fn summarize(
         fs::read_link(path).unwrap().hash(&mut hasher);
     } else {
         metadata.len().hash(&mut hasher);
-        fs::read(path).unwrap_or_else(|error| panic!("{}: {error}", path.display())).hash(&mut hasher);
+        fs::read(path)
+            .unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+            .hash(&mut hasher);
     }
-    all.lock().unwrap().insert(path.strip_prefix(root).unwrap().to_owned(), hasher.finish());
+    all.lock()
+        .unwrap()
+        .insert(path.strip_prefix(root).unwrap().to_owned(), hasher.finish());
 }

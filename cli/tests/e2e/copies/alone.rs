@@ -15,16 +15,25 @@ fn has_caught_up(cluster: &Cluster) -> Option<()> {
     let status = cluster.status();
     let ends = |node: &Value, index: &str| {
         let replicas = node["status"]["groups"].as_array().cloned().unwrap_or_default();
-        replicas.iter().map(|replica| replica[index].clone()).collect::<Vec<_>>()
+        replicas
+            .iter()
+            .map(|replica| replica[index].clone())
+            .collect::<Vec<_>>()
     };
     let (mirror, source) = status["nodes"].as_array()?.split_last()?;
-    source.iter().all(|node| ends(node, "last_index") == ends(mirror, "applied_index")).then_some(())
+    source
+        .iter()
+        .all(|node| ends(node, "last_index") == ends(mirror, "applied_index"))
+        .then_some(())
 }
 
 #[test]
 fn a_mirror_is_mounted_and_promoted_with_only_its_file_and_certificate() {
     let cluster = Cluster::up(Options::wan("none").separate().regions(&["us"]).nodes_per_region(3));
-    let (own, file) = (bucket(&cluster, "ap").display().to_string(), cluster.data().join("cluster.toml"));
+    let (own, file) = (
+        bucket(&cluster, "ap").display().to_string(),
+        cluster.data().join("cluster.toml"),
+    );
     cluster.globalfs_ok(&["region", "add", "ap", "--bucket", &own, "--access", "read", "--follow"]);
     cluster.globalfs_ok(&["identity", "issue", "ap"]);
     cluster.add_node("ap-1", "ap");
@@ -51,20 +60,35 @@ fn a_mirror_is_mounted_and_promoted_with_only_its_file_and_certificate() {
     let list = cluster.folder().join("lost.json");
     let failover = cluster.globalfs(&["region", "failover", "us", "--yes", "--list", list.to_str().unwrap()]);
     let said = String::from_utf8_lossy(&failover.stderr);
-    assert!(failover.status.success() && said.contains("\n0 files and directories are known to be only in"), "{said}");
+    assert!(
+        failover.status.success() && said.contains("\n0 files and directories are known to be only in"),
+        "{said}"
+    );
     assert!(
         said.contains("group us: the surviving replica's last entry is") && said.contains("lost with it"),
         "{said}"
     );
     let risk = &serde_json::from_str::<Value>(&text(&list)).unwrap()["risk"];
-    assert!(risk["complete"] == false && risk["survivors"][1]["last_entry_age_seconds"].as_u64() >= Some(1), "{risk}");
+    assert!(
+        risk["complete"] == false && risk["survivors"][1]["last_entry_age_seconds"].as_u64() >= Some(1),
+        "{risk}"
+    );
     assert_eq!(text(&bucket(&cluster, "ap").join("globalfs-epoch")), "1\n");
     let status = String::from_utf8(machine.globalfs(&["status"]).stdout).unwrap();
     assert!(status.contains("us was given up"), "{status}");
 
     cluster.globalfs_ok(&["region", "set", "ap", "--access", "write"]);
-    run(&["mount", "--region", "ap", "-o", "log=mount.log", mirror.to_str().unwrap()]);
-    eventually("the node to let it write", || create(&mirror.join("us/new"), &content).ok());
+    run(&[
+        "mount",
+        "--region",
+        "ap",
+        "-o",
+        "log=mount.log",
+        mirror.to_str().unwrap(),
+    ]);
+    eventually("the node to let it write", || {
+        create(&mirror.join("us/new"), &content).ok()
+    });
     fs::write(mirror.join("us/file"), "newer").unwrap();
 
     // One killed voter returns. Without a quorum it cannot apply its log again, but the mirror had all of that.
@@ -76,5 +100,9 @@ fn a_mirror_is_mounted_and_promoted_with_only_its_file_and_certificate() {
         }
     });
     let (code, report) = json(&cluster, "region return us --yes");
-    assert_eq!((code, &report["updates"], &report["problems"]), (Some(0), &json!([]), &json!([])), "{report}");
+    assert_eq!(
+        (code, &report["updates"], &report["problems"]),
+        (Some(0), &json!([]), &json!([])),
+        "{report}"
+    );
 }

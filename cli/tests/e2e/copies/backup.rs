@@ -15,7 +15,9 @@ fn a_stopped_followers_directory_brings_the_volume_back_after_all_disks_are_lost
     let files = [("top", BLOB), ("us/small", 100), ("us/large", BLOB), ("eu/large", BLOB)];
     let files = files.map(|(path, len)| (path, write(&cluster, path, len)));
     cluster.sync_all();
-    files.iter().for_each(|(path, _)| assert!(exists(&cluster.path("eu", path))));
+    files
+        .iter()
+        .for_each(|(path, _)| assert!(exists(&cluster.path("eu", path))));
     let (data, archive) = (cluster.node_data("eu-1"), cluster.folder().join("metadata.tar.gz"));
     let tar = |arguments: &[&str]| {
         let mut command = Command::new("tar");
@@ -27,7 +29,9 @@ fn a_stopped_followers_directory_brings_the_volume_back_after_all_disks_are_lost
     write(&cluster, "us/later", BLOB);
 
     cluster.kill_all();
-    ["us-1", "eu-1"].iter().for_each(|node| fs::remove_dir_all(cluster.node_data(node)).unwrap());
+    ["us-1", "eu-1"]
+        .iter()
+        .for_each(|node| fs::remove_dir_all(cluster.node_data(node)).unwrap());
     fs::create_dir(&data).unwrap();
     tar(&["-x"]);
     cluster.start_node("eu-1");
@@ -40,7 +44,9 @@ fn a_stopped_followers_directory_brings_the_volume_back_after_all_disks_are_lost
         cluster.globalfs_ok(&["group", "add-voter", group, "us-1"]);
     }
     cluster.globalfs_ok(&["place", "apply"]);
-    eventually("a complete and clean check", || cluster.globalfs(&["fsck", "--online"]).status.success().then_some(()));
+    eventually("a complete and clean check", || {
+        cluster.globalfs(&["fsck", "--online"]).status.success().then_some(())
+    });
     let mount = cluster.second_mount("us", &[]);
     for (path, content) in &files {
         assert!(fs::read(mount.join(path)).unwrap() == *content, "{path}");

@@ -24,16 +24,31 @@ fn mount(cluster: &Cluster, name: &str, region: &str, edit: impl Fn(String) -> S
     fs::create_dir(&point).unwrap();
     let option = format!("log={}", log.display());
     let output = machine.globalfs(&["mount", "--region", region, "-o", &option, point.to_str().unwrap()]);
-    Attempt { code: output.status.code(), said: String::from_utf8_lossy(&output.stderr).into_owned(), point, log }
+    Attempt {
+        code: output.status.code(),
+        said: String::from_utf8_lossy(&output.stderr).into_owned(),
+        point,
+        log,
+    }
 }
 
 impl Attempt {
     fn is_refused(&self, reason: &str) {
-        assert!(self.code == Some(3) && self.said.contains(reason), "{:?}: {}", self.code, self.said);
+        assert!(
+            self.code == Some(3) && self.said.contains(reason),
+            "{:?}: {}",
+            self.code,
+            self.said
+        );
     }
 
     fn warns(&self, warning: &str) {
-        assert!(self.code == Some(0) && self.said.contains(warning), "{:?}: {}", self.code, self.said);
+        assert!(
+            self.code == Some(0) && self.said.contains(warning),
+            "{:?}: {}",
+            self.code,
+            self.said
+        );
         let is_logged = || fs::read_to_string(&self.log).ok()?.contains(warning).then_some(());
         eventually("the warning in the log", is_logged);
     }
@@ -54,7 +69,11 @@ fn a_mount_refuses_a_wrong_bucket_warns_of_a_new_one_and_does_without_its_own_if
     // The same bucket by another path.
     fs::copy(us.join("globalfs-bucket"), typo.join("globalfs-bucket")).unwrap();
     let alias = mount(&cluster, "alias", "us", instead_of_us(&typo));
-    assert!(alias.code == Some(0) && !alias.said.contains("bucket"), "{}", alias.said);
+    assert!(
+        alias.code == Some(0) && !alias.said.contains("bucket"),
+        "{}",
+        alias.said
+    );
 
     fs::remove_file(ap.join("globalfs-bucket")).unwrap();
     mount(&cluster, "new", "ap", |file| file.replace(", create = true", "")).warns("treated as new");

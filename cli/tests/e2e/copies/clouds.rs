@@ -24,22 +24,33 @@ fn each_client_writes_to_its_own_cloud_and_reads_the_other_at_once() {
     eventually("the name", || exists(&in_east.join("two")).then_some(()));
     assert!(fs::read(in_west.join("one")).unwrap() == one && fs::read(in_east.join("two")).unwrap() == two);
     let (of_east, of_west) = (blobs_in(&east.folder), blobs_in(&west.folder));
-    assert!(of_east.len() == 1 && of_west.len() == 1 && of_east != of_west, "{of_east:?} {of_west:?}");
+    assert!(
+        of_east.len() == 1 && of_west.len() == 1 && of_east != of_west,
+        "{of_east:?} {of_west:?}"
+    );
 
     west.state.is_full.store(true, Ordering::Relaxed);
     cluster.globalfs_ok(&["data", "set", "/us", "--regions", "east,west", "--no-check"]);
     let (code, status) = json(&cluster, "data status --wait");
     let failure = &status["failures"][0];
     assert!(code == Some(5) && failure["files"][0] == "/us/one", "{status}");
-    assert!(failure["reason"].as_str().unwrap().contains("QuotaExceeded"), "{status}");
+    assert!(
+        failure["reason"].as_str().unwrap().contains("QuotaExceeded"),
+        "{status}"
+    );
     west.state.is_full.store(false, Ordering::Relaxed);
-    eventually("the second attempt", || (total(&json(&cluster, "data status").1, "missing") == 0).then_some(()));
+    eventually("the second attempt", || {
+        (total(&json(&cluster, "data status").1, "missing") == 0).then_some(())
+    });
 
     let reads = || east.state.blob_reads.load(Ordering::Relaxed);
     let before = reads();
     create(&in_east.join("three"), &three).unwrap();
     await_copies(&cluster);
-    assert_eq!((blobs_in(&west.folder).len(), blobs_in(&west.folder)), (3, blobs_in(&east.folder)));
+    assert_eq!(
+        (blobs_in(&west.folder).len(), blobs_in(&west.folder)),
+        (3, blobs_in(&east.folder))
+    );
     assert!(fs::read(in_west.join("three")).unwrap() == three);
     assert_eq!(reads() - before, 1, "the blob leaves its cloud once, for the copy");
     assert_eq!(json(&cluster, "data scrub east west --content").0, Some(0));

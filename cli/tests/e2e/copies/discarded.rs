@@ -25,14 +25,25 @@ fn every_handle_hears_of_the_loss(before_failover: fn(&Path), after_failover: fn
     fs::create_dir(mount.join("us/safe/lost")).unwrap();
     handles[0].write_all_at(b"new", 0).unwrap();
     drop(handles[0].try_clone());
-    eventually("the commit", || (text(&cluster.path("us", "us/safe/file")) == "new").then_some(()));
+    eventually("the commit", || {
+        (text(&cluster.path("us", "us/safe/file")) == "new").then_some(())
+    });
     before_failover(&mount);
 
     cluster.kill_for_good(&["us-1"]);
     cluster.start_node("eu-1");
     cluster.start_node("ap-1");
-    let failover = format!("region failover us --yes --list {}", cluster.folder().join("lost.json").display());
-    eventually("the plan", || cluster.globalfs(&["region", "failover", "us"]).status.success().then_some(()));
+    let failover = format!(
+        "region failover us --yes --list {}",
+        cluster.folder().join("lost.json").display()
+    );
+    eventually("the plan", || {
+        cluster
+            .globalfs(&["region", "failover", "us"])
+            .status
+            .success()
+            .then_some(())
+    });
     assert_eq!(json(&cluster, &failover).0, Some(0));
     eventually("the mount to go on", || create(&mount.join("us/after"), b"x").ok());
     after_failover(&cluster, &mount);

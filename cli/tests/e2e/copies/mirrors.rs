@@ -20,14 +20,22 @@ fn make_mirror(cluster: &Cluster) {
 /// The end of the log of group `us`.
 fn logged(cluster: &Cluster) -> u64 {
     let status = cluster.status();
-    let replicas =
-        objects_with(&status, &["group", "applied_index"]).into_iter().filter(|replica| replica["group"] == 1);
-    replicas.map(|replica| replica["applied_index"].as_u64().unwrap()).max().unwrap()
+    let replicas = objects_with(&status, &["group", "applied_index"])
+        .into_iter()
+        .filter(|replica| replica["group"] == 1);
+    replicas
+        .map(|replica| replica["applied_index"].as_u64().unwrap())
+        .max()
+        .unwrap()
 }
 
 fn lag_of_ap(status: &Value) -> f64 {
     let lags = status["region_lag"].as_array().unwrap();
-    lags.iter().find(|lag| lag["group"] == "us" && lag["region"] == "ap").unwrap()["seconds"].as_f64().unwrap()
+    lags.iter()
+        .find(|lag| lag["group"] == "us" && lag["region"] == "ap")
+        .unwrap()["seconds"]
+        .as_f64()
+        .unwrap()
 }
 
 #[test]
@@ -42,25 +50,28 @@ fn a_mirror_changes_nothing_and_reads_on_while_its_source_is_cut_off() {
     });
 
     // The node of the mirror registers once, which may fall into an attempt.
-    let mirror = eventually("mounting, reading, locking and refusals to log nothing at the source", || {
-        let before = logged(&cluster);
-        let point = cluster.second_mount("ap", &[]);
-        let mirror = point.join("us");
-        for folder in [&mirror, &cluster.path("ap", "us")] {
-            refused(fs::create_dir(folder.join("new")), Errno::ROFS);
-            refused(fs::remove_file(folder.join("file")), Errno::ROFS);
-            refused(fs::rename(folder.join("file"), folder.join("other")), Errno::ROFS);
-            refused(File::options().write(true).open(folder.join("file")), Errno::ROFS);
-        }
-        flock(File::open(mirror.join("file")).unwrap(), FlockOperation::LockShared).unwrap();
-        assert_eq!(names(&mirror), ["file"]);
-        if logged(&cluster) == before {
-            return Some(mirror);
-        }
+    let mirror = eventually(
+        "mounting, reading, locking and refusals to log nothing at the source",
+        || {
+            let before = logged(&cluster);
+            let point = cluster.second_mount("ap", &[]);
+            let mirror = point.join("us");
+            for folder in [&mirror, &cluster.path("ap", "us")] {
+                refused(fs::create_dir(folder.join("new")), Errno::ROFS);
+                refused(fs::remove_file(folder.join("file")), Errno::ROFS);
+                refused(fs::rename(folder.join("file"), folder.join("other")), Errno::ROFS);
+                refused(File::options().write(true).open(folder.join("file")), Errno::ROFS);
+            }
+            flock(File::open(mirror.join("file")).unwrap(), FlockOperation::LockShared).unwrap();
+            assert_eq!(names(&mirror), ["file"]);
+            if logged(&cluster) == before {
+                return Some(mirror);
+            }
 
-        cluster.globalfs_ok(&["umount", point.to_str().unwrap()]);
-        None
-    });
+            cluster.globalfs_ok(&["umount", point.to_str().unwrap()]);
+            None
+        },
+    );
     let file = mirror.join("file");
 
     cluster.cut("us", "ap");
@@ -78,12 +89,17 @@ fn a_mirror_changes_nothing_and_reads_on_while_its_source_is_cut_off() {
     });
 
     cluster.globalfs_ok(&["region", "set", "ap", "--access", "write"]);
-    eventually("the region to write again", || fs::write(cluster.path("ap", "us/back"), "x").ok());
+    eventually("the region to write again", || {
+        fs::write(cluster.path("ap", "us/back"), "x").ok()
+    });
 }
 
 #[test]
 fn a_file_that_is_open_on_a_mirror_stays_whole_when_the_source_removes_it() {
-    let cluster = Cluster::with(Options::default().separate(), &[("collect", "\"1s\""), ("session", "\"10s\"")]);
+    let cluster = Cluster::with(
+        Options::default().separate(),
+        &[("collect", "\"1s\""), ("session", "\"10s\"")],
+    );
     make_mirror(&cluster);
     let content = write(&cluster, "us/open", BLOB);
     write(&cluster, "us/closed", BLOB);
@@ -93,13 +109,19 @@ fn a_file_that_is_open_on_a_mirror_stays_whole_when_the_source_removes_it() {
     // A remounted region would have no such mount, whose session could hold the file instead of the mirror's node.
     rustix::mount::unmount(cluster.mount("ap"), rustix::mount::UnmountFlags::empty()).unwrap();
     std::thread::sleep(Duration::from_secs(1));
-    ["open", "closed"].iter().for_each(|name| fs::remove_file(cluster.path("us", "us").join(name)).unwrap());
-    eventually("the closed file to go", || (blobs(&cluster, "ap").len() < 2).then_some(()));
+    ["open", "closed"]
+        .iter()
+        .for_each(|name| fs::remove_file(cluster.path("us", "us").join(name)).unwrap());
+    eventually("the closed file to go", || {
+        (blobs(&cluster, "ap").len() < 2).then_some(())
+    });
     // As long as a session.
     std::thread::sleep(Duration::from_secs(10));
     let mut found = Vec::new();
     open.read_to_end(&mut found).unwrap();
     assert!(found == content);
     drop(open);
-    eventually("the other to go", || (blobs(&cluster, "ap").len() + blobs(&cluster, "us").len() == 0).then_some(()));
+    eventually("the other to go", || {
+        (blobs(&cluster, "ap").len() + blobs(&cluster, "us").len() == 0).then_some(())
+    });
 }

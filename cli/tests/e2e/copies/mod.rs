@@ -39,7 +39,9 @@ fn blobs(cluster: &Cluster, region: &str) -> BTreeSet<PathBuf> {
 fn blobs_in(root: &Path) -> BTreeSet<PathBuf> {
     let shards = fs::read_dir(root.join("blobs")).into_iter().flatten().flatten();
     let objects = shards.flat_map(|shard| fs::read_dir(shard.path()).unwrap().flatten());
-    objects.map(|object| object.path().strip_prefix(root).unwrap().to_owned()).collect()
+    objects
+        .map(|object| object.path().strip_prefix(root).unwrap().to_owned())
+        .collect()
 }
 
 /// Writes random bytes through the mount of `us`.
@@ -52,24 +54,42 @@ fn write(cluster: &Cluster, path: &str, len: usize) -> Vec<u8> {
 /// As [`write`], for a file of one blob; also returns that.
 fn write_blob(cluster: &Cluster, path: &str) -> (Vec<u8>, PathBuf) {
     let before = blobs(cluster, "us");
-    (write(cluster, path, BLOB), (&blobs(cluster, "us") - &before).pop_first().unwrap())
+    (
+        write(cluster, path, BLOB),
+        (&blobs(cluster, "us") - &before).pop_first().unwrap(),
+    )
 }
 
 fn json(cluster: &Cluster, command: &str) -> (Option<i32>, Value) {
     let output = cluster.globalfs(&command.split(' ').chain(["--json"]).collect::<Vec<_>>());
     let said = String::from_utf8_lossy(&output.stderr);
-    (output.status.code(), serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{command}: {said}")))
+    (
+        output.status.code(),
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{command}: {said}")),
+    )
 }
 
 /// The exit code and the message of a command that must fail.
 fn refusal(cluster: &Cluster, command: &str) -> (i32, String) {
     let output = cluster.globalfs(&command.split(' ').collect::<Vec<_>>());
-    assert!(!output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stdout));
-    (output.status.code().unwrap(), String::from_utf8_lossy(&output.stderr).into_owned())
+    assert!(
+        !output.status.success(),
+        "{command}: {}",
+        String::from_utf8_lossy(&output.stdout)
+    );
+    (
+        output.status.code().unwrap(),
+        String::from_utf8_lossy(&output.stderr).into_owned(),
+    )
 }
 
 fn total(status: &Value, figure: &str) -> u64 {
-    status["copies"].as_array().unwrap().iter().map(|row| row[figure].as_u64().unwrap()).sum()
+    status["copies"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|row| row[figure].as_u64().unwrap())
+        .sum()
 }
 
 fn await_copies(cluster: &Cluster) {

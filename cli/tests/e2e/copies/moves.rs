@@ -31,11 +31,17 @@ fn synced_files_enter_no_group_that_their_regions_do_not_follow() {
         "data set /us/ruled --regions us,eu --sync 1",
     ] {
         let (code, said) = refusal(&cluster, command);
-        assert!(code == 9 && said.contains("globalfs region follow"), "{command}: {said}");
+        assert!(
+            code == 9 && said.contains("globalfs region follow"),
+            "{command}: {said}"
+        );
     }
     let rename = || fs::rename(cluster.path("us", "us/top/synced/f"), cluster.path("us", "ap/f"));
     refused(rename(), Errno::PERM);
-    refused(fs::rename(cluster.path("us", "us/top/synced"), cluster.path("us", "ap/synced")), Errno::PERM);
+    refused(
+        fs::rename(cluster.path("us", "us/top/synced"), cluster.path("us", "ap/synced")),
+        Errno::PERM,
+    );
     let moved = cluster.globalfs(&["place", "set", "/us/plain", "--group", "ap"]);
     assert!(moved.status.success() && String::from_utf8_lossy(&moved.stderr).contains("in fewer regions"));
 
@@ -59,7 +65,11 @@ fn file_with_thousands_of_extents_moves() {
     drop(file);
 
     let (code, report) = json(&cluster, "place set /us/d --group eu");
-    assert_eq!((code, &report["moved"], &report["kept"]), (Some(0), &json!(2), &json!(0)), "{report}");
+    assert_eq!(
+        (code, &report["moved"], &report["kept"]),
+        (Some(0), &json!(2), &json!(0)),
+        "{report}"
+    );
     let file = File::open(cluster.second_mount("eu", &[]).join("us/d/f")).unwrap();
     for (at, piece) in (0..).zip(pieces.chunks(4096)) {
         let mut found = [0; 4096];
@@ -82,11 +92,18 @@ fn failover_repairs_and_lists_what_was_left_half_done() {
     cluster.cut("eu", "ap");
     fs::rename(cluster.path("eu", "eu/twice"), cluster.path("eu", "us/twice")).unwrap();
     fs::create_dir(cluster.path("us", "doomed")).unwrap();
-    refused(fs::rename(impatient.join("us/stays"), impatient.join("eu/stays")), Errno::TIMEDOUT);
+    refused(
+        fs::rename(impatient.join("us/stays"), impatient.join("eu/stays")),
+        Errno::TIMEDOUT,
+    );
     assert_eq!(fs::read(impatient.join("us/stays")).unwrap(), b"old");
     cluster.kill_region("eu");
     eventually("the silence to be long enough", || {
-        cluster.globalfs(&["region", "failover", "eu"]).status.success().then_some(())
+        cluster
+            .globalfs(&["region", "failover", "eu"])
+            .status
+            .success()
+            .then_some(())
     });
 
     let list = cluster.folder().join("lost.json");
@@ -113,7 +130,11 @@ fn region_that_is_alone_renames_between_its_groups_but_moves_no_inode_until_the_
 
     cluster.kill_region("eu");
     eventually("the silence to be long enough", || {
-        cluster.globalfs(&["region", "failover", "eu"]).status.success().then_some(())
+        cluster
+            .globalfs(&["region", "failover", "eu"])
+            .status
+            .success()
+            .then_some(())
     });
     fs::rename(cluster.path("us", "us/f"), cluster.path("us", "us/d/f")).unwrap();
     assert_eq!(fs::read(cluster.path("us", "us/d/f")).unwrap(), b"old");

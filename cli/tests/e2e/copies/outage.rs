@@ -31,7 +31,12 @@ fn rename_around(mount: &Path, name: &str, is_over: &AtomicBool) {
 }
 
 fn move_around(cluster: &Cluster, first: usize, is_over: &AtomicBool) {
-    for group in REGIONS.iter().cycle().skip(first).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+    for group in REGIONS
+        .iter()
+        .cycle()
+        .skip(first)
+        .take_while(|_| !is_over.load(Ordering::Relaxed))
+    {
         let mut command = cluster.command(&["place", "set", "/tree", "--group", group]);
         let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         while child.try_wait().unwrap().is_none() && !is_over.load(Ordering::Relaxed) {
@@ -52,8 +57,12 @@ fn work(home: &Path, until: Instant) -> Duration {
         ("write", &|| create(&file, &vec![7; BLOB])),
         ("stat", &|| fs::metadata(home).map(drop)),
         ("rename", &|| fs::rename(&file, &renamed)),
-        ("read", &|| fs::read(&renamed).map(|content| assert_eq!(content.len(), BLOB))),
-        ("list", &|| fs::read_dir(&directory).map(|entries| assert_eq!(entries.count(), 1))),
+        ("read", &|| {
+            fs::read(&renamed).map(|content| assert_eq!(content.len(), BLOB))
+        }),
+        ("list", &|| {
+            fs::read_dir(&directory).map(|entries| assert_eq!(entries.count(), 1))
+        }),
         ("unlink", &|| fs::remove_file(&renamed)),
         ("rmdir", &|| fs::remove_dir(&directory)),
     ];
@@ -65,7 +74,11 @@ fn work(home: &Path, until: Instant) -> Duration {
             let result = call();
             let took = start.elapsed();
             slowest = slowest.max(took);
-            assert!(result.is_ok(), "{name} in {}: {result:?} after {took:?}", home.display());
+            assert!(
+                result.is_ok(),
+                "{name} in {}: {result:?} after {took:?}",
+                home.display()
+            );
         }
         sleep(PAUSE);
     }
@@ -76,7 +89,11 @@ fn work(home: &Path, until: Instant) -> Duration {
 fn kill_amid_moves(cluster: &Cluster, round: usize, victim: &str, outage: Duration) -> Duration {
     let others = Vec::from_iter(REGIONS.into_iter().filter(|region| *region != victim));
     // The kernel locks both directories of a rename for all programs on that mount.
-    let movers = Vec::from_iter(others.iter().map(|region| cluster.second_mount(region, &["-o", "deadline=5s"])));
+    let movers = Vec::from_iter(
+        others
+            .iter()
+            .map(|region| cluster.second_mount(region, &["-o", "deadline=5s"])),
+    );
     let is_over = &AtomicBool::new(false);
 
     let slowest = scope(|threads| {
@@ -94,7 +111,11 @@ fn kill_amid_moves(cluster: &Cluster, round: usize, victim: &str, outage: Durati
         let homes = others.iter().map(|region| cluster.path(region, region));
         let workers = Vec::from_iter(homes.map(|home| threads.spawn(move || work(&home, until))));
         let slowest = workers.into_iter().map(|worker| worker.join().unwrap()).max().unwrap();
-        let stuck = json(cluster, "status").1.to_string().matches(r#""locks_keys":true"#).count();
+        let stuck = json(cluster, "status")
+            .1
+            .to_string()
+            .matches(r#""locks_keys":true"#)
+            .count();
         println!("kill {round} of {victim}: {stuck} stuck commands, and the slowest call took {slowest:?}");
         slowest
     });
@@ -109,10 +130,16 @@ fn kill_amid_moves(cluster: &Cluster, round: usize, victim: &str, outage: Durati
 /// `GLOBALFS_TEST_KILLS` asks for so many kills, each followed by a minute of work.
 #[test]
 fn other_regions_work_on_and_the_failover_loses_nothing_that_was_synced() {
-    let asked: Option<usize> = std::env::var("GLOBALFS_TEST_KILLS").ok().map(|kills| kills.parse().unwrap());
+    let asked: Option<usize> = std::env::var("GLOBALFS_TEST_KILLS")
+        .ok()
+        .map(|kills| kills.parse().unwrap());
     let kills = asked.unwrap_or(test_tier::pick(2, 6));
     let outage = Duration::from_secs(if asked.is_some() { 60 } else { 8 });
-    let cluster = Cluster::up(Options::wan("geo3").separate().longer_by(120 * asked.unwrap_or(0) as u64));
+    let cluster = Cluster::up(
+        Options::wan("geo3")
+            .separate()
+            .longer_by(120 * asked.unwrap_or(0) as u64),
+    );
 
     let source = Path::new("../multicast");
     fs::create_dir(cluster.path("us", "us/tree")).unwrap();
@@ -130,7 +157,9 @@ fn other_regions_work_on_and_the_failover_loses_nothing_that_was_synced() {
         at_best("the slowest call beside a dead region", CALL_MAX, || {
             if let Some(region) = dead.replace(victim(round)) {
                 cluster.restart_region(region);
-                eventually("the region to be back", || cluster.globalfs(&["status"]).status.success().then_some(()));
+                eventually("the region to be back", || {
+                    cluster.globalfs(&["status"]).status.success().then_some(())
+                });
             }
             kill_amid_moves(&cluster, round, victim(round), outage)
         });
@@ -138,7 +167,16 @@ fn other_regions_work_on_and_the_failover_loses_nothing_that_was_synced() {
 
     fs::remove_dir_all(cluster.bucket(victim(kills))).unwrap();
     let list = cluster.folder().join("lost.json");
-    let (_, report) = json(&cluster, &format!("region failover {} --yes --list {}", victim(kills), list.display()));
-    assert_eq!(report["tree"], serde_json::json!({ "lost": [], "found": [], "repaired": [], "unfinished": null }));
-    assert_eq!(summary(&cluster.second_mount(victim(kills + 1), &[]).join("tree/source")), summary(source));
+    let (_, report) = json(
+        &cluster,
+        &format!("region failover {} --yes --list {}", victim(kills), list.display()),
+    );
+    assert_eq!(
+        report["tree"],
+        serde_json::json!({ "lost": [], "found": [], "repaired": [], "unfinished": null })
+    );
+    assert_eq!(
+        summary(&cluster.second_mount(victim(kills + 1), &[]).join("tree/source")),
+        summary(source)
+    );
 }

@@ -22,7 +22,16 @@ fn a_mistyped_bucket_is_corrected_with_its_contents_while_its_mount_runs() {
     let cluster = Cluster::up(Options::wan("none").separate().regions(&["us", "eu"]));
     let [typo, right] = ["typo", "sa"].map(|name| bucket(&cluster, name).display().to_string());
     cluster.globalfs_ok(&["region", "add", "sa", "--bucket", &typo, "--no-follow"]);
-    cluster.globalfs_ok(&["region", "add", "edge", "--bucket-of", "us", "--no-follow", "--access", "read"]);
+    cluster.globalfs_ok(&[
+        "region",
+        "add",
+        "edge",
+        "--bucket-of",
+        "us",
+        "--no-follow",
+        "--access",
+        "read",
+    ]);
     cluster.globalfs_ok(&["identity", "issue", "sa"]);
     // From here on, new machines have the typo in their files.
     cluster.add_node("sa-1", "sa");
@@ -32,22 +41,38 @@ fn a_mistyped_bucket_is_corrected_with_its_contents_while_its_mount_runs() {
     cluster.globalfs_ok(&["data", "set", "/us", "--regions", "sa"]);
     write(&cluster, "us/copied", BLOB);
     await_copies(&cluster);
-    assert!(refusal(&cluster, &format!("region add sa --bucket {right}")).1.contains("region set sa --bucket"));
+    assert!(
+        refusal(&cluster, &format!("region add sa --bucket {right}"))
+            .1
+            .contains("region set sa --bucket")
+    );
     let taken = format!("region set sa --bucket {}", bucket(&cluster, "eu").display());
     assert!(refusal(&cluster, &taken).1.contains("another region's bucket"));
 
     fs::remove_file(&sole_blob).unwrap();
     let refused = cluster.globalfs(&["region", "set", "sa", "--bucket", &right]);
-    assert_eq!((refused.status.code(), &refused.stdout[..]), (Some(9), &b"/eu/sole\n"[..]), "{refused:?}");
+    assert_eq!(
+        (refused.status.code(), &refused.stdout[..]),
+        (Some(9), &b"/eu/sole\n"[..]),
+        "{refused:?}"
+    );
     assert_eq!(json(&cluster, "region list").1["regions"][2]["bucket"]["url"], typo);
     fs::write(&sole_blob, &sole).unwrap();
 
-    let [of_sa, of_edge] =
-        together(&cluster, [&format!("region set sa --bucket {right}"), "region set edge --bucket-of eu"]);
+    let [of_sa, of_edge] = together(
+        &cluster,
+        [
+            &format!("region set sa --bucket {right}"),
+            "region set edge --bucket-of eu",
+        ],
+    );
     assert!(of_sa.contains(&format!("no region uses the bucket {typo}")), "{of_sa}");
     assert!(of_edge.contains("still used by us"), "{of_edge}");
     await_copies(&cluster);
-    assert_eq!((blobs(&cluster, "sa").len(), blobs(&cluster, "sa")), (2, blobs(&cluster, "typo")));
+    assert_eq!(
+        (blobs(&cluster, "sa").len(), blobs(&cluster, "sa")),
+        (2, blobs(&cluster, "typo"))
+    );
     fs::remove_dir_all(&typo).unwrap();
     create(&mount.join("eu/later"), &sole).unwrap();
     assert_eq!(blobs(&cluster, "sa").len(), 3);
@@ -60,7 +85,9 @@ fn a_mistyped_bucket_is_corrected_with_its_contents_while_its_mount_runs() {
         json(&cluster, "region list").1["regions"][3]["bucket"]["url"],
         bucket(&cluster, "eu").to_str().unwrap()
     );
-    eventually("the nodes to find all buckets sound", || (json(&cluster, "status").0 == Some(0)).then_some(()));
+    eventually("the nodes to find all buckets sound", || {
+        (json(&cluster, "status").0 == Some(0)).then_some(())
+    });
 }
 
 #[test]
@@ -78,7 +105,16 @@ fn explain_names_the_region_in_which_a_borrowed_bucket_stands() {
 fn removing_a_region_counts_the_copies_and_spares_a_bucket_that_is_shared() {
     let cluster = Cluster::up(Options::wan("none").separate());
     for (region, host) in [("sa", "us"), ("edge", "eu")] {
-        cluster.globalfs_ok(&["region", "add", region, "--bucket-of", host, "--access", "read", "--no-follow"]);
+        cluster.globalfs_ok(&[
+            "region",
+            "add",
+            region,
+            "--bucket-of",
+            host,
+            "--access",
+            "read",
+            "--no-follow",
+        ]);
     }
     cluster.globalfs_ok(&["data", "set", "/us", "--regions", "us,eu"]);
     let copied = write(&cluster, "us/copied", BLOB);
@@ -88,17 +124,32 @@ fn removing_a_region_counts_the_copies_and_spares_a_bucket_that_is_shared() {
     cluster.kill_for_good(&["us-1"]);
     fs::remove_dir_all(bucket(&cluster, "us")).unwrap();
     let list = cluster.folder().join("lost.json");
-    assert_eq!(json(&cluster, &format!("region failover us --yes --list {}", list.display())).0, Some(6));
+    assert_eq!(
+        json(&cluster, &format!("region failover us --yes --list {}", list.display())).0,
+        Some(6)
+    );
     cluster.globalfs_ok(&["node", "drain", "us-1", "--shrink"]);
     cluster.globalfs_ok(&["node", "remove", "us-1", "--lost"]);
     cluster.globalfs_ok(&["data", "set", "/", "--remove", "us"]);
     let refused = cluster.globalfs(&["region", "remove", "us"]);
-    assert_eq!((refused.status.code(), &refused.stdout[..]), (Some(9), &b"/ap/sole\n"[..]), "{refused:?}");
+    assert_eq!(
+        (refused.status.code(), &refused.stdout[..]),
+        (Some(9), &b"/ap/sole\n"[..]),
+        "{refused:?}"
+    );
 
     fs::remove_file(cluster.path("ap", "ap/sole")).unwrap();
-    eventually("its blob to be let go", || (json(&cluster, "region risk us").1["blobs"] == 0).then_some(()));
+    eventually("its blob to be let go", || {
+        (json(&cluster, "region risk us").1["blobs"] == 0).then_some(())
+    });
     let [of_us, of_edge] = together(&cluster, ["region remove us", "region remove edge"]);
-    assert!(of_us.contains("still used by sa") && of_us.contains("region set sa --bucket-of"), "{of_us}");
-    assert!(of_edge.contains("do not delete") && of_edge.contains("still used by eu"), "{of_edge}");
+    assert!(
+        of_us.contains("still used by sa") && of_us.contains("region set sa --bucket-of"),
+        "{of_us}"
+    );
+    assert!(
+        of_edge.contains("do not delete") && of_edge.contains("still used by eu"),
+        "{of_edge}"
+    );
     assert!(fs::read(cluster.second_mount("ap", &[]).join("us/copied")).unwrap() == copied);
 }

@@ -17,7 +17,10 @@ fn put(cluster: &Cluster, region: &str, blob: &Path, content: &[u8], age: Durati
     let path = bucket(cluster, region).join(blob);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(&path, content).unwrap();
-    File::open(&path).unwrap().set_modified(SystemTime::now() - age).unwrap();
+    File::open(&path)
+        .unwrap()
+        .set_modified(SystemTime::now() - age)
+        .unwrap();
 }
 
 #[test]
@@ -34,20 +37,40 @@ fn lost_and_damaged_blobs_are_named_and_restored_and_unknown_ones_only_named() {
     put(&cluster, "eu", &short.1, b"short", Duration::ZERO);
     put(&cluster, "eu", &flipped.1, &vec![0; BLOB], Duration::ZERO);
     let stray = |sequence| datastore::BlobId::new(0, 0xdead, sequence).object_path();
-    put(&cluster, "eu", Path::new(&stray(1)), b"old", Duration::from_secs(400 * 86_400));
-    put(&cluster, "eu", Path::new(&stray(2)), b"an upload whose update is under way", Duration::ZERO);
+    put(
+        &cluster,
+        "eu",
+        Path::new(&stray(1)),
+        b"old",
+        Duration::from_secs(400 * 86_400),
+    );
+    put(
+        &cluster,
+        "eu",
+        Path::new(&stray(2)),
+        b"an upload whose update is under way",
+        Duration::ZERO,
+    );
 
     let (code, report) = json(&cluster, "data scrub eu");
     assert_eq!((code, counts(&report)), (Some(5), [1, 1, 1]), "{report}");
     let named = report["buckets"][0]["found"]["named"].as_array().unwrap();
-    assert!(named.iter().any(|one| one["kind"] == "lost" && one["files"] == json!(["/us/lost"])), "{report}");
+    assert!(
+        named
+            .iter()
+            .any(|one| one["kind"] == "lost" && one["files"] == json!(["/us/lost"])),
+        "{report}"
+    );
     await_copies(&cluster);
     assert_eq!(counts(&json(&cluster, "data scrub eu --content").1), [0, 1, 1]);
     assert_eq!(counts(&json(&cluster, "data scrub us").1), [1, 0, 0]);
     await_copies(&cluster);
     for (content, blob) in [lost, short, flipped, original] {
         for region in ["us", "eu"] {
-            assert!(fs::read(bucket(&cluster, region).join(&blob)).unwrap() == content, "{blob:?} in {region}");
+            assert!(
+                fs::read(bucket(&cluster, region).join(&blob)).unwrap() == content,
+                "{blob:?} in {region}"
+            );
         }
     }
     assert_eq!(blobs(&cluster, "eu").len(), 6, "a scrub deletes nothing");
@@ -58,16 +81,24 @@ fn lost_and_damaged_blobs_are_named_and_restored_and_unknown_ones_only_named() {
 fn a_listing_that_fails_leads_to_no_conclusion_and_the_scrub_goes_on_from_there() {
     let cluster = Cluster::up(Options::default().separate());
     let (_, blob) = write_blob(&cluster, "us/file");
-    let (shard, aside) = (bucket(&cluster, "us").join(blob.parent().unwrap()), cluster.folder().join("aside"));
+    let (shard, aside) = (
+        bucket(&cluster, "us").join(blob.parent().unwrap()),
+        cluster.folder().join("aside"),
+    );
     fs::rename(&shard, &aside).unwrap();
     std::os::unix::fs::symlink(&shard, &shard).unwrap();
     let (code, report) = json(&cluster, "data scrub us --deadline 2s");
     assert_eq!((code, counts(&report)), (Some(6), [0, 0, 0]), "{report}");
     fs::remove_file(&shard).unwrap();
     fs::rename(&aside, &shard).unwrap();
-    let (code, report) =
-        json(&cluster, &format!("data scrub us --from {}", report["buckets"][0]["found"]["next_shard"]));
-    assert!(code == Some(0) && report["buckets"][0]["found"]["blobs"] == 1, "{report}");
+    let (code, report) = json(
+        &cluster,
+        &format!("data scrub us --from {}", report["buckets"][0]["found"]["next_shard"]),
+    );
+    assert!(
+        code == Some(0) && report["buckets"][0]["found"]["blobs"] == 1,
+        "{report}"
+    );
     assert!(refusal(&cluster, "data scrub mars").1.contains("mars"));
 }
 
@@ -78,10 +109,19 @@ fn seeds_are_kept_as_they_are_and_a_trim_spares_the_last_copy() {
     put(&cluster, "ap", &seeded, &content, Duration::from_secs(3600));
     cluster.globalfs_ok(&["data", "set", "/", "--regions", "ap"]);
     await_copies(&cluster);
-    let age = fs::metadata(bucket(&cluster, "ap").join(&seeded)).unwrap().modified().unwrap().elapsed().unwrap();
+    let age = fs::metadata(bucket(&cluster, "ap").join(&seeded))
+        .unwrap()
+        .modified()
+        .unwrap()
+        .elapsed()
+        .unwrap();
     assert!(age >= Duration::from_secs(3600), "the seed was written again");
 
-    assert_eq!(json(&cluster, "data trim ap").1["buckets"][0]["found"]["trimmed"], 0, "the policy wants them");
+    assert_eq!(
+        json(&cluster, "data trim ap").1["buckets"][0]["found"]["trimmed"],
+        0,
+        "the policy wants them"
+    );
     cluster.globalfs_ok(&["data", "set", "/", "--none"]);
     fs::remove_file(bucket(&cluster, "us").join(&last)).unwrap();
     assert_eq!(json(&cluster, "data trim ap").1["buckets"][0]["found"]["trimmed"], 1);
@@ -94,10 +134,22 @@ fn a_bucket_does_not_vouch_for_itself_under_another_spelling() {
     cluster.globalfs_ok(&["region", "add", "sa", "--bucket-of", "us", "--no-follow"]);
     cluster.globalfs_ok(&["identity", "issue", "sa"]);
     fs::write(cluster.second_mount("sa", &[]).join("us/file"), vec![1; BLOB]).unwrap();
-    let (file, spelled) = (cluster.data().join("cluster.toml"), format!("file://{}", bucket(&cluster, "us").display()));
-    fs::write(&file, fs::read_to_string(&file).unwrap().replace(&spelled["file://".len()..], &spelled)).unwrap();
+    let (file, spelled) = (
+        cluster.data().join("cluster.toml"),
+        format!("file://{}", bucket(&cluster, "us").display()),
+    );
+    fs::write(
+        &file,
+        fs::read_to_string(&file)
+            .unwrap()
+            .replace(&spelled["file://".len()..], &spelled),
+    )
+    .unwrap();
     let found = &json(&cluster, "data trim us").1["buckets"][0]["found"];
-    assert!(found["unwanted"] == 1 && found["trimmed"] == 0 && blobs(&cluster, "us").len() == 1, "{found}");
+    assert!(
+        found["unwanted"] == 1 && found["trimmed"] == 0 && blobs(&cluster, "us").len() == 1,
+        "{found}"
+    );
 }
 
 #[test]
@@ -120,9 +172,13 @@ fn nodes_scrub_by_themselves() {
     write(&cluster, "us/file", BLOB);
     await_copies(&cluster);
     fs::remove_dir_all(bucket(&cluster, "eu").join("blobs")).unwrap();
-    eventually("the copy to be made again", || (blobs(&cluster, "eu") == blobs(&cluster, "us")).then_some(()));
+    eventually("the copy to be made again", || {
+        (blobs(&cluster, "eu") == blobs(&cluster, "us")).then_some(())
+    });
     eventually("the metric", || {
         let metrics = cluster.globalfs(&["status", "--metrics"]).stdout;
-        String::from_utf8_lossy(&metrics).contains("scrub_finished_unix_seconds{region=\"eu\"}").then_some(())
+        String::from_utf8_lossy(&metrics)
+            .contains("scrub_finished_unix_seconds{region=\"eu\"}")
+            .then_some(())
     });
 }

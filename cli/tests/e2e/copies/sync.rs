@@ -10,7 +10,10 @@ use crate::common::files::{Random, create, exists, names};
 
 #[test]
 fn a_synced_file_has_its_old_or_its_new_bytes_when_its_region_dies_amid_an_overwrite() {
-    let cluster = Cluster::with(Options::default().separate(), &[("replicate", "\"0\""), ("deadline", "\"10s\"")]);
+    let cluster = Cluster::with(
+        Options::default().separate(),
+        &[("replicate", "\"0\""), ("deadline", "\"10s\"")],
+    );
     fs::create_dir(cluster.path("us", "us/db")).unwrap();
     cluster.globalfs_ok(&["data", "set", "/us/db", "--regions", "us,eu,ap", "--sync", "1"]);
     cluster.sync_all();
@@ -18,7 +21,13 @@ fn a_synced_file_has_its_old_or_its_new_bytes_when_its_region_dies_amid_an_overw
     // In this process, each child would close the descriptor, and so wait for the copies.
     let mut writer = Command::new("dd")
         .arg(format!("of={}", cluster.path("us", "us/db/table").display()))
-        .args([format!("bs={}", BLOB / 2).as_str(), "seek=1", "conv=notrunc", "iflag=fullblock", "status=none"])
+        .args([
+            format!("bs={}", BLOB / 2).as_str(),
+            "seek=1",
+            "conv=notrunc",
+            "iflag=fullblock",
+            "status=none",
+        ])
         .stdin(Stdio::piped())
         .spawn()
         .unwrap();
@@ -56,7 +65,10 @@ fn a_dead_third_region_does_not_stop_synced_writes() {
 
 #[test]
 fn a_third_region_is_waited_for_only_while_it_lives() {
-    let cluster = Cluster::with(Options::wan("geo3-fast").separate().no_follow(), &[("deadline", "\"8s\"")]);
+    let cluster = Cluster::with(
+        Options::wan("geo3-fast").separate().no_follow(),
+        &[("deadline", "\"8s\"")],
+    );
     cluster.globalfs_ok(&["region", "follow", "ap"]);
     fs::create_dir(cluster.path("eu", "eu/orders")).unwrap();
     cluster.globalfs_ok(&["data", "set", "/eu/orders", "--regions", "eu,ap", "--sync", "1"]);

@@ -22,7 +22,10 @@ const JOURNALS: [&str; 2] = ["-o", "durability=fsync"];
 
 /// A cluster whose own mounts have journals.
 fn journaling(wan: &str) -> Cluster {
-    Cluster::up(Options { extra: JOURNALS.map(str::to_owned).to_vec(), ..Options::wan(wan) })
+    Cluster::up(Options {
+        extra: JOURNALS.map(str::to_owned).to_vec(),
+        ..Options::wan(wan)
+    })
 }
 
 fn shell(directory: &Path, script: &str) -> String {
@@ -41,7 +44,9 @@ fn log_entries(cluster: &Cluster) -> u64 {
     let replicas = objects_with(&status, &["group", "applied_index"]);
     let newest = |group: u64| {
         let own = replicas.iter().filter(|replica| replica["group"] == group);
-        own.map(|replica| replica["applied_index"].as_u64().unwrap()).max().unwrap_or(0)
+        own.map(|replica| replica["applied_index"].as_u64().unwrap())
+            .max()
+            .unwrap_or(0)
     };
     (0..=REGIONS.len() as u64).map(newest).sum()
 }
@@ -70,7 +75,10 @@ const DESCRIBE: &str = "find . -name .git -prune -o -type f -printf '%p %m %T@\\
 #[test]
 fn everyday_work_far_away_takes_fewer_round_trips_than_it_has_files() {
     let cluster = Cluster::up(Options::wan("geo3"));
-    let (from, far) = (sources(&cluster).display(), cluster.second_mount("ap", &JOURNALS).join("us"));
+    let (from, far) = (
+        sources(&cluster).display(),
+        cluster.second_mount("ap", &JOURNALS).join("us"),
+    );
     let git = "cd copy; git init -q; git add .; git -c user.name=a -c user.email=a@b commit -qm c";
     let copy = format!("cp -a {from}/tree copy");
     let unpack = format!("tar xf {from}/tree.tar");
@@ -89,9 +97,16 @@ fn everyday_work_far_away_takes_fewer_round_trips_than_it_has_files() {
     let near = cluster.path("us", "us");
     sync(&cluster, &near);
     for made in ["copy", "tree"] {
-        assert_eq!(shell(&near.join(made), DESCRIBE), shell(&cluster.folder().join("tree"), DESCRIBE), "{made}");
+        assert_eq!(
+            shell(&near.join(made), DESCRIBE),
+            shell(&cluster.folder().join("tree"), DESCRIBE),
+            "{made}"
+        );
     }
-    assert_eq!(shell(&near.join("copy"), "git fsck --strict; git ls-tree -r HEAD | wc -l").trim(), "100");
+    assert_eq!(
+        shell(&near.join("copy"), "git fsck --strict; git ls-tree -r HEAD | wc -l").trim(),
+        "100"
+    );
 
     await_fewer_entries("rm -r", 100, || {
         if !exists(&far) {
@@ -116,7 +131,10 @@ fn everyday_work_far_away_takes_fewer_round_trips_than_it_has_files() {
 fn without_journals_a_copied_file_takes_two_updates() {
     let cluster = Cluster::up(Options::default());
     let (from, mount) = (sources(&cluster).display(), cluster.path("us", "us"));
-    for (work, made) in [(format!("cp -a {from}/tree copy"), "copy"), (format!("tar xf {from}/tree.tar"), "tree")] {
+    for (work, made) in [
+        (format!("cp -a {from}/tree copy"), "copy"),
+        (format!("tar xf {from}/tree.tar"), "tree"),
+    ] {
         await_fewer_entries(&work, 300, || {
             shell(&mount, &format!("rm -rf {made}"));
 
@@ -128,7 +146,11 @@ fn without_journals_a_copied_file_takes_two_updates() {
         });
 
         let elsewhere = cluster.seen("eu", &mount.join(made));
-        assert_eq!(shell(&elsewhere, DESCRIBE), shell(&cluster.folder().join("tree"), DESCRIBE), "{work}");
+        assert_eq!(
+            shell(&elsewhere, DESCRIBE),
+            shell(&cluster.folder().join("tree"), DESCRIBE),
+            "{work}"
+        );
     }
 }
 
@@ -146,10 +168,18 @@ fn exclusive_creation_has_one_winner_in_a_directory_that_one_racer_has_just_made
             File::create_new(directory.join("lock")).map_err(|error| error.raw_os_error())
         };
         let results = thread::scope(|scope| {
-            REGIONS.map(|region| scope.spawn(move || race(region))).map(|racer| racer.join().unwrap())
+            REGIONS
+                .map(|region| scope.spawn(move || race(region)))
+                .map(|racer| racer.join().unwrap())
         });
-        let losers = results.iter().filter(|result| matches!(result, Err(Some(libc::EEXIST)))).count();
-        assert!(losers == 2 && results.iter().any(Result::is_ok), "round {round}: {results:?}");
+        let losers = results
+            .iter()
+            .filter(|result| matches!(result, Err(Some(libc::EEXIST))))
+            .count();
+        assert!(
+            losers == 2 && results.iter().any(Result::is_ok),
+            "round {round}: {results:?}"
+        );
     }
     cluster.check_digests();
 }
@@ -197,7 +227,11 @@ fn the_kernel_keeps_nothing_of_a_journal_that_another_mount_has_changed_since() 
         eventually("the files", || exists(&theirs.join("removed")).then_some(()));
         shell(&theirs, "chmod 600 changed; rm removed");
         cluster.sync("us", "eu");
-        assert_eq!((mode(&ours.join("changed")), exists(&ours.join("removed"))), (0o600, false), "round {round}");
+        assert_eq!(
+            (mode(&ours.join("changed")), exists(&ours.join("removed"))),
+            (0o600, false),
+            "round {round}"
+        );
     }
 }
 
@@ -221,7 +255,10 @@ fn a_killed_mount_leaves_what_it_has_synced_and_a_prefix_of_the_rest() {
     sync(&cluster, &cluster.mount("us"));
     // This waits until the dead mount's leases are revoked.
     create(&directory.join("taken"), b"").unwrap();
-    let left: Vec<String> = names(&directory).into_iter().filter(|name| name.parse::<u32>().is_ok()).collect();
+    let left: Vec<String> = names(&directory)
+        .into_iter()
+        .filter(|name| name.parse::<u32>().is_ok())
+        .collect();
     assert!(left.len() >= 200, "{} files", left.len());
     for number in 0..left.len() {
         assert_eq!(text(&directory.join(format!("{number:03}"))), number.to_string());
@@ -258,7 +295,9 @@ fn cut_off_holder(cluster: &Cluster, ours: &Path, theirs: &Path) -> Option<(usiz
         cluster.heal();
 
         has_lost.then(|| {
-            eventually("the holder to be told of its loss", || holder.is_finished().then_some(()));
+            eventually("the holder to be told of its loss", || {
+                holder.is_finished().then_some(())
+            });
             holder.join().unwrap().unwrap()
         })
     })
@@ -285,7 +324,10 @@ fn a_holder_that_is_cut_off_loses_its_directory_and_is_told() {
     assert!(!cluster.globalfs(&["sync", ours.to_str().unwrap()]).status.success());
     sync(&cluster, &theirs);
     assert_eq!(names(&ours), names(&theirs));
-    assert!((11..answered).contains(&(names(&ours).len() - 1)), "{answered} were answered");
+    assert!(
+        (11..answered).contains(&(names(&ours).len() - 1)),
+        "{answered} were answered"
+    );
     fs::create_dir(ours.join("again")).unwrap();
 }
 
@@ -298,6 +340,9 @@ fn options_that_forbid_early_answers_are_refused() {
         let options = format!("durability=fsync,{other}");
         let output = cluster.globalfs(&["mount", "--region", "us", "-o", &options, point.to_str().unwrap()]);
         assert_eq!(output.status.code(), Some(2), "{other}");
-        assert!(String::from_utf8_lossy(&output.stderr).contains("leave out one"), "{other}");
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains("leave out one"),
+            "{other}"
+        );
     }
 }

@@ -26,11 +26,20 @@ fn first_unit(cluster: &Cluster, region: &str, parent: &str) -> String {
 #[test]
 fn an_archive_unpacked_below_a_far_rule_sends_the_far_region_no_update_per_file() {
     let cluster = Cluster::up(Options::default().separate());
-    assert_eq!(json(&cluster, "place auto /us/work --create --dry-run")["dry_run"], true);
+    assert_eq!(
+        json(&cluster, "place auto /us/work --create --dry-run")["dry_run"],
+        true
+    );
     assert_eq!(json(&cluster, "place list")["rules"], json!([]));
     let groups = json!({ "us": "us", "ap": "ap" });
-    assert_eq!(json(&cluster, "place auto /us/work --create --regions us,ap")["groups"], groups);
-    assert_eq!(json(&cluster, "place list")["rules"], json!([{ "path": "/us/work", "depth": 1, "groups": groups }]));
+    assert_eq!(
+        json(&cluster, "place auto /us/work --create --regions us,ap")["groups"],
+        groups
+    );
+    assert_eq!(
+        json(&cluster, "place list")["rules"],
+        json!([{ "path": "/us/work", "depth": 1, "groups": groups }])
+    );
     cluster.sync_all();
     first_unit(&cluster, "ap", "/us/work");
 
@@ -41,17 +50,35 @@ fn an_archive_unpacked_below_a_far_rule_sends_the_far_region_no_update_per_file(
     }
     let updates = || {
         let status = cluster.status();
-        let near = status["nodes"].as_array().unwrap().iter().find(|node| node["name"] == "us-1").unwrap().clone();
+        let near = status["nodes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|node| node["name"] == "us-1")
+            .unwrap()
+            .clone();
         near["status"]["requests"]["update"]["count"].as_u64().unwrap()
     };
     let before = updates();
     let mut tar = Command::new("sh");
-    tar.args(["-c", "tar c -C \"$0\" tree | tar x -C \"$1\""]).arg(&source).arg(cluster.path("ap", "us/work"));
+    tar.args(["-c", "tar c -C \"$0\" tree | tar x -C \"$1\""])
+        .arg(&source)
+        .arg(cluster.path("ap", "us/work"));
     run_ok(tar, HANG);
-    assert!(updates() - before < 10, "{} updates went to America", updates() - before);
+    assert!(
+        updates() - before < 10,
+        "{} updates went to America",
+        updates() - before
+    );
     fs::create_dir(cluster.path("eu", "us/work/unlisted-region")).unwrap();
     cluster.sync_all();
-    assert_eq!([home(&cluster, "/us/work/tree/3"), home(&cluster, "/us/work/unlisted-region")], ["ap", "us"]);
+    assert_eq!(
+        [
+            home(&cluster, "/us/work/tree/3"),
+            home(&cluster, "/us/work/unlisted-region")
+        ],
+        ["ap", "us"]
+    );
     assert_eq!(fs::read(cluster.path("us", "us/work/tree/3/10")).unwrap(), b"10");
 
     cluster.globalfs_ok(&["place", "auto", "/us/work", "--off"]);
@@ -80,7 +107,10 @@ fn a_new_mount_does_not_go_back_to_the_topology_of_a_replica_that_trails() {
 fn units_get_the_copies_of_their_rules_group_and_inherit_while_theirs_is_down() {
     let cluster = Cluster::up(Options::default().separate());
     cluster.globalfs_ok(&["data", "set", "/us", "--regions", "eu"]);
-    assert_eq!(json(&cluster, "place auto /us/work --create --depth 2")["kept_regions"], json!(["eu"]));
+    assert_eq!(
+        json(&cluster, "place auto /us/work --create --depth 2")["kept_regions"],
+        json!(["eu"])
+    );
     cluster.sync_all();
     let unit = first_unit(&cluster, "ap", "/us/work/team");
     let file = format!("{unit}/file");
@@ -101,10 +131,15 @@ fn units_get_the_copies_of_their_rules_group_and_inherit_while_theirs_is_down() 
     });
     assert_eq!(copies(), json!([["us", "eu", "ap"]]));
     // A unit does not stand for its whole group.
-    assert_eq!(json(&cluster, &format!("data set {unit} --regions eu"))["groups"], json!([]));
+    assert_eq!(
+        json(&cluster, &format!("data set {unit} --regions eu"))["groups"],
+        json!([])
+    );
 
     cluster.terminate(&Part::Node("ap-1".into()));
-    eventually("a directory beside a dead group", || fs::create_dir(cluster.path("ap", "us/work/team/meanwhile")).ok());
+    eventually("a directory beside a dead group", || {
+        fs::create_dir(cluster.path("ap", "us/work/team/meanwhile")).ok()
+    });
     cluster.start_node("ap-1");
     cluster.sync_all();
     assert_eq!(home(&cluster, "/us/work/team/meanwhile"), "us");
@@ -129,7 +164,11 @@ fn bad_rules_are_refused_and_that_of_a_removed_directory_is_dropped() {
     cluster.sync_all();
     let paths = || {
         Vec::from_iter(
-            json(&cluster, "place list")["rules"].as_array().unwrap().iter().map(|rule| rule["path"].clone()),
+            json(&cluster, "place list")["rules"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|rule| rule["path"].clone()),
         )
     };
     assert_eq!(paths(), [Value::Null]);

@@ -20,7 +20,9 @@ fn home(cluster: &Cluster, path: &str) -> String {
     let listed = json(cluster, "place list --depth 4");
     let above = listed["placements"].as_array().unwrap().iter();
     let above = above.filter(|placed| Path::new(path).starts_with(placed["path"].as_str().unwrap()));
-    let nearest = above.max_by_key(|placed| placed["path"].as_str().unwrap().len()).unwrap();
+    let nearest = above
+        .max_by_key(|placed| placed["path"].as_str().unwrap().len())
+        .unwrap();
     nearest["group"].as_str().unwrap().to_owned()
 }
 

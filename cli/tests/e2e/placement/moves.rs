@@ -15,11 +15,22 @@ use crate::common::tree::{full_summary, summary};
 
 /// A group's object in `status --json`.
 fn group(cluster: &Cluster, name: &str) -> Value {
-    cluster.status()["groups"].as_array().unwrap().iter().find(|group| group["name"] == name).unwrap().clone()
+    cluster.status()["groups"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|group| group["name"] == name)
+        .unwrap()
+        .clone()
 }
 
 fn start(cluster: &Cluster, command: &str) -> Child {
-    cluster.command(&Vec::from_iter(command.split(' '))).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+    cluster
+        .command(&Vec::from_iter(command.split(' ')))
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap()
 }
 
 /// Makes a tree with three levels, some blobs, and links of both kinds. Returns the number of its inodes.
@@ -28,8 +39,11 @@ fn fill(cluster: &Cluster, top: &str, files: usize) -> usize {
     for number in 0..files {
         let directory = top.join(format!("{}/{}", number % 2, number % 6));
         fs::create_dir_all(&directory).unwrap();
-        fs::write(directory.join(number.to_string()), random.bytes(if number % 100 == 0 { 100_000 } else { 1000 }))
-            .unwrap();
+        fs::write(
+            directory.join(number.to_string()),
+            random.bytes(if number % 100 == 0 { 100_000 } else { 1000 }),
+        )
+        .unwrap();
     }
     fs::hard_link(top.join("0/0/0"), top.join("1/1/link")).unwrap();
     symlink("0/0/0", top.join("symlink")).unwrap();
@@ -46,10 +60,17 @@ fn a_tree_moves_in_batches_with_its_hard_links_and_its_full_quota() {
         inodes += 1;
     }
     let before = full_summary(&cluster.path("us", "us/team"));
-    assert_eq!(json(&cluster, "place set /us/team --group ap --dry-run")["takes"]["inodes"], inodes);
+    assert_eq!(
+        json(&cluster, "place set /us/team --group ap --dry-run")["takes"]["inodes"],
+        inodes
+    );
     let (earlier, moved) = (updates(&cluster), json(&cluster, "place set /us/team --group ap"));
     assert_eq!((&moved["moved"], &moved["kept"]), (&json!(inodes), &json!(0)));
-    assert!(updates(&cluster) - earlier < 100, "{} updates", updates(&cluster) - earlier);
+    assert!(
+        updates(&cluster) - earlier < 100,
+        "{} updates",
+        updates(&cluster) - earlier
+    );
     cluster.sync_all();
     assert!(full_summary(&cluster.path("eu", "us/team")) == before);
     assert!(create(&cluster.path("ap", "us/team/beyond"), b"").is_err());
@@ -70,7 +91,10 @@ fn files_with_names_in_other_groups_do_not_keep_theirs_from_being_deleted() {
     cluster.globalfs_ok(&["group", "delete", "ap"]);
     cluster.sync_all();
     fs::write(&us, "changed").unwrap();
-    assert_eq!((fs::read(&own).unwrap(), fs::metadata(&eu).unwrap().nlink()), (b"changed".to_vec(), 3));
+    assert_eq!(
+        (fs::read(&own).unwrap(), fs::metadata(&eu).unwrap().nlink()),
+        (b"changed".to_vec(), 3)
+    );
     cluster.globalfs_ok(&["fsck", "--online"]);
 }
 
@@ -95,7 +119,11 @@ fn a_move_is_repeated_after_kills_and_cuts_at_any_moment() {
         cluster.release_supervisor();
         let repeated = json(&cluster, &command);
         println!("round {round}: {} of {inodes} inodes were left", repeated["moved"]);
-        assert_eq!(json(&cluster, &format!("{command} --dry-run"))["takes"]["inodes"], 0, "{repeated}");
+        assert_eq!(
+            json(&cluster, &format!("{command} --dry-run"))["takes"]["inodes"],
+            0,
+            "{repeated}"
+        );
     }
     cluster.sync_all();
     assert!(summary(&cluster.path("eu", "us/tree")) == before);
@@ -109,7 +137,9 @@ fn a_group_moves_under_a_writer_and_leaves_a_learner() {
     let before = voters();
     assert_eq!(json(&cluster, "group move us --to ap --dry-run")["from"], before);
     refusal(&cluster, "group move us --to mars", "mars");
-    let warned = cluster.globalfs(&["group", "move", "global", "--to", "ap", "--dry-run"]).stderr;
+    let warned = cluster
+        .globalfs(&["group", "move", "global", "--to", "ap", "--dry-run"])
+        .stderr;
     assert!(String::from_utf8_lossy(&warned).contains("will be down with ap"));
     assert_eq!(voters(), before);
     fs::create_dir(cluster.path("eu", "us/files")).unwrap();
@@ -128,10 +158,24 @@ fn a_group_moves_under_a_writer_and_leaves_a_learner() {
         assert!(moving.wait().unwrap().success());
         let is_there = |name: &Value| name.as_str().is_some_and(|name| name.starts_with(region));
         let now = voters();
-        assert!(now.as_array().unwrap().len() == pick(1, 3) && now.as_array().unwrap().iter().all(is_there), "{now}");
-        eventually("a primary there", || is_there(&group(&cluster, "us")["primary"]).then_some(()));
-        assert_eq!(json(&cluster, "group list us").to_string().matches(r#""role":"learner""#).count(), 2);
+        assert!(
+            now.as_array().unwrap().len() == pick(1, 3) && now.as_array().unwrap().iter().all(is_there),
+            "{now}"
+        );
+        eventually("a primary there", || {
+            is_there(&group(&cluster, "us")["primary"]).then_some(())
+        });
+        assert_eq!(
+            json(&cluster, "group list us")
+                .to_string()
+                .matches(r#""role":"learner""#)
+                .count(),
+            2
+        );
     }
-    assert_eq!(names(&cluster.seen("ap", &cluster.path("eu", "us/files"))).len(), written);
+    assert_eq!(
+        names(&cluster.seen("ap", &cluster.path("eu", "us/files"))).len(),
+        written
+    );
     cluster.check_digests();
 }

@@ -34,8 +34,16 @@ impl Writer {
         self.step += 1;
         let file = self.step % FILES;
         let name = directory.join(file.to_string());
-        let path = if file.is_multiple_of(2) { name.clone() } else { directory.join("new") };
-        let mut open = File::options().write(true).create(true).truncate(path != name).open(&path)?;
+        let path = if file.is_multiple_of(2) {
+            name.clone()
+        } else {
+            directory.join("new")
+        };
+        let mut open = File::options()
+            .write(true)
+            .create(true)
+            .truncate(path != name)
+            .open(&path)?;
         open.write_all(&self.step.to_le_bytes().repeat(Self::words(file)))?;
         open.sync_all()?;
         if path != name {
@@ -47,15 +55,19 @@ impl Writer {
 
     /// A mount may trail, but it may never fail to read.
     fn is_shown(&self, directory: &Path) -> bool {
-        self.acknowledged.iter().enumerate().filter(|(_, step)| **step > 0).all(|(file, step)| {
-            let bytes = match fs::read(directory.join(file.to_string())) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return false,
-                read => read.unwrap(),
-            };
-            let (words, _) = bytes.as_chunks::<8>();
-            let is_current = |word: &[u8; 8]| (*step..=self.step).contains(&usize::from_le_bytes(*word));
-            words.len() == Self::words(file) && words.iter().all(is_current)
-        })
+        self.acknowledged
+            .iter()
+            .enumerate()
+            .filter(|(_, step)| **step > 0)
+            .all(|(file, step)| {
+                let bytes = match fs::read(directory.join(file.to_string())) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => return false,
+                    read => read.unwrap(),
+                };
+                let (words, _) = bytes.as_chunks::<8>();
+                let is_current = |word: &[u8; 8]| (*step..=self.step).contains(&usize::from_le_bytes(*word));
+                words.len() == Self::words(file) && words.iter().all(is_current)
+            })
     }
 }
 
@@ -72,7 +84,9 @@ fn without_bucket(cluster: &Cluster, region: &str, check: impl FnOnce()) {
 #[test]
 fn regions_die_with_their_buckets_amid_overwrites_and_renames_and_nothing_is_lost() {
     let cluster = Cluster::up(Options::wan("geo3").separate());
-    REGIONS.iter().for_each(|region| fs::create_dir_all(cluster.path("us", format!("orders/{region}"))).unwrap());
+    REGIONS
+        .iter()
+        .for_each(|region| fs::create_dir_all(cluster.path("us", format!("orders/{region}"))).unwrap());
     cluster.sync_all();
     json(&cluster, SURVIVE);
     let (mut writers, mut random) = (<[Writer; 3]>::default(), Random::fresh());
@@ -99,10 +113,15 @@ fn regions_die_with_their_buckets_amid_overwrites_and_renames_and_nothing_is_los
         };
         std::thread::scope(|scope| {
             let running = Vec::from_iter(
-                writers.iter_mut().zip(REGIONS).map(|(writer, region)| scope.spawn(move || write(writer, region))),
+                writers
+                    .iter_mut()
+                    .zip(REGIONS)
+                    .map(|(writer, region)| scope.spawn(move || write(writer, region))),
             );
             std::thread::sleep(Duration::from_millis(1500 + random.below(1500)));
-            eventually("a step of every writer", || (working.load(Ordering::Relaxed) == REGIONS.len()).then_some(()));
+            eventually("a step of every writer", || {
+                (working.load(Ordering::Relaxed) == REGIONS.len()).then_some(())
+            });
             cluster.kill_region(dead);
             is_dead.store(true, Ordering::Relaxed);
             without_bucket(&cluster, dead, || {
@@ -113,13 +132,22 @@ fn regions_die_with_their_buckets_amid_overwrites_and_renames_and_nothing_is_los
         without_bucket(&cluster, dead, || {
             for (writer, region) in writers.iter().zip(REGIONS) {
                 // Nothing of another region's last writes is in this mount's cache.
-                let reader = REGIONS.into_iter().find(|reader| ![dead, region].contains(reader)).unwrap();
-                eventually("what was acknowledged", || writer.is_shown(&directory(reader, region)).then_some(()));
+                let reader = REGIONS
+                    .into_iter()
+                    .find(|reader| ![dead, region].contains(reader))
+                    .unwrap();
+                eventually("what was acknowledged", || {
+                    writer.is_shown(&directory(reader, region)).then_some(())
+                });
             }
         });
         cluster.restart_region(dead);
     }
-    assert!(writers.iter().all(|writer| writer.acknowledged.iter().filter(|step| **step > 0).count() > 4));
+    assert!(
+        writers
+            .iter()
+            .all(|writer| writer.acknowledged.iter().filter(|step| **step > 0).count() > 4)
+    );
     cluster.globalfs_ok(&["fsck", "--online"]);
 }
 
@@ -141,21 +169,33 @@ fn what_a_tree_had_and_what_is_restored_into_it_outlives_its_first_region() {
     cluster.sync_all();
     cluster.globalfs_ok(&["snapshot", "create", "/", "before"]);
     let planned = json(&cluster, &format!("{SURVIVE} --dry-run"));
-    assert_eq!((&planned["voters"], &planned["takes"]["kept"]), (&json!(["us-1", "eu-1", "ap-1"]), &json!(1)));
+    assert_eq!(
+        (&planned["voters"], &planned["takes"]["kept"]),
+        (&json!(["us-1", "eu-1", "ap-1"]), &json!(1))
+    );
     assert_eq!(home(&cluster, "/orders"), "us");
     refusal(&cluster, SURVIVE, "/orders/link");
     fs::remove_file(&outside).unwrap();
     cluster.sync_all();
     assert_eq!(json(&cluster, SURVIVE)["moved"], 1);
-    assert_eq!(json(&cluster, "subvolume list /")["subvolumes"][0]["bytes_limit"], 1 << 20);
+    assert_eq!(
+        json(&cluster, "subvolume list /")["subvolumes"][0]["bytes_limit"],
+        1 << 20
+    );
 
     cluster.sync_all();
     let (before, files) = (updates(&cluster), 20);
     (0..files).for_each(|number| fs::write(orders.join(number.to_string()), [1; 1000]).unwrap());
-    assert!(updates(&cluster) - before < 2 * files, "a new file is created with its content");
+    assert!(
+        updates(&cluster) - before < 2 * files,
+        "a new file is created with its content"
+    );
     fs::write(&outside, random.bytes(200_000)).unwrap();
     refused(fs::rename(&outside, orders.join("renamed")), Errno::XDEV);
-    refused(fs::hard_link(orders.join("link"), cluster.path("us", "us/link")), Errno::XDEV);
+    refused(
+        fs::hard_link(orders.join("link"), cluster.path("us", "us/link")),
+        Errno::XDEV,
+    );
     fs::rename(orders.join("link"), orders.join("old/link")).unwrap();
     cluster.sync_all();
     cluster.globalfs_ok(&["restore", "/orders/old", "--from", "before", "--replace", "--yes"]);
@@ -168,8 +208,16 @@ fn what_a_tree_had_and_what_is_restored_into_it_outlives_its_first_region() {
         fs::write(cluster.path("ap", "orders/old/large"), random.bytes(200_000)).unwrap();
         // No part of the quota has stayed with the dead group.
         let mut limited = File::create(cluster.path("ap", "orders/limited/file")).unwrap();
-        limited.write_all(&random.bytes(900_000)).and_then(|()| limited.sync_all()).unwrap();
-        assert!(cluster.status().to_string().contains("too few voters of group us-eu-ap"));
+        limited
+            .write_all(&random.bytes(900_000))
+            .and_then(|()| limited.sync_all())
+            .unwrap();
+        assert!(
+            cluster
+                .status()
+                .to_string()
+                .contains("too few voters of group us-eu-ap")
+        );
     });
 }
 

@@ -27,14 +27,27 @@ struct AioRequest {
 fn write_asynchronously(file: &File, bytes: &[u8]) -> i64 {
     const IOCB_CMD_PWRITE: u16 = 1;
     let (descriptor, buffer, len) = (file.as_raw_fd() as u32, bytes.as_ptr() as u64, bytes.len() as u64);
-    let request = AioRequest { opcode: IOCB_CMD_PWRITE, descriptor, buffer, len, ..AioRequest::default() };
+    let request = AioRequest {
+        opcode: IOCB_CMD_PWRITE,
+        descriptor,
+        buffer,
+        len,
+        ..AioRequest::default()
+    };
     let (requests, mut context, mut event) = ([&raw const request], 0_u64, [0_i64; 4]);
     // SAFETY: the request, its buffer and the event outlive the context, whose destruction waits for the write.
     unsafe {
         assert_eq!(libc::syscall(libc::SYS_io_setup, 1_u64, &raw mut context), 0);
         let submitted = libc::syscall(libc::SYS_io_submit, context, 1_i64, requests.as_ptr());
         if submitted == 1 {
-            libc::syscall(libc::SYS_io_getevents, context, 1_i64, 1_i64, event.as_mut_ptr(), 0_usize);
+            libc::syscall(
+                libc::SYS_io_getevents,
+                context,
+                1_i64,
+                1_i64,
+                event.as_mut_ptr(),
+                0_usize,
+            );
         }
         libc::syscall(libc::SYS_io_destroy, context);
         assert_eq!(submitted, 1);
@@ -48,7 +61,12 @@ fn asynchronous_appends_are_stored_in_order() {
     let content = Random::new(7).bytes(8 * MIB as usize);
     for (round, flags) in [libc::O_DIRECT, 0, libc::O_DIRECT].into_iter().enumerate() {
         let path = cluster.path("us", format!("us/appended-{round}"));
-        let file = File::options().append(true).create_new(true).custom_flags(flags).open(&path).unwrap();
+        let file = File::options()
+            .append(true)
+            .create_new(true)
+            .custom_flags(flags)
+            .open(&path)
+            .unwrap();
         assert_eq!(write_asynchronously(&file, &content), content.len() as i64);
         drop(file);
         same_bytes(&format!("round {round}"), &fs::read(&path).unwrap(), &content);
@@ -59,7 +77,9 @@ fn asynchronous_appends_are_stored_in_order() {
 fn listing_ends_although_each_entry_is_renamed() {
     const FILES: usize = 1100;
     let cluster = Cluster::up(Options::default());
-    let journaled = cluster.second_mount("us", &["-o", "durability=fsync"]).join("us/renamed");
+    let journaled = cluster
+        .second_mount("us", &["-o", "durability=fsync"])
+        .join("us/renamed");
     let plain = cluster.path("us", "us/renamed");
     fs::create_dir(&journaled).unwrap();
     for number in 0..FILES {
@@ -84,7 +104,9 @@ fn listing_ends_although_each_entry_is_renamed() {
     // Files whose creation is deferred count as present when the listing begins.
     let drafts = cluster.path("us", "us/drafts");
     fs::create_dir(&drafts).unwrap();
-    let _open: Vec<_> = (0..40).map(|number| File::create(drafts.join(number.to_string())).unwrap()).collect();
+    let _open: Vec<_> = (0..40)
+        .map(|number| File::create(drafts.join(number.to_string())).unwrap())
+        .collect();
     let rename = |entry: std::io::Result<fs::DirEntry>| {
         let path = entry.unwrap().path();
         fs::rename(&path, format!("{}+", path.display())).unwrap();
@@ -95,7 +117,13 @@ fn listing_ends_although_each_entry_is_renamed() {
 /// `F_OFD_SETLK` or `F_OFD_GETLK` for a write lock on ten bytes. Returns the kind that the kernel leaves in the request.
 #[allow(unsafe_code)]
 fn lock_range(file: &File, command: i32) -> std::io::Result<i32> {
-    let mut lock = libc::flock { l_type: libc::F_WRLCK as i16, l_whence: 0, l_start: 10, l_len: 10, l_pid: 0 };
+    let mut lock = libc::flock {
+        l_type: libc::F_WRLCK as i16,
+        l_whence: 0,
+        l_start: 10,
+        l_len: 10,
+        l_pid: 0,
+    };
     // SAFETY: the lock lives until the call returns.
     match unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) } {
         0 => Ok(lock.l_type.into()),
@@ -122,10 +150,15 @@ fn locks_of_an_open_file_end_with_its_last_close() {
     for round in 0..30 {
         eventually("a round in which the locks end with their files", || {
             let started = Instant::now();
-            let Err(problem) = lock_and_close() else { return Some(()) };
+            let Err(problem) = lock_and_close() else {
+                return Some(());
+            };
 
             // close(2) does not wait for the kernel's release, and the mount expects that only for so long.
-            assert!(started.elapsed() >= Duration::from_millis(250), "round {round}: {problem}");
+            assert!(
+                started.elapsed() >= Duration::from_millis(250),
+                "round {round}: {problem}"
+            );
             eprintln!("round {round}, after {:?}: {problem}", started.elapsed());
             eventually("the late release", || is_free().then_some(()));
             None
@@ -135,7 +168,11 @@ fn locks_of_an_open_file_end_with_its_last_close() {
     let holder = open();
     lock_range(&holder, libc::F_OFD_SETLK).unwrap();
     drop(holder.try_clone().unwrap());
-    assert_eq!(lock_range(&observer, libc::F_OFD_GETLK).unwrap(), libc::F_WRLCK, "a descriptor is left");
+    assert_eq!(
+        lock_range(&observer, libc::F_OFD_GETLK).unwrap(),
+        libc::F_WRLCK,
+        "a descriptor is left"
+    );
     refused(lock_range(&observer, libc::F_OFD_SETLK), Errno::AGAIN);
 }
 
@@ -175,13 +212,23 @@ fn access_list_from_outside_the_group_clears_the_set_group_id_bit() {
     ];
     for (number, (caller, name, list, before, after)) in cases.into_iter().enumerate() {
         let path = cluster.path("us", format!("us/case-{number}"));
-        if before & libc::S_IFDIR != 0 { fs::create_dir(&path) } else { create(&path, b"") }.unwrap();
+        if before & libc::S_IFDIR != 0 {
+            fs::create_dir(&path)
+        } else {
+            create(&path, b"")
+        }
+        .unwrap();
         chown(&path, Some(OWNER), Some(GROUP)).unwrap();
         fs::set_permissions(&path, Permissions::from_mode(before)).unwrap();
-        as_caller(caller, || rustix::fs::setxattr(&path, name, list, XattrFlags::empty()).unwrap());
+        as_caller(caller, || {
+            rustix::fs::setxattr(&path, name, list, XattrFlags::empty()).unwrap()
+        });
         for path in [cluster.seen("eu", &path), path] {
             let mode = fs::metadata(path).unwrap().mode() & 0o7777;
-            assert!(mode == after, "{name} on {before:o} by {caller:?}: {mode:o} instead of {after:o}");
+            assert!(
+                mode == after,
+                "{name} on {before:o} by {caller:?}: {mode:o} instead of {after:o}"
+            );
         }
     }
 }

@@ -50,15 +50,27 @@ impl Place<'_> {
 
 /// The same checks inside the acting mount's own group, in another region's group, and in the group of the root.
 fn places<'a>(cluster: &'a Cluster, test: &str) -> Vec<Place<'a>> {
-    let of = [("us", "eu", "us"), ("us", "ap", "eu"), ("eu", "us", ""), ("ap", "ap", "ap")];
+    let of = [
+        ("us", "eu", "us"),
+        ("us", "ap", "eu"),
+        ("eu", "us", ""),
+        ("ap", "ap", "ap"),
+    ];
     let places = of.map(|(here, there, parent)| {
-        let directory = format!("{parent}/{test}-{here}-{there}").trim_start_matches('/').to_owned();
+        let directory = format!("{parent}/{test}-{here}-{there}")
+            .trim_start_matches('/')
+            .to_owned();
         let what = format!("/{directory} from {here}, seen by {there}");
         eprintln!("{what}");
         let here = cluster.path(here, &directory);
         fs::create_dir(&here).unwrap();
         fs::set_permissions(&here, Permissions::from_mode(0o777)).unwrap();
-        Place { what, here, there, cluster }
+        Place {
+            what,
+            here,
+            there,
+            cluster,
+        }
     });
     places.into()
 }
@@ -77,7 +89,11 @@ fn homes(cluster: &Cluster, region: &str, test: &str) -> Vec<PathBuf> {
 fn same_bytes(what: &str, found: &[u8], expected: &[u8]) {
     if found != expected {
         let differs = found.iter().zip(expected).position(|(a, b)| a != b);
-        panic!("{what}: {} bytes, expected {}; first difference at {differs:?}", found.len(), expected.len());
+        panic!(
+            "{what}: {} bytes, expected {}; first difference at {differs:?}",
+            found.len(),
+            expected.len()
+        );
     }
 }
 
@@ -107,16 +123,28 @@ fn content_is_read_everywhere_as_written() {
                 content.extend(line);
             }
             drop(end);
-            same_bytes(&format!("{} patched, same mount", place.what), &fs::read(&here).unwrap(), &content);
+            same_bytes(
+                &format!("{} patched, same mount", place.what),
+                &fs::read(&here).unwrap(),
+                &content,
+            );
             file.sync_all().unwrap();
-            same_bytes(&format!("{} patched", place.what), &fs::read(there()).unwrap(), &content);
+            same_bytes(
+                &format!("{} patched", place.what),
+                &fs::read(there()).unwrap(),
+                &content,
+            );
 
             // Shorter, longer (zeros), empty.
             for cut in [content.len() / 2, 10, content.len() + 5000, 0] {
                 file.set_len(cut as u64).unwrap();
                 content.resize(cut, 0);
                 assert_eq!(fs::metadata(there()).unwrap().len(), cut as u64, "{}", place.what);
-                same_bytes(&format!("{} cut to {cut}", place.what), &fs::read(there()).unwrap(), &content);
+                same_bytes(
+                    &format!("{} cut to {cut}", place.what),
+                    &fs::read(there()).unwrap(),
+                    &content,
+                );
             }
             drop(file);
             fs::write(&here, b"new content").unwrap();
@@ -133,7 +161,11 @@ fn content_is_read_everywhere_as_written() {
 fn writes_of_one_handle_are_read_by_another_before_close() {
     let cluster = Cluster::shared();
     for place in places(&cluster, "unclosed") {
-        let writer = File::options().write(true).create_new(true).open(place.here.join("f")).unwrap();
+        let writer = File::options()
+            .write(true)
+            .create_new(true)
+            .open(place.here.join("f"))
+            .unwrap();
         let reader = File::open(place.here.join("f")).unwrap();
         for round in 0..20_u64 {
             let line = format!("line {round:04}\n");
@@ -142,11 +174,21 @@ fn writes_of_one_handle_are_read_by_another_before_close() {
             let mut found = [0; 10];
             reader.read_exact_at(&mut found, round * 10).unwrap();
             assert_eq!(found, line.as_bytes(), "{}", place.what);
-            assert_eq!(fs::metadata(place.here.join("f")).unwrap().len(), (round + 1) * 10, "{}", place.what);
+            assert_eq!(
+                fs::metadata(place.here.join("f")).unwrap().len(),
+                (round + 1) * 10,
+                "{}",
+                place.what
+            );
             // Another mount reads what was made durable.
             if round % 5 == 0 {
                 writer.sync_data().unwrap();
-                assert_eq!(fs::read(place.there("f")).unwrap().len() as u64, (round + 1) * 10, "{}", place.what);
+                assert_eq!(
+                    fs::read(place.there("f")).unwrap().len() as u64,
+                    (round + 1) * 10,
+                    "{}",
+                    place.what
+                );
             }
         }
     }
@@ -157,7 +199,12 @@ fn holes_read_as_zeros_and_are_found() {
     let cluster = Cluster::shared();
     for place in places(&cluster, "holes") {
         let here = place.here.join("sparse");
-        let file = File::options().read(true).write(true).create_new(true).open(&here).unwrap();
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .open(&here)
+            .unwrap();
         let data = Random::new(2).bytes(MIB as usize);
         file.write_all_at(&data, 8 * MIB).unwrap();
         file.set_len(20 * MIB).unwrap();
@@ -166,7 +213,11 @@ fn holes_read_as_zeros_and_are_found() {
         let learnt = || drop(place.there("sparse"));
         assert_eq!(seen.metadata().unwrap().len(), 20 * MIB, "{}", place.what);
         let blocks = seen.metadata().unwrap().blocks() * 512;
-        assert!((MIB..4 * MIB).contains(&blocks), "{}: a sparse file takes {blocks} bytes", place.what);
+        assert!(
+            (MIB..4 * MIB).contains(&blocks),
+            "{}: a sparse file takes {blocks} bytes",
+            place.what
+        );
         for file in [&file, &seen] {
             assert_eq!(seek_data(file, 0).unwrap(), 8 * MIB, "{}", place.what);
             assert_eq!(seek_hole(file, 0).unwrap(), 0, "{}", place.what);
@@ -202,7 +253,10 @@ fn holes_read_as_zeros_and_are_found() {
         let mut found = vec![1; 2 * MIB as usize];
         seen.read_exact_at(&mut found, 19 * MIB).unwrap();
         assert!(found.iter().all(|byte| *byte == 0), "{}", place.what);
-        refused(rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, 0), Errno::INVAL);
+        refused(
+            rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, 0),
+            Errno::INVAL,
+        );
 
         // Small files too, which hold no blob.
         let small = place.here.join("small");
@@ -222,7 +276,11 @@ fn blobs(cluster: &Cluster) -> usize {
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder).unwrap() {
             let entry = entry.unwrap();
-            if entry.file_type().unwrap().is_dir() { folders.push(entry.path()) } else { count += 1 }
+            if entry.file_type().unwrap().is_dir() {
+                folders.push(entry.path())
+            } else {
+                count += 1
+            }
         }
     }
     count
@@ -265,7 +323,10 @@ fn copied_ranges_have_the_content_of_their_time() {
     create(&original, &random.bytes(8 * MIB as usize)).unwrap();
     for to in &homes {
         let blobs = blobs(&cluster);
-        let (reader, writer) = (File::open(&original).unwrap(), File::create_new(to.join("copy")).unwrap());
+        let (reader, writer) = (
+            File::open(&original).unwrap(),
+            File::create_new(to.join("copy")).unwrap(),
+        );
         let (mut offset, mut left) = (0, 8 * MIB as usize);
         while left > 0 {
             left -= rustix::fs::copy_file_range(&reader, Some(&mut offset), &writer, None, left).unwrap();
@@ -274,7 +335,11 @@ fn copied_ranges_have_the_content_of_their_time() {
         if !is_reference() && *to == homes[0] {
             assert_eq!(self::blobs(&cluster), blobs, "to {}", to.display());
         }
-        same_bytes("shared", &fs::read(cluster.seen("ap", &to.join("copy"))).unwrap(), &fs::read(&original).unwrap());
+        same_bytes(
+            "shared",
+            &fs::read(cluster.seen("ap", &to.join("copy"))).unwrap(),
+            &fs::read(&original).unwrap(),
+        );
     }
     // Inside one file.
     let path = homes[0].join("self");
@@ -285,7 +350,11 @@ fn copied_ranges_have_the_content_of_their_time() {
     let copied = rustix::fs::copy_file_range(&file, Some(&mut from), &file, Some(&mut to), 50_000).unwrap();
     content.copy_within(10_000..10_000 + copied, 200_000);
     file.sync_all().unwrap();
-    same_bytes("inside one file", &fs::read(cluster.seen("ap", &path)).unwrap(), &content);
+    same_bytes(
+        "inside one file",
+        &fs::read(cluster.seen("ap", &path)).unwrap(),
+        &content,
+    );
 }
 
 #[test]
@@ -294,10 +363,24 @@ fn links_and_kinds_are_the_same_everywhere() {
     for place in places(&cluster, "kinds") {
         let here = &place.here;
         let long = "t/".repeat(2000);
-        for (name, target) in [("relative", "a/../b"), ("long", long.as_str()), ("dangling", "/nowhere/at all")] {
+        for (name, target) in [
+            ("relative", "a/../b"),
+            ("long", long.as_str()),
+            ("dangling", "/nowhere/at all"),
+        ] {
             symlink(target, here.join(name)).unwrap();
-            assert_eq!(fs::read_link(place.there(name)).unwrap(), Path::new(target), "{}", place.what);
-            assert_eq!(fs::symlink_metadata(place.there(name)).unwrap().len(), target.len() as u64, "{}", place.what);
+            assert_eq!(
+                fs::read_link(place.there(name)).unwrap(),
+                Path::new(target),
+                "{}",
+                place.what
+            );
+            assert_eq!(
+                fs::symlink_metadata(place.there(name)).unwrap().len(),
+                target.len() as u64,
+                "{}",
+                place.what
+            );
         }
         make_node(&here.join("fifo"), FileType::Fifo, 0).unwrap();
         make_node(&here.join("socket"), FileType::Socket, 0).unwrap();
@@ -305,7 +388,11 @@ fn links_and_kinds_are_the_same_everywhere() {
         make_node(&here.join("block"), FileType::BlockDevice, rustix::fs::makedev(7, 200)).unwrap();
         let there = place.there("");
         let kind = |name: &str| fs::symlink_metadata(there.join(name)).unwrap();
-        assert!(kind("fifo").file_type().is_fifo() && kind("socket").file_type().is_socket(), "{}", place.what);
+        assert!(
+            kind("fifo").file_type().is_fifo() && kind("socket").file_type().is_socket(),
+            "{}",
+            place.what
+        );
         assert!(
             kind("char").file_type().is_char_device() && kind("block").file_type().is_block_device(),
             "{}",
@@ -315,11 +402,21 @@ fn links_and_kinds_are_the_same_everywhere() {
         assert_eq!(kind("block").rdev(), rustix::fs::makedev(7, 200), "{}", place.what);
         let listed: Vec<_> = fs::read_dir(there).unwrap().map(|entry| entry.unwrap()).collect();
         let fifo = listed.iter().find(|entry| entry.file_name() == "fifo").unwrap();
-        assert!(fifo.file_type().unwrap().is_fifo(), "{}: kind in the listing", place.what);
+        assert!(
+            fifo.file_type().unwrap().is_fifo(),
+            "{}: kind in the listing",
+            place.what
+        );
         // A pipe joins processes of one machine.
         let pipe = here.join("fifo");
-        let writer =
-            thread::spawn(move || File::options().write(true).open(pipe).unwrap().write_all(b"through").unwrap());
+        let writer = thread::spawn(move || {
+            File::options()
+                .write(true)
+                .open(pipe)
+                .unwrap()
+                .write_all(b"through")
+                .unwrap()
+        });
         assert_eq!(text(&here.join("fifo")), "through", "{}", place.what);
         writer.join().unwrap();
     }
@@ -340,7 +437,12 @@ fn hard_links_are_counted_and_share_one_file_across_groups() {
         let inode = fs::metadata(&links[0]).unwrap().ino();
         for link in &links {
             let seen = fs::metadata(cluster.seen("ap", link)).unwrap();
-            assert_eq!((seen.ino(), seen.nlink()), (inode, links.len() as u64), "{}", link.display());
+            assert_eq!(
+                (seen.ino(), seen.nlink()),
+                (inode, links.len() as u64),
+                "{}",
+                link.display()
+            );
         }
         fs::write(links.last().unwrap(), b"changed").unwrap();
         assert_eq!(text(&cluster.seen("eu", &links[0])), "changed");
@@ -357,7 +459,10 @@ fn hard_links_are_counted_and_share_one_file_across_groups() {
         while let Some(link) = links.pop() {
             fs::remove_file(&link).unwrap();
             for left in &links {
-                assert_eq!(fs::metadata(cluster.seen("ap", left)).unwrap().nlink(), links.len() as u64);
+                assert_eq!(
+                    fs::metadata(cluster.seen("ap", left)).unwrap().nlink(),
+                    links.len() as u64
+                );
             }
         }
     }
@@ -387,8 +492,14 @@ fn rename_replaces_refuses_and_exchanges() {
             create(&b, b"replaced").unwrap();
             rename_with(&a, &b, RenameFlags::WHITEOUT).unwrap();
             let whiteout = fs::symlink_metadata(there(&a)).unwrap();
-            assert!(whiteout.file_type().is_char_device() && whiteout.rdev() == 0, "{whiteout:?}");
-            assert_eq!((text(&there(&b)), names(&there(from)).contains(&"a".into())), ("B".into(), true));
+            assert!(
+                whiteout.file_type().is_char_device() && whiteout.rdev() == 0,
+                "{whiteout:?}"
+            );
+            assert_eq!(
+                (text(&there(&b)), names(&there(from)).contains(&"a".into())),
+                ("B".into(), true)
+            );
             fs::rename(&b, &a).unwrap();
 
             // Directories: over an empty one, not over a full one, exchanged with a file.
@@ -406,9 +517,15 @@ fn rename_replaces_refuses_and_exchanges() {
             refused(fs::rename(&target, &a), Errno::NOTDIR);
             refused(fs::rename(&target, target.join("inside")), Errno::INVAL);
             rename_with(&tree, &target, RenameFlags::EXCHANGE).unwrap();
-            assert_eq!((names(&there(&tree)), names(&there(&target))), (vec!["leaf".into()], vec!["other".into()]));
+            assert_eq!(
+                (names(&there(&tree)), names(&there(&target))),
+                (vec!["leaf".into()], vec!["other".into()])
+            );
             rename_with(&a, &target, RenameFlags::EXCHANGE).unwrap();
-            assert_eq!((names(&there(&a)), text(&there(&target))), (vec!["other".into()], "B".into()));
+            assert_eq!(
+                (names(&there(&a)), text(&there(&target))),
+                (vec!["other".into()], "B".into())
+            );
             assert_eq!(fs::metadata(there(from)).unwrap().nlink(), 4, "{}", from.display());
             fs::remove_dir_all(&a).unwrap();
             fs::remove_dir_all(&tree).unwrap();
@@ -467,7 +584,12 @@ fn open_files_outlive_their_names() {
             fs::rename(remover.join("new"), remover.join(&old)).unwrap();
             let mut found = String::new();
             opened.read_to_string(&mut found).unwrap();
-            assert_eq!((found.as_str(), text(&place.back(&old)).as_str()), ("old", "new"), "{}", place.what);
+            assert_eq!(
+                (found.as_str(), text(&place.back(&old)).as_str()),
+                ("old", "new"),
+                "{}",
+                place.what
+            );
             // An open directory that is removed is empty, and takes no new names.
             fs::create_dir(place.here.join("d")).unwrap();
             let directory = File::open(place.here.join("d")).unwrap();
@@ -538,8 +660,12 @@ fn exclusive_creation_has_one_winner() {
         });
         cluster.sync_all();
         for round in 0..rounds {
-            let winners: Vec<_> =
-                REGIONS.iter().zip(&results).filter(|(_, won)| won[round]).map(|(region, _)| region).collect();
+            let winners: Vec<_> = REGIONS
+                .iter()
+                .zip(&results)
+                .filter(|(_, won)| won[round])
+                .map(|(region, _)| region)
+                .collect();
             assert_eq!(winners.len(), 1, "/{directory} round {round}: {winners:?} won");
             if round % 4 == 0 {
                 let content = text(&cluster.path("ap", &directory).join(format!("round-{round}")));
@@ -564,7 +690,9 @@ fn synchronous_writes_survive_the_death_of_their_mount() {
     for (name, kind) in kinds {
         for (sync, flag) in [("sync", libc::O_SYNC), ("dsync", libc::O_DSYNC)] {
             let name = format!("us/{name}-{sync}");
-            let mut file = kind(OpenOptions::new().custom_flags(flag)).open(cluster.path("us", &name)).unwrap();
+            let mut file = kind(OpenOptions::new().custom_flags(flag))
+                .open(cluster.path("us", &name))
+                .unwrap();
             file.write_all(b"short").unwrap();
             file.write_all(&vec![b'x'; 100_000]).unwrap();
             files.push((name, file));
@@ -606,12 +734,28 @@ fn appends_of_all_mounts_interleave_whole() {
         cluster.sync_all();
         for region in REGIONS {
             let content = text(&cluster.path(region, &file));
-            let torn: Vec<_> = content.lines().enumerate().filter(|(_, line)| line.len() != len - 1).collect();
-            assert!(torn.is_empty(), "{file} from {region}: {} torn lines: {}", torn.len(), summary(&torn));
+            let torn: Vec<_> = content
+                .lines()
+                .enumerate()
+                .filter(|(_, line)| line.len() != len - 1)
+                .collect();
+            assert!(
+                torn.is_empty(),
+                "{file} from {region}: {} torn lines: {}",
+                torn.len(),
+                summary(&torn)
+            );
             assert_eq!(content.lines().count(), 6 * LINES, "{file} from {region}");
-            for writer in REGIONS.iter().flat_map(|region| [format!("{region}-0-"), format!("{region}-1-")]) {
+            for writer in REGIONS
+                .iter()
+                .flat_map(|region| [format!("{region}-0-"), format!("{region}-1-")])
+            {
                 let own: Vec<_> = content.lines().filter_map(|line| line.strip_prefix(&writer)).collect();
-                assert!(own.is_sorted() && own.len() == LINES, "{file} from {region}: {writer}: {} lines", own.len());
+                assert!(
+                    own.is_sorted() && own.len() == LINES,
+                    "{file} from {region}: {writer}: {} lines",
+                    own.len()
+                );
             }
         }
     }
@@ -619,8 +763,17 @@ fn appends_of_all_mounts_interleave_whole() {
 
 /// Number, length, start and end of the first few lines, for a message.
 fn summary(lines: &[(usize, &str)]) -> String {
-    let part = |line: &str| format!("{:?}…{:?}", &line[..line.len().min(20)], &line[line.len().saturating_sub(8)..]);
-    let all = lines.iter().take(8).map(|(at, line)| format!("{at}: {} bytes {}", line.len(), part(line)));
+    let part = |line: &str| {
+        format!(
+            "{:?}…{:?}",
+            &line[..line.len().min(20)],
+            &line[line.len().saturating_sub(8)..]
+        )
+    };
+    let all = lines
+        .iter()
+        .take(8)
+        .map(|(at, line)| format!("{at}: {} bytes {}", line.len(), part(line)));
     all.collect::<Vec<_>>().join(", ")
 }
 
@@ -666,8 +819,16 @@ fn listing_is_stable_while_others_add_and_remove() {
             for round in 0..scaled(30) {
                 for region in REGIONS {
                     let found = names(&cluster.path(region, &directory));
-                    let stable: Vec<_> = found.iter().filter(|name| name.starts_with("stable")).cloned().collect();
-                    assert!(stable == expected, "round {round} from {region}: {} stable names", stable.len());
+                    let stable: Vec<_> = found
+                        .iter()
+                        .filter(|name| name.starts_with("stable"))
+                        .cloned()
+                        .collect();
+                    assert!(
+                        stable == expected,
+                        "round {round} from {region}: {} stable names",
+                        stable.len()
+                    );
                     assert!(
                         !found.windows(2).any(|pair| pair[0] == pair[1]),
                         "round {round} from {region}: a name twice"
@@ -682,18 +843,32 @@ fn listing_is_stable_while_others_add_and_remove() {
         for at in [0, 1, 57, 200, STABLE - 1] {
             let rest: Vec<_> = listed(&here, offsets[at].1).into_iter().map(|(name, _)| name).collect();
             let expected: Vec<_> = offsets[at + 1..].iter().map(|(name, _)| name.clone()).collect();
-            assert!(rest == expected, "/{home} after {at}: {} names instead of {}", rest.len(), expected.len());
+            assert!(
+                rest == expected,
+                "/{home} after {at}: {} names instead of {}",
+                rest.len(),
+                expected.len()
+            );
         }
         let gone = offsets[..100].iter().filter(|(name, _)| name.starts_with("passing"));
         for (name, _) in gone.clone() {
             fs::remove_file(here.join(name)).unwrap();
         }
         let rest = listed(&here, offsets[120].1);
-        assert!(rest.iter().map(|(name, _)| name).eq(offsets[121..].iter().map(|(name, _)| name)), "/{home}");
+        assert!(
+            rest.iter()
+                .map(|(name, _)| name)
+                .eq(offsets[121..].iter().map(|(name, _)| name)),
+            "/{home}"
+        );
 
         // A listing that pauses goes on where it was, whatever happened in between.
         let mut entries = fs::read_dir(&here).unwrap();
-        let mut found: Vec<_> = entries.by_ref().take(50).map(|entry| entry.unwrap().file_name()).collect();
+        let mut found: Vec<_> = entries
+            .by_ref()
+            .take(50)
+            .map(|entry| entry.unwrap().file_name())
+            .collect();
         for n in 0..STABLE {
             if n % 2 == 0 {
                 fs::remove_file(cluster.path("eu", &directory).join(format!("stable-{n:04}"))).unwrap();
@@ -704,7 +879,10 @@ fn listing_is_stable_while_others_add_and_remove() {
         found.sort();
         assert!(!found.windows(2).any(|pair| pair[0] == pair[1]), "a name twice");
         for name in expected.iter().skip(1).step_by(2) {
-            assert!(found.iter().any(|found| found == name.as_str()), "{name} was not listed");
+            assert!(
+                found.iter().any(|found| found == name.as_str()),
+                "{name} was not listed"
+            );
         }
         // Emptying a directory while it is listed, as rm -r does.
         fs::remove_dir_all(&here).unwrap();
@@ -737,7 +915,9 @@ fn mapped_files_are_written_and_read() {
         // Written by the mapping alone: closing is enough.
         map.bytes()[0] = b'O';
         drop((map, file));
-        eventually("the closed mapping's write", || (text(&place.there("map")) == "Other").then_some(()));
+        eventually("the closed mapping's write", || {
+            (text(&place.there("map")) == "Other").then_some(())
+        });
     }
 }
 
@@ -763,7 +943,9 @@ fn mapped_bytes_stay_where_a_file_has_just_grown() {
             other.set_len(len as u64).unwrap();
             other.sync_all().unwrap();
             // Once it can be read, the kernel knows of it, too.
-            eventually("the new end", || (file.read_at(&mut [0], len as u64 - 1).unwrap() == 1).then_some(()));
+            eventually("the new end", || {
+                (file.read_at(&mut [0], len as u64 - 1).unwrap() == 1).then_some(())
+            });
             let mut map = SharedMap::new(file, len).unwrap();
             map.bytes()[len - 1] = round;
             maps.push(map);
@@ -788,9 +970,17 @@ fn owners_and_modes_follow_posix() {
         let (read, output) = as_user(NOBODY, "cat \"$1\"", &there());
         assert!(read && output == "x", "{}: others may read: {output}", place.what);
         let (written, output) = as_user(NOBODY, "echo y >> \"$1\"", &there());
-        assert!(!written && output.contains("Permission denied"), "{}: others may not write: {output}", place.what);
+        assert!(
+            !written && output.contains("Permission denied"),
+            "{}: others may not write: {output}",
+            place.what
+        );
         let (changed, output) = as_user(NOBODY, "chmod 777 \"$1\"", &there());
-        assert!(!changed && output.contains("not permitted"), "{}: only the owner changes modes: {output}", place.what);
+        assert!(
+            !changed && output.contains("not permitted"),
+            "{}: only the owner changes modes: {output}",
+            place.what
+        );
         chown(&here, Some(NOBODY), Some(NOBODY)).unwrap();
         let owner = fs::metadata(there()).unwrap();
         assert_eq!((owner.uid(), owner.gid()), (NOBODY, NOBODY), "{}", place.what);
@@ -816,7 +1006,12 @@ fn owners_and_modes_follow_posix() {
         for (path, left) in [(&here, 0o777), (&pipe, 0o777), (&directory, 0o6777)] {
             fs::set_permissions(path, Permissions::from_mode(0o6777)).unwrap();
             chown(path, None, Some(1234)).unwrap();
-            assert_eq!(mode(&place.there(path.file_name().unwrap().to_str().unwrap())), left, "{}", place.what);
+            assert_eq!(
+                mode(&place.there(path.file_name().unwrap().to_str().unwrap())),
+                left,
+                "{}",
+                place.what
+            );
         }
         fs::set_permissions(&here, Permissions::from_mode(0o4755)).unwrap();
         open_append(&here).unwrap().write_all(b"root").unwrap();
@@ -829,10 +1024,17 @@ fn owners_and_modes_follow_posix() {
         create(&sticky.join("roots"), b"").unwrap();
         for script in ["rm -f \"$1/roots\"", "mv \"$1/roots\" \"$1/renamed\""] {
             let (done, output) = as_user(NOBODY, script, &place.there("sticky"));
-            assert!(!done && output.contains("not permitted"), "{}: {script}: {output}", place.what);
+            assert!(
+                !done && output.contains("not permitted"),
+                "{}: {script}: {output}",
+                place.what
+            );
         }
-        let (own, output) =
-            as_user(NOBODY, "echo a > \"$1/own\" && mv \"$1/own\" \"$1/o\" && rm \"$1/o\"", &place.back("sticky"));
+        let (own, output) = as_user(
+            NOBODY,
+            "echo a > \"$1/own\" && mv \"$1/own\" \"$1/o\" && rm \"$1/o\"",
+            &place.back("sticky"),
+        );
         assert!(own, "{}: {output}", place.what);
 
         // New files of a set-group-id directory have its group; new directories also the bit.
@@ -840,12 +1042,29 @@ fn owners_and_modes_follow_posix() {
         fs::create_dir(&shared).unwrap();
         chown(&shared, None, Some(1234)).unwrap();
         fs::set_permissions(&shared, Permissions::from_mode(0o2777)).unwrap();
-        let (made, output) = as_user(NOBODY, "umask 027; echo a > \"$1/f\" && mkdir \"$1/d\"", &place.there("shared"));
+        let (made, output) = as_user(
+            NOBODY,
+            "umask 027; echo a > \"$1/f\" && mkdir \"$1/d\"",
+            &place.there("shared"),
+        );
         assert!(made, "{}: {output}", place.what);
         place.back("shared");
-        let (file, directory) = (fs::metadata(shared.join("f")).unwrap(), fs::metadata(shared.join("d")).unwrap());
-        assert_eq!((file.gid(), file.uid(), file.mode() & 0o7777), (1234, NOBODY, 0o640), "{}", place.what);
-        assert_eq!((directory.gid(), directory.mode() & 0o7777), (1234, 0o2750), "{}", place.what);
+        let (file, directory) = (
+            fs::metadata(shared.join("f")).unwrap(),
+            fs::metadata(shared.join("d")).unwrap(),
+        );
+        assert_eq!(
+            (file.gid(), file.uid(), file.mode() & 0o7777),
+            (1234, NOBODY, 0o640),
+            "{}",
+            place.what
+        );
+        assert_eq!(
+            (directory.gid(), directory.mode() & 0o7777),
+            (1234, 0o2750),
+            "{}",
+            place.what
+        );
     }
 }
 
@@ -865,10 +1084,25 @@ fn times_change_as_posix_says() {
         let age = born.and_then(|born| born.elapsed().ok()).unwrap_or_default();
         assert!(age < age_max(), "{}: a new file was born {age:?} ago", place.what);
 
-        set_times(&here, time(1_000_000_000, 123_456_789), time(4_000_000_000, 987_654_321)).unwrap();
+        set_times(
+            &here,
+            time(1_000_000_000, 123_456_789),
+            time(4_000_000_000, 987_654_321),
+        )
+        .unwrap();
         let now = seen();
-        assert_eq!((now.atime(), now.atime_nsec()), (1_000_000_000, 123_456_789), "{}", place.what);
-        assert_eq!((now.mtime(), now.mtime_nsec()), (4_000_000_000, 987_654_321), "{}", place.what);
+        assert_eq!(
+            (now.atime(), now.atime_nsec()),
+            (1_000_000_000, 123_456_789),
+            "{}",
+            place.what
+        );
+        assert_eq!(
+            (now.mtime(), now.mtime_nsec()),
+            (4_000_000_000, 987_654_321),
+            "{}",
+            place.what
+        );
         set_times(&here, time(-5, 0), time(0, 0)).unwrap();
         assert_eq!((seen().atime(), seen().mtime()), (-5, 0), "{}: before 1970", place.what);
         let (far, farther) = ((13_000_000_000, 5), (15_000_000_000, 999_999_999));
@@ -886,7 +1120,12 @@ fn times_change_as_posix_says() {
         assert_eq!(fs::read(&here).unwrap(), b"x");
         eventually("the time of access", || (seen().atime() > 1_600_000_000).then_some(()));
         let now = seen();
-        assert_eq!((now.mtime(), now.ctime_nsec()), (before.mtime(), before.ctime_nsec()), "{}", place.what);
+        assert_eq!(
+            (now.mtime(), now.ctime_nsec()),
+            (before.mtime(), before.ctime_nsec()),
+            "{}",
+            place.what
+        );
 
         let changed = |what: &str, expect_content: bool, act: &dyn Fn()| {
             let stamp = |of: fs::Metadata| ((of.mtime(), of.mtime_nsec()), (of.ctime(), of.ctime_nsec()));
@@ -894,12 +1133,23 @@ fn times_change_as_posix_says() {
             thread::sleep(Duration::from_millis(15));
             act();
             let after = stamp(seen());
-            assert!(after.1 > before.1, "{}: {what} must change ctime: {before:?} {after:?}", place.what);
-            assert_eq!(after.0 != before.0, expect_content, "{}: {what}: mtime {before:?} {after:?}", place.what);
+            assert!(
+                after.1 > before.1,
+                "{}: {what} must change ctime: {before:?} {after:?}",
+                place.what
+            );
+            assert_eq!(
+                after.0 != before.0,
+                expect_content,
+                "{}: {what}: mtime {before:?} {after:?}",
+                place.what
+            );
         };
         changed("write", true, &|| open_append(&here).unwrap().write_all(b"y").unwrap());
         changed("truncate", true, &|| open_flags(&here, 0).unwrap().set_len(1).unwrap());
-        changed("chmod", false, &|| fs::set_permissions(&here, Permissions::from_mode(0o600)).unwrap());
+        changed("chmod", false, &|| {
+            fs::set_permissions(&here, Permissions::from_mode(0o600)).unwrap()
+        });
         changed("chown", false, &|| chown(&here, Some(1), Some(1)).unwrap());
         changed("link", false, &|| fs::hard_link(&here, place.here.join("g")).unwrap());
         changed("unlink", false, &|| fs::remove_file(place.here.join("g")).unwrap());
@@ -922,7 +1172,9 @@ fn times_change_as_posix_says() {
         };
         directory_changed("create", true, &|| create(&place.here.join("h"), b"").unwrap());
         directory_changed("write", false, &|| fs::write(place.here.join("h"), b"more").unwrap());
-        directory_changed("rename", true, &|| fs::rename(place.here.join("h"), place.here.join("i")).unwrap());
+        directory_changed("rename", true, &|| {
+            fs::rename(place.here.join("h"), place.here.join("i")).unwrap()
+        });
         directory_changed("unlink", true, &|| fs::remove_file(place.here.join("i")).unwrap());
         directory_changed("mkdir", true, &|| fs::create_dir(place.here.join("j")).unwrap());
         directory_changed("rmdir", true, &|| fs::remove_dir(place.here.join("j")).unwrap());
@@ -962,7 +1214,12 @@ fn extended_attributes_are_kept() {
         assert_eq!(get(&there(), "user.colour").unwrap(), b"blue", "{}", place.what);
         same_bytes(&place.what, &get(&there(), "user.large").unwrap(), &large);
         assert_eq!(get(&there(), "user.empty").unwrap(), b"", "{}", place.what);
-        assert_eq!(list(&there()), ["user.colour", "user.empty", "user.large"], "{}", place.what);
+        assert_eq!(
+            list(&there()),
+            ["user.colour", "user.empty", "user.large"],
+            "{}",
+            place.what
+        );
         let mut short = [0; 2];
         refused(rustix::fs::getxattr(there(), "user.colour", &mut short), Errno::RANGE);
         rustix::fs::removexattr(&here, "user.large").unwrap();
@@ -970,11 +1227,21 @@ fn extended_attributes_are_kept() {
         assert_eq!(list(&there()), ["user.colour", "user.empty"], "{}", place.what);
         // Directories have them too, and they move along.
         rustix::fs::setxattr(&place.here, "user.of", b"directory", XattrFlags::empty()).unwrap();
-        assert_eq!(get(&place.there(""), "user.of").unwrap(), b"directory", "{}", place.what);
+        assert_eq!(
+            get(&place.there(""), "user.of").unwrap(),
+            b"directory",
+            "{}",
+            place.what
+        );
         let target = cluster.path("us", "eu").join(format!("xattr-{}", place.what.len()));
         let source = cluster.seen("us", &here);
         fs::rename(&source, &target).unwrap();
-        assert_eq!(get(&cluster.seen("ap", &target), "user.colour").unwrap(), b"blue", "{}", place.what);
+        assert_eq!(
+            get(&cluster.seen("ap", &target), "user.colour").unwrap(),
+            b"blue",
+            "{}",
+            place.what
+        );
         fs::remove_file(&target).unwrap();
     }
 }
@@ -984,7 +1251,11 @@ fn access_list(entries: &[(u16, u16, u32)]) -> Vec<u8> {
     let entry = |(tag, may, id): &(u16, u16, u32)| {
         [tag.to_le_bytes().as_slice(), &may.to_le_bytes(), &id.to_le_bytes()].concat()
     };
-    [2_u32.to_le_bytes().to_vec()].into_iter().chain(entries.iter().map(entry)).flatten().collect()
+    [2_u32.to_le_bytes().to_vec()]
+        .into_iter()
+        .chain(entries.iter().map(entry))
+        .flatten()
+        .collect()
 }
 
 const ANY: u32 = u32::MAX;
@@ -1010,7 +1281,12 @@ fn access_lists_are_obeyed_and_inherited() {
         set(&here, ACCESS, &named(4)).unwrap();
         let there = place.there("f");
         assert!(reads(&there) && reads(&here), "{}", place.what);
-        assert_eq!((mode(&there), list(&there, ACCESS).unwrap()), (0o640, named(4)), "{}", place.what);
+        assert_eq!(
+            (mode(&there), list(&there, ACCESS).unwrap()),
+            (0o640, named(4)),
+            "{}",
+            place.what
+        );
         // The mode is the list's mask, and says it all if nobody is named.
         fs::set_permissions(&here, Permissions::from_mode(0o600)).unwrap();
         assert_eq!(list(&place.there("f"), ACCESS).unwrap(), named(0));
@@ -1026,10 +1302,19 @@ fn access_lists_are_obeyed_and_inherited() {
         fs::create_dir(&dir).unwrap();
         let default = access_list(&[(1, 7, ANY), (2, 7, NOBODY), (4, 5, ANY), (16, 7, ANY), (32, 0, ANY)]);
         set(&dir, DEFAULT, &default).unwrap();
-        let (made, said) = as_user(0, "cd \"$1\" && umask 077 && echo x > f && mkdir e && mkfifo p && ln -s f l", &dir);
+        let (made, said) = as_user(
+            0,
+            "cd \"$1\" && umask 077 && echo x > f && mkdir e && mkfifo p && ln -s f l",
+            &dir,
+        );
         assert!(made, "{said}");
         let there = place.there("d");
-        assert_eq!(["f", "e", "p"].map(|name| mode(&there.join(name))), [0o660, 0o770, 0o660], "{}", place.what);
+        assert_eq!(
+            ["f", "e", "p"].map(|name| mode(&there.join(name))),
+            [0o660, 0o770, 0o660],
+            "{}",
+            place.what
+        );
         assert_eq!(list(&there.join("e"), DEFAULT).unwrap(), default);
         assert!(reads(&there.join("f")), "{}", place.what);
         rustix::fs::removexattr(&dir, DEFAULT).unwrap();
@@ -1050,10 +1335,21 @@ fn files_without_a_name_get_one_or_are_gone() {
         let content = Random::new(3).bytes(50_000);
         let file = open();
         file.write_all_at(&content, 0).unwrap();
-        assert_eq!((file.metadata().unwrap().nlink(), names(&place.there(""))), (0, vec![]), "{}", place.what);
+        assert_eq!(
+            (file.metadata().unwrap().nlink(), names(&place.there(""))),
+            (0, vec![]),
+            "{}",
+            place.what
+        );
         let link = |file: &File, name: &str| {
             let opened = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(file));
-            rustix::fs::linkat(CWD, opened, CWD, place.here.join(name), rustix::fs::AtFlags::SYMLINK_FOLLOW)
+            rustix::fs::linkat(
+                CWD,
+                opened,
+                CWD,
+                place.here.join(name),
+                rustix::fs::AtFlags::SYMLINK_FOLLOW,
+            )
         };
         // Given a name, it is there with all that was written, though it was never synced.
         link(&file, "f").unwrap();
@@ -1062,7 +1358,12 @@ fn files_without_a_name_get_one_or_are_gone() {
         file.write_all_at(b"more", 0).unwrap();
         drop(file);
         let there = fs::metadata(place.there("f")).unwrap();
-        assert_eq!((there.nlink(), there.mode() & 0o777, there.len()), (1, 0o640, 50_000), "{}", place.what);
+        assert_eq!(
+            (there.nlink(), there.mode() & 0o777, there.len()),
+            (1, 0o640, 50_000),
+            "{}",
+            place.what
+        );
         assert_eq!(&fs::read(place.there("f")).unwrap()[..4], b"more");
     }
     cluster.check_digests();
@@ -1097,19 +1398,43 @@ fn errors_are_those_of_posix() {
         refused(fs::rename(&file, directory.join("absent/x")), Errno::NOENT);
         refused(fs::rename(&file, directory.join("empty")), Errno::ISDIR);
         refused(fs::rename(directory.join("empty"), &file), Errno::NOTDIR);
-        refused(fs::rename(directory.join("full"), directory.join("full/x/y")), Errno::NOTDIR);
-        refused(fs::rename(directory.join("empty"), directory.join("empty/inside")), Errno::INVAL);
+        refused(
+            fs::rename(directory.join("full"), directory.join("full/x/y")),
+            Errno::NOTDIR,
+        );
+        refused(
+            fs::rename(directory.join("empty"), directory.join("empty/inside")),
+            Errno::INVAL,
+        );
         refused(fs::read_link(&file), Errno::INVAL);
         refused(File::options().write(true).open(directory.join("full")), Errno::ISDIR);
         refused(fs::read_dir(&file), Errno::NOTDIR);
-        refused(fs::hard_link(directory.join("absent"), directory.join("l")), Errno::NOENT);
-        refused(File::options().read(true).custom_flags(libc::O_DIRECTORY).open(&file), Errno::NOTDIR);
+        refused(
+            fs::hard_link(directory.join("absent"), directory.join("l")),
+            Errno::NOENT,
+        );
+        refused(
+            File::options().read(true).custom_flags(libc::O_DIRECTORY).open(&file),
+            Errno::NOTDIR,
+        );
         symlink("loop", place.here.join("loop")).unwrap();
         place.there("loop");
         refused(File::open(directory.join("loop")), Errno::LOOP);
-        refused(File::options().read(true).custom_flags(libc::O_NOFOLLOW).open(directory.join("loop")), Errno::LOOP);
-        refused(rustix::fs::ftruncate(open_flags(&file, 0).unwrap(), 1 << 63), Errno::INVAL);
-        refused(File::options().write(true).custom_flags(libc::O_TMPFILE).open(&file), Errno::NOTDIR);
+        refused(
+            File::options()
+                .read(true)
+                .custom_flags(libc::O_NOFOLLOW)
+                .open(directory.join("loop")),
+            Errno::LOOP,
+        );
+        refused(
+            rustix::fs::ftruncate(open_flags(&file, 0).unwrap(), 1 << 63),
+            Errno::INVAL,
+        );
+        refused(
+            File::options().write(true).custom_flags(libc::O_TMPFILE).open(&file),
+            Errno::NOTDIR,
+        );
 
         // Names of 255 bytes, of any bytes, but no longer.
         let longest = "ä".repeat(127) + "z";
@@ -1156,7 +1481,14 @@ fn one_mount_holds_many_handles_and_threads() {
     fs::create_dir(&directory).unwrap();
     // Many files open at once.
     let files: Vec<_> = (0..300)
-        .map(|n| File::options().read(true).write(true).create_new(true).open(directory.join(n.to_string())).unwrap())
+        .map(|n| {
+            File::options()
+                .read(true)
+                .write(true)
+                .create_new(true)
+                .open(directory.join(n.to_string()))
+                .unwrap()
+        })
         .collect();
     thread::scope(|scope| {
         for (worker, part) in files.chunks(30).enumerate() {
@@ -1214,12 +1546,21 @@ fn locks_hold_between_mounts() {
                 Ok(()) => false,
             };
             lock(&here, FlockOperation::NonBlockingLockExclusive).unwrap();
-            assert!(busy(lock(&there, FlockOperation::NonBlockingLockExclusive)), "{what}: two exclusive locks");
-            assert!(busy(lock(&there, FlockOperation::NonBlockingLockShared)), "{what}: shared beside exclusive");
+            assert!(
+                busy(lock(&there, FlockOperation::NonBlockingLockExclusive)),
+                "{what}: two exclusive locks"
+            );
+            assert!(
+                busy(lock(&there, FlockOperation::NonBlockingLockShared)),
+                "{what}: shared beside exclusive"
+            );
             lock(&here, FlockOperation::Unlock).unwrap();
             lock(&there, FlockOperation::NonBlockingLockShared).unwrap();
             lock(&here, FlockOperation::NonBlockingLockShared).unwrap();
-            assert!(busy(lock(&here, FlockOperation::NonBlockingLockExclusive)), "{what}: exclusive beside shared");
+            assert!(
+                busy(lock(&here, FlockOperation::NonBlockingLockExclusive)),
+                "{what}: exclusive beside shared"
+            );
             lock(&there, FlockOperation::Unlock).unwrap();
             lock(&here, FlockOperation::Unlock).unwrap();
 

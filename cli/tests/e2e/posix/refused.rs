@@ -16,7 +16,12 @@ fn departures_from_local_file_systems_are_as_documented() {
     let cluster = Cluster::shared();
     let here = cluster.path("us", "us/departures");
     fs::create_dir(&here).unwrap();
-    let place = Place { what: String::new(), here, there: "eu", cluster: &cluster };
+    let place = Place {
+        what: String::new(),
+        here,
+        there: "eu",
+        cluster: &cluster,
+    };
     inode_flags_cannot_be_set(&place);
     running_program_is_protected_only_on_its_mount(&place);
     listing_shows_another_number_for_a_directory_moved_elsewhere(&place);
@@ -39,7 +44,11 @@ fn running_program_is_protected_only_on_its_mount(place: &Place) {
     let mut copy = Command::new("cp");
     copy.arg("/bin/cat").arg(&program);
     run_ok(copy, HANG);
-    let mut running = Command::new(&program).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut running = Command::new(&program)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     refused(File::options().write(true).open(&program), Errno::TXTBSY);
     File::options().write(true).open(place.there("cat")).unwrap();
     // The safe way to update it.

@@ -16,7 +16,10 @@ fn configuration_with_every_released_key_is_understood() {
     for name in ["6f4ab90-cluster.toml", "9d3daff1-cluster.toml", "9f7c643c-cluster.toml"] {
         let file = cluster::config::Cluster::load(&Path::new(RELEASED).join(name)).unwrap();
         assert_eq!(file.region_names(), ["us", "eu", "ap"]);
-        assert_eq!((file.limits.inline.0, file.timeouts.session), (4096, Duration::from_secs(60)));
+        assert_eq!(
+            (file.limits.inline.0, file.timeouts.session),
+            (4096, Duration::from_secs(60))
+        );
     }
 }
 
@@ -38,7 +41,10 @@ fn upload_of_the_fourth_release_into_a_subvolume_is_completed() {
 }
 
 fn kept(cluster: &Cluster, name: &str) -> String {
-    fs::read_to_string(cluster.folder().join(name)).unwrap().trim().to_owned()
+    fs::read_to_string(cluster.folder().join(name))
+        .unwrap()
+        .trim()
+        .to_owned()
 }
 
 fn check_tenant(cluster: &Cluster) {
@@ -47,23 +53,43 @@ fn check_tenant(cluster: &Cluster) {
     assert!(refusal.contains("the token has expired"), "{refusal}");
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let config = cluster.folder().join("joined/cluster.toml");
-        let machine = Client::from_config(config, ConnectOptions::new("us").deadline(HANG)).await.unwrap();
+        let machine = Client::from_config(config, ConnectOptions::new("us").deadline(HANG))
+            .await
+            .unwrap();
         assert_eq!(machine.read_file("/us/team/file").await.unwrap(), "for the tenant\n");
         machine.close().await.unwrap();
     });
 }
 
 fn check_clock_token_and_cursor(cluster: &Cluster) {
-    answer(|| cluster.command(&["clock", "wait", cluster.mount("us").to_str().unwrap(), &kept(cluster, "clock")]));
+    answer(|| {
+        cluster.command(&[
+            "clock",
+            "wait",
+            cluster.mount("us").to_str().unwrap(),
+            &kept(cluster, "clock"),
+        ])
+    });
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let options = ConnectOptions::new("us").deadline(HANG);
-        let client = Client::from_config(cluster.data().join("cluster.toml"), options).await.unwrap();
+        let client = Client::from_config(cluster.data().join("cluster.toml"), options)
+            .await
+            .unwrap();
         // Nor does a cursor. It is too old for its own path, and not valid for any other.
         for name in ["cursor", "cursor-in-batch"] {
             let cursor: Cursor = kept(cluster, name).parse().unwrap();
             assert_eq!(cursor.to_string(), kept(cluster, name));
-            assert!(matches!(client.watch("/us", Some(cursor)).await, Err(Error::Posix(Errno::ESTALE))), "{name}");
-            assert!(matches!(client.watch("/", Some(cursor)).await, Err(Error::Posix(Errno::EINVAL))), "{name}");
+            assert!(
+                matches!(
+                    client.watch("/us", Some(cursor)).await,
+                    Err(Error::Posix(Errno::ESTALE))
+                ),
+                "{name}"
+            );
+            assert!(
+                matches!(client.watch("/", Some(cursor)).await, Err(Error::Posix(Errno::EINVAL))),
+                "{name}"
+            );
         }
         client.close().await.unwrap();
     });
@@ -79,8 +105,12 @@ fn check_gateway(cluster: &Cluster) {
     let _gateway = start_gateway(cluster);
 
     let object = s3(cluster, "reader", "bucket/object", &[]);
-    for part in ["c5d2e83d5c17a3d29807c060e97c675f", "content-type: text/x-old", "x-amz-meta-colour: blue", "an object"]
-    {
+    for part in [
+        "c5d2e83d5c17a3d29807c060e97c675f",
+        "content-type: text/x-old",
+        "x-amz-meta-colour: blue",
+        "an object",
+    ] {
         assert!(object.contains(part), "{part}: {object}");
     }
     assert!(s3(cluster, "reader", "bucket/object", &["--request", "DELETE"]).contains("AccessDenied"));
@@ -90,17 +120,34 @@ fn check_gateway(cluster: &Cluster) {
 fn start_gateway(cluster: &Cluster) -> Service {
     // A gateway removes the uploads that have been idle for a week.
     let mut touch = Command::new("find");
-    touch.arg(cluster.path("us", "us/bucket")).args(["-type", "d", "-exec", "touch", "{}", "+"]);
+    touch
+        .arg(cluster.path("us", "us/bucket"))
+        .args(["-type", "d", "-exec", "touch", "{}", "+"]);
     run_ok(touch, HANG);
 
     let keys = format!("--keys={}/gateway.keys", cluster.folder().display());
-    Service::start(cluster, "gateway", &["gateway", "--region=us", "--bucket=bucket=/us/bucket", "--listen=0", &keys])
+    Service::start(
+        cluster,
+        "gateway",
+        &[
+            "gateway",
+            "--region=us",
+            "--bucket=bucket=/us/bucket",
+            "--listen=0",
+            &keys,
+        ],
+    )
 }
 
 fn complete_upload(cluster: &Cluster, object: &str) {
     let part = "<Part><PartNumber>1</PartNumber><ETag>\"9db120e8880f33acf4ddeb40892c390c\"</ETag></Part>";
     let body = format!("<CompleteMultipartUpload>{part}</CompleteMultipartUpload>");
     let upload = format!("{object}?uploadId={}", kept(cluster, "upload"));
-    let completed = s3(cluster, "writer", &upload, &["--header", "content-type: text/xml", "--data", &body]);
+    let completed = s3(
+        cluster,
+        "writer",
+        &upload,
+        &["--header", "content-type: text/xml", "--data", &body],
+    );
     assert!(s3(cluster, "reader", object, &[]).ends_with("a part"), "{completed}");
 }

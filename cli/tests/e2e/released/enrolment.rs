@@ -56,7 +56,9 @@ fn machines_go_on(archive: &str) {
     let contents = vec![7; 100_000];
     fs::write(app.join("tree/new"), &contents).unwrap();
     eventually("the new file on the other client", || {
-        fs::read(newcomer.join("tree/new")).ok().filter(|read| *read == contents)
+        fs::read(newcomer.join("tree/new"))
+            .ok()
+            .filter(|read| *read == contents)
     });
 }
 
@@ -68,8 +70,16 @@ fn recovery_file_restores(archive: &str) {
         fs::remove_dir_all(machines.folder.join(lost)).unwrap();
     }
 
-    machines.start("restored", &["setup", "--restore", "recovery", "--address", NEW_SERVER_ADDRESS], None);
-    fs::write(machines.folder.join("new.token"), machines.ask("restored", "token client")).unwrap();
+    machines.start(
+        "restored",
+        &["setup", "--restore", "recovery", "--address", NEW_SERVER_ADDRESS],
+        None,
+    );
+    fs::write(
+        machines.folder.join("new.token"),
+        machines.ask("restored", "token client"),
+    )
+    .unwrap();
 
     let app = machines.mount("app", Some("new.token"));
     check_tree(&machines, &app, "restored");
@@ -106,8 +116,16 @@ fn check_roster(machines: &Machines) {
 
     for list in ["tokens", "machines"] {
         for old in released[list].as_array().unwrap() {
-            let is_same = |new: &Value| old.as_object().unwrap().iter().all(|(field, value)| new[field] == *value);
-            assert!(listed[list].as_array().unwrap().iter().any(is_same), "{old} is not in {listed}");
+            let is_same = |new: &Value| {
+                old.as_object()
+                    .unwrap()
+                    .iter()
+                    .all(|(field, value)| new[field] == *value)
+            };
+            assert!(
+                listed[list].as_array().unwrap().iter().any(is_same),
+                "{old} is not in {listed}"
+            );
         }
     }
 }
@@ -118,11 +136,16 @@ fn prolong_tokens(machines: &Machines) {
     let options = ClientOptions::tool(&cluster, None, HANG).unwrap();
     let tomorrow_unix_s = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 86_400;
     let prolong = |roster: &mut Roster| {
-        roster.tokens.values_mut().for_each(|token| token.expires_unix_s = tomorrow_unix_s);
+        roster
+            .tokens
+            .values_mut()
+            .for_each(|token| token.expires_unix_s = tomorrow_unix_s);
         Ok(())
     };
 
-    let change = with_client(&cluster, &options, async |client| admin::roster::change(client, &cluster, prolong).await);
+    let change = with_client(&cluster, &options, async |client| {
+        admin::roster::change(client, &cluster, prolong).await
+    });
     Runtime::new().unwrap().block_on(Box::pin(change)).unwrap();
 
     // Until a server has heard of it, it refuses the tokens.
@@ -130,7 +153,11 @@ fn prolong_tokens(machines: &Machines) {
         let data = machines.folder.join(server).join(server);
         eventually(&format!("{server} to know the tokens' new end"), || {
             let roster = Topology::load(&data).roster?;
-            roster.tokens.values().all(|token| token.expires_unix_s == tomorrow_unix_s).then_some(())
+            roster
+                .tokens
+                .values()
+                .all(|token| token.expires_unix_s == tomorrow_unix_s)
+                .then_some(())
         });
     }
 }

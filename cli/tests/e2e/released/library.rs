@@ -21,7 +21,11 @@ fn gives<T>(_: impl Future<Output = Result<T>> + Send) {}
 
 fn connecting(client: &Client, text: &str, path: &Path, options: ConnectOptions, user: User) {
     let _: [ConnectOptions; 2] = [ConnectOptions::new(text), ConnectOptions::new(String::new())];
-    let options: ConnectOptions = options.identity(text).identity(String::new()).deadline(Duration::ZERO).memory(0_u64);
+    let options: ConnectOptions = options
+        .identity(text)
+        .identity(String::new())
+        .deadline(Duration::ZERO)
+        .memory(0_u64);
     let options: ConnectOptions = options.disk_cache(text, 0_u64).disk_cache(path, 0).linearizable();
     gives::<Client>(Client::from_config(text, options.clone()));
     gives::<Client>(Client::from_config(path, options));
@@ -117,7 +121,10 @@ fn fields(attr: Attr, entry: ListEntry, placed: Placed, explained: Explanation, 
     let _: (ChangeKind, Bytes, FileKind) = (change.kind, change.path, change.file_kind);
     let progress = MoveProgress::default();
     let _: [u64; 4] = [progress.found, progress.done, progress.moved, progress.kept];
-    let _ = InodePolicy { regions: Vec::<u16>::new(), sync: 0_u8 };
+    let _ = InodePolicy {
+        regions: Vec::<u16>::new(),
+        sync: 0_u8,
+    };
     let _ = [GroupId(0_u16), GroupId::GLOBAL];
 }
 
@@ -128,7 +135,10 @@ fn closed_enums(kind: FileKind, class: ErrorClass, condition: Condition) {
     let (ErrorClass::Application | ErrorClass::Retry | ErrorClass::Caller | ErrorClass::Corrupt) = class;
     let (Condition::Always
     | Condition::Absent
-    | Condition::Unchanged { ino: 0..=u64::MAX, data_version: 0..=u64::MAX }) = condition;
+    | Condition::Unchanged {
+        ino: 0..=u64::MAX,
+        data_version: 0..=u64::MAX,
+    }) = condition;
 }
 
 fn open_enums(group: GroupId, text: &str, from: Bytes, error: &Error) {
@@ -136,12 +146,22 @@ fn open_enums(group: GroupId, text: &str, from: Bytes, error: &Error) {
     let _ = [Removed, Renamed { from }, Created, Content, Attributes];
     let _: [fs_client::error::Error; 9] = [
         Error::Posix(fs_client::errno::Errno(0_i32)),
-        Error::Timeout { group, elapsed_ms: 0_u64, why: text.to_owned() },
-        Error::Unreachable { group, silent_ms: 0_u64 },
+        Error::Timeout {
+            group,
+            elapsed_ms: 0_u64,
+            why: text.to_owned(),
+        },
+        Error::Unreachable {
+            group,
+            silent_ms: 0_u64,
+        },
         Error::SessionLost { group },
         Error::Overtaken { group },
         Error::AfterLoss,
-        Error::Refused { node: text.to_owned(), why: text.to_owned() },
+        Error::Refused {
+            node: text.to_owned(),
+            why: text.to_owned(),
+        },
         Error::Config(text.to_owned()),
         Error::Closing,
     ];
@@ -171,9 +191,28 @@ fn traits() {
     // A tuple has a trait if all its parts have it.
     shared::<(File, NewFile, Reader, Feed)>();
     cloned::<(Client, ConnectOptions, ChangeBatch, Error)>();
-    compared::<(Attr, ListEntry, Placed, Explanation, InodePolicy, User, Change, ChangeKind, ClockToken, VectorClock)>(
-    );
-    copied::<(OpenOptions, Condition, Cursor, Errno, ErrorClass, FileKind, GroupId, MoveProgress)>();
+    compared::<(
+        Attr,
+        ListEntry,
+        Placed,
+        Explanation,
+        InodePolicy,
+        User,
+        Change,
+        ChangeKind,
+        ClockToken,
+        VectorClock,
+    )>();
+    copied::<(
+        OpenOptions,
+        Condition,
+        Cursor,
+        Errno,
+        ErrorClass,
+        FileKind,
+        GroupId,
+        MoveProgress,
+    )>();
     copied::<(InvalidCursor, InvalidToken)>();
     key::<(Errno, FileKind, GroupId)>();
     ordered::<(ChangeKind, FileKind, GroupId)>();
@@ -218,5 +257,8 @@ fn hidden_methods_of_the_client_keep_their_signatures() {
     assert_eq!(one(Client::level), "fn(GroupId) -> Level");
     assert_eq!(one(Client::topology), "fn(u64) -> Option<Topology>");
     assert_eq!(one(Client::copies), "fn(GroupId) -> Option<CopyStatus>");
-    assert_eq!(with_slice(Client::places), "fn(GroupId, &[BlobId]) -> Vec<Option<Places>>");
+    assert_eq!(
+        with_slice(Client::places),
+        "fn(GroupId, &[BlobId]) -> Vec<Option<Places>>"
+    );
 }

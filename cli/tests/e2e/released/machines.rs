@@ -18,7 +18,10 @@ pub struct Machines {
 
 impl Machines {
     pub fn in_folder(folder: PathBuf) -> Machines {
-        Machines { folder, running: BTreeMap::new() }
+        Machines {
+            folder,
+            running: BTreeMap::new(),
+        }
     }
 
     /// Runs `setup` or `join` for a machine, with this file of the folder as its token. Returns what it has printed
@@ -43,7 +46,11 @@ impl Machines {
     /// Starts a client, and returns its mount point.
     pub fn mount(&mut self, name: &str, token: Option<&str>) -> PathBuf {
         let point = self.mount_point(name);
-        self.start(name, &["join", "--name", name, "--mount", point.to_str().unwrap()], token);
+        self.start(
+            name,
+            &["join", "--name", name, "--mount", point.to_str().unwrap()],
+            token,
+        );
         point
     }
 
@@ -51,7 +58,9 @@ impl Machines {
     pub fn ask(&self, name: &str, line: &str) -> String {
         answer(|| {
             let mut command = self.command(None);
-            command.args(line.split_whitespace()).env("GLOBALFS_CONFIG", self.config(name));
+            command
+                .args(line.split_whitespace())
+                .env("GLOBALFS_CONFIG", self.config(name));
             command
         })
     }
@@ -106,5 +115,9 @@ impl Drop for Machines {
 fn print_end(log: &Path) {
     let text = fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
-    eprintln!("---- {}\n{}", log.display(), lines[lines.len().saturating_sub(30)..].join("\n"));
+    eprintln!(
+        "---- {}\n{}",
+        log.display(),
+        lines[lines.len().saturating_sub(30)..].join("\n")
+    );
 }

@@ -27,7 +27,10 @@ fn new_folder() -> PathBuf {
 /// A new folder with the files of an archive, for [`Cluster::up_in`].
 fn unpack(name: &str) -> PathBuf {
     let (folder, mut tar) = (new_folder(), Command::new("tar"));
-    tar.arg("-C").arg(&folder).arg("-xJf").arg(Path::new(RELEASED).join(format!("{name}.tar.xz")));
+    tar.arg("-C")
+        .arg(&folder)
+        .arg("-xJf")
+        .arg(Path::new(RELEASED).join(format!("{name}.tar.xz")));
     run_ok(tar, HANG);
     folder
 }
@@ -35,7 +38,11 @@ fn unpack(name: &str) -> PathBuf {
 /// Starts a cluster of one region that `globalfs init` has configured, without the emulated network that tests ask for.
 fn start_initialised(folder: PathBuf) -> Cluster {
     let config = folder.join("data/cluster.toml");
-    fs::write(&config, fs::read_to_string(&config).unwrap() + "[wan]\nfile = \"net.wan\"\n").unwrap();
+    fs::write(
+        &config,
+        fs::read_to_string(&config).unwrap() + "[wan]\nfile = \"net.wan\"\n",
+    )
+    .unwrap();
     Cluster::up_in(Options::default().regions(&["us"]), folder)
 }
 
@@ -54,7 +61,11 @@ fn answer(command: impl Fn() -> Command) -> String {
             return Some(said);
         }
 
-        eprintln!("{what}: {}\n{said}\n{}", output.status, String::from_utf8_lossy(&output.stderr));
+        eprintln!(
+            "{what}: {}\n{said}\n{}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr)
+        );
         assert!(is_passing(output.status), "{what} has failed");
         None
     })
@@ -83,12 +94,35 @@ fn ready_line(cluster: &Cluster, service: &str) -> Value {
 
 /// The headers and body with which the service `gateway` answers. The key is one of the folder's `gateway.keys`.
 fn s3(cluster: &Cluster, key: &str, path: &str, options: &[&str]) -> String {
-    let keys: toml::Table = fs::read_to_string(cluster.folder().join("gateway.keys")).unwrap().parse().unwrap();
-    let key = keys["key"].as_array().unwrap().iter().find(|one| one["name"].as_str() == Some(key)).unwrap();
-    let user = ["access_key", "secret_key"].map(|half| key[half].as_str().unwrap()).join(":");
+    let keys: toml::Table = fs::read_to_string(cluster.folder().join("gateway.keys"))
+        .unwrap()
+        .parse()
+        .unwrap();
+    let key = keys["key"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|one| one["name"].as_str() == Some(key))
+        .unwrap();
+    let user = ["access_key", "secret_key"]
+        .map(|half| key[half].as_str().unwrap())
+        .join(":");
     let mut curl = Command::new("curl");
-    curl.args(["--silent", "--include", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", &user]);
-    curl.args(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]).args(options);
-    curl.arg(format!("{}/{path}", ready_line(cluster, "gateway")["endpoint"].as_str().unwrap()));
+    curl.args([
+        "--silent",
+        "--include",
+        "--noproxy",
+        "*",
+        "--aws-sigv4",
+        "aws:amz:us-east-1:s3",
+        "--user",
+        &user,
+    ]);
+    curl.args(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"])
+        .args(options);
+    curl.arg(format!(
+        "{}/{path}",
+        ready_line(cluster, "gateway")["endpoint"].as_str().unwrap()
+    ));
     run_ok(curl, HANG)
 }

@@ -69,7 +69,9 @@ fn at<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
             (value, name) => value.get(name).into_iter().collect(),
         });
         match part.ends_with("[]") {
-            true => children.flat_map(|list| list.as_array().map(Vec::as_slice).unwrap_or_default()).collect(),
+            true => children
+                .flat_map(|list| list.as_array().map(Vec::as_slice).unwrap_or_default())
+                .collect(),
             false => children.collect(),
         }
     })
@@ -83,7 +85,9 @@ impl Recorded {
     fn load() -> Recorded {
         let mut commands: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for line in include_str!("../../released/output.txt").lines() {
-            let [command, name, kinds] = line.split('\t').collect::<Vec<_>>()[..] else { panic!("{line:?}") };
+            let [command, name, kinds] = line.split('\t').collect::<Vec<_>>()[..] else {
+                panic!("{line:?}")
+            };
             commands.entry(command.to_owned()).or_default().push((name, kinds));
         }
         Recorded(commands)
@@ -97,7 +101,10 @@ impl Recorded {
             self.0.entry(command.to_owned()).or_default();
         }
         let differences = self.differences(command, output);
-        assert!(differences.is_empty(), "`globalfs {command}`: {differences:#?}\n{output}");
+        assert!(
+            differences.is_empty(),
+            "`globalfs {command}`: {differences:#?}\n{output}"
+        );
         self.0.remove(command);
     }
 
@@ -135,10 +142,14 @@ impl Recorded {
     fn differences(&self, command: &str, output: &str) -> Vec<String> {
         let recorded = self.0[command].iter();
         if command.ends_with("--metrics") {
-            return recorded.filter_map(|(name, labels)| metric_difference(output, name, labels)).collect();
+            return recorded
+                .filter_map(|(name, labels)| metric_difference(output, name, labels))
+                .collect();
         }
         let document = serde_json::from_str(output).unwrap_or_else(|error| panic!("{command}: {error}: {output}"));
-        recorded.filter_map(|(path, kinds)| field_difference(&document, path, kinds)).collect()
+        recorded
+            .filter_map(|(path, kinds)| field_difference(&document, path, kinds))
+            .collect()
     }
 }
 
@@ -157,18 +168,29 @@ fn metric_difference(metrics: &str, name: &str, labels: &str) -> Option<String> 
         return Some(format!("{name} is missing"));
     }
     let series = [format!("{name}{{"), format!("{name}_count{{")];
-    let samples: Vec<_> = metrics.lines().filter(|line| series.iter().any(|start| line.starts_with(start))).collect();
+    let samples: Vec<_> = metrics
+        .lines()
+        .filter(|line| series.iter().any(|start| line.starts_with(start)))
+        .collect();
     let is_labelled = |sample: &&str| labels.split(',').all(|label| sample.contains(&format!("{label}=\"")));
     let is_same = labels.is_empty() || (!samples.is_empty() && samples.iter().all(is_labelled));
     (!is_same).then(|| format!("{name} had the labels {labels}, and has the samples {samples:?}"))
 }
 
 fn free_tcp_address() -> String {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
+    TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .to_string()
 }
 
 fn free_udp_address() -> String {
-    UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
+    UdpSocket::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .to_string()
 }
 
 fn scrape(address: &str) -> String {
@@ -183,7 +205,10 @@ fn released_fields_and_metrics_are_still_told() {
     let mut options = Options::default().no_follow();
     options.extra.push("--json".into());
     let (mut cluster, mut recorded) = (Cluster::up(options), Recorded::load());
-    recorded.check("up", &fs::read_to_string(cluster.folder().join("up.stdout.log")).unwrap());
+    recorded.check(
+        "up",
+        &fs::read_to_string(cluster.folder().join("up.stdout.log")).unwrap(),
+    );
     // Later it would wait for the deletion of blobs.
     recorded.run(&cluster, "purge", "");
     check_commands_on_files(&cluster, &mut recorded);
@@ -192,7 +217,11 @@ fn released_fields_and_metrics_are_still_told() {
     cluster.stop();
     recorded.run(&cluster, "fsck", "");
     check_enrolment(&mut recorded);
-    assert!(recorded.0.is_empty(), "recorded, but never run: {:?}", recorded.0.keys());
+    assert!(
+        recorded.0.is_empty(),
+        "recorded, but never run: {:?}",
+        recorded.0.keys()
+    );
 }
 
 fn check_commands_on_files(cluster: &Cluster, recorded: &mut Recorded) {
@@ -204,7 +233,10 @@ fn check_commands_on_files(cluster: &Cluster, recorded: &mut Recorded) {
     for (command, arguments) in [
         ("explain", "@/mnt/us/us"),
         ("bench fs", "@/mnt/us/us --time 0.2s --count 20 --size 1MiB --quiet"),
-        ("bench multicast", "--groups 2 --destinations 2 --time 0.2s --warm-up 0.1s --runs 1 --dir @"),
+        (
+            "bench multicast",
+            "--groups 2 --destinations 2 --time 0.2s --warm-up 0.1s --runs 1 --dir @",
+        ),
         ("info", "@/second-us/us/file"),
         ("warmup", "@/second-us/us/file"),
         ("profile", "--log @/accesses"),
@@ -237,7 +269,9 @@ fn check_commands_on_files(cluster: &Cluster, recorded: &mut Recorded) {
     check_history(cluster, recorded);
     check_access(cluster, recorded);
     recorded.check_report("status", || cluster.status().to_string());
-    recorded.check_report("status --metrics", || answer(|| cluster.command(&["status", "--metrics"])));
+    recorded.check_report("status --metrics", || {
+        answer(|| cluster.command(&["status", "--metrics"]))
+    });
     recorded.check_report("mount --metrics", || scrape(&metrics));
     for (command, arguments) in [
         ("reload", "@/second-us"),
@@ -261,7 +295,9 @@ fn check_history(cluster: &Cluster, recorded: &mut Recorded) {
     }
     recorded.run(cluster, "history on", "/");
     recorded.run(cluster, "snapshot create", "@/mnt/us v1 --expires 1d");
-    let feed = watched(cluster, "/us/app", || fs::rename(directory.join("old"), directory.join("new")).unwrap());
+    let feed = watched(cluster, "/us/app", || {
+        fs::rename(directory.join("old"), directory.join("new")).unwrap()
+    });
     recorded.check("watch", &json!({ "lines": feed }).to_string());
     fs::remove_file(directory.join("removed")).unwrap();
     for (command, arguments) in [
@@ -287,7 +323,9 @@ fn check_history(cluster: &Cluster, recorded: &mut Recorded) {
 /// What `globalfs watch` prints, up to the end of the batch that has a rename.
 fn watched(cluster: &Cluster, path: &str, rename: impl FnOnce()) -> Vec<Value> {
     let mut watch = Command::new(binary());
-    watch.args(["watch", path, "--json-lines", "--config"]).arg(cluster.data().join("cluster.toml"));
+    watch
+        .args(["watch", path, "--json-lines", "--config"])
+        .arg(cluster.data().join("cluster.toml"));
     let mut watch = watch.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut messages = BufReader::new(watch.stderr.take().unwrap()).lines();
     assert_eq!(messages.next().unwrap().unwrap(), format!("watching {path}"));
@@ -306,7 +344,10 @@ fn watched(cluster: &Cluster, path: &str, rename: impl FnOnce()) -> Vec<Value> {
 
 fn check_access(cluster: &Cluster, recorded: &mut Recorded) {
     for (command, arguments) in [
-        ("subvolume create", "/us/team --bytes 1GiB --inodes 1000 --encrypt --key-saved"),
+        (
+            "subvolume create",
+            "/us/team --bytes 1GiB --inodes 1000 --encrypt --key-saved",
+        ),
         ("subvolume rekey", "/us/team"),
         ("quota set", "/us/team --bytes 2GiB"),
         ("quota repair", "/us/team"),
@@ -319,20 +360,34 @@ fn check_access(cluster: &Cluster, recorded: &mut Recorded) {
     ] {
         recorded.run(cluster, command, arguments);
     }
-    fs::write(cluster.folder().join("token"), cluster.globalfs_ok(&["tenant", "token", "acme"])).unwrap();
+    fs::write(
+        cluster.folder().join("token"),
+        cluster.globalfs_ok(&["tenant", "token", "acme"]),
+    )
+    .unwrap();
     recorded.check("join", &succeeded(&["join"], &join(cluster)));
     recorded.run(cluster, "tenant list", "");
 
     recorded.run(cluster, "gateway key add", "ci --keys @/gateway.keys --buckets app");
     recorded.run(cluster, "gateway key list", "--keys @/gateway.keys");
     let keys = cluster.folder().join("gateway.keys");
-    let options =
-        ["--region=us", "--bucket=app=/us/app", "--listen=0", "--metrics=0", "--keys", keys.to_str().unwrap()];
+    let options = [
+        "--region=us",
+        "--bucket=app=/us/app",
+        "--listen=0",
+        "--metrics=0",
+        "--keys",
+        keys.to_str().unwrap(),
+    ];
     let _gateway = Service::start(cluster, "gateway", &[&["gateway"], &options[..]].concat());
     let ready = ready_line(cluster, "gateway");
     recorded.check("gateway", &ready.to_string());
     s3(cluster, "ci", "app/new", &[]);
-    let metrics = ready["metrics"].as_str().unwrap().trim_start_matches("http://").trim_end_matches("/metrics");
+    let metrics = ready["metrics"]
+        .as_str()
+        .unwrap()
+        .trim_start_matches("http://")
+        .trim_end_matches("/metrics");
     recorded.check_repeated("gateway --metrics", || scrape(metrics));
 }
 
@@ -360,16 +415,28 @@ fn check_administration(cluster: &Cluster, recorded: &mut Recorded) {
         recorded.run(cluster, command, arguments);
     }
 
-    recorded.run(cluster, "cache add", &format!("us-c1 --region us --address {}", free_udp_address()));
+    recorded.run(
+        cluster,
+        "cache add",
+        &format!("us-c1 --region us --address {}", free_udp_address()),
+    );
     let cache = Service::start(cluster, "us-c1", &["cache", "--name", "us-c1"]);
     recorded.run(cluster, "cache list", "");
     recorded.run(cluster, "cache remove", "us-c1");
     drop(cache);
 
-    recorded.run(cluster, "node add", &format!("us-9 --region us --address {}", free_udp_address()));
+    recorded.run(
+        cluster,
+        "node add",
+        &format!("us-9 --region us --address {}", free_udp_address()),
+    );
     recorded.run(cluster, "node set", &format!("us-9 --address {}", free_udp_address()));
     let metrics = free_tcp_address();
-    let _node = Service::start(cluster, "us-9", &["node", "--name", "us-9", "--initialise", "--metrics", &metrics]);
+    let _node = Service::start(
+        cluster,
+        "us-9",
+        &["node", "--name", "us-9", "--initialise", "--metrics", &metrics],
+    );
     recorded.run(cluster, "group create", "extra --on us-9");
     recorded.check_report("node --metrics", || scrape(&metrics));
     for (command, arguments) in [
@@ -406,21 +473,39 @@ fn check_placement(cluster: &Cluster, recorded: &mut Recorded) {
 fn check_enrolment(recorded: &mut Recorded) {
     let mut machines = Machines::in_folder(new_folder());
     let cloud = Cloud::start(&machines.folder, "cloud");
-    let setup = ["setup", "--json", "--region=us", "--bucket", &cloud.table, "--address", &free_udp_address()];
+    let setup = [
+        "setup",
+        "--json",
+        "--region=us",
+        "--bucket",
+        &cloud.table,
+        "--address",
+        &free_udp_address(),
+    ];
     recorded.check("setup", &machines.start("first", &setup, None));
     // Later it would name the client, which does not run.
-    recorded.check("region set --keys", &machines.ask("first", "region set us --keys cloud.keys --json"));
+    recorded.check(
+        "region set --keys",
+        &machines.ask("first", "region set us --keys cloud.keys --json"),
+    );
 
     for kind in ["server", "client"] {
         let issued = machines.ask("first", &format!("token {kind} --json"));
         recorded.check(&format!("token {kind}"), &issued);
 
         let issued: Value = serde_json::from_str(&issued).unwrap();
-        fs::write(machines.folder.join(format!("{kind}.token")), issued["token"].as_str().unwrap()).unwrap();
+        fs::write(
+            machines.folder.join(format!("{kind}.token")),
+            issued["token"].as_str().unwrap(),
+        )
+        .unwrap();
     }
 
     let server = ["join", "--json", "--address", &free_udp_address()];
-    recorded.check("join (server)", &machines.start("second", &server, Some("server.token")));
+    recorded.check(
+        "join (server)",
+        &machines.start("second", &server, Some("server.token")),
+    );
     let client = answer(|| {
         let mut join = machines.command(Some("client.token"));
         join.args(["join", "--json", "--name=app", "--dir=app"]);
@@ -436,6 +521,8 @@ fn check_enrolment(recorded: &mut Recorded) {
         ("group auto", "us"),
         ("backup verify --recovery", "recovery"),
     ] {
-        recorded.check_repeated(command, || machines.ask("first", &format!("{command} {arguments} --json")));
+        recorded.check_repeated(command, || {
+            machines.ask("first", &format!("{command} {arguments} --json"))
+        });
     }
 }

@@ -57,7 +57,10 @@ assert os.pread(removed.fileno(), 300_000, 0) == bytes(range(256)) * 1000
     fn finish(mut self, cluster: &Cluster) {
         let path = cluster.path("us", "us/locked");
         let file = eventually("the file on another mount", || File::open(&path).ok());
-        assert!(matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock)), "the lock is lost");
+        assert!(
+            matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock)),
+            "the lock is lost"
+        );
         drop(self.0.stdin.take());
         assert!(self.0.wait().unwrap().success());
         eventually("the lock's release", || file.try_lock().ok());
@@ -80,36 +83,69 @@ impl Keeper {
         set_socket_timeout(&socket, Timeout::Recv, Some(HANG)).unwrap();
         let next = self.descriptors.remove("next program");
         for (name, descriptor) in &self.descriptors {
-            let (descriptors, mut space) =
-                ([descriptor.as_fd()], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
-            let (text, mut control) = (format!(r#"{{"Descriptor":"{name}"}}"#), SendAncillaryBuffer::new(&mut space));
+            let (descriptors, mut space) = (
+                [descriptor.as_fd()],
+                [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))],
+            );
+            let (text, mut control) = (
+                format!(r#"{{"Descriptor":"{name}"}}"#),
+                SendAncillaryBuffer::new(&mut space),
+            );
             control.push(SendAncillaryMessage::ScmRights(&descriptors));
-            rustix::net::sendmsg(&socket, &[IoSlice::new(text.as_bytes())], &mut control, SendFlags::empty()).unwrap();
+            rustix::net::sendmsg(
+                &socket,
+                &[IoSlice::new(text.as_bytes())],
+                &mut control,
+                SendFlags::empty(),
+            )
+            .unwrap();
         }
         let installed = binary();
         let rest = r#""has_watchdog":true,"is_fallback":false"#;
         let start = format!(r#"{{"Start":{{"generation":{generation},"installed":"{installed}",{rest}}}}}"#);
         rustix::io::write(&socket, start.as_bytes()).unwrap();
-        let program = next.as_ref().map_or(installed.to_string(), |file| format!("/proc/self/fd/{}", file.as_raw_fd()));
+        let program = next.as_ref().map_or(installed.to_string(), |file| {
+            format!("/proc/self/fd/{}", file.as_raw_fd())
+        });
         let (mut worker, keeper) = (Command::new(program), std::process::id().to_string());
-        let options = format!("durability=fsync,metrics=0,cache_size=0,log={}.log", self.point.display());
-        worker.arg0("globalfs-worker").args(["mount", "--detached", "--die-with", &keeper, "--config"]);
-        worker.arg(&self.config).args(["--region", "us", "--deadline=200s", "-o", &options]).arg(&self.point);
-        (worker.env("GLOBALFS_KEEPER", keeper).stdin(theirs).spawn().unwrap(), socket)
+        let options = format!(
+            "durability=fsync,metrics=0,cache_size=0,log={}.log",
+            self.point.display()
+        );
+        worker
+            .arg0("globalfs-worker")
+            .args(["mount", "--detached", "--die-with", &keeper, "--config"]);
+        worker
+            .arg(&self.config)
+            .args(["--region", "us", "--deadline=200s", "-o", &options])
+            .arg(&self.point);
+        (
+            worker.env("GLOBALFS_KEEPER", keeper).stdin(theirs).spawn().unwrap(),
+            socket,
+        )
     }
 
     /// Keeps descriptors until a message begins with `start`, and returns that.
     fn expect(&mut self, socket: &OwnedFd, start: &str) -> Value {
-        let (mut text, mut space) = (vec![0; 64 << 10], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+        let (mut text, mut space) = (
+            vec![0; 64 << 10],
+            [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))],
+        );
         let deadline = std::time::Instant::now() + HANG;
         loop {
             let (mut control, flags) = (RecvAncillaryBuffer::new(&mut space), RecvFlags::CMSG_CLOEXEC);
             let received = rustix::net::recvmsg(socket, &mut [IoSliceMut::new(&mut text)], &mut control, flags);
             let len = received.map_or(0, |received| received.bytes);
-            assert!(len > 0 && std::time::Instant::now() < deadline, "the worker has not sent {start}");
+            assert!(
+                len > 0 && std::time::Instant::now() < deadline,
+                "the worker has not sent {start}"
+            );
             let message: Value = serde_json::from_slice(&text[..len]).unwrap();
             if let Some(RecvAncillaryMessage::ScmRights(mut descriptors)) = control.drain().next() {
-                self.descriptors.insert(message["Descriptor"].as_str().unwrap().into(), descriptors.next().unwrap());
+                self.descriptors.insert(
+                    message["Descriptor"].as_str().unwrap().into(),
+                    descriptors.next().unwrap(),
+                );
             }
             if text[..len].starts_with(start.as_bytes()) {
                 return message;
@@ -139,7 +175,11 @@ fn mount_point(cluster: &Cluster) -> PathBuf {
 fn workers_take_over_under_a_keeper_of_the_third_release() {
     let cluster = Cluster::up(Options::default().regions(&["us"]));
     let (config, point) = (cluster.data().join("cluster.toml"), mount_point(&cluster));
-    let mut keeper = Keeper { config: config.clone(), point: point.clone(), descriptors: BTreeMap::new() };
+    let mut keeper = Keeper {
+        config: config.clone(),
+        point: point.clone(),
+        descriptors: BTreeMap::new(),
+    };
     let (mut first, socket) = keeper.spawn(0);
     let ready = keeper.expect(&socket, r#"{"Ready":{"#);
     keeper.expect(&socket, r#""Alive""#);
@@ -148,12 +188,20 @@ fn workers_take_over_under_a_keeper_of_the_third_release() {
     // What an old worker asks of the installed program, before it gives way.
     for format in ["--check-handover=2", "--check-handover=3", "--check-handover=4"] {
         let mut check = Command::new(binary());
-        check.args(["mount", "--region", "us", "--config"]).arg(&config).arg(&point).arg(format);
+        check
+            .args(["mount", "--region", "us", "--config"])
+            .arg(&config)
+            .arg(&point)
+            .arg(format);
         run_ok(check, HANG);
     }
     // Workers up to format 3 have ignored this variable, and a live mount must not become a snapshot under its programs.
     let mut check = Command::new(binary());
-    check.args(["mount", "--region", "us", "--config"]).arg(config).arg(&point).arg("--check-handover=3");
+    check
+        .args(["mount", "--region", "us", "--config"])
+        .arg(config)
+        .arg(&point)
+        .arg("--check-handover=3");
     check.env("GLOBALFS_SNAPSHOT", "/us@v1");
     assert!(String::from_utf8_lossy(&run(check, HANG).stderr).contains("shows the live volume"));
 
@@ -162,13 +210,23 @@ fn workers_take_over_under_a_keeper_of_the_third_release() {
     keeper.expect(&socket, r#"{"Descriptor":"next program"}"#);
     first.wait().unwrap();
     for name in ["device", "log", "metrics", "program", "records", "unfinished"] {
-        assert!(keeper.descriptors.contains_key(name), "{name} is not among {:?}", keeper.descriptors.keys());
+        assert!(
+            keeper.descriptors.contains_key(name),
+            "{name} is not among {:?}",
+            keeper.descriptors.keys()
+        );
     }
 
     let (mut second, socket) = keeper.spawn(1);
-    assert_eq!(keeper.expect(&socket, r#"{"Ready":{"#)["Ready"]["metrics"], ready["Ready"]["metrics"]);
+    assert_eq!(
+        keeper.expect(&socket, r#"{"Ready":{"#)["Ready"]["metrics"],
+        ready["Ready"]["metrics"]
+    );
     let report = await_settled(&point);
-    assert_eq!((&report["generation"], &report["pid"]), (&1.into(), &second.id().into()));
+    assert_eq!(
+        (&report["generation"], &report["pid"]),
+        (&1.into(), &second.id().into())
+    );
     program.finish(&cluster);
     rustix::process::kill_process(rustix::process::Pid::from_child(&second), rustix::process::Signal::TERM).unwrap();
     keeper.expect(&socket, r#""Ending""#);
@@ -180,7 +238,10 @@ fn inherit(memory: &[u8]) -> (Handover, Vec<String>) {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(memory).unwrap();
     let handover = Handover::create(1, Some(file.into())).unwrap();
-    (handover, handover.inherited().map(|record| format!("{record:?}")).collect())
+    (
+        handover,
+        handover.inherited().map(|record| format!("{record:?}")).collect(),
+    )
 }
 
 /// The memory is that of a worker with one locked file. Its free slots have remains of earlier records.
@@ -196,13 +257,19 @@ fn memory_of_a_worker_of_the_third_release_is_read() {
 /// `records.txt` has the bytes of each kind of record, and its meaning. A new name may change only the latter.
 #[test]
 fn released_records_keep_their_meaning() {
-    let lines = include_str!("../../released/records.txt").lines().map(|line| line.split_once('\t').unwrap());
+    let lines = include_str!("../../released/records.txt")
+        .lines()
+        .map(|line| line.split_once('\t').unwrap());
     let (encoded, meanings): (Vec<&str>, Vec<&str>) = lines.unzip();
     let mut memory = (encoded.len() as u64).to_ne_bytes().to_vec();
     for digits in encoded {
         memory.resize(memory.len().next_multiple_of(64), 0);
         memory.push((digits.len() / 2) as u8);
-        memory.extend((0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap()));
+        memory.extend(
+            (0..digits.len())
+                .step_by(2)
+                .map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap()),
+        );
     }
     memory.resize(memory.len().next_multiple_of(64), 0);
     assert_eq!(inherit(&memory).1, meanings);
@@ -217,7 +284,12 @@ fn commands_can_talk_to_released_workers() {
         (Control::Top, "top"),
         (Control::CatchUp, "catch_up"),
         (Control::Flush, "flush"),
-        (Control::Commit { wait: std::time::Duration::from_secs(1) }, "commit.1000"),
+        (
+            Control::Commit {
+                wait: std::time::Duration::from_secs(1),
+            },
+            "commit.1000",
+        ),
         (Control::Remounted { is_read_only: true }, "remounted.ro"),
         (Control::Remounted { is_read_only: false }, "remounted.rw"),
     ] {
@@ -228,7 +300,10 @@ fn commands_can_talk_to_released_workers() {
     let fourth = r#"{"pid":7,"version":"0.2.0","generation":0,"is_settled":true,"problem":null,"is_snapshot":true}"#;
     assert!(serde_json::from_str::<ProcessReport>(fourth).unwrap().is_snapshot);
     let commit = r#"{"pid":21013,"patience":{"secs":25,"nanos":0},"uncommitted":null}"#;
-    assert_eq!(serde_json::from_str::<CommitReport>(commit).unwrap().patience.as_secs(), 25);
+    assert_eq!(
+        serde_json::from_str::<CommitReport>(commit).unwrap().patience.as_secs(),
+        25
+    );
 }
 
 #[test]
@@ -237,14 +312,26 @@ fn mount_of_a_released_binary_reloads_into_this_one() {
     let released = std::env::var_os("GLOBALFS_RELEASED").expect("GLOBALFS_RELEASED names the binary of a release");
     // The release could not use a cluster that was founded at a later level.
     let (folder, mut init) = (new_folder(), Command::new(&released));
-    let port = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    init.args(["init", "--regions", "us", "--port", &port.to_string()]).arg(folder.join("data"));
+    let port = std::net::UdpSocket::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port();
+    init.args(["init", "--regions", "us", "--port", &port.to_string()])
+        .arg(folder.join("data"));
     run_ok(init, HANG);
     let cluster = start_initialised(folder);
     let (installed, point) = (cluster.folder().join("globalfs"), mount_point(&cluster));
     symlink(fs::canonicalize(&released).unwrap(), &installed).unwrap();
     let mut mount = Command::new(&installed);
-    mount.args(["mount", "--region", "us", "-o", &format!("cache_size=0,log={}.log", point.display()), "--config"]);
+    mount.args([
+        "mount",
+        "--region",
+        "us",
+        "-o",
+        &format!("cache_size=0,log={}.log", point.display()),
+        "--config",
+    ]);
     mount.arg(cluster.data().join("cluster.toml")).arg(&point);
     run_ok(mount, HANG);
     let (before, program) = (await_settled(&point), Program::start(&point));
@@ -254,7 +341,11 @@ fn mount_of_a_released_binary_reloads_into_this_one() {
     // The second time, a new worker gives way under the old keeper.
     for _ in 0..2 {
         let reloaded = json(&cluster, &format!("reload {}", point.display()));
-        assert_eq!(reloaded["mounts"][0]["version"], env!("CARGO_PKG_VERSION"), "{reloaded}");
+        assert_eq!(
+            reloaded["mounts"][0]["version"],
+            env!("CARGO_PKG_VERSION"),
+            "{reloaded}"
+        );
     }
     program.finish(&cluster);
     cluster.globalfs_ok(&["umount", point.to_str().unwrap()]);

@@ -26,10 +26,34 @@ struct Release {
     promises: &'static [&'static str],
 }
 
-const FIRST: Release = Release { commit: "9ab002d", level: 1, members: 1, has_history: false, promises: &[] };
-const SECOND: Release = Release { commit: "6f1e936", level: 4, members: 3, has_history: false, promises: &[] };
-const THIRD: Release = Release { commit: "6f4ab90", level: 5, members: 3, has_history: true, promises: &[] };
-const FOURTH: Release = Release { commit: "9d3daff1", level: 6, members: 3, has_history: true, promises: &[] };
+const FIRST: Release = Release {
+    commit: "9ab002d",
+    level: 1,
+    members: 1,
+    has_history: false,
+    promises: &[],
+};
+const SECOND: Release = Release {
+    commit: "6f1e936",
+    level: 4,
+    members: 3,
+    has_history: false,
+    promises: &[],
+};
+const THIRD: Release = Release {
+    commit: "6f4ab90",
+    level: 5,
+    members: 3,
+    has_history: true,
+    promises: &[],
+};
+const FOURTH: Release = Release {
+    commit: "9d3daff1",
+    level: 6,
+    members: 3,
+    has_history: true,
+    promises: &[],
+};
 const FIFTH: Release = Release {
     commit: "9f7c643c",
     level: 7,
@@ -51,10 +75,18 @@ fn listing(root: &Path) -> Vec<Vec<u8>> {
             paths.push(entry.path());
         }
     }
-    let regular: Vec<&PathBuf> = paths.iter().filter(|path| path.symlink_metadata().unwrap().is_file()).collect();
+    let regular: Vec<&PathBuf> = paths
+        .iter()
+        .filter(|path| path.symlink_metadata().unwrap().is_file())
+        .collect();
     let mut sums = BTreeMap::new();
     for some in regular.chunks(500) {
-        let said = Command::new("sha256sum").arg("--zero").arg("--").args(some).output().unwrap();
+        let said = Command::new("sha256sum")
+            .arg("--zero")
+            .arg("--")
+            .args(some)
+            .output()
+            .unwrap();
         assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
         for line in said.stdout.split(|byte| *byte == 0).filter(|line| !line.is_empty()) {
             sums.insert(line[66..].to_vec(), String::from_utf8(line[..64].to_vec()).unwrap());
@@ -88,7 +120,10 @@ fn line(root: &Path, path: &Path, sums: &BTreeMap<Vec<u8>, String>) -> Vec<u8> {
     }
     let mut names = [0; 4096];
     let len = rustix::fs::llistxattr(path, &mut names[..]).unwrap();
-    let mut names: Vec<&[u8]> = names[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty()).collect();
+    let mut names: Vec<&[u8]> = names[..len]
+        .split(|byte| *byte == 0)
+        .filter(|name| !name.is_empty())
+        .collect();
     names.sort_unstable();
     for name in names {
         let mut value = [0; 4096];
@@ -115,20 +150,29 @@ pub fn check_listing(root: &Path, listed_in: &Path, when: &str) {
 fn check_snapshot_and_encryption(cluster: &Cluster, when: &str) {
     check_tree(cluster, &cluster.path("ap", ".snapshots/v1"), "expected-v1.txt", when);
     let listed = json(cluster, "subvolume list /");
-    let secret = listed["subvolumes"].as_array().unwrap().iter().find(|one| one["path"] == "/eu/secret");
+    let secret = listed["subvolumes"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|one| one["path"] == "/eu/secret");
     assert!(secret.is_some_and(|one| one["encrypted"] == true), "{when}: {listed}");
 }
 
 /// `status` leaves out a node that is slow to answer.
 fn level(cluster: &Cluster) -> u64 {
-    eventually("the level", || cluster.status()["nodes"][0]["status"]["groups"][0]["level"].as_u64())
+    eventually("the level", || {
+        cluster.status()["nodes"][0]["status"]["groups"][0]["level"].as_u64()
+    })
 }
 
 fn members(cluster: &Cluster) -> usize {
     eventually("a group's members", || {
         let status = cluster.status();
         let group = &status["groups"][1];
-        group["members"].as_array().filter(|_| group["primary"].is_string()).map(Vec::len)
+        group["members"]
+            .as_array()
+            .filter(|_| group["primary"].is_string())
+            .map(Vec::len)
     })
 }
 
@@ -163,18 +207,28 @@ fn volume_opens(release: &Release, state: &str) {
     let expected = sorted(&fs::read(folder.join("expected.txt")).unwrap());
     // Reading the tree is most of the cost, so where there is a snapshot to read too, the mounts take turns.
     let check = |cluster: &Cluster, when: &str, turn: &str| {
-        for region in REGIONS.into_iter().filter(|region| !release.has_history || *region == turn) {
+        for region in REGIONS
+            .into_iter()
+            .filter(|region| !release.has_history || *region == turn)
+        {
             check_tree(cluster, &cluster.mount(region), "expected.txt", when);
         }
     };
     let mut cluster = Cluster::up_in(Options::default(), folder);
     check(&cluster, "opened", "eu");
-    assert_eq!(level(&cluster), release.level, "the program alone changes nothing: the old one could still go on");
+    assert_eq!(
+        level(&cluster),
+        release.level,
+        "the program alone changes nothing: the old one could still go on"
+    );
     assert_eq!(members(&cluster), release.members, "nor does it add learners");
     check_promises(&cluster, release);
     let changed = cluster.path("us", "us");
     fs::write(changed.join("new"), "new").unwrap();
-    assert_eq!(fs::read_to_string(cluster.seen("ap", &changed.join("new"))).unwrap(), "new");
+    assert_eq!(
+        fs::read_to_string(cluster.seen("ap", &changed.join("new"))).unwrap(),
+        "new"
+    );
     fs::remove_file(changed.join("new")).unwrap();
     for region in ["eu", "ap"] {
         cluster.sync("us", region);
@@ -182,10 +236,21 @@ fn volume_opens(release: &Release, state: &str) {
     upgrade(&cluster, release);
     for region in REGIONS {
         // What came and went has left its trace in the folder's time.
-        let trace = expected.iter().find(|line| line.starts_with(format!("{region}\t").as_bytes())).unwrap();
-        let ns: u64 = String::from_utf8_lossy(trace).split('\t').nth(4).unwrap().parse().unwrap();
+        let trace = expected
+            .iter()
+            .find(|line| line.starts_with(format!("{region}\t").as_bytes()))
+            .unwrap();
+        let ns: u64 = String::from_utf8_lossy(trace)
+            .split('\t')
+            .nth(4)
+            .unwrap()
+            .parse()
+            .unwrap();
         let times = fs::FileTimes::new().set_modified(UNIX_EPOCH + Duration::from_nanos(ns));
-        fs::File::open(cluster.path("us", region)).unwrap().set_times(times).unwrap();
+        fs::File::open(cluster.path("us", region))
+            .unwrap()
+            .set_times(times)
+            .unwrap();
     }
     cluster.stop();
     cluster.start();
@@ -200,7 +265,9 @@ fn backup_restores(release: &Release, state: &str) {
     let folder = unpack(&format!("{}-{state}", release.commit));
     fs::remove_dir_all(folder.join("data/nodes")).unwrap();
     let mut restore = Command::new(binary());
-    restore.args(["backup", "restore", "--yes", "--config"]).arg(folder.join("data/cluster.toml"));
+    restore
+        .args(["backup", "restore", "--yes", "--config"])
+        .arg(folder.join("data/cluster.toml"));
     run_ok(restore, HANG);
     let cluster = Cluster::up_in(Options::default(), folder);
     check_tree(&cluster, &cluster.mount("us"), "expected.txt", "restored");

@@ -24,9 +24,18 @@ impl Browser {
         let script = "exec chromium --headless --no-sandbox --disable-gpu --no-first-run --disable-background-networking \
                       --disable-component-update --no-proxy-server --remote-debugging-pipe --user-data-dir=\"$0\" 3<&0 4>&1 >&2";
         let mut command = Command::new("sh");
-        command.args(["-c", script]).arg(profile).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        command
+            .args(["-c", script])
+            .arg(profile)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null());
         let mut process = command.spawn().unwrap();
-        let mut browser = Browser { answers: BufReader::new(process.stdout.take().unwrap()), process, tab: None };
+        let mut browser = Browser {
+            answers: BufReader::new(process.stdout.take().unwrap()),
+            process,
+            tab: None,
+        };
         let target = browser.call("Target.createTarget", json!({ "url": "about:blank" }))["targetId"].take();
         browser.tab = Some(
             browser.call("Target.attachToTarget", json!({ "targetId": target, "flatten": true }))["sessionId"].take(),
@@ -44,7 +53,10 @@ impl Browser {
             self.answers.read_until(0, &mut line).unwrap();
             let mut answer: Value =
                 serde_json::from_slice(line.strip_suffix(&[0]).expect("Chromium has ended")).unwrap();
-            assert!(answer["error"].is_null() && answer["method"] != "Runtime.exceptionThrown", "{answer}");
+            assert!(
+                answer["error"].is_null() && answer["method"] != "Runtime.exceptionThrown",
+                "{answer}"
+            );
             if answer["id"] == 1 {
                 return answer["result"].take();
             }
@@ -52,12 +64,20 @@ impl Browser {
     }
 
     fn ask(&mut self, expression: &str) -> Value {
-        self.call("Runtime.evaluate", json!({ "expression": expression, "returnByValue": true }))["result"]["value"]
+        self.call(
+            "Runtime.evaluate",
+            json!({ "expression": expression, "returnByValue": true }),
+        )["result"]["value"]
             .take()
     }
 
     fn await_text(&mut self, text: &str) {
-        eventually(text, || self.ask("document.body.innerText").as_str()?.contains(text).then_some(()));
+        eventually(text, || {
+            self.ask("document.body.innerText")
+                .as_str()?
+                .contains(text)
+                .then_some(())
+        });
         let fits = "[...document.querySelectorAll('html, .scroll')]
                     .every(box => box.scrollWidth <= Math.min(box.clientWidth, 390))";
         assert_eq!(self.ask(fits), true, "the page is wider than a phone");
@@ -89,7 +109,10 @@ impl Drop for Browser {
 #[test]
 fn the_console_is_clicked_through_on_a_phone_and_tells_of_a_node_that_goes_down() {
     let port = free_port();
-    let cluster = Cluster::up(Options { extra: vec![format!("--console={port}")], ..Options::wan("geo3-fast") });
+    let cluster = Cluster::up(Options {
+        extra: vec![format!("--console={port}")],
+        ..Options::wan("geo3-fast")
+    });
     fs::create_dir(cluster.path("us", "us").join(MARKUP)).unwrap();
     cluster.globalfs_ok(&["place", "set", &format!("/us/{MARKUP}"), "--group", "eu"]);
     cluster.sync_all();
@@ -119,7 +142,11 @@ fn the_console_is_clicked_through_on_a_phone_and_tells_of_a_node_that_goes_down(
     );
     eventually("the writes in a chart", || {
         fs::write(cluster.path("us", "us/load"), [1; 100_000]).unwrap();
-        browser.ask("document.querySelector('.legend span')?.innerText").as_str()?.ends_with("iB/s").then_some(())
+        browser
+            .ask("document.querySelector('.legend span')?.innerText")
+            .as_str()?
+            .ends_with("iB/s")
+            .then_some(())
     });
     browser.click("svg a[href$='/eu']");
     browser.await_text("Nodes in eu");
@@ -163,19 +190,37 @@ fn beyond_loopback_the_console_wants_a_certificate_that_is_not_revoked() {
     let (cluster, port) = (Cluster::up(Options::default()), free_port());
     cluster.globalfs_ok(&["identity", "issue", "laptop"]);
     cluster.kill_for_good(&["us-1"]);
-    let _node = Service::start(&cluster, "us-1", &["node", "--name", "us-1", "--console", &format!("0.0.0.0:{port}")]);
+    let _node = Service::start(
+        &cluster,
+        "us-1",
+        &["node", "--name", "us-1", "--console", &format!("0.0.0.0:{port}")],
+    );
     let [ca, certificate, key] = ["ca.crt", "client.laptop.crt", "client.laptop.key"]
         .map(|name| format!("{}/tls/{name}", cluster.data().display()));
-    let (url, resolved) =
-        (format!("https://node.us-1.globalfs:{port}/status.json"), format!("node.us-1.globalfs:{port}:127.0.0.1"));
-    let all = [&url, "--resolve", &resolved, "--cacert", &ca, "--cert", &certificate, "--key", &key];
+    let (url, resolved) = (
+        format!("https://node.us-1.globalfs:{port}/status.json"),
+        format!("node.us-1.globalfs:{port}:127.0.0.1"),
+    );
+    let all = [
+        &url,
+        "--resolve",
+        &resolved,
+        "--cacert",
+        &ca,
+        "--cert",
+        &certificate,
+        "--key",
+        &key,
+    ];
     assert!(curl(&all).contains("\"served_by\":\"us-1\""));
     assert_eq!(curl(&all[..5]) + &curl(&[&format!("http://127.0.0.1:{port}/")]), "");
     cluster.globalfs_ok(&["identity", "renew", "node.us-1"]);
     cluster.globalfs_ok(&["identity", "revoke", "node.us-1", "--replaced"]);
     // By then all nodes refuse the old certificate.
     std::thread::sleep(std::time::Duration::from_secs(3));
-    eventually("the console to use the new one", || curl(&all).contains("\"alarms\":[]").then_some(()));
+    eventually("the console to use the new one", || {
+        curl(&all).contains("\"alarms\":[]").then_some(())
+    });
     cluster.globalfs_ok(&["identity", "revoke", "client.laptop"]);
     assert_eq!(curl(&all), "");
 }

@@ -14,7 +14,9 @@ use crate::common::cluster::{Cluster, Options, Part, Service, TEST_LIMIT, binary
 use crate::common::files::{as_user, text};
 
 fn value(metrics: &str, series: &str) -> f64 {
-    let found = metrics.lines().find_map(|line| line.strip_prefix(&format!("globalfs_{series} "))?.parse().ok());
+    let found = metrics
+        .lines()
+        .find_map(|line| line.strip_prefix(&format!("globalfs_{series} "))?.parse().ok());
     found.unwrap_or_else(|| panic!("no {series} in {metrics}"))
 }
 
@@ -28,15 +30,31 @@ fn nodes_and_mounts_count_what_they_do_and_a_saved_log_says_for_whom() {
     let (of_node, of_mount, log) = (free_port(), free_port(), cluster.folder().join("accesses"));
     cluster.kill_for_good(&["us-1"]);
     let _node = Service::start(&cluster, "us-1", &["node", "--name", "us-1", "--metrics", &of_node]);
-    let mount = cluster.second_mount("us", &["-o", &format!("metrics={of_mount},access_log={}", log.display())]);
+    let mount = cluster.second_mount(
+        "us",
+        &["-o", &format!("metrics={of_mount},access_log={}", log.display())],
+    );
     fs::create_dir(mount.join("us/dir")).unwrap();
     fs::write(mount.join("us/dir/a\u{1b}[2J"), vec![1; 300_000]).unwrap();
-    assert!(!Command::new("cat").arg(mount.join("us/none")).stderr(Stdio::null()).status().unwrap().success());
+    assert!(
+        !Command::new("cat")
+            .arg(mount.join("us/none"))
+            .stderr(Stdio::null())
+            .status()
+            .unwrap()
+            .success()
+    );
 
     let metrics = curl(&[&format!("http://localhost:{of_mount}/metrics")]);
     assert_eq!(value(&metrics, "mount_bytes_total{op=\"write\"}"), 300_000.0);
-    assert_eq!(value(&metrics, "mount_bucket_written_bytes_total{region=\"us\"}"), 300_000.0);
-    assert_eq!(value(&metrics, "mount_operation_seconds_bucket{op=\"make\",le=\"+Inf\"}"), 1.0);
+    assert_eq!(
+        value(&metrics, "mount_bucket_written_bytes_total{region=\"us\"}"),
+        300_000.0
+    );
+    assert_eq!(
+        value(&metrics, "mount_operation_seconds_bucket{op=\"make\",le=\"+Inf\"}"),
+        1.0
+    );
     assert!(value(&metrics, "mount_rtt_seconds{node=\"us-1\",region=\"us\"}") > 0.0);
     let url = format!("http://localhost:{of_node}/metrics");
     assert!(value(&curl(&[&url]), "node_request_seconds_count{op=\"update\"}") >= 2.0);
@@ -44,22 +62,53 @@ fn nodes_and_mounts_count_what_they_do_and_a_saved_log_says_for_whom() {
     for counter in ["copies_made_total", "copies_made_bytes_total"] {
         assert!(curl(&[&url]).contains(&format!("# TYPE globalfs_{counter} counter")));
     }
-    let (served, dashboard) =
-        (curl(&[&url]) + &metrics, include_str!("../../../../packaging/prometheus/dashboard.json"));
-    for name in dashboard.split(['(', '{', '"', ' ', ',']).filter(|word| word.starts_with("globalfs_")) {
+    let (served, dashboard) = (
+        curl(&[&url]) + &metrics,
+        include_str!("../../../../packaging/prometheus/dashboard.json"),
+    );
+    for name in dashboard
+        .split(['(', '{', '"', ' ', ','])
+        .filter(|word| word.starts_with("globalfs_"))
+    {
         assert!(served.contains(name), "nothing serves the dashboard's {name}");
     }
     assert!(curl(&[&url, "--header", "Host: example.org"]).starts_with("HTTP/1.1 403"));
     assert!(curl(&[&url, "--data", "x"]).starts_with("HTTP/1.1 405"));
 
     eventually("the access log", || text(&log).contains("/us/none").then_some(()));
-    let profile = json(&cluster, &["profile", "--log", log.to_str().unwrap(), "--depth", "2", "--rows", "99"]);
-    let row =
-        |table: &str, name: &str| profile[table].as_array().unwrap().iter().find(|row| row["name"] == name).unwrap();
-    assert!(row("paths", "/us/dir")["bytes"] == 300_000 && row("processes", "cat")["errors"] == 1, "{profile}");
+    let profile = json(
+        &cluster,
+        &[
+            "profile",
+            "--log",
+            log.to_str().unwrap(),
+            "--depth",
+            "2",
+            "--rows",
+            "99",
+        ],
+    );
+    let row = |table: &str, name: &str| {
+        profile[table]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|row| row["name"] == name)
+            .unwrap()
+    };
+    assert!(
+        row("paths", "/us/dir")["bytes"] == 300_000 && row("processes", "cat")["errors"] == 1,
+        "{profile}"
+    );
     let shown = cluster.globalfs_ok(&["profile", "--log", log.to_str().unwrap()]);
-    assert!(shown.contains("/us/dir/a\\u{1b}[2J") && !shown.contains('\u{1b}'), "{shown}");
-    assert_eq!(cluster.globalfs(&["profile", "--log", "/etc/passwd"]).status.code(), Some(2));
+    assert!(
+        shown.contains("/us/dir/a\\u{1b}[2J") && !shown.contains('\u{1b}'),
+        "{shown}"
+    );
+    assert_eq!(
+        cluster.globalfs(&["profile", "--log", "/etc/passwd"]).status.code(),
+        Some(2)
+    );
 }
 
 #[test]
@@ -90,17 +139,30 @@ fn top_and_profile_see_a_writer_info_finds_its_blobs_and_debug_takes_no_key() {
     assert!(!is_allowed && as_user(12345, "getfattr -n system.globalfs.report \"$1\"", &mount).0);
 
     let info = json(&cluster, &["info", file.to_str().unwrap()]);
-    assert!(info["group"] == "eu" && info["pieces"][0]["stored_in"] == json!(["eu"]), "{info}");
-    let object = cluster.data().join("buckets/eu").join(info["pieces"][0]["object"].as_str().unwrap());
+    assert!(
+        info["group"] == "eu" && info["pieces"][0]["stored_in"] == json!(["eu"]),
+        "{info}"
+    );
+    let object = cluster
+        .data()
+        .join("buckets/eu")
+        .join(info["pieces"][0]["object"].as_str().unwrap());
     assert!(fs::read(object).unwrap() == fs::read(&file).unwrap());
 
-    let (config, archive) = (cluster.data().join("cluster.toml"), cluster.folder().join("report.tar.gz"));
+    let (config, archive) = (
+        cluster.data().join("cluster.toml"),
+        cluster.folder().join("report.tar.gz"),
+    );
     fs::write(&config, text(&config) + "# the old password: hunter2\n").unwrap();
     cluster.globalfs_ok(&["debug", "--output", archive.to_str().unwrap()]);
     let mut tar = Command::new("tar");
     tar.arg("-xzOf").arg(&archive);
     let all = run_ok(tar, HANG);
-    assert!(["digests_agree", "rtt_seconds", "became primary"].iter().all(|part| all.contains(part)));
+    assert!(
+        ["digests_agree", "rtt_seconds", "became primary"]
+            .iter()
+            .all(|part| all.contains(part))
+    );
     assert!(!all.contains("PRIVATE KEY") && !all.contains("hunter2"));
 }
 
@@ -109,7 +171,10 @@ fn a_mount_tells_systemd_that_it_lives_and_sends_traces_if_asked() {
     let cluster = Cluster::up(Options::default());
     let (point, socket) = (cluster.folder().join("traced"), cluster.folder().join("notify"));
     fs::create_dir(&point).unwrap();
-    let (systemd, collector) = (UnixDatagram::bind(&socket).unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let (systemd, collector) = (
+        UnixDatagram::bind(&socket).unwrap(),
+        TcpListener::bind("127.0.0.1:0").unwrap(),
+    );
     let mut command = Command::new("sh");
     command.args([
         "-c",
@@ -121,10 +186,18 @@ fn a_mount_tells_systemd_that_it_lives_and_sends_traces_if_asked() {
         "--region=us",
         "--cache-size=0",
     ]);
-    command.arg(&point).env("GLOBALFS_CONFIG", cluster.data().join("cluster.toml"));
-    command.env("NOTIFY_SOCKET", &socket).env("WATCHDOG_USEC", "30000000").env("OTEL_BSP_SCHEDULE_DELAY", "100");
     command
-        .env("OTEL_EXPORTER_OTLP_ENDPOINT", format!("http://{}", collector.local_addr().unwrap()))
+        .arg(&point)
+        .env("GLOBALFS_CONFIG", cluster.data().join("cluster.toml"));
+    command
+        .env("NOTIFY_SOCKET", &socket)
+        .env("WATCHDOG_USEC", "30000000")
+        .env("OTEL_BSP_SCHEDULE_DELAY", "100");
+    command
+        .env(
+            "OTEL_EXPORTER_OTLP_ENDPOINT",
+            format!("http://{}", collector.local_addr().unwrap()),
+        )
         .env("NO_PROXY", "127.0.0.1");
     let mut mount = command.stdout(Stdio::null()).spawn().unwrap();
     systemd.set_read_timeout(Some(HANG)).unwrap();
@@ -134,9 +207,16 @@ fn a_mount_tells_systemd_that_it_lives_and_sends_traces_if_asked() {
         assert_eq!(String::from_utf8_lossy(&message[..len]), expected);
     }
 
-    let mut workers = cluster.processes().into_iter().filter(|process| process.part == Part::Worker("us".into()));
+    let mut workers = cluster
+        .processes()
+        .into_iter()
+        .filter(|process| process.part == Part::Worker("us".into()));
     let worker = workers.find(|process| process.mentions(&point)).unwrap();
-    let instance = format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), worker.pid);
+    let instance = format!(
+        "{}:{}",
+        rustix::system::uname().nodename().to_string_lossy(),
+        worker.pid
+    );
     let parts = ["call", "host.name", "service.instance.id", &instance, "globalfs.region"];
 
     let mut stream = collector.accept().unwrap().0;
@@ -156,9 +236,14 @@ fn a_mount_tells_systemd_that_it_lives_and_sends_traces_if_asked() {
 
 #[test]
 fn the_package_does_the_main_job_in_an_empty_debian_tree() {
-    let (folder, scripts) = (tempfile::tempdir().unwrap(), concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/debian"));
+    let (folder, scripts) = (
+        tempfile::tempdir().unwrap(),
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/debian"),
+    );
     let mut command = Command::new("sh");
-    command.args(["-ec", "\"$0/try\" \"$(\"$0/build\" \"$1\" \"$2\")\"", scripts, binary()]).arg(folder.path());
+    command
+        .args(["-ec", "\"$0/try\" \"$(\"$0/build\" \"$1\" \"$2\")\"", scripts, binary()])
+        .arg(folder.path());
     assert!(run_ok(command, TEST_LIMIT).contains("Purging configuration files for globalfs"));
 }
 
@@ -167,7 +252,13 @@ fn a_server_shows_the_status_with_its_nodes_certificate() {
     let cluster = Cluster::up(Options::default());
     let server = cluster.folder().join("server");
     fs::create_dir_all(server.join("tls")).unwrap();
-    for name in ["cluster.toml", "net.wan", "tls/ca.crt", "tls/node.eu-1.crt", "tls/node.eu-1.key"] {
+    for name in [
+        "cluster.toml",
+        "net.wan",
+        "tls/ca.crt",
+        "tls/node.eu-1.crt",
+        "tls/node.eu-1.key",
+    ] {
         fs::copy(cluster.data().join(name), server.join(name)).unwrap();
     }
     let mut status = Command::new(binary());

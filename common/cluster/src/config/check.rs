@@ -60,7 +60,9 @@ pub(super) fn checked(source: &Source<'_>) -> Checked<Cluster> {
     let raw: file::File = toml::from_str(source.text).map_err(|error| source.syntax(&error))?;
     let base = source.file.parent().unwrap_or(Path::new("/"));
     name(source, "cluster", &raw.cluster)?;
-    raw.tenant.iter().try_for_each(|tenant| name(source, "tenant", tenant))?;
+    raw.tenant
+        .iter()
+        .try_for_each(|tenant| name(source, "tenant", tenant))?;
 
     let regions = regions(source, base, raw.region)?;
     let nodes = nodes(source, base, raw.node, &regions)?;
@@ -153,7 +155,9 @@ pub fn located(base: &Path, mut bucket: BucketConfig) -> Result<BucketConfig, &'
     }
     if !bucket.url.contains("://") {
         let folder = base.join(&bucket.url);
-        let folder = folder.to_str().ok_or("the path of the bucket's directory is not UTF-8")?;
+        let folder = folder
+            .to_str()
+            .ok_or("the path of the bucket's directory is not UTF-8")?;
         bucket.url = folder.to_owned();
     }
     bucket.credentials_file = bucket.credentials_file.map(|file| base.join(file));
@@ -190,7 +194,9 @@ fn nodes(source: &Source<'_>, base: &Path, raw: Vec<Spanned<file::Node>>, region
         let data = base.join(raw.data.get_ref());
         let host = raw.address.get_ref().rsplit_once(':').map_or("", |(host, _)| host);
         if !is_removed {
-            let folders = folders.entry(host.to_owned()).or_insert_with(|| Unique::new("node", "data directory"));
+            let folders = folders
+                .entry(host.to_owned())
+                .or_insert_with(|| Unique::new("node", "data directory"));
             folders.insert(source, data.display().to_string(), raw.data.span())?;
         }
 
@@ -219,7 +225,10 @@ fn groups(source: &Source<'_>, raw: Vec<Spanned<file::Group>>, nodes: &[(Node, b
         name(source, "group", &raw.name)?;
         names.insert(source, raw.name.get_ref().clone(), raw.name.span())?;
         if id == 0 && raw.name.get_ref() != "global" {
-            return Err(source.error(raw.name.span(), "the first group holds the root and is called \"global\""));
+            return Err(source.error(
+                raw.name.span(),
+                "the first group holds the root and is called \"global\"",
+            ));
         }
         let voters = voters(source, section, &raw, nodes)?;
         let name = raw.name.into_inner();
@@ -248,9 +257,18 @@ fn voters(
     }
     let mut seen = BTreeSet::new();
     for voter in &raw.voters {
-        exists(source, "node", voter.get_ref(), voter.span(), nodes.iter().map(|(node, _)| node.name.as_str()))?;
+        exists(
+            source,
+            "node",
+            voter.get_ref(),
+            voter.span(),
+            nodes.iter().map(|(node, _)| node.name.as_str()),
+        )?;
         if !seen.insert(voter.get_ref()) {
-            let problem = format!("group {group:?} names voter {:?} twice: one node has one vote", voter.get_ref());
+            let problem = format!(
+                "group {group:?} names voter {:?} twice: one node has one vote",
+                voter.get_ref()
+            );
             return Err(source.error(voter.span(), problem));
         }
     }
@@ -274,8 +292,14 @@ fn placements(source: &Source<'_>, raw: Vec<Spanned<file::Placement>>, groups: &
         paths.insert(source, path.clone(), raw.path.span())?;
         let known = groups.iter().map(|group| group.name.as_str());
         exists(source, "group", raw.group.get_ref(), raw.group.span(), known)?;
-        let group = groups.iter().find(|group| group.name == *raw.group.get_ref()).map_or(GroupId::GLOBAL, |g| g.id);
-        placements.push(Placement { path: raw.path.into_inner(), group });
+        let group = groups
+            .iter()
+            .find(|group| group.name == *raw.group.get_ref())
+            .map_or(GroupId::GLOBAL, |g| g.id);
+        placements.push(Placement {
+            path: raw.path.into_inner(),
+            group,
+        });
     }
     Ok(placements)
 }
@@ -284,7 +308,8 @@ fn placements(source: &Source<'_>, raw: Vec<Spanned<file::Placement>>, groups: &
 fn is_volume_path(path: &str) -> bool {
     path.len() <= PATH_LEN_MAX
         && path.strip_prefix('/').is_some_and(|rest| {
-            rest.split('/').all(|name| !name.is_empty() && name != "." && name != ".." && name.len() <= 255)
+            rest.split('/')
+                .all(|name| !name.is_empty() && name != "." && name != ".." && name.len() <= 255)
         })
 }
 
@@ -293,7 +318,9 @@ fn volume(source: &Source<'_>, raw: file::Volume) -> Checked<Volume> {
     let mode = match &raw.mode {
         None => default.mode,
         Some(text) => {
-            let mode = u16::from_str_radix(text.get_ref(), 8).ok().filter(|mode| *mode <= 0o7777);
+            let mode = u16::from_str_radix(text.get_ref(), 8)
+                .ok()
+                .filter(|mode| *mode <= 0o7777);
             let problem = || format!("`mode` = {:?} is not a mode such as \"0755\"", text.get_ref());
             mode.ok_or_else(|| source.error(text.span(), problem()))?
         }
@@ -319,8 +346,10 @@ fn volume(source: &Source<'_>, raw: file::Volume) -> Checked<Volume> {
 
     let key = raw.key.map(|key| match u64::from_str_radix(key.get_ref(), 16) {
         Ok(id) if level >= ACCESS_LEVEL => Ok(KeyId(id)),
-        _ => Err(source
-            .error(key.span(), "`key` must be the id that `globalfs init --encrypt` has written, and needs level 5")),
+        _ => Err(source.error(
+            key.span(),
+            "`key` must be the id that `globalfs init --encrypt` has written, and needs level 5",
+        )),
     });
 
     Ok(Volume {
@@ -352,7 +381,10 @@ fn limits(source: &Source<'_>, raw: file::Limits) -> Checked<Limits> {
         sweep_rate: rate(source, "sweep_rate", raw.sweep_rate, 0)?,
         client_memory: within("client_memory", raw.client_memory, default.client_memory, CLIENT_MEMORY)?,
         inline: within("inline", raw.inline, default.inline, INLINE)?,
-        cache: raw.cache.map(|size| within("cache", Some(size), ByteSize(0), CACHE)).transpose()?,
+        cache: raw
+            .cache
+            .map(|size| within("cache", Some(size), ByteSize(0), CACHE))
+            .transpose()?,
         replicate: match raw.replicate {
             Some(off) if off.get_ref().0 == 0 => ByteSize(0),
             rate => within("replicate", rate, default.replicate, REPLICATE)?,
@@ -393,7 +425,10 @@ fn rate(source: &Source<'_>, key: &str, value: Option<Spanned<u32>>, least: u32)
     if (least..=RATE_MAX).contains(value.get_ref()) {
         return Ok(Some(value.into_inner()));
     }
-    Err(source.error(value.span(), format!("`{key}` = {} is not between {least} and {RATE_MAX}", value.get_ref())))
+    Err(source.error(
+        value.span(),
+        format!("`{key}` = {} is not between {least} and {RATE_MAX}", value.get_ref()),
+    ))
 }
 
 fn name(source: &Source<'_>, kind: &str, name: &Spanned<String>) -> Checked {
@@ -406,7 +441,10 @@ fn address(source: &Source<'_>, address: &Spanned<String>) -> Checked {
 
 /// Checks the form of `HOST:PORT`.
 pub fn check_address(text: &str) -> Result<(), String> {
-    let port = text.rsplit_once(':').filter(|(host, _)| is_host(host)).and_then(|(_, port)| port.parse::<u16>().ok());
+    let port = text
+        .rsplit_once(':')
+        .filter(|(host, _)| is_host(host))
+        .and_then(|(_, port)| port.parse::<u16>().ok());
     match port {
         Some(port) if port != 0 => Ok(()),
         _ => Err(format!("{text:?} is not an address such as 192.0.2.7:4400")),
@@ -419,7 +457,9 @@ fn is_host(host: &str) -> bool {
         Some(literal) => literal.parse::<std::net::Ipv6Addr>().is_ok(),
         None => {
             !host.is_empty()
-                && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_'))
+                && host
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_'))
         }
     }
 }
@@ -455,15 +495,20 @@ struct Unique {
 
 impl Unique {
     fn new(kind: &'static str, what: &'static str) -> Self {
-        Unique { kind, what, seen: BTreeMap::new() }
+        Unique {
+            kind,
+            what,
+            seen: BTreeMap::new(),
+        }
     }
 
     fn insert(&mut self, source: &Source<'_>, value: String, span: Range<usize>) -> Checked {
         if let Some(first) = self.seen.get(&value) {
             let (kind, what, line) = (self.kind, self.what, source.line(first));
-            return Err(
-                source.error(span, format!("two {kind}s have the {what} {value:?}; the other is in line {line}"))
-            );
+            return Err(source.error(
+                span,
+                format!("two {kind}s have the {what} {value:?}; the other is in line {line}"),
+            ));
         }
         self.seen.insert(value, span);
         Ok(())

@@ -23,16 +23,27 @@ struct Saved {
 
 /// Reads the saved nodes. A file that is missing, unreadable or from another authority counts as empty.
 fn load(file: &Cluster) -> Saved {
-    let authority =
-        Trust::load(&file.authority_file()).map(|trust| trust.fingerprint().to_string()).unwrap_or_default();
-    let saved = std::fs::read(file.tls.join(FILE_NAME)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-    saved.filter(|saved: &Saved| saved.authority == authority).unwrap_or(Saved { authority, ..Saved::default() })
+    let authority = Trust::load(&file.authority_file())
+        .map(|trust| trust.fingerprint().to_string())
+        .unwrap_or_default();
+    let saved = std::fs::read(file.tls.join(FILE_NAME))
+        .ok()
+        .and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    saved
+        .filter(|saved: &Saved| saved.authority == authority)
+        .unwrap_or(Saved {
+            authority,
+            ..Saved::default()
+        })
 }
 
 /// Saves the topology's nodes that `file`, the machine's `cluster.toml`, lacks or has at a former address.
 pub fn save(file: &Cluster, topology: &Topology) {
     let is_missing_or_moved = |entry: &&NodeEntry| {
-        !entry.removed && !file.node(&entry.name).is_ok_and(|own| !entry.former_addresses.contains(&own.address))
+        !entry.removed
+            && !file
+                .node(&entry.name)
+                .is_ok_and(|own| !entry.former_addresses.contains(&own.address))
     };
     let nodes = Vec::from_iter(topology.nodes.iter().filter(is_missing_or_moved).cloned());
     let saved = load(file);
@@ -40,7 +51,12 @@ pub fn save(file: &Cluster, topology: &Topology) {
         return;
     }
 
-    let bytes = serde_json::to_vec(&Saved { rank: topology.rank(), nodes, ..saved }).unwrap_or_default();
+    let bytes = serde_json::to_vec(&Saved {
+        rank: topology.rank(),
+        nodes,
+        ..saved
+    })
+    .unwrap_or_default();
     let temporary = file.tls.join(format!("{FILE_NAME}.{}", std::process::id()));
     if let Err(error) = net::replace_file(&file.tls.join(FILE_NAME), &temporary, &bytes, None) {
         tracing::info!(%error, folder = %file.tls.display(), "cannot save the cluster's nodes; keep cluster.toml up to date");
@@ -52,7 +68,11 @@ pub fn with_saved(file: &Cluster) -> Cluster {
     let mut known = file.clone();
     for entry in load(file).nodes {
         let node = entry.as_seen_from(file);
-        match known.nodes.iter_mut().find(|own| own.name == node.name || own.id == node.id) {
+        match known
+            .nodes
+            .iter_mut()
+            .find(|own| own.name == node.name || own.id == node.id)
+        {
             Some(own) => *own = node,
             None => known.nodes.push(node),
         }

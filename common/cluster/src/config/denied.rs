@@ -58,7 +58,12 @@ impl Learnt {
     }
 
     fn merge(&mut self, other: Learnt) {
-        self.roster = self.roster.take().into_iter().chain(other.roster).max_by_key(|(rank, _)| *rank);
+        self.roster = self
+            .roster
+            .take()
+            .into_iter()
+            .chain(other.roster)
+            .max_by_key(|(rank, _)| *rank);
         self.revoked.extend(other.revoked);
         self.removed_nodes.extend(other.removed_nodes);
         for (name, version) in other.removed_caches {
@@ -72,8 +77,17 @@ impl Learnt {
             cluster: String::new(),
             roster: topology.roster.clone().map(|roster| (topology.rank(), roster)),
             revoked: topology.revoked.clone(),
-            removed_nodes: topology.nodes.iter().filter(|node| node.removed).map(|node| node.name.clone()).collect(),
-            removed_caches: topology.removed_caches.iter().map(|name| (name.clone(), topology.version)).collect(),
+            removed_nodes: topology
+                .nodes
+                .iter()
+                .filter(|node| node.removed)
+                .map(|node| node.name.clone())
+                .collect(),
+            removed_caches: topology
+                .removed_caches
+                .iter()
+                .map(|name| (name.clone(), topology.version))
+                .collect(),
         });
 
         // A removed cache node may be added again. Only a topology that is newer than the removal shows that: an older
@@ -87,7 +101,12 @@ impl Learnt {
         Denied {
             unless_listed: self.roster.as_ref().map(|(_, roster)| roster.listed(&self.revoked)),
             serials: self.revoked.iter().filter_map(|serial| serial.parse().ok()).collect(),
-            nodes: self.removed_nodes.iter().chain(self.removed_caches.keys()).cloned().collect(),
+            nodes: self
+                .removed_nodes
+                .iter()
+                .chain(self.removed_caches.keys())
+                .cloned()
+                .collect(),
         }
     }
 }
@@ -109,10 +128,18 @@ fn with_list<T>(cluster: &Cluster, work: impl FnOnce(&mut List) -> T) -> T {
         let trust = Trust::load(&cluster.authority_file());
         let fingerprint = trust.map(|trust| trust.fingerprint().to_string()).unwrap_or_default();
         let learnt = Learnt::load(&cluster.tls, &fingerprint);
-        let learnt = learnt.unwrap_or(Learnt { cluster: fingerprint, ..Learnt::default() });
+        let learnt = learnt.unwrap_or(Learnt {
+            cluster: fingerprint,
+            ..Learnt::default()
+        });
         let enforced = Denylist::default();
         enforced.set(learnt.denied());
-        List { enforced, saved: learnt.clone(), learnt, folder: cluster.tls.clone() }
+        List {
+            enforced,
+            saved: learnt.clone(),
+            learnt,
+            folder: cluster.tls.clone(),
+        }
     };
     work(LISTS.lock().entry(cluster.tls.clone()).or_insert_with(load))
 }
@@ -126,7 +153,10 @@ pub fn list(cluster: &Cluster) -> Denylist {
 /// directory, which a node may be unable to write.
 pub fn keep_in(cluster: &Cluster, folder: &Path) {
     with_list(cluster, |list| {
-        let empty = Learnt { cluster: list.learnt.cluster.clone(), ..Learnt::default() };
+        let empty = Learnt {
+            cluster: list.learnt.cluster.clone(),
+            ..Learnt::default()
+        };
         list.saved = Learnt::load(folder, &empty.cluster).unwrap_or(empty);
         list.folder = folder.to_owned();
         list.learnt.merge(list.saved.clone());
@@ -140,7 +170,9 @@ pub fn learn(cluster: &Cluster, topology: &Topology) {
     with_list(cluster, |list| {
         list.learnt.learn(topology);
         let mut denied = list.learnt.denied();
-        denied.nodes.extend(cluster.removed.iter().map(|node| node.name.clone()));
+        denied
+            .nodes
+            .extend(cluster.removed.iter().map(|node| node.name.clone()));
         list.enforced.set(denied);
     });
 }
@@ -148,7 +180,9 @@ pub fn learn(cluster: &Cluster, topology: &Topology) {
 /// Saves the list if it has changed.
 pub fn save(cluster: &Cluster) {
     let unsaved = |list: &mut List| (list.learnt != list.saved).then(|| (list.learnt.clone(), list.folder.clone()));
-    let Some((learnt, folder)) = with_list(cluster, unsaved) else { return };
+    let Some((learnt, folder)) = with_list(cluster, unsaved) else {
+        return;
+    };
     match learnt.save(&folder) {
         Ok(()) => with_list(cluster, |list| list.saved = learnt),
         Err(error) => tracing::warn!(
@@ -178,18 +212,48 @@ mod tests {
     #[test]
     fn topology_that_has_lost_a_revocation_does_not_undo_it() {
         let mut learnt = Learnt::default();
-        learnt.learn(&Topology { version: 5, revoked: set(&["0a"]), ..Topology::default() });
-        learnt.learn(&Topology { version: 6, revoked: set(&["0b"]), ..Topology::default() });
-        assert_eq!(learnt.denied().serials, ["0a", "0b"].map(|serial| serial.parse().unwrap()).into());
+        learnt.learn(&Topology {
+            version: 5,
+            revoked: set(&["0a"]),
+            ..Topology::default()
+        });
+        learnt.learn(&Topology {
+            version: 6,
+            revoked: set(&["0b"]),
+            ..Topology::default()
+        });
+        assert_eq!(
+            learnt.denied().serials,
+            ["0a", "0b"].map(|serial| serial.parse().unwrap()).into()
+        );
     }
 
     #[test]
     fn only_a_later_topology_admits_a_removed_cache_node_again() {
-        let cache = CacheEntry { name: "c1".into(), region: "us".into(), address: "a:1".into(), weight: 1 };
-        let listed = |version| Topology { version, caches: vec![cache.clone()], ..Topology::default() };
+        let cache = CacheEntry {
+            name: "c1".into(),
+            region: "us".into(),
+            address: "a:1".into(),
+            weight: 1,
+        };
+        let listed = |version| Topology {
+            version,
+            caches: vec![cache.clone()],
+            ..Topology::default()
+        };
         let mut learnt = Learnt::default();
-        learnt.learn(&Topology { version: 5, removed_caches: set(&["c1"]), ..Topology::default() });
-        for topology in [listed(4), Topology { version: 9, ..Topology::default() }] {
+        learnt.learn(&Topology {
+            version: 5,
+            removed_caches: set(&["c1"]),
+            ..Topology::default()
+        });
+        for topology in [
+            listed(4),
+            Topology {
+                version: 9,
+                ..Topology::default()
+            },
+        ] {
             learnt.learn(&topology);
             assert_eq!(learnt.denied().nodes, set(&["c1"]));
         }
@@ -200,7 +264,11 @@ mod tests {
     #[test]
     fn saved_list_holds_only_for_its_own_cluster() {
         let folder = tempfile::tempdir().unwrap();
-        let learnt = Learnt { cluster: "one".into(), removed_nodes: set(&["us-1"]), ..Learnt::default() };
+        let learnt = Learnt {
+            cluster: "one".into(),
+            removed_nodes: set(&["us-1"]),
+            ..Learnt::default()
+        };
         learnt.save(folder.path()).unwrap();
         assert_eq!(Learnt::load(folder.path(), "one"), Some(learnt));
         assert_eq!(Learnt::load(folder.path(), "another"), None);

@@ -36,12 +36,20 @@ pub struct Source<'a> {
 impl Source<'_> {
     /// A mistake at these bytes.
     pub fn error(&self, span: Range<usize>, problem: impl Into<String>) -> ConfigError {
-        ConfigError { file: self.file.into(), at: Some(self.position(span.start)), problem: problem.into() }
+        ConfigError {
+            file: self.file.into(),
+            at: Some(self.position(span.start)),
+            problem: problem.into(),
+        }
     }
 
     /// A mistake of the file as a whole.
     pub fn error_anywhere(&self, problem: impl Into<String>) -> ConfigError {
-        ConfigError { file: self.file.into(), at: None, problem: problem.into() }
+        ConfigError {
+            file: self.file.into(),
+            at: None,
+            problem: problem.into(),
+        }
     }
 
     /// Converts an error of the TOML parser or of serde.

@@ -61,7 +61,9 @@ impl<'de> Deserialize<'de> for Follow {
         match serde_json::Value::deserialize(deserializer)? {
             serde_json::Value::Bool(follows) => Ok(follows.into()),
             word if word == "auto" => Ok(Follow::Auto),
-            other => Err(D::Error::custom(format!("`follow` must be true, false or \"auto\", not {other}"))),
+            other => Err(D::Error::custom(format!(
+                "`follow` must be true, false or \"auto\", not {other}"
+            ))),
         }
     }
 }

@@ -131,11 +131,17 @@ impl Home {
 
     /// The secrets that a machine of this kind gets, and that are newer than its `known` versions.
     pub fn secrets(&self, kind: Kind, known: &Versions) -> Result<Vec<Secret>> {
-        let wanted =
-            self.versions().into_iter().filter(|(path, version)| is_for(kind, path) && known.get(path) < Some(version));
+        let wanted = self
+            .versions()
+            .into_iter()
+            .filter(|(path, version)| is_for(kind, path) && known.get(path) < Some(version));
         let read = |(path, version): (String, u64)| {
             let file = self.0.join(&path);
-            Ok(Secret { path, version, bytes: fs::read(&file).with_context(|| file.display().to_string())? })
+            Ok(Secret {
+                path,
+                version,
+                bytes: fs::read(&file).with_context(|| file.display().to_string())?,
+            })
         };
         wanted.map(read).collect()
     }
@@ -150,13 +156,19 @@ impl Home {
         for Secret { path, version, bytes } in secrets {
             // Servers get every secret, so this refuses exactly the paths that name no secret.
             if !is_for(Kind::Server, path) {
-                return Err(Failure::new(ErrorKind::InvalidInput, format!("{path:?} is not the name of a secret")));
+                return Err(Failure::new(
+                    ErrorKind::InvalidInput,
+                    format!("{path:?} is not the name of a secret"),
+                ));
             }
 
             let known = versions.entry(path.clone()).or_default();
             let file = self.0.join(path);
             if path == MASTER_KEYS && file.exists() {
-                self.write(path, united(&fs::read(&file).with_context(|| file.display().to_string())?, bytes))?;
+                self.write(
+                    path,
+                    united(&fs::read(&file).with_context(|| file.display().to_string())?, bytes),
+                )?;
             } else if version > known {
                 self.write(path, bytes)?;
             }
@@ -169,7 +181,10 @@ impl Home {
 /// The union of the lines of two files, in the order of their first appearance.
 fn united(old: &[u8], new: &[u8]) -> Vec<u8> {
     let mut lines = Vec::new();
-    for line in [old, new].into_iter().flat_map(|text| text.split(|byte| *byte == b'\n')) {
+    for line in [old, new]
+        .into_iter()
+        .flat_map(|text| text.split(|byte| *byte == b'\n'))
+    {
         if !line.is_empty() && !lines.contains(&line) {
             lines.push(line);
         }
@@ -187,17 +202,26 @@ mod tests {
     fn secrets_never_go_back_and_stay_in_their_directory() {
         let folder = tempfile::tempdir().unwrap();
         let home = Home(folder.path().into());
-        let secret = |path: &str, version, text: &str| Secret { path: path.into(), version, bytes: text.into() };
+        let secret = |path: &str, version, text: &str| Secret {
+            path: path.into(),
+            version,
+            bytes: text.into(),
+        };
 
-        home.install(&[secret("keys/us.0", 2, "new"), secret(MASTER_KEYS, 2, "1 a\n2 b")]).unwrap();
-        home.install(&[secret("keys/us.0", 1, "old"), secret(MASTER_KEYS, 1, "1 a\n2 c\n")]).unwrap();
+        home.install(&[secret("keys/us.0", 2, "new"), secret(MASTER_KEYS, 2, "1 a\n2 b")])
+            .unwrap();
+        home.install(&[secret("keys/us.0", 1, "old"), secret(MASTER_KEYS, 1, "1 a\n2 c\n")])
+            .unwrap();
         let all = [secret("keys/us.0", 2, "new"), secret(MASTER_KEYS, 2, "1 a\n2 b\n2 c\n")];
         assert!(home.secrets(Kind::Server, &Versions::new()).unwrap() == all);
         assert!(home.secrets(Kind::Client, &Versions::new()).unwrap() == all[..1]);
         assert!(home.secrets(Kind::Server, &home.versions()).unwrap().is_empty());
 
         for path in ["keys/../cluster.toml", "/etc/keys/us.0", "keys/", "tls/ca.crt"] {
-            assert_eq!(home.install(&[secret(path, 9, "")]).unwrap_err().kind, ErrorKind::InvalidInput);
+            assert_eq!(
+                home.install(&[secret(path, 9, "")]).unwrap_err().kind,
+                ErrorKind::InvalidInput
+            );
         }
     }
 }

@@ -17,7 +17,11 @@ pub struct LiveConfig {
 impl LiveConfig {
     /// Starts from a freshly read file and the last known topology.
     pub fn new(file: Cluster, topology: Topology) -> LiveConfig {
-        LiveConfig { watcher: ConfigWatcher::new(&file.file), file, topology }
+        LiveConfig {
+            watcher: ConfigWatcher::new(&file.file),
+            file,
+            topology,
+        }
     }
 
     /// The file with the topology applied.
@@ -32,7 +36,9 @@ impl LiveConfig {
 
     /// Reloads the file if it has changed. Returns whether it did.
     pub fn reload(&mut self) -> bool {
-        let Some(file) = self.watcher.changed() else { return false };
+        let Some(file) = self.watcher.changed() else {
+            return false;
+        };
         self.file = file;
         true
     }

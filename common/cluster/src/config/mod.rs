@@ -160,7 +160,9 @@ pub type Place = (String, Option<String>);
 
 /// The place of a bucket, as this machine reaches it.
 pub fn place_of(bucket: &BucketConfig) -> Place {
-    let folder = fs::canonicalize(&bucket.url).ok().map(|folder| folder.display().to_string());
+    let folder = fs::canonicalize(&bucket.url)
+        .ok()
+        .map(|folder| folder.display().to_string());
     let url = folder.unwrap_or_else(|| bucket.url.clone());
     (url.trim_end_matches('/').to_owned(), bucket.server())
 }
@@ -296,7 +298,15 @@ pub const SMALL_CACHE: ByteSize = ByteSize(1 << 30);
 
 impl Default for Volume {
     fn default() -> Self {
-        Volume { created_unix_s: 0, uid: 0, gid: 0, mode: 0o755, level: Level::FIRST, restored: None, key: None }
+        Volume {
+            created_unix_s: 0,
+            uid: 0,
+            gid: 0,
+            mode: 0o755,
+            level: Level::FIRST,
+            restored: None,
+            key: None,
+        }
     }
 }
 
@@ -339,7 +349,11 @@ impl Cluster {
         let shown = path.display().to_string();
         let mut file = fs::canonicalize(path).or_kind_with(ErrorKind::Config, || format!("configuration {shown}"))?;
         // Kubernetes links a secret's files into a directory `..TIME`, which differs by pod and goes with each update.
-        if file.parent().and_then(Path::file_name).is_some_and(|name| name.as_encoded_bytes().starts_with(b"..")) {
+        if file
+            .parent()
+            .and_then(Path::file_name)
+            .is_some_and(|name| name.as_encoded_bytes().starts_with(b".."))
+        {
             file = crate::paths::absolute(path);
         }
 
@@ -353,7 +367,10 @@ impl Cluster {
 
         let text = fs::read_to_string(&file).or_kind_with(ErrorKind::Config, || format!("configuration {shown}"))?;
         let cluster = Cluster::parse(&file, &text).or_kind(ErrorKind::Config)?;
-        Ok(Cluster { enrolment: cluster.home().read(home::ENROLMENT)?, ..cluster })
+        Ok(Cluster {
+            enrolment: cluster.home().read(home::ENROLMENT)?,
+            ..cluster
+        })
     }
 
     /// The file's directory.
@@ -368,19 +385,28 @@ impl Cluster {
 
     /// Whether this machine is a server of `setup` or `join`.
     pub fn is_server(&self) -> bool {
-        self.enrolment.as_ref().is_some_and(|own| own.machine.kind == roster::Kind::Server)
+        self.enrolment
+            .as_ref()
+            .is_some_and(|own| own.machine.kind == roster::Kind::Server)
     }
 
     /// A checksum of the secrets and buckets that a restore needs. When it changes, a saved recovery file is out of
     /// date.
     pub fn recovery_edition(&self) -> u64 {
         let secrets = self.roster.iter().flat_map(|roster| roster.secrets.values().copied());
-        let buckets =
-            self.regions.iter().chain(&self.removed_regions).map(|region| 1 + region.history.replaced.len() as u64);
+        let buckets = self
+            .regions
+            .iter()
+            .chain(&self.removed_regions)
+            .map(|region| 1 + region.history.replaced.len() as u64);
 
         // A restore starts in a region that is in use, so the others are a part of the checksum too. The shift keeps
         // their terms apart from the small counts above.
-        let absent = self.regions.iter().filter(|region| !region.is_in_use()).chain(&self.removed_regions);
+        let absent = self
+            .regions
+            .iter()
+            .filter(|region| !region.is_in_use())
+            .chain(&self.removed_regions);
         let absent = absent.map(|region| (u64::from(region.number) + 1) << 48);
         secrets.chain(buckets).chain(absent).fold(0, u64::wrapping_add)
     }
@@ -393,16 +419,21 @@ impl Cluster {
     /// The region of that name.
     pub fn region(&self, name: &str) -> Result<&Region> {
         self.regions.iter().find(|region| region.name == name).ok_or_else(|| {
-            self.unknown("region", name, self.regions.iter().map(|region| region.name.as_str()).collect())
+            self.unknown(
+                "region",
+                name,
+                self.regions.iter().map(|region| region.name.as_str()).collect(),
+            )
         })
     }
 
     /// The node of that name.
     pub fn node(&self, name: &str) -> Result<&Node> {
         let missing = || match self.removed.iter().any(|node| node.name == name) {
-            true => {
-                Failure::new(ErrorKind::Config, format!("no node {name:?}: it was removed from the cluster already"))
-            }
+            true => Failure::new(
+                ErrorKind::Config,
+                format!("no node {name:?}: it was removed from the cluster already"),
+            ),
             false => self.unknown("node", name, self.nodes.iter().map(|node| node.name.as_str()).collect()),
         };
         self.nodes.iter().find(|node| node.name == name).ok_or_else(missing)
@@ -410,22 +441,28 @@ impl Cluster {
 
     /// As [`Cluster::node`], but also a removed one, which may still be a member of a group.
     pub fn present_or_removed_node(&self, name: &str) -> Result<&Node> {
-        self.node(name).or_else(|unknown| self.removed.iter().find(|node| node.name == name).ok_or(unknown))
+        self.node(name)
+            .or_else(|unknown| self.removed.iter().find(|node| node.name == name).ok_or(unknown))
     }
 
     /// Whether the bucket of region `other` is hosted in the cloud of region `own`. False if `own` names no cloud.
     pub fn is_in_cloud_of(&self, own: u16, other: u16) -> bool {
         let cloud = self.numbered_region(own).and_then(|region| region.cloud.as_ref());
         cloud.is_some()
-            && self.numbered_region(other).is_some_and(|other| self.host_of_bucket(other).cloud.as_ref() == cloud)
+            && self
+                .numbered_region(other)
+                .is_some_and(|other| self.host_of_bucket(other).cloud.as_ref() == cloud)
     }
 
     /// The group of that name.
     pub fn group(&self, name: &str) -> Result<&Group> {
-        self.groups
-            .iter()
-            .find(|group| group.name == name)
-            .ok_or_else(|| self.unknown("group", name, self.groups.iter().map(|group| group.name.as_str()).collect()))
+        self.groups.iter().find(|group| group.name == name).ok_or_else(|| {
+            self.unknown(
+                "group",
+                name,
+                self.groups.iter().map(|group| group.name.as_str()).collect(),
+            )
+        })
     }
 
     /// A group's name, or its id if the group is unknown.
@@ -436,17 +473,26 @@ impl Cluster {
 
     /// The voters with which a group was founded, the preferred primary first; they may have been removed since.
     pub fn voters<'a>(&'a self, group: &'a Group) -> impl Iterator<Item = &'a Node> {
-        group.voters.iter().filter_map(|name| self.nodes.iter().chain(&self.removed).find(|node| node.name == *name))
+        group
+            .voters
+            .iter()
+            .filter_map(|name| self.nodes.iter().chain(&self.removed).find(|node| node.name == *name))
     }
 
     /// The number of the region of that name; 0 if it is unknown or removed.
     pub fn region_number(&self, name: &str) -> u16 {
-        self.regions.iter().find(|region| region.name == name).map_or(0, |region| region.number)
+        self.regions
+            .iter()
+            .find(|region| region.name == name)
+            .map_or(0, |region| region.number)
     }
 
     /// The region with that number, including removed ones.
     pub fn numbered_region(&self, number: u16) -> Option<&Region> {
-        self.regions.iter().chain(&self.removed_regions).find(|region| region.number == number)
+        self.regions
+            .iter()
+            .chain(&self.removed_regions)
+            .find(|region| region.number == number)
     }
 
     /// The regions' names, in the order of their numbers.
@@ -467,7 +513,9 @@ impl Cluster {
         // Removed regions count too, because the stamp of a shared bucket may still name one.
         let all = self.regions.iter().chain(&self.removed_regions);
         let is_in_doubt = |other: &&Region| is_sharing_in_doubt(&region.bucket, &other.bucket);
-        let sharing = self.ever_sharing(region).filter(|other| other.number != region.number && !is_in_doubt(other));
+        let sharing = self
+            .ever_sharing(region)
+            .filter(|other| other.number != region.number && !is_in_doubt(other));
 
         // Two credentials files may spell one server in different ways.
         let here = place_of(&region.bucket);
@@ -492,7 +540,10 @@ impl Cluster {
 
     /// The numbers of the regions that have this region's bucket, its own included.
     pub fn sharing_bucket(&self, region: &Region) -> BTreeSet<u16> {
-        let present = self.ever_sharing(region).map(|other| other.number).filter(|other| !self.is_removed(*other));
+        let present = self
+            .ever_sharing(region)
+            .map(|other| other.number)
+            .filter(|other| !self.is_removed(*other));
         present.chain([region.number]).collect()
     }
 
@@ -511,8 +562,12 @@ impl Cluster {
     /// The region in which this region's bucket is located: of those that share it, the one that had it first. A
     /// removed region remains the host only if it was given up in a failover, so that its bucket still counts as lost.
     pub fn host_of_bucket<'a>(&'a self, region: &'a Region) -> &'a Region {
-        let hosts = self.ever_sharing(region).filter(|other| other.lost.is_some() || !self.is_removed(other.number));
-        hosts.min_by_key(|other| (other.history.is_borrowed, other.number)).unwrap_or(region)
+        let hosts = self
+            .ever_sharing(region)
+            .filter(|other| other.lost.is_some() || !self.is_removed(other.number));
+        hosts
+            .min_by_key(|other| (other.history.is_borrowed, other.number))
+            .unwrap_or(region)
     }
 
     /// The numbers of the regions that would be without a bucket if this region were lost: those whose bucket is hosted
@@ -528,7 +583,10 @@ impl Cluster {
     pub fn suspensions(&self) -> Suspensions {
         let suspension = |region: &Region| {
             let lost = region.lost.as_ref().filter(|lost| lost.is_suspended)?;
-            Some((region.number, lost.substitute.filter(|substitute| !self.is_removed(*substitute))))
+            Some((
+                region.number,
+                lost.substitute.filter(|substitute| !self.is_removed(*substitute)),
+            ))
         };
         Suspensions(self.regions.iter().filter_map(suspension).collect())
     }
@@ -540,7 +598,10 @@ impl Cluster {
 
     /// The certificates that may only read, each with its region's number: those of mirrors and of cache nodes.
     pub fn read_only_certificates(&self) -> BTreeMap<PeerName, u16> {
-        let peer = |role, name: &String| PeerName { role, name: name.clone() };
+        let peer = |role, name: &String| PeerName {
+            role,
+            name: name.clone(),
+        };
         // A mirror's clients have the certificate that is named after the region, or that of a machine that has joined
         // there.
         let mirrors = self.regions.iter().filter(|region| region.is_read_only());
@@ -555,7 +616,9 @@ impl Cluster {
 
         // A cache node with the name of a node has the same certificate, which must stay able to write.
         let caches = self.caches.iter().filter(|cache| self.node(&cache.name).is_err());
-        mirrors.chain(caches.map(|cache| (peer(Role::Node, &cache.name), self.region_number(&cache.region)))).collect()
+        mirrors
+            .chain(caches.map(|cache| (peer(Role::Node, &cache.name), self.region_number(&cache.region))))
+            .collect()
     }
 
     /// Loads the certificate, key and authority with which this process acts as `name` in this role. The identity
@@ -597,7 +660,10 @@ impl Cluster {
         if let Some(name) = [TOOL_CLIENT, region].into_iter().find(|name| is_usable(name)) {
             return name.to_owned();
         }
-        self.client_identities().into_iter().find(|name| is_usable(name)).unwrap_or_else(|| TOOL_CLIENT.into())
+        self.client_identities()
+            .into_iter()
+            .find(|name| is_usable(name))
+            .unwrap_or_else(|| TOOL_CLIENT.into())
     }
 
     /// The name of the certificate for a mount. A joined machine uses its own. Otherwise, if the machine has exactly
@@ -610,7 +676,9 @@ impl Cluster {
 
         let mut own = self.client_identities();
         own.remove(TOOL_CLIENT);
-        own.pop_first().filter(|name| own.is_empty() && self.region(name).is_err()).unwrap_or_else(|| region.into())
+        own.pop_first()
+            .filter(|name| own.is_empty() && self.region(name).is_err())
+            .unwrap_or_else(|| region.into())
     }
 
     /// The default certificate of the clients that are not mounts: a joined machine's own, else the region's.
@@ -628,7 +696,11 @@ impl Cluster {
 
     /// The emulated network, if there is one.
     pub fn watch_wan(&self) -> Result<Option<Arc<Wan>>> {
-        self.wan.as_deref().map(Wan::watch).transpose().or_kind(ErrorKind::Config)
+        self.wan
+            .as_deref()
+            .map(Wan::watch)
+            .transpose()
+            .or_kind(ErrorKind::Config)
     }
 
     /// The certificates of the authorities.
@@ -643,13 +715,18 @@ impl Cluster {
 
     /// The role and name of the certificate to use. A tenant's machine has only the tenant's, whichever is asked for.
     fn member<'a>(&'a self, role: Role, name: &'a str) -> (Role, &'a str) {
-        self.tenant.as_deref().map_or((role, name), |tenant| (Role::Tenant, tenant))
+        self.tenant
+            .as_deref()
+            .map_or((role, name), |tenant| (Role::Tenant, tenant))
     }
 
     /// The paths of a member's certificate and key.
     pub fn identity_files(&self, role: Role, name: &str) -> (PathBuf, PathBuf) {
         let (role, name) = self.member(role, name);
-        (self.tls.join(format!("{role}.{name}.crt")), self.tls.join(format!("{role}.{name}.key")))
+        (
+            self.tls.join(format!("{role}.{name}.crt")),
+            self.tls.join(format!("{role}.{name}.key")),
+        )
     }
 
     /// The error for a name that is not among the `known` ones. `kind` is "region", "node" or "group".
@@ -658,8 +735,15 @@ impl Cluster {
         if hint.is_empty() {
             hint = format!("; there are {}", known.join(", "));
         }
-        let doubt = if self.is_topology_unknown { " (the cluster does not answer, and may have more)" } else { "" };
-        Failure::new(ErrorKind::Config, format!("{}: no {kind} {name:?}{hint}{doubt}", self.file.display()))
+        let doubt = if self.is_topology_unknown {
+            " (the cluster does not answer, and may have more)"
+        } else {
+            ""
+        };
+        Failure::new(
+            ErrorKind::Config,
+            format!("{}: no {kind} {name:?}{hint}{doubt}", self.file.display()),
+        )
     }
 }
 
@@ -708,15 +792,23 @@ pub fn load_keys(path: &Path) -> Result<Keyring> {
     let read = fs::File::open(path).and_then(|file| file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut bytes));
     read.or_kind_with(ErrorKind::Config, about)?;
     // Zero bytes suggest that the file was saved as UTF-16.
-    let hint = if bytes.contains(&0) { "; it must be saved as UTF-8" } else { "" };
+    let hint = if bytes.contains(&0) {
+        "; it must be saved as UTF-8"
+    } else {
+        ""
+    };
     Keyring::parse(&String::from_utf8_lossy(&bytes))
         .map_err(|problem| Failure::new(ErrorKind::Config, format!("{}: {problem}{hint}", about())))
 }
 
 /// Derives a subvolume's key from a file with master keys.
 pub fn subvolume_key(path: &Path, label: Label, master: KeyId, generation: u64) -> Result<[u8; 32]> {
-    let problem =
-        || format!("key file {} is old or from another cluster: it lacks the master key {master}", path.display());
+    let problem = || {
+        format!(
+            "key file {} is old or from another cluster: it lacks the master key {master}",
+            path.display()
+        )
+    };
     load_keys(path)?
         .subvolume_key(master, label.0, generation)
         .ok_or_else(|| Failure::new(ErrorKind::Config, problem()))
@@ -729,7 +821,10 @@ pub fn bucket_option(text: &str) -> Result<BucketConfig> {
         bucket: BucketConfig,
     }
     if !text.trim_start().starts_with('{') {
-        return Ok(BucketConfig { create: true, ..BucketConfig::new(text) });
+        return Ok(BucketConfig {
+            create: true,
+            ..BucketConfig::new(text)
+        });
     }
     let parsed: Document =
         toml::from_str(&format!("bucket = {text}")).or_kind_with(ErrorKind::InvalidInput, || "--bucket")?;
@@ -742,7 +837,10 @@ pub fn resolve(address: &str) -> anyhow::Result<SocketAddr> {
 }
 
 fn resolve_all(address: &str) -> anyhow::Result<Vec<SocketAddr>> {
-    let found: Vec<_> = address.to_socket_addrs().with_context(|| format!("{address:?}"))?.collect();
+    let found: Vec<_> = address
+        .to_socket_addrs()
+        .with_context(|| format!("{address:?}"))?
+        .collect();
     anyhow::ensure!(!found.is_empty(), "{address:?} does not resolve to any address");
     Ok(found)
 }

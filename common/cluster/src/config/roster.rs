@@ -142,13 +142,20 @@ impl Token {
 
     /// Why the token is no longer valid, as a message for its holder.
     pub fn refusal(&self, now_unix_s: u64) -> Option<String> {
-        self.end(now_unix_s)
-            .map(|end| format!("the token is {end}; `globalfs token {}` on a server makes a new one", self.kind))
+        self.end(now_unix_s).map(|end| {
+            format!(
+                "the token is {end}; `globalfs token {}` on a server makes a new one",
+                self.kind
+            )
+        })
     }
 
     /// The name in the certificates of all tokens.
     pub fn peer() -> PeerName {
-        PeerName { role: Role::Joiner, name: "token".into() }
+        PeerName {
+            role: Role::Joiner,
+            name: "token".into(),
+        }
     }
 }
 
@@ -197,7 +204,11 @@ pub fn short(id: &str) -> &str {
 impl Roster {
     /// All that the servers have yet to do, in order.
     pub fn all_chores(&self) -> impl Iterator<Item = Chore> {
-        let moves = self.displaced.clone().into_iter().map(|(group, region)| Chore::MoveBack { group, region });
+        let moves = self
+            .displaced
+            .clone()
+            .into_iter()
+            .map(|(group, region)| Chore::MoveBack { group, region });
         self.chores.iter().cloned().chain(moves)
     }
 
@@ -211,7 +222,9 @@ impl Roster {
 
     /// Whether the node of this name is a full server, and not one whose files were copied by hand.
     pub fn is_server(&self, name: &str) -> bool {
-        self.machines.values().any(|machine| machine.kind == Kind::Server && machine.name == name)
+        self.machines
+            .values()
+            .any(|machine| machine.kind == Kind::Server && machine.name == name)
     }
 
     /// The keys that endpoints accept. The machines' keys in `revoked` are left out even if the roster has them,
@@ -220,7 +233,11 @@ impl Roster {
         let mut listed = Listed::default();
         for (id, machine) in &self.machines {
             for peer in machine.peers() {
-                listed.keys.entry(peer).or_default().extend(id.parse().ok().filter(|_| !revoked.contains(id)));
+                listed
+                    .keys
+                    .entry(peer)
+                    .or_default()
+                    .extend(id.parse().ok().filter(|_| !revoked.contains(id)));
             }
         }
 

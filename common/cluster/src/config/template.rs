@@ -62,8 +62,12 @@ fn global_voters(plan: &Plan) -> Vec<String> {
     if let [(region, nodes)] = &plan.regions[..] {
         return region_voters(region, nodes.len());
     }
-    let mut voters: Vec<String> =
-        plan.regions.iter().take(VOTERS_MAX).map(|(region, _)| node_name(region, 1)).collect();
+    let mut voters: Vec<String> = plan
+        .regions
+        .iter()
+        .take(VOTERS_MAX)
+        .map(|(region, _)| node_name(region, 1))
+        .collect();
     if voters.len().is_multiple_of(2) {
         match plan.regions.first() {
             Some((region, nodes)) if nodes.len() > 1 => voters.push(node_name(region, 2)),
@@ -75,8 +79,14 @@ fn global_voters(plan: &Plan) -> Vec<String> {
 
 /// A region's own group: as many of its nodes as make an odd number.
 fn region_voters(region: &str, nodes: usize) -> Vec<String> {
-    let odd = if nodes.is_multiple_of(2) { nodes.saturating_sub(1) } else { nodes };
-    (1..=odd.min(VOTERS_MAX)).map(|number| node_name(region, number)).collect()
+    let odd = if nodes.is_multiple_of(2) {
+        nodes.saturating_sub(1)
+    } else {
+        nodes
+    };
+    (1..=odd.min(VOTERS_MAX))
+        .map(|number| node_name(region, number))
+        .collect()
 }
 
 /// The name of a region's node, counted from 1.
@@ -101,8 +111,14 @@ macro_rules! put {
 }
 
 fn head(out: &mut String, plan: &Plan) {
-    put!(out, "# A GlobalFS cluster. Every node and every mount reads this file; keep it the same everywhere.");
-    put!(out, "# Relative paths start at this file's directory. Sizes and times need units: 64MiB, 30s.");
+    put!(
+        out,
+        "# A GlobalFS cluster. Every node and every mount reads this file; keep it the same everywhere."
+    );
+    put!(
+        out,
+        "# Relative paths start at this file's directory. Sizes and times need units: 64MiB, 30s."
+    );
     put!(out, "# An unknown key is an error.");
     put!(out, "");
     put!(out, "# The cluster's name, also in its certificates.");
@@ -111,23 +127,41 @@ fn head(out: &mut String, plan: &Plan) {
 }
 
 fn regions(out: &mut String, plan: &Plan) {
-    put!(out, "# Regions are numbered by their order here: add new ones at the end, never reorder.");
+    put!(
+        out,
+        "# Regions are numbered by their order here: add new ones at the end, never reorder."
+    );
     put!(
         out,
         "# A bucket is a directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. Further keys:"
     );
-    put!(out, "#   endpoint = \"https://host:9000\"  a server other than the cloud's own");
-    put!(out, "#   region = \"eu-central-1\"         the cloud's name of the region (s3)");
-    put!(out, "#   path_style = true               the bucket's name in the path of requests");
+    put!(
+        out,
+        "#   endpoint = \"https://host:9000\"  a server other than the cloud's own"
+    );
+    put!(
+        out,
+        "#   region = \"eu-central-1\"         the cloud's name of the region (s3)"
+    );
+    put!(
+        out,
+        "#   path_style = true               the bucket's name in the path of requests"
+    );
     put!(out, "#   allow_http = true               allow an endpoint without TLS");
     put!(
         out,
         "#   credentials_file = \"FILE\"       instead of the environment (AWS_ACCESS_KEY_ID, ...); `profile` \
          chooses a section"
     );
-    put!(out, "#   credentials = \"machine\"         this machine's role, even with a custom endpoint");
+    put!(
+        out,
+        "#   credentials = \"machine\"         this machine's role, even with a custom endpoint"
+    );
     put!(out, "#   anonymous = true                requests without a signature");
-    put!(out, "#   create = true                   the bucket may be a new one; a missing directory is created");
+    put!(
+        out,
+        "#   create = true                   the bucket may be a new one; a missing directory is created"
+    );
     let is_on_one_machine = plan.is_on_one_machine();
     if !is_on_one_machine && plan.buckets.is_empty() {
         put!(out, "#");
@@ -135,17 +169,26 @@ fn regions(out: &mut String, plan: &Plan) {
             out,
             "# Every machine must reach the same bucket of a region: with a local directory on each, files would be"
         );
-        put!(out, "# lost. None is chosen yet, and nothing can be mounted until one is. For example:");
+        put!(
+            out,
+            "# lost. None is chosen yet, and nothing can be mounted until one is. For example:"
+        );
         put!(out, "#   bucket = {EXAMPLE_S3}");
         put!(out, "#   bucket = {EXAMPLE_MINIO}");
-        put!(out, "#   bucket = {EXAMPLE_FOLDER}    on a file system that all machines share");
+        put!(
+            out,
+            "#   bucket = {EXAMPLE_FOLDER}    on a file system that all machines share"
+        );
     }
     put!(out, "#");
     put!(
         out,
         "# With `follow = true`, `globalfs place apply` gives a region a learner of each group that has no replica"
     );
-    put!(out, "# there. Its mounts then read all metadata nearby, and every update crosses to the region once.");
+    put!(
+        out,
+        "# there. Its mounts then read all metadata nearby, and every update crosses to the region once."
+    );
     put!(out, "# With `access = \"read\"` a region is a read-only mirror.");
     for (at, (region, _)) in plan.regions.iter().enumerate() {
         put!(out, "");
@@ -168,7 +211,11 @@ pub fn inline_table(bucket: &BucketConfig) -> String {
     let mut table = toml::Table::try_from(bucket).unwrap_or_default();
     table.retain(|key, value| key == "path_style" || value.as_bool() != Some(false));
     let url = table.remove_entry("url");
-    let pairs: Vec<_> = url.into_iter().chain(table).map(|(key, value)| format!("{key} = {value}")).collect();
+    let pairs: Vec<_> = url
+        .into_iter()
+        .chain(table)
+        .map(|(key, value)| format!("{key} = {value}"))
+        .collect();
     format!("{{ {} }}", pairs.join(", "))
 }
 
@@ -177,7 +224,10 @@ fn nodes(out: &mut String, plan: &Plan) {
         out,
         "# Nodes: processes that host replicas (globalfs node --name NAME). One that has lost its disk restarts with"
     );
-    put!(out, "# --initialise. `listen` is the listen address if it differs from `address`, such as \"0.0.0.0:4400\".");
+    put!(
+        out,
+        "# --initialise. `listen` is the listen address if it differs from `address`, such as \"0.0.0.0:4400\"."
+    );
     let mut number = 0;
     for (region, addresses) in &plan.regions {
         for (at, address) in addresses.iter().enumerate() {
@@ -206,7 +256,10 @@ fn groups(out: &mut String, plan: &Plan) {
         "# A later one begins on nodes that the cluster was founded with: `globalfs group replace` moves it to \
          newer ones."
     );
-    put!(out, "# 1, 3 or 5 voters; a majority of them must be up for updates. The first one is the preferred primary.");
+    put!(
+        out,
+        "# 1, 3 or 5 voters; a majority of them must be up for updates. The first one is the preferred primary."
+    );
     put!(out, "");
     put!(out, "[[group]]");
     put!(out, "name = \"global\"");
@@ -272,44 +325,95 @@ fn rest(out: &mut String, plan: &Plan) {
     put!(out, "[limits]");
     // A default is written commented out, because it may depend on this machine, and all machines use the file.
     let unless = |is_default: bool| if is_default { "# " } else { "" };
-    let Limits { node_memory, client_memory, .. } = Limits::default();
-    put!(out, "# Memory of a node, whatever the number of files. By default 1/32 of its machine's, 256MiB to 8GiB.");
-    put!(out, "{}node_memory = \"{}\"", unless(limits.node_memory == node_memory), limits.node_memory);
+    let Limits {
+        node_memory,
+        client_memory,
+        ..
+    } = Limits::default();
+    put!(
+        out,
+        "# Memory of a node, whatever the number of files. By default 1/32 of its machine's, 256MiB to 8GiB."
+    );
+    put!(
+        out,
+        "{}node_memory = \"{}\"",
+        unless(limits.node_memory == node_memory),
+        limits.node_memory
+    );
     put!(
         out,
         "# Size of a node's log beyond which `globalfs status` warns and names the cause, usually an unreachable \
          voter."
     );
     put!(out, "node_log = \"{}\"", limits.node_log);
-    put!(out, "# Memory of a mount for caches and buffers. By default 1/64 of its machine's, 256MiB to 4GiB.");
-    put!(out, "{}client_memory = \"{}\"", unless(limits.client_memory == client_memory), limits.client_memory);
+    put!(
+        out,
+        "# Memory of a mount for caches and buffers. By default 1/64 of its machine's, 256MiB to 4GiB."
+    );
+    put!(
+        out,
+        "{}client_memory = \"{}\"",
+        unless(limits.client_memory == client_memory),
+        limits.client_memory
+    );
     put!(
         out,
         "# Files up to this length travel in the metadata, without a bucket. Fixed when the volume is first started."
     );
     put!(out, "inline = \"{}\"", limits.inline);
-    put!(out, "# A mount's cache of blobs on its local disk; 0 turns it off. By default up to half of that disk.");
-    put!(out, "{}cache = \"{}\"", unless(limits.cache.is_none()), limits.cache.unwrap_or(super::SMALL_CACHE));
-    put!(out, "# Maximum number of unreferenced blobs that a node deletes per second.");
+    put!(
+        out,
+        "# A mount's cache of blobs on its local disk; 0 turns it off. By default up to half of that disk."
+    );
+    put!(
+        out,
+        "{}cache = \"{}\"",
+        unless(limits.cache.is_none()),
+        limits.cache.unwrap_or(super::SMALL_CACHE)
+    );
+    put!(
+        out,
+        "# Maximum number of unreferenced blobs that a node deletes per second."
+    );
     put!(out, "collect_rate = {}", limits.collect_rate);
     put!(
         out,
         "# Objects of its bucket that a region checks per second, to find those that were uploaded and never referred \
          to;"
     );
-    put!(out, "# 0 turns it off. By default as many as one pass per `stray` needs, and at least 100.");
-    put!(out, "{}sweep_rate = {}", unless(limits.sweep_rate.is_none()), limits.sweep_rate.unwrap_or(100));
-    put!(out, "# Bytes per second that a node copies between buckets (see `globalfs data set`); 0 turns it off.");
+    put!(
+        out,
+        "# 0 turns it off. By default as many as one pass per `stray` needs, and at least 100."
+    );
+    put!(
+        out,
+        "{}sweep_rate = {}",
+        unless(limits.sweep_rate.is_none()),
+        limits.sweep_rate.unwrap_or(100)
+    );
+    put!(
+        out,
+        "# Bytes per second that a node copies between buckets (see `globalfs data set`); 0 turns it off."
+    );
     put!(out, "replicate = \"{}\"", limits.replicate);
     // As a comment, because older releases refuse a file with this key.
-    put!(out, "# Bytes per second that a node rewrites to compact files (see `globalfs compact`); 0 turns it off.");
+    put!(
+        out,
+        "# Bytes per second that a node rewrites to compact files (see `globalfs compact`); 0 turns it off."
+    );
     put!(out, "# compact = \"{}\"", limits.compact);
     put!(out, "");
 
     put!(out, "[timeouts]");
-    put!(out, "# How long a call on a mount waits for nodes or buckets before it fails with ETIMEDOUT or EIO.");
+    put!(
+        out,
+        "# How long a call on a mount waits for nodes or buckets before it fails with ETIMEDOUT or EIO."
+    );
     put!(out, "deadline = \"{}\"", TimeSpan(times.deadline));
-    put!(out, "# How long a group waits for its primary before another voter takes over.");
+    put!(
+        out,
+        "# How long a group waits for its primary before another voter takes over."
+    );
     put!(out, "election = \"{}\"", TimeSpan(times.election));
     put!(out, "# How long an unreachable mount keeps its locks and open files.");
     put!(out, "session = \"{}\"", TimeSpan(times.session));
@@ -318,11 +422,20 @@ fn rest(out: &mut String, plan: &Plan) {
         "# How long a blob stays in its bucket after nothing refers to it any more: readers may still be using it."
     );
     put!(out, "collect = \"{}\"", TimeSpan(times.collect));
-    put!(out, "# How long a blob is kept that was uploaded and never referred to (see sweep_rate).");
+    put!(
+        out,
+        "# How long a blob is kept that was uploaded and never referred to (see sweep_rate)."
+    );
     put!(out, "stray = \"{}\"", TimeSpan(times.stray));
-    put!(out, "# How often each bucket is compared with the metadata. Lost blobs are then copied again.");
+    put!(
+        out,
+        "# How often each bucket is compared with the metadata. Lost blobs are then copied again."
+    );
     put!(out, "scrub = \"{}\"", TimeSpan(times.scrub));
-    put!(out, "# `globalfs status` reports a problem if a region is further behind a group than this.");
+    put!(
+        out,
+        "# `globalfs status` reports a problem if a region is further behind a group than this."
+    );
     put!(out, "lag = \"{}\"", TimeSpan(times.lag));
     put!(out, "");
     put!(
@@ -343,5 +456,9 @@ fn rest(out: &mut String, plan: &Plan) {
 
 /// Bounds for a whole cluster on one machine: small, because seven processes share it.
 pub fn limits_of_one_machine() -> Limits {
-    Limits { node_memory: ByteSize(128 << 20), client_memory: ByteSize(96 << 20), ..Limits::default() }
+    Limits {
+        node_memory: ByteSize(128 << 20),
+        client_memory: ByteSize(96 << 20),
+        ..Limits::default()
+    }
 }

@@ -16,10 +16,18 @@ pub const SECRET_FILE: &str = "machine.secret";
 /// `globalfs/tenants` in the user's configuration directory, which for root is `/etc`.
 pub fn directory(name: &str) -> Result<PathBuf> {
     net::pki::check_name(name).or_kind_with(ErrorKind::InvalidInput, || "tenant")?;
-    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let variable = |name| {
+        std::env::var_os(name)
+            .filter(|value| !value.is_empty())
+            .map(PathBuf::from)
+    };
     let own = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")?.join(".config")));
-    let base = own.filter(|_| !rustix::process::geteuid().is_root()).unwrap_or_else(|| "/etc".into());
-    Ok(variable("GLOBALFS_TENANTS").unwrap_or_else(|| base.join("globalfs/tenants")).join(name))
+    let base = own
+        .filter(|_| !rustix::process::geteuid().is_root())
+        .unwrap_or_else(|| "/etc".into());
+    Ok(variable("GLOBALFS_TENANTS")
+        .unwrap_or_else(|| base.join("globalfs/tenants"))
+        .join(name))
 }
 
 /// The configuration file of a tenant that this machine has joined.

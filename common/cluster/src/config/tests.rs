@@ -14,7 +14,10 @@ fn plan(per_region: usize) -> Plan {
     };
     Plan {
         cluster: "demo".into(),
-        regions: ["us", "eu", "ap"].iter().map(|region| ((*region).to_owned(), addresses())).collect(),
+        regions: ["us", "eu", "ap"]
+            .iter()
+            .map(|region| ((*region).to_owned(), addresses()))
+            .collect(),
         buckets: Vec::new(),
         follow: true,
         wan_file: Some("net.wan".into()),
@@ -54,7 +57,13 @@ fn template_is_a_valid_configuration() {
         assert_eq!(cluster.groups[0].voters, ["us-1", "eu-1", "ap-1"]);
         assert_eq!(cluster.groups[2].name, "eu");
         assert_eq!(cluster.groups[2].voters.len(), per_region);
-        assert_eq!(cluster.placements[1], Placement { path: "/eu".into(), group: GroupId(2) });
+        assert_eq!(
+            cluster.placements[1],
+            Placement {
+                path: "/eu".into(),
+                group: GroupId(2)
+            }
+        );
         assert_eq!(cluster.region("eu").unwrap().bucket.url, "/c/buckets/eu");
         assert_eq!(cluster.nodes[0].data, Path::new("/c/nodes/us-1"));
         assert_eq!(cluster.wan.as_deref(), Some(Path::new("/c/net.wan")));
@@ -64,40 +73,68 @@ fn template_is_a_valid_configuration() {
 
 #[test]
 fn multi_machine_cluster_gets_no_local_bucket() {
-    for (host, is_here) in
-        [("127.0.0.1", true), ("localhost", true), ("[::1]", true), ("192.0.2.7", false), ("eu.example", false)]
-    {
+    for (host, is_here) in [
+        ("127.0.0.1", true),
+        ("localhost", true),
+        ("[::1]", true),
+        ("192.0.2.7", false),
+        ("eu.example", false),
+    ] {
         let mut plan = plan(1);
         plan.regions[1].1 = vec![format!("{host}:4400")];
         let text = render(&plan);
         let cluster = parse(&text).unwrap();
         for region in &cluster.regions {
             assert_eq!(region.bucket.create, is_here, "{host}");
-            assert_eq!(region.bucket.url == datastore::BucketConfig::UNCHOSEN, !is_here, "{host}");
+            assert_eq!(
+                region.bucket.url == datastore::BucketConfig::UNCHOSEN,
+                !is_here,
+                "{host}"
+            );
         }
-        assert_eq!(text.contains("bucket = { url = \"s3://my-bucket/us\""), !is_here, "{host}");
+        assert_eq!(
+            text.contains("bucket = { url = \"s3://my-bucket/us\""),
+            !is_here,
+            "{host}"
+        );
     }
 }
 
 #[test]
 fn every_shape_of_cluster_has_groups_with_a_quorum() {
-    for (regions, nodes, global, own) in
-        [(1, 1, 1, 1), (2, 1, 1, 1), (2, 3, 3, 3), (3, 2, 3, 1), (4, 1, 3, 1), (9, 1, 5, 1), (3, 6, 3, 5)]
-    {
+    for (regions, nodes, global, own) in [
+        (1, 1, 1, 1),
+        (2, 1, 1, 1),
+        (2, 3, 3, 3),
+        (3, 2, 3, 1),
+        (4, 1, 3, 1),
+        (9, 1, 5, 1),
+        (3, 6, 3, 5),
+    ] {
         let regions = (0..regions).map(|region| {
             let address = |node| format!("127.0.0.1:{}", 4400 + region * 10 + node);
             (format!("r{region}"), (0..nodes).map(address).collect())
         });
-        let plan = Plan { regions: regions.collect(), ..plan(1) };
+        let plan = Plan {
+            regions: regions.collect(),
+            ..plan(1)
+        };
         let cluster = parse(&render(&plan)).unwrap();
-        assert_eq!((cluster.groups[0].voters.len(), cluster.groups[1].voters.len()), (global, own), "{plan:?}");
+        assert_eq!(
+            (cluster.groups[0].voters.len(), cluster.groups[1].voters.len()),
+            (global, own),
+            "{plan:?}"
+        );
     }
 }
 
 #[test]
 fn unknown_key_names_line_and_nearest() {
     let message = complaint("address = ", "adress = ");
-    assert!(message.contains(r#"unknown key "adress"; did you mean "address"?"#), "{message}");
+    assert!(
+        message.contains(r#"unknown key "adress"; did you mean "address"?"#),
+        "{message}"
+    );
     assert!(message.starts_with(&line_of("address = \"127.0.0.1:4401")), "{message}");
     let message = complaint("[timeouts]", "[timouts]");
     assert!(message.contains(r#"did you mean "timeouts"?"#), "{message}");
@@ -110,8 +147,13 @@ fn unknown_key_names_line_and_nearest() {
 #[test]
 fn two_nodes_with_one_address_are_refused() {
     let message = complaint("127.0.0.1:4402", "127.0.0.1:4401");
-    assert!(message.contains("two nodes have the address \"127.0.0.1:4401\""), "{message}");
-    let first = line_of("address = \"127.0.0.1:4401").replace("/c/cluster.toml:", "").replace(':', "");
+    assert!(
+        message.contains("two nodes have the address \"127.0.0.1:4401\""),
+        "{message}"
+    );
+    let first = line_of("address = \"127.0.0.1:4401")
+        .replace("/c/cluster.toml:", "")
+        .replace(':', "");
     assert!(message.ends_with(&format!("the other is in line {first}")), "{message}");
 }
 
@@ -124,8 +166,13 @@ fn machine_of_a_removed_node_can_be_added_again() {
         )
     };
     let removed = node("us-2", 4, "192.0.2.7:4400").replace("number", "removed = true\nnumber");
-    let text =
-        [render(&plan(1)), removed, node("us-3", 5, "192.0.2.7:4400"), node("us-4", 6, "192.0.2.8:4400")].concat();
+    let text = [
+        render(&plan(1)),
+        removed,
+        node("us-3", 5, "192.0.2.7:4400"),
+        node("us-4", 6, "192.0.2.8:4400"),
+    ]
+    .concat();
     let cluster = parse(&text).unwrap();
     let numbers: Vec<u32> = cluster.nodes.iter().map(|node| node.id.0).collect();
     assert_eq!(numbers, [1, 2, 3, 5, 6]);
@@ -148,11 +195,17 @@ fn group_without_quorum_is_refused() {
     let message = complaint("voters = [\"eu-1\"]", "voters = []");
     assert!(message.contains("group \"eu\" has no `voters`"), "{message}");
     let message = complaint("voters = [\"eu-1\"]", "voters = [\"eu-2\"]");
-    assert!(message.contains(r#"there is no node "eu-2"; did you mean "eu-1"?"#), "{message}");
+    assert!(
+        message.contains(r#"there is no node "eu-2"; did you mean "eu-1"?"#),
+        "{message}"
+    );
     let message = complaint("voters = [\"eu-1\"]", "voters = [\"eu-1\", \"eu-1\"]");
     assert!(message.contains("names voter \"eu-1\" twice"), "{message}");
     let message = complaint("voters = [\"eu-1\"]", "voters = [\"eu-1\", \"us-1\"]");
-    assert!(message.contains("group \"eu\" has 2 voters; use 1, 3 or 5"), "{message}");
+    assert!(
+        message.contains("group \"eu\" has 2 voters; use 1, 3 or 5"),
+        "{message}"
+    );
     let message = complaint("name = \"global\"", "name = \"root\"");
     assert!(message.contains("is called \"global\""), "{message}");
 }
@@ -196,7 +249,10 @@ fn missing_certificate_names_the_file() {
     let failure = cluster.identity(Role::Node, "us-1").unwrap_err();
     assert_eq!(failure.kind, ErrorKind::Config);
     let message = format!("{:#}", failure.error);
-    assert!(message.contains("node.us-1.crt") || message.contains("ca.crt"), "{message}");
+    assert!(
+        message.contains("node.us-1.crt") || message.contains("ca.crt"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -220,9 +276,18 @@ fn unknown_names_get_a_hint() {
 fn released_configuration_is_understood() {
     let cluster = parse(include_str!("../../../../cli/tests/released/cluster.toml")).unwrap();
     let names = |names: Vec<&String>| names.into_iter().cloned().collect::<Vec<_>>().join(" ");
-    assert_eq!(names(cluster.regions.iter().map(|region| &region.name).collect()), "us eu");
-    assert_eq!(names(cluster.nodes.iter().map(|node| &node.name).collect()), "us-1 eu-1");
-    assert_eq!(names(cluster.groups.iter().map(|group| &group.name).collect()), "global us eu");
+    assert_eq!(
+        names(cluster.regions.iter().map(|region| &region.name).collect()),
+        "us eu"
+    );
+    assert_eq!(
+        names(cluster.nodes.iter().map(|node| &node.name).collect()),
+        "us-1 eu-1"
+    );
+    assert_eq!(
+        names(cluster.groups.iter().map(|group| &group.name).collect()),
+        "global us eu"
+    );
     assert_eq!(cluster.placements.len(), 2);
     assert_eq!(cluster.volume.level, multicast::Level::FIRST);
     assert!(
@@ -234,14 +299,24 @@ fn released_configuration_is_understood() {
 fn bucket_is_a_place_or_a_table() {
     assert_eq!(bucket_option("s3://b/sa").unwrap().url, "s3://b/sa");
     let table = bucket_option(" { url = \"s3://b\", region = \"sa-east-1\" }").unwrap();
-    assert_eq!((table.url.as_str(), table.region.as_deref()), ("s3://b", Some("sa-east-1")));
+    assert_eq!(
+        (table.url.as_str(), table.region.as_deref()),
+        ("s3://b", Some("sa-east-1"))
+    );
     let failure = bucket_option("{ ulr = \"s3://b\" }").unwrap_err();
-    assert!(failure.kind == ErrorKind::InvalidInput && failure.message().contains("ulr"), "{failure:?}");
+    assert!(
+        failure.kind == ErrorKind::InvalidInput && failure.message().contains("ulr"),
+        "{failure:?}"
+    );
 }
 
 #[test]
 fn topology_of_a_failover_replaces_one_with_a_higher_version() {
-    let of = |epoch, version| topology::Topology { epoch, version, ..Default::default() };
+    let of = |epoch, version| topology::Topology {
+        epoch,
+        version,
+        ..Default::default()
+    };
     let mut live = live::LiveConfig::new(parse(&render(&plan(1))).unwrap(), of(0, 9));
     assert!(live.learn(of(1, 8)));
     assert!(!live.learn(of(0, 10)) && !live.learn(of(1, 8)));
@@ -253,7 +328,10 @@ fn containers_of_one_name_are_one_bucket_only_within_an_account() {
     let place = |file: &str, account: &str| {
         let credentials_file = folder.path().join(file);
         std::fs::write(&credentials_file, format!("azure_storage_account_name = {account}\n")).unwrap();
-        place_of(&BucketConfig { credentials_file: Some(credentials_file), ..BucketConfig::new("az://globalfs") })
+        place_of(&BucketConfig {
+            credentials_file: Some(credentials_file),
+            ..BucketConfig::new("az://globalfs")
+        })
     };
     assert_eq!(place("one.keys", "us"), place("other.keys", "us"));
     assert_ne!(place("us.keys", "us"), place("eu.keys", "eu"));
@@ -264,14 +342,26 @@ fn endpoints_in_credentials_files_tell_buckets_apart() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let place = |url: &str, text: &str| {
         std::fs::write(&file, text).unwrap();
-        place_of(&BucketConfig { credentials_file: Some(file.path().into()), ..BucketConfig::new(url) })
+        place_of(&BucketConfig {
+            credentials_file: Some(file.path().into()),
+            ..BucketConfig::new(url)
+        })
     };
 
     for url in ["s3://globalfs", "az://globalfs"] {
-        assert_ne!(place(url, "endpoint = https://us.test"), place(url, "endpoint = https://eu.test"));
-        assert_eq!(place(url, "endpoint = https://us.test"), place(url, "endpoint = https://US.test:443/"));
+        assert_ne!(
+            place(url, "endpoint = https://us.test"),
+            place(url, "endpoint = https://eu.test")
+        );
+        assert_eq!(
+            place(url, "endpoint = https://us.test"),
+            place(url, "endpoint = https://US.test:443/")
+        );
     }
-    assert_eq!(place("s3://globalfs", "endpoint_url = https://s3.eu-west-1.amazonaws.com"), place("s3://globalfs", ""));
+    assert_eq!(
+        place("s3://globalfs", "endpoint_url = https://s3.eu-west-1.amazonaws.com"),
+        place("s3://globalfs", "")
+    );
 }
 
 #[test]
@@ -285,7 +375,10 @@ fn missing_credentials_file_proves_neither_one_bucket_nor_two() {
         let mut cluster = parse(&render(&plan(1))).unwrap();
         for region in &mut cluster.regions {
             let credentials_file = Some(folder.path().join(&region.name));
-            region.bucket = BucketConfig { credentials_file, ..BucketConfig::new(url) };
+            region.bucket = BucketConfig {
+                credentials_file,
+                ..BucketConfig::new(url)
+            };
         }
 
         let owner = cluster.owner_under(&cluster.regions[0], String::new());
@@ -301,7 +394,10 @@ fn bucket_that_two_credentials_files_spell_differently_stays_usable() {
     for (region, host) in cluster.regions.iter_mut().zip(["inner", "inner", "outer"]) {
         let file = folder.path().join(&region.name);
         std::fs::write(&file, format!("endpoint_url = https://{host}.test")).unwrap();
-        region.bucket = BucketConfig { credentials_file: Some(file), ..BucketConfig::new("s3://globalfs") };
+        region.bucket = BucketConfig {
+            credentials_file: Some(file),
+            ..BucketConfig::new("s3://globalfs")
+        };
     }
 
     let owner = cluster.owner_under(&cluster.regions[0], String::new());

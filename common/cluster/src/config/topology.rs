@@ -252,7 +252,10 @@ impl Topology {
     pub fn parse(row: &values::Topology) -> Result<Topology, String> {
         let parsed: Topology = serde_json::from_slice(&row.document)
             .map_err(|error| format!("reading the cluster's topology requires a newer version of globalfs: {error}"))?;
-        Ok(Topology { version: row.version, ..parsed })
+        Ok(Topology {
+            version: row.version,
+            ..parsed
+        })
     }
 
     /// Reads a node's saved copy. Returns an empty topology if it is unreadable; the node then fetches it again.
@@ -263,7 +266,12 @@ impl Topology {
 
     /// Saves a node's copy atomically and durably.
     pub fn save(&self, data: &Path) -> std::io::Result<()> {
-        net::replace_file(&data.join(FILE_NAME), &data.join("topology.new"), &serde_json::to_vec(self)?, None)
+        net::replace_file(
+            &data.join(FILE_NAME),
+            &data.join("topology.new"),
+            &serde_json::to_vec(self)?,
+            None,
+        )
     }
 
     /// Adds revoked certificates. Returns false if there is no room for all of them.
@@ -292,16 +300,25 @@ impl Topology {
 
         // A removed node's key is revoked as well. A server also acts as a client, which the removal of its node does
         // not cover. And machines remember a revocation even if a failover loses this change of the roster.
-        let nodes =
-            roster.machines.iter().filter(|(_, machine)| matches!(machine.kind, Kind::Server | Kind::IssuedNode));
-        self.revoked.extend(nodes.filter(|(_, machine)| is_removed(&machine.name)).map(|(id, _)| id.clone()));
+        let nodes = roster
+            .machines
+            .iter()
+            .filter(|(_, machine)| matches!(machine.kind, Kind::Server | Kind::IssuedNode));
+        self.revoked.extend(
+            nodes
+                .filter(|(_, machine)| is_removed(&machine.name))
+                .map(|(id, _)| id.clone()),
+        );
         roster.machines.retain(|id, _| !self.revoked.contains(id));
         roster.drained.retain(|name| !is_removed(name));
     }
 
     /// Records the cache nodes that `before` has and this topology lacks.
     pub fn note_removed_caches(&mut self, before: &Topology) {
-        let removed = before.caches.iter().filter(|old| self.caches.iter().all(|cache| cache.name != old.name));
+        let removed = before
+            .caches
+            .iter()
+            .filter(|old| self.caches.iter().all(|cache| cache.name != old.name));
         self.removed_caches.extend(removed.map(|old| old.name.clone()));
     }
 
@@ -368,7 +385,12 @@ impl Topology {
         for group in &file.groups {
             if next.groups.iter().all(|known| known.name != group.name) {
                 let (name, voters) = (group.name.clone(), group.voters.clone());
-                let group = GroupEntry { name, voters, level: level.0, ..GroupEntry::default() };
+                let group = GroupEntry {
+                    name,
+                    voters,
+                    level: level.0,
+                    ..GroupEntry::default()
+                };
                 next.groups.push(group);
             }
         }
@@ -400,9 +422,21 @@ impl NodeEntry {
             self.former_addresses.contains(&own.address)
                 && file.home().new_addresses().get(&own.name) != Some(&own.address)
         };
-        match file.nodes.iter().chain(&file.removed).find(|node| node.name == self.name) {
-            Some(own) if is_outdated(own) => Node { data: own.data.clone(), ..recorded },
-            Some(own) => Node { id: recorded.id, region: recorded.region, ..own.clone() },
+        match file
+            .nodes
+            .iter()
+            .chain(&file.removed)
+            .find(|node| node.name == self.name)
+        {
+            Some(own) if is_outdated(own) => Node {
+                data: own.data.clone(),
+                ..recorded
+            },
+            Some(own) => Node {
+                id: recorded.id,
+                region: recorded.region,
+                ..own.clone()
+            },
             None => recorded,
         }
     }
@@ -411,7 +445,11 @@ impl NodeEntry {
 impl RegionEntry {
     /// The `follow` setting.
     pub fn following(&self) -> Follow {
-        if self.follow && self.follow_auto { Follow::Auto } else { self.follow.into() }
+        if self.follow && self.follow_auto {
+            Follow::Auto
+        } else {
+            self.follow.into()
+        }
     }
 
     /// Changes the `follow` setting.
@@ -437,7 +475,11 @@ impl Cluster {
     /// Applies the newest topology that a node on this machine has saved.
     #[must_use]
     pub fn with_saved_topology(self) -> Cluster {
-        let saved = self.nodes.iter().map(|node| Topology::load(&node.data)).max_by_key(Topology::rank);
+        let saved = self
+            .nodes
+            .iter()
+            .map(|node| Topology::load(&node.data))
+            .max_by_key(Topology::rank);
         self.with_topology(&saved.unwrap_or_default())
     }
 
@@ -455,14 +497,29 @@ impl Cluster {
             let follow = own.and_then(|region| region.follow).or(Some(entry.following()));
             let access = own.and_then(|region| region.access).or(Some(entry.access));
             let is_selective = has_choice && follow == Some(Follow::Auto) && access != Some(Access::Read);
-            let cloud = own.and_then(|region| region.cloud.clone()).or_else(|| entry.cloud.clone());
-            let own = own.filter(|region| entry.yields_to(&base, &region.bucket)).map(|region| region.bucket.clone());
+            let cloud = own
+                .and_then(|region| region.cloud.clone())
+                .or_else(|| entry.cloud.clone());
+            let own = own
+                .filter(|region| entry.yields_to(&base, &region.bucket))
+                .map(|region| region.bucket.clone());
             let bucket = own.or_else(|| located(&base, entry.bucket.clone()).ok());
             let bucket = bucket.unwrap_or_else(|| entry.bucket.clone());
             let is_closing = entry.closing || entry.removed;
             let (name, lost, history) = (entry.name.clone(), entry.lost.clone(), entry.history.clone());
             (
-                Region { name, number, bucket, follow, is_selective, cloud, access, is_closing, lost, history },
+                Region {
+                    name,
+                    number,
+                    bucket,
+                    follow,
+                    is_selective,
+                    cloud,
+                    access,
+                    is_closing,
+                    lost,
+                    history,
+                },
                 entry.removed,
             )
         };
@@ -471,17 +528,28 @@ impl Cluster {
         let node = |entry: &NodeEntry| (entry.as_seen_from(&self), entry.removed);
         let (removed, mut nodes) = split_removed(topology.nodes.iter().map(node));
         // A node that is only in the file so far can still be contacted.
-        let is_known =
-            |node: &&Node| topology.nodes.iter().any(|known| known.name == node.name || known.number == node.id.0);
+        let is_known = |node: &&Node| {
+            topology
+                .nodes
+                .iter()
+                .any(|known| known.name == node.name || known.number == node.id.0)
+        };
         nodes.extend(self.nodes.iter().filter(|node| !is_known(node)).cloned());
 
         let group = |(id, entry): (u16, &GroupEntry)| {
-            let disk = entry.disk.as_ref().and_then(|disk| u64::from_str_radix(disk, 16).ok()).map(Incarnation);
+            let disk = entry
+                .disk
+                .as_ref()
+                .and_then(|disk| u64::from_str_radix(disk, 16).ok())
+                .map(Incarnation);
             let group = Group {
                 id: GroupId(id),
                 name: entry.name.clone(),
                 voters: entry.voters.clone(),
-                founded: Some(Founded { disk, level: Level(entry.level) }),
+                founded: Some(Founded {
+                    disk,
+                    level: Level(entry.level),
+                }),
                 survives: entry.survives.clone(),
                 is_closing: entry.closing,
             };
@@ -498,16 +566,26 @@ impl Cluster {
         let placement = |placement: &Placement| {
             let name = &self.groups.iter().find(|group| group.id == placement.group)?.name;
             let group = groups.iter().find(|group| group.name == *name)?.id;
-            Some(Placement { path: placement.path.clone(), group })
+            Some(Placement {
+                path: placement.path.clone(),
+                group,
+            })
         };
         let placements = self.placements.iter().filter_map(placement).collect();
 
         let open_group = |(region, name): (&String, &String)| {
             let group = groups.iter().find(|group| group.name == *name && !group.is_closing)?;
-            regions.iter().any(|known| known.name == *region).then(|| (region.clone(), group.id))
+            regions
+                .iter()
+                .any(|known| known.name == *region)
+                .then(|| (region.clone(), group.id))
         };
         let rule = |entry: &RuleEntry| Rule {
-            directory: NodeRef { ino: InodeId(entry.directory), kind: FileKind::Directory, home: GroupId(entry.home) },
+            directory: NodeRef {
+                ino: InodeId(entry.directory),
+                kind: FileKind::Directory,
+                home: GroupId(entry.home),
+            },
             depth: entry.depth,
             groups: entry.groups.iter().filter_map(open_group).collect(),
         };
@@ -515,11 +593,20 @@ impl Cluster {
 
         let deleted_groups = deleted.into_iter().map(|group| group.id).collect();
         let (caches, epoch) = (topology.caches.clone(), topology.epoch);
-        let chosen = (0..).zip(&topology.regions).filter(|(_, entry)| entry.bucket.url != BucketConfig::UNCHOSEN);
-        let recorded_buckets =
-            chosen.filter_map(|(number, entry)| Some((number, located(&base, entry.bucket.clone()).ok()?))).collect();
+        let chosen = (0..)
+            .zip(&topology.regions)
+            .filter(|(_, entry)| entry.bucket.url != BucketConfig::UNCHOSEN);
+        let recorded_buckets = chosen
+            .filter_map(|(number, entry)| Some((number, located(&base, entry.bucket.clone()).ok()?)))
+            .collect();
         let source = |(name, entry): (&String, &SourceEntry)| {
-            Some((name.clone(), SourceEntry { bucket: located(&base, entry.bucket.clone()).ok()?, ..*entry }))
+            Some((
+                name.clone(),
+                SourceEntry {
+                    bucket: located(&base, entry.bucket.clone()).ok()?,
+                    ..*entry
+                },
+            ))
         };
         Cluster {
             sources: topology.sources.iter().filter_map(source).collect(),
@@ -535,7 +622,10 @@ impl Cluster {
             recorded_buckets,
             backup_key: topology.backup_key.clone(),
             roster: topology.roster.clone().map(Into::into),
-            volume: Volume { restored: topology.restored, ..self.volume },
+            volume: Volume {
+                restored: topology.restored,
+                ..self.volume
+            },
             placements,
             rules,
             ..self
@@ -576,7 +666,11 @@ mod tests {
         let address = |at: usize| vec![format!("127.0.0.1:{}", 4400 + at)];
         let plan = Plan {
             cluster: "demo".into(),
-            regions: regions.iter().enumerate().map(|(at, region)| ((*region).to_owned(), address(at))).collect(),
+            regions: regions
+                .iter()
+                .enumerate()
+                .map(|(at, region)| ((*region).to_owned(), address(at)))
+                .collect(),
             buckets: Vec::new(),
             follow: true,
             wan_file: None,
@@ -587,7 +681,10 @@ mod tests {
     }
 
     fn first(file: &Cluster) -> Topology {
-        Topology { version: 1, ..Topology::default().with_file(file, Level(2)).unwrap() }
+        Topology {
+            version: 1,
+            ..Topology::default().with_file(file, Level(2)).unwrap()
+        }
     }
 
     fn names<'a>(names: impl Iterator<Item = &'a String>) -> String {
@@ -598,9 +695,19 @@ mod tests {
     fn first_topology_is_what_the_file_says() {
         let file = file(&["us", "eu"]);
         let topology = first(&file);
-        assert_eq!(topology.regions[1].bucket.url, "buckets/eu", "it is elsewhere on other machines");
-        assert!(file.regions[1].bucket.create && !topology.regions[1].bucket.create, "others may lack its disk");
-        assert_eq!(topology.with_file(&file, Level(2)), Ok(topology.clone()), "nothing is new");
+        assert_eq!(
+            topology.regions[1].bucket.url, "buckets/eu",
+            "it is elsewhere on other machines"
+        );
+        assert!(
+            file.regions[1].bucket.create && !topology.regions[1].bucket.create,
+            "others may lack its disk"
+        );
+        assert_eq!(
+            topology.with_file(&file, Level(2)),
+            Ok(topology.clone()),
+            "nothing is new"
+        );
         let mut joined = file.clone().with_topology(&topology);
         for region in &mut joined.regions {
             assert_eq!(region.access.take(), Some(Access::Write));
@@ -610,17 +717,30 @@ mod tests {
             format!("{:?}", (&file.nodes, &file.regions, &file.placements))
         );
         assert_eq!(names(joined.groups.iter().map(|group| &group.name)), "global us eu");
-        assert!(file.clone().with_topology(&Topology::default()).groups[0].founded.is_none(), "there is none yet");
+        assert!(
+            file.clone().with_topology(&Topology::default()).groups[0]
+                .founded
+                .is_none(),
+            "there is none yet"
+        );
     }
 
     #[test]
     fn member_with_an_old_file_knows_what_was_added_and_removed() {
         let (old, new) = (file(&["us", "eu"]), file(&["us", "ap", "eu"]));
         let problem = first(&old).with_file(&new, Level(2)).unwrap_err();
-        assert!(problem.contains("\"ap-1\" has the number 2, which belongs to eu-1"), "{problem}");
+        assert!(
+            problem.contains("\"ap-1\" has the number 2, which belongs to eu-1"),
+            "{problem}"
+        );
         let mut grown = first(&old);
         let bucket = BucketConfig::new("buckets/ap");
-        grown.regions.push(RegionEntry { name: "ap".into(), bucket, closing: true, ..grown.regions[0].clone() });
+        grown.regions.push(RegionEntry {
+            name: "ap".into(),
+            bucket,
+            closing: true,
+            ..grown.regions[0].clone()
+        });
         grown.groups.push(GroupEntry {
             name: "ap".into(),
             voters: vec!["us-1".into()],
@@ -633,24 +753,50 @@ mod tests {
         grown.nodes[1].removed = true;
         let joined = old.with_topology(&grown);
         assert_eq!(names(joined.regions.iter().map(|region| &region.name)), "us ap");
-        assert_eq!((joined.regions[1].number, joined.regions[1].bucket.url.as_str()), (2, "/c/buckets/ap"));
+        assert_eq!(
+            (joined.regions[1].number, joined.regions[1].bucket.url.as_str()),
+            (2, "/c/buckets/ap")
+        );
         assert_eq!(joined.numbered_region(1).unwrap().name, "eu");
         let ending = [0, 1, 2].map(|number| joined.numbered_region(number).unwrap().is_closing);
-        assert_eq!(ending, [false, true, true], "mounts of regions that go, or are gone, end");
-        assert_eq!((joined.group("ap").unwrap().id, joined.deleted_groups), (GroupId(3), vec![GroupId(2)]));
-        assert_eq!(joined.groups[2].founded, Some(Founded { disk: Some(Incarnation(0x2f)), level: Level(2) }));
+        assert_eq!(
+            ending,
+            [false, true, true],
+            "mounts of regions that go, or are gone, end"
+        );
+        assert_eq!(
+            (joined.group("ap").unwrap().id, joined.deleted_groups),
+            (GroupId(3), vec![GroupId(2)])
+        );
+        assert_eq!(
+            joined.groups[2].founded,
+            Some(Founded {
+                disk: Some(Incarnation(0x2f)),
+                level: Level(2)
+            })
+        );
         assert_eq!(names(joined.nodes.iter().map(|node| &node.name)), "us-1");
-        assert_eq!(joined.placements.len(), 1, "what was placed on a group that is gone is not placed again");
+        assert_eq!(
+            joined.placements.len(),
+            1,
+            "what was placed on a group that is gone is not placed again"
+        );
     }
 
     #[test]
     fn auto_follows_everything_in_three_regions_in_mirrors_and_without_a_planner() {
         let following = |names: &[&str], roster| {
             let mut file = file(names);
-            file.regions.iter_mut().for_each(|region| region.follow = Some(Follow::Auto));
+            file.regions
+                .iter_mut()
+                .for_each(|region| region.follow = Some(Follow::Auto));
             file.regions[0].access = Some(Access::Read);
             let topology = Topology { roster, ..first(&file) };
-            file.with_topology(&topology).regions.iter().filter(|region| region.follows()).count()
+            file.with_topology(&topology)
+                .regions
+                .iter()
+                .filter(|region| region.follows())
+                .count()
         };
         assert_eq!(following(&["us", "eu", "ap"], Some(Roster::default())), 3);
         assert_eq!(following(&["us", "eu", "ap", "sa"], Some(Roster::default())), 1);
@@ -668,7 +814,11 @@ mod tests {
         let (on, off) = (first(&with(Some(true))), first(&with(None)));
         assert!(follows(with(None), &on) && !follows(with(None), &off));
         assert!(follows(with(Some(true)), &off) && !follows(with(Some(false)), &on));
-        assert_eq!(on.with_file(&with(None), Level(2)), Ok(on.clone()), "a file without the key changes nothing");
+        assert_eq!(
+            on.with_file(&with(None), Level(2)),
+            Ok(on.clone()),
+            "a file without the key changes nothing"
+        );
         assert_eq!(on.with_file(&with(Some(false)), Level(2)), Ok(off.clone()));
         let earlier = serde_json::to_string(&on).unwrap().replace("\"follow\":true,", "");
         assert_eq!(serde_json::from_str::<Topology>(&earlier).unwrap(), off);
@@ -676,7 +826,9 @@ mod tests {
 
     #[test]
     fn revocations_leave_room_for_other_changes() {
-        let serials: Vec<Serial> = (0..7000).map(|number| format!("7f{number:038x}").parse().unwrap()).collect();
+        let serials: Vec<Serial> = (0..7000)
+            .map(|number| format!("7f{number:038x}").parse().unwrap())
+            .collect();
         let mut topology = first(&file(&["us"]));
         assert!(topology.revoke(&serials[..6000]) && !topology.revoke(&serials));
         assert!(topology.revoke(&serials[..6000]), "these are in the list already");
@@ -690,8 +842,14 @@ mod tests {
         let old = std::mem::replace(&mut moved.regions[0].bucket, BucketConfig::new("s3://new"));
         moved.regions[0].history.replaced.push(old);
         assert_eq!(file.clone().with_topology(&moved).regions[0].bucket.url, "s3://new");
-        file.regions[0].bucket = BucketConfig { profile: Some("mine".into()), ..BucketConfig::new("s3://new") };
-        assert_eq!(file.clone().with_topology(&moved).regions[0].bucket, file.regions[0].bucket);
+        file.regions[0].bucket = BucketConfig {
+            profile: Some("mine".into()),
+            ..BucketConfig::new("s3://new")
+        };
+        assert_eq!(
+            file.clone().with_topology(&moved).regions[0].bucket,
+            file.regions[0].bucket
+        );
     }
 
     #[test]
@@ -703,12 +861,21 @@ mod tests {
             Vec::from_iter(cluster.buckets_gone_with(cluster.region(region).unwrap()))
         };
         let mut topology = first(&file);
-        assert_eq!((gone_with(&file, &topology, "eu"), gone_with(&file, &topology, "ap")), (vec![1, 2], vec![]));
+        assert_eq!(
+            (gone_with(&file, &topology, "eu"), gone_with(&file, &topology, "ap")),
+            (vec![1, 2], vec![])
+        );
         topology.regions[1].history.is_borrowed = true;
-        assert_eq!((gone_with(&file, &topology, "eu"), gone_with(&file, &topology, "ap")), (vec![], vec![1, 2]));
+        assert_eq!(
+            (gone_with(&file, &topology, "eu"), gone_with(&file, &topology, "ap")),
+            (vec![], vec![1, 2])
+        );
         topology = first(&file);
         topology.regions[1].removed = true;
-        assert_eq!((gone_with(&file, &topology, "us"), gone_with(&file, &topology, "ap")), (vec![0, 1], vec![1, 2]));
+        assert_eq!(
+            (gone_with(&file, &topology, "us"), gone_with(&file, &topology, "ap")),
+            (vec![0, 1], vec![1, 2])
+        );
         topology.regions[1].lost = Some(Lost::default());
         assert_eq!(gone_with(&file, &topology, "us"), [0, 1, 2]);
     }

@@ -14,7 +14,10 @@ pub struct ConfigWatcher {
 impl ConfigWatcher {
     /// Treats the file's current content as already read.
     pub fn new(file: &Path) -> ConfigWatcher {
-        ConfigWatcher { file: file.into(), seen: modified(file) }
+        ConfigWatcher {
+            file: file.into(),
+            seen: modified(file),
+        }
     }
 
     /// Returns the new configuration if the file has changed since the last call and is valid.

@@ -25,19 +25,33 @@ fuzz_target!(|data: &[u8]| {
     let again = codec::encode_op(&op);
     assert_eq!(codec::decode_op(&again).as_ref(), Ok(&op));
     let command = Command {
-        id: CommandId { session: SessionId(1), sequence: 1 },
+        id: CommandId {
+            session: SessionId(1),
+            sequence: 1,
+        },
         acknowledged_below: 0,
         clock: VectorClock::new(),
         destinations: op.destinations(),
         payload: again,
     };
     let mut store = MemStore::new();
-    let seed = Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1), is_encrypted: false };
+    let seed = Genesis {
+        inline_bytes_max: 4096,
+        uid: 0,
+        gid: 0,
+        mode: 0o755,
+        time: TimeNs(1),
+        is_encrypted: false,
+    };
     genesis(&mut store, GroupId::GLOBAL, &seed).expect("an empty store takes a volume");
     let mut namespace = Namespace::open(GroupId::GLOBAL, &mut store).expect("a new volume opens");
     namespace.session_opened(SessionId(1));
     let part = namespace.contribute(&command);
-    let outcome = namespace.execute(TimeNs(2), &command, &Contributions::from_iter([(GroupId::GLOBAL, part)]));
+    let outcome = namespace.execute(
+        TimeNs(2),
+        &command,
+        &Contributions::from_iter([(GroupId::GLOBAL, part)]),
+    );
     assert!(codec::decode_outcome(&outcome).is_ok());
     assert!(namespace.failure().is_none());
 });

@@ -17,12 +17,25 @@ fuzz_target!(|input: (Vec<(Vec<u8>, Vec<u8>)>, u64)| {
         store.put(key, value).expect("memory takes everything");
     }
     let (ino, group) = (InodeId(number), GroupId::GLOBAL);
-    let blob = BlobId { origin: 0, writer: number, sequence: number };
+    let blob = BlobId {
+        origin: 0,
+        writer: number,
+        sequence: number,
+    };
     let questions = [
         ReadOp::GetAttr { ino },
-        ReadOp::ReadDir { dir: ino, after: 0, limit: 100, plus: true },
+        ReadOp::ReadDir {
+            dir: ino,
+            after: 0,
+            limit: 100,
+            plus: true,
+        },
         ReadOp::ReadLink { ino },
-        ReadOp::Content { ino, offset: 0, len: u64::MAX },
+        ReadOp::Content {
+            ino,
+            offset: 0,
+            len: u64::MAX,
+        },
         ReadOp::ListXattr { ino },
         ReadOp::Ancestors { dir: ino },
         ReadOp::Usage,

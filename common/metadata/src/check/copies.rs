@@ -55,34 +55,61 @@ pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(
 
     // Each referenced blob must have exactly the copies that are wanted. That holds only once a new policy has reached
     // the files, by one scan, and their past versions, by another.
-    if let Some(Policy { regions, unscanned: None }) = &status.policy
+    if let Some(Policy {
+        regions,
+        unscanned: None,
+    }) = &status.policy
         && !recorder.is_some_and(|recorder| recorder.applies_policy)
     {
         each(store, keys::BLOB, |key, row: BlobRow| {
-            let Some(blob) = keys::blob_of(key).filter(|_| row.references > 0) else { return Ok(None) };
+            let Some(blob) = keys::blob_of(key).filter(|_| row.references > 0) else {
+                return Ok(None);
+            };
             let known = copies_of(blob)?;
             // An unadopted slice also keeps copies that no policy wants, because they may be its last.
             let is_allowed = rows::sources::unadopted(store, blob)?.is_some()
-                || known.regions.iter().all(|copy| copy.is_wanted(blob, regions, &suspensions));
+                || known
+                    .regions
+                    .iter()
+                    .all(|copy| copy.is_wanted(blob, regions, &suspensions));
             let is_known = |region: &u16| *region == blob.origin || known.get(*region).is_some();
             if is_allowed && regions.iter().all(is_known) {
                 return Ok(None);
             }
-            wrong(Subject::Blob(blob), format!("the copies of blob {blob} do not match the data policy"))
+            wrong(
+                Subject::Blob(blob),
+                format!("the copies of blob {blob} do not match the data policy"),
+            )
         })?;
     }
     // A blob with copies must be referenced, and each of its slots must have a pending copy.
     each(store, keys::COPIES, |key, row: BlobCopies| {
-        let Some(blob) = keys::blob_of(key) else { return Ok(None) };
+        let Some(blob) = keys::blob_of(key) else {
+            return Ok(None);
+        };
         let mut is_right = rows::read(store, &keys::blob(blob))?.is_some_and(|row: BlobRow| row.references > 0);
-        for RegionCopy { region: target, slot, .. } in row.regions {
-            let key = slot.map(|slot| keys::pending(Direction { target, origin: blob.origin }, slot));
+        for RegionCopy {
+            region: target, slot, ..
+        } in row.regions
+        {
+            let key = slot.map(|slot| {
+                keys::pending(
+                    Direction {
+                        target,
+                        origin: blob.origin,
+                    },
+                    slot,
+                )
+            });
             is_right &= key.map_or(Ok(true), |key| store.get(&key).map(|row| row.is_some()))?;
         }
         if is_right {
             return Ok(None);
         }
-        wrong(Subject::Blob(blob), format!("blob {blob} has copies but no reference, or is missing a pending copy"))
+        wrong(
+            Subject::Blob(blob),
+            format!("blob {blob} has copies but no reference, or is missing a pending copy"),
+        )
     })?;
 
     // Each pending copy must be in the slot that its blob records, and the totals of each direction must be exact.
@@ -90,23 +117,39 @@ pub(super) fn check(store: &dyn Store, see: &mut dyn FnMut(ScanFact) -> Result<(
     let backlogs: BTreeMap<_, _> = status.backlogs.into_iter().collect();
     let mut counted: BTreeMap<Direction, ([u64; 4], u64)> = backlogs.keys().map(|key| (*key, ([0; 4], 0))).collect();
     each(store, keys::PENDING, |key, PendingCopy { task, .. }| {
-        let Some((direction, slot)) = keys::direction_of(key).zip(keys::slot_of(key)) else { return Ok(None) };
+        let Some((direction, slot)) = keys::direction_of(key).zip(keys::slot_of(key)) else {
+            return Ok(None);
+        };
         let (counts, bytes) = counted.entry(direction).or_default();
         counts[slot.queue as usize] += 1;
         *bytes += u64::from(task.blob.len_bytes);
         // Scans of a queue begin at its recorded head, so they would miss an earlier copy.
-        let is_reached = backlogs.get(&direction).is_some_and(|backlog| backlog.queue(slot.queue).due <= slot.due);
+        let is_reached = backlogs
+            .get(&direction)
+            .is_some_and(|backlog| backlog.queue(slot.queue).due <= slot.due);
         let blob = task.blob.id;
-        if is_reached && copies_of(blob)?.get(direction.target).is_some_and(|copy| copy.slot == Some(slot)) {
+        if is_reached
+            && copies_of(blob)?
+                .get(direction.target)
+                .is_some_and(|copy| copy.slot == Some(slot))
+        {
             return Ok(None);
         }
-        wrong(Subject::Blob(blob), format!("a pending copy of blob {blob} is missing from its queue"))
+        wrong(
+            Subject::Blob(blob),
+            format!("a pending copy of blob {blob} is missing from its queue"),
+        )
     })?;
     for (direction, counted) in counted {
-        if backlogs.get(&direction).map(|backlog| (backlog.queues.map(|head| head.count), backlog.bytes))
+        if backlogs
+            .get(&direction)
+            .map(|backlog| (backlog.queues.map(|head| head.count), backlog.bytes))
             != Some(counted)
         {
-            wrong(Subject::Group, format!("the count of pending copies for {direction:?} is wrong"))?;
+            wrong(
+                Subject::Group,
+                format!("the count of pending copies for {direction:?} is wrong"),
+            )?;
         }
     }
     Ok(())

@@ -31,21 +31,59 @@ const DEPTH_MAX: usize = 128;
 /// A spilled fact about an inode. `At` is `ScanFact::Inode`; each other variant is the `ScanFact` of the same name.
 #[derive(Serialize, Deserialize)]
 enum InodeRecord {
-    At { group: GroupId, ino: InodeId, kind: FileKind, nlink: u32, parent: Option<InodeId> },
-    Name { group: GroupId, dir: InodeId, name: Bytes, node: Dirent },
-    Labelled { ino: InodeId, label: Label },
-    LabelledName { ino: InodeId, label: Label },
+    At {
+        group: GroupId,
+        ino: InodeId,
+        kind: FileKind,
+        nlink: u32,
+        parent: Option<InodeId>,
+    },
+    Name {
+        group: GroupId,
+        dir: InodeId,
+        name: Bytes,
+        node: Dirent,
+    },
+    Labelled {
+        ino: InodeId,
+        label: Label,
+    },
+    LabelledName {
+        ino: InodeId,
+        label: Label,
+    },
 }
 
 /// A spilled fact about a blob. `Row` is `ScanFact::Blob`; each other variant is the `ScanFact` of the same name. A
 /// `(u64, bool)` is a garbage number, and whether it is in the doubtful list.
 #[derive(Serialize, Deserialize)]
 enum BlobRecord {
-    Reference { group: GroupId, blob: BlobId, ino: InodeId, len: u32 },
-    Row { group: GroupId, blob: BlobId, references: u64, garbage: Option<(u64, bool)> },
-    Garbage { group: GroupId, blob: BlobId, number: (u64, bool) },
-    Stored { blob: BlobId, len: u64, is_new: bool },
-    Unadopted { group: GroupId, blob: BlobId },
+    Reference {
+        group: GroupId,
+        blob: BlobId,
+        ino: InodeId,
+        len: u32,
+    },
+    Row {
+        group: GroupId,
+        blob: BlobId,
+        references: u64,
+        garbage: Option<(u64, bool)>,
+    },
+    Garbage {
+        group: GroupId,
+        blob: BlobId,
+        number: (u64, bool),
+    },
+    Stored {
+        blob: BlobId,
+        len: u64,
+        is_new: bool,
+    },
+    Unadopted {
+        group: GroupId,
+        blob: BlobId,
+    },
 }
 
 impl Keyed for InodeRecord {
@@ -141,19 +179,37 @@ impl<H: SpillStore> CrossCheck<H> {
             | ScanFact::Changed(_)
             | ScanFact::Piece { .. }
             | ScanFact::Policy { .. } => Ok(()),
-            ScanFact::Inode { ino, kind, nlink, parent } => {
+            ScanFact::Inode {
+                ino,
+                kind,
+                nlink,
+                parent,
+            } => {
                 if kind == FileKind::Directory && nlink > 0 {
                     self.directories.push(Directory { ino, parent, group });
                 }
-                self.inodes.put(&InodeRecord::At { group, ino, kind, nlink, parent })
+                self.inodes.put(&InodeRecord::At {
+                    group,
+                    ino,
+                    kind,
+                    nlink,
+                    parent,
+                })
             }
             ScanFact::Name { dir, name, node } => self.inodes.put(&InodeRecord::Name { group, dir, name, node }),
             ScanFact::Labelled { ino, label } => self.inodes.put(&InodeRecord::Labelled { ino, label }),
             ScanFact::LabelledName { ino, label } => self.inodes.put(&InodeRecord::LabelledName { ino, label }),
             ScanFact::Reference { ino, blob, len } => self.blobs.put(&BlobRecord::Reference { group, blob, ino, len }),
-            ScanFact::Blob { blob, references, garbage } => {
-                self.blobs.put(&BlobRecord::Row { group, blob, references, garbage })
-            }
+            ScanFact::Blob {
+                blob,
+                references,
+                garbage,
+            } => self.blobs.put(&BlobRecord::Row {
+                group,
+                blob,
+                references,
+                garbage,
+            }),
             ScanFact::Garbage { blob, number } => self.blobs.put(&BlobRecord::Garbage { group, blob, number }),
             ScanFact::Unadopted(blob) => self.blobs.put(&BlobRecord::Unadopted { group, blob }),
             ScanFact::Stored { blob, len, is_new } => self.blobs.put(&BlobRecord::Stored { blob, len, is_new }),
@@ -171,13 +227,19 @@ impl<H: SpillStore> CrossCheck<H> {
         }
         // An incomplete scan may have delivered reference counts without the references.
         let is_complete = |group: GroupId| self.complete.as_ref().is_none_or(|complete| complete.contains(&group));
-        self.blobs.join(&|facts: &mut BlobFacts, record| facts.add(record, is_complete), &mut |blob, facts| {
-            facts.check(blob, self.listed.contains(&blob.origin), found);
-            if let Some((len, is_new)) = facts.stored.filter(|_| facts.groups.is_empty() && self.complete.is_none()) {
-                self.orphans.push(Orphan { blob, len, is_new });
-            }
-            Ok(())
-        })
+        self.blobs.join(
+            &|facts: &mut BlobFacts, record| facts.add(record, is_complete),
+            &mut |blob, facts| {
+                facts.check(blob, self.listed.contains(&blob.origin), found);
+                if let Some((len, is_new)) = facts
+                    .stored
+                    .filter(|_| facts.groups.is_empty() && self.complete.is_none())
+                {
+                    self.orphans.push(Orphan { blob, len, is_new });
+                }
+                Ok(())
+            },
+        )
     }
 
     /// Runs only the checks of names and inodes, and returns the homes and names of each inode that fails them.
@@ -194,17 +256,37 @@ impl<H: SpillStore> CrossCheck<H> {
         let mut suspects = Suspects::new();
         self.inodes.scan(inodes.iter(), |fact| match fact {
             _ if !inodes.contains(&fact.key()) => {}
-            InodeRecord::At { group, ino, kind, nlink: nlink @ 1.., parent } => {
-                suspects.entry(ino).or_default().homes.insert(group, (kind, nlink, parent));
+            InodeRecord::At {
+                group,
+                ino,
+                kind,
+                nlink: nlink @ 1..,
+                parent,
+            } => {
+                suspects
+                    .entry(ino)
+                    .or_default()
+                    .homes
+                    .insert(group, (kind, nlink, parent));
             }
             InodeRecord::Name { group, dir, name, node } => {
-                let dir = NodeRef { ino: dir, kind: FileKind::Directory, home: group };
-                suspects.entry(node.ino).or_default().names.push(Entry { dir, name, node });
+                let dir = NodeRef {
+                    ino: dir,
+                    kind: FileKind::Directory,
+                    home: group,
+                };
+                suspects
+                    .entry(node.ino)
+                    .or_default()
+                    .names
+                    .push(Entry { dir, name, node });
             }
             _ => {}
         })?;
         for suspect in suspects.values_mut() {
-            suspect.names.sort_by_key(|entry| (entry.dir.ino, entry.dir.home, entry.name.clone()));
+            suspect
+                .names
+                .sort_by_key(|entry| (entry.dir.ino, entry.dir.home, entry.name.clone()));
         }
         Ok(suspects)
     }
@@ -230,7 +312,11 @@ impl<H: SpillStore> CrossCheck<H> {
         let place = |ino: InodeId| all.binary_search_by_key(&ino, |directory| directory.ino).ok();
         if place(InodeId::ROOT).is_none() {
             let what = "the root directory is missing".to_owned();
-            found(Violation { group: GroupId::GLOBAL, about: Subject::Group, what });
+            found(Violation {
+                group: GroupId::GLOBAL,
+                about: Subject::Group,
+                what,
+            });
         }
         // Whether each directory is reachable from the root; `None` until known.
         let mut hangs: Vec<Option<bool>> = vec![None; all.len()];
@@ -257,7 +343,11 @@ impl<H: SpillStore> CrossCheck<H> {
         for (directory, _) in all.iter().zip(&hangs).filter(|(_, hangs)| **hangs != Some(true)) {
             let (group, ino) = (directory.group, directory.ino);
             let what = format!("directory {ino} is not reachable from the root");
-            found(Violation { group, about: Subject::Inode(ino), what });
+            found(Violation {
+                group,
+                about: Subject::Inode(ino),
+                what,
+            });
         }
     }
 
@@ -350,7 +440,12 @@ impl BlobFacts {
                 counts.counted += 1;
                 counts.referrer = Some((ino, len));
             }
-            BlobRecord::Row { group, references, garbage, .. } => self.of(group).row = Some((references, garbage)),
+            BlobRecord::Row {
+                group,
+                references,
+                garbage,
+                ..
+            } => self.of(group).row = Some((references, garbage)),
             BlobRecord::Garbage { group, number, .. } => self.of(group).filed.push(number),
             BlobRecord::Unadopted { group, .. } => self.of(group).is_unadopted = true,
             BlobRecord::Stored { len, is_new, .. } => self.stored = Some((len, is_new)),
@@ -358,19 +453,35 @@ impl BlobFacts {
     }
 
     fn of(&mut self, group: GroupId) -> &mut Counts {
-        let at = self.groups.iter().position(|(known, _)| *known == group).unwrap_or_else(|| {
-            self.groups.reserve_exact(1);
-            self.groups.push((group, Counts::default()));
-            self.groups.len() - 1
-        });
+        let at = self
+            .groups
+            .iter()
+            .position(|(known, _)| *known == group)
+            .unwrap_or_else(|| {
+                self.groups.reserve_exact(1);
+                self.groups.push((group, Counts::default()));
+                self.groups.len() - 1
+            });
         &mut self.groups[at].1
     }
 
     /// `is_listed`: the blob's bucket was listed completely, so a blob that was not found is missing.
     fn check(&self, blob: BlobId, is_listed: bool, found: &mut dyn FnMut(Violation)) {
         for &(group, ref counts) in &self.groups {
-            let mut note = |what| found(Violation { group, about: Subject::Blob(blob), what });
-            let Counts { counted, referrer, row, filed, is_unadopted } = counts;
+            let mut note = |what| {
+                found(Violation {
+                    group,
+                    about: Subject::Blob(blob),
+                    what,
+                })
+            };
+            let Counts {
+                counted,
+                referrer,
+                row,
+                filed,
+                is_unadopted,
+            } = counts;
             match row {
                 None if *counted > 0 => note(format!("blob {blob} has no reference count")),
                 None => {}
@@ -389,12 +500,25 @@ impl BlobFacts {
             }
             // A blob that is doubtful here may be in use in another group.
             let is_garbage = filed.iter().any(|(_, is_doubtful)| !is_doubtful);
-            if is_garbage && self.groups.iter().any(|(other, counts)| *other != group && counts.counted > 0) {
+            if is_garbage
+                && self
+                    .groups
+                    .iter()
+                    .any(|(other, counts)| *other != group && counts.counted > 0)
+            {
                 note(format!("blob {blob} is listed as garbage, but is still referenced"));
             }
 
-            let Some((ino, len)) = referrer.filter(|_| !is_unadopted) else { continue };
-            let mut lost = |what| found(Violation { group, about: Subject::Inode(ino), what });
+            let Some((ino, len)) = referrer.filter(|_| !is_unadopted) else {
+                continue;
+            };
+            let mut lost = |what| {
+                found(Violation {
+                    group,
+                    about: Subject::Inode(ino),
+                    what,
+                })
+            };
             match self.stored {
                 None if is_listed => lost(format!("inode {ino} refers to blob {blob}, which is not in its bucket")),
                 Some((stored, _)) if stored != u64::from(len) => {
@@ -431,17 +555,36 @@ fn check_names(ino: InodeId, facts: &[InodeRecord], found: &mut dyn FnMut(Violat
                 if !homes.contains(&(node.home, node.kind)) {
                     let name = name.escape_ascii();
                     let what = format!("the entry {name} in directory {dir} refers to {node:?}, which does not exist");
-                    found(Violation { group: *group, about: Subject::Inode(node.ino), what });
+                    found(Violation {
+                        group: *group,
+                        about: Subject::Inode(node.ino),
+                        what,
+                    });
                 }
             }
-            InodeRecord::At { group, ino, kind, nlink, parent } => {
-                let mut note = |what| found(Violation { group: *group, about: Subject::Inode(*ino), what });
+            InodeRecord::At {
+                group,
+                ino,
+                kind,
+                nlink,
+                parent,
+            } => {
+                let mut note = |what| {
+                    found(Violation {
+                        group: *group,
+                        about: Subject::Inode(*ino),
+                        what,
+                    })
+                };
                 // A directory has one name at most; its link count also counts its subdirectories.
                 let expected = match kind {
                     FileKind::Directory => usize::from(*nlink > 0 && *ino != InodeId::ROOT),
                     _ => *nlink as usize,
                 };
-                if labels.as_ref().is_some_and(|(own, of_names)| *of_names != vec![*own; dirs.len()]) {
+                if labels
+                    .as_ref()
+                    .is_some_and(|(own, of_names)| *of_names != vec![*own; dirs.len()])
+                {
                     note(format!("inode {ino} has a name across the border of a subvolume"));
                 }
                 if dirs.len() != expected {
@@ -450,12 +593,18 @@ fn check_names(ino: InodeId, facts: &[InodeRecord], found: &mut dyn FnMut(Violat
                 if let (FileKind::Directory, [dir]) = (kind, &dirs[..])
                     && *parent != Some(*dir)
                 {
-                    note(format!("directory {ino} is in {dir}, but records its parent as {parent:?}"));
+                    note(format!(
+                        "directory {ino} is in {dir}, but records its parent as {parent:?}"
+                    ));
                 }
             }
         }
     }
     if let [_, .., (group, _)] = homes[..] {
-        found(Violation { group, about: Subject::Inode(ino), what: format!("inode {ino} exists in two groups") });
+        found(Violation {
+            group,
+            about: Subject::Inode(ino),
+            what: format!("inode {ino} exists in two groups"),
+        });
     }
 }

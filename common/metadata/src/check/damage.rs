@@ -63,7 +63,11 @@ impl Suspect {
     /// directory twice or not at all.
     #[must_use]
     pub fn hides_names(&self) -> bool {
-        let mut kinds = self.homes.values().map(|home| home.0).chain(self.names.iter().map(|entry| entry.node.kind));
+        let mut kinds = self
+            .homes
+            .values()
+            .map(|home| home.0)
+            .chain(self.names.iter().map(|entry| entry.node.kind));
         self.homes.len() != 1 && kinds.any(|kind| kind == FileKind::Directory)
     }
 }
@@ -82,13 +86,21 @@ pub struct Due {
 /// The inodes to repair before the next scan: all with the earliest kind of damage. Cycles come last.
 #[must_use]
 pub fn next_repairs(suspects: &Suspects) -> Vec<Due> {
-    let due = |ino: InodeId, needs_lost_found_dir| Due { ino, suspect: suspects[&ino].clone(), needs_lost_found_dir };
+    let due = |ino: InodeId, needs_lost_found_dir| Due {
+        ino,
+        suspect: suspects[&ino].clone(),
+        needs_lost_found_dir,
+    };
     let Some(first) = suspects.iter().filter_map(|(ino, suspect)| suspect.damage(*ino)).min() else {
         return cycles(suspects).into_iter().map(|ino| due(ino, true)).collect();
     };
 
-    let same_damage = suspects.iter().filter(|(ino, suspect)| suspect.damage(**ino) == Some(first));
-    same_damage.map(|(ino, suspect)| due(*ino, first == Damage::Miscounted && suspect.names.is_empty())).collect()
+    let same_damage = suspects
+        .iter()
+        .filter(|(ino, suspect)| suspect.damage(**ino) == Some(first));
+    same_damage
+        .map(|(ino, suspect)| due(*ino, first == Damage::Miscounted && suspect.names.is_empty()))
+        .collect()
 }
 
 /// One directory of each cycle. Requires that every directory has exactly one name.
@@ -114,9 +126,18 @@ impl Due {
     pub fn repair(&self, mut copies: Vec<Attr>, lost_found_dir: Option<NodeRef>) -> Repair {
         // A `Repair` keeps the last copy and a directory's last name, so the preferred ones are sorted to the end.
         copies.sort_by_key(|copy| copy.ctime);
-        let mut names = if copies.len() > 1 { Vec::new() } else { self.suspect.names.clone() };
+        let mut names = if copies.len() > 1 {
+            Vec::new()
+        } else {
+            self.suspect.names.clone()
+        };
         names.sort_by_key(|entry| copies.iter().any(|copy| copy.parent == Some(entry.dir.ino)));
-        Repair { ino: self.ino, copies, names, lost_found_dir }
+        Repair {
+            ino: self.ino,
+            copies,
+            names,
+            lost_found_dir,
+        }
     }
 }
 

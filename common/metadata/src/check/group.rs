@@ -86,7 +86,13 @@ pub(super) fn check(
     // The census tells which past extents are already included in the stored counts of past references. If its row is
     // unreadable, the scan below reports that.
     let census = references::census(store).unwrap_or_default();
-    let (mut common, mut sums) = (GroupRows { census, ..GroupRows::default() }, Sums::default());
+    let (mut common, mut sums) = (
+        GroupRows {
+            census,
+            ..GroupRows::default()
+        },
+        Sums::default(),
+    );
 
     for kind in (1..keys::FOREIGN_KIND_MIN).filter(|kind| !window::OF_INODES.contains(kind)) {
         let mut cursor = Cursor::new(store, kind, rows_at_once);
@@ -113,7 +119,10 @@ pub(super) fn check(
     }
 
     // Compare what the group has recorded with what the rows contain.
-    let wrong = |what: String| ScanFact::Wrong { about: Subject::Group, what };
+    let wrong = |what: String| ScanFact::Wrong {
+        about: Subject::Group,
+        what,
+    };
     if tally.digest != digest_stored {
         see(wrong(format!(
             "the stored digest is {digest_stored:032x}, but the digest of the rows is {:032x}",
@@ -125,15 +134,25 @@ pub(super) fn check(
     }
     for (session, reserved) in &common.reserved {
         if !common.sessions.contains(session) {
-            see(wrong(format!("inode numbers are reserved for session {session}, which is not open")))?;
+            see(wrong(format!(
+                "inode numbers are reserved for session {session}, which is not open"
+            )))?;
         }
         let last = InodeId::new(group, common.counters.inode_last);
         if reserved.blocks.iter().any(|block| block.first > last) {
-            see(wrong(format!("session {session} has inode numbers that were never allocated")))?;
+            see(wrong(format!(
+                "session {session} has inode numbers that were never allocated"
+            )))?;
         }
     }
-    for (ino, _) in common.file_transfers.iter().filter(|(_, transfer)| !common.sessions.contains(&transfer.session)) {
-        see(wrong(format!("inode {ino} is being moved by a session that is not open")))?;
+    for (ino, _) in common
+        .file_transfers
+        .iter()
+        .filter(|(_, transfer)| !common.sessions.contains(&transfer.session))
+    {
+        see(wrong(format!(
+            "inode {ino} is being moved by a session that is not open"
+        )))?;
     }
 
     let mut leases = BTreeSet::new();
@@ -142,7 +161,9 @@ pub(super) fn check(
             see(wrong(format!("session {session} has a journal, but is not open")))?;
         }
         if journal.numbers.last() > Some(InodeId::new(group, common.counters.inode_last)) {
-            see(wrong(format!("the journal of session {session} has inode numbers that were never allocated")))?;
+            see(wrong(format!(
+                "the journal of session {session} has inode numbers that were never allocated"
+            )))?;
         }
         leases.extend(journal.blocks.iter().map(|block| (*session, *block)));
     }
@@ -151,15 +172,28 @@ pub(super) fn check(
     }
 
     for label in BTreeSet::from_iter(common.accounts.keys().chain(sums.accounts.keys())) {
-        let [recorded, counted] = [&common.accounts, &sums.accounts]
-            .map(|all| all.get(label).map_or((Amount::ZERO, None), |account| (account.used, account.root)));
+        let [recorded, counted] = [&common.accounts, &sums.accounts].map(|all| {
+            all.get(label)
+                .map_or((Amount::ZERO, None), |account| (account.used, account.root))
+        });
         if recorded != counted {
-            see(wrong(format!("subvolume {label} records the usage and root {recorded:?}, but has {counted:?}")))?;
+            see(wrong(format!(
+                "subvolume {label} records the usage and root {recorded:?}, but has {counted:?}"
+            )))?;
         }
     }
-    let Sums { inodes, bytes, deferred, tail_bytes, .. } = sums;
+    let Sums {
+        inodes,
+        bytes,
+        deferred,
+        tail_bytes,
+        ..
+    } = sums;
     if common.tail_bytes != tail_bytes {
-        see(wrong(format!("the count of tail bytes is {}, but the files have {tail_bytes}", common.tail_bytes)))?;
+        see(wrong(format!(
+            "the count of tail bytes is {}, but the files have {tail_bytes}",
+            common.tail_bytes
+        )))?;
     }
     if (common.counters.inodes, common.counters.bytes) != (inodes, bytes) {
         see(wrong(format!(
@@ -168,17 +202,30 @@ pub(super) fn check(
         )))?;
     }
 
-    let Recorder { rows, row_bytes, content_bytes, .. } = common.recorder;
+    let Recorder {
+        rows,
+        row_bytes,
+        content_bytes,
+        ..
+    } = common.recorder;
     if common.past != (rows, row_bytes, content_bytes) {
         let recorded = (rows, row_bytes, content_bytes);
-        see(wrong(format!("the totals of history are {recorded:?}, but the past rows give {:?}", common.past)))?;
+        see(wrong(format!(
+            "the totals of history are {recorded:?}, but the past rows give {:?}",
+            common.past
+        )))?;
     }
     if common.past_balance != 0 {
-        see(wrong("the counts of past references to blobs do not match the past rows".to_owned()))?;
+        see(wrong(
+            "the counts of past references to blobs do not match the past rows".to_owned(),
+        ))?;
     }
     let count = deferred + common.closing.len() as u64;
     if common.unfinished != count {
-        see(wrong(format!("the count of unfinished work is {}, but the rows contain {count}", common.unfinished)))?;
+        see(wrong(format!(
+            "the count of unfinished work is {}, but the rows contain {count}",
+            common.unfinished
+        )))?;
     }
     Ok(())
 }
@@ -221,21 +268,55 @@ fn check_window(
 
     // The rest are facts for the checks across groups.
     for row in window.inodes.values() {
-        let Attr { ino, kind, nlink, parent, .. } = row.attr;
-        see(ScanFact::Inode { ino, kind, nlink, parent })?;
+        let Attr {
+            ino,
+            kind,
+            nlink,
+            parent,
+            ..
+        } = row.attr;
+        see(ScanFact::Inode {
+            ino,
+            kind,
+            nlink,
+            parent,
+        })?;
         if row.attr.label().is_subvolume() && !row.attr.is_subvolume_root() {
-            see(ScanFact::Labelled { ino, label: row.attr.label() })?;
+            see(ScanFact::Labelled {
+                ino,
+                label: row.attr.label(),
+            })?;
         }
     }
-    for (ino, (_, extent)) in window.extents.iter().flat_map(|(ino, all)| all.iter().map(move |one| (ino, one))) {
+    for (ino, (_, extent)) in window
+        .extents
+        .iter()
+        .flat_map(|(ino, all)| all.iter().map(move |one| (ino, one)))
+    {
         if let Source::Blob(range) = &extent.source {
-            see(ScanFact::Reference { ino: *ino, blob: range.blob.id, len: range.blob.len_bytes })?;
+            see(ScanFact::Reference {
+                ino: *ino,
+                blob: range.blob.id,
+                len: range.blob.len_bytes,
+            })?;
         }
     }
     for ((dir, name), entry) in window.dirents {
-        see(ScanFact::Name { dir, name: name.into(), node: entry.node })?;
-        if let Some(label) = window.inodes.get(&dir).map(|row| row.attr.label()).filter(|label| label.is_subvolume()) {
-            see(ScanFact::LabelledName { ino: entry.node.ino, label })?;
+        see(ScanFact::Name {
+            dir,
+            name: name.into(),
+            node: entry.node,
+        })?;
+        if let Some(label) = window
+            .inodes
+            .get(&dir)
+            .map(|row| row.attr.label())
+            .filter(|label| label.is_subvolume())
+        {
+            see(ScanFact::LabelledName {
+                ino: entry.node.ino,
+                label,
+            })?;
         }
     }
     Ok(())
@@ -257,13 +338,27 @@ impl GroupRows {
                 self.locked.insert(locked);
             }
             keys::BLOB => {
-                let BlobRow { references, beyond, garbage } = rows::decode(key, value)?;
-                let (blob, garbage) = (keys::blob_of(key).ok_or_else(corrupt)?, garbage.map(|number| (number, beyond)));
-                return Ok(Some(ScanFact::Blob { blob, references, garbage }));
+                let BlobRow {
+                    references,
+                    beyond,
+                    garbage,
+                } = rows::decode(key, value)?;
+                let (blob, garbage) = (
+                    keys::blob_of(key).ok_or_else(corrupt)?,
+                    garbage.map(|number| (number, beyond)),
+                );
+                return Ok(Some(ScanFact::Blob {
+                    blob,
+                    references,
+                    garbage,
+                }));
             }
             kind @ (keys::GARBAGE | keys::DOUBTFUL) => {
                 let number = (number(1)?, kind == keys::DOUBTFUL);
-                return Ok(Some(ScanFact::Garbage { blob: rows::decode(key, value)?, number }));
+                return Ok(Some(ScanFact::Garbage {
+                    blob: rows::decode(key, value)?,
+                    number,
+                }));
             }
             _ if key.starts_with(&keys::UNADOPTED) => {
                 rows::decode::<rows::sources::Unadopted>(key, value)?;
@@ -271,7 +366,11 @@ impl GroupRows {
             }
             _ if key.starts_with(&keys::SOURCE) => _ = rows::decode::<crate::wire::sources::SourceUse>(key, value)?,
             keys::BIRTHS => {}
-            keys::FILE_TRANSFER => _ = self.file_transfers.insert(InodeId(number(1)?), rows::decode(key, value)?),
+            keys::FILE_TRANSFER => {
+                _ = self
+                    .file_transfers
+                    .insert(InodeId(number(1)?), rows::decode(key, value)?)
+            }
             keys::ACCOUNT => _ = self.accounts.insert(keys::label_of(key)?, rows::decode(key, value)?),
             keys::LEDGER => drop(rows::decode::<Ledger>(key, value)?),
             keys::COPIES => drop(rows::decode::<BlobCopies>(key, value)?),
@@ -284,7 +383,8 @@ impl GroupRows {
             keys::JOURNAL => self.journals.push((SessionId(number(1)?), rows::decode(key, value)?)),
             keys::LEASES => {
                 let (block, LeaseBlock { holders }) = (number(1)?, rows::decode(key, value)?);
-                self.leases.extend(holders.into_iter().map(|(holder, _)| (holder, block)));
+                self.leases
+                    .extend(holders.into_iter().map(|(holder, _)| (holder, block)));
             }
             _ if key == keys::contested() => drop(rows::decode::<rows::Contested>(key, value)?),
             keys::RETIRED => drop(rows::decode::<rows::Retired>(key, value)?),
@@ -324,8 +424,9 @@ impl GroupRows {
                 if let Some((range, len)) = version.blob()? {
                     self.past.2 += len;
                     if self.census.as_ref().is_some_and(|census| census.counts(key)) {
-                        self.past_balance =
-                            self.past_balance.wrapping_add(xxh3_64(&keys::past_references(range.blob.id)));
+                        self.past_balance = self
+                            .past_balance
+                            .wrapping_add(xxh3_64(&keys::past_references(range.blob.id)));
                     }
                     return Ok(Some(ScanFact::Reference {
                         ino: version.ino(),
@@ -400,7 +501,11 @@ impl<'c> Window<'c> {
             keys::INODE => drop(self.inodes.insert(ino, rows::decode(key, value)?)),
             keys::DIRENT => drop(self.dirents.insert((ino, key[9..].to_vec()), rows::decode(key, value)?)),
             keys::LISTING => drop(self.listings.insert((ino, number(9)?), rows::decode(key, value)?)),
-            keys::EXTENT => self.extents.entry(ino).or_default().push((number(9)?, rows::decode(key, value)?)),
+            keys::EXTENT => self
+                .extents
+                .entry(ino)
+                .or_default()
+                .push((number(9)?, rows::decode(key, value)?)),
             keys::SYMLINK => drop(self.targets.insert(ino, rows::decode(key, value)?)),
             keys::XATTR => {
                 let (count, bytes) = self.xattrs.entry(ino).or_default();
@@ -409,7 +514,10 @@ impl<'c> Window<'c> {
             }
             keys::ORPHAN => drop(self.orphans.insert(ino, rows::decode(key, value)?)),
             keys::UNDECIDED => drop(self.undecided.insert(ino, rows::decode(key, value)?)),
-            keys::LOCKS => drop(self.locks.insert((ino, key.last() == Some(&1)), rows::decode(key, value)?)),
+            keys::LOCKS => drop(
+                self.locks
+                    .insert((ino, key.last() == Some(&1)), rows::decode(key, value)?),
+            ),
             keys::FORWARD => drop(self.forwards.insert(ino, rows::decode(key, value)?)),
             keys::DEFERRED_DELETE => drop(self.deferred.insert(ino, rows::decode(key, value)?)),
             keys::DEPARTING => drop(self.departing.insert(ino, rows::decode(key, value)?)),
@@ -458,26 +566,41 @@ impl<'c> Window<'c> {
             // These two kinds of deferred delete are of a present inode, and all others of an absent one.
             let is_here = self.inodes.contains_key(ino);
             if is_here != matches!(deferred, DeferredDelete::Content { .. } | DeferredDelete::StaleCopies) {
-                note(Subject::Inode(*ino), format!("inode {ino} has the wrong deferred delete {deferred:?}"));
+                note(
+                    Subject::Inode(*ino),
+                    format!("inode {ino} has the wrong deferred delete {deferred:?}"),
+                );
             }
             let extents = || self.extents.get(ino).map_or(0, Vec::len) as u64;
             if let DeferredDelete::Inode(row) = deferred
                 && row.extents != extents()
             {
-                note(Subject::Inode(*ino), format!("the deferred delete of inode {ino} has a wrong extent count"));
+                note(
+                    Subject::Inode(*ino),
+                    format!("the deferred delete of inode {ino} has a wrong extent count"),
+                );
             }
         }
         for ino in self.arriving.iter().filter(|ino| self.inodes.contains_key(ino)) {
-            note(Subject::Inode(*ino), format!("directory {ino} is both present and arriving in this group"));
+            note(
+                Subject::Inode(*ino),
+                format!("directory {ino} is both present and arriving in this group"),
+            );
         }
         for (ino, departing) in &self.departing {
             if self.stale_copies.get(ino).copied().unwrap_or_default() != departing.stale {
-                note(Subject::Inode(*ino), format!("directory {ino} has a wrong count of stale copies"));
+                note(
+                    Subject::Inode(*ino),
+                    format!("directory {ino} has a wrong count of stale copies"),
+                );
             }
         }
         let noted = self.stale_copies.keys();
         for ino in noted.filter(|ino| !self.departing.contains_key(ino) && !self.deferred.contains_key(ino)) {
-            note(Subject::Inode(*ino), format!("directory {ino} has stale copies, but is not leaving this group"));
+            note(
+                Subject::Inode(*ino),
+                format!("directory {ino} has stale copies, but is not leaving this group"),
+            );
         }
     }
 
@@ -492,7 +615,10 @@ impl<'c> Window<'c> {
             note(format!("inode {ino} has a placement, but is not a directory"));
         }
         if directory != attr.parent.is_some() {
-            note(format!("inode {ino} has the parent {:?} but is a {:?}", attr.parent, attr.kind));
+            note(format!(
+                "inode {ino} has the parent {:?} but is a {:?}",
+                attr.parent, attr.kind
+            ));
         }
         if self.xattrs.get(&ino).copied().unwrap_or_default() != (attr.xattrs, row.xattr_bytes) {
             note(format!("inode {ino} has a wrong count of extended attributes"));
@@ -502,7 +628,10 @@ impl<'c> Window<'c> {
         }
         let target = self.targets.get(&ino).map(|target| target.len() as u64);
         if target != (attr.kind == FileKind::Symlink).then_some(attr.size) {
-            note(format!("inode {ino} of kind {:?} and size {} has a target of {target:?}", attr.kind, attr.size));
+            note(format!(
+                "inode {ino} of kind {:?} and size {} has a target of {target:?}",
+                attr.kind, attr.size
+            ));
         }
         if (self.orphans.contains_key(&ino) || self.undecided.contains_key(&ino)) != (attr.nlink == 0) {
             note(format!(
@@ -512,21 +641,38 @@ impl<'c> Window<'c> {
             ));
         }
         if self.forwards.contains_key(&ino) {
-            note(format!("inode {ino} is both present in this group and forwarded to another"));
+            note(format!(
+                "inode {ino} is both present in this group and forwarded to another"
+            ));
         }
         if !directory {
             return;
         }
-        let names = || self.dirents.range((ino, Vec::new())..).take_while(|((dir, _), _)| *dir == ino);
-        let subdirectories = names().filter(|(_, entry)| entry.node.kind == FileKind::Directory).count();
+        let names = || {
+            self.dirents
+                .range((ino, Vec::new())..)
+                .take_while(|((dir, _), _)| *dir == ino)
+        };
+        let subdirectories = names()
+            .filter(|(_, entry)| entry.node.kind == FileKind::Directory)
+            .count();
         if attr.size != names().count() as u64 {
-            note(format!("directory {ino} records {} entries, but has {}", attr.size, names().count()));
+            note(format!(
+                "directory {ino} records {} entries, but has {}",
+                attr.size,
+                names().count()
+            ));
         }
         if row.cookie_last != attr.last_cookie() {
-            note(format!("directory {ino} has a version and size that do not match its last cookie"));
+            note(format!(
+                "directory {ino} has a version and size that do not match its last cookie"
+            ));
         }
         if attr.nlink != 0 && attr.nlink as usize != 2 + subdirectories {
-            note(format!("directory {ino} has {} links and {subdirectories} subdirectories", attr.nlink));
+            note(format!(
+                "directory {ino} has {} links and {subdirectories} subdirectories",
+                attr.nlink
+            ));
         }
     }
 
@@ -586,10 +732,17 @@ impl<'c> Window<'c> {
             if entry.cookie <= COOKIE_RESERVED_MAX || entry.cookie > cookies {
                 note(
                     Subject::Inode(*dir),
-                    format!("the entry {:?} in directory {dir} has a wrong cookie", name.escape_ascii().to_string()),
+                    format!(
+                        "the entry {:?} in directory {dir} has a wrong cookie",
+                        name.escape_ascii().to_string()
+                    ),
                 );
             }
-            if self.inodes.get(dir).is_none_or(|row| row.attr.kind != FileKind::Directory) {
+            if self
+                .inodes
+                .get(dir)
+                .is_none_or(|row| row.attr.kind != FileKind::Directory)
+            {
                 note(
                     Subject::Inode(*dir),
                     format!(
@@ -613,15 +766,32 @@ impl<'c> Window<'c> {
 
     /// Reports rows whose inode is not in this group.
     fn check_strays(&self, note: &mut impl FnMut(Subject, String)) {
-        let is_deleted =
-            |ino: &&InodeId| matches!(self.deferred.get(ino), Some(DeferredDelete::Inode(_) | DeferredDelete::Extents));
-        let of_files =
-            self.extents.keys().filter(|ino| !is_deleted(ino) && !self.common.file_transfers.contains_key(ino));
-        let of_any =
-            self.targets.keys().chain(self.xattrs.keys()).chain(self.orphans.keys()).chain(self.undecided.keys());
+        let is_deleted = |ino: &&InodeId| {
+            matches!(
+                self.deferred.get(ino),
+                Some(DeferredDelete::Inode(_) | DeferredDelete::Extents)
+            )
+        };
+        let of_files = self
+            .extents
+            .keys()
+            .filter(|ino| !is_deleted(ino) && !self.common.file_transfers.contains_key(ino));
+        let of_any = self
+            .targets
+            .keys()
+            .chain(self.xattrs.keys())
+            .chain(self.orphans.keys())
+            .chain(self.undecided.keys());
         let locks = self.locks.keys().map(|(ino, _)| ino);
-        for ino in of_files.chain(of_any).chain(locks).filter(|ino| !self.inodes.contains_key(ino)) {
-            note(Subject::Inode(*ino), format!("the group has rows of inode {ino}, but not the inode itself"));
+        for ino in of_files
+            .chain(of_any)
+            .chain(locks)
+            .filter(|ino| !self.inodes.contains_key(ino))
+        {
+            note(
+                Subject::Inode(*ino),
+                format!("the group has rows of inode {ino}, but not the inode itself"),
+            );
         }
     }
 
@@ -631,10 +801,16 @@ impl<'c> Window<'c> {
                 note(Subject::Inode(*ino), format!("orphan {ino} has no holder"));
             }
             if !holders.is_sorted_by(|a, b| a < b) {
-                note(Subject::Inode(*ino), format!("the holders of orphan {ino} are not sorted"));
+                note(
+                    Subject::Inode(*ino),
+                    format!("the holders of orphan {ino} are not sorted"),
+                );
             }
             if holders.iter().any(|holder| !self.common.is_known(*holder)) {
-                note(Subject::Inode(*ino), format!("orphan {ino} is held by an unknown session"));
+                note(
+                    Subject::Inode(*ino),
+                    format!("orphan {ino} is held by an unknown session"),
+                );
             }
         }
     }
@@ -670,7 +846,10 @@ impl<'c> Window<'c> {
         });
         for row in self.inodes.values().chain(deleted) {
             if row.attr.label().is_subvolume() {
-                let used = Amount { inodes: self.inodes.contains_key(&row.attr.ino).into(), ..Amount::of(&row.attr) };
+                let used = Amount {
+                    inodes: self.inodes.contains_key(&row.attr.ino).into(),
+                    ..Amount::of(&row.attr)
+                };
                 sums.accounts.entry(row.attr.label()).or_default().add(&row.attr, used);
             }
             sums.bytes = sums.bytes.wrapping_add(row.attr.allocated);

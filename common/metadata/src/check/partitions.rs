@@ -93,7 +93,11 @@ pub struct Partitions<T, H> {
 
 impl<T, H: Default> Default for Partitions<T, H> {
     fn default() -> Self {
-        Partitions { store: H::default(), depth: 0, records: PhantomData }
+        Partitions {
+            store: H::default(),
+            depth: 0,
+            records: PhantomData,
+        }
     }
 }
 
@@ -154,7 +158,10 @@ impl<T: Keyed, H: SpillStore> Partitions<T, H> {
             if let Some(folded) = folded {
                 folded.into_iter().try_for_each(|(key, value)| finish(key, value))?;
             } else {
-                let mut finer = Partitions::<T, H> { depth: self.depth + 1, ..Partitions::default() };
+                let mut finer = Partitions::<T, H> {
+                    depth: self.depth + 1,
+                    ..Partitions::default()
+                };
                 self.store.decode(part, |record| finer.put(&record))?;
                 finer.join_within(keys_max, add, finish)?;
             }
@@ -210,7 +217,9 @@ mod tests {
             seen.push(key);
             Ok(())
         };
-        records.join_within(10, &|folded: &mut Folded, (_, round)| folded.0.push(round), &mut finish).unwrap();
+        records
+            .join_within(10, &|folded: &mut Folded, (_, round)| folded.0.push(round), &mut finish)
+            .unwrap();
         seen.sort_unstable();
         assert_eq!(seen, Vec::from_iter(0..50_000));
     }

@@ -58,10 +58,16 @@ pub fn reconcile<S: BatchStore, H: SpillStore>(
 
             // An earlier copy is only an outdated one, so its contents need not be kept.
             if let Some(last) = repair.copies.last().cloned() {
-                repair.copies.iter_mut().for_each(|copy| *copy = Attr { home: copy.home, ..last.clone() });
+                repair.copies.iter_mut().for_each(|copy| {
+                    *copy = Attr {
+                        home: copy.home,
+                        ..last.clone()
+                    }
+                });
             }
-            for (&group, store) in
-                stores.iter_mut().filter(|(group, _)| repair.nodes().any(|node| node.home == **group))
+            for (&group, store) in stores
+                .iter_mut()
+                .filter(|(group, _)| repair.nodes().any(|node| node.home == **group))
             {
                 restore::change(store, group, |namespace| {
                     namespace.is_recording = true;
@@ -96,8 +102,11 @@ pub fn repairs_of<S: Store, H: SpillStore>(stores: &BTreeMap<GroupId, S>) -> Res
             copies.extend(rows::read::<InodeRow>(&stores[home], &keys::inode(due.ino))?.map(|row| row.attr));
         }
 
-        let lost_found_dir =
-            copies.first().filter(|_| due.needs_lost_found_dir).map(|attr| root_for(stores, attr)).transpose()?;
+        let lost_found_dir = copies
+            .first()
+            .filter(|_| due.needs_lost_found_dir)
+            .map(|attr| root_for(stores, attr))
+            .transpose()?;
         // `Some(None)`: the inode needs a new name, but the root of its subvolume is gone. It then stays as it is.
         if lost_found_dir != Some(None) {
             let path = paths.remove(&due.ino).unwrap_or_else(|| format!("inode {}", due.ino));
@@ -115,7 +124,11 @@ fn root_for(stores: &BTreeMap<GroupId, impl Store>, attr: &Attr) -> Result<Optio
             None => store.get(&keys::inode(InodeId::ROOT))?.map(|_| InodeId::ROOT),
         };
         if let Some(ino) = root {
-            return Ok(Some(NodeRef { ino, kind: FileKind::Directory, home }));
+            return Ok(Some(NodeRef {
+                ino,
+                kind: FileKind::Directory,
+                home,
+            }));
         }
     }
     Ok(None)

@@ -42,7 +42,11 @@ type See<'a> = &'a mut dyn FnMut(ScanFact) -> Result<(), Error>;
 pub fn survey(store: &dyn Store, asked: Survey, see: See<'_>) -> Result<(), Error> {
     if asked.names {
         each(store, keys::DIRENT, see, |(dir, name), row: DirentRow, see| {
-            see(ScanFact::Name { dir, name: name.to_vec().into(), node: row.node })
+            see(ScanFact::Name {
+                dir,
+                name: name.to_vec().into(),
+                node: row.node,
+            })
         })?;
     }
     if !asked.blobs && asked.changed_since.is_none() {
@@ -56,7 +60,10 @@ pub fn survey(store: &dyn Store, asked: Survey, see: See<'_>) -> Result<(), Erro
     // changed.
     let is_corrected = store.get(&keys::correction())?.is_some();
     each(store, keys::INODE, see, |_, InodeRow { attr, extents, .. }, see| {
-        let is_changed = attr.nlink > 0 && asked.changed_since.is_some_and(|since| is_corrected || attr.ctime >= since);
+        let is_changed = attr.nlink > 0
+            && asked
+                .changed_since
+                .is_some_and(|since| is_corrected || attr.ctime >= since);
         if is_changed {
             see(ScanFact::Changed(Box::new(attr.clone())))?;
         }
@@ -64,7 +71,10 @@ pub fn survey(store: &dyn Store, asked: Survey, see: See<'_>) -> Result<(), Erro
             && attr.xattrs > 0
             && let Some(policy) = store.get(&keys::xattr(attr.ino, POLICY_XATTR))?
         {
-            see(ScanFact::Policy { ino: attr.ino, regions: InodePolicy::decode(&policy)?.regions })?;
+            see(ScanFact::Policy {
+                ino: attr.ino,
+                regions: InodePolicy::decode(&policy)?.regions,
+            })?;
         }
         let has_pieces = attr.kind == FileKind::File && extents > 0;
         if has_pieces && (asked.blobs || is_changed) {
@@ -80,17 +90,29 @@ fn pieces(store: &dyn Store, attr: &Attr, blobs: bool, all: bool, see: See<'_>) 
     let (ino, mut from) = (attr.ino, 0);
     while from < attr.size {
         let page = pieces_from(store, ino, from, PAGE)?;
-        from = page.last().filter(|_| page.len() == PAGE).map_or(attr.size, |last| last.end);
+        from = page
+            .last()
+            .filter(|_| page.len() == PAGE)
+            .map_or(attr.size, |last| last.end);
         see(ScanFact::Rows(page.len() as u64))?;
         // Pieces beyond the end await their deferred delete.
         for piece in page.into_iter().filter(|piece| piece.start < attr.size) {
             if let (Source::Blob(range), true) = (&piece.source, blobs) {
                 let places = copies::places(store, range.blob.id)?;
-                see(ScanFact::Held { ino, blob: range.blob.clone(), places })?;
+                see(ScanFact::Held {
+                    ino,
+                    blob: range.blob.clone(),
+                    places,
+                })?;
             }
             if all {
                 let len = piece.end.min(attr.size) - piece.start;
-                see(ScanFact::Piece { ino, offset: piece.start, len, source: piece.source })?;
+                see(ScanFact::Piece {
+                    ino,
+                    offset: piece.start,
+                    len,
+                    source: piece.source,
+                })?;
             }
         }
     }
@@ -107,7 +129,10 @@ fn past_pieces(store: &dyn Store, see: See<'_>) -> Result<(), Error> {
         for (key, value) in &page {
             let version = Version::decode(key, value)?;
             if let Some((range, _)) = version.blob()? {
-                see(ScanFact::Past { since: version.row.since, until: version.until })?;
+                see(ScanFact::Past {
+                    since: version.row.since,
+                    until: version.until,
+                })?;
                 see(ScanFact::Held {
                     ino: version.ino(),
                     places: copies::places(store, range.blob.id)?,
@@ -130,7 +155,9 @@ fn each<T: DeserializeOwned>(
     loop {
         let page = store.scan(&[kind], &start, PAGE)?;
         for (key, value) in &page {
-            let ino = keys::number_at(key, 1).map(InodeId).ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
+            let ino = keys::number_at(key, 1)
+                .map(InodeId)
+                .ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
             look((ino, &key[9..]), rows::decode(key, value)?, see)?;
         }
         see(ScanFact::Rows(page.len() as u64))?;

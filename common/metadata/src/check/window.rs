@@ -49,7 +49,13 @@ pub(super) struct Tally {
 
 impl<'s> Cursor<'s> {
     pub(super) fn new(store: &'s dyn Store, kind: u8, rows_at_once: usize) -> Self {
-        Cursor { store, kind, next: Some(vec![kind]), rows: VecDeque::new(), rows_at_once }
+        Cursor {
+            store,
+            kind,
+            next: Some(vec![kind]),
+            rows: VecDeque::new(),
+            rows_at_once,
+        }
     }
 
     fn fill(&mut self, tally: &mut Tally) -> Result<(), Error> {
@@ -90,7 +96,11 @@ pub(super) fn next_window(cursors: &mut [Cursor<'_>], tally: &mut Tally) -> Resu
     for cursor in cursors.iter_mut().filter(|cursor| cursor.rows.is_empty()) {
         cursor.fill(tally)?;
     }
-    let first = cursors.iter().filter_map(|cursor| cursor.rows.front()).map(|(key, _)| inode_of(key)).min();
+    let first = cursors
+        .iter()
+        .filter_map(|cursor| cursor.rows.front())
+        .map(|(key, _)| inode_of(key))
+        .min();
     let Some(first) = first else { return Ok(None) };
     loop {
         let bound = cursors.iter().filter_map(Cursor::complete_below).min();
@@ -103,8 +113,9 @@ pub(super) fn next_window(cursors: &mut [Cursor<'_>], tally: &mut Tally) -> Resu
         }
         let mut window = Vec::new();
         for cursor in cursors.iter_mut() {
-            let end =
-                bound.map_or(cursor.rows.len(), |bound| cursor.rows.partition_point(|(key, _)| inode_of(key) < bound));
+            let end = bound.map_or(cursor.rows.len(), |bound| {
+                cursor.rows.partition_point(|(key, _)| inode_of(key) < bound)
+            });
             window.extend(cursor.rows.drain(..end));
         }
         return Ok(Some(window));

@@ -29,7 +29,9 @@ impl Namespace<'_> {
             self.changes.same_content.extend(changed);
         } else if let Some(file) = file_with_same_content(op, done, self.group) {
             let key = key_inode(file.ino);
-            self.changes.same_content.extend(changed.iter().filter(|changed| **changed == key));
+            self.changes
+                .same_content
+                .extend(changed.iter().filter(|changed| **changed == key));
         }
     }
 }
@@ -49,7 +51,11 @@ pub fn keys_with_same_content(changed: &[Key], same_content: &[Key]) -> Vec<Key>
     for key in changed {
         content_changes.entry(*key).and_modify(|count| *count += 1);
     }
-    content_changes.into_iter().filter(|(_, count)| *count == 0).map(|(key, _)| key).collect()
+    content_changes
+        .into_iter()
+        .filter(|(_, count)| *count == 0)
+        .map(|(key, _)| key)
+        .collect()
 }
 
 /// The regular file of this group that the update has changed, if its content, size and home are as before.

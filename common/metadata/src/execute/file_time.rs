@@ -33,11 +33,17 @@ impl Namespace<'_> {
         let tolerated = if self.corrects_time() { 0 } else { LEAD_NS_MAX };
         if beat.timestamp.0 <= beat.time_ns.saturating_add(tolerated) {
             // The timestamps are right. End the correction, if there is one, and delete its row.
-            return self.correction.take().map_or(Ok(()), |_| self.remove(&keys::correction()));
+            return self
+                .correction
+                .take()
+                .map_or(Ok(()), |_| self.remove(&keys::correction()));
         }
         // A new primary's clock may be slightly behind its predecessor's. Such a small step back is ignored.
         let is_near = self.now.0.abs_diff(time.0) <= LEAD_NS_MAX;
-        let correction = Correction { time: if is_near { time.max(self.now) } else { time }, index: beat.index };
+        let correction = Correction {
+            time: if is_near { time.max(self.now) } else { time },
+            index: beat.index,
+        };
         self.correction = Some(correction);
         self.put(keys::correction(), rows::encode(&correction))
     }
@@ -45,12 +51,16 @@ impl Namespace<'_> {
     /// True for a stored time that the wrong clock has given: during a correction, one that is more than `LEAD_NS_MAX`
     /// ahead of the last beat. `self.correction` holds that beat's time and log index.
     pub(crate) fn is_wrong_time(&self, time: TimeNs) -> bool {
-        self.correction.is_some_and(|beat| time.0 > beat.time.0.saturating_add_unsigned(LEAD_NS_MAX))
+        self.correction
+            .is_some_and(|beat| time.0 > beat.time.0.saturating_add_unsigned(LEAD_NS_MAX))
     }
 
     /// Returns the `Touch` with which the executing command sets an inode's times to `now`.
     pub(crate) fn touch(&self, now: TimeNs) -> Touch {
-        Touch { now, is_corrected: self.command.is_time_corrected }
+        Touch {
+            now,
+            is_corrected: self.command.is_time_corrected,
+        }
     }
 }
 

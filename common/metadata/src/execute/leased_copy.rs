@@ -56,28 +56,45 @@ impl LeasedCopy {
     /// The copy after a journal's first batch.
     pub fn new(group: GroupId, session: SessionId, first: &BatchOutcome) -> Result<LeasedCopy, Error> {
         let mut store = MemStore::new();
-        first.rows.iter().try_for_each(|(key, value)| store.put(key.to_vec(), value.to_vec()))?;
+        first
+            .rows
+            .iter()
+            .try_for_each(|(key, value)| store.put(key.to_vec(), value.to_vec()))?;
         let mut namespace = Namespace::open(group, &mut store)?;
         namespace.session_opened(session);
         let volume = namespace.volume;
         let (inodes, numbers) = (BTreeMap::new(), Numbers::default());
-        let mut copy = LeasedCopy { store, volume, session, inodes, numbers, last_born: None };
+        let mut copy = LeasedCopy {
+            store,
+            volume,
+            session,
+            inodes,
+            numbers,
+            last_born: None,
+        };
         copy.adopt(first)?;
         Ok(copy)
     }
 
     /// Adds the leases and inode numbers of a later batch.
     pub fn extend(&mut self, outcome: &BatchOutcome) -> Result<(), Error> {
-        outcome.rows.iter().try_for_each(|(key, value)| self.store.put(key.to_vec(), value.to_vec()))?;
+        outcome
+            .rows
+            .iter()
+            .try_for_each(|(key, value)| self.store.put(key.to_vec(), value.to_vec()))?;
         self.adopt(outcome)
     }
 
     /// Records the leases and inode numbers of an outcome whose rows are in the store already.
     fn adopt(&mut self, outcome: &BatchOutcome) -> Result<(), Error> {
         for &ino in &outcome.granted {
-            let attr = self.inode(ino)?.ok_or_else(|| Error::CorruptRow { key: keys::inode(ino) })?.attr;
+            let attr = self
+                .inode(ino)?
+                .ok_or_else(|| Error::CorruptRow { key: keys::inode(ino) })?
+                .attr;
             let has_content = attr.kind == FileKind::File && attr.allocated > 0;
-            self.inodes.insert(ino, if has_content { Held::WithoutContent } else { Held::Whole });
+            self.inodes
+                .insert(ino, if has_content { Held::WithoutContent } else { Held::Whole });
         }
         // The group has not seen the newest entries yet, so it still lists the numbers that those have used.
         self.numbers = outcome.numbers.clone();
@@ -106,14 +123,23 @@ impl LeasedCopy {
             FsOp::Write { node, changes, .. } => (node, &changes[..]),
             FsOp::SetAttr { node, set } if set.size.is_some() => (node, &[][..]),
             // The group may have deleted an orphan since. Only a change of content proves that it is still open.
-            _ => return op.guarded_inodes().iter().all(|node| self.attr(node.ino).is_none_or(|attr| attr.nlink > 0)),
+            _ => {
+                return op
+                    .guarded_inodes()
+                    .iter()
+                    .all(|node| self.attr(node.ino).is_none_or(|attr| attr.nlink > 0));
+            }
         };
-        let shared = changes.iter().filter(|change| matches!(change, Change::Blob { fresh: false, .. }));
+        let shared = changes
+            .iter()
+            .filter(|change| matches!(change, Change::Blob { fresh: false, .. }));
         self.inodes.get(&node.ino) == Some(&Held::Whole)
             && changes.len() <= CHANGES_MAX
             && self.growth(op) <= ENTRY_GROWTH_MAX
             && shared.map(|change| change.range().1).fold(0, u64::saturating_add) <= SHARED_BYTES_MAX
-            && self.inode(node.ino).is_ok_and(|row| row.is_none_or(|row| row.extents <= EXTENTS_MAX))
+            && self
+                .inode(node.ino)
+                .is_ok_and(|row| row.is_none_or(|row| row.extents <= EXTENTS_MAX))
     }
 
     /// The most bytes that an update adds to a subvolume.

@@ -113,7 +113,10 @@ impl<'s> Namespace<'s> {
     pub fn open(group: GroupId, store: &'s mut dyn StoreMut) -> Result<Self, Error> {
         let volume = volume(store)?;
         if volume.group != group {
-            return Err(Error::OtherGroup { found: volume.group, expected: group });
+            return Err(Error::OtherGroup {
+                found: volume.group,
+                expected: group,
+            });
         }
         Ok(Namespace {
             correction: rows::read(store, &keys::correction())?,
@@ -151,7 +154,9 @@ impl<'s> Namespace<'s> {
     pub fn beat_at(&mut self, now: TimeNs) {
         self.now = now;
         let begun = self.beat_catalog().and_then(|()| self.begin_census_if_due());
-        let done = begun.and_then(|()| self.begin_pass_if_due()).and_then(|()| self.beat_index());
+        let done = begun
+            .and_then(|()| self.begin_pass_if_due())
+            .and_then(|()| self.beat_index());
         self.record_failure(done);
     }
 
@@ -175,17 +180,22 @@ impl<'s> Namespace<'s> {
     /// one changes.
     fn contribute_beside(&mut self, is_contended: bool, command: &Command) -> Bytes {
         let contribution = match admit(command).ok().filter(|op| level_of(command, op) <= self.level) {
-            Some(op) => self.in_scope_of(command, |this| this.contribution_unless_leased(&op)).and_then(|mut part| {
-                // With these rows the other groups can tell the client the directories' new attributes.
-                if part.refusals.is_empty() && !is_contended {
-                    part.facts.directories = self.changing_directories(&op)?;
-                }
-                // The data policies that promises require, for inodes that the update brings into other trees.
-                part.protection = self.protection(&op, &part.facts)?;
-                Ok(part)
-            }),
+            Some(op) => self
+                .in_scope_of(command, |this| this.contribution_unless_leased(&op))
+                .and_then(|mut part| {
+                    // With these rows the other groups can tell the client the directories' new attributes.
+                    if part.refusals.is_empty() && !is_contended {
+                        part.facts.directories = self.changing_directories(&op)?;
+                    }
+                    // The data policies that promises require, for inodes that the update brings into other trees.
+                    part.protection = self.protection(&op, &part.facts)?;
+                    Ok(part)
+                }),
             // Every destination detects the invalid payload itself when it executes.
-            None => Ok(Contribution { level: self.level, ..Contribution::default() }),
+            None => Ok(Contribution {
+                level: self.level,
+                ..Contribution::default()
+            }),
         };
 
         let is_accepted =
@@ -251,8 +261,15 @@ impl<'s> Namespace<'s> {
     /// Notes the files whose `allocated` differs from that in the outcome. Below [`HOLDERS_LEVEL`] deferred deletes
     /// ignore locks, so they may have changed it since this group's contribution.
     fn note_outdated(&mut self, outcome: &Outcome) -> Result<(), Error> {
-        for attr in outcome.iter().flat_map(Done::inodes).filter(|attr| attr.kind == FileKind::File) {
-            if attr.home == self.group && self.inode(attr.ino)?.is_some_and(|row| row.attr.allocated != attr.allocated)
+        for attr in outcome
+            .iter()
+            .flat_map(Done::inodes)
+            .filter(|attr| attr.kind == FileKind::File)
+        {
+            if attr.home == self.group
+                && self
+                    .inode(attr.ino)?
+                    .is_some_and(|row| row.attr.allocated != attr.allocated)
             {
                 self.changes.outdated.push(key_inode(attr.ino));
             }
@@ -290,8 +307,13 @@ impl<'s> Namespace<'s> {
     }
 
     fn tick_beside(&mut self, locked: LockedKeys<'_>) {
-        let drained = self.drain(locked).and_then(|()| self.scan_for_copies()).and_then(|()| self.prune());
-        let indexed = drained.and_then(|()| self.step_index()).and_then(|()| self.step_census());
+        let drained = self
+            .drain(locked)
+            .and_then(|()| self.scan_for_copies())
+            .and_then(|()| self.prune());
+        let indexed = drained
+            .and_then(|()| self.step_index())
+            .and_then(|()| self.step_census());
         self.record_failure(indexed);
     }
 
@@ -300,7 +322,11 @@ impl<'s> Namespace<'s> {
     pub fn decide_without_holdings(&mut self) {
         let done = holders::undecided(self.store).and_then(|undecided| {
             let inodes = undecided.into_iter().map(|(_, ino)| (ino, Vec::new())).collect();
-            let decision = Decision { through: self.index, silent: self.sessions(usize::MAX)?, inodes };
+            let decision = Decision {
+                through: self.index,
+                silent: self.sessions(usize::MAX)?,
+                inodes,
+            };
             self.apply_decision(LockedKeys::default(), &decision)
         });
         self.record_failure(done);
@@ -372,7 +398,11 @@ impl<'s> Namespace<'s> {
         } else if command.is_multi_group() {
             let knows = |part: &Contribution| level_of(command, &op) <= part.level;
             let contributions = received(command, contributions).filter(|parts| parts.iter().all(knows));
-            far = contributions.iter().flatten().flat_map(|part| self.remote_directories(now, &op, part)).collect();
+            far = contributions
+                .iter()
+                .flatten()
+                .flat_map(|part| self.remote_directories(now, &op, part))
+                .collect();
             self.command.protection = Protection::merged(contributions.as_deref().unwrap_or_default());
             self.run_joint(now, session, &op, contributions)?
         } else {
@@ -389,7 +419,11 @@ impl<'s> Namespace<'s> {
         {
             self.record_uncovered(&op, done)?;
             let footprint = command.footprint(self.group).unwrap_or_default();
-            self.note_changed(&op, done, footprint.iter().filter(|(_, mode)| mode.changes()).map(|(key, _)| *key));
+            self.note_changed(
+                &op,
+                done,
+                footprint.iter().filter(|(_, mode)| mode.changes()).map(|(key, _)| *key),
+            );
         }
 
         // The client caches the directories' new attributes, so they are left out if a prepared command may have
@@ -485,7 +519,18 @@ impl<'s> Namespace<'s> {
         let done = match op {
             FsOp::Create { .. } => self.apply_create(op, &agreement)?,
             FsOp::Link { node, parent, name } => self.apply_link(*node, *parent, name, &agreement)?,
-            FsOp::Unlink { parent, name, target, keep_open } | FsOp::Rmdir { parent, name, target, keep_open } => {
+            FsOp::Unlink {
+                parent,
+                name,
+                target,
+                keep_open,
+            }
+            | FsOp::Rmdir {
+                parent,
+                name,
+                target,
+                keep_open,
+            } => {
                 let holder = keep_open.then_some(session);
                 self.apply_remove(*parent, name, *target, session, holder, &agreement)?
             }
@@ -495,7 +540,9 @@ impl<'s> Namespace<'s> {
                 return Ok((self.apply_move(*parent, name, *node, *to, &agreement)?, false));
             }
             FsOp::MoveInodes { inodes, to } => Some(self.apply_moves(inodes, *to, session, &agreement)?),
-            FsOp::Repair(repair) => self.apply_repair(repair, agreement.time).map(|()| Some(Done::Nothing))?,
+            FsOp::Repair(repair) => self
+                .apply_repair(repair, agreement.time)
+                .map(|()| Some(Done::Nothing))?,
             FsOp::StageMove { .. } => self.apply_stage(op, &agreement)?,
             // `run_alone` executes all other operations.
             _ => None,
@@ -513,19 +560,29 @@ impl<'s> Namespace<'s> {
             None if self.level < JOURNAL_LEVEL || self.leases_against(op)?.is_empty() => return self.contribution(op),
             None => EarlyExit::again(),
         };
-        let mut part = Contribution { level: self.level, ..Contribution::default() };
+        let mut part = Contribution {
+            level: self.level,
+            ..Contribution::default()
+        };
         verdict::note::<()>(&mut part.refusals, Err(refusal))?;
         Ok(part)
     }
 
     /// This group's part of the verdict on an update that may have several destinations.
     pub(crate) fn contribution(&self, op: &FsOp) -> Result<Contribution, Error> {
-        let mut part = Contribution { level: self.level, ..Contribution::default() };
+        let mut part = Contribution {
+            level: self.level,
+            ..Contribution::default()
+        };
         match op {
             FsOp::Create { .. } => self.check_create(op, &mut part)?,
             FsOp::Link { node, parent, name } => self.check_link(*node, *parent, name, &mut part)?,
-            FsOp::Unlink { parent, name, target, .. } => self.check_unlink(*parent, name, *target, &mut part)?,
-            FsOp::Rmdir { parent, name, target, .. } => self.check_rmdir(*parent, name, *target, &mut part)?,
+            FsOp::Unlink {
+                parent, name, target, ..
+            } => self.check_unlink(*parent, name, *target, &mut part)?,
+            FsOp::Rmdir {
+                parent, name, target, ..
+            } => self.check_rmdir(*parent, name, *target, &mut part)?,
             FsOp::Publish(publish) => self.check_publish(publish, &mut part)?,
             FsOp::Rename { .. } => self.check_rename(op, &mut part)?,
             FsOp::MoveInode { parent, name, node, to } => self.check_move(*parent, name, *node, *to, &mut part)?,
@@ -550,7 +607,12 @@ impl<'s> Namespace<'s> {
             FsOp::SetAttr { node, set } => self.set_attr(now, *node, set),
             FsOp::Write { .. } => self.write(now, op),
             FsOp::WriteAndSet { node, at, changes, set } => self.write_and_set(now, *node, *at, changes, set),
-            FsOp::SetXattr { node, name, value, condition } => self.set_xattr(now, *node, name, value, *condition),
+            FsOp::SetXattr {
+                node,
+                name,
+                value,
+                condition,
+            } => self.set_xattr(now, *node, name, value, *condition),
             FsOp::RemoveXattr { node, name } => self.remove_xattr(now, *node, name),
             FsOp::Lock { .. } => self.lock(session, op),
             FsOp::ReleaseOrphans { inodes, .. } => self.release_orphans(session, inodes),
@@ -578,7 +640,12 @@ impl<'s> Namespace<'s> {
             FsOp::Catalog(change) => self.change_catalog(change),
             FsOp::Retain { retention, .. } => self.retain(retention).map(|()| Done::Nothing).map_err(Into::into),
             FsOp::Missing { region, blobs, .. } => Ok(self.note_missing(*region, blobs)?),
-            FsOp::Replicate { direction, reports, claim, .. } => self.replicate(*direction, reports, *claim),
+            FsOp::Replicate {
+                direction,
+                reports,
+                claim,
+                ..
+            } => self.replicate(*direction, reports, *claim),
             FsOp::Create { .. }
             | FsOp::Link { .. }
             | FsOp::Unlink { .. }
@@ -597,8 +664,13 @@ impl<'s> Namespace<'s> {
             Err(EarlyExit::Failed(error)) => Err(error),
             // The part that was done stays, so caches are invalidated. `Stale` makes the client ask for the rest.
             Err(EarlyExit::Unfinished) => {
-                let touched = op.destinations().into_iter().flat_map(|destination| destination.footprint);
-                self.changes.keys.extend(touched.filter(|(_, mode)| mode.changes()).map(|(key, _)| key));
+                let touched = op
+                    .destinations()
+                    .into_iter()
+                    .flat_map(|destination| destination.footprint);
+                self.changes
+                    .keys
+                    .extend(touched.filter(|(_, mode)| mode.changes()).map(|(key, _)| key));
                 Ok(Err(OpError::Stale(Vec::new())))
             }
             Err(EarlyExit::Refused(refusal)) => {
@@ -677,7 +749,8 @@ impl Namespace<'_> {
 
     /// An inode that a verdict has found here, or that a row here refers to.
     pub(crate) fn owned_inode(&self, ino: InodeId) -> Result<InodeRow, Error> {
-        self.inode(ino)?.ok_or_else(|| Error::CorruptRow { key: keys::inode(ino) })
+        self.inode(ino)?
+            .ok_or_else(|| Error::CorruptRow { key: keys::inode(ino) })
     }
 
     pub(crate) fn put_inode(&mut self, row: &InodeRow) -> Result<(), Error> {
@@ -712,11 +785,17 @@ impl Namespace<'_> {
     fn absent(&self, ino: InodeId) -> Result<EarlyExit, Error> {
         if let Some(home) = self.read(&keys::of_inode(keys::FORWARD, ino))? {
             let error = OpError::Moved { ino, home };
-            return Ok(EarlyExit::Refused(Refusal { rank: Rank::Moved, error }));
+            return Ok(EarlyExit::Refused(Refusal {
+                rank: Rank::Moved,
+                error,
+            }));
         }
         if self.is_unborn(ino)? {
             // Its creation may have executed in the directory's group, and not yet here: the client asks again.
-            return Ok(EarlyExit::Refused(Refusal { rank: Rank::Stale, error: OpError::Stale(Vec::new()) }));
+            return Ok(EarlyExit::Refused(Refusal {
+                rank: Rank::Stale,
+                error: OpError::Stale(Vec::new()),
+            }));
         }
         Ok(EarlyExit::errno(Rank::Gone, Errno::StaleHandle))
     }
@@ -735,12 +814,20 @@ fn admit(command: &Command) -> Result<FsOp, Errno> {
     let op = codec::decode_op(&command.payload).map_err(|_| Errno::Malformed)?;
     validate(&op)?;
     // Undeclared keys would escape ordering.
-    if op.destinations() == command.destinations { Ok(op) } else { Err(Errno::Malformed) }
+    if op.destinations() == command.destinations {
+        Ok(op)
+    } else {
+        Err(Errno::Malformed)
+    }
 }
 
 /// The lowest level at which a command may execute.
 fn level_of(command: &Command, op: &FsOp) -> Level {
-    if codec::is_from_tenant(&command.payload) { op.level().max(ACCESS_LEVEL) } else { op.level() }
+    if codec::is_from_tenant(&command.payload) {
+        op.level().max(ACCESS_LEVEL)
+    } else {
+        op.level()
+    }
 }
 
 /// Decodes every destination's contribution; `None` if one is missing or makes no sense.

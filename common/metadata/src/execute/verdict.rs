@@ -25,17 +25,26 @@ pub(crate) enum EarlyExit {
 
 impl EarlyExit {
     pub(crate) fn errno(rank: Rank, errno: Errno) -> Self {
-        EarlyExit::Refused(Refusal { rank, error: OpError::Errno(errno) })
+        EarlyExit::Refused(Refusal {
+            rank,
+            error: OpError::Errno(errno),
+        })
     }
 
     /// The client's expectation was outdated; `fact` corrects it.
     pub(crate) fn stale(fact: Fact) -> Self {
-        EarlyExit::Refused(Refusal { rank: Rank::Stale, error: OpError::Stale(vec![fact]) })
+        EarlyExit::Refused(Refusal {
+            rank: Rank::Stale,
+            error: OpError::Stale(vec![fact]),
+        })
     }
 
     /// The update cannot execute yet. It is refused as `Stale` without a correction, so the client sends it again.
     pub(crate) fn again() -> Self {
-        EarlyExit::Refused(Refusal { rank: Rank::Stale, error: OpError::Stale(Vec::new()) })
+        EarlyExit::Refused(Refusal {
+            rank: Rank::Stale,
+            error: OpError::Stale(Vec::new()),
+        })
     }
 }
 
@@ -58,7 +67,10 @@ pub(crate) fn note<T>(refusals: &mut Vec<Refusal>, step: OpResult<T>) -> Result<
             Ok(None)
         }
         Err(EarlyExit::Unfinished) => {
-            refusals.push(Refusal { rank: Rank::Stale, error: OpError::Stale(Vec::new()) });
+            refusals.push(Refusal {
+                rank: Rank::Stale,
+                error: OpError::Stale(Vec::new()),
+            });
             Ok(None)
         }
     }
@@ -77,8 +89,17 @@ pub(crate) struct Agreement {
 
 /// Computes the verdict: the merged contributions, or the refusal that takes precedence.
 pub(crate) fn join(time: TimeNs, contributions: Vec<Contribution>) -> Result<Agreement, OpError> {
-    let level = contributions.iter().map(|contribution| contribution.level).min().unwrap_or_default();
-    let mut agreement = Agreement { time, level, inherited: Inherited::default(), facts: Facts::default() };
+    let level = contributions
+        .iter()
+        .map(|contribution| contribution.level)
+        .min()
+        .unwrap_or_default();
+    let mut agreement = Agreement {
+        time,
+        level,
+        inherited: Inherited::default(),
+        facts: Facts::default(),
+    };
     let mut refusals = Vec::new();
     for contribution in contributions {
         agreement.facts.extend(contribution.facts);
@@ -116,16 +137,29 @@ mod tests {
 
     #[test]
     fn verdict_is_that_of_the_lowest_level_and_the_first_keeps_its_bytes() {
-        let at = |level| Contribution { level, ..Contribution::default() };
+        let at = |level| Contribution {
+            level,
+            ..Contribution::default()
+        };
         let encoded = [at(Level::FIRST), at(Level::NEWEST)].map(|contribution| encode_contribution(&contribution));
-        assert_eq!((encoded[0][0], encoded[1][0]), (2, 3), "programs of the first release read only the former");
+        assert_eq!(
+            (encoded[0][0], encoded[1][0]),
+            (2, 3),
+            "programs of the first release read only the former"
+        );
         let decoded = encoded.map(|bytes| decode_contribution(&bytes).unwrap());
         assert_eq!(decoded, [at(Level::FIRST), at(Level::NEWEST)]);
         assert_eq!(join(TimeNs(1), decoded.to_vec()).unwrap().level, Level::FIRST);
         assert_eq!(join(TimeNs(1), vec![at(Level::NEWEST)]).unwrap().level, Level::NEWEST);
         for (policy, version) in [(None, 3), (Some(Bytes::from_static(b"policy")), 4)] {
-            let inherited = Inherited { default_acl: Some(Bytes::from_static(b"list")), policy };
-            let part = Contribution { inherited, ..at(Level::NEWEST) };
+            let inherited = Inherited {
+                default_acl: Some(Bytes::from_static(b"list")),
+                policy,
+            };
+            let part = Contribution {
+                inherited,
+                ..at(Level::NEWEST)
+            };
             let encoded = encode_contribution(&part);
             assert_eq!((encoded[0], decode_contribution(&encoded).unwrap()), (version, part));
         }

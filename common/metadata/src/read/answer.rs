@@ -60,15 +60,33 @@ pub(crate) fn read_rows(store: &dyn Store, group: GroupId, op: &ReadOp) -> Resul
     let step = match op {
         ReadOp::Lookup { parent, name } => reader.lookup(*parent, name),
         ReadOp::GetAttr { ino } => reader.inode(*ino).map(|row| ReadAnswer::Attr(Box::new(row.attr))),
-        ReadOp::ReadDir { dir, after, limit, plus } => reader.list(*dir, *after, *limit, *plus),
+        ReadOp::ReadDir {
+            dir,
+            after,
+            limit,
+            plus,
+        } => reader.list(*dir, *after, *limit, *plus),
         ReadOp::Sorted { dir, page } => reader.sorted(*dir, page),
         ReadOp::ReadLink { ino } => reader.target(*ino),
         ReadOp::Content { ino, offset, len } => reader.content(*ino, *offset, *len),
         ReadOp::GetXattr { ino, name } => reader.xattr(*ino, name),
         ReadOp::ListXattr { ino } => reader.xattrs(*ino),
         ReadOp::Ancestors { dir } => reader.ancestors(*dir),
-        ReadOp::TestLock { ino, owner, flock, range, kind, session } => {
-            let wanted = LockRow { range: *range, session: *session, owner: *owner, kind: *kind, pid: 0 };
+        ReadOp::TestLock {
+            ino,
+            owner,
+            flock,
+            range,
+            kind,
+            session,
+        } => {
+            let wanted = LockRow {
+                range: *range,
+                session: *session,
+                owner: *owner,
+                kind: *kind,
+                pid: 0,
+            };
             reader.test_lock(*ino, *flock, wanted)
         }
         ReadOp::Usage => reader.usage(),
@@ -85,7 +103,9 @@ pub(crate) fn read_rows(store: &dyn Store, group: GroupId, op: &ReadOp) -> Resul
         ReadOp::At { .. } => Err(refused(Errno::Malformed)),
         ReadOp::History => Ok(ReadAnswer::History(Box::new(history::status(store)?))),
         ReadOp::Snapshots => Ok(ReadAnswer::Snapshots(history::snapshots(store)?)),
-        ReadOp::Resolve(bookmark) => history::resolve(store, bookmark)?.map(ReadAnswer::Moment).map_err(refused),
+        ReadOp::Resolve(bookmark) => history::resolve(store, bookmark)?
+            .map(ReadAnswer::Moment)
+            .map_err(refused),
         ReadOp::Subvolume(label) => Ok(ReadAnswer::Subvolume(Box::new(subvolume::status(store, *label)?))),
         ReadOp::Accounts { from } => Ok(ReadAnswer::Accounts(subvolume::accounts(store, *from)?)),
         ReadOp::Backup => Ok(ReadAnswer::Backup(crate::rows::backup::status(store)?.map(Box::new))),
@@ -93,25 +113,28 @@ pub(crate) fn read_rows(store: &dyn Store, group: GroupId, op: &ReadOp) -> Resul
         ReadOp::Touched { from, to, position } => history::index::touched(store, (*from, *to), position)?
             .map(|page| ReadAnswer::Touched(Box::new(page)))
             .map_err(refused),
-        ReadOp::Names { ino, moment } => {
-            history::index::names(store, *ino, *moment)?.map(ReadAnswer::Names).map_err(refused)
-        }
-        ReadOp::Registry { known, after } => {
-            Ok(ReadAnswer::Registry(rows::registry::page(store, *known, *after)?.without_kinds()))
-        }
+        ReadOp::Names { ino, moment } => history::index::names(store, *ino, *moment)?
+            .map(ReadAnswer::Names)
+            .map_err(refused),
+        ReadOp::Registry { known, after } => Ok(ReadAnswer::Registry(
+            rows::registry::page(store, *known, *after)?.without_kinds(),
+        )),
         ReadOp::TypedRegistry { known, after } => {
             Ok(ReadAnswer::Registry(rows::registry::page(store, *known, *after)?))
         }
-        ReadOp::Uncovered => Ok(ReadAnswer::Uncovered(copies::uncovered(store, crate::wire::copies::TASKS_MAX)?)),
+        ReadOp::Uncovered => Ok(ReadAnswer::Uncovered(copies::uncovered(
+            store,
+            crate::wire::copies::TASKS_MAX,
+        )?)),
         ReadOp::Sources => Ok(ReadAnswer::Sources(rows::sources::all(store)?)),
         ReadOp::Suspensions => Ok(ReadAnswer::Suspensions(copies::suspensions(store)?.regions)),
         ReadOp::BlobSample { origin, seed } => {
             Ok(ReadAnswer::BlobSample(super::blob_sample::draw(store, *origin, *seed)?))
         }
         ReadOp::Copies => Ok(ReadAnswer::Copies(copies::status(store)?)),
-        ReadOp::PendingCopies { direction, queue } => {
-            Ok(ReadAnswer::PendingCopies(copies::first_pending(store, *direction, *queue)?))
-        }
+        ReadOp::PendingCopies { direction, queue } => Ok(ReadAnswer::PendingCopies(copies::first_pending(
+            store, *direction, *queue,
+        )?)),
     };
     match step {
         Ok(answer) => Ok(Ok(answer)),
@@ -128,8 +151,14 @@ pub fn orphans_held(
     after: Option<InodeId>,
     rows: usize,
 ) -> Result<(Vec<InodeId>, Option<InodeId>), Error> {
-    let Some(from) = after.map_or(Some(0), |ino| ino.0.checked_add(1)) else { return Ok((Vec::new(), None)) };
-    let page = store.scan(&[keys::ORPHAN], &keys::of_inode(keys::ORPHAN, InodeId(from)), rows.max(1))?;
+    let Some(from) = after.map_or(Some(0), |ino| ino.0.checked_add(1)) else {
+        return Ok((Vec::new(), None));
+    };
+    let page = store.scan(
+        &[keys::ORPHAN],
+        &keys::of_inode(keys::ORPHAN, InodeId(from)),
+        rows.max(1),
+    )?;
     let is_full = page.len() == rows.max(1);
     let (mut held, mut last) = (Vec::new(), None);
     for (key, value) in page {
@@ -151,7 +180,10 @@ pub fn garbage_after(
     limit: usize,
 ) -> Result<(Vec<BlobId>, Option<u64>), Error> {
     let page = numbered_garbage(store, doubtful, after, limit.max(1))?;
-    let last = page.last().filter(|_| page.len() == limit.max(1)).map(|(number, _)| *number);
+    let last = page
+        .last()
+        .filter(|_| page.len() == limit.max(1))
+        .map(|(number, _)| *number);
     Ok((page.into_iter().map(|(_, blob)| blob).collect(), last))
 }
 
@@ -168,7 +200,9 @@ pub fn numbered_garbage(
     let kind = if doubtful { keys::DOUBTFUL } else { keys::GARBAGE };
     let page = store.scan(&[kind], &keys::numbered(kind, after.saturating_add(1)), limit)?;
     let number = |key: &Vec<u8>| keys::number_at(key, 1).ok_or_else(|| Error::CorruptRow { key: key.clone() });
-    page.iter().map(|(key, value)| Ok((number(key)?, rows::decode(key, value)?))).collect()
+    page.iter()
+        .map(|(key, value)| Ok((number(key)?, rows::decode(key, value)?)))
+        .collect()
 }
 
 /// The number of the blob that last became garbage.
@@ -222,7 +256,11 @@ impl Reader<'_> {
 
     fn of_kind(&self, ino: InodeId, kind: FileKind, otherwise: Errno) -> Step<InodeRow> {
         let row = self.inode(ino)?;
-        if row.attr.kind == kind { Ok(row) } else { Err(refused(otherwise)) }
+        if row.attr.kind == kind {
+            Ok(row)
+        } else {
+            Err(refused(otherwise))
+        }
     }
 
     fn lookup(&self, parent: InodeId, name: &[u8]) -> Step<ReadAnswer> {
@@ -247,7 +285,10 @@ impl Reader<'_> {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX).clamp(1, ENTRIES_MAX);
         let prefix = keys::of_inode(keys::LISTING, dir);
         let Some(from) = after.checked_add(1) else {
-            return Ok(ReadAnswer::Entries { entries: Vec::new(), end: true });
+            return Ok(ReadAnswer::Entries {
+                entries: Vec::new(),
+                end: true,
+            });
         };
         let page = self.store.scan(&prefix, &keys::listing(dir, from), limit)?;
         let end = page.len() < limit;
@@ -256,23 +297,46 @@ impl Reader<'_> {
             let row: ListingRow = rows::decode(&key, &value)?;
             let attr = if plus { self.attached(row.node)? } else { None };
             let cookie = keys::number_at(&key, prefix.len()).ok_or(Error::CorruptRow { key })?;
-            entries.push(ListEntry { cookie, name: row.name, dirent: row.node, attr });
+            entries.push(ListEntry {
+                cookie,
+                name: row.name,
+                dirent: row.node,
+                attr,
+            });
         }
         Ok(ReadAnswer::Entries { entries, end })
     }
 
-    fn sorted(&self, dir: InodeId, PageRequest { prefix, from, limit, xattr }: &PageRequest) -> Step<ReadAnswer> {
+    fn sorted(
+        &self,
+        dir: InodeId,
+        PageRequest {
+            prefix,
+            from,
+            limit,
+            xattr,
+        }: &PageRequest,
+    ) -> Step<ReadAnswer> {
         self.of_kind(dir, FileKind::Directory, Errno::NotDirectory)?;
-        let (from, limit) = (from.max(prefix), usize::try_from(*limit).unwrap_or(usize::MAX).clamp(1, ENTRIES_MAX));
+        let (from, limit) = (
+            from.max(prefix),
+            usize::try_from(*limit).unwrap_or(usize::MAX).clamp(1, ENTRIES_MAX),
+        );
         if !from.starts_with(prefix) {
-            return Ok(ReadAnswer::Sorted { entries: Vec::new(), end: true });
+            return Ok(ReadAnswer::Sorted {
+                entries: Vec::new(),
+                end: true,
+            });
         }
         let all = keys::of_inode(keys::DIRENT, dir);
         let (mut entries, mut xattr_bytes) = (Vec::new(), 0);
         for (key, value) in self.store.scan(&all, &keys::dirent(dir, from), limit)? {
             let name = &key[all.len()..];
             if !name.starts_with(prefix) || xattr_bytes >= PAGE_XATTR_BYTES {
-                return Ok(ReadAnswer::Sorted { entries, end: !name.starts_with(prefix) });
+                return Ok(ReadAnswer::Sorted {
+                    entries,
+                    end: !name.starts_with(prefix),
+                });
             }
             let DirentRow { node, .. } = rows::decode(&key, &value)?;
             let attr = self.attached(node)?;
@@ -281,9 +345,17 @@ impl Reader<'_> {
                 false => None,
             };
             xattr_bytes += xattr.as_ref().map_or(0, Bytes::len);
-            entries.push(SortedEntry { name: Bytes::copy_from_slice(name), dirent: node, attr, xattr });
+            entries.push(SortedEntry {
+                name: Bytes::copy_from_slice(name),
+                dirent: node,
+                attr,
+                xattr,
+            });
         }
-        Ok(ReadAnswer::Sorted { end: entries.len() < limit, entries })
+        Ok(ReadAnswer::Sorted {
+            end: entries.len() < limit,
+            entries,
+        })
     }
 
     fn target(&self, ino: InodeId) -> Step<ReadAnswer> {
@@ -304,7 +376,10 @@ impl Reader<'_> {
             // Extents beyond the end may be awaiting deferred deletion.
             None => self.pieces(&row, offset, offset.saturating_add(len).min(row.attr.size))?,
         };
-        Ok(ReadAnswer::Content { attr: Box::new(row.attr), content })
+        Ok(ReadAnswer::Content {
+            attr: Box::new(row.attr),
+            content,
+        })
     }
 
     fn layout(&self, ino: InodeId, offset: u64) -> Step<ReadAnswer> {
@@ -330,7 +405,9 @@ impl Reader<'_> {
             if piece.start >= row.attr.size {
                 break;
             }
-            let Source::Inline(bytes) = piece.source else { return Ok(None) };
+            let Source::Inline(bytes) = piece.source else {
+                return Ok(None);
+            };
             if piece.end > INLINE_WHOLE_MAX {
                 return Ok(None);
             }
@@ -348,15 +425,27 @@ impl Reader<'_> {
         for Piece { start, end, source } in pieces.into_iter().take_while(|piece| piece.start < end) {
             let len = end - start;
             match source {
-                Source::Zero => extents.push(Extent { offset: start, len, source: None }),
-                Source::Blob(range) => extents.push(Extent { offset: start, len, source: Some(range) }),
+                Source::Zero => extents.push(Extent {
+                    offset: start,
+                    len,
+                    source: None,
+                }),
+                Source::Blob(range) => extents.push(Extent {
+                    offset: start,
+                    len,
+                    source: Some(range),
+                }),
                 Source::Inline(bytes) => inline.push((start, bytes)),
             }
         }
         if inline.is_empty() {
             return Ok(Content::Extents { extents, more: cut });
         }
-        Ok(Content::Mixed { extents, inline, more: cut })
+        Ok(Content::Mixed {
+            extents,
+            inline,
+            more: cut,
+        })
     }
 
     fn xattr(&self, ino: InodeId, name: &[u8]) -> Step<ReadAnswer> {
@@ -385,7 +474,14 @@ impl Reader<'_> {
         loop {
             let InodeRow { attr, .. } = row;
             let parent = attr.parent.unwrap_or(InodeId::ROOT);
-            chain.push((NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }, parent));
+            chain.push((
+                NodeRef {
+                    ino: attr.ino,
+                    kind: attr.kind,
+                    home: attr.home,
+                },
+                parent,
+            ));
             if attr.ino == InodeId::ROOT || chain.len() == ANCESTORS_MAX {
                 return Ok(ReadAnswer::Ancestors(chain));
             }
@@ -430,9 +526,13 @@ impl Reader<'_> {
         }
         let places = |&blob: &BlobId| {
             let row = rows::read::<BlobRow>(self.store, &keys::blob(blob))?;
-            row.filter(|row| row.references > 0).map(|_| copies::places(self.store, blob)).transpose()
+            row.filter(|row| row.references > 0)
+                .map(|_| copies::places(self.store, blob))
+                .transpose()
         };
-        Ok(ReadAnswer::Places(blobs.iter().map(places).collect::<Result<_, Error>>()?))
+        Ok(ReadAnswer::Places(
+            blobs.iter().map(places).collect::<Result<_, Error>>()?,
+        ))
     }
 
     fn blobs_in_use(&self, blobs: &[BlobId]) -> Step<ReadAnswer> {
@@ -447,6 +547,10 @@ impl Reader<'_> {
                 None => {}
             }
         }
-        Ok(ReadAnswer::BlobsInUse { used, garbage, moves: moves(self.store)? })
+        Ok(ReadAnswer::BlobsInUse {
+            used,
+            garbage,
+            moves: moves(self.store)?,
+        })
     }
 }

@@ -44,14 +44,20 @@ struct Run {
 
 impl Run {
     fn at(self, offset: u64) -> BlobId {
-        BlobId { sequence: self.first.sequence.saturating_add(offset), ..self.first }
+        BlobId {
+            sequence: self.first.sequence.saturating_add(offset),
+            ..self.first
+        }
     }
 }
 
 /// Samples the referenced blobs that were written in the region `origin`. Blobs with copies are drawn separately, as
 /// they may be few.
 pub(super) fn draw(store: &dyn Store, origin: u16, seed: u64) -> Result<BlobSample, Error> {
-    let mut sample = BlobSample { blobs: Vec::new(), is_complete: true };
+    let mut sample = BlobSample {
+        blobs: Vec::new(),
+        is_complete: true,
+    };
     let mut drawn = BTreeSet::new();
     for kind in [keys::BLOB, keys::COPIES] {
         let rows = BlobRows { store, kind, origin };
@@ -59,7 +65,11 @@ pub(super) fn draw(store: &dyn Store, origin: u16, seed: u64) -> Result<BlobSamp
         let is_complete = page.len() < COMPLETE_BELOW;
         sample.is_complete &= is_complete;
         // A `Safeguard` is always on, except in simulations that switch it off to plant a bug.
-        drawn.extend(if is_complete || !Safeguard::WideSamples.is_on() { page } else { rows.draw(seed)? });
+        drawn.extend(if is_complete || !Safeguard::WideSamples.is_on() {
+            page
+        } else {
+            rows.draw(seed)?
+        });
     }
 
     for blob in drawn {
@@ -77,7 +87,11 @@ pub(super) fn draw(store: &dyn Store, origin: u16, seed: u64) -> Result<BlobSamp
 
 impl BlobRows<'_> {
     fn start_of(&self, writer: u64) -> BlobId {
-        BlobId { origin: self.origin, writer, sequence: 0 }
+        BlobId {
+            origin: self.origin,
+            writer,
+            sequence: 0,
+        }
     }
 
     /// Up to `limit` blobs, from `start` on.
@@ -129,8 +143,14 @@ impl BlobRows<'_> {
         let mut len_max = RUN_LEN_MAX;
         while run.len < len_max {
             let offset = (2 * run.len - 1).min(run.len.midpoint(len_max));
-            let found = self.scan_from(run.at(offset), 1)?.pop().filter(|blob| blob.writer == first.writer);
-            match found.map(|blob| blob.sequence - first.sequence).filter(|found| (offset..len_max).contains(found)) {
+            let found = self
+                .scan_from(run.at(offset), 1)?
+                .pop()
+                .filter(|blob| blob.writer == first.writer);
+            match found
+                .map(|blob| blob.sequence - first.sequence)
+                .filter(|found| (offset..len_max).contains(found))
+            {
                 Some(found) => run.len = found + 1,
                 None => len_max = offset,
             }

@@ -18,7 +18,11 @@ use crate::wire::values::{InodeRow, Source};
 /// A file's first pieces that end after `offset`.
 pub(crate) fn layout(store: &dyn Store, row: &InodeRow, offset: u64) -> Result<Layout, Error> {
     let ino = row.attr.ino;
-    let page = if row.extents == 0 { Vec::new() } else { pieces_from(store, ino, offset, EXTENTS_MAX)? };
+    let page = if row.extents == 0 {
+        Vec::new()
+    } else {
+        pieces_from(store, ino, offset, EXTENTS_MAX)?
+    };
     let more = page.len() == EXTENTS_MAX;
     // `known` caches each blob's reference count, because many pieces may share a blob.
     let (mut pieces, mut known) = (Vec::new(), BTreeMap::new());
@@ -31,7 +35,12 @@ pub(crate) fn layout(store: &dyn Store, row: &InodeRow, offset: u64) -> Result<L
             };
             known.insert(range.blob.id, references);
         }
-        pieces.push(StoredPiece { offset: start, len: end - start, source, references });
+        pieces.push(StoredPiece {
+            offset: start,
+            len: end - start,
+            source,
+            references,
+        });
     }
     let candidate: Option<Candidate> = rows::read(store, &keys::of_inode(keys::CANDIDATE, ino))?;
     // The file has tails if its writes have noted any in the `Candidate` row, if it has more inline bytes than a file
@@ -39,5 +48,11 @@ pub(crate) fn layout(store: &dyn Store, row: &InodeRow, offset: u64) -> Result<L
     let has_tails = candidate.is_some_and(|candidate| candidate.tails > 0)
         || row.inline_bytes > crate::rows::volume(store)?.inline_bytes_max
         || rows::compaction::logged_file(store, ino)?.is_some();
-    Ok(Layout { pieces, more, regions: regions(store, ino)?, has_tails, is_busy: is_busy(store, ino)? })
+    Ok(Layout {
+        pieces,
+        more,
+        regions: regions(store, ino)?,
+        has_tails,
+        is_busy: is_busy(store, ino)?,
+    })
 }

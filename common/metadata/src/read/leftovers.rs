@@ -31,7 +31,14 @@ pub fn leftovers(store: &dyn Store, from: GarbagePosition) -> Result<Leftovers, 
     // A full page continues in the same list. Otherwise the doubtful list follows, or the listing is complete.
     let next = match page.last().filter(|_| page.len() == BLOBS_MAX) {
         Some(&(after, _)) => Some(GarbagePosition { after, ..from }),
-        None => (!from.is_doubtful).then_some(GarbagePosition { is_doubtful: true, after: 0 }),
+        None => (!from.is_doubtful).then_some(GarbagePosition {
+            is_doubtful: true,
+            after: 0,
+        }),
     };
-    Ok(Leftovers { inodes, blobs: page.into_iter().map(|(_, blob)| blob).collect(), next })
+    Ok(Leftovers {
+        inodes,
+        blobs: page.into_iter().map(|(_, blob)| blob).collect(),
+        next,
+    })
 }

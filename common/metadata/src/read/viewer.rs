@@ -100,9 +100,10 @@ impl TenantReader<'_> {
             ReadOp::Subvolume(label) if self.grant.may_read(*label) => unfiltered(),
             // A rename must know which copies its target's group makes.
             ReadOp::Copies => Ok(unfiltered()?.map(|answer| match answer {
-                ReadAnswer::Copies(status) => {
-                    ReadAnswer::Copies(CopyStatus { policy: status.policy, ..CopyStatus::default() })
-                }
+                ReadAnswer::Copies(status) => ReadAnswer::Copies(CopyStatus {
+                    policy: status.policy,
+                    ..CopyStatus::default()
+                }),
                 other => other,
             })),
             // The move of a directory names its ancestors up to the volume's root.
@@ -157,12 +158,19 @@ impl TenantReader<'_> {
             }));
         }
         Ok(Ok(match op {
-            ReadOp::GetAttr { .. } => {
-                ReadAnswer::Attr(Box::new(Attr { mode: 0o555, uid: 0, gid: 0, xattrs: 0, ..dir }))
-            }
-            ReadOp::Lookup { name, .. } if self.is_step(dir.ino, name) => {
-                ReadAnswer::Lookup(entries.iter().find(|entry| entry.name == name).map(|entry| (entry.dirent, None)))
-            }
+            ReadOp::GetAttr { .. } => ReadAnswer::Attr(Box::new(Attr {
+                mode: 0o555,
+                uid: 0,
+                gid: 0,
+                xattrs: 0,
+                ..dir
+            })),
+            ReadOp::Lookup { name, .. } if self.is_step(dir.ino, name) => ReadAnswer::Lookup(
+                entries
+                    .iter()
+                    .find(|entry| entry.name == name)
+                    .map(|entry| (entry.dirent, None)),
+            ),
             ReadOp::ReadDir { after, .. } => {
                 entries.retain(|entry| entry.cookie > *after);
                 entries.sort_by_key(|entry| entry.cookie);
@@ -170,8 +178,16 @@ impl TenantReader<'_> {
             }
             ReadOp::Sorted { page, .. } => {
                 entries.retain(|entry| entry.name >= page.from && entry.name.starts_with(&page.prefix));
-                let entry = |ListEntry { name, dirent, attr, .. }| SortedEntry { name, dirent, attr, xattr: None };
-                ReadAnswer::Sorted { entries: entries.into_iter().map(entry).collect(), end: true }
+                let entry = |ListEntry { name, dirent, attr, .. }| SortedEntry {
+                    name,
+                    dirent,
+                    attr,
+                    xattr: None,
+                };
+                ReadAnswer::Sorted {
+                    entries: entries.into_iter().map(entry).collect(),
+                    end: true,
+                }
             }
             ReadOp::ListXattr { .. } => ReadAnswer::Xattrs(Vec::new()),
             ReadOp::GetXattr { .. } => return Ok(Err(OpError::Errno(Errno::NoXattr))),

@@ -36,7 +36,9 @@ pub fn activity(store: &dyn Store) -> Result<Activity, Error> {
 /// For how many seconds the backup has been on without a first restorable state, or else that state's age at `now`.
 pub fn age_seconds(store: &dyn Store, backup: &Backup, now: TimeNs) -> Result<u64, Error> {
     let in_beats = history::catalog(store)?.beats.saturating_sub(backup.beats);
-    let by_clock = backup.time.and_then(|time| u64::try_from(now.0.saturating_sub(time.0) / 1_000_000_000).ok());
+    let by_clock = backup
+        .time
+        .and_then(|time| u64::try_from(now.0.saturating_sub(time.0) / 1_000_000_000).ok());
     Ok(by_clock.unwrap_or(in_beats))
 }
 
@@ -45,7 +47,9 @@ pub fn age_seconds(store: &dyn Store, backup: &Backup, now: TimeNs) -> Result<u6
 pub fn seconds_between(global: &dyn Store, from: Moment, to: Moment) -> Result<u64, Error> {
     let catalog = history::catalog(global)?;
     let [first, last] = [from, to].map(|moment| history::beats_through(global, &catalog, moment));
-    Ok(last?.saturating_sub(first?).max(to.second().saturating_sub(from.second())))
+    Ok(last?
+        .saturating_sub(first?)
+        .max(to.second().saturating_sub(from.second())))
 }
 
 /// The time of a state, by the global group's calendar.
@@ -76,37 +80,64 @@ impl Target {
     /// Chooses from the groups' states, each with its latest closed moment. `None` if one of them no longer has the
     /// latest moment that all have closed.
     pub fn choose<S: Store>(states: &BTreeMap<GroupId, (&S, Moment)>) -> Result<Option<Target>, Error> {
-        let (Some(moment), Some((global, _))) =
-            (states.values().map(|(_, closed)| *closed).min(), states.get(&GroupId::GLOBAL))
-        else {
+        let (Some(moment), Some((global, _))) = (
+            states.values().map(|(_, closed)| *closed).min(),
+            states.get(&GroupId::GLOBAL),
+        ) else {
             return Ok(None);
         };
-        let all = states.values().map(|(store, _)| history::retention(store)).collect::<Result<Vec<_>, _>>()?;
+        let all = states
+            .values()
+            .map(|(store, _)| history::retention(store))
+            .collect::<Result<Vec<_>, _>>()?;
         // A group that was created a moment ago has not heard of history yet, and has no inodes.
         let known = || all.iter().filter(|retention| retention.is_on);
         let catalog = history::catalog(global)?;
         // The lost cluster may have heard that its backup has this moment, and freed what lay a window before it.
-        let freed = catalog.first_kept(history::beats_through(global, &catalog, moment)?).checked_sub(1);
-        let freed = freed.filter(|number| *number >= catalog.first_beat).map(|number| history::beat(global, number));
+        let freed = catalog
+            .first_kept(history::beats_through(global, &catalog, moment)?)
+            .checked_sub(1);
+        let freed = freed
+            .filter(|number| *number >= catalog.first_beat)
+            .map(|number| history::beat(global, number));
         let freed = freed.transpose()?.map_or(Moment::ZERO, |beat| beat.moment.previous());
         let horizon = known().map(|retention| retention.horizon).fold(freed, Moment::max);
         if !catalog.is_complete || moment <= horizon {
             return Ok(None);
         }
         let snapshots = history::snapshots(global)?.into_iter().map(|snapshot| snapshot.moment);
-        let snapshots = snapshots.filter(|at| *at <= moment && known().all(|retention| retention.keeps(*at))).collect();
+        let snapshots = snapshots
+            .filter(|at| *at <= moment && known().all(|retention| retention.keeps(*at)))
+            .collect();
         let version = all.iter().map(|retention| retention.version).max().unwrap_or_default() + 1;
-        Ok(Some(Target { moment, retention: Retention { version, is_on: true, horizon, snapshots } }))
+        Ok(Some(Target {
+            moment,
+            retention: Retention {
+                version,
+                is_on: true,
+                horizon,
+                snapshots,
+            },
+        }))
     }
 
     /// Adds a snapshot of an earlier moment, before the groups are rewound. Returns its name, which begins with `stem`.
     pub fn keep(&mut self, global: &mut dyn BatchStore, stem: &str, moment: Moment) -> Result<Option<String>, Error> {
         let all = history::snapshots(global)?;
         let names = (1..).map(|number| format!("{stem}-{number}"));
-        let name =
-            names.take_while(|_| all.len() < SNAPSHOTS_MAX).find(|name| all.iter().all(|other| other.name != *name));
-        let (Some(name), Some(time)) = (name, time_of(global, moment)?) else { return Ok(None) };
-        let snapshot = Snapshot { name: name.clone(), moment, time, expires: None, period: None };
+        let name = names
+            .take_while(|_| all.len() < SNAPSHOTS_MAX)
+            .find(|name| all.iter().all(|other| other.name != *name));
+        let (Some(name), Some(time)) = (name, time_of(global, moment)?) else {
+            return Ok(None);
+        };
+        let snapshot = Snapshot {
+            name: name.clone(),
+            moment,
+            time,
+            expires: None,
+            period: None,
+        };
         let mut overlay = Overlay::new(&*global)?;
         overlay.put(keys::snapshot(&name), rows::encode(&snapshot))?;
         let writes = overlay.into_writes();

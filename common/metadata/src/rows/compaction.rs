@@ -62,7 +62,12 @@ pub fn candidates(store: &dyn Store, from: InodeId) -> Result<Page, Error> {
     page(store, keys::CANDIDATE, from, |ino, key, value| {
         let row: Option<InodeRow> = rows::read(store, &keys::inode(ino))?;
         let (pieces, bytes) = row.map_or((0, 0), |row| (row.extents, row.attr.allocated));
-        Ok(Some(Listed { ino, candidate: rows::decode(key, value)?, pieces, bytes }))
+        Ok(Some(Listed {
+            ino,
+            candidate: rows::decode(key, value)?,
+            pieces,
+            bytes,
+        }))
     })
 }
 
@@ -71,14 +76,21 @@ pub fn candidates(store: &dyn Store, from: InodeId) -> Result<Page, Error> {
 pub fn fragmented(store: &dyn Store, from: InodeId) -> Result<Page, Error> {
     page(store, keys::INODE, from, |ino, key, value| {
         let row: InodeRow = rows::decode(key, value)?;
-        let listed = Listed { ino, candidate: Candidate::default(), pieces: row.extents, bytes: row.attr.allocated };
+        let listed = Listed {
+            ino,
+            candidate: Candidate::default(),
+            pieces: row.extents,
+            bytes: row.attr.allocated,
+        };
         Ok(is_fragmented(&row).then_some(listed))
     })
 }
 
 /// The files that went to the log first and are still to be uploaded, from an inode number on.
 pub fn logged_files(store: &dyn Store, from: InodeId) -> Result<Page<(InodeId, LoggedFile)>, Error> {
-    page(store, keys::LOGGED, from, |ino, key, value| Ok(Some((ino, rows::decode(key, value)?))))
+    page(store, keys::LOGGED, from, |ino, key, value| {
+        Ok(Some((ino, rows::decode(key, value)?)))
+    })
 }
 
 pub(crate) fn logged_file(store: &dyn Store, ino: InodeId) -> Result<Option<LoggedFile>, Error> {
@@ -123,9 +135,18 @@ fn page<T>(
     from: InodeId,
     list: impl Fn(InodeId, &[u8], &[u8]) -> Result<Option<T>, Error>,
 ) -> Result<Page<T>, Error> {
-    let mut page = Page { files: Vec::new(), next: None };
-    for (at, (key, value)) in store.scan(&[kind], &keys::of_inode(kind, from), PAGE_ROWS + 1)?.iter().enumerate() {
-        let ino = keys::number_at(key, 1).map(InodeId).ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
+    let mut page = Page {
+        files: Vec::new(),
+        next: None,
+    };
+    for (at, (key, value)) in store
+        .scan(&[kind], &keys::of_inode(kind, from), PAGE_ROWS + 1)?
+        .iter()
+        .enumerate()
+    {
+        let ino = keys::number_at(key, 1)
+            .map(InodeId)
+            .ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
         match at {
             PAGE_ROWS => page.next = Some(ino),
             _ => page.files.extend(list(ino, key, value)?),
@@ -146,8 +167,16 @@ pub(crate) fn is_busy(store: &dyn Store, ino: InodeId) -> Result<bool, Error> {
 /// region is replaced by its substitute, if it has one, and gets its copies when it returns.
 pub(crate) fn regions(store: &dyn Store, ino: InodeId) -> Result<Vec<u16>, Error> {
     let own = store.get(&keys::xattr(ino, POLICY_XATTR))?;
-    let own = own.map(|value| InodePolicy::decode(&value)).transpose()?.unwrap_or_default().regions;
-    let named = copies::policy(store)?.unwrap_or_default().regions.into_iter().chain(own);
+    let own = own
+        .map(|value| InodePolicy::decode(&value))
+        .transpose()?
+        .unwrap_or_default()
+        .regions;
+    let named = copies::policy(store)?
+        .unwrap_or_default()
+        .regions
+        .into_iter()
+        .chain(own);
     let suspensions = copies::suspensions(store)?.regions;
     let all = BTreeSet::from_iter(named.filter_map(|region| suspensions.stand_in(region)));
     Ok(all.into_iter().collect())

@@ -65,7 +65,10 @@ pub fn status(store: &dyn Store) -> Result<CopyStatus, Error> {
         let backlog = rows::decode(&key, &value)?;
         backlogs.push((keys::direction_of(&key).ok_or(Error::CorruptRow { key })?, backlog));
     }
-    Ok(CopyStatus { policy: policy(store)?, backlogs })
+    Ok(CopyStatus {
+        policy: policy(store)?,
+        backlogs,
+    })
 }
 
 /// The regions of a blob that the group refers to.
@@ -99,7 +102,13 @@ pub(crate) fn backlog(store: &dyn Store, direction: Direction) -> Result<Backlog
 
 /// The first pending copies of a queue, for operators.
 pub(crate) fn first_pending(store: &dyn Store, direction: Direction, queue: Queue) -> Result<Vec<PendingCopy>, Error> {
-    let listed = queued(store, direction, queue, backlog(store, direction)?.queue(queue), LISTED_MAX)?;
+    let listed = queued(
+        store,
+        direction,
+        queue,
+        backlog(store, direction)?.queue(queue),
+        LISTED_MAX,
+    )?;
     Ok(listed.into_iter().map(|(_, copy)| copy).collect())
 }
 
@@ -115,7 +124,14 @@ pub fn queued(
     if limit == 0 {
         return Ok(Vec::new());
     }
-    let start = keys::pending(direction, Slot { queue, due: head.due, number: 0 });
+    let start = keys::pending(
+        direction,
+        Slot {
+            queue,
+            due: head.due,
+            number: 0,
+        },
+    );
     let mut found = Vec::new();
     for (key, value) in store.scan(&keys::queue(direction, queue), &start, limit)? {
         let copy = rows::decode(&key, &value)?;
@@ -133,7 +149,11 @@ pub fn obligations(store: &dyn Store) -> Result<Obligations, Error> {
 
     let mut debts = Vec::new();
     for (direction, backlog) in backlogs.into_iter().filter(|(_, backlog)| backlog.pending() > 0) {
-        let mut debt = Debt { target: direction.target, since: TimeNs(i64::MAX), ..Debt::default() };
+        let mut debt = Debt {
+            target: direction.target,
+            since: TimeNs(i64::MAX),
+            ..Debt::default()
+        };
         for queue in Queue::ALL {
             // Claimed copies are ordered by when their claims expire, and not by age, so a few whole claims are read.
             let limit = if queue == Queue::Claimed { 4 * TASKS_MAX } else { 1 };
@@ -149,7 +169,11 @@ pub fn obligations(store: &dyn Store) -> Result<Obligations, Error> {
 
     // A small file may still be only in the log. Its blob does not exist yet, so no queue has its copies.
     let uploads = rows::compaction::upload_debts(store)?;
-    debts.extend(uploads.into_iter().map(|(target, since)| Debt { target, since, ..Debt::default() }));
+    debts.extend(uploads.into_iter().map(|(target, since)| Debt {
+        target,
+        since,
+        ..Debt::default()
+    }));
 
     let has_uncovered = !uncovered(store, 1)?.is_empty();
     Ok(Obligations {
@@ -164,5 +188,9 @@ pub fn obligations(store: &dyn Store) -> Result<Obligations, Error> {
 
 /// The first of the inodes that were moved or linked into a directory, and lack the policy that its new files inherit.
 pub(crate) fn uncovered(store: &dyn Store, limit: usize) -> Result<Vec<Uncovered>, Error> {
-    store.scan(&[keys::UNCOVERED], &[], limit)?.iter().map(|(key, value)| rows::decode(key, value)).collect()
+    store
+        .scan(&[keys::UNCOVERED], &[], limit)?
+        .iter()
+        .map(|(key, value)| rows::decode(key, value))
+        .collect()
 }

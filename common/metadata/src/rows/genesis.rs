@@ -29,14 +29,21 @@ pub struct Genesis {
 /// Writes the first rows of `group` into an empty store. Every group gets the volume's settings and its counters. The
 /// global group also gets the root directory.
 pub fn genesis(store: &mut dyn StoreMut, group: GroupId, genesis: &Genesis) -> Result<(), Error> {
-    let volume = Volume { group, inline_bytes_max: genesis.inline_bytes_max };
+    let volume = Volume {
+        group,
+        inline_bytes_max: genesis.inline_bytes_max,
+    };
     store.put(keys::volume(), rows::encode(&volume))?;
     let mut counters = Counters::default();
     if group == GroupId::GLOBAL {
         let root = InodeRow::new(root(genesis).labelled(Label::NONE.with_encryption(genesis.is_encrypted)));
         store.put(keys::inode(InodeId::ROOT), rows::encode(&root))?;
         // The root is the only inode so far, and has taken the number 1.
-        counters = Counters { inode_last: 1, inodes: 1, ..counters };
+        counters = Counters {
+            inode_last: 1,
+            inodes: 1,
+            ..counters
+        };
     }
     store.put(keys::counters(), rows::encode(&counters))
 }

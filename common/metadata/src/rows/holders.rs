@@ -17,5 +17,9 @@ pub fn undecided(store: &dyn Store) -> Result<Vec<(LogIndex, InodeId)>, Error> {
         let Undecided { since, .. } = rows::decode(&key, &value).ok()?;
         Some((since, InodeId(keys::number_at(&key, 1)?)))
     };
-    Ok(store.scan(&[keys::UNDECIDED], &[], usize::MAX)?.into_iter().filter_map(decode).collect())
+    Ok(store
+        .scan(&[keys::UNDECIDED], &[], usize::MAX)?
+        .into_iter()
+        .filter_map(decode)
+        .collect())
 }

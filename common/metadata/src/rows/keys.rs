@@ -93,7 +93,10 @@ pub fn is_missed_once(key: &[u8]) -> bool {
 
 /// True for a row that updates look for with each inode, and that few inodes have.
 pub(crate) fn is_rare(key: &[u8]) -> bool {
-    matches!(key.first(), Some(&(ORPHAN | LOCKS | DEFERRED_DELETE | CANDIDATE | FILE_TRANSFER | LOGGED)))
+    matches!(
+        key.first(),
+        Some(&(ORPHAN | LOCKS | DEFERRED_DELETE | CANDIDATE | FILE_TRANSFER | LOGGED))
+    )
 }
 
 pub(crate) const INODE: u8 = 0x04;
@@ -156,7 +159,11 @@ pub(crate) fn suspensions() -> Vec<u8> {
 }
 
 pub(crate) fn uncovered(entry: &Uncovered) -> Vec<u8> {
-    [&of_inode(UNCOVERED, entry.node.ino)[..], &entry.parent.ino.0.to_be_bytes()].concat()
+    [
+        &of_inode(UNCOVERED, entry.node.ino)[..],
+        &entry.parent.ino.0.to_be_bytes(),
+    ]
+    .concat()
 }
 
 pub(crate) fn volume() -> Vec<u8> {
@@ -252,7 +259,11 @@ pub(crate) fn past_references(blob: BlobId) -> Vec<u8> {
 
 /// The blob in the key of its row or of its copies.
 pub(crate) fn blob_of(key: &[u8]) -> Option<BlobId> {
-    Some(BlobId { origin: region_at(key, 1)?, writer: number_at(key, 3)?, sequence: number_at(key, 11)? })
+    Some(BlobId {
+        origin: region_at(key, 1)?,
+        writer: number_at(key, 3)?,
+        sequence: number_at(key, 11)?,
+    })
 }
 
 pub(crate) fn of_blob(kind: u8, blob: BlobId) -> Vec<u8> {
@@ -442,17 +453,32 @@ pub(crate) fn pending(direction: Direction, slot: Slot) -> Vec<u8> {
 }
 
 fn of_direction(kind: u8, direction: Direction) -> Vec<u8> {
-    [&[kind][..], &direction.target.to_be_bytes(), &direction.origin.to_be_bytes()].concat()
+    [
+        &[kind][..],
+        &direction.target.to_be_bytes(),
+        &direction.origin.to_be_bytes(),
+    ]
+    .concat()
 }
 
 /// The direction in the key of a backlog or a pending copy.
 pub(crate) fn direction_of(key: &[u8]) -> Option<Direction> {
-    Some(Direction { target: region_at(key, 1)?, origin: region_at(key, 3)? })
+    Some(Direction {
+        target: region_at(key, 1)?,
+        origin: region_at(key, 3)?,
+    })
 }
 
 pub(crate) fn slot_of(key: &[u8]) -> Option<Slot> {
-    let (queue, due) = (*Queue::ALL.get(usize::from(*key.get(5)?))?, i64::try_from(number_at(key, 6)?).ok()?);
-    Some(Slot { queue, due: TimeNs(due), number: number_at(key, 14)? })
+    let (queue, due) = (
+        *Queue::ALL.get(usize::from(*key.get(5)?))?,
+        i64::try_from(number_at(key, 6)?).ok()?,
+    );
+    Some(Slot {
+        queue,
+        due: TimeNs(due),
+        number: number_at(key, 14)?,
+    })
 }
 
 fn region_at(key: &[u8], at: usize) -> Option<u16> {

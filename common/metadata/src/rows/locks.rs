@@ -29,7 +29,10 @@ pub(crate) fn conflict(held: &[LockRow], wanted: &LockRow) -> Option<LockRow> {
             && overlaps(lock.range, wanted.range)
             && (lock.kind == LockKind::Write || wanted.kind == LockKind::Write)
     };
-    held.iter().filter(in_the_way).min_by_key(|lock| (lock.range.start, lock.session, lock.owner)).copied()
+    held.iter()
+        .filter(in_the_way)
+        .min_by_key(|lock| (lock.range.start, lock.session, lock.owner))
+        .copied()
 }
 
 pub(crate) fn overlaps(a: LockRange, b: LockRange) -> bool {

@@ -228,15 +228,22 @@ impl LeaseBlock {
 
     pub(crate) fn holder(&self, ino: InodeId) -> Option<SessionId> {
         let (word, bit) = LeaseBlock::word_and_bit(ino);
-        self.holders.iter().find(|(_, bitmap)| bitmap[word] & bit != 0).map(|(holder, _)| *holder)
+        self.holders
+            .iter()
+            .find(|(_, bitmap)| bitmap[word] & bit != 0)
+            .map(|(holder, _)| *holder)
     }
 
     pub(crate) fn add(&mut self, session: SessionId, ino: InodeId) {
         let (word, bit) = LeaseBlock::word_and_bit(ino);
-        let at = self.holders.iter().position(|(holder, _)| *holder == session).unwrap_or_else(|| {
-            self.holders.push((session, [0; 8]));
-            self.holders.len() - 1
-        });
+        let at = self
+            .holders
+            .iter()
+            .position(|(holder, _)| *holder == session)
+            .unwrap_or_else(|| {
+                self.holders.push((session, [0; 8]));
+                self.holders.len() - 1
+            });
         self.holders[at].1[word] |= bit;
     }
 }
@@ -261,7 +268,11 @@ pub struct Correction {
 impl Correction {
     /// Each entry adds a nanosecond, so that programs notice every change.
     pub(crate) fn time_at(self, index: LogIndex) -> TimeNs {
-        TimeNs(self.time.0.saturating_add_unsigned(index.0.saturating_sub(self.index.0)))
+        TimeNs(
+            self.time
+                .0
+                .saturating_add_unsigned(index.0.saturating_sub(self.index.0)),
+        )
     }
 }
 

@@ -51,13 +51,19 @@ pub(crate) fn pieces_from(store: &dyn Store, ino: InodeId, offset: u64, limit: u
 /// lookup is much cheaper than a scan. `row.extents` includes truncated pieces that await deletion, so a piece found
 /// this way is the only one.
 pub(crate) fn pieces_of(store: &dyn Store, row: &InodeRow, offset: u64, limit: usize) -> Result<Vec<Piece>, Error> {
-    let Attr { ino, size, allocated, .. } = row.attr;
+    let Attr {
+        ino, size, allocated, ..
+    } = row.attr;
     // `allocated` counts the bytes in pieces, so it equals `size` if one piece covers the file without a hole.
     if row.extents == 1 && allocated == size {
         let key = keys::extent(ino, size);
         if let Some(value) = store.get(&key)? {
             let is_wanted = offset < size && limit > 0;
-            return Ok(is_wanted.then(|| piece_of(key, &value)).transpose()?.into_iter().collect());
+            return Ok(is_wanted
+                .then(|| piece_of(key, &value))
+                .transpose()?
+                .into_iter()
+                .collect());
         }
     }
     pieces_from(store, ino, offset, limit)
@@ -66,7 +72,11 @@ pub(crate) fn pieces_of(store: &dyn Store, row: &InodeRow, offset: u64, limit: u
 fn piece_of(key: Vec<u8>, value: &[u8]) -> Result<Piece, Error> {
     let row: ExtentRow = rows::decode(&key, value)?;
     match keys::end_of_extent(&key).and_then(|end| Some((end, end.checked_sub(row.len)?))) {
-        Some((end, start)) => Ok(Piece { start, end, source: row.source }),
+        Some((end, start)) => Ok(Piece {
+            start,
+            end,
+            source: row.source,
+        }),
         None => Err(Error::CorruptRow { key }),
     }
 }

@@ -24,13 +24,18 @@ pub struct RegistryHead {
 /// One page of the entries that follow the subject `after`. It is empty if the registry still has the version `known`.
 pub(crate) fn page(store: &dyn Store, known: u64, after: Option<Subject>) -> Result<RegistryPage, Error> {
     let head: RegistryHead = rows::read(store, &keys::registry_head())?.unwrap_or_default();
-    let mut page = RegistryPage { version: head.version, ..RegistryPage::default() };
+    let mut page = RegistryPage {
+        version: head.version,
+        ..RegistryPage::default()
+    };
     if head.version == known {
         return Ok(page);
     }
 
     // Appending a zero byte gives the smallest key after that of the subject.
-    let start = after.map(|subject| [keys::registered(subject), vec![0]].concat()).unwrap_or_default();
+    let start = after
+        .map(|subject| [keys::registered(subject), vec![0]].concat())
+        .unwrap_or_default();
     let mut bytes = 0;
     for (key, value) in store.scan(&[keys::REGISTERED], &start, PAGE_ENTRIES)? {
         bytes += value.len();

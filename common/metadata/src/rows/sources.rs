@@ -37,5 +37,9 @@ pub fn all(store: &dyn Store) -> Result<Vec<(String, SourceUse)>, Error> {
         let name = String::from_utf8_lossy(&key[keys::SOURCE.len()..]).into_owned();
         Ok((name, rows::decode(&key, &value)?))
     };
-    store.scan(&keys::SOURCE, &[], SOURCES_MAX)?.into_iter().map(decode).collect()
+    store
+        .scan(&keys::SOURCE, &[], SOURCES_MAX)?
+        .into_iter()
+        .map(decode)
+        .collect()
 }

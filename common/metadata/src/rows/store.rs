@@ -104,7 +104,11 @@ impl Store for MemStore {
 
     fn scan(&self, prefix: &[u8], start: &[u8], limit: usize) -> Result<Vec<Row>, Error> {
         let from = start.max(prefix).to_vec();
-        let rows = self.rows.range(from..).take_while(|(key, _)| key.starts_with(prefix)).take(limit);
+        let rows = self
+            .rows
+            .range(from..)
+            .take_while(|(key, _)| key.starts_with(prefix))
+            .take(limit);
         Ok(rows.map(|(key, value)| (key.clone(), value.clone())).collect())
     }
 }
@@ -186,7 +190,9 @@ impl<'a> Overlay<'a> {
     pub fn into_writes(self) -> WriteSet {
         let digest = self.digest();
         let changed = |(key, Cell { before, written }): (Vec<u8>, Cell)| {
-            written.filter(|written| *written != before).map(|written| (key, written))
+            written
+                .filter(|written| *written != before)
+                .map(|written| (key, written))
         };
         let mut writes: WriteSet = self.cells.into_inner().into_iter().filter_map(changed).collect();
         if digest != self.base_digest {
@@ -223,7 +229,10 @@ impl<'a> Overlay<'a> {
             Entry::Occupied(mut cell) => cell.get_mut().written = Some(value),
             Entry::Vacant(cell) => {
                 let before = before(self.base, cell.key())?;
-                cell.insert(Cell { before, written: Some(value) });
+                cell.insert(Cell {
+                    before,
+                    written: Some(value),
+                });
             }
         }
         Ok(())
@@ -239,7 +248,13 @@ impl Store for Overlay<'_> {
         // The value is kept for later reads, and as the old value of a later write. The absence of a rare row is not
         // kept: updates look for such rows with every inode, and few inodes have one.
         if before.is_some() || !keys::is_rare(key) {
-            self.cells.borrow_mut().insert(key.to_vec(), Cell { before: before.clone(), written: None });
+            self.cells.borrow_mut().insert(
+                key.to_vec(),
+                Cell {
+                    before: before.clone(),
+                    written: None,
+                },
+            );
         }
         Ok(before)
     }
@@ -247,13 +262,22 @@ impl Store for Overlay<'_> {
     fn scan(&self, prefix: &[u8], start: &[u8], limit: usize) -> Result<Vec<Row>, Error> {
         let mut rows: Vec<Row> = Vec::new();
         let start = start.max(prefix).to_vec();
-        let emptied = self.emptied.borrow().iter().find(|range| range.contains(&start)).map(|range| range.end.clone());
+        let emptied = self
+            .emptied
+            .borrow()
+            .iter()
+            .find(|range| range.contains(&start))
+            .map(|range| range.end.clone());
         let mut from = emptied.unwrap_or_else(|| start.clone());
         while rows.len() < limit {
             let wanted = limit - rows.len();
             let page = self.scan_base(prefix, &from, wanted)?;
             // A full page says nothing about later keys: merge only up to its end, then read the next.
-            let page_end = if page.len() < wanted { None } else { page.last().map(|(key, _)| key.clone()) };
+            let page_end = if page.len() < wanted {
+                None
+            } else {
+                page.last().map(|(key, _)| key.clone())
+            };
             let cells = self.cells.borrow();
             let written = cells
                 .range(from..)

@@ -67,7 +67,9 @@ pub fn as_mode(value: &[u8]) -> Option<u16> {
 /// `is_member` says whether the user is in a group. An invalid ACL grants nothing.
 #[must_use]
 pub fn permits(value: &[u8], uid: u32, is_member: impl Fn(u32) -> bool, owning_gid: u32, wanted: u16) -> bool {
-    let Ok(Acl(entries)) = Acl::decode(value) else { return false };
+    let Ok(Acl(entries)) = Acl::decode(value) else {
+        return false;
+    };
     let grants = |entry: &Entry| entry.permissions & wanted == wanted;
     let is_unmasked = entries.iter().filter(|entry| entry.tag == Tag::Mask).all(grants);
     if let Some(own) = entries.iter().find(|entry| entry.tag == Tag::User && entry.id == uid) {
@@ -95,7 +97,11 @@ impl Acl {
             let half = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
             let (tag, _) = TAGS.into_iter().find(|(_, number)| *number == half(0))?;
             let id = u32::from(half(4)) | u32::from(half(6)) << 16;
-            (half(2) <= 0o7).then_some(Entry { tag, permissions: half(2), id })
+            (half(2) <= 0o7).then_some(Entry {
+                tag,
+                permissions: half(2),
+                id,
+            })
         });
         let list = Acl(entries.collect::<Option<Vec<Entry>>>().ok_or(Errno::Invalid)?);
         if list.is_valid() { Ok(list) } else { Err(Errno::Invalid) }
@@ -104,7 +110,10 @@ impl Acl {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut value = VERSION.to_vec();
         for entry in &self.0 {
-            let number = TAGS.iter().find(|(tag, _)| *tag == entry.tag).map_or(0, |(_, number)| *number);
+            let number = TAGS
+                .iter()
+                .find(|(tag, _)| *tag == entry.tag)
+                .map_or(0, |(_, number)| *number);
             value.extend_from_slice(&number.to_le_bytes());
             value.extend_from_slice(&entry.permissions.to_le_bytes());
             value.extend_from_slice(&entry.id.to_le_bytes());
@@ -117,17 +126,26 @@ impl Acl {
         let count = |tag| self.0.iter().filter(|entry| entry.tag == tag).count();
         let is_named = count(Tag::User) + count(Tag::Group) > 0;
         self.0.is_sorted_by_key(|entry| entry.tag)
-            && [Tag::Owner, Tag::OwningGroup, Tag::Other].into_iter().all(|tag| count(tag) == 1)
+            && [Tag::Owner, Tag::OwningGroup, Tag::Other]
+                .into_iter()
+                .all(|tag| count(tag) == 1)
             && (count(Tag::Mask) == 1 || count(Tag::Mask) == 0 && !is_named)
     }
 
     /// The entry that the mode's bits for the group stand for.
     fn group_tag(&self) -> Tag {
-        if self.0.iter().any(|entry| entry.tag == Tag::Mask) { Tag::Mask } else { Tag::OwningGroup }
+        if self.0.iter().any(|entry| entry.tag == Tag::Mask) {
+            Tag::Mask
+        } else {
+            Tag::OwningGroup
+        }
     }
 
     fn permissions(&self, tag: Tag) -> u16 {
-        self.0.iter().find(|entry| entry.tag == tag).map_or(0, |entry| entry.permissions)
+        self.0
+            .iter()
+            .find(|entry| entry.tag == tag)
+            .map_or(0, |entry| entry.permissions)
     }
 
     /// The permission bits that correspond to this ACL.
@@ -165,7 +183,10 @@ impl Acl {
         if is_directory {
             lists.push((DEFAULT, self.encode()));
         }
-        InheritedAcls { mode: mode & !0o777 | access.mode(), lists }
+        InheritedAcls {
+            mode: mode & !0o777 | access.mode(),
+            lists,
+        }
     }
 }
 
@@ -173,9 +194,16 @@ impl Acl {
 /// the mask if there is one, others.
 #[cfg(test)]
 pub(crate) fn list(owner: u16, user: Option<u16>, group: u16, mask: Option<u16>, other: u16) -> Vec<u8> {
-    let entry = |tag, permissions| Entry { tag, permissions, id: u32::MAX };
+    let entry = |tag, permissions| Entry {
+        tag,
+        permissions,
+        id: u32::MAX,
+    };
     let mut entries = vec![entry(Tag::Owner, owner)];
-    entries.extend(user.map(|user| Entry { id: 1234, ..entry(Tag::User, user) }));
+    entries.extend(user.map(|user| Entry {
+        id: 1234,
+        ..entry(Tag::User, user)
+    }));
     entries.push(entry(Tag::OwningGroup, group));
     entries.extend(mask.map(|mask| entry(Tag::Mask, mask)));
     entries.push(entry(Tag::Other, other));
@@ -197,7 +225,10 @@ mod tests {
     fn list_of_the_kernel_is_read_and_written_back() {
         let acl = Acl::decode(LINUX).unwrap();
         assert_eq!((acl.mode(), acl.is_mode()), (0o640, false));
-        assert_eq!((acl.encode(), list(6, Some(4), 4, Some(4), 0)), (LINUX.to_vec(), LINUX.to_vec()));
+        assert_eq!(
+            (acl.encode(), list(6, Some(4), 4, Some(4), 0)),
+            (LINUX.to_vec(), LINUX.to_vec())
+        );
     }
 
     #[test]
@@ -205,9 +236,17 @@ mod tests {
         let refused = |value: &[u8]| Acl::decode(value).unwrap_err();
         assert_eq!(refused(b""), Errno::NotSupported);
         assert_eq!(refused(&LINUX[..LINUX.len() - 1]), Errno::Invalid);
-        assert_eq!(refused(&LINUX[..LINUX.len() - 8]), Errno::Invalid, "nothing about others");
+        assert_eq!(
+            refused(&LINUX[..LINUX.len() - 8]),
+            Errno::Invalid,
+            "nothing about others"
+        );
         assert_eq!(refused(&list(6, Some(4), 4, None, 0)), Errno::Invalid, "no mask");
-        assert_eq!(refused(&list(8, None, 4, None, 0)), Errno::Invalid, "no such permission");
+        assert_eq!(
+            refused(&list(8, None, 4, None, 0)),
+            Errno::Invalid,
+            "no such permission"
+        );
         let turned: Vec<u8> = [&LINUX[..4], &LINUX[12..20], &LINUX[4..12], &LINUX[20..]].concat();
         assert_eq!(refused(&turned), Errno::Invalid, "out of order");
     }
@@ -226,12 +265,21 @@ mod tests {
     fn new_inodes_take_over_what_they_ask_for_of_the_default_list() {
         let default = Acl::decode(&list(7, Some(7), 5, Some(7), 0)).unwrap();
         let file = default.inherit(0o4666, false);
-        assert_eq!((file.mode, file.lists), (0o4660, vec![(ACCESS, list(6, Some(7), 5, Some(6), 0))]));
+        assert_eq!(
+            (file.mode, file.lists),
+            (0o4660, vec![(ACCESS, list(6, Some(7), 5, Some(6), 0))])
+        );
         let directory = default.inherit(0o777, true);
         let lists = vec![(ACCESS, default.encode()), (DEFAULT, default.encode())];
         assert_eq!((directory.mode, directory.lists), (0o770, lists));
         let plain = Acl::decode(&list(7, None, 5, None, 0)).unwrap();
-        assert_eq!(plain.inherit(0o666, false), InheritedAcls { mode: 0o640, lists: vec![] });
+        assert_eq!(
+            plain.inherit(0o666, false),
+            InheritedAcls {
+                mode: 0o640,
+                lists: vec![]
+            }
+        );
     }
 
     proptest! {

@@ -54,9 +54,15 @@ impl Activity {
     /// Notes the report of one of `groups`, whose backups all have the moment `point`.
     pub fn note(&mut self, group: GroupId, span: Quiet, groups: &[GroupId], point: Moment) {
         let known = self.groups.entry(group).or_default();
-        *known = Quiet { since: known.since.max(span.since), until: known.until.max(span.until) };
+        *known = Quiet {
+            since: known.since.max(span.since),
+            until: known.until.max(span.until),
+        };
         self.groups.retain(|group, _| groups.contains(group));
-        let until = groups.iter().map(|group| self.groups.get(group).copied().unwrap_or_default().until).min();
+        let until = groups
+            .iter()
+            .map(|group| self.groups.get(group).copied().unwrap_or_default().until)
+            .min();
         let (since, until) = (self.last_change(), until.unwrap_or_default());
         if since <= point && until > since.max(self.backed_up.until) {
             self.backed_up = Quiet { since, until };

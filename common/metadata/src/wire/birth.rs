@@ -49,12 +49,18 @@ impl Birth {
             return None;
         }
         let shard = ino.0 >> NUMBER_BITS & ((1 << SHARD_BITS) - 1);
-        Some(Birth { shard: BirthShard(shard as u8), number: ino.0 & ((1 << NUMBER_BITS) - 1) })
+        Some(Birth {
+            shard: BirthShard(shard as u8),
+            number: ino.0 & ((1 << NUMBER_BITS) - 1),
+        })
     }
 
     /// The inode with this number.
     #[must_use]
     pub fn inode(self, group: GroupId) -> InodeId {
-        InodeId::new(group, 1 << SPACE_BIT | u64::from(self.shard.0) << NUMBER_BITS | self.number)
+        InodeId::new(
+            group,
+            1 << SPACE_BIT | u64::from(self.shard.0) << NUMBER_BITS | self.number,
+        )
     }
 }

@@ -61,7 +61,11 @@ pub fn encode_op(op: &FsOp) -> Bytes {
 
 /// Decodes an operation from a command's payload.
 pub fn decode_op(bytes: &[u8]) -> Result<FsOp, Error> {
-    decode_as(if is_from_tenant(bytes) { TENANT_VERSION } else { VERSION }, bytes, OP_BYTES_MAX)
+    decode_as(
+        if is_from_tenant(bytes) { TENANT_VERSION } else { VERSION },
+        bytes,
+        OP_BYTES_MAX,
+    )
 }
 
 /// True for a payload that groups execute only within its session's [scope](crate::wire::access::Scope).
@@ -73,7 +77,9 @@ pub fn is_from_tenant(payload: &[u8]) -> bool {
 /// Marks a payload as a tenant's by replacing its version byte. The mark is the same on all nodes and for all grants,
 /// so a repeated command keeps its *binding*, the hash that ties its id to its content.
 pub(crate) fn mark_as_tenants(payload: &[u8]) -> Bytes {
-    [&[TENANT_VERSION], payload.get(1..).unwrap_or_default()].concat().into()
+    [&[TENANT_VERSION], payload.get(1..).unwrap_or_default()]
+        .concat()
+        .into()
 }
 
 /// Encodes a decision as a primary's instruction.
@@ -131,7 +137,9 @@ pub fn decode_to_client(bytes: &[u8]) -> Result<ToClient, Error> {
         (message, []) => Ok(message),
         (ToClient::Event(event), rest) => {
             let same_content: Vec<Key> = decode_plain(rest, MESSAGE_BYTES_MAX)?;
-            (!same_content.is_empty()).then(|| ToClient::Event(Event { same_content, ..event })).ok_or(undecodable)
+            (!same_content.is_empty())
+                .then(|| ToClient::Event(Event { same_content, ..event }))
+                .ok_or(undecodable)
         }
         _ => Err(undecodable),
     }
@@ -169,14 +177,20 @@ pub(crate) fn split_time(bytes: &[u8]) -> Option<(TimeNs, Bytes)> {
 
 pub(crate) fn decode_contribution(bytes: &[u8]) -> Result<Contribution, Error> {
     match split_time(bytes) {
-        Some((time, rest)) => Ok(Contribution { time: Some(time), ..decode_untimed(&rest)? }),
+        Some((time, rest)) => Ok(Contribution {
+            time: Some(time),
+            ..decode_untimed(&rest)?
+        }),
         None => decode_untimed(bytes),
     }
 }
 
 fn decode_untimed(bytes: &[u8]) -> Result<Contribution, Error> {
     match decode_as::<(Protection, Bytes)>(PROTECTED_CONTRIBUTION_VERSION, bytes, CONTRIBUTION_BYTES_MAX) {
-        Ok((protection, rest)) => Ok(Contribution { protection, ..decode_basic(&rest)? }),
+        Ok((protection, rest)) => Ok(Contribution {
+            protection,
+            ..decode_basic(&rest)?
+        }),
         Err(_) => decode_basic(bytes),
     }
 }
@@ -186,7 +200,12 @@ fn decode_basic(bytes: &[u8]) -> Result<Contribution, Error> {
         Some(&version @ LABELLED_CONTRIBUTION_VERSION) => {
             let (level, default_acl, policy, mut contribution, labels): (_, _, _, Contribution, Vec<Label>) =
                 decode_as(version, bytes, CONTRIBUTION_BYTES_MAX)?;
-            contribution.facts.parents.iter_mut().zip(labels).for_each(|(parent, label)| parent.label = label);
+            contribution
+                .facts
+                .parents
+                .iter_mut()
+                .zip(labels)
+                .for_each(|(parent, label)| parent.label = label);
             (level, default_acl, policy, contribution)
         }
         Some(&version @ POLICY_CONTRIBUTION_VERSION) => decode_as(version, bytes, CONTRIBUTION_BYTES_MAX)?,
@@ -196,7 +215,11 @@ fn decode_basic(bytes: &[u8]) -> Result<Contribution, Error> {
         }
         _ => return decode_as(CONTRIBUTION_VERSION, bytes, CONTRIBUTION_BYTES_MAX),
     };
-    Ok(Contribution { level, inherited: Inherited { default_acl, policy }, ..contribution })
+    Ok(Contribution {
+        level,
+        inherited: Inherited { default_acl, policy },
+        ..contribution
+    })
 }
 
 pub(crate) fn encode_versioned<T: Serialize>(value: &T) -> Bytes {
@@ -230,7 +253,10 @@ fn decode_plain<T: DeserializeOwned>(bytes: &[u8], bytes_max: usize) -> Result<T
 /// Returns the first value, and the bytes that follow it.
 fn decode_first<T: DeserializeOwned>(bytes: &[u8], bytes_max: usize) -> Result<(T, &[u8]), Error> {
     if bytes.len() > bytes_max {
-        return Err(Error::TooLong { bytes: bytes.len(), bytes_max });
+        return Err(Error::TooLong {
+            bytes: bytes.len(),
+            bytes_max,
+        });
     }
     postcard::take_from_bytes(bytes).map_err(|_| Error::Undecodable { bytes: bytes.len() })
 }

@@ -95,7 +95,10 @@ impl Found {
     pub fn of(source: &Source) -> Option<Found> {
         match source {
             Source::Zero => None,
-            Source::Blob(range) => Some(Found::Blob { id: range.blob.id, start: range.start }),
+            Source::Blob(range) => Some(Found::Blob {
+                id: range.blob.id,
+                start: range.start,
+            }),
             Source::Inline(bytes) => Some(Found::Inline(xxh3_64(bytes))),
         }
     }

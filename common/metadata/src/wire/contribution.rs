@@ -169,7 +169,13 @@ pub(crate) struct ParentFacts {
 
 impl ParentFacts {
     pub(crate) fn of(dir: &Attr) -> ParentFacts {
-        ParentFacts { ino: dir.ino, mode: dir.mode, gid: dir.gid, placement: dir.placement, label: dir.label() }
+        ParentFacts {
+            ino: dir.ino,
+            mode: dir.mode,
+            gid: dir.gid,
+            placement: dir.placement,
+            label: dir.label(),
+        }
     }
 }
 

@@ -67,14 +67,20 @@ impl InodePolicy {
     #[must_use]
     pub fn union(&self, other: &InodePolicy) -> InodePolicy {
         let regions = std::collections::BTreeSet::from_iter(self.regions.iter().chain(&other.regions).copied());
-        InodePolicy { regions: regions.into_iter().collect(), sync: self.sync.max(other.sync) }
+        InodePolicy {
+            regions: regions.into_iter().collect(),
+            sync: self.sync.max(other.sync),
+        }
     }
 
     /// The policy with only some of its regions. No write waits for more than are left.
     #[must_use]
     pub fn filtered(&self, is_kept: impl Fn(u16) -> bool) -> InodePolicy {
         let regions = Vec::from_iter(self.regions.iter().copied().filter(|region| is_kept(*region)));
-        InodePolicy { sync: self.sync.min(u8::try_from(regions.len()).unwrap_or(u8::MAX)), regions }
+        InodePolicy {
+            sync: self.sync.min(u8::try_from(regions.len()).unwrap_or(u8::MAX)),
+            regions,
+        }
     }
 }
 
@@ -90,7 +96,10 @@ pub struct Places {
 impl Places {
     /// The regions that have the blob or are to get it.
     pub fn wanted(&self) -> impl Iterator<Item = u16> {
-        self.stored.iter().copied().chain(self.pending.iter().map(|(region, _)| *region))
+        self.stored
+            .iter()
+            .copied()
+            .chain(self.pending.iter().map(|(region, _)| *region))
     }
 
     /// True if `blob`, whose places these are, is a slice that the group knows of in no bucket. A bucket may have
@@ -194,7 +203,11 @@ impl Backlog {
     /// No copy can be claimed earlier; `None` if none is pending.
     #[must_use]
     pub fn next_due(&self) -> Option<TimeNs> {
-        self.queues.iter().filter(|head| head.count > 0).map(|head| head.due).min()
+        self.queues
+            .iter()
+            .filter(|head| head.count > 0)
+            .map(|head| head.due)
+            .min()
     }
 }
 

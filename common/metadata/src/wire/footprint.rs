@@ -113,7 +113,9 @@ impl Footprint {
     fn touch(&mut self, group: GroupId, key: Key, mode: Mode) {
         let keys = self.0.entry(group).or_default();
         // A command that both reads and adds conflicts with both modes.
-        let joint = keys.get(&key).map_or(mode, |&before| if before == mode { mode } else { Mode::Write });
+        let joint = keys
+            .get(&key)
+            .map_or(mode, |&before| if before == mode { mode } else { Mode::Write });
         keys.insert(key, joint);
     }
 
@@ -164,7 +166,12 @@ impl Footprint {
 
     fn destinations(self) -> Vec<Destination> {
         let groups = self.0.into_iter();
-        groups.map(|(group, keys)| Destination { group, footprint: keys.into_iter().collect() }).collect()
+        groups
+            .map(|(group, keys)| Destination {
+                group,
+                footprint: keys.into_iter().collect(),
+            })
+            .collect()
     }
 }
 
@@ -174,7 +181,13 @@ impl FsOp {
     pub fn destinations(&self) -> Vec<Destination> {
         let mut footprint = Footprint::default();
         match self {
-            FsOp::Create { parent, name, node, home, .. } => {
+            FsOp::Create {
+                parent,
+                name,
+                node,
+                home,
+                ..
+            } => {
                 footprint.entry(*parent, name);
                 if *home != parent.home {
                     let shard = node.shard(parent.ino, name);
@@ -189,7 +202,12 @@ impl FsOp {
                 footprint.entry(*parent, name);
                 footprint.touch(node.home, key_inode(node.ino), Mode::Write);
             }
-            FsOp::Unlink { parent, name, target, .. } | FsOp::Rmdir { parent, name, target, .. } => {
+            FsOp::Unlink {
+                parent, name, target, ..
+            }
+            | FsOp::Rmdir {
+                parent, name, target, ..
+            } => {
                 footprint.entry(*parent, name);
                 footprint.removed(*target);
             }
@@ -233,11 +251,24 @@ impl FsOp {
                 inodes.iter().for_each(|inode| footprint.moved(inode.node, *to));
             }
             FsOp::Repair(repair) => {
-                repair.names.iter().for_each(|entry| footprint.entry(entry.dir, &entry.name));
-                repair.lost_found_dir.iter().for_each(|dir| footprint.entry(*dir, found_name(repair.ino).as_bytes()));
+                repair
+                    .names
+                    .iter()
+                    .for_each(|entry| footprint.entry(entry.dir, &entry.name));
+                repair
+                    .lost_found_dir
+                    .iter()
+                    .for_each(|dir| footprint.entry(*dir, found_name(repair.ino).as_bytes()));
                 for home in repair.homes() {
                     // A directory's keys include those of any other inode.
-                    footprint.moved(NodeRef { ino: repair.ino, kind: FileKind::Directory, home }, home);
+                    footprint.moved(
+                        NodeRef {
+                            ino: repair.ino,
+                            kind: FileKind::Directory,
+                            home,
+                        },
+                        home,
+                    );
                     // An inode that is missing may be about to be created.
                     if let Some(birth) = Birth::of_inode(repair.ino) {
                         footprint.touch(home, key_births(home, birth.shard), Mode::Read);
@@ -296,7 +327,17 @@ impl FsOp {
     }
 
     fn touch_rename(&self, footprint: &mut Footprint) {
-        let FsOp::Rename { from_parent, from_name, source, to_parent, to_name, target, mode, ancestors, .. } = self
+        let FsOp::Rename {
+            from_parent,
+            from_name,
+            source,
+            to_parent,
+            to_name,
+            target,
+            mode,
+            ancestors,
+            ..
+        } = self
         else {
             return;
         };

@@ -44,7 +44,9 @@ impl Retention {
 
     /// The moment of the first snapshot that is not before `since`.
     pub(crate) fn first_snapshot(&self, since: Moment) -> Option<Moment> {
-        self.snapshots.get(self.snapshots.partition_point(|moment| *moment < since)).copied()
+        self.snapshots
+            .get(self.snapshots.partition_point(|moment| *moment < since))
+            .copied()
     }
 }
 
@@ -227,7 +229,9 @@ pub struct HistoryStatus {
 pub fn is_snapshot_name(name: &str) -> bool {
     name.len() <= SNAPSHOT_NAME_BYTES_MAX
         && name.starts_with(char::is_alphanumeric)
-        && name.chars().all(|char| char.is_alphanumeric() || "-_.:+".contains(char))
+        && name
+            .chars()
+            .all(|char| char.is_alphanumeric() || "-_.:+".contains(char))
 }
 
 /// Something that may have changed at a moment.

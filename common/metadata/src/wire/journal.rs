@@ -68,12 +68,18 @@ impl LeaseRequest {
     /// A special request that postpones a revocation: the recalls so far do not count against the holder. A holder
     /// sends it while it cannot commit because its bucket is full, since a revocation would lose closed files. Below
     /// [`RENEWAL_LEVEL`](multicast::levels::RENEWAL_LEVEL) this is a request for nothing.
-    pub const RENEWAL: LeaseRequest = LeaseRequest { inodes: Vec::new(), below: None };
+    pub const RENEWAL: LeaseRequest = LeaseRequest {
+        inodes: Vec::new(),
+        below: None,
+    };
 
     /// A special request that lets the batch's other requests lease inodes in subvolumes (trees with their own quota).
     /// Older mounts do not send it and get no such leases, because they would accept renames across a subvolume's
     /// border. To an older group this is a request for an inode that does not exist.
-    pub const SUBVOLUMES: LeaseRequest = LeaseRequest { inodes: Vec::new(), below: Some(InodeId(0)) };
+    pub const SUBVOLUMES: LeaseRequest = LeaseRequest {
+        inodes: Vec::new(),
+        below: Some(InodeId(0)),
+    };
 }
 
 /// The outcome of a [`Batch`].
@@ -129,7 +135,10 @@ impl Numbers {
     }
 
     pub(crate) fn count(&self) -> u64 {
-        self.ranges.iter().map(|range| range.end.saturating_sub(range.start)).sum()
+        self.ranges
+            .iter()
+            .map(|range| range.end.saturating_sub(range.start))
+            .sum()
     }
 
     pub(crate) fn push(&mut self, range: Range<u64>) {
@@ -170,12 +179,18 @@ impl FsOp {
             | FsOp::Repair(_)
             | FsOp::StageMove { .. } => {
                 let outline = self.outline();
-                outline.names.iter().map(|name| name.parent).chain(outline.nodes).collect()
+                outline
+                    .names
+                    .iter()
+                    .map(|name| name.parent)
+                    .chain(outline.nodes)
+                    .collect()
             }
             FsOp::MoveInode { parent, node, .. } => smallvec![*parent, *node],
-            FsOp::MoveInodes { inodes, .. } => {
-                names_of(inodes).map(|(parent, _)| *parent).chain(inodes.iter().map(|inode| inode.node)).collect()
-            }
+            FsOp::MoveInodes { inodes, .. } => names_of(inodes)
+                .map(|(parent, _)| *parent)
+                .chain(inodes.iter().map(|inode| inode.node))
+                .collect(),
             FsOp::Lock { .. }
             | FsOp::ReleaseOrphans { .. }
             | FsOp::Collected { .. }
@@ -208,10 +223,18 @@ impl FsOp {
         let home = match self {
             // Whether it fits depends on the other files of the group.
             _ if self.has_tail() => return None,
-            FsOp::Create { node: NewNode::Subvolume { .. } | NewNode::Resharded { .. }, .. } => return None,
+            FsOp::Create {
+                node: NewNode::Subvolume { .. } | NewNode::Resharded { .. },
+                ..
+            } => return None,
             FsOp::Create { home, .. } => *home,
-            FsOp::Rename { mode: RenameMode::Whiteout { .. }, .. } => return None,
-            FsOp::Rename { from_parent, to_parent, .. } => {
+            FsOp::Rename {
+                mode: RenameMode::Whiteout { .. },
+                ..
+            } => return None,
+            FsOp::Rename {
+                from_parent, to_parent, ..
+            } => {
                 let reparents = from_parent.ino != to_parent.ino && !self.outline().moved_directories.is_empty();
                 (!reparents).then_some(from_parent.home)?
             }
@@ -224,7 +247,10 @@ impl FsOp {
             | FsOp::RemoveXattr { node, .. } => node.home,
             _ => return None,
         };
-        self.guarded_inodes().iter().all(|node| node.home == home).then_some(home)
+        self.guarded_inodes()
+            .iter()
+            .all(|node| node.home == home)
+            .then_some(home)
     }
 }
 

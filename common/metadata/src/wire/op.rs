@@ -91,12 +91,19 @@ impl NewNode {
     /// True for all kinds of directories.
     #[must_use]
     pub fn is_directory(&self) -> bool {
-        matches!(self, NewNode::Directory { .. } | NewNode::Subvolume { .. } | NewNode::Resharded { .. })
+        matches!(
+            self,
+            NewNode::Directory { .. } | NewNode::Subvolume { .. } | NewNode::Resharded { .. }
+        )
     }
 
     /// The counter that numbers this node if it gets a name in another group.
     pub(crate) fn shard(&self, parent: InodeId, name: &[u8]) -> BirthShard {
-        let offset = if let NewNode::Resharded { offset, .. } = self { *offset } else { 0 };
+        let offset = if let NewNode::Resharded { offset, .. } = self {
+            *offset
+        } else {
+            0
+        };
         BirthShard::of_name(parent, name).after(offset)
     }
 
@@ -127,7 +134,11 @@ impl SetTime {
     #[must_use]
     pub fn from_ns(ns: i128) -> SetTime {
         let nearest = |ns: i128| TimeNs(ns.clamp(i64::MIN.into(), i64::MAX.into()) as i64);
-        if ns > i64::MAX.into() { SetTime::Next(nearest(ns - (1 << 64))) } else { SetTime::At(nearest(ns)) }
+        if ns > i64::MAX.into() {
+            SetTime::Next(nearest(ns - (1 << 64)))
+        } else {
+            SetTime::At(nearest(ns))
+        }
     }
 }
 
@@ -657,8 +668,17 @@ impl FsOp {
     pub fn level(&self) -> Level {
         match self {
             _ if self.has_slice() => IMPORT_LEVEL,
-            FsOp::Policy { change: PolicyChange::Source(_), .. } => IMPORT_LEVEL,
-            _ if self.changes().iter().any(|change| matches!(change, Change::LogFirst { .. })) => LOG_FIRST_LEVEL,
+            FsOp::Policy {
+                change: PolicyChange::Source(_),
+                ..
+            } => IMPORT_LEVEL,
+            _ if self
+                .changes()
+                .iter()
+                .any(|change| matches!(change, Change::LogFirst { .. })) =>
+            {
+                LOG_FIRST_LEVEL
+            }
             _ if self.has_tail() => COMPACTION_LEVEL,
             FsOp::Rewrite(_) | FsOp::Compacted { .. } => COMPACTION_LEVEL,
             FsOp::SetData { .. } | FsOp::Replicate { .. } | FsOp::SetInodeData { .. } | FsOp::Missing { .. } => {
@@ -668,11 +688,17 @@ impl FsOp {
             FsOp::RewriteMany { .. } => LOG_FIRST_LEVEL,
             FsOp::Catalog(CatalogChange::Quiet { .. }) => QUIET_LEVEL,
             FsOp::Catalog(_) | FsOp::Retain { .. } => HISTORY_LEVEL,
-            FsOp::Create { node: NewNode::Subvolume { .. }, .. }
+            FsOp::Create {
+                node: NewNode::Subvolume { .. },
+                ..
+            }
             | FsOp::Ledger { .. }
             | FsOp::Share { .. }
             | FsOp::Unprotect { .. } => SUBVOLUME_LEVEL,
-            FsOp::Create { node: NewNode::Resharded { .. }, .. } => YIELD_LEVEL,
+            FsOp::Create {
+                node: NewNode::Resharded { .. },
+                ..
+            } => YIELD_LEVEL,
             FsOp::Register(change) if matches!(change.next, Some(Record::TypedCommand(..))) => COMMAND_KIND_LEVEL,
             FsOp::Register(_) => REGISTRY_LEVEL,
             FsOp::Repair(_) => REPAIR_LEVEL,
@@ -681,9 +707,26 @@ impl FsOp {
             FsOp::Publish(_) => PUBLISH_LEVEL,
             FsOp::Batch(_) => JOURNAL_LEVEL,
             FsOp::WriteAndSet { .. } => WRITE_AND_SET_LEVEL,
-            FsOp::Rename { mode: RenameMode::Whiteout { .. }, .. } => WHITEOUT_LEVEL,
-            FsOp::SetAttr { set: SetAttr { atime: Some(SetTime::Next(_)), .. }, .. }
-            | FsOp::SetAttr { set: SetAttr { mtime: Some(SetTime::Next(_)), .. }, .. } => NEXT_ERA_LEVEL,
+            FsOp::Rename {
+                mode: RenameMode::Whiteout { .. },
+                ..
+            } => WHITEOUT_LEVEL,
+            FsOp::SetAttr {
+                set:
+                    SetAttr {
+                        atime: Some(SetTime::Next(_)),
+                        ..
+                    },
+                ..
+            }
+            | FsOp::SetAttr {
+                set:
+                    SetAttr {
+                        mtime: Some(SetTime::Next(_)),
+                        ..
+                    },
+                ..
+            } => NEXT_ERA_LEVEL,
             FsOp::CreateNameless { .. } => NAMELESS_LEVEL,
             FsOp::Accessed { .. } => ATIME_LEVEL,
             FsOp::SetTopology { .. } => TOPOLOGY_LEVEL,
@@ -713,7 +756,10 @@ impl FsOp {
     pub fn has_slice(&self) -> bool {
         match self {
             FsOp::Missing { blobs, .. } => blobs.iter().any(|blob| blob.slice().is_some()),
-            _ => self.changes().iter().any(|change| change.blob().is_some_and(|blob| blob.slice().is_some())),
+            _ => self
+                .changes()
+                .iter()
+                .any(|change| change.blob().is_some_and(|blob| blob.slice().is_some())),
         }
     }
 
@@ -794,8 +840,16 @@ impl Change {
 impl From<Extent> for Change {
     fn from(extent: Extent) -> Self {
         match extent.source {
-            Some(source) => Change::Blob { offset: extent.offset, len: extent.len, source, fresh: false },
-            None => Change::Allocate { offset: extent.offset, len: extent.len },
+            Some(source) => Change::Blob {
+                offset: extent.offset,
+                len: extent.len,
+                source,
+                fresh: false,
+            },
+            None => Change::Allocate {
+                offset: extent.offset,
+                len: extent.len,
+            },
         }
     }
 }

@@ -267,7 +267,11 @@ impl Done {
 
     /// A result that carries only one inode's attributes.
     pub(crate) fn node(attr: Attr) -> Self {
-        Done::Node { attr: Box::new(attr), appended_at: None, directories: Vec::new() }
+        Done::Node {
+            attr: Box::new(attr),
+            appended_at: None,
+            directories: Vec::new(),
+        }
     }
 }
 

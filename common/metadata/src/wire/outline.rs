@@ -41,7 +41,12 @@ pub struct NamedEntry<'a> {
 
 impl<'a> NamedEntry<'a> {
     fn new(parent: NodeRef, name: &'a [u8], change: EntryChange, links: i32) -> Self {
-        NamedEntry { parent, name, change, links }
+        NamedEntry {
+            parent,
+            name,
+            change,
+            links,
+        }
     }
 }
 
@@ -56,8 +61,16 @@ impl FsOp {
             _ if self.may_move_inode_of_other(group) => Stake::Takeover,
             FsOp::Create { .. } => Stake::Nothing,
             // The other groups only confirm ancestors.
-            FsOp::Rename { from_parent, source, to_parent, target, .. }
-                if [from_parent, source].into_iter().chain(target).all(|node| node.home == to_parent.home) =>
+            FsOp::Rename {
+                from_parent,
+                source,
+                to_parent,
+                target,
+                ..
+            } if [from_parent, source]
+                .into_iter()
+                .chain(target)
+                .all(|node| node.home == to_parent.home) =>
             {
                 Stake::Nothing
             }
@@ -69,7 +82,14 @@ impl FsOp {
     fn moves_into(&self, group: GroupId) -> bool {
         match self {
             FsOp::MoveInode { to, .. } | FsOp::MoveInodes { to, .. } => *to == group,
-            FsOp::Rename { from_parent, source, to_parent, target, mode, .. } => {
+            FsOp::Rename {
+                from_parent,
+                source,
+                to_parent,
+                target,
+                mode,
+                ..
+            } => {
                 let enters = |from: &NodeRef, node: &NodeRef, to: &NodeRef| {
                     to.home == group && (from.home != group || (node.home != group && node.kind != FileKind::Directory))
                 };
@@ -87,7 +107,14 @@ impl FsOp {
         match self {
             FsOp::MoveInode { node, to, .. } => leaves(node, *to),
             FsOp::MoveInodes { inodes, to } => inodes.iter().any(|inode| leaves(&inode.node, *to)),
-            FsOp::Rename { from_parent, source, to_parent, target, mode, .. } => {
+            FsOp::Rename {
+                from_parent,
+                source,
+                to_parent,
+                target,
+                mode,
+                ..
+            } => {
                 let follows = |node: &NodeRef, to: &NodeRef| node.kind != FileKind::Directory && leaves(node, to.home);
                 let swapped = target.filter(|_| *mode == RenameMode::Exchange);
                 follows(source, to_parent) || swapped.is_some_and(|node| follows(&node, from_parent))
@@ -100,26 +127,37 @@ impl FsOp {
     #[must_use]
     pub fn outline(&self) -> Outline<'_> {
         let alone = Outline::default();
-        let joint = || Outline { is_joint: true, ..Outline::default() };
+        let joint = || Outline {
+            is_joint: true,
+            ..Outline::default()
+        };
         match self {
             FsOp::Create { parent, name, node, .. } => {
                 let links = i32::from(node.is_directory());
-                Outline { names: smallvec![NamedEntry::new(*parent, name, EntryChange::Insert, links)], ..joint() }
+                Outline {
+                    names: smallvec![NamedEntry::new(*parent, name, EntryChange::Insert, links)],
+                    ..joint()
+                }
             }
-            FsOp::CreateWritten { parent, name, .. } => {
-                Outline { names: smallvec![NamedEntry::new(*parent, name, EntryChange::Insert, 0)], ..alone }
-            }
+            FsOp::CreateWritten { parent, name, .. } => Outline {
+                names: smallvec![NamedEntry::new(*parent, name, EntryChange::Insert, 0)],
+                ..alone
+            },
             FsOp::Link { node, parent, name } => Outline {
                 names: smallvec![NamedEntry::new(*parent, name, EntryChange::Insert, 0)],
                 nodes: smallvec![*node],
                 ..joint()
             },
-            FsOp::Unlink { parent, name, target, .. } => Outline {
+            FsOp::Unlink {
+                parent, name, target, ..
+            } => Outline {
                 names: smallvec![NamedEntry::new(*parent, name, EntryChange::Remove, 0)],
                 nodes: smallvec![*target],
                 ..joint()
             },
-            FsOp::Rmdir { parent, name, target, .. } => Outline {
+            FsOp::Rmdir {
+                parent, name, target, ..
+            } => Outline {
                 names: smallvec![NamedEntry::new(*parent, name, EntryChange::Remove, -1)],
                 nodes: smallvec![*target],
                 ..joint()
@@ -138,13 +176,18 @@ impl FsOp {
                     ..alone
                 }
             }
-            FsOp::MoveInode { node, .. } | FsOp::StageMove { dir: node, .. } => {
-                Outline { nodes: smallvec![*node], ..joint() }
-            }
-            FsOp::Repair(repair) => Outline { nodes: repair.nodes().collect(), ..joint() },
-            FsOp::MoveInodes { inodes, .. } => {
-                Outline { nodes: inodes.iter().map(|inode| inode.node).collect(), ..joint() }
-            }
+            FsOp::MoveInode { node, .. } | FsOp::StageMove { dir: node, .. } => Outline {
+                nodes: smallvec![*node],
+                ..joint()
+            },
+            FsOp::Repair(repair) => Outline {
+                nodes: repair.nodes().collect(),
+                ..joint()
+            },
+            FsOp::MoveInodes { inodes, .. } => Outline {
+                nodes: inodes.iter().map(|inode| inode.node).collect(),
+                ..joint()
+            },
             FsOp::SetAttr { node, .. }
             | FsOp::Write { node, .. }
             | FsOp::WriteAndSet { node, .. }
@@ -155,7 +198,10 @@ impl FsOp {
             | FsOp::Rewrite(Rewrite { node, .. })
             | FsOp::SetPlacement { dir: node, .. }
             | FsOp::Unprotect { dir: node }
-            | FsOp::CreateNameless { parent: node, .. } => Outline { nodes: smallvec![*node], ..alone },
+            | FsOp::CreateNameless { parent: node, .. } => Outline {
+                nodes: smallvec![*node],
+                ..alone
+            },
             FsOp::ReleaseOrphans { .. }
             | FsOp::Accessed { .. }
             | FsOp::SetTopology { .. }
@@ -179,7 +225,17 @@ impl FsOp {
     }
 
     fn outline_of_rename(&self) -> Outline<'_> {
-        let FsOp::Rename { from_parent, from_name, source, to_parent, to_name, target, mode, .. } = self else {
+        let FsOp::Rename {
+            from_parent,
+            from_name,
+            source,
+            to_parent,
+            to_name,
+            target,
+            mode,
+            ..
+        } = self
+        else {
             return Outline::default();
         };
         let links = |node: &NodeRef| i32::from(node.kind == FileKind::Directory);
@@ -190,16 +246,26 @@ impl FsOp {
         // The change of the old entry and the links that its directory gains, then the same two for the new entry.
         let (left, leave, arrived, arrive) = match (mode, target) {
             (RenameMode::Exchange, target) => {
-                let gained = if reparents { arrive - target.as_ref().map_or(0, links) } else { 0 };
+                let gained = if reparents {
+                    arrive - target.as_ref().map_or(0, links)
+                } else {
+                    0
+                };
                 (EntryChange::Replace, -gained, EntryChange::Replace, gained)
             }
-            (RenameMode::Whiteout { .. }, Some(target)) => {
-                (EntryChange::Replace, -arrive, EntryChange::Replace, arrive - links(target))
-            }
+            (RenameMode::Whiteout { .. }, Some(target)) => (
+                EntryChange::Replace,
+                -arrive,
+                EntryChange::Replace,
+                arrive - links(target),
+            ),
             (RenameMode::Whiteout { .. }, None) => (EntryChange::Replace, -arrive, EntryChange::Insert, arrive),
-            (RenameMode::Replace, Some(target)) => {
-                (EntryChange::Remove, -arrive, EntryChange::Replace, arrive - links(target))
-            }
+            (RenameMode::Replace, Some(target)) => (
+                EntryChange::Remove,
+                -arrive,
+                EntryChange::Replace,
+                arrive - links(target),
+            ),
             (RenameMode::Replace | RenameMode::NoReplace, _) => {
                 (EntryChange::Remove, -arrive, EntryChange::Insert, arrive)
             }
@@ -228,7 +294,10 @@ impl<'a> Outline<'a> {
 
     /// The directories whose entries or parent the update changes, and that survive it.
     pub(crate) fn directories(&self) -> impl Iterator<Item = NodeRef> {
-        self.names.iter().map(|name| name.parent).chain(self.moved_directories.iter().copied())
+        self.names
+            .iter()
+            .map(|name| name.parent)
+            .chain(self.moved_directories.iter().copied())
     }
 }
 
@@ -240,9 +309,22 @@ mod tests {
     #[test]
     fn move_of_an_inode_waits_for_every_group_but_its_old_one() {
         let [of_name, old, new] = [1, 2, 3].map(GroupId);
-        let parent = NodeRef { ino: InodeId(2), kind: FileKind::Directory, home: of_name };
-        let node = NodeRef { ino: InodeId(3), kind: FileKind::File, home: old };
-        let op = FsOp::MoveInode { parent, name: "a".into(), node, to: new };
+        let parent = NodeRef {
+            ino: InodeId(2),
+            kind: FileKind::Directory,
+            home: of_name,
+        };
+        let node = NodeRef {
+            ino: InodeId(3),
+            kind: FileKind::File,
+            home: old,
+        };
+        let op = FsOp::MoveInode {
+            parent,
+            name: "a".into(),
+            node,
+            to: new,
+        };
         assert_eq!(
             [of_name, old, new].map(|group| op.stake(group)),
             [Stake::Takeover, Stake::Agreement, Stake::Takeover]

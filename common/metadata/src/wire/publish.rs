@@ -88,7 +88,10 @@ impl FinalAttributes {
     /// All xattrs as they are stored, for a file whose content is complete.
     #[must_use]
     pub fn xattrs_of(&self, file: &Attr) -> Vec<(Bytes, Bytes)> {
-        let stamped = self.stamped.iter().map(|(name, value)| (name.clone(), stamp(file, value)));
+        let stamped = self
+            .stamped
+            .iter()
+            .map(|(name, value)| (name.clone(), stamp(file, value)));
         self.xattrs.iter().cloned().chain(stamped).collect()
     }
 }
@@ -96,19 +99,29 @@ impl FinalAttributes {
 impl Publish {
     /// The existing inodes other than the directory.
     pub fn nodes(&self) -> impl Iterator<Item = NodeRef> {
-        self.nameless().into_iter().chain(self.replaced.map(|replaced| replaced.node))
+        self.nameless()
+            .into_iter()
+            .chain(self.replaced.map(|replaced| replaced.node))
     }
 
     /// The existing nameless file that gets its first name, if the update publishes such a file.
     #[must_use]
     pub fn nameless(&self) -> Option<NodeRef> {
-        if let Some(Published::Nameless(node)) = self.file { Some(node) } else { None }
+        if let Some(Published::Nameless(node)) = self.file {
+            Some(node)
+        } else {
+            None
+        }
     }
 
     /// The file that the update creates, if it creates one.
     #[must_use]
     pub fn new_content(&self) -> Option<&NewContent> {
-        if let Some(Published::New(content)) = &self.file { Some(content) } else { None }
+        if let Some(Published::New(content)) = &self.file {
+            Some(content)
+        } else {
+            None
+        }
     }
 }
 
@@ -126,7 +139,9 @@ pub enum Stamp {
 /// Puts the file's identity and version before a value that describes its content, such as a checksum.
 #[must_use]
 pub fn stamp(file: &Attr, value: &[u8]) -> Bytes {
-    [format!("{} {} ", identity(file), file.data_version).as_bytes(), value].concat().into()
+    [format!("{} {} ", identity(file), file.data_version).as_bytes(), value]
+        .concat()
+        .into()
 }
 
 /// The inverse of [`stamp`].
@@ -134,7 +149,10 @@ pub fn stamp(file: &Attr, value: &[u8]) -> Bytes {
 pub fn unstamp<'a>(file: &Attr, stored: &'a [u8]) -> Option<(Stamp, &'a [u8])> {
     let mut fields = stored.splitn(3, |byte| *byte == b' ');
     let (owner, version, value) = (fields.next()?, fields.next()?, fields.next()?);
-    let stamp = match (owner == identity(file).as_bytes(), version == file.data_version.to_string().as_bytes()) {
+    let stamp = match (
+        owner == identity(file).as_bytes(),
+        version == file.data_version.to_string().as_bytes(),
+    ) {
         (true, true) => Stamp::Current,
         (true, false) => Stamp::Outdated,
         (false, _) => Stamp::Copied,
@@ -163,7 +181,12 @@ pub struct PageRequest {
 
 impl Default for PageRequest {
     fn default() -> Self {
-        PageRequest { prefix: Bytes::new(), from: Bytes::new(), limit: u32::MAX, xattr: Bytes::new() }
+        PageRequest {
+            prefix: Bytes::new(),
+            from: Bytes::new(),
+            limit: u32::MAX,
+            xattr: Bytes::new(),
+        }
     }
 }
 

@@ -234,7 +234,10 @@ impl ReadOp {
     /// This read at a past moment.
     #[must_use]
     pub fn at(&self, moment: Moment) -> ReadOp {
-        ReadOp::At { moment, op: codec::encode_versioned(self) }
+        ReadOp::At {
+            moment,
+            op: codec::encode_versioned(self),
+        }
     }
 
     /// For a read of the past that has no keys to wait for: the moment that its group must have closed first. Nothing
@@ -381,9 +384,13 @@ impl ReadAnswer {
         let hide = |blob: &mut crate::wire::types::BlobRef| *blob = blob.without_source();
         match self {
             ReadAnswer::Content {
-                content: Content::Extents { extents, .. } | Content::Mixed { extents, .. }, ..
+                content: Content::Extents { extents, .. } | Content::Mixed { extents, .. },
+                ..
             } => {
-                extents.iter_mut().flat_map(|extent| &mut extent.source).for_each(|range| hide(&mut range.blob));
+                extents
+                    .iter_mut()
+                    .flat_map(|extent| &mut extent.source)
+                    .for_each(|range| hide(&mut range.blob));
             }
             ReadAnswer::Layout(layout) => {
                 for piece in &mut layout.pieces {

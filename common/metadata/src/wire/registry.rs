@@ -245,8 +245,14 @@ impl RegistryPage {
     /// The same page for a reader that knows no [`CommandKind`].
     #[must_use]
     pub fn without_kinds(self) -> RegistryPage {
-        let entries = self.entries.into_iter().map(|entry| Entry { record: entry.record.without_kind(), ..entry });
-        RegistryPage { entries: entries.collect(), ..self }
+        let entries = self.entries.into_iter().map(|entry| Entry {
+            record: entry.record.without_kind(),
+            ..entry
+        });
+        RegistryPage {
+            entries: entries.collect(),
+            ..self
+        }
     }
 }
 
@@ -269,21 +275,30 @@ impl Registry {
     /// When an entry was last written; zero if there is none.
     #[must_use]
     pub fn changed(&self, subject: Subject) -> TimeNs {
-        self.entries.get(&subject).map(|entry| entry.changed).unwrap_or_default()
+        self.entries
+            .get(&subject)
+            .map(|entry| entry.changed)
+            .unwrap_or_default()
     }
 
     /// The intent whose top is this inode.
     #[must_use]
     pub fn intent(&self, top: InodeId) -> Option<&Intent> {
-        let Record::Tree(intent) = &self.entries.get(&Subject::Tree(top))?.record else { return None };
+        let Record::Tree(intent) = &self.entries.get(&Subject::Tree(top))?.record else {
+            return None;
+        };
         Some(intent)
     }
 
     /// All intents, also those of removed trees.
     pub fn all_intents(&self) -> impl Iterator<Item = &Intent> {
-        self.entries
-            .values()
-            .filter_map(|entry| if let Record::Tree(intent) = &entry.record { Some(intent) } else { None })
+        self.entries.values().filter_map(|entry| {
+            if let Record::Tree(intent) = &entry.record {
+                Some(intent)
+            } else {
+                None
+            }
+        })
     }
 
     /// The intents of the trees that are not known to be removed.
@@ -294,15 +309,19 @@ impl Registry {
     /// The recorded policy of a group.
     #[must_use]
     pub fn group(&self, id: GroupId) -> Option<&GroupIntent> {
-        let Record::Group(intent) = &self.entries.get(&Subject::Group(id))?.record else { return None };
+        let Record::Group(intent) = &self.entries.get(&Subject::Group(id))?.record else {
+            return None;
+        };
         Some(intent)
     }
 
     /// The policy regions of all other groups below whose directories `guest` has had inodes.
     #[must_use]
     pub fn regions_of_hosts(&self, guest: GroupId) -> BTreeSet<u16> {
-        let hosts =
-            self.entries.range(Subject::Group(GroupId::GLOBAL)..).filter_map(|(_, entry)| match &entry.record {
+        let hosts = self
+            .entries
+            .range(Subject::Group(GroupId::GLOBAL)..)
+            .filter_map(|(_, entry)| match &entry.record {
                 Record::Group(host) if host.group != guest && host.guests.contains(&guest) => Some(&host.regions),
                 _ => None,
             });
@@ -328,19 +347,27 @@ impl Registry {
     /// The record of a region's bucket.
     #[must_use]
     pub fn bucket(&self, region: u16) -> Option<&BucketRecord> {
-        let Record::Bucket(bucket) = &self.entries.get(&Subject::Bucket(region))?.record else { return None };
+        let Record::Bucket(bucket) = &self.entries.get(&Subject::Bucket(region))?.record else {
+            return None;
+        };
         Some(bucket)
     }
 
     /// The unfinished commands.
     pub fn commands(&self) -> impl Iterator<Item = RecordedCommand<'_>> {
-        self.entries.range(Subject::Command(0)..=Subject::Command(u32::MAX)).filter_map(|(_, entry)| {
-            let (kind, record) = match &entry.record {
-                Record::TypedCommand(kind, record) => (*kind, record),
-                Record::Command(record) => (CommandKind::of_level_7(&record.words), record),
-                _ => return None,
-            };
-            Some(RecordedCommand { kind, record, heard: entry.changed })
-        })
+        self.entries
+            .range(Subject::Command(0)..=Subject::Command(u32::MAX))
+            .filter_map(|(_, entry)| {
+                let (kind, record) = match &entry.record {
+                    Record::TypedCommand(kind, record) => (*kind, record),
+                    Record::Command(record) => (CommandKind::of_level_7(&record.words), record),
+                    _ => return None,
+                };
+                Some(RecordedCommand {
+                    kind,
+                    record,
+                    heard: entry.changed,
+                })
+            })
     }
 }

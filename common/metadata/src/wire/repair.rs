@@ -77,7 +77,11 @@ impl Repair {
     pub(crate) fn is_well_formed(&self) -> bool {
         let homes = BTreeSet::from_iter(self.copies.iter().map(|copy| copy.home));
         let names = BTreeSet::from_iter(self.names.iter().map(|entry| (entry.dir.ino, &entry.name)));
-        let mut nodes = self.copies.iter().map(Attr::node).chain(self.names.iter().map(|entry| entry.node));
+        let mut nodes = self
+            .copies
+            .iter()
+            .map(Attr::node)
+            .chain(self.names.iter().map(|entry| entry.node));
         let is_a_case = match self.copies.len() {
             0 => !names.is_empty() && self.lost_found_dir.is_none(),
             1 => !names.is_empty() || self.lost_found_dir.is_some(),

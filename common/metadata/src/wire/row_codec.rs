@@ -32,7 +32,10 @@ pub(crate) fn append<T: Serialize>(row: Vec<u8>, item: &T) -> Vec<u8> {
 
 /// Adds a stamp to an encoded value that has none.
 pub(crate) fn stamped(mut value: Vec<u8>, moment: Moment) -> Vec<u8> {
-    value.splice(..value.len().min(1), [STAMPED_VERSION].into_iter().chain(moment.0.to_be_bytes()));
+    value.splice(
+        ..value.len().min(1),
+        [STAMPED_VERSION].into_iter().chain(moment.0.to_be_bytes()),
+    );
     value
 }
 
@@ -46,7 +49,9 @@ pub(crate) fn unstamped(mut value: Vec<u8>) -> Vec<u8> {
 
 /// An encoded value's stamp; zero if it has none.
 pub(crate) fn stamp_of(value: &[u8]) -> Moment {
-    let stamp = value.strip_prefix(&[STAMPED_VERSION]).and_then(<[u8]>::first_chunk::<STAMP_BYTES>);
+    let stamp = value
+        .strip_prefix(&[STAMPED_VERSION])
+        .and_then(<[u8]>::first_chunk::<STAMP_BYTES>);
     Moment(stamp.map_or(0, |stamp| u64::from_be_bytes(*stamp)))
 }
 
@@ -54,7 +59,9 @@ pub(crate) fn stamp_of(value: &[u8]) -> Moment {
 pub(crate) fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, Error> {
     let decoded = match bytes.split_first() {
         Some((&ROW_VERSION, body)) => postcard::take_from_bytes(body).ok(),
-        Some((&STAMPED_VERSION, rest)) => rest.get(STAMP_BYTES..).and_then(|body| postcard::take_from_bytes(body).ok()),
+        Some((&STAMPED_VERSION, rest)) => rest
+            .get(STAMP_BYTES..)
+            .and_then(|body| postcard::take_from_bytes(body).ok()),
         _ => None,
     };
     match decoded {

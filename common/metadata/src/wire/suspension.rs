@@ -55,7 +55,10 @@ impl Suspensions {
     pub fn apply(&self, policy: &InodePolicy) -> InodePolicy {
         let regions = BTreeSet::from_iter(policy.regions.iter().filter_map(|region| self.stand_in(*region)));
         let sync = policy.sync.min(u8::try_from(regions.len()).unwrap_or(u8::MAX));
-        InodePolicy { regions: regions.into_iter().collect(), sync }
+        InodePolicy {
+            regions: regions.into_iter().collect(),
+            sync,
+        }
     }
 }
 
@@ -66,8 +69,20 @@ mod tests {
     #[test]
     fn substitute_that_is_lost_passes_its_part_on() {
         let suspensions = Suspensions([(0, Some(1)), (1, Some(2)), (3, None), (4, Some(5)), (5, Some(4))].into());
-        assert_eq!([0, 2, 3, 4].map(|region| suspensions.stand_in(region)), [Some(2), Some(2), None, None]);
-        let policy = InodePolicy { regions: vec![0, 2, 3], sync: 2 };
-        assert_eq!(suspensions.apply(&policy), InodePolicy { regions: vec![2], sync: 1 });
+        assert_eq!(
+            [0, 2, 3, 4].map(|region| suspensions.stand_in(region)),
+            [Some(2), Some(2), None, None]
+        );
+        let policy = InodePolicy {
+            regions: vec![0, 2, 3],
+            sync: 2,
+        };
+        assert_eq!(
+            suspensions.apply(&policy),
+            InodePolicy {
+                regions: vec![2],
+                sync: 1
+            }
+        );
     }
 }

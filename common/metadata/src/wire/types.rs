@@ -154,19 +154,31 @@ impl Attr {
     /// The reference for requests about this inode.
     #[must_use]
     pub fn node(&self) -> NodeRef {
-        NodeRef { ino: self.ino, kind: self.kind, home: self.home }
+        NodeRef {
+            ino: self.ino,
+            kind: self.kind,
+            home: self.home,
+        }
     }
 
     /// The number of directory entries that refer to the inode.
     #[must_use]
     pub fn name_count(&self) -> usize {
-        if self.kind == FileKind::Directory { self.nlink.min(1) as usize } else { self.nlink as usize }
+        if self.kind == FileKind::Directory {
+            self.nlink.min(1) as usize
+        } else {
+            self.nlink as usize
+        }
     }
 
     /// The inode's subvolume.
     #[must_use]
     pub fn label(&self) -> Label {
-        Label(if self.is_device() { self.data_version as u32 } else { self.rdev >> LABEL_SHIFT })
+        Label(if self.is_device() {
+            self.data_version as u32
+        } else {
+            self.rdev >> LABEL_SHIFT
+        })
     }
 
     /// True for the top directory of a subvolume.
@@ -178,14 +190,24 @@ impl Attr {
     /// Sets the label. Only for a new inode, which has none yet.
     pub(crate) fn labelled(self, label: Label) -> Attr {
         match self.is_device() {
-            true => Attr { data_version: label.0.into(), ..self },
-            false => Attr { rdev: self.rdev | label.0 << LABEL_SHIFT, ..self },
+            true => Attr {
+                data_version: label.0.into(),
+                ..self
+            },
+            false => Attr {
+                rdev: self.rdev | label.0 << LABEL_SHIFT,
+                ..self
+            },
         }
     }
 
     /// Makes a new directory the protected root of the subvolume `label`.
     pub(crate) fn into_subvolume_root(self, label: Label) -> Attr {
-        Attr { rdev: SUBVOLUME_ROOT | PROTECTED, ..self }.labelled(label)
+        Attr {
+            rdev: SUBVOLUME_ROOT | PROTECTED,
+            ..self
+        }
+        .labelled(label)
     }
 
     pub(crate) fn is_protected(&self) -> bool {
@@ -209,7 +231,9 @@ impl Attr {
     /// to the highest reserved cookie.
     #[must_use]
     pub fn last_cookie(&self) -> u64 {
-        self.data_version.midpoint(self.size).saturating_add(crate::wire::values::COOKIE_RESERVED_MAX)
+        self.data_version
+            .midpoint(self.size)
+            .saturating_add(crate::wire::values::COOKIE_RESERVED_MAX)
     }
 
     /// Marks a directory's attributes, read at `index`, as possibly incomplete: a change of its entries waits for a
@@ -229,7 +253,11 @@ impl Attr {
 
     /// Sets the flag behind `waits_for_copies`. Only for files and directories.
     pub(crate) fn set_waits_for_copies(&mut self, waits: bool) {
-        self.rdev = if waits { self.rdev | WAITS_FOR_COPIES } else { self.rdev & !WAITS_FOR_COPIES };
+        self.rdev = if waits {
+            self.rdev | WAITS_FOR_COPIES
+        } else {
+            self.rdev & !WAITS_FOR_COPIES
+        };
     }
 
     /// The time of access, in nanoseconds since 1970. A [`TimeNs`] ends in 2262; local file systems do not, and
@@ -357,6 +385,8 @@ impl Content {
             Content::Inline(_) => &[][..],
             Content::Extents { extents, .. } | Content::Mixed { extents, .. } => extents,
         };
-        extents.iter().filter_map(|extent| Some(extent.source.as_ref()?.blob.id))
+        extents
+            .iter()
+            .filter_map(|extent| Some(extent.source.as_ref()?.blob.id))
     }
 }

@@ -39,7 +39,13 @@ pub const TOPOLOGY_BYTES_MAX: usize = 512 << 10;
 /// Refuses operations that are invalid in any state.
 pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
     match op {
-        FsOp::Create { parent, name, node, home, .. } => {
+        FsOp::Create {
+            parent,
+            name,
+            node,
+            home,
+            ..
+        } => {
             directory(*parent)?;
             entry_name(name)?;
             new_node(node)?;
@@ -49,7 +55,13 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
                 _ => Ok(()),
             }
         }
-        FsOp::CreateWritten { parent, name, ino, changes, .. } => {
+        FsOp::CreateWritten {
+            parent,
+            name,
+            ino,
+            changes,
+            ..
+        } => {
             directory(*parent)?;
             entry_name(name)?;
             // The number must be from the directory's group, and not from the range of creates across groups.
@@ -62,7 +74,13 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             directory(*parent)?;
             entry_name(name)
         }
-        FsOp::Rename { from_parent, from_name, to_parent, to_name, .. } => {
+        FsOp::Rename {
+            from_parent,
+            from_name,
+            to_parent,
+            to_name,
+            ..
+        } => {
             directory(*from_parent)?;
             directory(*to_parent)?;
             entry_name(from_name)?;
@@ -84,7 +102,10 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             Some(size) if size > FILE_BYTES_MAX => Err(Errno::FileTooBig),
             _ => Ok(()),
         },
-        FsOp::WriteAndSet { set: SetAttr { size: Some(_), .. }, .. } => Err(Errno::Malformed),
+        FsOp::WriteAndSet {
+            set: SetAttr { size: Some(_), .. },
+            ..
+        } => Err(Errno::Malformed),
         FsOp::Write { changes, .. } | FsOp::WriteAndSet { changes, .. } => content(changes),
         FsOp::SetXattr { name, value, .. } => xattr(name, value.len()),
         FsOp::RemoveXattr { name, .. } => xattr_name(name),
@@ -120,26 +141,44 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
         FsOp::Batch(batch) => {
             let fits = batch.entries.len() <= ENTRIES_MAX
                 && batch.requests.len() <= REQUESTS_MAX
-                && batch.requests.iter().all(|request| request.inodes.len() <= REQUESTED_MAX);
+                && batch
+                    .requests
+                    .iter()
+                    .all(|request| request.inodes.len() <= REQUESTED_MAX);
             if fits { Ok(()) } else { Err(Errno::Malformed) }
         }
-        FsOp::SetData { regions, .. } | FsOp::Policy { change: PolicyChange::Replace { regions, .. }, .. } => {
-            policy_regions(regions)
-        }
-        FsOp::Policy { change: PolicyChange::Suspend { regions, .. }, .. } => {
-            policy_regions(&Vec::from_iter(regions.0.keys().copied()))
-        }
-        FsOp::Policy { change: PolicyChange::Covered(entries), .. } => {
-            (entries.len() <= TASKS_MAX).then_some(()).ok_or(Errno::Malformed)
-        }
-        FsOp::Policy { change: PolicyChange::BucketReplaced(_), .. } => Ok(()),
-        FsOp::Policy { change: PolicyChange::Source(change), .. } => {
-            (1..=SourceObject::SOURCE_BYTES_MAX).contains(&change.source.len()).then_some(()).ok_or(Errno::Malformed)
-        }
+        FsOp::SetData { regions, .. }
+        | FsOp::Policy {
+            change: PolicyChange::Replace { regions, .. },
+            ..
+        } => policy_regions(regions),
+        FsOp::Policy {
+            change: PolicyChange::Suspend { regions, .. },
+            ..
+        } => policy_regions(&Vec::from_iter(regions.0.keys().copied())),
+        FsOp::Policy {
+            change: PolicyChange::Covered(entries),
+            ..
+        } => (entries.len() <= TASKS_MAX).then_some(()).ok_or(Errno::Malformed),
+        FsOp::Policy {
+            change: PolicyChange::BucketReplaced(_),
+            ..
+        } => Ok(()),
+        FsOp::Policy {
+            change: PolicyChange::Source(change),
+            ..
+        } => (1..=SourceObject::SOURCE_BYTES_MAX)
+            .contains(&change.source.len())
+            .then_some(())
+            .ok_or(Errno::Malformed),
         FsOp::SetInodeData { node, policy, .. } => {
             policy_regions(&policy.regions)?;
             let has_content = matches!(node.kind, FileKind::File | FileKind::Directory);
-            if has_content && usize::from(policy.sync) <= policy.regions.len() { Ok(()) } else { Err(Errno::Invalid) }
+            if has_content && usize::from(policy.sync) <= policy.regions.len() {
+                Ok(())
+            } else {
+                Err(Errno::Invalid)
+            }
         }
         FsOp::Missing { blobs, .. } => {
             let fits = blobs.len() <= TASKS_MAX && blobs.iter().all(BlobRef::is_valid);
@@ -147,7 +186,10 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
         }
         FsOp::Replicate { reports, claim, .. } => {
             let fits = reports.len() <= TASKS_MAX
-                && reports.iter().flat_map(|report| &report.failure).all(|reason| reason.len() <= REASON_BYTES_MAX)
+                && reports
+                    .iter()
+                    .flat_map(|report| &report.failure)
+                    .all(|reason| reason.len() <= REASON_BYTES_MAX)
                 && claim.is_none_or(|claim| claim.lasts_ms > 0);
             if fits { Ok(()) } else { Err(Errno::Malformed) }
         }
@@ -158,7 +200,11 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
         }
         FsOp::Retain { home, retention } => {
             let fits = retention.snapshots.len() <= SNAPSHOTS_MAX && retention.snapshots.is_sorted();
-            if fits && *home != GroupId::GLOBAL { Ok(()) } else { Err(Errno::Malformed) }
+            if fits && *home != GroupId::GLOBAL {
+                Ok(())
+            } else {
+                Err(Errno::Malformed)
+            }
         }
         FsOp::CancelMove { .. } | FsOp::ReserveNumbers { .. } | FsOp::SetTopology { .. } | FsOp::Catalog(_) => Ok(()),
         FsOp::MoveInode { parent, name, node, to } => {
@@ -173,7 +219,11 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
                 return Err(Errno::Malformed);
             }
             moves::names_of(inodes).try_for_each(|(parent, name)| directory(*parent).and(entry_name(name)))?;
-            if inodes[0].node.home == *to { Err(Errno::Invalid) } else { Ok(()) }
+            if inodes[0].node.home == *to {
+                Err(Errno::Invalid)
+            } else {
+                Ok(())
+            }
         }
     }
 }
@@ -192,7 +242,18 @@ pub(crate) struct Chains<'a> {
 
 /// Splits a rename's ancestors into chains. `None` unless they are exactly the required directories, each once.
 pub(crate) fn rename_chains(op: &FsOp) -> Option<Chains<'_>> {
-    let FsOp::Rename { from_parent, source, to_parent, target, mode, ancestors, .. } = op else { return None };
+    let FsOp::Rename {
+        from_parent,
+        source,
+        to_parent,
+        target,
+        mode,
+        ancestors,
+        ..
+    } = op
+    else {
+        return None;
+    };
     if ancestors.len() > ANCESTORS_MAX {
         return None;
     }
@@ -238,7 +299,11 @@ fn chain<'a>(
 }
 
 fn directory(node: NodeRef) -> Result<(), Errno> {
-    if node.kind == FileKind::Directory { Ok(()) } else { Err(Errno::NotDirectory) }
+    if node.kind == FileKind::Directory {
+        Ok(())
+    } else {
+        Err(Errno::NotDirectory)
+    }
 }
 
 fn entry_name(name: &[u8]) -> Result<(), Errno> {
@@ -259,14 +324,20 @@ fn xattr_name(name: &[u8]) -> Result<(), Errno> {
 }
 
 fn new_node(node: &NewNode) -> Result<(), Errno> {
-    let NewNode::Symlink { target } = node else { return Ok(()) };
+    let NewNode::Symlink { target } = node else {
+        return Ok(());
+    };
     if target.is_empty() {
         return Err(Errno::NotFound);
     }
     if target.len() > SYMLINK_BYTES_MAX {
         return Err(Errno::NameTooLong);
     }
-    if target.contains(&0) { Err(Errno::Invalid) } else { Ok(()) }
+    if target.contains(&0) {
+        Err(Errno::Invalid)
+    } else {
+        Ok(())
+    }
 }
 
 fn publish(publish: &Publish) -> Result<(), Errno> {
@@ -290,20 +361,34 @@ fn publish(publish: &Publish) -> Result<(), Errno> {
     }
     batch(xattrs.len())?;
     xattrs.iter().try_for_each(|(name, value)| xattr(name, value.len()))?;
-    stamped.iter().try_for_each(|(name, value)| xattr(name, STAMP_BYTES_MAX + value.len()))?;
+    stamped
+        .iter()
+        .try_for_each(|(name, value)| xattr(name, STAMP_BYTES_MAX + value.len()))?;
     content(&new.changes)
 }
 
 fn xattr(name: &[u8], value_bytes: usize) -> Result<(), Errno> {
     xattr_name(name)?;
-    if value_bytes > XATTR_VALUE_BYTES_MAX { Err(Errno::TooBig) } else { Ok(()) }
+    if value_bytes > XATTR_VALUE_BYTES_MAX {
+        Err(Errno::TooBig)
+    } else {
+        Ok(())
+    }
 }
 
 fn policy_regions(regions: &[u16]) -> Result<(), Errno> {
-    if regions.len() <= REGIONS_MAX && regions.is_sorted_by(|a, b| a < b) { Ok(()) } else { Err(Errno::Malformed) }
+    if regions.len() <= REGIONS_MAX && regions.is_sorted_by(|a, b| a < b) {
+        Ok(())
+    } else {
+        Err(Errno::Malformed)
+    }
 }
 
-fn rewrite(Rewrite { blob, places, ranges, .. }: &Rewrite) -> Result<(), Errno> {
+fn rewrite(
+    Rewrite {
+        blob, places, ranges, ..
+    }: &Rewrite,
+) -> Result<(), Errno> {
     let end = |range: &MovedRange| range.offset.saturating_add(range.len.into());
     let bytes: u64 = ranges.iter().map(|range| u64::from(range.len)).sum();
     let is_valid = ranges.len() <= RANGES_MAX
@@ -340,7 +425,11 @@ fn change(change: &Change) -> Result<(), Errno> {
         Change::Blob { source, .. } => {
             let end = u64::from(source.start).checked_add(len);
             let inside = end.is_some_and(|end| end <= u64::from(source.blob.content_len()));
-            if len == 0 || !inside || !source.blob.is_valid() { Err(Errno::Malformed) } else { Ok(()) }
+            if len == 0 || !inside || !source.blob.is_valid() {
+                Err(Errno::Malformed)
+            } else {
+                Ok(())
+            }
         }
         Change::Hole { .. } | Change::Zero { .. } | Change::Allocate { .. } => {
             if len == 0 {

@@ -36,7 +36,14 @@ impl InodeRow {
     #[must_use]
     pub fn new(attr: Attr) -> Self {
         let modified = attr.mtime;
-        InodeRow { attr, modified, cookie_last: COOKIE_RESERVED_MAX, extents: 0, inline_bytes: 0, xattr_bytes: 0 }
+        InodeRow {
+            attr,
+            modified,
+            cookie_last: COOKIE_RESERVED_MAX,
+            extents: 0,
+            inline_bytes: 0,
+            xattr_bytes: 0,
+        }
     }
 }
 

@@ -60,7 +60,11 @@ impl Writers {
         while self.0.len() > rows_max {
             let mut smallest = Vec::from_iter(self.rows().map(|(site, updates)| (updates, site.clone())));
             smallest.sort_by_key(|(updates, site)| {
-                (site.directories.is_empty(), *updates, LEVELS_MAX.abs_diff(site.directories.len()))
+                (
+                    site.directories.is_empty(),
+                    *updates,
+                    LEVELS_MAX.abs_diff(site.directories.len()),
+                )
             });
             smallest.truncate(self.0.len() - rows_max);
             for (_, mut site) in smallest {
@@ -79,7 +83,12 @@ mod tests {
 
     fn site(directories: &[u64]) -> Site {
         let directories = directories.iter().copied().map(InodeId).collect();
-        Site { directories, region: "ap".into(), group: GroupId(1), confined_to: None }
+        Site {
+            directories,
+            region: "ap".into(),
+            group: GroupId(1),
+            confined_to: None,
+        }
     }
 
     #[test]
@@ -89,7 +98,10 @@ mod tests {
         writers.add(site(&[2, 4, 5]), 300);
         writers.add(site(&[1; LEVELS_MAX + 1]), 7);
         writers.shrink(2);
-        assert_eq!(Vec::from_iter(writers.rows()), [(&site(&[2, 3]), 1000), (&site(&[2, 4, 5]), 300)]);
+        assert_eq!(
+            Vec::from_iter(writers.rows()),
+            [(&site(&[2, 3]), 1000), (&site(&[2, 4, 5]), 300)]
+        );
         writers.shrink(1);
         assert_eq!(Vec::from_iter(writers.rows()), [(&site(&[]), 1300)]);
     }

@@ -20,12 +20,21 @@ fn cluster(groups: u16) -> Cluster {
 }
 
 fn blob(sequence: u64) -> BlobId {
-    BlobId { origin: 1, writer: 5, sequence }
+    BlobId {
+        origin: 1,
+        writer: 5,
+        sequence,
+    }
 }
 
 fn put(sequence: u64, fresh: bool) -> Vec<Change> {
     let source = BlobRange::from(BlobRef::new(blob(sequence), 1000, 1));
-    vec![Change::Blob { offset: 0, len: 100, source, fresh }]
+    vec![Change::Blob {
+        offset: 0,
+        len: 100,
+        source,
+        fresh,
+    }]
 }
 
 fn hole() -> Vec<Change> {
@@ -37,7 +46,15 @@ fn gone(sequence: u64) -> Outcome {
 }
 
 fn collect(cluster: &mut Cluster, group: u16, sequence: u64) {
-    cluster.submit(S, &FsOp::Collected { home: GroupId(group), blobs: vec![blob(sequence)] }).unwrap();
+    cluster
+        .submit(
+            S,
+            &FsOp::Collected {
+                home: GroupId(group),
+                blobs: vec![blob(sequence)],
+            },
+        )
+        .unwrap();
 }
 
 fn garbage(cluster: &Cluster, group: u16) -> Vec<u64> {
@@ -49,7 +66,12 @@ fn garbage(cluster: &Cluster, group: u16) -> Vec<u64> {
 
 /// Whether something refers to the blob, whether it is garbage, and the group's moves.
 fn in_use(cluster: &Cluster, group: u16, sequence: u64) -> (bool, bool, Moves) {
-    match cluster.read(GroupId(group), &ReadOp::BlobsInUse { blobs: vec![blob(sequence)] }) {
+    match cluster.read(
+        GroupId(group),
+        &ReadOp::BlobsInUse {
+            blobs: vec![blob(sequence)],
+        },
+    ) {
         Ok(ReadAnswer::BlobsInUse { used, garbage, moves }) => (!used.is_empty(), !garbage.is_empty(), moves),
         other => panic!("{other:?}"),
     }
@@ -57,7 +79,17 @@ fn in_use(cluster: &Cluster, group: u16, sequence: u64) -> (bool, bool, Moves) {
 
 fn move_to(cluster: &mut Cluster, entry: &str, node: NodeRef, group: u16) -> NodeRef {
     let to = GroupId(group);
-    cluster.submit(S, &FsOp::MoveInode { parent: ROOT, name: name(entry), node, to }).unwrap();
+    cluster
+        .submit(
+            S,
+            &FsOp::MoveInode {
+                parent: ROOT,
+                name: name(entry),
+                node,
+                to,
+            },
+        )
+        .unwrap();
     NodeRef { home: to, ..node }
 }
 
@@ -67,18 +99,30 @@ fn collected_blob_is_never_referred_to_again_and_later_ones_of_its_writer_are_fr
     let file = cluster.mkfile(S, ROOT, "f");
     cluster.write(S, file, put(3, true)).unwrap();
     collect(&mut cluster, 0, 3);
-    assert_eq!(in_use(&cluster, 0, 3), (true, false, Moves::default()), "a blob in use is not collected");
+    assert_eq!(
+        in_use(&cluster, 0, 3),
+        (true, false, Moves::default()),
+        "a blob in use is not collected"
+    );
     cluster.write(S, file, hole()).unwrap();
     assert_eq!(in_use(&cluster, 0, 3), (false, true, Moves::default()));
     collect(&mut cluster, 0, 3);
     assert_eq!(garbage(&cluster, 0), [0; 0]);
     // The flush that wrote it got no answer, and comes again.
     assert_eq!(cluster.write(S, file, put(3, true)), gone(3));
-    assert_eq!(cluster.write(S, file, put(2, true)), gone(2), "one number stands for all that came before");
+    assert_eq!(
+        cluster.write(S, file, put(2, true)),
+        gone(2),
+        "one number stands for all that came before"
+    );
     cluster.write(S, file, put(4, true)).unwrap();
     cluster.close_session(S);
     cluster.open_session(S);
-    assert_eq!(cluster.write(S, file, put(3, true)), gone(3), "a session that comes back may still have it in hand");
+    assert_eq!(
+        cluster.write(S, file, put(3, true)),
+        gone(3),
+        "a session that comes back may still have it in hand"
+    );
     cluster.check();
 }
 
@@ -91,7 +135,11 @@ fn collected_blob_is_refused_in_other_groups_too() {
     let file = move_to(&mut cluster, "f", file, 1);
     assert_eq!(garbage(&cluster, 0), [1]);
     collect(&mut cluster, 1, 1);
-    assert_eq!(cluster.write(S, file, put(1, true)), gone(1), "the flush follows the file to its new home");
+    assert_eq!(
+        cluster.write(S, file, put(1, true)),
+        gone(1),
+        "the flush follows the file to its new home"
+    );
     collect(&mut cluster, 0, 1);
     cluster.check();
 }
@@ -104,17 +152,51 @@ fn blob_that_moved_is_in_use_where_it_went_and_its_garbage_is_listed_there() {
     let file = move_to(&mut cluster, "f", file, 1);
     let first = in_use(&cluster, 0, 1).2.departed;
     assert_ne!(first, 0);
-    assert_eq!(in_use(&cluster, 0, 1), (false, false, Moves { departed: first, arrived: 0 }));
-    assert_eq!(in_use(&cluster, 1, 1), (true, false, Moves { departed: 0, arrived: first }));
+    assert_eq!(
+        in_use(&cluster, 0, 1),
+        (
+            false,
+            false,
+            Moves {
+                departed: first,
+                arrived: 0
+            }
+        )
+    );
+    assert_eq!(
+        in_use(&cluster, 1, 1),
+        (
+            true,
+            false,
+            Moves {
+                departed: 0,
+                arrived: first
+            }
+        )
+    );
     // Retired where nothing refers to it: coming back with its file is another matter.
     collect(&mut cluster, 0, 1);
     let file = move_to(&mut cluster, "f", file, 0);
     let second = in_use(&cluster, 1, 1).2.departed;
     assert!(second != 0 && second != first, "each move has a mark of its own");
-    assert_eq!(in_use(&cluster, 0, 1), (true, false, Moves { departed: first, arrived: second }));
+    assert_eq!(
+        in_use(&cluster, 0, 1),
+        (
+            true,
+            false,
+            Moves {
+                departed: first,
+                arrived: second
+            }
+        )
+    );
     let file = move_to(&mut cluster, "f", file, 1);
     cluster.write(S, file, hole()).unwrap();
-    assert_eq!(garbage(&cluster, 1), [1], "blobs that other groups may reference are listed too");
+    assert_eq!(
+        garbage(&cluster, 1),
+        [1],
+        "blobs that other groups may reference are listed too"
+    );
     collect(&mut cluster, 1, 1);
     assert_eq!(garbage(&cluster, 1), [0; 0]);
     cluster.check();
@@ -156,14 +238,22 @@ fn half_of_an_exchange_does_not_pass_for_a_whole_one() {
     }
     let moves = |cluster: &Cluster| {
         let [here, there] = [0, 1].map(|group| in_use(cluster, group, 2).2);
-        (here.departed.wrapping_add(there.departed), here.arrived.wrapping_add(there.arrived))
+        (
+            here.departed.wrapping_add(there.departed),
+            here.arrived.wrapping_add(there.arrived),
+        )
     };
     let execute = |cluster: &mut Cluster, group: u16| {
-        let outcome = cluster.on(GroupId(group), |namespace| namespace.execute(TimeNs(5000), &command, &contributions));
+        let outcome = cluster.on(GroupId(group), |namespace| {
+            namespace.execute(TimeNs(5000), &command, &contributions)
+        });
         assert!(metadata::wire::codec::decode_outcome(&outcome).unwrap().is_ok());
     };
     execute(&mut cluster, 1);
-    assert!(!in_use(&cluster, 0, 2).0 && !in_use(&cluster, 1, 2).0, "nothing refers to it at present");
+    assert!(
+        !in_use(&cluster, 0, 2).0 && !in_use(&cluster, 1, 2).0,
+        "nothing refers to it at present"
+    );
     let (departed, arrived) = moves(&cluster);
     assert_ne!(departed, arrived);
     execute(&mut cluster, 0);
@@ -195,5 +285,8 @@ fn doubtful_garbage_is_listed_page_by_page() {
         after = last;
     }
     assert_eq!(found, [1, 2, 3]);
-    assert_eq!(garbage_after(&cluster.stores[&GroupId(0)], false, 0, 10).unwrap(), (Vec::new(), None));
+    assert_eq!(
+        garbage_after(&cluster.stores[&GroupId(0)], false, 0, 10).unwrap(),
+        (Vec::new(), None)
+    );
 }

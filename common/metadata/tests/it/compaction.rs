@@ -24,24 +24,44 @@ fn with_file() -> (Cluster, NodeRef) {
 }
 
 fn id(sequence: u64) -> BlobId {
-    BlobId { origin: 0, writer: 1, sequence }
+    BlobId {
+        origin: 0,
+        writer: 1,
+        sequence,
+    }
 }
 
 fn blob(offset: u64, len: u32, sequence: u64) -> Change {
     let source = BlobRange::from(BlobRef::new(id(sequence), len, 1));
-    Change::Blob { offset, len: len.into(), source, fresh: true }
+    Change::Blob {
+        offset,
+        len: len.into(),
+        source,
+        fresh: true,
+    }
 }
 
 fn tail(offset: u64, len: usize) -> Change {
-    Change::Tail { offset, bytes: vec![offset as u8; len].into() }
+    Change::Tail {
+        offset,
+        bytes: vec![offset as u8; len].into(),
+    }
 }
 
 fn log_first(origin: u16, len: usize) -> Change {
-    Change::LogFirst { origin, offset: 0, bytes: vec![0; len].into() }
+    Change::LogFirst {
+        origin,
+        offset: 0,
+        bytes: vec![0; len].into(),
+    }
 }
 
 fn logged(cluster: &Cluster, home: GroupId) -> Option<LoggedFile> {
-    compaction::logged_files(&cluster.stores[&home], InodeId(0)).unwrap().files.pop().map(|(_, file)| file)
+    compaction::logged_files(&cluster.stores[&home], InodeId(0))
+        .unwrap()
+        .files
+        .pop()
+        .map(|(_, file)| file)
 }
 
 fn is_too_much(outcome: &Outcome) -> bool {
@@ -49,14 +69,24 @@ fn is_too_much(outcome: &Outcome) -> bool {
 }
 
 fn layout(cluster: &Cluster, file: NodeRef) -> Layout {
-    let Ok(ReadAnswer::Layout(layout)) = cluster.read(file.home, &ReadOp::Layout { ino: file.ino, offset: 0 }) else {
+    let Ok(ReadAnswer::Layout(layout)) = cluster.read(
+        file.home,
+        &ReadOp::Layout {
+            ino: file.ino,
+            offset: 0,
+        },
+    ) else {
         panic!()
     };
     layout
 }
 
 fn candidate(cluster: &Cluster, home: GroupId) -> Option<Candidate> {
-    compaction::candidates(&cluster.stores[&home], InodeId(0)).unwrap().files.pop().map(|file| file.candidate)
+    compaction::candidates(&cluster.stores[&home], InodeId(0))
+        .unwrap()
+        .files
+        .pop()
+        .map(|file| file.candidate)
 }
 
 /// A rewrite of all pieces that the file has now.
@@ -71,11 +101,18 @@ fn rewrite_all(cluster: &Cluster, node: NodeRef, sequence: u64) -> Rewrite {
         })
         .collect();
     let blob = BlobRef::new(id(sequence), ranges.iter().map(|range| range.len).sum(), 2);
-    Rewrite { node, blob, places: vec![0], ranges }
+    Rewrite {
+        node,
+        blob,
+        places: vec![0],
+        ranges,
+    }
 }
 
 fn moved(cluster: &mut Cluster, rewrite: Rewrite) -> u64 {
-    let Ok(Done::Rewritten { bytes }) = cluster.submit(S, &FsOp::Rewrite(rewrite)) else { panic!() };
+    let Ok(Done::Rewritten { bytes }) = cluster.submit(S, &FsOp::Rewrite(rewrite)) else {
+        panic!()
+    };
     cluster.check();
     bytes
 }
@@ -86,16 +123,31 @@ fn tails_are_bounded_and_leave_room_for_other_writes() {
         let fitting = TAIL_ROWS_MAX;
         let (mut cluster, file) = with_file();
         for at in 0..fitting {
-            cluster.write(S, file, vec![tail(1000 + u64::from(at * len), len as usize)]).unwrap();
+            cluster
+                .write(S, file, vec![tail(1000 + u64::from(at * len), len as usize)])
+                .unwrap();
         }
         assert!(is_too_much(&cluster.write(S, file, vec![tail(0, 1)])));
         // The writes of a released mount.
-        assert!(is_too_much(&cluster.write(S, file, vec![Change::Inline { offset: 0, bytes: Bytes::from("x") }])));
+        assert!(is_too_much(&cluster.write(
+            S,
+            file,
+            vec![Change::Inline {
+                offset: 0,
+                bytes: Bytes::from("x")
+            }]
+        )));
         cluster.write(S, file, vec![blob(0, 10, 1)]).unwrap();
         cluster.check();
         let rewrite = rewrite_all(&cluster, file, 2);
         assert_eq!(moved(&mut cluster, rewrite), u64::from(10 + fitting * len));
-        assert_eq!((layout(&cluster, file).pieces.len(), candidate(&cluster, file.home).unwrap().tails), (2, 0));
+        assert_eq!(
+            (
+                layout(&cluster, file).pieces.len(),
+                candidate(&cluster, file.home).unwrap().tails
+            ),
+            (2, 0)
+        );
         cluster.write(S, file, vec![tail(0, 1)]).unwrap();
     }
 }
@@ -106,21 +158,40 @@ fn only_an_empty_file_without_sync_takes_a_tail_beyond_the_inline_limit() {
     let (mut cluster, file) = with_file();
     assert!(is_too_much(&cluster.write(S, file, vec![log_first(0, largest + 1)])));
     assert!(is_too_much(&cluster.write(S, file, vec![tail(0, 5000)])));
-    assert!(is_too_much(&cluster.write(S, file, vec![log_first(0, 5000), tail(5000, 1)])));
+    assert!(is_too_much(&cluster.write(
+        S,
+        file,
+        vec![log_first(0, 5000), tail(5000, 1)]
+    )));
 
     let command = cluster.command(S, &write_op(file, vec![log_first(0, 5000)]));
     let below_level = cluster.on(file.home, |namespace| {
         namespace.set_level(Level(7));
         namespace.execute(TimeNs(9000), &command, &multicast::Contributions::new())
     });
-    assert_eq!(metadata::wire::codec::decode_outcome(&below_level).unwrap(), Err(OpError::Errno(Errno::Malformed)));
+    assert_eq!(
+        metadata::wire::codec::decode_outcome(&below_level).unwrap(),
+        Err(OpError::Errno(Errno::Malformed))
+    );
 
     cluster.write(S, file, vec![log_first(0, largest)]).unwrap();
     assert!(is_too_much(&cluster.write(S, file, vec![log_first(0, 5000)])));
 
     let synced = cluster.mkfile(S, ROOT, "synced");
-    let policy = InodePolicy { regions: vec![0, 1], sync: 1 };
-    cluster.submit(S, &FsOp::SetInodeData { node: synced, policy, from: 0 }).unwrap();
+    let policy = InodePolicy {
+        regions: vec![0, 1],
+        sync: 1,
+    };
+    cluster
+        .submit(
+            S,
+            &FsOp::SetInodeData {
+                node: synced,
+                policy,
+                from: 0,
+            },
+        )
+        .unwrap();
     assert!(is_too_much(&cluster.write(S, synced, vec![log_first(0, 5000)])));
     cluster.check();
 }
@@ -142,29 +213,54 @@ fn files_only_tail_becomes_a_blob_in_all_moments_and_in_their_restores() {
         cluster.write(S, file, vec![log_first(0, 50_000)]).unwrap();
     }
     let when_written = end_moment(&mut cluster);
-    let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
+    let set = SetAttr {
+        mode: Some(0o600),
+        ..SetAttr::default()
+    };
     cluster.submit(S, &FsOp::SetAttr { node: files[0], set }).unwrap();
     let after_chmod = end_moment(&mut cluster);
 
     let rewrites = vec![rewrite_all(&cluster, files[0], 1), rewrite_all(&cluster, files[1], 2)];
-    let outcome = cluster.submit(S, &FsOp::RewriteMany { home: ROOT.home, origin: 0, rewrites });
+    let outcome = cluster.submit(
+        S,
+        &FsOp::RewriteMany {
+            home: ROOT.home,
+            origin: 0,
+            rewrites,
+        },
+    );
     assert_eq!(outcome, Ok(Done::Rewritten { bytes: 100_000 }));
     end_moment(&mut cluster);
     cluster.check();
 
     let rows = metadata::Store::scan(&cluster.stores[&ROOT.home], &[], &[], usize::MAX).unwrap();
     assert!(rows.iter().all(|(_, value)| value.len() < 50_000), "a tail is left");
-    assert_eq!((candidate(&cluster, ROOT.home), logged(&cluster, ROOT.home)), (None, None));
+    assert_eq!(
+        (candidate(&cluster, ROOT.home), logged(&cluster, ROOT.home)),
+        (None, None)
+    );
 
-    let content = ReadOp::Content { ino: files[0].ino, offset: 0, len: 50_000 };
+    let content = ReadOp::Content {
+        ino: files[0].ino,
+        offset: 0,
+        len: 50_000,
+    };
     let blobs = |cluster: &Cluster, op: &ReadOp| match cluster.read(ROOT.home, op) {
-        Ok(ReadAnswer::Content { content: Content::Extents { extents, .. }, .. }) => {
-            Vec::from_iter(extents.iter().map(|extent| extent.source.clone().unwrap().blob.id))
-        }
-        Ok(ReadAnswer::Content { content: Content::Inline(bytes), .. }) if bytes.is_empty() => Vec::new(),
+        Ok(ReadAnswer::Content {
+            content: Content::Extents { extents, .. },
+            ..
+        }) => Vec::from_iter(extents.iter().map(|extent| extent.source.clone().unwrap().blob.id)),
+        Ok(ReadAnswer::Content {
+            content: Content::Inline(bytes),
+            ..
+        }) if bytes.is_empty() => Vec::new(),
         other => panic!("{other:?}"),
     };
-    for (moment, expected) in [(while_empty, vec![]), (when_written, vec![id(1)]), (after_chmod, vec![id(1)])] {
+    for (moment, expected) in [
+        (while_empty, vec![]),
+        (when_written, vec![id(1)]),
+        (after_chmod, vec![id(1)]),
+    ] {
         assert_eq!(blobs(&cluster, &content.at(moment)), expected);
         let restored = history::restore(&cluster, moment);
         assert_eq!(logged(&restored, ROOT.home), None);
@@ -178,17 +274,40 @@ fn logged_file_keeps_its_writers_region_through_a_move_and_an_append() {
     let (mut cluster, file) = with_file();
     cluster.write(S, file, vec![log_first(3, 5000)]).unwrap();
     let record = logged(&cluster, file.home).unwrap();
-    cluster.submit(S, &FsOp::MoveInode { parent: ROOT, name: name("f"), node: file, to: GroupId(1) }).unwrap();
-    let file = NodeRef { home: GroupId(1), ..file };
+    cluster
+        .submit(
+            S,
+            &FsOp::MoveInode {
+                parent: ROOT,
+                name: name("f"),
+                node: file,
+                to: GroupId(1),
+            },
+        )
+        .unwrap();
+    let file = NodeRef {
+        home: GroupId(1),
+        ..file
+    };
     cluster.write(S, file, vec![tail(5000, 10)]).unwrap();
-    assert_eq!([0, 1].map(|group| logged(&cluster, GroupId(group))), [None, Some(record)]);
+    assert_eq!(
+        [0, 1].map(|group| logged(&cluster, GroupId(group))),
+        [None, Some(record)]
+    );
 
     let unaware = rewrite_all(&cluster, file, 1);
     assert_eq!(moved(&mut cluster, unaware), 0);
     // The second sender has found the writer's region out of use.
     for (sequence, origin, bytes) in [(2, 0, 0), (3, 3, 5010)] {
         let rewrites = vec![rewrite_all(&cluster, file, sequence)];
-        let outcome = cluster.submit(S, &FsOp::RewriteMany { home: file.home, origin, rewrites });
+        let outcome = cluster.submit(
+            S,
+            &FsOp::RewriteMany {
+                home: file.home,
+                origin,
+                rewrites,
+            },
+        );
         assert_eq!(outcome, Ok(Done::Rewritten { bytes }));
     }
     assert_eq!(logged(&cluster, file.home), None);
@@ -197,8 +316,19 @@ fn logged_file_keeps_its_writers_region_through_a_move_and_an_append() {
 #[test]
 fn record_of_a_logged_file_ends_with_its_tail() {
     let endings: [&dyn Fn(NodeRef) -> FsOp; 3] = [
-        &|target| FsOp::Unlink { parent: ROOT, name: name("f"), target, keep_open: false },
-        &|node| FsOp::SetAttr { node, set: SetAttr { size: Some(0), ..SetAttr::default() } },
+        &|target| FsOp::Unlink {
+            parent: ROOT,
+            name: name("f"),
+            target,
+            keep_open: false,
+        },
+        &|node| FsOp::SetAttr {
+            node,
+            set: SetAttr {
+                size: Some(0),
+                ..SetAttr::default()
+            },
+        },
         &|file| write_op(file, vec![blob(0, 6000, 1)]),
     ];
     for ending in endings {
@@ -222,12 +352,25 @@ fn history_keeps_the_origin_of_a_logged_file_that_is_removed_before_its_upload()
     let when_written = cluster.moment;
     history::beat_after(&mut cluster, 1);
 
-    cluster.submit(S, &FsOp::Unlink { parent: ROOT, name: name("f"), target: file, keep_open: false }).unwrap();
+    cluster
+        .submit(
+            S,
+            &FsOp::Unlink {
+                parent: ROOT,
+                name: name("f"),
+                target: file,
+                keep_open: false,
+            },
+        )
+        .unwrap();
     history::beat_after(&mut cluster, 1);
     cluster.check();
 
     let answer = cluster.read(file.home, &ReadOp::Logged { ino: file.ino }.at(when_written));
-    assert!(matches!(answer, Ok(ReadAnswer::Logged(Some(LoggedFile { origin: 3, .. })))), "{answer:?}");
+    assert!(
+        matches!(answer, Ok(ReadAnswer::Logged(Some(LoggedFile { origin: 3, .. })))),
+        "{answer:?}"
+    );
     let origin_at = |moment| logged(&history::restore(&cluster, moment), ROOT.home).map(|file| file.origin);
     assert_eq!([while_empty, when_written].map(origin_at), [None, Some(3)]);
 }
@@ -235,7 +378,15 @@ fn history_keeps_the_origin_of_a_logged_file_that_is_removed_before_its_upload()
 #[test]
 fn logged_file_is_owed_to_the_regions_of_its_policy_until_it_is_uploaded() {
     let (mut cluster, file) = with_file();
-    cluster.submit(S, &FsOp::SetData { home: file.home, regions: vec![1] }).unwrap();
+    cluster
+        .submit(
+            S,
+            &FsOp::SetData {
+                home: file.home,
+                regions: vec![1],
+            },
+        )
+        .unwrap();
     cluster.write(S, file, vec![log_first(0, 5000)]).unwrap();
     let debts = |cluster: &Cluster| {
         let obligations = metadata::rows::copies::obligations(&cluster.stores[&file.home]).unwrap();
@@ -243,7 +394,10 @@ fn logged_file_is_owed_to_the_regions_of_its_policy_until_it_is_uploaded() {
     };
     assert_eq!(debts(&cluster), [(1, logged(&cluster, file.home).unwrap().since)]);
 
-    let rewrite = Rewrite { places: vec![0, 1], ..rewrite_all(&cluster, file, 1) };
+    let rewrite = Rewrite {
+        places: vec![0, 1],
+        ..rewrite_all(&cluster, file, 1)
+    };
     assert_eq!((moved(&mut cluster, rewrite), debts(&cluster)), (5000, vec![]));
 }
 
@@ -255,8 +409,20 @@ fn many_logged_files_without_a_policy_hide_no_debt() {
         last = cluster.mkfile(S, ROOT, &number.to_string());
         cluster.write(S, last, vec![log_first(0, 5000)]).unwrap();
     }
-    let policy = InodePolicy { regions: vec![1], sync: 0 };
-    cluster.submit(S, &FsOp::SetInodeData { node: last, policy, from: 0 }).unwrap();
+    let policy = InodePolicy {
+        regions: vec![1],
+        sync: 0,
+    };
+    cluster
+        .submit(
+            S,
+            &FsOp::SetInodeData {
+                node: last,
+                policy,
+                from: 0,
+            },
+        )
+        .unwrap();
 
     let obligations = metadata::rows::copies::obligations(&cluster.stores[&last.home]).unwrap();
     assert_eq!(Vec::from_iter(obligations.debts.iter().map(|debt| debt.target)), [1]);
@@ -271,7 +437,10 @@ fn group_below_level_five_takes_no_tails_and_marks_no_files() {
             namespace.set_level(Level(4));
             namespace.execute(TimeNs(9000), &command, &multicast::Contributions::new())
         });
-        assert_eq!(metadata::wire::codec::decode_outcome(&outcome).unwrap().is_ok(), is_taken);
+        assert_eq!(
+            metadata::wire::codec::decode_outcome(&outcome).unwrap().is_ok(),
+            is_taken
+        );
     }
     assert_eq!(candidate(&cluster, file.home), None);
 }
@@ -279,16 +448,47 @@ fn group_below_level_five_takes_no_tails_and_marks_no_files() {
 #[test]
 fn tails_move_with_their_file_and_end_with_it() {
     let (mut cluster, file) = with_file();
-    cluster.write(S, file, (0..1000).map(|at| blob(at * 100, 100, at + 1)).collect()).unwrap();
+    cluster
+        .write(S, file, (0..1000).map(|at| blob(at * 100, 100, at + 1)).collect())
+        .unwrap();
     for at in 0..100 {
         cluster.write(S, file, vec![tail(at * 100 + 10, 50)]).unwrap();
     }
-    cluster.submit(S, &FsOp::MoveInode { parent: ROOT, name: name("f"), node: file, to: GroupId(1) }).unwrap();
+    cluster
+        .submit(
+            S,
+            &FsOp::MoveInode {
+                parent: ROOT,
+                name: name("f"),
+                node: file,
+                to: GroupId(1),
+            },
+        )
+        .unwrap();
     cluster.check();
-    assert_eq!((candidate(&cluster, GroupId(0)), candidate(&cluster, GroupId(1)).unwrap().tails), (None, 100));
-    let target = NodeRef { home: GroupId(1), ..file };
+    assert_eq!(
+        (
+            candidate(&cluster, GroupId(0)),
+            candidate(&cluster, GroupId(1)).unwrap().tails
+        ),
+        (None, 100)
+    );
+    let target = NodeRef {
+        home: GroupId(1),
+        ..file
+    };
     cluster.step_rows = 100;
-    cluster.submit(S, &FsOp::Unlink { parent: ROOT, name: name("f"), target, keep_open: false }).unwrap();
+    cluster
+        .submit(
+            S,
+            &FsOp::Unlink {
+                parent: ROOT,
+                name: name("f"),
+                target,
+                keep_open: false,
+            },
+        )
+        .unwrap();
     cluster.check();
     cluster.drain();
     cluster.check();
@@ -299,38 +499,85 @@ fn tails_move_with_their_file_and_end_with_it() {
 fn only_wear_marks_a_file_and_later_wear_outlasts_a_look() {
     let (mut cluster, file) = with_file();
     cluster.write(S, file, vec![blob(0, 1000, 1)]).unwrap();
-    cluster.write(S, file, vec![blob(0, 4 << 20, 2), blob(4 << 20, 4 << 20, 3)]).unwrap();
+    cluster
+        .write(S, file, vec![blob(0, 4 << 20, 2), blob(4 << 20, 4 << 20, 3)])
+        .unwrap();
     assert_eq!(candidate(&cluster, file.home), None);
     let look = |cluster: &mut Cluster, seen| {
-        cluster.submit(S, &FsOp::Compacted { home: file.home, files: vec![(file.ino, seen)] }).unwrap();
+        cluster
+            .submit(
+                S,
+                &FsOp::Compacted {
+                    home: file.home,
+                    files: vec![(file.ino, seen)],
+                },
+            )
+            .unwrap();
         candidate(cluster, file.home).map(|candidate| candidate.wear)
     };
     cluster.write(S, file, vec![blob(500, 70, 4)]).unwrap();
     let seen = candidate(&cluster, file.home).unwrap().wear;
-    assert_eq!(seen, Wear { short_pieces: 1, wasted_bytes: 70 });
-    let set = SetAttr { size: Some((8 << 20) - 9), ..SetAttr::default() };
+    assert_eq!(
+        seen,
+        Wear {
+            short_pieces: 1,
+            wasted_bytes: 70
+        }
+    );
+    let set = SetAttr {
+        size: Some((8 << 20) - 9),
+        ..SetAttr::default()
+    };
     cluster.submit(S, &FsOp::SetAttr { node: file, set }).unwrap();
-    let later = Wear { short_pieces: 0, wasted_bytes: 9 };
-    assert_eq!((look(&mut cluster, seen), look(&mut cluster, later)), (Some(later), None));
+    let later = Wear {
+        short_pieces: 0,
+        wasted_bytes: 9,
+    };
+    assert_eq!(
+        (look(&mut cluster, seen), look(&mut cluster, later)),
+        (Some(later), None)
+    );
 }
 
 #[test]
 fn rewrite_leaves_newer_bytes_and_all_attributes() {
     let (mut cluster, file) = with_file();
-    cluster.write(S, file, vec![blob(0, 100, 1), tail(100, 10), tail(110, 10)]).unwrap();
+    cluster
+        .write(S, file, vec![blob(0, 100, 1), tail(100, 10), tail(110, 10)])
+        .unwrap();
     let rewrite = rewrite_all(&cluster, file, 9);
     // The same blob at another offset, and other bytes in the same row.
-    let shifted = BlobRange { blob: BlobRef::new(id(1), 100, 1), start: 1 };
+    let shifted = BlobRange {
+        blob: BlobRef::new(id(1), 100, 1),
+        start: 1,
+    };
     let changes = vec![
-        Change::Blob { offset: 20, len: 30, source: shifted, fresh: false },
-        Change::Tail { offset: 100, bytes: vec![0; 10].into() },
+        Change::Blob {
+            offset: 20,
+            len: 30,
+            source: shifted,
+            fresh: false,
+        },
+        Change::Tail {
+            offset: 100,
+            bytes: vec![0; 10].into(),
+        },
     ];
     cluster.write(S, file, changes).unwrap();
     let attr = cluster.attr(file);
-    assert_eq!((moved(&mut cluster, rewrite.clone()), moved(&mut cluster, rewrite)), (80, 0));
-    let blobs: Vec<_> =
-        layout(&cluster, file).pieces.iter().map(|piece| (piece.offset, Found::of(&piece.source).unwrap())).collect();
-    let at = |sequence, start| Found::Blob { id: id(sequence), start };
+    assert_eq!(
+        (moved(&mut cluster, rewrite.clone()), moved(&mut cluster, rewrite)),
+        (80, 0)
+    );
+    let blobs: Vec<_> = layout(&cluster, file)
+        .pieces
+        .iter()
+        .map(|piece| (piece.offset, Found::of(&piece.source).unwrap()))
+        .collect();
+    let at = |sequence, start| Found::Blob {
+        id: id(sequence),
+        start,
+    };
     assert_eq!(
         [blobs[0], blobs[1], blobs[2], blobs[4]],
         [(0, at(9, 0)), (20, at(1, 1)), (50, at(9, 50)), (110, at(9, 110))]
@@ -341,24 +588,56 @@ fn rewrite_leaves_newer_bytes_and_all_attributes() {
 #[test]
 fn rewrite_that_must_not_happen_only_makes_garbage() {
     let lease = |file: NodeRef| {
-        let requests = vec![LeaseRequest { inodes: vec![file.ino], below: None }];
-        FsOp::Batch(Batch { home: file.home, journal: 1, begins: true, entries: Vec::new(), requests, ends: false })
+        let requests = vec![LeaseRequest {
+            inodes: vec![file.ino],
+            below: None,
+        }];
+        FsOp::Batch(Batch {
+            home: file.home,
+            journal: 1,
+            begins: true,
+            entries: Vec::new(),
+            requests,
+            ends: false,
+        })
     };
     let obstacles: [&dyn Fn(NodeRef) -> FsOp; 5] = [
         &lease,
-        &|file| FsOp::SetData { home: file.home, regions: vec![1] },
-        &|file| FsOp::Collected { home: file.home, blobs: vec![id(10)] },
-        &|node| FsOp::MoveInode { parent: ROOT, name: name("f"), node, to: GroupId(1) },
-        &|node| FsOp::SetAttr { node, set: SetAttr { size: Some(10), ..SetAttr::default() } },
+        &|file| FsOp::SetData {
+            home: file.home,
+            regions: vec![1],
+        },
+        &|file| FsOp::Collected {
+            home: file.home,
+            blobs: vec![id(10)],
+        },
+        &|node| FsOp::MoveInode {
+            parent: ROOT,
+            name: name("f"),
+            node,
+            to: GroupId(1),
+        },
+        &|node| FsOp::SetAttr {
+            node,
+            set: SetAttr {
+                size: Some(10),
+                ..SetAttr::default()
+            },
+        },
     ];
     for obstacle in obstacles {
         let (mut cluster, file) = with_file();
-        cluster.write(S, file, (0..50).map(|at| tail(at * 10, 1)).collect()).unwrap();
+        cluster
+            .write(S, file, (0..50).map(|at| tail(at * 10, 1)).collect())
+            .unwrap();
         let rewrite = rewrite_all(&cluster, file, 9);
         cluster.step_rows = 4;
         cluster.submit(S, &obstacle(file)).unwrap();
         assert_eq!(moved(&mut cluster, rewrite), 0, "{:?}", obstacle(file));
-        assert_eq!(cluster.read(file.home, &ReadOp::Garbage { limit: 9 }), Ok(ReadAnswer::Garbage(vec![id(9)])));
+        assert_eq!(
+            cluster.read(file.home, &ReadOp::Garbage { limit: 9 }),
+            Ok(ReadAnswer::Garbage(vec![id(9)]))
+        );
     }
 }
 
@@ -366,9 +645,15 @@ fn rewrite_that_must_not_happen_only_makes_garbage() {
 fn rewrite_records_no_copy_that_no_policy_wants() {
     let (mut cluster, file) = with_file();
     cluster.write(S, file, vec![tail(0, 10)]).unwrap();
-    let rewrite = Rewrite { places: vec![0, 1], ..rewrite_all(&cluster, file, 9) };
+    let rewrite = Rewrite {
+        places: vec![0, 1],
+        ..rewrite_all(&cluster, file, 9)
+    };
     assert_eq!(moved(&mut cluster, rewrite), 10);
-    let places = Places { stored: vec![0], pending: Vec::new() };
+    let places = Places {
+        stored: vec![0],
+        pending: Vec::new(),
+    };
     let answer = cluster.read(file.home, &ReadOp::Places { blobs: vec![id(9)] });
     assert_eq!(answer, Ok(ReadAnswer::Places(vec![Some(places)])));
 }
@@ -376,7 +661,9 @@ fn rewrite_records_no_copy_that_no_policy_wants() {
 #[test]
 fn rewrite_with_inconsistent_ranges_is_malformed() {
     let (mut cluster, file) = with_file();
-    cluster.write(S, file, vec![blob(0, 100, 1), blob(100, 100, 2)]).unwrap();
+    cluster
+        .write(S, file, vec![blob(0, 100, 1), blob(100, 100, 2)])
+        .unwrap();
     let spoilers: [fn(&mut Rewrite); 4] = [
         |rewrite| rewrite.ranges.reverse(),
         |rewrite| rewrite.ranges[1].offset -= 1,
@@ -386,20 +673,39 @@ fn rewrite_with_inconsistent_ranges_is_malformed() {
     for spoil in spoilers {
         let mut rewrite = rewrite_all(&cluster, file, 9);
         spoil(&mut rewrite);
-        assert_eq!(cluster.submit(S, &FsOp::Rewrite(rewrite)), Err(OpError::Errno(Errno::Malformed)));
+        assert_eq!(
+            cluster.submit(S, &FsOp::Rewrite(rewrite)),
+            Err(OpError::Errno(Errno::Malformed))
+        );
     }
 }
 
 #[test]
 fn rewrite_needs_the_substitute_and_not_the_suspended_region() {
     let (mut cluster, file) = with_file();
-    cluster.submit(S, &FsOp::SetData { home: file.home, regions: vec![0, 1] }).unwrap();
-    cluster.write(S, file, vec![blob(0, 100, 1), blob(100, 100, 2)]).unwrap();
+    cluster
+        .submit(
+            S,
+            &FsOp::SetData {
+                home: file.home,
+                regions: vec![0, 1],
+            },
+        )
+        .unwrap();
+    cluster
+        .write(S, file, vec![blob(0, 100, 1), blob(100, 100, 2)])
+        .unwrap();
     cluster.suspend(S, file.home, 1, 2);
 
-    let with_lost = Rewrite { places: vec![0, 1], ..rewrite_all(&cluster, file, 8) };
+    let with_lost = Rewrite {
+        places: vec![0, 1],
+        ..rewrite_all(&cluster, file, 8)
+    };
     assert_eq!(moved(&mut cluster, with_lost), 0);
-    let with_substitute = Rewrite { places: vec![0, 2], ..rewrite_all(&cluster, file, 9) };
+    let with_substitute = Rewrite {
+        places: vec![0, 2],
+        ..rewrite_all(&cluster, file, 9)
+    };
     assert_eq!(moved(&mut cluster, with_substitute), 200);
 
     let Ok(ReadAnswer::Places(places)) = cluster.read(file.home, &ReadOp::Places { blobs: vec![id(9)] }) else {
@@ -412,7 +718,9 @@ fn rewrite_needs_the_substitute_and_not_the_suspended_region() {
 #[test]
 fn rewrite_into_a_suspended_region_moves_nothing() {
     let (mut cluster, file) = with_file();
-    cluster.write(S, file, vec![blob(0, 100, 1), blob(100, 100, 2)]).unwrap();
+    cluster
+        .write(S, file, vec![blob(0, 100, 1), blob(100, 100, 2)])
+        .unwrap();
     let delayed = rewrite_all(&cluster, file, 8);
     cluster.suspend(S, file.home, delayed.blob.id.origin, 2);
     assert_eq!(moved(&mut cluster, delayed), 0);

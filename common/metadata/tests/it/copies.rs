@@ -41,32 +41,67 @@ impl World {
     fn new() -> World {
         let mut cluster = Cluster::new(2);
         cluster.open_session(S);
-        let files = (0..4).map(|number| cluster.mkfile(S, ROOT, &number.to_string())).collect();
+        let files = (0..4)
+            .map(|number| cluster.mkfile(S, ROOT, &number.to_string()))
+            .collect();
         // The scan takes one extent at a time.
         cluster.step_rows = 8;
-        World { cluster, files, buckets: BTreeSet::new(), claimed: Vec::new(), blobs: 0, own: BTreeMap::new() }
+        World {
+            cluster,
+            files,
+            buckets: BTreeSet::new(),
+            claimed: Vec::new(),
+            blobs: 0,
+            own: BTreeMap::new(),
+        }
     }
 
     fn set(&mut self, home: GroupId, regions: &[u16]) {
-        self.cluster.submit(S, &FsOp::SetData { home, regions: regions.to_vec() }).unwrap();
+        self.cluster
+            .submit(
+                S,
+                &FsOp::SetData {
+                    home,
+                    regions: regions.to_vec(),
+                },
+            )
+            .unwrap();
     }
 
     fn suspensions(&self) -> GroupSuspensions {
-        metadata::rows::copies::obligations(&self.cluster.stores[&HERE]).unwrap().suspensions
+        metadata::rows::copies::obligations(&self.cluster.stores[&HERE])
+            .unwrap()
+            .suspensions
     }
 
     fn suspend(&mut self, expected: GroupSuspensions, regions: &[(u16, Option<u16>)]) -> Result<Done, OpError> {
         let regions = Suspensions(regions.iter().copied().collect());
-        let change = PolicyChange::Suspend { expected: Box::new(expected), regions };
+        let change = PolicyChange::Suspend {
+            expected: Box::new(expected),
+            regions,
+        };
         let outcome = self.cluster.submit(S, &FsOp::Policy { home: HERE, change });
         (0..8).for_each(|_| self.tick(HERE));
         outcome
     }
 
     fn set_inode(&mut self, node: NodeRef, regions: &[u16]) {
-        let (policy, mut from) = (InodePolicy { regions: regions.to_vec(), sync: 0 }, 0);
+        let (policy, mut from) = (
+            InodePolicy {
+                regions: regions.to_vec(),
+                sync: 0,
+            },
+            0,
+        );
         loop {
-            match self.cluster.submit(S, &FsOp::SetInodeData { node, policy: policy.clone(), from }) {
+            match self.cluster.submit(
+                S,
+                &FsOp::SetInodeData {
+                    node,
+                    policy: policy.clone(),
+                    from,
+                },
+            ) {
                 Ok(Done::Staged { end: true, .. }) => return,
                 Ok(Done::Staged { upto, .. }) => from = upto,
                 other => panic!("{other:?}"),
@@ -97,10 +132,22 @@ impl World {
 
     fn write(&mut self, file: usize, origin: u16, (offset, len): (u64, u64)) -> BlobId {
         self.blobs += 1;
-        let blob = BlobId { origin, writer: 5, sequence: self.blobs };
+        let blob = BlobId {
+            origin,
+            writer: 5,
+            sequence: self.blobs,
+        };
         self.buckets.insert((origin, blob));
         let source = BlobRange::from(BlobRef::new(blob, BLOB_BYTES, 1));
-        self.change(file, Change::Blob { offset, len, source, fresh: true });
+        self.change(
+            file,
+            Change::Blob {
+                offset,
+                len,
+                source,
+                fresh: true,
+            },
+        );
         blob
     }
 
@@ -110,36 +157,71 @@ impl World {
     }
 
     fn truncate(&mut self, file: usize, size: u64) {
-        let set = SetAttr { size: Some(size), ..SetAttr::default() };
-        let _ = self.cluster.submit(S, &FsOp::SetAttr { node: self.files[file], set });
+        let set = SetAttr {
+            size: Some(size),
+            ..SetAttr::default()
+        };
+        let _ = self.cluster.submit(
+            S,
+            &FsOp::SetAttr {
+                node: self.files[file],
+                set,
+            },
+        );
     }
 
     fn move_away(&mut self, file: usize) {
         let (node, name) = (self.files[file], name(&file.to_string()));
         let to = GroupId(1 - node.home.0);
-        if self.cluster.submit(S, &FsOp::MoveInode { parent: ROOT, name, node, to }).is_ok() {
+        if self
+            .cluster
+            .submit(
+                S,
+                &FsOp::MoveInode {
+                    parent: ROOT,
+                    name,
+                    node,
+                    to,
+                },
+            )
+            .is_ok()
+        {
             self.files[file].home = to;
         }
     }
 
     fn ranges(&self, file: usize) -> Vec<BlobRange> {
         let node = self.files[file];
-        match self.cluster.read(node.home, &ReadOp::Content { ino: node.ino, offset: 0, len: u64::MAX }) {
-            Ok(ReadAnswer::Content { content: Content::Extents { extents, .. }, .. }) => {
-                extents.into_iter().filter_map(|extent| extent.source).collect()
-            }
+        match self.cluster.read(
+            node.home,
+            &ReadOp::Content {
+                ino: node.ino,
+                offset: 0,
+                len: u64::MAX,
+            },
+        ) {
+            Ok(ReadAnswer::Content {
+                content: Content::Extents { extents, .. },
+                ..
+            }) => extents.into_iter().filter_map(|extent| extent.source).collect(),
             Ok(ReadAnswer::Content { .. }) => Vec::new(),
             other => panic!("{other:?}"),
         }
     }
 
     fn status(&self, group: GroupId) -> CopyStatus {
-        let Ok(ReadAnswer::Copies(status)) = self.cluster.read(group, &ReadOp::Copies) else { panic!() };
+        let Ok(ReadAnswer::Copies(status)) = self.cluster.read(group, &ReadOp::Copies) else {
+            panic!()
+        };
         status
     }
 
     fn backlog(&self, group: GroupId, direction: Direction) -> Backlog {
-        let found = self.status(group).backlogs.into_iter().find(|(other, _)| *other == direction);
+        let found = self
+            .status(group)
+            .backlogs
+            .into_iter()
+            .find(|(other, _)| *other == direction);
         found.map(|(_, backlog)| backlog).unwrap_or_default()
     }
 
@@ -158,35 +240,79 @@ impl World {
     }
 
     fn claim(&mut self, home: GroupId, direction: Direction, blobs: u64) -> Vec<CopyTask> {
-        let claim = Some(Claim { bytes_max: blobs * u64::from(BLOB_BYTES), lasts_ms: CLAIM_MS, is_in_target: true });
-        let outcome = self.cluster.submit(S, &FsOp::Replicate { home, direction, reports: Vec::new(), claim });
-        let Ok(Done::Claimed(tasks)) = outcome else { panic!("{outcome:?}") };
-        self.claimed.extend(tasks.iter().map(|task| (home, direction, task.clone())));
+        let claim = Some(Claim {
+            bytes_max: blobs * u64::from(BLOB_BYTES),
+            lasts_ms: CLAIM_MS,
+            is_in_target: true,
+        });
+        let outcome = self.cluster.submit(
+            S,
+            &FsOp::Replicate {
+                home,
+                direction,
+                reports: Vec::new(),
+                claim,
+            },
+        );
+        let Ok(Done::Claimed(tasks)) = outcome else {
+            panic!("{outcome:?}")
+        };
+        self.claimed
+            .extend(tasks.iter().map(|task| (home, direction, task.clone())));
         tasks
     }
 
     fn report(&mut self, (home, direction, task): (GroupId, Direction, CopyTask), succeeds: bool) {
-        self.buckets.extend(succeeds.then_some((direction.target, task.blob.id)));
+        self.buckets
+            .extend(succeeds.then_some((direction.target, task.blob.id)));
         let failure = (!succeeds).then(|| "the bucket is full".to_owned());
-        let reports = vec![CopyReport { blob: task.blob.id, number: task.number, failure }];
-        self.cluster.submit(S, &FsOp::Replicate { home, direction, reports, claim: None }).unwrap();
+        let reports = vec![CopyReport {
+            blob: task.blob.id,
+            number: task.number,
+            failure,
+        }];
+        self.cluster
+            .submit(
+                S,
+                &FsOp::Replicate {
+                    home,
+                    direction,
+                    reports,
+                    claim: None,
+                },
+            )
+            .unwrap();
     }
 
     /// A region that counts as having a copy has it, and every region of a policy has or awaits one.
     fn check(&self) {
         self.cluster.check();
         for (file, node) in self.files.iter().enumerate() {
-            let group = self.status(node.home).policy.filter(|policy| policy.unscanned.is_none()).unwrap_or_default();
-            for BlobRange { blob: BlobRef { id: blob, .. }, .. } in self.ranges(file) {
+            let group = self
+                .status(node.home)
+                .policy
+                .filter(|policy| policy.unscanned.is_none())
+                .unwrap_or_default();
+            for BlobRange {
+                blob: BlobRef { id: blob, .. },
+                ..
+            } in self.ranges(file)
+            {
                 let places = self.places(node.home, blob);
                 for region in places.stored.iter().filter(|region| **region != blob.origin) {
                     assert!(self.buckets.contains(&(*region, blob)), "{region} lacks {blob}");
                 }
                 for region in group.regions.iter().chain(self.own.get(&file).into_iter().flatten()) {
-                    assert!(places.wanted().any(|other| other == *region), "{region} is not to get {blob}");
+                    assert!(
+                        places.wanted().any(|other| other == *region),
+                        "{region} is not to get {blob}"
+                    );
                 }
                 for &(target, _) in &places.pending {
-                    let direction = Direction { target, origin: blob.origin };
+                    let direction = Direction {
+                        target,
+                        origin: blob.origin,
+                    };
                     let is_listed = Queue::ALL.into_iter().any(|queue| {
                         let listed = self.cluster.read(node.home, &ReadOp::PendingCopies { direction, queue });
                         matches!(listed, Ok(ReadAnswer::PendingCopies(all)) if all.iter().any(|copy| copy.task.blob.id == blob))
@@ -309,7 +435,13 @@ fn new_blobs_get_three_quarters_of_a_claim_however_many_old_ones_wait() {
     world.finish_scan(HERE);
     (0..20).for_each(|at| _ = world.write(1, 0, (at * 10, 10)));
     let tasks = world.claim(HERE, EAST, 8);
-    assert_eq!((tasks.len(), tasks.iter().filter(|task| old.contains(&task.blob.id)).count()), (8, 2));
+    assert_eq!(
+        (
+            tasks.len(),
+            tasks.iter().filter(|task| old.contains(&task.blob.id)).count()
+        ),
+        (8, 2)
+    );
     assert!(tasks.iter().all(|task| task.may_exist == old.contains(&task.blob.id)));
 }
 
@@ -365,14 +497,43 @@ fn pending_copies_go_with_the_last_reference_and_a_moved_file_follows_its_new_gr
 fn a_directory_gives_its_policy_to_new_inodes_also_in_another_group_and_no_listing_shows_it() {
     let mut world = World::new();
     world.set_inode(ROOT, &[2]);
-    world.cluster.submit(S, &FsOp::SetPlacement { dir: ROOT, placement: THERE }).unwrap();
+    world
+        .cluster
+        .submit(
+            S,
+            &FsOp::SetPlacement {
+                dir: ROOT,
+                placement: THERE,
+            },
+        )
+        .unwrap();
     let (node, home) = (metadata::wire::op::NewNode::File, THERE);
-    let create = FsOp::Create { parent: ROOT, name: name("far"), node, mode: 0o644, uid: 0, gid: 0, home };
-    let Ok(Done::Node { attr, .. }) = world.cluster.submit(S, &create) else { panic!() };
-    world.files.push(NodeRef { ino: attr.ino, kind: attr.kind, home });
+    let create = FsOp::Create {
+        parent: ROOT,
+        name: name("far"),
+        node,
+        mode: 0o644,
+        uid: 0,
+        gid: 0,
+        home,
+    };
+    let Ok(Done::Node { attr, .. }) = world.cluster.submit(S, &create) else {
+        panic!()
+    };
+    world.files.push(NodeRef {
+        ino: attr.ino,
+        kind: attr.kind,
+        home,
+    });
     let (older, newer) = (world.write(0, 0, (0, 10)), world.write(4, 0, (0, 10)));
-    assert_eq!((world.places(HERE, older).pending, world.places(THERE, newer).pending), (vec![], vec![(2, 1)]));
-    assert_eq!(world.cluster.read(home, &ReadOp::ListXattr { ino: attr.ino }), Ok(ReadAnswer::Xattrs(Vec::new())));
+    assert_eq!(
+        (world.places(HERE, older).pending, world.places(THERE, newer).pending),
+        (vec![], vec![(2, 1)])
+    );
+    assert_eq!(
+        world.cluster.read(home, &ReadOp::ListXattr { ino: attr.ino }),
+        Ok(ReadAnswer::Xattrs(Vec::new()))
+    );
     world.check();
 }
 
@@ -382,7 +543,15 @@ fn a_shared_blob_keeps_the_copies_that_any_of_its_files_wants() {
     world.set_file(1, &[1]);
     let blob = world.write(0, 0, (0, 10));
     let source = world.ranges(0)[0].clone();
-    world.change(1, Change::Blob { offset: 0, len: 10, source, fresh: false });
+    world.change(
+        1,
+        Change::Blob {
+            offset: 0,
+            len: 10,
+            source,
+            fresh: false,
+        },
+    );
     world.set_file(0, &[]);
     world.set(HERE, &[2]);
     world.finish_scan(HERE);
@@ -400,9 +569,21 @@ fn a_lost_original_is_requested_and_an_earlier_report_does_not_settle_a_loss() {
     let task = world.claim(HERE, EAST, 1)[0].clone();
     [0, 1, 2].into_iter().for_each(|region| world.lose(region, blob));
     world.report((HERE, EAST, task), true);
-    assert_eq!(world.places(HERE, blob), Places { stored: vec![], pending: vec![(0, 1), (1, 2)] });
+    assert_eq!(
+        world.places(HERE, blob),
+        Places {
+            stored: vec![],
+            pending: vec![(0, 1), (1, 2)]
+        }
+    );
     world.settle();
-    assert_eq!(world.places(HERE, blob), Places { stored: vec![0, 1], pending: vec![] });
+    assert_eq!(
+        world.places(HERE, blob),
+        Places {
+            stored: vec![0, 1],
+            pending: vec![]
+        }
+    );
 }
 
 #[test]
@@ -418,7 +599,10 @@ fn the_check_finds_each_missing_row() {
         let key = store.rows().find(|(key, _)| key[0] == kind).unwrap().0.to_vec();
         store.delete(&key).unwrap();
         let found = metadata::check::check(&stores).unwrap();
-        assert!(found.iter().any(|violation| violation.what.contains("cop")), "{kind:#x}: {found:?}");
+        assert!(
+            found.iter().any(|violation| violation.what.contains("cop")),
+            "{kind:#x}: {found:?}"
+        );
     }
 }
 
@@ -428,28 +612,59 @@ fn a_copy_costs_some_dozen_bytes_of_state_and_log() {
     const BLOBS: usize = 256;
     let mut world = World::new();
     world.cluster.now = 1 << 60;
-    let ids = (0..BLOBS as u64).map(|at| BlobId { origin: 0, writer: u64::MAX, sequence: 100_000 + at });
+    let ids = (0..BLOBS as u64).map(|at| BlobId {
+        origin: 0,
+        writer: u64::MAX,
+        sequence: 100_000 + at,
+    });
     for (at, blob) in ids.enumerate() {
         let source = BlobRange::from(BlobRef::new(blob, 4 << 20, u32::MAX));
-        world.change(0, Change::Blob { offset: (at as u64) << 22, len: 4 << 20, source, fresh: true });
+        world.change(
+            0,
+            Change::Blob {
+                offset: (at as u64) << 22,
+                len: 4 << 20,
+                source,
+                fresh: true,
+            },
+        );
     }
-    let state =
-        |world: &World| world.cluster.stores[&HERE].rows().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+    let state = |world: &World| {
+        world.cluster.stores[&HERE]
+            .rows()
+            .map(|(key, value)| key.len() + value.len())
+            .sum::<usize>()
+    };
     let without = state(&world);
     world.set(HERE, &[1]);
     world.finish_scan(HERE);
     let pending = state(&world) - without;
-    let report = |task: &CopyTask| CopyReport { blob: task.blob.id, number: task.number, failure: None };
+    let report = |task: &CopyTask| CopyReport {
+        blob: task.blob.id,
+        number: task.number,
+        failure: None,
+    };
     let reports: Vec<CopyReport> = world.claim(HERE, EAST, 1 << 30).iter().map(report).collect();
     assert_eq!(reports.len(), BLOBS);
-    let op = FsOp::Replicate { home: HERE, direction: EAST, reports, claim: None };
+    let op = FsOp::Replicate {
+        home: HERE,
+        direction: EAST,
+        reports,
+        claim: None,
+    };
     world.cluster.submit(S, &op).unwrap();
-    let costs = [pending, state(&world) - without, metadata::wire::codec::encode_op(&op).len()];
+    let costs = [
+        pending,
+        state(&world) - without,
+        metadata::wire::codec::encode_op(&op).len(),
+    ];
     assert_eq!(costs.map(|bytes| bytes / BLOBS), [82, 24, 16]);
 }
 
 fn uncovered(world: &World, group: GroupId) -> Vec<Uncovered> {
-    let Ok(ReadAnswer::Uncovered(entries)) = world.cluster.read(group, &ReadOp::Uncovered) else { panic!() };
+    let Ok(ReadAnswer::Uncovered(entries)) = world.cluster.read(group, &ReadOp::Uncovered) else {
+        panic!()
+    };
     entries
 }
 
@@ -487,7 +702,16 @@ fn group_records_what_enters_a_directory_without_its_policy() {
         );
         world.cluster.check();
 
-        world.cluster.submit(S, &FsOp::Policy { home, change: PolicyChange::Covered(entries) }).unwrap();
+        world
+            .cluster
+            .submit(
+                S,
+                &FsOp::Policy {
+                    home,
+                    change: PolicyChange::Covered(entries),
+                },
+            )
+            .unwrap();
         assert_eq!(uncovered(&world, home), []);
     }
 }
@@ -500,9 +724,26 @@ fn guest_needs_the_regions_of_its_directorys_group() {
     world.set(HERE, &[1]);
     world.set_file(1, &[2]);
     for (node, text) in world.files.clone().into_iter().zip(["a", "b"]) {
-        world.cluster.submit(S, &FsOp::Link { node, parent, name: name(text) }).unwrap();
+        world
+            .cluster
+            .submit(
+                S,
+                &FsOp::Link {
+                    node,
+                    parent,
+                    name: name(text),
+                },
+            )
+            .unwrap();
     }
-    assert_eq!(uncovered(&world, THERE), [Uncovered { node: world.files[0], parent, is_guest: true }]);
+    assert_eq!(
+        uncovered(&world, THERE),
+        [Uncovered {
+            node: world.files[0],
+            parent,
+            is_guest: true
+        }]
+    );
 }
 
 #[test]
@@ -513,8 +754,12 @@ fn pending_copy_keeps_its_age_through_a_move() {
         world.write(0, 0, (0, 1000));
         world.set_file(0, &[1]);
         let since = |world: &World, group| {
-            let listed = world.cluster.read(group, &ReadOp::PendingCopies { direction: EAST, queue });
-            let Ok(ReadAnswer::PendingCopies(copies)) = listed else { panic!() };
+            let listed = world
+                .cluster
+                .read(group, &ReadOp::PendingCopies { direction: EAST, queue });
+            let Ok(ReadAnswer::PendingCopies(copies)) = listed else {
+                panic!()
+            };
             copies[0].since
         };
 
@@ -529,10 +774,16 @@ fn policy_is_not_replaced_from_an_old_view() {
     let mut world = World::new();
     world.set(HERE, &[0]);
     let mut add = |region| {
-        let change = PolicyChange::Replace { expected: Some(vec![0]), regions: vec![0, region] };
+        let change = PolicyChange::Replace {
+            expected: Some(vec![0]),
+            regions: vec![0, region],
+        };
         world.cluster.submit(S, &FsOp::Policy { home: HERE, change })
     };
-    assert_eq!([add(1), add(2)], [Ok(Done::Nothing), Err(OpError::Errno(Errno::Exists))]);
+    assert_eq!(
+        [add(1), add(2)],
+        [Ok(Done::Nothing), Err(OpError::Errno(Errno::Exists))]
+    );
     assert_eq!(world.status(HERE).policy.unwrap().regions, [0, 1]);
 }
 
@@ -548,7 +799,14 @@ fn sample_spreads_over_a_writers_blobs_and_has_its_newest() {
             panic!()
         };
         let quarters = BTreeSet::from_iter(sample.blobs.iter().map(|(blob, _)| (blob.sequence - 1) / 150));
-        assert_eq!((quarters.len(), sample.blobs.last().unwrap().0.sequence, sample.is_complete), (4, 600, false));
+        assert_eq!(
+            (
+                quarters.len(),
+                sample.blobs.last().unwrap().0.sequence,
+                sample.is_complete
+            ),
+            (4, 600, false)
+        );
     }
 }
 
@@ -576,7 +834,10 @@ fn suspension_from_before_a_return_is_refused() {
     world.suspend(world.suspensions(), &[(0, None)]).unwrap();
     world.suspend(world.suspensions(), &[]).unwrap();
 
-    assert_eq!(world.suspend(old_view, &[(0, None)]), Err(OpError::Errno(Errno::Exists)));
+    assert_eq!(
+        world.suspend(old_view, &[(0, None)]),
+        Err(OpError::Errno(Errno::Exists))
+    );
     assert_eq!(world.suspensions().regions, Suspensions::default());
 }
 

@@ -32,23 +32,45 @@ fn errno(errno: Errno) -> Outcome {
 }
 
 fn blob(sequence: u64) -> BlobId {
-    BlobId { origin: 1, writer: 5, sequence }
+    BlobId {
+        origin: 1,
+        writer: 5,
+        sequence,
+    }
 }
 
 fn range(sequence: u64, start: u32) -> BlobRange {
-    BlobRange { blob: BlobRef::new(blob(sequence), 1000, 1), start }
+    BlobRange {
+        blob: BlobRef::new(blob(sequence), 1000, 1),
+        start,
+    }
 }
 
 fn put_blob(offset: u64, len: u64, sequence: u64) -> Change {
-    Change::Blob { offset, len, source: range(sequence, 0), fresh: true }
+    Change::Blob {
+        offset,
+        len,
+        source: range(sequence, 0),
+        fresh: true,
+    }
 }
 
 fn inline(offset: u64, len: usize, byte: u8) -> Change {
-    Change::Inline { offset, bytes: Bytes::from(vec![byte; len]) }
+    Change::Inline {
+        offset,
+        bytes: Bytes::from(vec![byte; len]),
+    }
 }
 
 fn content(cluster: &Cluster, node: NodeRef) -> Content {
-    match cluster.read(node.home, &ReadOp::Content { ino: node.ino, offset: 0, len: u64::MAX }) {
+    match cluster.read(
+        node.home,
+        &ReadOp::Content {
+            ino: node.ino,
+            offset: 0,
+            len: u64::MAX,
+        },
+    ) {
         Ok(ReadAnswer::Content { content, .. }) => content,
         other => panic!("{other:?}"),
     }
@@ -76,19 +98,47 @@ fn rename(from: (NodeRef, &str, NodeRef), to: (NodeRef, &str, Option<NodeRef>), 
 }
 
 fn with_mode(op: FsOp, to: RenameMode) -> FsOp {
-    let FsOp::Rename { from_parent, from_name, source, to_parent, to_name, target, mode: _, ancestors, keep_open } = op
+    let FsOp::Rename {
+        from_parent,
+        from_name,
+        source,
+        to_parent,
+        to_name,
+        target,
+        mode: _,
+        ancestors,
+        keep_open,
+    } = op
     else {
         panic!()
     };
-    FsOp::Rename { from_parent, from_name, source, to_parent, to_name, target, mode: to, ancestors, keep_open }
+    FsOp::Rename {
+        from_parent,
+        from_name,
+        source,
+        to_parent,
+        to_name,
+        target,
+        mode: to,
+        ancestors,
+        keep_open,
+    }
 }
 
 fn unlink(parent: NodeRef, entry: &str, target: NodeRef, keep_open: bool) -> FsOp {
-    FsOp::Unlink { parent, name: name(entry), target, keep_open }
+    FsOp::Unlink {
+        parent,
+        name: name(entry),
+        target,
+        keep_open,
+    }
 }
 
 fn step(dir: NodeRef, parent: NodeRef) -> Ancestor {
-    Ancestor { dir, parent: parent.ino }
+    Ancestor {
+        dir,
+        parent: parent.ino,
+    }
 }
 
 /// Files that were open before anybody knew of them.
@@ -103,7 +153,15 @@ mod written {
     }
 
     fn written(entry: &str, ino: InodeId, changes: Vec<Change>) -> FsOp {
-        FsOp::CreateWritten { parent: ROOT, name: name(entry), ino, mode: 0o640, uid: 5, gid: 6, changes }
+        FsOp::CreateWritten {
+            parent: ROOT,
+            name: name(entry),
+            ino,
+            mode: 0o640,
+            uid: 5,
+            gid: 6,
+            changes,
+        }
     }
 
     #[test]
@@ -113,8 +171,14 @@ mod written {
         let op = written("f", first, vec![inline(0, 10, b'x'), put_blob(20, 30, 1)]);
         let attr = node_of(&cluster.submit(S, &op));
         let foretold = op.newborn(&cluster.attr(ROOT), attr.btime).unwrap();
-        assert_eq!((attr.ino, attr.size, attr.mode, attr.uid, attr.gid), (first, 50, 0o640, 5, 6));
-        assert_eq!((foretold.ino, foretold.size, foretold.mode, foretold.uid), (first, 0, 0o640, 5));
+        assert_eq!(
+            (attr.ino, attr.size, attr.mode, attr.uid, attr.gid),
+            (first, 50, 0o640, 5, 6)
+        );
+        assert_eq!(
+            (foretold.ino, foretold.size, foretold.mode, foretold.uid),
+            (first, 0, 0o640, 5)
+        );
         let node = cluster.lookup(ROOT, "f").unwrap();
         assert_eq!((node.ino, cluster.attr(node)), (first, attr));
         assert!(matches!(content(&cluster, node), Content::Mixed { .. }));
@@ -138,11 +202,21 @@ mod written {
             errno(Errno::Invalid),
             "the inode number is already in use"
         );
-        assert_eq!(cluster.submit(OTHER, &written("a", at(1), Vec::new())), errno(Errno::Invalid), "another's");
+        assert_eq!(
+            cluster.submit(OTHER, &written("a", at(1), Vec::new())),
+            errno(Errno::Invalid),
+            "another's"
+        );
         let born = cluster.mkfile(S, ROOT, "b");
         assert!(born.ino > at(15), "no other session gets the reserved numbers");
-        assert_eq!(cluster.submit(S, &written("c", born.ino, Vec::new())), errno(Errno::Invalid));
-        assert_eq!(cluster.submit(S, &written("c", InodeId(9999), Vec::new())), errno(Errno::Invalid));
+        assert_eq!(
+            cluster.submit(S, &written("c", born.ino, Vec::new())),
+            errno(Errno::Invalid)
+        );
+        assert_eq!(
+            cluster.submit(S, &written("c", InodeId(9999), Vec::new())),
+            errno(Errno::Invalid)
+        );
         for _ in 0..7 {
             reserve(&mut cluster, S);
         }
@@ -156,10 +230,17 @@ mod written {
         cluster.check();
         cluster.close_session(S);
         cluster.open_session(S);
-        assert_eq!(cluster.submit(S, &written("e", at(600), Vec::new())), errno(Errno::Invalid), "as of another time");
+        assert_eq!(
+            cluster.submit(S, &written("e", at(600), Vec::new())),
+            errno(Errno::Invalid),
+            "as of another time"
+        );
         cluster.check();
         let stranger = SessionId(99);
-        assert_eq!(cluster.submit(stranger, &FsOp::ReserveNumbers { home: GroupId(0) }), errno(Errno::Invalid));
+        assert_eq!(
+            cluster.submit(stranger, &FsOp::ReserveNumbers { home: GroupId(0) }),
+            errno(Errno::Invalid)
+        );
     }
 
     #[test]
@@ -178,9 +259,23 @@ mod written {
         );
         cluster.submit(S, &written("f", first, Vec::new())).unwrap();
         let there = cluster.lookup(ROOT, "f").unwrap();
-        assert_eq!(cluster.submit(S, &written("f", InodeId(first.0 + 1), Vec::new())), Err(OpError::Exists(there)));
-        cluster.submit(S, &FsOp::SetPlacement { dir: ROOT, placement: GroupId(1) }).unwrap();
-        let fact = Fact::Placement { dir: ROOT.ino, placement: GroupId(1) };
+        assert_eq!(
+            cluster.submit(S, &written("f", InodeId(first.0 + 1), Vec::new())),
+            Err(OpError::Exists(there))
+        );
+        cluster
+            .submit(
+                S,
+                &FsOp::SetPlacement {
+                    dir: ROOT,
+                    placement: GroupId(1),
+                },
+            )
+            .unwrap();
+        let fact = Fact::Placement {
+            dir: ROOT.ino,
+            placement: GroupId(1),
+        };
         let outcome = cluster.submit(S, &written("g", InodeId(first.0 + 1), Vec::new()));
         assert_eq!(outcome, Err(OpError::Stale(vec![fact])));
         cluster.check();
@@ -194,7 +289,11 @@ mod create {
     fn directory_inherits_group_and_bit_of_set_group_id() {
         let mut cluster = cluster(1);
         let dir = cluster.mkdir(S, ROOT, "d");
-        let set = SetAttr { mode: Some(0o2775), gid: Some(42), ..SetAttr::default() };
+        let set = SetAttr {
+            mode: Some(0o2775),
+            gid: Some(42),
+            ..SetAttr::default()
+        };
         cluster.submit(S, &FsOp::SetAttr { node: dir, set }).unwrap();
         let child = cluster.mkdir(S, dir, "sub");
         let file = cluster.mkfile(S, dir, "file");
@@ -214,7 +313,10 @@ mod create {
             ("a/b", Errno::Invalid),
             ("a\0", Errno::Invalid),
         ] {
-            assert_eq!(cluster.submit(S, &create_op(ROOT, entry, NewNode::File, GroupId(0))), errno(expected));
+            assert_eq!(
+                cluster.submit(S, &create_op(ROOT, entry, NewNode::File, GroupId(0))),
+                errno(expected)
+            );
         }
         cluster.mkfile(S, ROOT, &long[..255]);
     }
@@ -222,7 +324,11 @@ mod create {
     #[test]
     fn symlink_target_is_bounded() {
         let mut cluster = cluster(1);
-        for (len, expected) in [(0, Some(Errno::NotFound)), (4095, None), (4096, Some(Errno::NameTooLong))] {
+        for (len, expected) in [
+            (0, Some(Errno::NotFound)),
+            (4095, None),
+            (4096, Some(Errno::NameTooLong)),
+        ] {
             let target = Bytes::from(vec![b'x'; len]);
             let outcome = cluster.submit(S, &create_op(ROOT, "l", NewNode::Symlink { target }, GroupId(0)));
             assert_eq!(outcome.err(), expected.map(OpError::Errno));
@@ -233,7 +339,10 @@ mod create {
     fn wrong_home_is_stale_with_the_placement() {
         let mut cluster = cluster(2);
         let outcome = cluster.submit(S, &create_op(ROOT, "f", NewNode::File, GroupId(1)));
-        let fact = Fact::Placement { dir: ROOT.ino, placement: GroupId(0) };
+        let fact = Fact::Placement {
+            dir: ROOT.ino,
+            placement: GroupId(0),
+        };
         assert_eq!(outcome, Err(OpError::Stale(vec![fact])));
     }
 
@@ -252,7 +361,14 @@ mod create {
     #[test]
     fn unborn_inode_is_asked_for_again() {
         let mut cluster = cluster(2);
-        let op = create_op(ROOT, "eu", NewNode::Directory { placement: Some(GroupId(1)) }, GroupId(1));
+        let op = create_op(
+            ROOT,
+            "eu",
+            NewNode::Directory {
+                placement: Some(GroupId(1)),
+            },
+            GroupId(1),
+        );
         let command = cluster.command(S, &op);
         let contributions: multicast::Contributions = [GroupId(0), GroupId(1)]
             .into_iter()
@@ -261,14 +377,25 @@ mod create {
         let now = TimeNs(5000);
         let outcome = cluster.on(GroupId(0), |namespace| namespace.execute(now, &command, &contributions));
         let attr = node_of(&metadata::wire::codec::decode_outcome(&outcome).unwrap());
-        let born = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
+        let born = NodeRef {
+            ino: attr.ino,
+            kind: attr.kind,
+            home: attr.home,
+        };
         // The name is there, the inode not yet: a reader that knows of the command waits for it ...
         let ask = ReadOp::GetAttr { ino: born.ino };
         assert_eq!(cluster.read(GroupId(1), &ask), Err(OpError::Errno(Errno::StaleHandle)));
         let changing = command.footprint(GroupId(1)).unwrap().iter().map(|(key, _)| *key);
-        assert!(changing.clone().any(|key| ask.keys_if_missing(GroupId(1)).contains(&key)));
+        assert!(
+            changing
+                .clone()
+                .any(|key| ask.keys_if_missing(GroupId(1)).contains(&key))
+        );
         // ... and an update is to be tried again.
-        let set = SetAttr { mode: Some(0o700), ..SetAttr::default() };
+        let set = SetAttr {
+            mode: Some(0o700),
+            ..SetAttr::default()
+        };
         let chmod = FsOp::SetAttr { node: born, set };
         assert_eq!(cluster.submit(S, &chmod), Err(OpError::Stale(Vec::new())));
         cluster.on(GroupId(1), |namespace| namespace.execute(now, &command, &contributions));
@@ -281,7 +408,14 @@ mod create {
         let mut cluster = cluster(2);
         let dir = cluster.mkdir(S, ROOT, "d");
         let told = |cluster: &mut Cluster, group: u16, is_contended: bool| {
-            let op = create_op(dir, "sub", NewNode::Directory { placement: Some(GroupId(1)) }, GroupId(1));
+            let op = create_op(
+                dir,
+                "sub",
+                NewNode::Directory {
+                    placement: Some(GroupId(1)),
+                },
+                GroupId(1),
+            );
             let command = cluster.command(S, &op);
             let groups = [GroupId(0), GroupId(1)];
             let contribute = |group| (group, cluster.on(group, |namespace| namespace.contribute(&command)));
@@ -299,14 +433,26 @@ mod create {
                 is_contended,
                 locked: multicast::LockedKeys::default(),
             };
-            let outcome = cluster
-                .on(group, |namespace| multicast::Machine::execute(namespace, &context, &command, &contributions));
+            let outcome = cluster.on(group, |namespace| {
+                multicast::Machine::execute(namespace, &context, &command, &contributions)
+            });
             cluster.stores = stores;
-            metadata::wire::codec::decode_outcome(&outcome).unwrap().unwrap().directories().to_vec()
+            metadata::wire::codec::decode_outcome(&outcome)
+                .unwrap()
+                .unwrap()
+                .directories()
+                .to_vec()
         };
         let exact = told(&mut cluster, 0, false);
-        assert_eq!((exact.len(), exact[0].ino, exact[0].size, exact[0].nlink), (1, dir.ino, 1, 3));
-        assert_eq!(told(&mut cluster, 1, false), exact, "the result in the other group is reported");
+        assert_eq!(
+            (exact.len(), exact[0].ino, exact[0].size, exact[0].nlink),
+            (1, dir.ino, 1, 3)
+        );
+        assert_eq!(
+            told(&mut cluster, 1, false),
+            exact,
+            "the result in the other group is reported"
+        );
         assert_eq!(told(&mut cluster, 1, true), vec![]);
         assert_eq!(
             told(&mut cluster, 0, true),
@@ -317,10 +463,22 @@ mod create {
 
     #[test]
     fn births_in_one_shard_conflict() {
-        let op = |entry: &str| create_op(ROOT, entry, NewNode::Directory { placement: Some(GroupId(1)) }, GroupId(1));
+        let op = |entry: &str| {
+            create_op(
+                ROOT,
+                entry,
+                NewNode::Directory {
+                    placement: Some(GroupId(1)),
+                },
+                GroupId(1),
+            )
+        };
         let shard = metadata::wire::birth::BirthShard::of_name(ROOT.ino, b"a");
         let keys = op("a").destinations()[1].footprint.clone();
-        assert_eq!(keys[..], [(key_births(GroupId(1), shard), multicast::command::Mode::Write)]);
+        assert_eq!(
+            keys[..],
+            [(key_births(GroupId(1), shard), multicast::command::Mode::Write)]
+        );
     }
 
     #[test]
@@ -328,9 +486,17 @@ mod create {
         let mut cluster = cluster(1);
         cluster.open_session(OTHER);
         let dir = cluster.mkdir(S, ROOT, "d");
-        let rmdir = FsOp::Rmdir { parent: ROOT, name: name("d"), target: dir, keep_open: true };
+        let rmdir = FsOp::Rmdir {
+            parent: ROOT,
+            name: name("d"),
+            target: dir,
+            keep_open: true,
+        };
         cluster.submit(S, &rmdir).unwrap();
-        assert_eq!(cluster.submit(S, &create_op(dir, "f", NewNode::File, GroupId(0))), errno(Errno::NotFound));
+        assert_eq!(
+            cluster.submit(S, &create_op(dir, "f", NewNode::File, GroupId(0))),
+            errno(Errno::NotFound)
+        );
     }
 }
 
@@ -345,11 +511,22 @@ mod lists {
 
     fn set(node: NodeRef, name: &'static [u8], may: &[u16]) -> FsOp {
         let (name, value) = (Bytes::from_static(name), list(may).into());
-        FsOp::SetXattr { node, name, value, condition: XattrCondition::Any }
+        FsOp::SetXattr {
+            node,
+            name,
+            value,
+            condition: XattrCondition::Any,
+        }
     }
 
     fn get(cluster: &Cluster, node: NodeRef, name: &'static [u8]) -> Option<Vec<u8>> {
-        match cluster.read(node.home, &ReadOp::GetXattr { ino: node.ino, name: Bytes::from_static(name) }) {
+        match cluster.read(
+            node.home,
+            &ReadOp::GetXattr {
+                ino: node.ino,
+                name: Bytes::from_static(name),
+            },
+        ) {
             Ok(ReadAnswer::Xattr(value)) => Some(value.to_vec()),
             _ => None,
         }
@@ -360,7 +537,14 @@ mod lists {
         let mut cluster = cluster(2);
         let dir = cluster.mkdir(S, ROOT, "d");
         cluster.submit(S, &set(dir, DEFAULT, &[7, 7, 5, 7, 0])).unwrap();
-        let mut op = create_op(dir, "e", NewNode::Directory { placement: Some(GroupId(1)) }, GroupId(1));
+        let mut op = create_op(
+            dir,
+            "e",
+            NewNode::Directory {
+                placement: Some(GroupId(1)),
+            },
+            GroupId(1),
+        );
         if let FsOp::Create { mode, .. } = &mut op {
             *mode = 0o777 | UNMASKED;
         }
@@ -380,7 +564,12 @@ mod lists {
             *mode |= UNMASKED;
         }
         assert_eq!(cluster.submit(S, &op), Err(OpError::Stale(vec![])));
-        let nameless = FsOp::CreateNameless { parent: ROOT, mode: 0o666 | UNMASKED, uid: 1, gid: 1 };
+        let nameless = FsOp::CreateNameless {
+            parent: ROOT,
+            mode: 0o666 | UNMASKED,
+            uid: 1,
+            gid: 1,
+        };
         assert_eq!(cluster.submit(S, &nameless), Err(OpError::Stale(vec![])));
         cluster.submit(S, &set(ROOT, DEFAULT, &[7, 5, 0])).unwrap();
         assert_eq!(node_of(&cluster.submit(S, &op)).mode, 0o640);
@@ -400,21 +589,73 @@ mod lists {
             });
             metadata::wire::codec::decode_outcome(&outcome).unwrap()
         };
-        assert_eq!(node_of(&submit(&set(file, ACCESS, &[7, 7, 7, 7, 7]))).mode, 0o644, "an attribute like others");
+        assert_eq!(
+            node_of(&submit(&set(file, ACCESS, &[7, 7, 7, 7, 7]))).mode,
+            0o644,
+            "an attribute like others"
+        );
         assert_eq!(node_of(&submit(&set(ROOT, DEFAULT, &[7, 0, 0]))).mode, 0o755);
-        assert_eq!(node_of(&submit(&create_op(ROOT, "g", NewNode::File, GroupId(0)))).mode, 0o644);
+        assert_eq!(
+            node_of(&submit(&create_op(ROOT, "g", NewNode::File, GroupId(0)))).mode,
+            0o644
+        );
         for unknown in [
-            FsOp::CreateNameless { parent: ROOT, mode: 0o666, uid: 1, gid: 1 },
-            FsOp::Accessed { home: GroupId(0), files: vec![(file.ino, TimeNs(0))] },
-            FsOp::SetTopology { after: 0, document: name("{}") },
-            FsOp::SetData { home: GroupId(0), regions: vec![1] },
-            FsOp::SetInodeData { node: file, policy: metadata::wire::copies::InodePolicy::default(), from: 0 },
-            FsOp::Missing { home: GroupId(0), region: 1, blobs: Vec::new() },
-            FsOp::Compacted { home: GroupId(0), files: Vec::new() },
-            FsOp::RewriteMany { home: GroupId(0), origin: 0, rewrites: Vec::new() },
-            write_op(file, vec![Change::LogFirst { origin: 0, offset: 0, bytes: name("x") }]),
-            write_op(file, vec![Change::Tail { offset: 0, bytes: name("x") }]),
-            with_mode(rename((ROOT, "f", file), (ROOT, "h", None), vec![]), RenameMode::Whiteout { uid: 0, gid: 0 }),
+            FsOp::CreateNameless {
+                parent: ROOT,
+                mode: 0o666,
+                uid: 1,
+                gid: 1,
+            },
+            FsOp::Accessed {
+                home: GroupId(0),
+                files: vec![(file.ino, TimeNs(0))],
+            },
+            FsOp::SetTopology {
+                after: 0,
+                document: name("{}"),
+            },
+            FsOp::SetData {
+                home: GroupId(0),
+                regions: vec![1],
+            },
+            FsOp::SetInodeData {
+                node: file,
+                policy: metadata::wire::copies::InodePolicy::default(),
+                from: 0,
+            },
+            FsOp::Missing {
+                home: GroupId(0),
+                region: 1,
+                blobs: Vec::new(),
+            },
+            FsOp::Compacted {
+                home: GroupId(0),
+                files: Vec::new(),
+            },
+            FsOp::RewriteMany {
+                home: GroupId(0),
+                origin: 0,
+                rewrites: Vec::new(),
+            },
+            write_op(
+                file,
+                vec![Change::LogFirst {
+                    origin: 0,
+                    offset: 0,
+                    bytes: name("x"),
+                }],
+            ),
+            write_op(
+                file,
+                vec![Change::Tail {
+                    offset: 0,
+                    bytes: name("x"),
+                }],
+            ),
+            with_mode(
+                rename((ROOT, "f", file), (ROOT, "h", None), vec![]),
+                RenameMode::Whiteout { uid: 0, gid: 0 },
+            ),
         ] {
             assert_eq!(submit(&unknown), errno(Errno::Malformed), "{unknown:?}");
         }
@@ -428,7 +669,15 @@ mod topology {
     fn of_two_who_change_the_same_topology_one_is_refused() {
         let mut cluster = cluster(1);
         let mut set = |after, document: &str| {
-            cluster.submit(S, &FsOp::SetTopology { after, document: name(document) }).map(|_| ())
+            cluster
+                .submit(
+                    S,
+                    &FsOp::SetTopology {
+                        after,
+                        document: name(document),
+                    },
+                )
+                .map(|_| ())
         };
         assert_eq!(set(1, "nothing to follow"), Err(OpError::Errno(Errno::Exists)));
         assert_eq!((set(0, "first"), set(1, "second")), (Ok(()), Ok(())));
@@ -437,7 +686,10 @@ mod topology {
             Ok(ReadAnswer::Topology(found)) => found.map(|found| (found.version, found.document)),
             other => panic!("{other:?}"),
         };
-        assert_eq!((read(0), read(1)), (Some((2, name("second"))), Some((2, name("second")))));
+        assert_eq!(
+            (read(0), read(1)),
+            (Some((2, name("second"))), Some((2, name("second"))))
+        );
         assert_eq!(read(2), None, "a client with the latest version is not sent it again");
     }
 }
@@ -450,10 +702,23 @@ mod links {
         let mut cluster = cluster(1);
         let file = cluster.mkfile(S, ROOT, "f");
         for at in 1..LINKS_MAX {
-            cluster.submit(S, &FsOp::Link { node: file, parent: ROOT, name: name(&format!("l{at}")) }).unwrap();
+            cluster
+                .submit(
+                    S,
+                    &FsOp::Link {
+                        node: file,
+                        parent: ROOT,
+                        name: name(&format!("l{at}")),
+                    },
+                )
+                .unwrap();
         }
         assert_eq!(cluster.attr(file).nlink, LINKS_MAX);
-        let more = FsOp::Link { node: file, parent: ROOT, name: name("more") };
+        let more = FsOp::Link {
+            node: file,
+            parent: ROOT,
+            name: name("more"),
+        };
         assert_eq!(cluster.submit(S, &more), errno(Errno::TooManyLinks));
     }
 
@@ -468,7 +733,10 @@ mod links {
         assert_eq!(cluster.changes[&GroupId(1)].orphans, [(S, file.ino), (OTHER, file.ino)]);
         assert_eq!(cluster.attr(file).nlink, 0);
         cluster.write(S, file, vec![inline(0, 5, 1)]).unwrap();
-        let release = FsOp::ReleaseOrphans { home: GroupId(1), inodes: vec![file.ino, InodeId(99)] };
+        let release = FsOp::ReleaseOrphans {
+            home: GroupId(1),
+            inodes: vec![file.ino, InodeId(99)],
+        };
         cluster.submit(OTHER, &release).unwrap();
         assert_eq!(cluster.attr(file).nlink, 0);
         cluster.submit(S, &release).unwrap();
@@ -483,18 +751,34 @@ mod links {
     fn file_without_a_name_is_its_sessions_until_it_gets_one() {
         let mut cluster = cluster(2);
         cluster.open_session(OTHER);
-        let op = FsOp::CreateNameless { parent: ROOT, mode: 0o600, uid: 1, gid: 1 };
+        let op = FsOp::CreateNameless {
+            parent: ROOT,
+            mode: 0o600,
+            uid: 1,
+            gid: 1,
+        };
         let create = |cluster: &mut Cluster| {
             let attr = node_of(&cluster.submit(S, &op));
             assert_eq!((attr.nlink, attr.home), (0, GroupId(0)));
-            NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }
+            NodeRef {
+                ino: attr.ino,
+                kind: attr.kind,
+                home: attr.home,
+            }
         };
         let (named, closed, left) = (create(&mut cluster), create(&mut cluster), create(&mut cluster));
         cluster.write(S, named, vec![inline(0, 5, b'x')]).unwrap();
         let eu = cluster.mkdir_on(S, ROOT, "eu", 1);
-        let link = FsOp::Link { node: named, parent: eu, name: name("f") };
+        let link = FsOp::Link {
+            node: named,
+            parent: eu,
+            name: name("f"),
+        };
         assert_eq!(node_of(&cluster.submit(S, &link)).nlink, 1);
-        let release = FsOp::ReleaseOrphans { home: GroupId(0), inodes: vec![named.ino, closed.ino] };
+        let release = FsOp::ReleaseOrphans {
+            home: GroupId(0),
+            inodes: vec![named.ino, closed.ino],
+        };
         cluster.submit(S, &release).unwrap();
         assert_eq!(cluster.attr(named).size, 5, "the file has a name");
         let gone =
@@ -515,11 +799,26 @@ mod links {
         cluster.open_session(OTHER);
         let file = cluster.mkfile(S, ROOT, "f");
         let kept = cluster.mkfile(S, ROOT, "g");
-        let whole = LockRange { start: 0, end: u64::MAX };
-        let lock = FsOp::Lock { node: kept, owner: 1, flock: true, range: whole, kind: Some(LockKind::Write), pid: 3 };
+        let whole = LockRange {
+            start: 0,
+            end: u64::MAX,
+        };
+        let lock = FsOp::Lock {
+            node: kept,
+            owner: 1,
+            flock: true,
+            range: whole,
+            kind: Some(LockKind::Write),
+            pid: 3,
+        };
         cluster.submit(OTHER, &lock).unwrap();
         cluster.submit(S, &unlink(ROOT, "f", file, false)).unwrap();
-        let held = OpError::LockHeld { session: OTHER, pid: 3, kind: LockKind::Write, range: whole };
+        let held = OpError::LockHeld {
+            session: OTHER,
+            pid: 3,
+            kind: LockKind::Write,
+            range: whole,
+        };
         assert_eq!(cluster.submit(S, &lock), Err(held));
         cluster.close_session(OTHER);
         cluster.check();
@@ -532,9 +831,19 @@ mod links {
     fn stale_target_is_answered_with_what_the_name_stands_for() {
         let mut cluster = cluster(1);
         let (a, b) = (cluster.mkfile(S, ROOT, "a"), cluster.mkfile(S, ROOT, "b"));
-        let fact = Fact::Name { parent: ROOT.ino, name: name("a"), dirent: Some(a) };
-        assert_eq!(cluster.submit(S, &unlink(ROOT, "a", b, false)), Err(OpError::Stale(vec![fact])));
-        assert_eq!(cluster.submit(S, &unlink(ROOT, "none", b, false)), errno(Errno::NotFound));
+        let fact = Fact::Name {
+            parent: ROOT.ino,
+            name: name("a"),
+            dirent: Some(a),
+        };
+        assert_eq!(
+            cluster.submit(S, &unlink(ROOT, "a", b, false)),
+            Err(OpError::Stale(vec![fact]))
+        );
+        assert_eq!(
+            cluster.submit(S, &unlink(ROOT, "none", b, false)),
+            errno(Errno::NotFound)
+        );
     }
 }
 
@@ -563,9 +872,14 @@ mod renames {
         let eu = cluster.mkdir_on(S, ROOT, "eu", 1);
         let file = cluster.mkfile(S, ROOT, "f");
         let mode = RenameMode::Whiteout { uid: 3, gid: 4 };
-        cluster.submit(S, &with_mode(rename((ROOT, "f", file), (eu, "g", None), vec![]), mode)).unwrap();
+        cluster
+            .submit(S, &with_mode(rename((ROOT, "f", file), (eu, "g", None), vec![]), mode))
+            .unwrap();
         let whiteout = cluster.attr(cluster.lookup(ROOT, "f").unwrap());
-        assert_eq!((whiteout.kind, whiteout.rdev, whiteout.mode), (FileKind::CharDevice, 0, 0));
+        assert_eq!(
+            (whiteout.kind, whiteout.rdev, whiteout.mode),
+            (FileKind::CharDevice, 0, 0)
+        );
         assert_eq!((whiteout.uid, whiteout.gid, whiteout.nlink), (3, 4, 1));
         assert_eq!(cluster.lookup(eu, "g").unwrap().ino, file.ino);
         cluster.check();
@@ -576,20 +890,38 @@ mod renames {
         let mut cluster = cluster(3);
         let (eu, us) = (cluster.mkdir_on(S, ROOT, "eu", 1), cluster.mkdir_on(S, ROOT, "us", 2));
         let file = cluster.mkfile(S, eu, "f");
-        cluster.write(S, file, vec![put_blob(100, 50, 1), inline(0, 10, 9)]).unwrap();
+        cluster
+            .write(S, file, vec![put_blob(100, 50, 1), inline(0, 10, 9)])
+            .unwrap();
         let (key, value) = (name("user.k"), name("v"));
-        let set =
-            FsOp::SetXattr { node: file, name: key.clone(), value: value.clone(), condition: XattrCondition::Any };
+        let set = FsOp::SetXattr {
+            node: file,
+            name: key.clone(),
+            value: value.clone(),
+            condition: XattrCondition::Any,
+        };
         cluster.submit(S, &set).unwrap();
         let before = (cluster.attr(file), content(&cluster, file));
         let attr = node_of(&cluster.submit(S, &rename((eu, "f", file), (us, "g", None), vec![])));
-        let moved = NodeRef { home: GroupId(2), ..file };
+        let moved = NodeRef {
+            home: GroupId(2),
+            ..file
+        };
         assert_eq!(attr, cluster.attr(moved));
-        assert_eq!((attr.home, attr.placement, attr.data_version), (GroupId(2), GroupId(2), before.0.data_version));
+        assert_eq!(
+            (attr.home, attr.placement, attr.data_version),
+            (GroupId(2), GroupId(2), before.0.data_version)
+        );
         assert_eq!(content(&cluster, moved), before.1);
-        let ask = ReadOp::GetXattr { ino: file.ino, name: key };
+        let ask = ReadOp::GetXattr {
+            ino: file.ino,
+            name: key,
+        };
         assert_eq!(cluster.read(GroupId(2), &ask), Ok(ReadAnswer::Xattr(value)));
-        let gone = OpError::Moved { ino: file.ino, home: GroupId(2) };
+        let gone = OpError::Moved {
+            ino: file.ino,
+            home: GroupId(2),
+        };
         assert_eq!(cluster.read(GroupId(1), &ask), Err(gone.clone()));
         assert_eq!(cluster.submit(S, &set), Err(gone));
         cluster.check();
@@ -604,13 +936,31 @@ mod renames {
         let mut cluster = cluster(3);
         let (eu, us) = (cluster.mkdir_on(S, ROOT, "eu", 1), cluster.mkdir_on(S, ROOT, "us", 2));
         let linked = cluster.mkfile(S, eu, "linked");
-        cluster.submit(S, &FsOp::Link { node: linked, parent: eu, name: name("other") }).unwrap();
+        cluster
+            .submit(
+                S,
+                &FsOp::Link {
+                    node: linked,
+                    parent: eu,
+                    name: name("other"),
+                },
+            )
+            .unwrap();
         let locked = cluster.mkfile(S, eu, "locked");
         let range = LockRange { start: 0, end: 1 };
-        let lock = FsOp::Lock { node: locked, owner: 1, flock: false, range, kind: Some(LockKind::Read), pid: 3 };
+        let lock = FsOp::Lock {
+            node: locked,
+            owner: 1,
+            flock: false,
+            range,
+            kind: Some(LockKind::Read),
+            pid: 3,
+        };
         cluster.submit(S, &lock).unwrap();
         let big = cluster.mkfile(S, eu, "big");
-        cluster.write(S, big, (0..1025).map(|at| put_blob(at * 20, 10, at)).collect()).unwrap();
+        cluster
+            .write(S, big, (0..1025).map(|at| put_blob(at * 20, 10, at)).collect())
+            .unwrap();
         for (entry, node) in [("linked", linked), ("locked", locked), ("big", big)] {
             let attr = node_of(&cluster.submit(S, &rename((eu, entry, node), (us, entry, None), vec![])));
             assert_eq!(attr.home, GroupId(1));
@@ -625,21 +975,39 @@ mod renames {
         let (eu, us) = (cluster.mkdir_on(S, ROOT, "eu", 1), cluster.mkdir_on(S, ROOT, "us", 2));
         let (dir, file) = (cluster.mkdir(S, eu, "x"), cluster.mkfile(S, us, "y"));
         let swap = |source: NodeRef, target: NodeRef, chain| {
-            with_mode(rename((eu, "x", source), (us, "y", Some(target)), chain), RenameMode::Exchange)
+            with_mode(
+                rename((eu, "x", source), (us, "y", Some(target)), chain),
+                RenameMode::Exchange,
+            )
         };
         cluster.submit(S, &swap(dir, file, vec![step(us, ROOT)])).unwrap();
-        let moved = NodeRef { home: GroupId(1), ..file };
-        assert_eq!((cluster.lookup(eu, "x"), cluster.lookup(us, "y")), (Some(moved), Some(dir)));
+        let moved = NodeRef {
+            home: GroupId(1),
+            ..file
+        };
+        assert_eq!(
+            (cluster.lookup(eu, "x"), cluster.lookup(us, "y")),
+            (Some(moved), Some(dir))
+        );
         assert_eq!((cluster.attr(eu).nlink, cluster.attr(us).nlink), (2, 3));
         cluster.check();
         // Back: the target is the directory now.
         cluster.submit(S, &swap(moved, dir, vec![step(eu, ROOT)])).unwrap();
-        assert_eq!((cluster.lookup(eu, "x"), cluster.lookup(us, "y")), (Some(dir), Some(file)));
+        assert_eq!(
+            (cluster.lookup(eu, "x"), cluster.lookup(us, "y")),
+            (Some(dir), Some(file))
+        );
         let other = cluster.mkdir(S, us, "z");
         let both = vec![step(us, ROOT), step(eu, ROOT)];
-        let op = with_mode(rename((eu, "x", dir), (us, "z", Some(other)), both), RenameMode::Exchange);
+        let op = with_mode(
+            rename((eu, "x", dir), (us, "z", Some(other)), both),
+            RenameMode::Exchange,
+        );
         cluster.submit(S, &op).unwrap();
-        assert_eq!((cluster.attr(dir).parent, cluster.attr(other).parent), (Some(us.ino), Some(eu.ino)));
+        assert_eq!(
+            (cluster.attr(dir).parent, cluster.attr(other).parent),
+            (Some(us.ino), Some(eu.ino))
+        );
         cluster.check();
     }
 
@@ -665,7 +1033,14 @@ mod renames {
             // /a/b/c and /a/d, /e/f: chains that meet in `a`, in the root, and at once.
             let mut tree: Vec<(NodeRef, NodeRef)> = Vec::new();
             let mut entries: Vec<(NodeRef, String, NodeRef)> = Vec::new();
-            let shape = [("a", None), ("b", Some(0)), ("c", Some(1)), ("d", Some(0)), ("e", None), ("f", Some(4))];
+            let shape = [
+                ("a", None),
+                ("b", Some(0)),
+                ("c", Some(1)),
+                ("d", Some(0)),
+                ("e", None),
+                ("f", Some(4)),
+            ];
             for ((entry, above), group) in shape.into_iter().zip(groups) {
                 let parent = above.map_or(ROOT, |above: usize| tree[above].0);
                 let dir = cluster.mkdir_on(S, parent, entry, group);
@@ -704,7 +1079,10 @@ mod renames {
                         continue;
                     }
                     assert!(outcome.is_ok(), "{from_name} {to_name} {spread}: {outcome:?}");
-                    let found = (cluster.lookup(*from, from_name).unwrap(), cluster.lookup(*to, to_name).unwrap());
+                    let found = (
+                        cluster.lookup(*from, from_name).unwrap(),
+                        cluster.lookup(*to, to_name).unwrap(),
+                    );
                     assert_eq!((found.0.ino, found.1.ino), (target.ino, source.ino));
                     for (node, parent) in [(found.0, from), (found.1, to)] {
                         let above = (node.kind == FileKind::Directory).then_some(parent.ino);
@@ -737,7 +1115,13 @@ mod renames {
         }
         // What lies about where the chains meet is not believed.
         let lie = cluster.submit(S, &swap(vec![above_c, above_a, step(b, c)]));
-        assert_eq!(lie, Err(OpError::Stale(vec![Fact::Parent { dir: b.ino, parent: a.ino }])));
+        assert_eq!(
+            lie,
+            Err(OpError::Stale(vec![Fact::Parent {
+                dir: b.ino,
+                parent: a.ino
+            }]))
+        );
         cluster.submit(S, &swap(vec![above_c, above_a, above_b])).unwrap();
         cluster.check();
     }
@@ -749,7 +1133,10 @@ mod renames {
         let b = cluster.mkdir(S, a, "b");
         let c = cluster.mkdir(S, b, "c");
         let chain = vec![step(c, b), step(b, a), step(a, ROOT)];
-        assert_eq!(cluster.submit(S, &rename((ROOT, "a", a), (c, "x", None), chain)), errno(Errno::Invalid));
+        assert_eq!(
+            cluster.submit(S, &rename((ROOT, "a", a), (c, "x", None), chain)),
+            errno(Errno::Invalid)
+        );
         let under = vec![step(b, a), step(a, ROOT)];
         assert_eq!(
             cluster.submit(S, &rename((b, "c", c), (ROOT, "a", Some(a)), vec![])),
@@ -766,15 +1153,28 @@ mod renames {
         let a = cluster.mkdir_on(S, ROOT, "a", 1);
         let b = cluster.mkdir(S, a, "b");
         let d = cluster.mkdir(S, ROOT, "d");
-        for bad in [vec![], vec![step(a, ROOT)], vec![step(b, a)], vec![step(b, a), step(a, ROOT), step(d, ROOT)]] {
+        for bad in [
+            vec![],
+            vec![step(a, ROOT)],
+            vec![step(b, a)],
+            vec![step(b, a), step(a, ROOT), step(d, ROOT)],
+        ] {
             let outcome = cluster.submit(S, &rename((ROOT, "d", d), (b, "d", None), bad));
             assert_eq!(outcome, errno(Errno::Malformed));
         }
         let lie = vec![step(b, ROOT)];
-        let fact = Fact::Parent { dir: b.ino, parent: a.ino };
-        assert_eq!(cluster.submit(S, &rename((ROOT, "d", d), (b, "d", None), lie)), Err(OpError::Stale(vec![fact])));
+        let fact = Fact::Parent {
+            dir: b.ino,
+            parent: a.ino,
+        };
+        assert_eq!(
+            cluster.submit(S, &rename((ROOT, "d", d), (b, "d", None), lie)),
+            Err(OpError::Stale(vec![fact]))
+        );
         let truth = vec![step(b, a), step(a, ROOT)];
-        cluster.submit(S, &rename((ROOT, "d", d), (b, "d", None), truth)).unwrap();
+        cluster
+            .submit(S, &rename((ROOT, "d", d), (b, "d", None), truth))
+            .unwrap();
         cluster.check();
     }
 
@@ -786,16 +1186,26 @@ mod renames {
         let first = rename((ROOT, "p", p), (deep, "p", None), vec![step(deep, r), step(r, ROOT)]);
         let second = rename((ROOT, "r", r), (deep2, "r", None), vec![step(deep2, p), step(p, ROOT)]);
         let conflicts = first.destinations().iter().any(|of_first| {
-            second.destinations().iter().filter(|of_second| of_second.group == of_first.group).any(|of_second| {
-                of_first.footprint.iter().any(|(key, mode)| {
-                    of_second.footprint.iter().any(|(other, theirs)| key == other && mode.conflicts(*theirs))
+            second
+                .destinations()
+                .iter()
+                .filter(|of_second| of_second.group == of_first.group)
+                .any(|of_second| {
+                    of_first.footprint.iter().any(|(key, mode)| {
+                        of_second
+                            .footprint
+                            .iter()
+                            .any(|(other, theirs)| key == other && mode.conflicts(*theirs))
+                    })
                 })
-            })
         });
         assert!(conflicts);
         cluster.submit(S, &first).unwrap();
         let stale = cluster.submit(S, &second);
-        let fact = Fact::Parent { dir: p.ino, parent: deep.ino };
+        let fact = Fact::Parent {
+            dir: p.ino,
+            parent: deep.ino,
+        };
         assert_eq!(stale, Err(OpError::Stale(vec![fact])));
         cluster.check();
     }
@@ -828,15 +1238,25 @@ mod renames {
                 let outcome = cluster.on(group, |namespace| namespace.execute(TimeNs(5000), command, parts));
                 metadata::wire::codec::decode_outcome(&outcome).unwrap().unwrap();
             };
-            let first = [names, home].into_iter().map(|group| contribute(&mut cluster, &within, group)).collect();
+            let first = [names, home]
+                .into_iter()
+                .map(|group| contribute(&mut cluster, &within, group))
+                .collect();
             execute(&mut cluster, &within, names, &first);
-            let second = [names, home].into_iter().map(|group| contribute(&mut cluster, &away, group)).collect();
+            let second = [names, home]
+                .into_iter()
+                .map(|group| contribute(&mut cluster, &away, group))
+                .collect();
             execute(&mut cluster, &away, home, &second);
             execute(&mut cluster, &within, home, &first);
             execute(&mut cluster, &away, names, &second);
             // What the first release has logged must go on giving its states.
             let says = if level == Level::FIRST { a.ino } else { b.ino };
-            assert_eq!((cluster.lookup(b, "d"), cluster.attr(dir).parent), (Some(dir), Some(says)), "{mode:?}");
+            assert_eq!(
+                (cluster.lookup(b, "d"), cluster.attr(dir).parent),
+                (Some(dir), Some(says)),
+                "{mode:?}"
+            );
             if level > Level::FIRST {
                 cluster.check();
             }
@@ -845,15 +1265,30 @@ mod renames {
 
     #[test]
     fn what_goes_on_inside_a_moving_directory_does_not_conflict() {
-        let node = |ino, home| NodeRef { ino: InodeId(ino), kind: FileKind::Directory, home: GroupId(home) };
+        let node = |ino, home| NodeRef {
+            ino: InodeId(ino),
+            kind: FileKind::Directory,
+            home: GroupId(home),
+        };
         let (eu, us, dir) = (node(10, 1), node(20, 2), node(30, 1));
         let moving = rename((eu, "d", dir), (us, "d", None), vec![step(us, ROOT)]);
         let inside = create_op(dir, "f", NewNode::File, GroupId(1));
-        let keys = moving.destinations().into_iter().find(|to| to.group == GroupId(1)).unwrap().footprint;
+        let keys = moving
+            .destinations()
+            .into_iter()
+            .find(|to| to.group == GroupId(1))
+            .unwrap()
+            .footprint;
         for (key, mode) in &inside.destinations()[0].footprint {
-            assert!(keys.iter().all(|(other, theirs)| other != key || !theirs.conflicts(*mode)));
+            assert!(
+                keys.iter()
+                    .all(|(other, theirs)| other != key || !theirs.conflicts(*mode))
+            );
         }
-        let lookup = ReadOp::Lookup { parent: dir.ino, name: name("f") };
+        let lookup = ReadOp::Lookup {
+            parent: dir.ino,
+            name: name("f"),
+        };
         assert!(keys.iter().all(|(key, _)| !lookup.keys().contains(key)));
     }
 
@@ -862,12 +1297,24 @@ mod renames {
         let mut cluster = cluster(1);
         let (a, b) = (cluster.mkfile(S, ROOT, "a"), cluster.mkfile(S, ROOT, "b"));
         let list = |cluster: &Cluster| {
-            let op = ReadOp::ReadDir { dir: ROOT.ino, after: 0, limit: 10, plus: false };
-            let Ok(ReadAnswer::Entries { entries, end: true }) = cluster.read(GroupId(0), &op) else { panic!() };
-            entries.into_iter().map(|entry| (entry.cookie, entry.name, entry.dirent)).collect::<Vec<_>>()
+            let op = ReadOp::ReadDir {
+                dir: ROOT.ino,
+                after: 0,
+                limit: 10,
+                plus: false,
+            };
+            let Ok(ReadAnswer::Entries { entries, end: true }) = cluster.read(GroupId(0), &op) else {
+                panic!()
+            };
+            entries
+                .into_iter()
+                .map(|entry| (entry.cookie, entry.name, entry.dirent))
+                .collect::<Vec<_>>()
         };
         assert_eq!(list(&cluster), vec![(3, name("a"), a), (4, name("b"), b)]);
-        cluster.submit(S, &rename((ROOT, "b", b), (ROOT, "a", Some(a)), vec![])).unwrap();
+        cluster
+            .submit(S, &rename((ROOT, "b", b), (ROOT, "a", Some(a)), vec![]))
+            .unwrap();
         assert_eq!(list(&cluster), vec![(3, name("a"), b)]);
         cluster.mkfile(S, ROOT, "b");
         assert_eq!(list(&cluster)[1].0, 5, "cookies are never used again");
@@ -878,9 +1325,20 @@ mod renames {
     fn both_names_of_one_inode_stay() {
         let mut cluster = cluster(1);
         let file = cluster.mkfile(S, ROOT, "a");
-        cluster.submit(S, &FsOp::Link { node: file, parent: ROOT, name: name("b") }).unwrap();
+        cluster
+            .submit(
+                S,
+                &FsOp::Link {
+                    node: file,
+                    parent: ROOT,
+                    name: name("b"),
+                },
+            )
+            .unwrap();
         let before = cluster.stores.clone();
-        cluster.submit(S, &rename((ROOT, "a", file), (ROOT, "b", Some(file)), vec![])).unwrap();
+        cluster
+            .submit(S, &rename((ROOT, "a", file), (ROOT, "b", Some(file)), vec![]))
+            .unwrap();
         assert_eq!(before, cluster.stores);
         assert!(cluster.changes[&GroupId(0)].keys.is_empty());
     }
@@ -908,12 +1366,26 @@ mod contents {
         assert_eq!(content(&cluster, file), Content::Inline(Bytes::from(vec![1; 60])));
         // Too much: the client hears so and sends its own bytes as a blob. Nobody's bytes are lost.
         let grown = cluster.write(S, file, vec![inline(60, 60, 2)]);
-        let Err(OpError::Stale(facts)) = grown else { panic!("{grown:?}") };
+        let Err(OpError::Stale(facts)) = grown else {
+            panic!("{grown:?}")
+        };
         assert!(matches!(&facts[..], [Fact::Attr(_)]));
-        assert_eq!(content(&cluster, file), Content::Inline(Bytes::from(vec![1; 60])), "nothing has changed");
+        assert_eq!(
+            content(&cluster, file),
+            Content::Inline(Bytes::from(vec![1; 60])),
+            "nothing has changed"
+        );
         cluster.write(S, file, vec![put_blob(50, 70, 1)]).unwrap();
-        let extents = vec![Extent { offset: 50, len: 70, source: Some(range(1, 0)) }];
-        let mixed = Content::Mixed { extents, inline: vec![(0, Bytes::from(vec![1; 50]))], more: false };
+        let extents = vec![Extent {
+            offset: 50,
+            len: 70,
+            source: Some(range(1, 0)),
+        }];
+        let mixed = Content::Mixed {
+            extents,
+            inline: vec![(0, Bytes::from(vec![1; 50]))],
+            more: false,
+        };
         assert_eq!(content(&cluster, file), mixed);
         // A small append fits again.
         let append = FsOp::Write {
@@ -924,7 +1396,9 @@ mod contents {
             mtime: None,
             kill_privileges: false,
         };
-        let Ok(Done::Node { attr, appended_at, .. }) = cluster.submit(S, &append) else { panic!() };
+        let Ok(Done::Node { attr, appended_at, .. }) = cluster.submit(S, &append) else {
+            panic!()
+        };
         assert_eq!((appended_at, attr.size, attr.allocated), (Some(120), 128, 128));
         cluster.check();
     }
@@ -940,15 +1414,33 @@ mod contents {
             condition: XattrCondition::Any,
         };
         cluster.submit(S, &set("user.x")).unwrap();
-        let chown = FsOp::SetAttr { node: file, set: SetAttr { uid: Some(5), ..SetAttr::default() } };
-        let cut = FsOp::SetAttr { node: file, set: SetAttr { size: Some(0), ..SetAttr::default() } };
+        let chown = FsOp::SetAttr {
+            node: file,
+            set: SetAttr {
+                uid: Some(5),
+                ..SetAttr::default()
+            },
+        };
+        let cut = FsOp::SetAttr {
+            node: file,
+            set: SetAttr {
+                size: Some(0),
+                ..SetAttr::default()
+            },
+        };
         let written = write_op(file, vec![inline(0, 10, 1)]);
         for change in [&written, &cut, &chown] {
             assert_eq!(node_of(&cluster.submit(S, &set("security.capability"))).xattrs, 2);
             assert_eq!(node_of(&cluster.submit(S, change)).xattrs, 1, "{change:?}");
         }
         assert_eq!(node_of(&cluster.submit(S, &set("security.capability"))).xattrs, 2);
-        let chmod = FsOp::SetAttr { node: file, set: SetAttr { mode: Some(0o700), ..SetAttr::default() } };
+        let chmod = FsOp::SetAttr {
+            node: file,
+            set: SetAttr {
+                mode: Some(0o700),
+                ..SetAttr::default()
+            },
+        };
         assert_eq!(node_of(&cluster.submit(S, &chmod)).xattrs, 2);
         cluster.check();
     }
@@ -958,17 +1450,32 @@ mod contents {
         let mut cluster = cluster(1);
         let file = cluster.mkfile(S, ROOT, "f");
         cluster.write(S, file, vec![inline(0, 10, 1)]).unwrap();
-        let truncate = |size| FsOp::SetAttr { node: file, set: SetAttr { size: Some(size), ..SetAttr::default() } };
+        let truncate = |size| FsOp::SetAttr {
+            node: file,
+            set: SetAttr {
+                size: Some(size),
+                ..SetAttr::default()
+            },
+        };
         let attr = node_of(&cluster.submit(S, &truncate(1 << 40)));
         assert_eq!((attr.size, attr.allocated), (1 << 40, 10));
         assert_eq!(content(&cluster, file), Content::Inline(Bytes::from(vec![1; 10])));
         cluster.submit(S, &truncate(4)).unwrap();
         cluster.submit(S, &truncate(10)).unwrap();
         assert_eq!(content(&cluster, file), Content::Inline(Bytes::from(vec![1; 4])));
-        assert_eq!(cluster.submit(S, &truncate(FILE_BYTES_MAX + 1)), errno(Errno::FileTooBig));
+        assert_eq!(
+            cluster.submit(S, &truncate(FILE_BYTES_MAX + 1)),
+            errno(Errno::FileTooBig)
+        );
         let dir = cluster.mkdir(S, ROOT, "d");
-        let set = SetAttr { size: Some(0), ..SetAttr::default() };
-        assert_eq!(cluster.submit(S, &FsOp::SetAttr { node: dir, set }), errno(Errno::IsDirectory));
+        let set = SetAttr {
+            size: Some(0),
+            ..SetAttr::default()
+        };
+        assert_eq!(
+            cluster.submit(S, &FsOp::SetAttr { node: dir, set }),
+            errno(Errno::IsDirectory)
+        );
         cluster.check();
     }
 
@@ -978,8 +1485,16 @@ mod contents {
         let mut cluster = cluster(1);
         cluster.step_rows = 4;
         let file = cluster.mkfile(S, ROOT, "f");
-        cluster.write(S, file, (0..6).map(|at| put_blob(at * 20, 10, at)).collect()).unwrap();
-        let cut = FsOp::SetAttr { node: file, set: SetAttr { size: Some(15), ..SetAttr::default() } };
+        cluster
+            .write(S, file, (0..6).map(|at| put_blob(at * 20, 10, at)).collect())
+            .unwrap();
+        let cut = FsOp::SetAttr {
+            node: file,
+            set: SetAttr {
+                size: Some(15),
+                ..SetAttr::default()
+            },
+        };
         let told = node_of(&cluster.submit(S, &cut));
         assert_eq!(told.allocated, cluster.attr(file).allocated);
     }
@@ -988,16 +1503,45 @@ mod contents {
     #[test]
     fn outcome_of_several_groups_is_outdated_by_steps_that_free_its_blocks() {
         let mut cluster = cluster(2);
-        let far = cluster.create(S, ROOT, "far", NewNode::Directory { placement: Some(GroupId(1)) });
+        let far = cluster.create(
+            S,
+            ROOT,
+            "far",
+            NewNode::Directory {
+                placement: Some(GroupId(1)),
+            },
+        );
         let file = cluster.mkfile(S, ROOT, "f");
-        cluster.write(S, file, (0..20).map(|at| put_blob(at * 20, 10, at)).collect()).unwrap();
+        cluster
+            .write(S, file, (0..20).map(|at| put_blob(at * 20, 10, at)).collect())
+            .unwrap();
         cluster.step_rows = 4;
         cluster
-            .submit(S, &FsOp::SetAttr { node: file, set: SetAttr { size: Some(15), ..SetAttr::default() } })
+            .submit(
+                S,
+                &FsOp::SetAttr {
+                    node: file,
+                    set: SetAttr {
+                        size: Some(15),
+                        ..SetAttr::default()
+                    },
+                },
+            )
             .unwrap();
         for (link, outdated) in [("during", vec![key_inode(file.ino)]), ("after", Vec::new())] {
-            let told = node_of(&cluster.submit(S, &FsOp::Link { node: file, parent: far, name: name(link) }));
-            assert_eq!(told.allocated == cluster.attr(file).allocated, outdated.is_empty(), "{link}");
+            let told = node_of(&cluster.submit(
+                S,
+                &FsOp::Link {
+                    node: file,
+                    parent: far,
+                    name: name(link),
+                },
+            ));
+            assert_eq!(
+                told.allocated == cluster.attr(file).allocated,
+                outdated.is_empty(),
+                "{link}"
+            );
             assert_eq!(cluster.changes[&file.home].outdated, outdated, "{link}");
             cluster.drain();
         }
@@ -1008,16 +1552,34 @@ mod contents {
         let mut cluster = cluster(1);
         let file = cluster.mkfile(S, ROOT, "f");
         cluster.write(S, file, vec![put_blob(0, 300, 1)]).unwrap();
-        cluster.write(S, file, vec![Change::Hole { offset: 100, len: 100 }]).unwrap();
+        cluster
+            .write(S, file, vec![Change::Hole { offset: 100, len: 100 }])
+            .unwrap();
         cluster.check();
         let expected = vec![
-            Extent { offset: 0, len: 100, source: Some(range(1, 0)) },
-            Extent { offset: 200, len: 100, source: Some(range(1, 200)) },
+            Extent {
+                offset: 0,
+                len: 100,
+                source: Some(range(1, 0)),
+            },
+            Extent {
+                offset: 200,
+                len: 100,
+                source: Some(range(1, 200)),
+            },
         ];
-        assert_eq!(content(&cluster, file), Content::Extents { extents: expected, more: false });
+        assert_eq!(
+            content(&cluster, file),
+            Content::Extents {
+                extents: expected,
+                more: false
+            }
+        );
         cluster.write(S, file, vec![put_blob(0, 100, 2)]).unwrap();
         assert_eq!(garbage(&cluster, 0), Vec::<u64>::new());
-        cluster.write(S, file, vec![Change::Zero { offset: 200, len: 100 }]).unwrap();
+        cluster
+            .write(S, file, vec![Change::Zero { offset: 200, len: 100 }])
+            .unwrap();
         assert_eq!(garbage(&cluster, 0), vec![1]);
         assert_eq!(cluster.attr(file).allocated, 200);
         cluster.check();
@@ -1028,7 +1590,9 @@ mod contents {
         let mut cluster = cluster(1);
         let file = cluster.mkfile(S, ROOT, "f");
         cluster.write(S, file, vec![put_blob(50, 50, 1)]).unwrap();
-        cluster.write(S, file, vec![Change::Allocate { offset: 0, len: 1000 }]).unwrap();
+        cluster
+            .write(S, file, vec![Change::Allocate { offset: 0, len: 1000 }])
+            .unwrap();
         let attr = cluster.attr(file);
         assert_eq!((attr.size, attr.allocated), (100, 1000));
         let mut op = write_op(file, vec![Change::Allocate { offset: 0, len: 1000 }]);
@@ -1044,13 +1608,17 @@ mod contents {
     fn preallocation_across_many_extents_ends() {
         let mut cluster = cluster(1);
         let file = cluster.mkfile(S, ROOT, "f");
-        cluster.write(S, file, (0..1000).map(|at| put_blob(at * 20, 10, at)).collect()).unwrap();
+        cluster
+            .write(S, file, (0..1000).map(|at| put_blob(at * 20, 10, at)).collect())
+            .unwrap();
         for (offset, len) in [(0, 5000), (5, 10_003), (0, 50_000)] {
             cluster.write(S, file, vec![Change::Allocate { offset, len }]).unwrap();
             cluster.check();
         }
         assert_eq!(cluster.attr(file).allocated, 50_000);
-        cluster.write(S, file, vec![Change::Hole { offset: 1, len: 49_998 }]).unwrap();
+        cluster
+            .write(S, file, vec![Change::Hole { offset: 1, len: 49_998 }])
+            .unwrap();
         assert_eq!(cluster.attr(file).allocated, 2);
         assert_eq!(garbage(&cluster, 0).len(), 999);
         cluster.check();
@@ -1061,7 +1629,12 @@ mod contents {
         let mut cluster = cluster(1);
         let (a, b) = (cluster.mkfile(S, ROOT, "a"), cluster.mkfile(S, ROOT, "b"));
         cluster.write(S, a, vec![put_blob(0, 100, 1)]).unwrap();
-        let share = vec![Change::Blob { offset: 0, len: 10, source: range(1, 20), fresh: false }];
+        let share = vec![Change::Blob {
+            offset: 0,
+            len: 10,
+            source: range(1, 20),
+            fresh: false,
+        }];
         cluster.write(S, b, share.clone()).unwrap();
         cluster.submit(S, &unlink(ROOT, "a", a, false)).unwrap();
         assert_eq!(garbage(&cluster, 0), Vec::<u64>::new());
@@ -1070,8 +1643,15 @@ mod contents {
         assert_eq!(garbage(&cluster, 0), vec![1]);
         let gone = Err(OpError::Stale(vec![Fact::BlobGone(blob(1))]));
         assert_eq!(cluster.write(S, b, share), gone);
-        assert_eq!(cluster.write(S, b, vec![put_blob(0, 5, 1)]), gone, "too late for a fresh one as well");
-        let collected = FsOp::Collected { home: GroupId(0), blobs: vec![blob(1), blob(2)] };
+        assert_eq!(
+            cluster.write(S, b, vec![put_blob(0, 5, 1)]),
+            gone,
+            "too late for a fresh one as well"
+        );
+        let collected = FsOp::Collected {
+            home: GroupId(0),
+            blobs: vec![blob(1), blob(2)],
+        };
         cluster.submit(S, &collected).unwrap();
         assert_eq!(garbage(&cluster, 0), Vec::<u64>::new());
         cluster.check();
@@ -1081,7 +1661,9 @@ mod contents {
     fn blob_overwritten_within_its_own_update_is_garbage() {
         let mut cluster = cluster(1);
         let file = cluster.mkfile(S, ROOT, "f");
-        cluster.write(S, file, vec![put_blob(0, 10, 1), put_blob(0, 10, 2)]).unwrap();
+        cluster
+            .write(S, file, vec![put_blob(0, 10, 1), put_blob(0, 10, 2)])
+            .unwrap();
         assert_eq!(garbage(&cluster, 0), vec![1]);
         cluster.check();
     }
@@ -1090,7 +1672,9 @@ mod contents {
     fn refused_write_undoes_all_its_changes() {
         let mut cluster = cluster(1);
         let file = cluster.mkfile(S, ROOT, "f");
-        cluster.write(S, file, vec![put_blob(0, 100, 1), inline(200, 20, 1)]).unwrap();
+        cluster
+            .write(S, file, vec![put_blob(0, 100, 1), inline(200, 20, 1)])
+            .unwrap();
         let before = cluster.stores.clone();
         let outcome = cluster.write(S, file, vec![Change::Hole { offset: 0, len: 150 }, inline(0, 45, 1)]);
         assert!(matches!(outcome, Err(OpError::Stale(_))));
@@ -1115,11 +1699,29 @@ mod contents {
         cluster.write(S, small, vec![inline(0, 20, 1)]).unwrap();
         let large = ["a", "b"].map(|name| cluster.mkfile(S, ROOT, name));
         for file in large {
-            cluster.write(S, file, vec![Change::Allocate { offset: 0, len: FILE_BYTES_MAX }]).unwrap();
+            cluster
+                .write(
+                    S,
+                    file,
+                    vec![Change::Allocate {
+                        offset: 0,
+                        len: FILE_BYTES_MAX,
+                    }],
+                )
+                .unwrap();
         }
         cluster.check();
         for file in large {
-            cluster.write(S, file, vec![Change::Hole { offset: 0, len: FILE_BYTES_MAX }]).unwrap();
+            cluster
+                .write(
+                    S,
+                    file,
+                    vec![Change::Hole {
+                        offset: 0,
+                        len: FILE_BYTES_MAX,
+                    }],
+                )
+                .unwrap();
         }
         cluster.check();
     }
@@ -1133,7 +1735,10 @@ mod contents {
         }
         let bytes = Bytes::from_static(&[1, 1, 4, 4, 4, 4, 3, 3, 2, 2, 2, 2]);
         assert_eq!(content(&cluster, file), Content::Inline(bytes));
-        let count = cluster.stores[&GroupId(0)].rows().filter(|(key, _)| key[0] == 7).count();
+        let count = cluster.stores[&GroupId(0)]
+            .rows()
+            .filter(|(key, _)| key[0] == 7)
+            .count();
         assert_eq!(count, 1);
         cluster.check();
     }
@@ -1144,20 +1749,70 @@ mod contents {
         let file = cluster.mkfile(S, ROOT, "f");
         let wide = BlobRange::from(BlobRef::new(blob(1), 5 << 20, 1));
         let absurd = [
-            (Change::Blob { offset: 0, len: 0, source: range(1, 0), fresh: true }, Errno::Malformed),
-            (Change::Blob { offset: 0, len: 1001, source: range(1, 0), fresh: true }, Errno::Malformed),
-            (Change::Blob { offset: 0, len: 2, source: range(1, u32::MAX), fresh: true }, Errno::Malformed),
-            (Change::Blob { offset: 0, len: 2, source: wide, fresh: true }, Errno::Malformed),
-            (Change::Hole { offset: u64::MAX, len: 2 }, Errno::FileTooBig),
-            (Change::Zero { offset: 0, len: u64::MAX }, Errno::FileTooBig),
+            (
+                Change::Blob {
+                    offset: 0,
+                    len: 0,
+                    source: range(1, 0),
+                    fresh: true,
+                },
+                Errno::Malformed,
+            ),
+            (
+                Change::Blob {
+                    offset: 0,
+                    len: 1001,
+                    source: range(1, 0),
+                    fresh: true,
+                },
+                Errno::Malformed,
+            ),
+            (
+                Change::Blob {
+                    offset: 0,
+                    len: 2,
+                    source: range(1, u32::MAX),
+                    fresh: true,
+                },
+                Errno::Malformed,
+            ),
+            (
+                Change::Blob {
+                    offset: 0,
+                    len: 2,
+                    source: wide,
+                    fresh: true,
+                },
+                Errno::Malformed,
+            ),
+            (
+                Change::Hole {
+                    offset: u64::MAX,
+                    len: 2,
+                },
+                Errno::FileTooBig,
+            ),
+            (
+                Change::Zero {
+                    offset: 0,
+                    len: u64::MAX,
+                },
+                Errno::FileTooBig,
+            ),
             (Change::Allocate { offset: 0, len: 0 }, Errno::Invalid),
             (inline(FILE_BYTES_MAX, 1, 1), Errno::FileTooBig),
         ];
         for (change, expected) in absurd {
             assert_eq!(cluster.write(S, file, vec![change]), errno(expected));
         }
-        assert_eq!(cluster.write(S, file, vec![Change::Hole { offset: 0, len: 1 }; 4097]), errno(Errno::Malformed));
-        let set = SetAttr { size: Some(FILE_BYTES_MAX), ..SetAttr::default() };
+        assert_eq!(
+            cluster.write(S, file, vec![Change::Hole { offset: 0, len: 1 }; 4097]),
+            errno(Errno::Malformed)
+        );
+        let set = SetAttr {
+            size: Some(FILE_BYTES_MAX),
+            ..SetAttr::default()
+        };
         cluster.submit(S, &FsOp::SetAttr { node: file, set }).unwrap();
         let append = FsOp::Write {
             node: file,
@@ -1177,9 +1832,21 @@ mod contents {
     fn long_content_is_read_in_pieces() {
         let mut cluster = cluster(1);
         let file = cluster.mkfile(S, ROOT, "f");
-        cluster.write(S, file, (0..1500).map(|at| put_blob(at * 20, 10, at)).collect()).unwrap();
-        let ask = |offset, len| match cluster.read(GroupId(0), &ReadOp::Content { ino: file.ino, offset, len }) {
-            Ok(ReadAnswer::Content { content: Content::Extents { extents, more }, .. }) => (extents, more),
+        cluster
+            .write(S, file, (0..1500).map(|at| put_blob(at * 20, 10, at)).collect())
+            .unwrap();
+        let ask = |offset, len| match cluster.read(
+            GroupId(0),
+            &ReadOp::Content {
+                ino: file.ino,
+                offset,
+                len,
+            },
+        ) {
+            Ok(ReadAnswer::Content {
+                content: Content::Extents { extents, more },
+                ..
+            }) => (extents, more),
             other => panic!("{other:?}"),
         };
         let (first, more) = ask(0, u64::MAX);
@@ -1187,7 +1854,11 @@ mod contents {
         let last = first.last().unwrap();
         let (second, more) = ask(last.offset + last.len, u64::MAX);
         assert_eq!((second.len(), more), (476, false));
-        assert_eq!(ask(15, 10).0, vec![first[1].clone()], "only extents that touch the range are returned");
+        assert_eq!(
+            ask(15, 10).0,
+            vec![first[1].clone()],
+            "only extents that touch the range are returned"
+        );
         assert!(ask(10, 10).0.is_empty(), "a hole");
     }
 }
@@ -1199,14 +1870,28 @@ mod attributes {
     fn times_are_set_as_asked() {
         let mut cluster = cluster(1);
         let file = cluster.mkfile(S, ROOT, "f");
-        let set = SetAttr { atime: Some(SetTime::At(TimeNs(-5))), mtime: Some(SetTime::Now), ..SetAttr::default() };
+        let set = SetAttr {
+            atime: Some(SetTime::At(TimeNs(-5))),
+            mtime: Some(SetTime::Now),
+            ..SetAttr::default()
+        };
         let attr = node_of(&cluster.submit(S, &FsOp::SetAttr { node: file, set }));
-        assert_eq!((attr.atime, attr.mtime, attr.ctime), (TimeNs(-5), TimeNs(cluster.now), TimeNs(cluster.now)));
-        let far = SetAttr { mtime: Some(SetTime::At(TimeNs(i64::MAX))), ..SetAttr::default() };
+        assert_eq!(
+            (attr.atime, attr.mtime, attr.ctime),
+            (TimeNs(-5), TimeNs(cluster.now), TimeNs(cluster.now))
+        );
+        let far = SetAttr {
+            mtime: Some(SetTime::At(TimeNs(i64::MAX))),
+            ..SetAttr::default()
+        };
         cluster.submit(S, &FsOp::SetAttr { node: ROOT, set: far }).unwrap();
         assert_eq!(cluster.attr(ROOT).mtime, TimeNs(i64::MAX));
         cluster.mkfile(S, ROOT, "g");
-        assert_eq!(cluster.attr(ROOT).mtime, TimeNs(cluster.now), "a time from the future does not stay");
+        assert_eq!(
+            cluster.attr(ROOT).mtime,
+            TimeNs(cluster.now),
+            "a time from the future does not stay"
+        );
     }
 
     #[test]
@@ -1214,7 +1899,10 @@ mod attributes {
         let mut cluster = cluster(1);
         let file = cluster.mkfile(S, ROOT, "f");
         for (mode, expected) in [(0o6755, 0o755), (0o6745, 0o2745), (0o1777, 0o1777)] {
-            let set = SetAttr { mode: Some(mode), ..SetAttr::default() };
+            let set = SetAttr {
+                mode: Some(mode),
+                ..SetAttr::default()
+            };
             cluster.submit(S, &FsOp::SetAttr { node: file, set }).unwrap();
             let mut op = write_op(file, vec![inline(0, 1, 1)]);
             if let FsOp::Write { kill_privileges, .. } = &mut op {
@@ -1252,13 +1940,26 @@ mod locks {
     use super::*;
 
     fn lock(node: NodeRef, owner: u64, start: u64, end: u64, kind: Option<LockKind>) -> FsOp {
-        FsOp::Lock { node, owner, flock: false, range: LockRange { start, end }, kind, pid: 1 }
+        FsOp::Lock {
+            node,
+            owner,
+            flock: false,
+            range: LockRange { start, end },
+            kind,
+            pid: 1,
+        }
     }
 
     fn first(cluster: &Cluster, node: NodeRef, start: u64, end: u64) -> Option<(LockKind, u64, u64)> {
         let range = LockRange { start, end };
-        let op =
-            ReadOp::TestLock { ino: node.ino, owner: 9, flock: false, range, kind: LockKind::Write, session: OTHER };
+        let op = ReadOp::TestLock {
+            ino: node.ino,
+            owner: 9,
+            flock: false,
+            range,
+            kind: LockKind::Write,
+            session: OTHER,
+        };
         match cluster.read(node.home, &op) {
             Ok(ReadAnswer::Lock(found)) => found.map(|(_, _, kind, range)| (kind, range.start, range.end)),
             other => panic!("{other:?}"),
@@ -1276,7 +1977,11 @@ mod locks {
         assert_eq!(first(&cluster, file, 100, 199), None);
         assert_eq!(first(&cluster, file, 150, 200), Some((LockKind::Write, 200, u64::MAX)));
         cluster.submit(S, &lock(file, 1, 100, 199, write)).unwrap();
-        assert_eq!(first(&cluster, file, 5, 5), Some((LockKind::Write, 0, u64::MAX)), "joined again");
+        assert_eq!(
+            first(&cluster, file, 5, 5),
+            Some((LockKind::Write, 0, u64::MAX)),
+            "joined again"
+        );
         cluster.submit(S, &lock(file, 1, 10, 19, read)).unwrap();
         assert_eq!(first(&cluster, file, 10, 10), Some((LockKind::Read, 10, 19)));
         assert!(cluster.submit(S, &lock(file, 2, 10, 19, read)).is_ok());
@@ -1284,7 +1989,10 @@ mod locks {
             session: S,
             pid: 1,
             kind: LockKind::Write,
-            range: LockRange { start: 20, end: u64::MAX },
+            range: LockRange {
+                start: 20,
+                end: u64::MAX,
+            },
         };
         assert_eq!(cluster.submit(S, &lock(file, 2, 19, 20, read)), Err(held));
         assert_eq!(cluster.submit(S, &lock(file, 1, 2, 1, read)), errno(Errno::Invalid));
@@ -1295,14 +2003,24 @@ mod locks {
     fn locks_are_bounded_and_need_a_session() {
         let mut cluster = cluster(1);
         let file = cluster.mkfile(S, ROOT, "f");
-        assert_eq!(cluster.submit(OTHER, &lock(file, 1, 0, 1, Some(LockKind::Read))), errno(Errno::NoLocks));
+        assert_eq!(
+            cluster.submit(OTHER, &lock(file, 1, 0, 1, Some(LockKind::Read))),
+            errno(Errno::NoLocks)
+        );
         for at in 0..1024 {
-            cluster.submit(S, &lock(file, 1, at * 2, at * 2, Some(LockKind::Read))).unwrap();
+            cluster
+                .submit(S, &lock(file, 1, at * 2, at * 2, Some(LockKind::Read)))
+                .unwrap();
         }
         let before = cluster.stores.clone();
-        assert_eq!(cluster.submit(S, &lock(file, 1, 5000, 5000, Some(LockKind::Read))), errno(Errno::NoLocks));
+        assert_eq!(
+            cluster.submit(S, &lock(file, 1, 5000, 5000, Some(LockKind::Read))),
+            errno(Errno::NoLocks)
+        );
         assert_eq!(before, cluster.stores);
-        cluster.submit(S, &lock(file, 1, 0, u64::MAX, Some(LockKind::Read))).unwrap();
+        cluster
+            .submit(S, &lock(file, 1, 0, u64::MAX, Some(LockKind::Read)))
+            .unwrap();
         assert_eq!(first(&cluster, file, 7, 7), Some((LockKind::Read, 0, u64::MAX)));
         cluster.check();
     }
@@ -1312,11 +2030,19 @@ mod placement {
     use super::*;
 
     fn move_op(parent: NodeRef, entry: &str, node: NodeRef, to: u16) -> FsOp {
-        FsOp::MoveInode { parent, name: name(entry), node, to: GroupId(to) }
+        FsOp::MoveInode {
+            parent,
+            name: name(entry),
+            node,
+            to: GroupId(to),
+        }
     }
 
     fn named(node: NodeRef, names: &[(NodeRef, &str)]) -> NamedInode {
-        NamedInode { node, names: names.iter().map(|(dir, entry)| (*dir, name(entry))).collect() }
+        NamedInode {
+            node,
+            names: names.iter().map(|(dir, entry)| (*dir, name(entry))).collect(),
+        }
     }
 
     #[test]
@@ -1326,11 +2052,30 @@ mod placement {
         let sub = cluster.mkdir(S, dir, "s");
         let [plain, linked, shared, locked] = ["p", "l", "h", "k"].map(|entry| cluster.mkfile(S, dir, entry));
         for (node, entry) in [(linked, "l"), (shared, "h")] {
-            cluster.submit(S, &FsOp::Link { node, parent: ROOT, name: name(entry) }).unwrap();
+            cluster
+                .submit(
+                    S,
+                    &FsOp::Link {
+                        node,
+                        parent: ROOT,
+                        name: name(entry),
+                    },
+                )
+                .unwrap();
         }
         let range = LockRange { start: 0, end: 1 };
         cluster
-            .submit(S, &FsOp::Lock { node: locked, owner: 1, flock: false, range, kind: Some(LockKind::Read), pid: 3 })
+            .submit(
+                S,
+                &FsOp::Lock {
+                    node: locked,
+                    owner: 1,
+                    flock: false,
+                    range,
+                    kind: Some(LockKind::Read),
+                    pid: 3,
+                },
+            )
             .unwrap();
         let inodes = vec![
             named(sub, &[(dir, "s")]),
@@ -1341,9 +2086,28 @@ mod placement {
         ];
         let outcome = cluster.submit(S, &FsOp::MoveInodes { inodes, to: GroupId(2) });
         assert_eq!(outcome, Ok(Done::Moved(vec![sub.ino, linked.ino, plain.ino])));
-        let names = [(dir, "s"), (dir, "l"), (ROOT, "l"), (dir, "p"), (dir, "h"), (ROOT, "h"), (dir, "k")];
-        assert_eq!(names.map(|(dir, entry)| cluster.lookup(dir, entry).unwrap().home.0), [2, 2, 2, 2, 1, 1, 1]);
-        assert_eq!(cluster.attr(NodeRef { home: GroupId(2), ..sub }).placement, GroupId(2));
+        let names = [
+            (dir, "s"),
+            (dir, "l"),
+            (ROOT, "l"),
+            (dir, "p"),
+            (dir, "h"),
+            (ROOT, "h"),
+            (dir, "k"),
+        ];
+        assert_eq!(
+            names.map(|(dir, entry)| cluster.lookup(dir, entry).unwrap().home.0),
+            [2, 2, 2, 2, 1, 1, 1]
+        );
+        assert_eq!(
+            cluster
+                .attr(NodeRef {
+                    home: GroupId(2),
+                    ..sub
+                })
+                .placement,
+            GroupId(2)
+        );
         cluster.check();
     }
 
@@ -1353,10 +2117,27 @@ mod placement {
         let mut cluster = cluster(2);
         let (dir, to) = (cluster.mkdir(S, ROOT, "d"), GroupId(1));
         cluster.mkfile(S, dir, "f");
-        cluster.submit(S, &FsOp::StageMove { dir, to, transfer: 7, after: 0 }).unwrap();
+        cluster
+            .submit(
+                S,
+                &FsOp::StageMove {
+                    dir,
+                    to,
+                    transfer: 7,
+                    after: 0,
+                },
+            )
+            .unwrap();
         let inodes = vec![named(dir, &[(ROOT, "renamed")])];
-        let fact = Fact::Name { parent: ROOT.ino, name: name("renamed"), dirent: None };
-        assert_eq!(cluster.submit(S, &FsOp::MoveInodes { inodes, to }), Err(OpError::Stale(vec![fact])));
+        let fact = Fact::Name {
+            parent: ROOT.ino,
+            name: name("renamed"),
+            dirent: None,
+        };
+        assert_eq!(
+            cluster.submit(S, &FsOp::MoveInodes { inodes, to }),
+            Err(OpError::Stale(vec![fact]))
+        );
         let inodes = vec![named(dir, &[(ROOT, "d")])];
         assert_eq!(cluster.submit(S, &FsOp::MoveInodes { inodes, to }), errno(Errno::Busy));
     }
@@ -1368,12 +2149,23 @@ mod placement {
         for entry in (0..20).map(|at| format!("f{at}")) {
             let (node, value) = (cluster.mkfile(S, ROOT, &entry), Bytes::from(vec![1; 50_000]));
             cluster
-                .submit(S, &FsOp::SetXattr { node, name: name("user.x"), value, condition: XattrCondition::Any })
+                .submit(
+                    S,
+                    &FsOp::SetXattr {
+                        node,
+                        name: name("user.x"),
+                        value,
+                        condition: XattrCondition::Any,
+                    },
+                )
                 .unwrap();
             inodes.push(named(node, &[(ROOT, &entry)]));
         }
         let first = Done::Moved(inodes[..10].iter().map(|inode| inode.node.ino).collect());
-        assert_eq!(cluster.submit(S, &FsOp::MoveInodes { inodes, to: GroupId(1) }), Ok(first));
+        assert_eq!(
+            cluster.submit(S, &FsOp::MoveInodes { inodes, to: GroupId(1) }),
+            Ok(first)
+        );
         cluster.check();
     }
 
@@ -1384,8 +2176,15 @@ mod placement {
         let [one, other] = ["a", "b"].map(|entry| cluster.mkfile(S, dir, entry));
         let (good, before) = (named(one, &[(dir, "a")]), cluster.stores.clone());
         let mut submit = |inodes| cluster.submit(S, &FsOp::MoveInodes { inodes, to: GroupId(2) });
-        let fact = Fact::Name { parent: dir.ino, name: name("c"), dirent: None };
-        assert_eq!(submit(vec![good.clone(), named(other, &[(dir, "c")])]), Err(OpError::Stale(vec![fact])));
+        let fact = Fact::Name {
+            parent: dir.ino,
+            name: name("c"),
+            dirent: None,
+        };
+        assert_eq!(
+            submit(vec![good.clone(), named(other, &[(dir, "c")])]),
+            Err(OpError::Stale(vec![fact]))
+        );
         for bad in [
             good.clone(),
             named(other, &[]),
@@ -1403,14 +2202,28 @@ mod placement {
         let mut cluster = cluster(3);
         let (dir, file) = (cluster.mkdir_on(S, ROOT, "d", 1), cluster.mkfile(S, ROOT, "f"));
         cluster.submit(S, &move_op(ROOT, "f", file, 1)).unwrap();
-        let (file, before) = (NodeRef { home: GroupId(1), ..file }, cluster.stores[&GroupId(1)].clone());
+        let (file, before) = (
+            NodeRef {
+                home: GroupId(1),
+                ..file
+            },
+            cluster.stores[&GroupId(1)].clone(),
+        );
         for (entry, node) in [("d", dir), ("f", file)] {
             cluster.submit(S, &move_op(ROOT, entry, node, 2)).unwrap();
         }
         cluster.stores.insert(GroupId(1), before);
         let forced = cluster.stores.clone();
         for (entry, node) in [("d", dir), ("f", file)] {
-            let back = move_op(ROOT, entry, NodeRef { home: GroupId(2), ..node }, 1);
+            let back = move_op(
+                ROOT,
+                entry,
+                NodeRef {
+                    home: GroupId(2),
+                    ..node
+                },
+                1,
+            );
             assert_eq!(cluster.submit(S, &back), errno(Errno::StaleHandle));
         }
         assert_eq!(cluster.stores, forced);
@@ -1422,15 +2235,32 @@ mod placement {
         let dir = cluster.mkdir_on(S, ROOT, "d", 1);
         let file = cluster.mkfile(S, dir, "f");
         let sub = cluster.mkdir(S, dir, "s");
-        cluster.submit(S, &FsOp::SetPlacement { dir, placement: GroupId(2) }).unwrap();
+        cluster
+            .submit(
+                S,
+                &FsOp::SetPlacement {
+                    dir,
+                    placement: GroupId(2),
+                },
+            )
+            .unwrap();
         let op = move_op(ROOT, "d", dir, 2);
         assert_eq!(op.destinations().len(), 3);
         cluster.submit(S, &op).unwrap();
         assert!(cluster.changes[&GroupId(1)].keys.contains(&key_home(dir.ino)));
-        let moved = NodeRef { home: GroupId(2), ..dir };
+        let moved = NodeRef {
+            home: GroupId(2),
+            ..dir
+        };
         assert_eq!(cluster.lookup(ROOT, "d"), Some(moved));
-        assert_eq!((cluster.lookup(moved, "f"), cluster.lookup(moved, "s")), (Some(file), Some(sub)));
-        let gone = Err(OpError::Moved { ino: dir.ino, home: GroupId(2) });
+        assert_eq!(
+            (cluster.lookup(moved, "f"), cluster.lookup(moved, "s")),
+            (Some(file), Some(sub))
+        );
+        let gone = Err(OpError::Moved {
+            ino: dir.ino,
+            home: GroupId(2),
+        });
         assert_eq!(cluster.submit(S, &create_op(dir, "g", NewNode::File, GroupId(2))), gone);
         let born = cluster.mkfile(S, moved, "g");
         assert_eq!(born.home, GroupId(2));
@@ -1445,7 +2275,15 @@ mod placement {
     fn children_follow_the_placement_even_before_their_directory() {
         let mut cluster = cluster(3);
         let dir = cluster.mkdir_on(S, ROOT, "d", 1);
-        cluster.submit(S, &FsOp::SetPlacement { dir, placement: GroupId(2) }).unwrap();
+        cluster
+            .submit(
+                S,
+                &FsOp::SetPlacement {
+                    dir,
+                    placement: GroupId(2),
+                },
+            )
+            .unwrap();
         let file = cluster.mkfile(S, dir, "f");
         assert_eq!((file.home, file.ino.birth_group()), (GroupId(2), GroupId(2)));
         let back = cluster.mkdir_on(S, dir, "s", 1);
@@ -1457,7 +2295,16 @@ mod placement {
     fn root_and_linked_files_do_not_move() {
         let mut cluster = cluster(2);
         let file = cluster.mkfile(S, ROOT, "a");
-        cluster.submit(S, &FsOp::Link { node: file, parent: ROOT, name: name("b") }).unwrap();
+        cluster
+            .submit(
+                S,
+                &FsOp::Link {
+                    node: file,
+                    parent: ROOT,
+                    name: name("b"),
+                },
+            )
+            .unwrap();
         let outcome = cluster.submit(S, &move_op(ROOT, "a", file, 1));
         let fact = Fact::Attr(Box::new(cluster.attr(file)));
         assert_eq!(outcome, Err(OpError::Stale(vec![fact])));
@@ -1483,30 +2330,57 @@ mod steps {
     fn directory_of_twenty_thousand_entries_moves_while_it_changes() {
         let mut cluster = cluster(2);
         let dir = cluster.mkdir(S, ROOT, "d");
-        let files: Vec<NodeRef> = (0..20_000).map(|at| cluster.mkfile(S, dir, &format!("f{at}"))).collect();
+        let files: Vec<NodeRef> = (0..20_000)
+            .map(|at| cluster.mkfile(S, dir, &format!("f{at}")))
+            .collect();
         let to = GroupId(1);
         let mut after = 0;
         for step in 0.. {
-            let Done::Staged { upto, end } =
-                cluster.submit(S, &FsOp::StageMove { dir, to, transfer: 7, after }).unwrap()
+            let Done::Staged { upto, end } = cluster
+                .submit(
+                    S,
+                    &FsOp::StageMove {
+                        dir,
+                        to,
+                        transfer: 7,
+                        after,
+                    },
+                )
+                .unwrap()
             else {
                 panic!()
             };
             after = upto;
             // Nobody sees it there, and its updates go on here: on what was copied and on what was not.
-            let ask = ReadOp::Lookup { parent: dir.ino, name: name("f0") };
+            let ask = ReadOp::Lookup {
+                parent: dir.ino,
+                name: name("f0"),
+            };
             assert_eq!(cluster.read(to, &ask), Err(OpError::Errno(Errno::StaleHandle)));
-            cluster.submit(S, &unlink(dir, &format!("f{step}"), files[step], false)).unwrap();
+            cluster
+                .submit(S, &unlink(dir, &format!("f{step}"), files[step], false))
+                .unwrap();
             cluster.mkfile(S, dir, &format!("f{step}"));
-            cluster.submit(S, &unlink(dir, &format!("f{}", 19_000 + step), files[19_000 + step], false)).unwrap();
+            cluster
+                .submit(
+                    S,
+                    &unlink(dir, &format!("f{}", 19_000 + step), files[19_000 + step], false),
+                )
+                .unwrap();
             if end {
                 assert!((5..20).contains(&step), "{step} steps");
                 break;
             }
         }
-        let page = |cluster: &Cluster, home, after| match cluster
-            .read(home, &ReadOp::ReadDir { dir: dir.ino, after, limit: 1000, plus: false })
-        {
+        let page = |cluster: &Cluster, home, after| match cluster.read(
+            home,
+            &ReadOp::ReadDir {
+                dir: dir.ino,
+                after,
+                limit: 1000,
+                plus: false,
+            },
+        ) {
             Ok(ReadAnswer::Entries { entries, .. }) => entries,
             other => panic!("{other:?}"),
         };
@@ -1521,14 +2395,24 @@ mod steps {
             }
         };
         let before = list(&cluster, dir.home);
-        let op = FsOp::MoveInode { parent: ROOT, name: name("d"), node: dir, to };
+        let op = FsOp::MoveInode {
+            parent: ROOT,
+            name: name("d"),
+            node: dir,
+            to,
+        };
         cluster.submit(S, &op).unwrap();
         assert_eq!(list(&cluster, to), before, "the same names under the same cookies");
         cluster.check();
         // Its entries leave their old home in steps; it may come back when they are gone.
         let rows = cluster.stores[&GroupId(0)].rows().count();
         assert!(rows > 30_000, "{rows}");
-        let back = FsOp::MoveInode { parent: ROOT, name: name("d"), node: NodeRef { home: to, ..dir }, to: dir.home };
+        let back = FsOp::MoveInode {
+            parent: ROOT,
+            name: name("d"),
+            node: NodeRef { home: to, ..dir },
+            to: dir.home,
+        };
         cluster.submit_patiently(S, &back).unwrap();
         assert_eq!(list(&cluster, dir.home), before);
         cluster.drain();
@@ -1541,12 +2425,17 @@ mod steps {
         let mut cluster = cluster(1);
         cluster.step_rows = 1;
         let file = cluster.mkfile(S, ROOT, "f");
-        cluster.write(S, file, (0..40).map(|at| put_blob(at * 2, 1, at)).collect()).unwrap();
+        cluster
+            .write(S, file, (0..40).map(|at| put_blob(at * 2, 1, at)).collect())
+            .unwrap();
         cluster.write(S, file, vec![inline(100, 1, 1)]).unwrap();
         cluster.drain();
         let before = cluster.stores.clone();
         let bytes = Bytes::from(vec![7; INLINE_BYTES_MAX as usize]);
-        let long = Change::Inline { offset: 0, bytes: bytes.clone() };
+        let long = Change::Inline {
+            offset: 0,
+            bytes: bytes.clone(),
+        };
         for changes in [vec![long.clone()], vec![Change::Hole { offset: 0, len: 12 }, long]] {
             let refused = cluster.submit_patiently(S, &write_op(file, changes));
             assert!(
@@ -1556,7 +2445,16 @@ mod steps {
             assert_eq!(cluster.stores, before);
         }
         // One that fits replaces any number of pieces at once.
-        cluster.write(S, file, vec![Change::Inline { offset: 0, bytes: bytes.slice(1..) }]).unwrap();
+        cluster
+            .write(
+                S,
+                file,
+                vec![Change::Inline {
+                    offset: 0,
+                    bytes: bytes.slice(1..),
+                }],
+            )
+            .unwrap();
         cluster.check();
     }
 
@@ -1575,7 +2473,10 @@ mod steps {
         let deleted = put(&mut cluster, "deleted", 1);
         let before = rows(&cluster);
         cluster.submit(S, &unlink(ROOT, "deleted", deleted, false)).unwrap();
-        assert!(before - rows(&cluster) < 50, "one entry removes a bounded number of rows");
+        assert!(
+            before - rows(&cluster) < 50,
+            "one entry removes a bounded number of rows"
+        );
         assert_eq!(
             cluster.read(GroupId(0), &ReadOp::GetAttr { ino: deleted.ino }),
             Err(OpError::Errno(Errno::StaleHandle))
@@ -1585,17 +2486,29 @@ mod steps {
         assert_eq!(garbage(&cluster, 0).len(), 1000);
 
         let cut = put(&mut cluster, "cut", 2001);
-        let to = |size| FsOp::SetAttr { node: cut, set: SetAttr { size: Some(size), ..SetAttr::default() } };
+        let to = |size| FsOp::SetAttr {
+            node: cut,
+            set: SetAttr {
+                size: Some(size),
+                ..SetAttr::default()
+            },
+        };
         assert_eq!(node_of(&cluster.submit(S, &to(15))).size, 15);
         let shown = Content::Extents {
-            extents: vec![Extent { offset: 0, len: 10, source: Some(range(2001, 0)) }],
+            extents: vec![Extent {
+                offset: 0,
+                len: 10,
+                source: Some(range(2001, 0)),
+            }],
             more: false,
         };
         assert_eq!(content(&cluster, cut), shown, "truncated data is invisible");
         let blocks = cluster.attr(cut).allocated;
         cluster.on(GroupId(0), |namespace| namespace.tick());
         assert!(cluster.attr(cut).allocated < blocks);
-        let told = cluster.changes[&GroupId(0)].keys.contains(&metadata::wire::footprint::key_inode(cut.ino));
+        let told = cluster.changes[&GroupId(0)]
+            .keys
+            .contains(&metadata::wire::footprint::key_inode(cut.ino));
         assert!(told, "the inode's cached attributes are invalidated");
         cluster.check();
         assert_eq!(
@@ -1619,13 +2532,30 @@ mod steps {
     fn cut_file_gets_and_loses_names_of_other_groups_while_its_content_goes_in_steps() {
         let mut cluster = cluster(2);
         cluster.step_rows = 16;
-        let eu = cluster.create(S, ROOT, "eu", NewNode::Directory { placement: Some(GroupId(1)) });
+        let eu = cluster.create(
+            S,
+            ROOT,
+            "eu",
+            NewNode::Directory {
+                placement: Some(GroupId(1)),
+            },
+        );
         let file = cluster.mkfile(S, ROOT, "f");
         let changes = (0..200).map(|at| put_blob(at * 20, 10, 1 + at)).collect();
         cluster.write(S, file, changes).unwrap();
-        let cut = FsOp::SetAttr { node: file, set: SetAttr { size: Some(15), ..SetAttr::default() } };
+        let cut = FsOp::SetAttr {
+            node: file,
+            set: SetAttr {
+                size: Some(15),
+                ..SetAttr::default()
+            },
+        };
         cluster.submit(S, &cut).unwrap();
-        let link = FsOp::Link { node: file, parent: eu, name: name("g") };
+        let link = FsOp::Link {
+            node: file,
+            parent: eu,
+            name: name("g"),
+        };
         for op in [link, unlink(eu, "g", file, false)] {
             let command = cluster.command(S, &op);
             let groups: Vec<GroupId> = command.groups().collect();
@@ -1634,7 +2564,9 @@ mod steps {
             // Between the verdict and the execution.
             cluster.on(GroupId(0), |namespace| namespace.tick());
             for group in groups {
-                let outcome = cluster.on(group, |namespace| namespace.execute(TimeNs(9000), &command, &contributions));
+                let outcome = cluster.on(group, |namespace| {
+                    namespace.execute(TimeNs(9000), &command, &contributions)
+                });
                 assert!(metadata::wire::codec::decode_outcome(&outcome).unwrap().is_ok());
             }
             cluster.check();
@@ -1649,10 +2581,19 @@ mod steps {
         for at in 0..200 {
             let file = cluster.mkfile(S, ROOT, &format!("f{at}"));
             let range = LockRange { start: 0, end: 9 };
-            let lock = FsOp::Lock { node: file, owner: 1, flock: false, range, kind: Some(LockKind::Write), pid: 3 };
+            let lock = FsOp::Lock {
+                node: file,
+                owner: 1,
+                flock: false,
+                range,
+                kind: Some(LockKind::Write),
+                pid: 3,
+            };
             cluster.submit(OTHER, &lock).unwrap();
             if at % 2 == 0 {
-                cluster.submit(S, &unlink(ROOT, &format!("f{at}"), file, false)).unwrap();
+                cluster
+                    .submit(S, &unlink(ROOT, &format!("f{at}"), file, false))
+                    .unwrap();
             }
         }
         let before = cluster.stores[&GroupId(0)].rows().count();
@@ -1662,10 +2603,20 @@ mod steps {
         // What it had locked is free at once.
         let last = cluster.lookup(ROOT, "f199").unwrap();
         let range = LockRange { start: 0, end: 9 };
-        let lock = FsOp::Lock { node: last, owner: 1, flock: false, range, kind: Some(LockKind::Write), pid: 3 };
+        let lock = FsOp::Lock {
+            node: last,
+            owner: 1,
+            flock: false,
+            range,
+            kind: Some(LockKind::Write),
+            pid: 3,
+        };
         cluster.submit(S, &lock).unwrap();
         cluster.drain();
         cluster.check();
-        assert_eq!(cluster.read(GroupId(0), &ReadOp::Usage), Ok(ReadAnswer::Usage { inodes: 101, bytes: 0 }));
+        assert_eq!(
+            cluster.read(GroupId(0), &ReadOp::Usage),
+            Ok(ReadAnswer::Usage { inodes: 101, bytes: 0 })
+        );
     }
 }

@@ -31,19 +31,31 @@ pub fn change(cluster: &mut Cluster, change: CatalogChange) -> Outcome {
 }
 
 pub fn status(cluster: &Cluster, group: GroupId) -> HistoryStatus {
-    let Ok(ReadAnswer::History(status)) = cluster.read(group, &ReadOp::History) else { panic!() };
+    let Ok(ReadAnswer::History(status)) = cluster.read(group, &ReadOp::History) else {
+        panic!()
+    };
     *status
 }
 
 fn snapshots(cluster: &Cluster) -> Vec<Snapshot> {
-    let Ok(ReadAnswer::Snapshots(all)) = cluster.read(GroupId::GLOBAL, &ReadOp::Snapshots) else { panic!() };
+    let Ok(ReadAnswer::Snapshots(all)) = cluster.read(GroupId::GLOBAL, &ReadOp::Snapshots) else {
+        panic!()
+    };
     all
 }
 
 fn distribute(cluster: &mut Cluster) {
     let retention = status(cluster, GroupId::GLOBAL).retention;
     for home in cluster.groups().into_iter().skip(1) {
-        cluster.submit(S, &FsOp::Retain { home, retention: retention.clone() }).unwrap();
+        cluster
+            .submit(
+                S,
+                &FsOp::Retain {
+                    home,
+                    retention: retention.clone(),
+                },
+            )
+            .unwrap();
     }
 }
 
@@ -84,7 +96,15 @@ pub fn switch_on(cluster: &mut Cluster, seconds: u32) {
 pub fn snapshot(cluster: &mut Cluster, name: &str, lifetime_s: Option<u32>) -> Outcome {
     let moment = cluster.moment;
     cluster.moment = moment.next();
-    change(cluster, CatalogChange::Snapshot { name: name.into(), moment, time: None, lifetime_s })
+    change(
+        cluster,
+        CatalogChange::Snapshot {
+            name: name.into(),
+            moment,
+            time: None,
+            lifetime_s,
+        },
+    )
 }
 
 fn refused(errno: Errno) -> Outcome {
@@ -94,19 +114,41 @@ fn refused(errno: Errno) -> Outcome {
 /// The answers of every group about these inodes.
 fn answers(cluster: &Cluster, nodes: &[NodeRef], at: Option<Moment>) -> Vec<(ReadOp, ReadResult)> {
     let mut all = Vec::new();
-    for (&NodeRef { ino, .. }, group) in
-        nodes.iter().flat_map(|node| cluster.groups().into_iter().map(move |g| (node, g)))
+    for (&NodeRef { ino, .. }, group) in nodes
+        .iter()
+        .flat_map(|node| cluster.groups().into_iter().map(move |g| (node, g)))
     {
         let mut ops = vec![
             ReadOp::GetAttr { ino },
-            ReadOp::ReadDir { dir: ino, after: 0, limit: 100, plus: true },
-            ReadOp::ReadDir { dir: ino, after: 3, limit: 2, plus: false },
-            ReadOp::Content { ino, offset: 0, len: 1000 },
-            ReadOp::Content { ino, offset: 90, len: 30 },
+            ReadOp::ReadDir {
+                dir: ino,
+                after: 0,
+                limit: 100,
+                plus: true,
+            },
+            ReadOp::ReadDir {
+                dir: ino,
+                after: 3,
+                limit: 2,
+                plus: false,
+            },
+            ReadOp::Content {
+                ino,
+                offset: 0,
+                len: 1000,
+            },
+            ReadOp::Content {
+                ino,
+                offset: 90,
+                len: 30,
+            },
             ReadOp::ReadLink { ino },
             ReadOp::ListXattr { ino },
         ];
-        ops.extend(["a", "b", "c"].map(|entry| ReadOp::Lookup { parent: ino, name: name(entry) }));
+        ops.extend(["a", "b", "c"].map(|entry| ReadOp::Lookup {
+            parent: ino,
+            name: name(entry),
+        }));
         let ask = |op: &ReadOp| cluster.read(group, &at.map_or(op.clone(), |moment| op.at(moment)));
         if let Ok(ReadAnswer::Xattrs(names)) = ask(&ReadOp::ListXattr { ino }) {
             ops.extend(names.into_iter().map(|name| ReadOp::GetXattr { ino, name }));
@@ -118,7 +160,11 @@ fn answers(cluster: &Cluster, nodes: &[NodeRef], at: Option<Moment>) -> Vec<(Rea
 
 /// The cluster that a restore makes, if the earliest of the groups' backups ends at `moment`.
 pub fn restore(cluster: &Cluster, moment: Moment) -> Cluster {
-    let states = cluster.stores.iter().map(|(group, store)| (*group, (store, moment))).collect();
+    let states = cluster
+        .stores
+        .iter()
+        .map(|(group, store)| (*group, (store, moment)))
+        .collect();
     let (target, mut restored) = (Target::choose(&states).unwrap().unwrap(), cluster.clone());
     for (group, store) in &mut restored.stores {
         restore::rewind(store, *group, &target, &mut |_| {}).unwrap();
@@ -138,9 +184,14 @@ fn check_past_rows_are_seen(cluster: &Cluster) {
         for (at, (past, _)) in all.iter().enumerate() {
             let (versions, until) = past.split_last_chunk::<8>().unwrap();
             let (head, rest) = versions[1..versions.len() - 2].split_at(9);
-            let unescaped = (0..rest.len()).filter(|&at| at == 0 || rest[at - 1] != 0).map(|at| rest[at]);
+            let unescaped = (0..rest.len())
+                .filter(|&at| at == 0 || rest[at - 1] != 0)
+                .map(|at| rest[at]);
             let key: Vec<u8> = head.iter().copied().chain(unescaped).collect();
-            let ended = all[..at].last().and_then(|(earlier, _)| earlier.strip_prefix(versions)).unwrap_or(&[0; 8]);
+            let ended = all[..at]
+                .last()
+                .and_then(|(earlier, _)| earlier.strip_prefix(versions))
+                .unwrap_or(&[0; 8]);
             let mut without = store.clone();
             without.delete(past).unwrap();
             let is_seen = |&moment: &Moment| {
@@ -168,10 +219,21 @@ fn check_moments(cluster: &Cluster, states: &BTreeMap<Moment, Cluster>, nodes: &
         }
         let is_orphan = |node: &NodeRef| {
             let read = |group| state.read(group, &ReadOp::GetAttr { ino: node.ino });
-            state.groups().into_iter().any(|group| matches!(read(group), Ok(ReadAnswer::Attr(attr)) if attr.nlink == 0))
+            state
+                .groups()
+                .into_iter()
+                .any(|group| matches!(read(group), Ok(ReadAnswer::Attr(attr)) if attr.nlink == 0))
         };
-        let nodes = Vec::from_iter(nodes.iter().copied().filter(|node| moment > retention.horizon || !is_orphan(node)));
-        for (then, now) in answers(state, &nodes, None).iter().zip(answers(cluster, &nodes, Some(moment))) {
+        let nodes = Vec::from_iter(
+            nodes
+                .iter()
+                .copied()
+                .filter(|node| moment > retention.horizon || !is_orphan(node)),
+        );
+        for (then, now) in answers(state, &nodes, None)
+            .iter()
+            .zip(answers(cluster, &nodes, Some(moment)))
+        {
             assert_eq!(then, &now, "at {moment}");
         }
     }
@@ -329,7 +391,12 @@ proptest! {
 #[test]
 fn calendar_goes_after_history_is_switched_off() {
     let mut cluster = with_history(1, 1000);
-    let beats = |cluster: &Cluster| cluster.stores[&GroupId::GLOBAL].rows().filter(|(key, _)| key[0] == 0x2b).count();
+    let beats = |cluster: &Cluster| {
+        cluster.stores[&GroupId::GLOBAL]
+            .rows()
+            .filter(|(key, _)| key[0] == 0x2b)
+            .count()
+    };
     (0..20).for_each(|_| beat_after(&mut cluster, 1));
     change(&mut cluster, CatalogChange::SwitchOff).unwrap();
     for (level, is_left) in [(Level(5), true), (Level::NEWEST, false)] {
@@ -344,13 +411,33 @@ fn calendar_goes_after_history_is_switched_off() {
 fn listing_of_a_moment_skips_many_later_versions_and_names() {
     let mut cluster = with_history(1, 1_000_000);
     let dir = cluster.mkdir(S, ROOT, "d");
-    let files: Vec<NodeRef> = (0..200).map(|number| cluster.mkfile(S, dir, &format!("f{number}"))).collect();
-    let (moment, list) = (cluster.moment, ReadOp::ReadDir { dir: dir.ino, after: 0, limit: 150, plus: true });
+    let files: Vec<NodeRef> = (0..200)
+        .map(|number| cluster.mkfile(S, dir, &format!("f{number}")))
+        .collect();
+    let (moment, list) = (
+        cluster.moment,
+        ReadOp::ReadDir {
+            dir: dir.ino,
+            after: 0,
+            limit: 150,
+            plus: true,
+        },
+    );
     let before = cluster.read(GroupId::GLOBAL, &list);
     for (number, target) in files.into_iter().enumerate().filter(|(number, _)| number % 3 > 0) {
         beat_after(&mut cluster, 1);
         let name = name(&format!("f{number}"));
-        cluster.submit(S, &FsOp::Unlink { parent: dir, name, target, keep_open: false }).unwrap();
+        cluster
+            .submit(
+                S,
+                &FsOp::Unlink {
+                    parent: dir,
+                    name,
+                    target,
+                    keep_open: false,
+                },
+            )
+            .unwrap();
         cluster.mkfile(S, dir, &format!("f{number}"));
     }
     assert_eq!(cluster.read(GroupId::GLOBAL, &list.at(moment)), before);
@@ -362,7 +449,10 @@ fn command_that_finishes_late_is_whole_in_all_moments_from_its_own() {
     let mut cluster = with_history(2, 100);
     let (far, empty) = (GroupId(1), cluster.moment);
     beat_after(&mut cluster, 1);
-    let command = cluster.command(S, &create_op(ROOT, "far", NewNode::Directory { placement: Some(far) }, far));
+    let command = cluster.command(
+        S,
+        &create_op(ROOT, "far", NewNode::Directory { placement: Some(far) }, far),
+    );
     let contribute = |group| (group, cluster.on(group, |namespace| namespace.contribute(&command)));
     let contributions: Contributions = [GroupId::GLOBAL, far].into_iter().map(contribute).collect();
     let (mut moments, time) = (vec![cluster.moment], TimeNs(cluster.now));
@@ -379,15 +469,29 @@ fn command_that_finishes_late_is_whole_in_all_moments_from_its_own() {
     }
     cluster.check();
     let seen = |moment| {
-        let list = ReadOp::ReadDir { dir: ROOT.ino, after: 0, limit: 9, plus: false }.at(moment);
-        let Ok(ReadAnswer::Entries { entries, .. }) = cluster.read(ROOT.home, &list) else { panic!() };
+        let list = ReadOp::ReadDir {
+            dir: ROOT.ino,
+            after: 0,
+            limit: 9,
+            plus: false,
+        }
+        .at(moment);
+        let Ok(ReadAnswer::Entries { entries, .. }) = cluster.read(ROOT.home, &list) else {
+            panic!()
+        };
         let Ok(ReadAnswer::Attr(root)) = cluster.read(ROOT.home, &ReadOp::GetAttr { ino: ROOT.ino }.at(moment)) else {
             panic!()
         };
-        assert!(entries.iter().all(|entry| entry.cookie <= root.last_cookie()), "a listing would end early");
+        assert!(
+            entries.iter().all(|entry| entry.cookie <= root.last_cookie()),
+            "a listing would end early"
+        );
         (entries.len(), root.size, root.nlink)
     };
-    assert_eq!([empty, moments[0], moments[1], moments[2]].map(seen), [(0, 0, 2), (1, 1, 3), (2, 2, 3), (3, 3, 3)]);
+    assert_eq!(
+        [empty, moments[0], moments[1], moments[2]].map(seen),
+        [(0, 0, 2), (1, 1, 3), (2, 2, 3), (3, 3, 3)]
+    );
 }
 
 fn with_blob_in_a_snapshot_only() -> (Cluster, BlobId) {
@@ -411,20 +515,68 @@ fn substitute_gets_the_blobs_that_only_a_snapshot_has() {
 
 fn with_past_blob_kept_in(regions: &[u16]) -> (Cluster, BlobId) {
     let mut cluster = with_history(1, 0);
-    let (file, blob) = (cluster.mkfile(S, ROOT, "f"), BlobId { origin: 0, writer: 1, sequence: 1 });
+    let (file, blob) = (
+        cluster.mkfile(S, ROOT, "f"),
+        BlobId {
+            origin: 0,
+            writer: 1,
+            sequence: 1,
+        },
+    );
     let source = BlobRange::from(BlobRef::new(blob, 200, 0));
-    let policy = metadata::wire::copies::InodePolicy { regions: regions.into(), sync: 0 };
-    cluster.submit(S, &FsOp::SetInodeData { node: file, policy, from: 0 }).unwrap();
-    cluster.write(S, file, vec![Change::Blob { offset: 0, len: 200, source, fresh: true }]).unwrap();
+    let policy = metadata::wire::copies::InodePolicy {
+        regions: regions.into(),
+        sync: 0,
+    };
+    cluster
+        .submit(
+            S,
+            &FsOp::SetInodeData {
+                node: file,
+                policy,
+                from: 0,
+            },
+        )
+        .unwrap();
+    cluster
+        .write(
+            S,
+            file,
+            vec![Change::Blob {
+                offset: 0,
+                len: 200,
+                source,
+                fresh: true,
+            }],
+        )
+        .unwrap();
     snapshot(&mut cluster, "v1", None).unwrap();
-    cluster.submit(S, &FsOp::Unlink { parent: ROOT, name: name("f"), target: file, keep_open: false }).unwrap();
+    cluster
+        .submit(
+            S,
+            &FsOp::Unlink {
+                parent: ROOT,
+                name: name("f"),
+                target: file,
+                keep_open: false,
+            },
+        )
+        .unwrap();
     (cluster, blob)
 }
 
 #[test]
 fn blob_of_a_removed_file_is_kept_and_copied_until_its_snapshot_goes() {
     let (mut cluster, blob) = with_blob_in_a_snapshot_only();
-    cluster.submit(S, &FsOp::SetData { home: ROOT.home, regions: vec![1] }).unwrap();
+    cluster
+        .submit(
+            S,
+            &FsOp::SetData {
+                home: ROOT.home,
+                regions: vec![1],
+            },
+        )
+        .unwrap();
     let garbage = |cluster: &mut Cluster| {
         (0..3).for_each(|_| prune(cluster));
         cluster.check();
@@ -447,7 +599,15 @@ fn check_accepts_a_policy_that_has_not_reached_the_past_yet() {
     prune(&mut cluster);
 
     cluster.step_rows = 1;
-    cluster.submit(S, &FsOp::SetData { home: ROOT.home, regions: vec![1] }).unwrap();
+    cluster
+        .submit(
+            S,
+            &FsOp::SetData {
+                home: ROOT.home,
+                regions: vec![1],
+            },
+        )
+        .unwrap();
     let mut ticks = 0;
     while status(&cluster, ROOT.home).recorder.applies_policy {
         cluster.on(ROOT.home, |namespace| namespace.tick());
@@ -470,10 +630,18 @@ fn catalog_refuses_what_it_cannot_keep() {
     }
     (0..4).for_each(|_| beat_after(&mut cluster, 1));
     for (moment, errno) in [(old, Errno::StaleHandle), (cluster.moment, Errno::OutOfRange)] {
-        let named = CatalogChange::Snapshot { name: "v2".into(), moment, time: None, lifetime_s: None };
+        let named = CatalogChange::Snapshot {
+            name: "v2".into(),
+            moment,
+            time: None,
+            lifetime_s: None,
+        };
         assert_eq!(change(&mut cluster, named), refused(errno));
     }
-    assert_eq!(change(&mut cluster, CatalogChange::DropSnapshot { name: "v2".into() }), refused(Errno::NotFound));
+    assert_eq!(
+        change(&mut cluster, CatalogChange::DropSnapshot { name: "v2".into() }),
+        refused(Errno::NotFound)
+    );
     assert_eq!(change(&mut cluster, CatalogChange::SwitchOff), refused(Errno::Busy));
     let nested = ReadOp::GetAttr { ino: ROOT.ino }.at(old).at(old);
     assert_eq!(cluster.read(ROOT.home, &nested), Err(OpError::Errno(Errno::Malformed)));
@@ -517,35 +685,88 @@ fn schedule_keeps_the_newest_of_each_period() {
     change(&mut cluster, CatalogChange::SetSchedule([2, 1, 0])).unwrap();
     (0..3 * 3600).for_each(|_| beat_after(&mut cluster, 1));
     let names: Vec<String> = snapshots(&cluster).into_iter().map(|snapshot| snapshot.name).collect();
-    assert_eq!(names, ["daily-1970-01-01T00:00Z", "hourly-1970-01-01T02:00Z", "hourly-1970-01-01T03:00Z"]);
+    assert_eq!(
+        names,
+        [
+            "daily-1970-01-01T00:00Z",
+            "hourly-1970-01-01T02:00Z",
+            "hourly-1970-01-01T03:00Z"
+        ]
+    );
 }
 
 #[test]
 fn backup_holds_the_window_and_deleted_snapshots_until_all_groups_have_passed_them() {
     let mut cluster = with_history(2, 2);
-    let (file, blob) = (cluster.mkfile(S, ROOT, "f"), BlobId { origin: 0, writer: 1, sequence: 1 });
+    let (file, blob) = (
+        cluster.mkfile(S, ROOT, "f"),
+        BlobId {
+            origin: 0,
+            writer: 1,
+            sequence: 1,
+        },
+    );
     let source = BlobRange::from(BlobRef::new(blob, 200, 0));
-    cluster.write(S, file, vec![Change::Blob { offset: 0, len: 200, source, fresh: true }]).unwrap();
+    cluster
+        .write(
+            S,
+            file,
+            vec![Change::Blob {
+                offset: 0,
+                len: 200,
+                source,
+                fresh: true,
+            }],
+        )
+        .unwrap();
     snapshot(&mut cluster, "v1", None).unwrap();
-    cluster.submit(S, &FsOp::Unlink { parent: ROOT, name: name("f"), target: file, keep_open: false }).unwrap();
+    cluster
+        .submit(
+            S,
+            &FsOp::Unlink {
+                parent: ROOT,
+                name: name("f"),
+                target: file,
+                keep_open: false,
+            },
+        )
+        .unwrap();
     (0..6).for_each(|_| prune(&mut cluster));
     change(&mut cluster, CatalogChange::SetBackup(true)).unwrap();
     let report = |cluster: &mut Cluster, group| {
         let (moment, groups) = (cluster.moment.previous(), cluster.groups());
-        change(cluster, CatalogChange::BackedUp { group: GroupId(group), moment, groups }).unwrap();
+        change(
+            cluster,
+            CatalogChange::BackedUp {
+                group: GroupId(group),
+                moment,
+                groups,
+            },
+        )
+        .unwrap();
         (0..6).for_each(|_| prune(cluster));
-        (moment, cluster.read(ROOT.home, &ReadOp::Garbage { limit: 9 }) == Ok(ReadAnswer::Garbage(vec![blob])))
+        (
+            moment,
+            cluster.read(ROOT.home, &ReadOp::Garbage { limit: 9 }) == Ok(ReadAnswer::Garbage(vec![blob])),
+        )
     };
     let (point, _) = report(&mut cluster, 1);
     change(&mut cluster, CatalogChange::DropSnapshot { name: "v1".into() }).unwrap();
     beat_after(&mut cluster, 1);
-    assert!(!report(&mut cluster, 0).1, "the other group's backup ends before the deletion");
+    assert!(
+        !report(&mut cluster, 0).1,
+        "the other group's backup ends before the deletion"
+    );
     let horizon = status(&cluster, ROOT.home).retention.horizon;
     assert_eq!(point.second() - horizon.second(), 3, "the window ends at the backup");
     restore(&cluster, point).check();
     assert_eq!(change(&mut cluster, CatalogChange::SwitchOff), refused(Errno::Busy));
     assert!(report(&mut cluster, 1).1);
-    let states = cluster.stores.iter().map(|(group, store)| (*group, (store, point))).collect();
+    let states = cluster
+        .stores
+        .iter()
+        .map(|(group, store)| (*group, (store, point)))
+        .collect();
     assert_eq!(Target::choose(&states), Ok(None));
 }
 
@@ -556,15 +777,36 @@ fn backup_of_idle_groups_stays_young_until_one_has_a_change_that_it_lacks() {
     beat_after(&mut cluster, 1);
     let (point, groups) = (cluster.moment.previous(), cluster.groups());
     for &group in &groups {
-        change(&mut cluster, CatalogChange::BackedUp { group, moment: point, groups: groups.clone() }).unwrap();
+        change(
+            &mut cluster,
+            CatalogChange::BackedUp {
+                group,
+                moment: point,
+                groups: groups.clone(),
+            },
+        )
+        .unwrap();
     }
     let mut report = |changes: &[Moment]| {
         (0..3).for_each(|_| beat_after(&mut cluster, 1));
         for (&group, &since) in groups.iter().zip(changes) {
-            let span = Quiet { since, until: cluster.moment.previous() };
-            change(&mut cluster, CatalogChange::Quiet { group, span, groups: groups.clone() }).unwrap();
+            let span = Quiet {
+                since,
+                until: cluster.moment.previous(),
+            };
+            change(
+                &mut cluster,
+                CatalogChange::Quiet {
+                    group,
+                    span,
+                    groups: groups.clone(),
+                },
+            )
+            .unwrap();
         }
-        let backup = metadata::rows::backup::status(&cluster.stores[&ROOT.home]).unwrap().unwrap();
+        let backup = metadata::rows::backup::status(&cluster.stores[&ROOT.home])
+            .unwrap()
+            .unwrap();
         assert_eq!(backup.point, point, "the window ends at what the buckets have");
         backup.time.unwrap()
     };
@@ -581,7 +823,9 @@ fn names_from_before_history_are_indexed_and_changes_outside_the_window_are_scan
     let mut cluster = Cluster::new(1);
     cluster.step_rows = 3;
     cluster.open_session(S);
-    let files: Vec<NodeRef> = (0..10).map(|number| cluster.mkfile(S, ROOT, &format!("f{number}"))).collect();
+    let files: Vec<NodeRef> = (0..10)
+        .map(|number| cluster.mkfile(S, ROOT, &format!("f{number}")))
+        .collect();
     switch_on(&mut cluster, 5);
     let before = cluster.moment;
     snapshot(&mut cluster, "v1", None).unwrap();
@@ -591,7 +835,17 @@ fn names_from_before_history_are_indexed_and_changes_outside_the_window_are_scan
     // The index has passed the first name, and never sees the last one alive.
     cluster.on(ROOT.home, |namespace| namespace.tick());
     for (target, entry) in [(files[0], "f0"), (files[9], "f9")] {
-        cluster.submit(S, &FsOp::Unlink { parent: ROOT, name: name(entry), target, keep_open: false }).unwrap();
+        cluster
+            .submit(
+                S,
+                &FsOp::Unlink {
+                    parent: ROOT,
+                    name: name(entry),
+                    target,
+                    keep_open: false,
+                },
+            )
+            .unwrap();
     }
     cluster.mkfile(S, ROOT, "new");
     let after = cluster.moment;
@@ -607,15 +861,28 @@ fn names_from_before_history_are_indexed_and_changes_outside_the_window_are_scan
         assert_eq!(names(&cluster, files[9], after), Ok(ReadAnswer::Names(Vec::new())));
         let (mut touched, mut next, mut pages) = (Vec::new(), Some(Default::default()), 0);
         while let Some(position) = next {
-            let op = ReadOp::Touched { from: before, to: after, position };
-            let Ok(ReadAnswer::Touched(page)) = cluster.read(ROOT.home, &op) else { panic!() };
-            touched
-                .extend(page.items.into_iter().map(|(_, item)| item).filter(|item| !matches!(item, Touched::Inode(_))));
+            let op = ReadOp::Touched {
+                from: before,
+                to: after,
+                position,
+            };
+            let Ok(ReadAnswer::Touched(page)) = cluster.read(ROOT.home, &op) else {
+                panic!()
+            };
+            touched.extend(
+                page.items
+                    .into_iter()
+                    .map(|(_, item)| item)
+                    .filter(|item| !matches!(item, Touched::Inode(_))),
+            );
             (next, pages) = (page.next, pages + 1);
         }
         touched.sort();
         let removed = |entry| Touched::Removed(ROOT.ino, name(entry));
-        assert_eq!(touched, [Touched::Added(ROOT.ino, name("new")), removed("f0"), removed("f9")]);
+        assert_eq!(
+            touched,
+            [Touched::Added(ROOT.ino, name("new")), removed("f0"), removed("f9")]
+        );
         assert_eq!(pages > 1, has_left_window);
     }
 }

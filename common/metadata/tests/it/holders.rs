@@ -40,7 +40,12 @@ impl Logged {
         let mut cluster = Cluster::new(2);
         let far_dir = cluster.mkdir_on(OWNER, ROOT, "far", FAR.0);
         cluster.step_rows = 4;
-        let mut logged = Logged { cluster, order: OrderState::new(HOME), far_dir, changes: Changes::default() };
+        let mut logged = Logged {
+            cluster,
+            order: OrderState::new(HOME),
+            far_dir,
+            changes: Changes::default(),
+        };
         logged.apply(|_| Record::Level { level });
         for session in [OWNER, READER, IDLE] {
             logged.apply(|timestamp| Record::SessionOpen { session, timestamp });
@@ -53,7 +58,9 @@ impl Logged {
         let mut overlay = Overlay::new(store).unwrap();
         let mut namespace = Namespace::open(HOME, &mut overlay).unwrap();
         namespace.set_step_rows(self.cluster.step_rows);
-        let applied = self.order.apply(index, &record(Timestamp(10_000 + index.0)), &mut namespace);
+        let applied = self
+            .order
+            .apply(index, &record(Timestamp(10_000 + index.0)), &mut namespace);
         assert_eq!(namespace.failure(), None);
         self.changes = namespace.take_changes();
         let writes = overlay.into_writes();
@@ -69,13 +76,27 @@ impl Logged {
     /// A file with `pieces` separate bytes.
     fn file(&mut self, create: &FsOp, pieces: u64) -> NodeRef {
         let Attr { ino, kind, home, .. } = node_of(&self.run(OWNER, create));
-        let changes = (0..pieces).map(|at| Change::Inline { offset: 2 * at, bytes: name("x") }).collect();
-        self.run(OWNER, &write_op(NodeRef { ino, kind, home }, changes)).unwrap();
+        let changes = (0..pieces)
+            .map(|at| Change::Inline {
+                offset: 2 * at,
+                bytes: name("x"),
+            })
+            .collect();
+        self.run(OWNER, &write_op(NodeRef { ino, kind, home }, changes))
+            .unwrap();
         NodeRef { ino, kind, home }
     }
 
     fn nameless(&mut self, pieces: u64) -> NodeRef {
-        self.file(&FsOp::CreateNameless { parent: ROOT, mode: 0o644, uid: 0, gid: 0 }, pieces)
+        self.file(
+            &FsOp::CreateNameless {
+                parent: ROOT,
+                mode: 0o644,
+                uid: 0,
+                gid: 0,
+            },
+            pieces,
+        )
     }
 
     fn named(&mut self, pieces: u64) -> NodeRef {
@@ -83,41 +104,89 @@ impl Logged {
     }
 
     fn unlink(&mut self, target: NodeRef, keep_open: bool) {
-        self.run(OWNER, &FsOp::Unlink { parent: ROOT, name: name("f"), target, keep_open }).unwrap();
+        self.run(
+            OWNER,
+            &FsOp::Unlink {
+                parent: ROOT,
+                name: name("f"),
+                target,
+                keep_open,
+            },
+        )
+        .unwrap();
     }
 
     fn release(&mut self, session: SessionId, node: NodeRef) {
-        self.run(session, &FsOp::ReleaseOrphans { home: HOME, inodes: vec![node.ino] }).unwrap();
+        self.run(
+            session,
+            &FsOp::ReleaseOrphans {
+                home: HOME,
+                inodes: vec![node.ino],
+            },
+        )
+        .unwrap();
     }
 
     fn prepare_link(&mut self, node: NodeRef) -> Arc<Command> {
-        let link = FsOp::Link { node, parent: self.far_dir, name: name("linked") };
+        let link = FsOp::Link {
+            node,
+            parent: self.far_dir,
+            name: name("linked"),
+        };
         let command = Arc::new(self.cluster.command(OWNER, &link));
-        self.apply(|timestamp| Record::Prepare { command: command.clone(), timestamp });
+        self.apply(|timestamp| Record::Prepare {
+            command: command.clone(),
+            timestamp,
+        });
         command
     }
 
     /// Both groups accept the link, and [`FAR`] executes it. Returns the `Finish` for [`HOME`].
     fn commit(&mut self, command: &Command) -> Record {
-        self.apply(|timestamp| Record::Commit { id: command.id, timestamp });
+        self.apply(|timestamp| Record::Commit {
+            id: command.id,
+            timestamp,
+        });
         let mut contributions = multicast::Contributions::new();
         for group in [HOME, FAR] {
-            contributions.insert(group, self.cluster.clone().on(group, |namespace| namespace.contribute(command)));
+            contributions.insert(
+                group,
+                self.cluster
+                    .clone()
+                    .on(group, |namespace| namespace.contribute(command)),
+            );
         }
         let now = metadata::wire::types::TimeNs(20_000);
-        self.cluster.on(FAR, |namespace| namespace.execute(now, command, &contributions));
+        self.cluster
+            .on(FAR, |namespace| namespace.execute(now, command, &contributions));
         let value = contributions.get(FAR).unwrap().clone();
-        let far = Contribution { value, index: LogIndex(1), depends_on: Arc::default() };
-        Record::Finish { id: command.id, contributions: [(FAR, far)].into_iter().collect() }
+        let far = Contribution {
+            value,
+            index: LogIndex(1),
+            depends_on: Arc::default(),
+        };
+        Record::Finish {
+            id: command.id,
+            contributions: [(FAR, far)].into_iter().collect(),
+        }
     }
 
     fn expire(&mut self, session: SessionId) {
-        self.apply(|timestamp| Record::SessionClose { sessions: vec![session], timestamp });
+        self.apply(|timestamp| Record::SessionClose {
+            sessions: vec![session],
+            timestamp,
+        });
     }
 
     fn decide(&mut self, through: LogIndex, node: NodeRef, open: &[SessionId], silent: &[SessionId]) {
-        let decision = Decision { through, silent: silent.to_vec(), inodes: vec![(node.ino, open.to_vec())] };
-        self.apply(|_| Record::Instruction { instruction: encode_decision(&decision) });
+        let decision = Decision {
+            through,
+            silent: silent.to_vec(),
+            inodes: vec![(node.ino, open.to_vec())],
+        };
+        self.apply(|_| Record::Instruction {
+            instruction: encode_decision(&decision),
+        });
     }
 
     fn attr(&self, node: NodeRef) -> Option<Attr> {
@@ -140,8 +209,14 @@ fn removed_file_that_nobody_has_open_needs_no_release() {
     let mut logged = Logged::new(HOLDERS_LEVEL);
     let file = logged.named(1);
     logged.unlink(file, false);
-    assert_eq!((&logged.changes.orphans[..], &logged.changes.undecided[..]), (&[][..], &[file.ino][..]));
-    assert_eq!(undecided(&logged.cluster.stores[&HOME]).unwrap(), [(logged.order.applied(), file.ino)]);
+    assert_eq!(
+        (&logged.changes.orphans[..], &logged.changes.undecided[..]),
+        (&[][..], &[file.ino][..])
+    );
+    assert_eq!(
+        undecided(&logged.cluster.stores[&HOME]).unwrap(),
+        [(logged.order.applied(), file.ino)]
+    );
     logged.cluster.check();
     logged.decide(ALL, file, &[], &[]);
     assert_eq!(logged.attr(file), None);
@@ -190,9 +265,28 @@ fn nameless_file_survives_its_session_under_a_prepared_link() {
     logged.cluster.check();
 
     // A decision that was made for the nameless file says nothing about its next removal.
-    let remove = FsOp::Unlink { parent: ROOT, name: name("f"), target: file, keep_open: false };
-    logged.run(READER, &FsOp::Link { node: file, parent: ROOT, name: name("f") }).unwrap();
-    let far = FsOp::Unlink { parent: logged.far_dir, name: name("linked"), target: file, keep_open: false };
+    let remove = FsOp::Unlink {
+        parent: ROOT,
+        name: name("f"),
+        target: file,
+        keep_open: false,
+    };
+    logged
+        .run(
+            READER,
+            &FsOp::Link {
+                node: file,
+                parent: ROOT,
+                name: name("f"),
+            },
+        )
+        .unwrap();
+    let far = FsOp::Unlink {
+        parent: logged.far_dir,
+        name: name("linked"),
+        target: file,
+        keep_open: false,
+    };
     logged.cluster.submit(READER, &far).unwrap();
     logged.run(READER, &remove).unwrap();
     logged.decide(expired, file, &[], &[]);
@@ -206,7 +300,13 @@ fn nameless_file_is_deleted_when_the_link_that_kept_it_is_aborted() {
     let link = logged.prepare_link(file);
     logged.expire(OWNER);
     assert!(logged.attr(file).is_some());
-    logged.apply(|_| Record::Abort { id: link.id, rejection: Rejection { by: FAR, reason: Refusal::UnknownSession } });
+    logged.apply(|_| Record::Abort {
+        id: link.id,
+        rejection: Rejection {
+            by: FAR,
+            reason: Refusal::UnknownSession,
+        },
+    });
     logged.decide(ALL, file, &[], &[IDLE]);
     assert_eq!(logged.attr(file), None);
     logged.cluster.check();
@@ -224,7 +324,10 @@ fn below_the_level_a_link_of_an_expired_file_finishes_with_an_empty_one() {
         assert_eq!(logged.attr(file), None, "released versions execute the same log");
         logged.apply(|_| finish).unwrap().unwrap();
         assert_eq!(logged.changes.emptied, [file.ino]);
-        assert_eq!(logged.attr(file).map(|attr| (attr.nlink, attr.size, attr.mode)), Some((1, 0, 0)));
+        assert_eq!(
+            logged.attr(file).map(|attr| (attr.nlink, attr.size, attr.mode)),
+            Some((1, 0, 0))
+        );
         logged.cluster.check();
     }
 }
@@ -233,7 +336,18 @@ fn below_the_level_a_link_of_an_expired_file_finishes_with_an_empty_one() {
 fn deferred_delete_waits_for_a_prepared_command_without_ticks() {
     let mut logged = Logged::new(HOLDERS_LEVEL);
     let file = logged.named(30);
-    logged.run(OWNER, &FsOp::SetAttr { node: file, set: SetAttr { size: Some(0), ..SetAttr::default() } }).unwrap();
+    logged
+        .run(
+            OWNER,
+            &FsOp::SetAttr {
+                node: file,
+                set: SetAttr {
+                    size: Some(0),
+                    ..SetAttr::default()
+                },
+            },
+        )
+        .unwrap();
     assert!(logged.needs_ticks());
     let link = logged.prepare_link(file);
     let (finish, before) = (logged.commit(&link), logged.cluster.stores[&HOME].clone());

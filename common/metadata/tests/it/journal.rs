@@ -27,19 +27,45 @@ fn cluster() -> (Cluster, NodeRef) {
 }
 
 fn batch(journal: u64, ops: &[FsOp]) -> Batch {
-    let entries = ops.iter().map(|op| Entry { time: TimeNs(5000), op: encode_op(op) }).collect();
-    Batch { home: HOME, journal, begins: false, entries, requests: Vec::new(), ends: false }
+    let entries = ops
+        .iter()
+        .map(|op| Entry {
+            time: TimeNs(5000),
+            op: encode_op(op),
+        })
+        .collect();
+    Batch {
+        home: HOME,
+        journal,
+        begins: false,
+        entries,
+        requests: Vec::new(),
+        ends: false,
+    }
 }
 
 fn send(cluster: &mut Cluster, session: SessionId, batch: Batch) -> BatchOutcome {
-    let Ok(Done::Batch(outcome)) = cluster.submit(session, &FsOp::Batch(batch)) else { panic!("no batch's outcome") };
+    let Ok(Done::Batch(outcome)) = cluster.submit(session, &FsOp::Batch(batch)) else {
+        panic!("no batch's outcome")
+    };
     cluster.check();
     *outcome
 }
 
 fn begin(cluster: &mut Cluster, session: SessionId, journal: u64, nodes: &[NodeRef]) -> BatchOutcome {
-    let requests = vec![LeaseRequest { inodes: nodes.iter().map(|node| node.ino).collect(), below: None }];
-    send(cluster, session, Batch { begins: true, requests, ..batch(journal, &[]) })
+    let requests = vec![LeaseRequest {
+        inodes: nodes.iter().map(|node| node.ino).collect(),
+        below: None,
+    }];
+    send(
+        cluster,
+        session,
+        Batch {
+            begins: true,
+            requests,
+            ..batch(journal, &[])
+        },
+    )
 }
 
 fn file_in(dir: NodeRef, name: &str) -> FsOp {
@@ -49,34 +75,79 @@ fn file_in(dir: NodeRef, name: &str) -> FsOp {
 fn rename(from: (NodeRef, &str), source: NodeRef, to: (NodeRef, &str), target: Option<NodeRef>) -> FsOp {
     let (from_name, to_name, mode) = (name(from.1), name(to.1), RenameMode::Replace);
     let (from_parent, to_parent, ancestors) = (from.0, to.0, Vec::new());
-    FsOp::Rename { from_parent, from_name, source, to_parent, to_name, target, mode, ancestors, keep_open: false }
+    FsOp::Rename {
+        from_parent,
+        from_name,
+        source,
+        to_parent,
+        to_name,
+        target,
+        mode,
+        ancestors,
+        keep_open: false,
+    }
 }
 
 #[test]
 fn the_group_arrives_at_the_state_that_the_copy_has_shown() {
     let (mut cluster, dir) = cluster();
     let old = cluster.mkfile(OTHER, dir, "old");
-    cluster.write(OTHER, old, vec![Change::Inline { offset: 0, bytes: name("old") }]).unwrap();
+    cluster
+        .write(
+            OTHER,
+            old,
+            vec![Change::Inline {
+                offset: 0,
+                bytes: name("old"),
+            }],
+        )
+        .unwrap();
     let mut copy = LeasedCopy::new(HOME, HOLDER, &begin(&mut cluster, HOLDER, 1, &[dir, old])).unwrap();
     let mut ops = Vec::new();
     let mut run = |op: FsOp| {
         assert!(copy.can_execute(&op));
         let attr = node_of(&copy.execute(TimeNs(5000), &op).unwrap());
         ops.push(op);
-        NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }
+        NodeRef {
+            ino: attr.ino,
+            kind: attr.kind,
+            home: attr.home,
+        }
     };
     let sub = run(create_op(dir, "sub", NewNode::Directory { placement: None }, HOME));
     let file = run(file_in(sub, "new"));
-    run(write_op(file, vec![Change::Inline { offset: 0, bytes: name("new") }]));
-    run(FsOp::Link { node: file, parent: dir, name: name("second") });
+    run(write_op(
+        file,
+        vec![Change::Inline {
+            offset: 0,
+            bytes: name("new"),
+        }],
+    ));
+    run(FsOp::Link {
+        node: file,
+        parent: dir,
+        name: name("second"),
+    });
     run(rename((sub, "new"), file, (dir, "old"), Some(old)));
-    assert_eq!(copy.execute(TimeNs(5000), &file_in(dir, "second")).unwrap(), Err(OpError::Exists(file)));
+    assert_eq!(
+        copy.execute(TimeNs(5000), &file_in(dir, "second")).unwrap(),
+        Err(OpError::Exists(file))
+    );
     assert_eq!(cluster.lookup(dir, "sub"), None);
 
     let outcome = send(&mut cluster, HOLDER, batch(1, &ops));
     assert_eq!((outcome.executed, outcome.end), (5, None));
-    let list = |dir: NodeRef| ReadOp::ReadDir { dir: dir.ino, after: 0, limit: 9, plus: true };
-    let content = ReadOp::Content { ino: file.ino, offset: 0, len: 9 };
+    let list = |dir: NodeRef| ReadOp::ReadDir {
+        dir: dir.ino,
+        after: 0,
+        limit: 9,
+        plus: true,
+    };
+    let content = ReadOp::Content {
+        ino: file.ino,
+        offset: 0,
+        len: 9,
+    };
     for read in [list(dir), list(sub), ReadOp::GetAttr { ino: dir.ino }, content] {
         assert_eq!(copy.read(&read).unwrap(), cluster.read(HOME, &read), "{read:?}");
     }
@@ -86,11 +157,18 @@ fn the_group_arrives_at_the_state_that_the_copy_has_shown() {
 fn the_copy_leaves_content_that_it_lacks_to_the_group() {
     let (mut cluster, dir) = cluster();
     let file = cluster.mkfile(OTHER, dir, "f");
-    let write = vec![Change::Inline { offset: 0, bytes: name("x") }];
+    let write = vec![Change::Inline {
+        offset: 0,
+        bytes: name("x"),
+    }];
     cluster.write(OTHER, file, write.clone()).unwrap();
     let copy = LeasedCopy::new(HOME, HOLDER, &begin(&mut cluster, HOLDER, 1, &[file])).unwrap();
     assert!(copy.can_answer(&ReadOp::GetAttr { ino: file.ino }));
-    assert!(!copy.can_answer(&ReadOp::Content { ino: file.ino, offset: 0, len: 1 }));
+    assert!(!copy.can_answer(&ReadOp::Content {
+        ino: file.ino,
+        offset: 0,
+        len: 1
+    }));
     assert!(!copy.can_execute(&write_op(file, write)));
 }
 
@@ -106,7 +184,14 @@ fn an_update_recalls_a_lease_and_the_inode_then_rests() {
         "the update would bypass the holder's local rows"
     );
     assert!(send(&mut cluster, HOLDER, batch(1, &[])).is_recalled);
-    let last = send(&mut cluster, HOLDER, Batch { ends: true, ..batch(1, &[file_in(dir, "mine")]) });
+    let last = send(
+        &mut cluster,
+        HOLDER,
+        Batch {
+            ends: true,
+            ..batch(1, &[file_in(dir, "mine")])
+        },
+    );
     assert_eq!((last.executed, last.end), (1, Some(JournalEnd::Returned)));
     assert!(cluster.submit(OTHER, &file_in(dir, "theirs")).is_ok());
 
@@ -131,11 +216,19 @@ fn a_silent_holder_is_revoked_and_its_late_batch_does_nothing() {
     begin(&mut cluster, HOLDER, 1, &[dir]);
     let mut revoked = Vec::new();
     let note = |cluster: &mut Cluster| revoked.extend(cluster.changes[&HOME].revoked.clone());
-    assert_eq!(recalls_until_free(&mut cluster, dir, 50 * MS, note), 41, "only every fourth counts");
+    assert_eq!(
+        recalls_until_free(&mut cluster, dir, 50 * MS, note),
+        41,
+        "only every fourth counts"
+    );
     assert_eq!(revoked, [HOLDER]);
     let late = send(&mut cluster, HOLDER, batch(1, &[file_in(dir, "late")]));
     assert_eq!((late.executed, late.end), (0, Some(JournalEnd::Revoked)));
-    assert_eq!(begin(&mut cluster, HOLDER, 1, &[ROOT]).end, Some(JournalEnd::Revoked), "an old first batch");
+    assert_eq!(
+        begin(&mut cluster, HOLDER, 1, &[ROOT]).end,
+        Some(JournalEnd::Revoked),
+        "an old first batch"
+    );
 }
 
 #[test]
@@ -150,7 +243,10 @@ fn a_holder_that_sends_batches_has_longer_but_not_for_ever() {
 fn a_holder_that_waits_for_room_keeps_its_leases_until_it_falls_silent() {
     let (mut cluster, dir) = cluster();
     begin(&mut cluster, HOLDER, 1, &[dir]);
-    let renewal = Batch { requests: vec![LeaseRequest::RENEWAL], ..batch(1, &[]) };
+    let renewal = Batch {
+        requests: vec![LeaseRequest::RENEWAL],
+        ..batch(1, &[])
+    };
     assert_eq!(send(&mut cluster, HOLDER, renewal.clone()).end, None);
     let renew = |cluster: &mut Cluster| _ = send(cluster, HOLDER, renewal.clone());
     assert_eq!(recalls_until_free(&mut cluster, dir, 200 * MS, renew), 1000);
@@ -165,18 +261,32 @@ fn the_absence_of_the_group_revokes_nobody() {
         assert_eq!(cluster.submit(OTHER, &file_in(dir, "theirs")), LEASED);
         cluster.now += 60_000 * MS;
     }
-    assert_eq!(send(&mut cluster, HOLDER, batch(1, &[file_in(dir, "mine")])).executed, 1);
+    assert_eq!(
+        send(&mut cluster, HOLDER, batch(1, &[file_in(dir, "mine")])).executed,
+        1
+    );
 }
 
 #[test]
 fn updates_of_several_groups_respect_and_recall_leases() {
     let (mut cluster, dir) = cluster();
     let (far, file) = (cluster.mkdir_on(OTHER, ROOT, "far", 1), cluster.mkfile(OTHER, dir, "f"));
-    let link = FsOp::Link { node: file, parent: far, name: name("f") };
-    let moved = FsOp::MoveInode { parent: dir, name: name("f"), node: file, to: GroupId(1) };
-    for (journal, (leased, op)) in
-        (1..).zip([(file, link), (dir, rename((dir, "f"), file, (far, "f"), None)), (dir, moved)])
-    {
+    let link = FsOp::Link {
+        node: file,
+        parent: far,
+        name: name("f"),
+    };
+    let moved = FsOp::MoveInode {
+        parent: dir,
+        name: name("f"),
+        node: file,
+        to: GroupId(1),
+    };
+    for (journal, (leased, op)) in (1..).zip([
+        (file, link),
+        (dir, rename((dir, "f"), file, (far, "f"), None)),
+        (dir, moved),
+    ]) {
         cluster.now += 10_000 * MS;
         assert_eq!(begin(&mut cluster, HOLDER, journal, &[leased]).granted, [leased.ino]);
         assert_eq!(cluster.submit(OTHER, &op), LEASED, "{op:?}");
@@ -188,14 +298,23 @@ fn updates_of_several_groups_respect_and_recall_leases() {
 fn a_refused_entry_ends_the_journal_before_those_behind_it() {
     let (mut cluster, dir) = cluster();
     let nested = FsOp::Batch(batch(1, &[]));
-    let refused = [(file_in(ROOT, "unleased"), Errno::NotPermitted), (nested, Errno::Malformed)];
+    let refused = [
+        (file_in(ROOT, "unleased"), Errno::NotPermitted),
+        (nested, Errno::Malformed),
+    ];
     for (journal, (op, errno)) in (1..).zip(refused) {
         begin(&mut cluster, HOLDER, journal, &[dir]);
         let ops = [file_in(dir, &format!("before{journal}")), op, file_in(dir, "behind")];
         let outcome = send(&mut cluster, HOLDER, batch(journal, &ops));
-        assert_eq!((outcome.executed, outcome.end), (1, Some(JournalEnd::Refused(OpError::Errno(errno)))));
+        assert_eq!(
+            (outcome.executed, outcome.end),
+            (1, Some(JournalEnd::Refused(OpError::Errno(errno))))
+        );
         assert_eq!(cluster.changes[&HOME].revoked, [HOLDER]);
-        assert_eq!(send(&mut cluster, HOLDER, batch(journal, &ops[2..])).end, Some(JournalEnd::Revoked));
+        assert_eq!(
+            send(&mut cluster, HOLDER, batch(journal, &ops[2..])).end,
+            Some(JournalEnd::Revoked)
+        );
     }
     assert_eq!((cluster.attr(dir).size, cluster.lookup(ROOT, "unleased")), (2, None));
 }
@@ -209,11 +328,26 @@ fn a_request_is_granted_whole_and_a_tree_as_far_as_it_is_free() {
     begin(&mut cluster, OTHER, 1, &[taken]);
     let refused = begin(&mut cluster, HOLDER, 1, &[sub, taken]);
     assert_eq!((refused.granted, refused.end), (vec![], Some(JournalEnd::Returned)));
-    let missing = NodeRef { ino: InodeId(999_999), kind: FileKind::File, home: HOME };
+    let missing = NodeRef {
+        ino: InodeId(999_999),
+        kind: FileKind::File,
+        home: HOME,
+    };
     assert_eq!(begin(&mut cluster, HOLDER, 2, &[sub, missing]).granted, []);
 
-    let requests = vec![LeaseRequest { inodes: vec![dir.ino], below: Some(dir.ino) }];
-    let tree = send(&mut cluster, HOLDER, Batch { begins: true, requests, ..batch(3, &[]) });
+    let requests = vec![LeaseRequest {
+        inodes: vec![dir.ino],
+        below: Some(dir.ino),
+    }];
+    let tree = send(
+        &mut cluster,
+        HOLDER,
+        Batch {
+            begins: true,
+            requests,
+            ..batch(3, &[])
+        },
+    );
     assert_eq!(tree.granted, [dir.ino, sub.ino, free.ino]);
 }
 
@@ -232,10 +366,19 @@ fn leases_end_with_their_session() {
 #[test]
 fn a_group_below_level_three_knows_no_batches() {
     let (mut cluster, _) = cluster();
-    let command = cluster.command(HOLDER, &FsOp::Batch(Batch { begins: true, ..batch(1, &[]) }));
+    let command = cluster.command(
+        HOLDER,
+        &FsOp::Batch(Batch {
+            begins: true,
+            ..batch(1, &[])
+        }),
+    );
     let outcome = cluster.on(HOME, |namespace| {
         namespace.set_level(Level(2));
         namespace.execute(TimeNs(9), &command, &multicast::Contributions::new())
     });
-    assert_eq!(metadata::wire::codec::decode_outcome(&outcome).unwrap(), Err(OpError::Errno(Errno::Malformed)));
+    assert_eq!(
+        metadata::wire::codec::decode_outcome(&outcome).unwrap(),
+        Err(OpError::Errno(Errno::Malformed))
+    );
 }

@@ -16,12 +16,21 @@ const WRITER: SessionId = SessionId(1);
 const MOVER: SessionId = SessionId(2);
 
 fn blob(sequence: u64) -> BlobId {
-    BlobId { origin: 0, writer: 5, sequence }
+    BlobId {
+        origin: 0,
+        writer: 5,
+        sequence,
+    }
 }
 
 fn piece(sequence: u64, offset: u64, len: u64) -> Change {
     let source = BlobRange::from(BlobRef::new(blob(sequence), 1000, 1));
-    Change::Blob { offset, len, source, fresh: true }
+    Change::Blob {
+        offset,
+        len,
+        source,
+        fresh: true,
+    }
 }
 
 /// Three groups, and `/f` with so many extents of 100 bytes.
@@ -44,24 +53,46 @@ fn file(cluster: &Cluster) -> NodeRef {
 }
 
 fn step(cluster: &mut Cluster, to: u16) -> Outcome {
-    let inodes = vec![NamedInode { node: file(cluster), names: vec![(ROOT, name("f"))] }];
-    cluster.submit_patiently(MOVER, &FsOp::MoveInodes { inodes, to: GroupId(to) })
+    let inodes = vec![NamedInode {
+        node: file(cluster),
+        names: vec![(ROOT, name("f"))],
+    }];
+    cluster.submit_patiently(
+        MOVER,
+        &FsOp::MoveInodes {
+            inodes,
+            to: GroupId(to),
+        },
+    )
 }
 
 fn content(cluster: &Cluster, offset: u64) -> Content {
     let node = file(cluster);
-    match cluster.read(node.home, &ReadOp::Content { ino: node.ino, offset, len: 10_000 }) {
+    match cluster.read(
+        node.home,
+        &ReadOp::Content {
+            ino: node.ino,
+            offset,
+            len: 10_000,
+        },
+    ) {
         // A file without data has this form until the extents that a truncation cut off are deleted.
-        Ok(ReadAnswer::Content { content: Content::Extents { extents, more: false }, .. }) if extents.is_empty() => {
-            Content::Inline(Vec::new().into())
-        }
+        Ok(ReadAnswer::Content {
+            content: Content::Extents { extents, more: false },
+            ..
+        }) if extents.is_empty() => Content::Inline(Vec::new().into()),
         Ok(ReadAnswer::Content { content, .. }) => content,
         other => panic!("{other:?}"),
     }
 }
 
 fn blobs_in_use(cluster: &Cluster, group: GroupId) -> usize {
-    match cluster.read(group, &ReadOp::BlobsInUse { blobs: (0..200).map(blob).collect() }) {
+    match cluster.read(
+        group,
+        &ReadOp::BlobsInUse {
+            blobs: (0..200).map(blob).collect(),
+        },
+    ) {
         Ok(ReadAnswer::BlobsInUse { used, .. }) => used.len(),
         other => panic!("{other:?}"),
     }
@@ -82,27 +113,63 @@ fn file_with_more_extents_than_one_command_takes_moves_whole() {
 
     cluster.drain();
     cluster.check();
-    assert_eq!((file(&cluster).home, blobs_in_use(&cluster, GroupId::GLOBAL)), (GroupId(1), 0));
-    assert!((0..250_000).step_by(10_000).all(|offset| content(&cluster, offset) == content(&before, offset)));
+    assert_eq!(
+        (file(&cluster).home, blobs_in_use(&cluster, GroupId::GLOBAL)),
+        (GroupId(1), 0)
+    );
+    assert!(
+        (0..250_000)
+            .step_by(10_000)
+            .all(|offset| content(&cluster, offset) == content(&before, offset))
+    );
 }
 
 #[test]
 fn new_policy_reaches_the_extents_that_went_ahead() {
     let mut cluster = cluster(10, 8);
     step(&mut cluster, 1).unwrap();
-    let policy = InodePolicy { regions: vec![0, 1], sync: 0 };
-    cluster.submit(WRITER, &FsOp::SetInodeData { node: file(&cluster), policy, from: 0 }).unwrap();
+    let policy = InodePolicy {
+        regions: vec![0, 1],
+        sync: 0,
+    };
+    cluster
+        .submit(
+            WRITER,
+            &FsOp::SetInodeData {
+                node: file(&cluster),
+                policy,
+                from: 0,
+            },
+        )
+        .unwrap();
     while let Done::Staged { .. } = step(&mut cluster, 1).unwrap() {}
 
-    let asked = ReadOp::Places { blobs: (0..10).map(blob).collect() };
-    let Ok(ReadAnswer::Places(places)) = cluster.read(GroupId(1), &asked) else { panic!() };
-    assert_eq!(places.iter().flatten().filter(|places| places.pending.len() == 1).count(), 10);
+    let asked = ReadOp::Places {
+        blobs: (0..10).map(blob).collect(),
+    };
+    let Ok(ReadAnswer::Places(places)) = cluster.read(GroupId(1), &asked) else {
+        panic!()
+    };
+    assert_eq!(
+        places
+            .iter()
+            .flatten()
+            .filter(|places| places.pending.len() == 1)
+            .count(),
+        10
+    );
 }
 
 #[test]
 fn truncated_file_is_empty_before_and_after_its_extents_are_deleted() {
     let mut cluster = cluster(40, 6);
-    let cut = FsOp::SetAttr { node: file(&cluster), set: SetAttr { size: Some(0), ..SetAttr::default() } };
+    let cut = FsOp::SetAttr {
+        node: file(&cluster),
+        set: SetAttr {
+            size: Some(0),
+            ..SetAttr::default()
+        },
+    };
     cluster.submit(WRITER, &cut).unwrap();
     assert!(blobs_in_use(&cluster, GroupId::GLOBAL) > 0);
     let meanwhile = content(&cluster, 0);

@@ -41,8 +41,13 @@ impl World {
             world.model.sessions.insert(session.0);
             for home in (0..groups).map(GroupId) {
                 let outcome = world.cluster.submit(session, &FsOp::ReserveNumbers { home });
-                let Ok(Done::Reserved { first, count }) = outcome else { panic!("{outcome:?}") };
-                world.planner.numbers.insert((session, home), first.0..first.0 + u64::from(count));
+                let Ok(Done::Reserved { first, count }) = outcome else {
+                    panic!("{outcome:?}")
+                };
+                world
+                    .planner
+                    .numbers
+                    .insert((session, home), first.0..first.0 + u64::from(count));
             }
         }
         world
@@ -65,7 +70,11 @@ impl World {
                 self.cluster.drain();
             }
             let outcome = self.cluster.submit_patiently(session, &op);
-            agree(&outcome, &effect(&mut self.model, self.cluster.now), &mut self.planner.refs);
+            agree(
+                &outcome,
+                &effect(&mut self.model, self.cluster.now),
+                &mut self.planner.refs,
+            );
             self.planner.follow(&self.model, &self.cluster);
         }
         self.cluster.check();
@@ -82,7 +91,9 @@ impl World {
             self.cached.clear();
             return;
         }
-        let Some(Plan { session, op, effect }) = self.planner.plan(&self.model, dice) else { return };
+        let Some(Plan { session, op, effect }) = self.planner.plan(&self.model, dice) else {
+            return;
+        };
         let mut before = self.cluster.clone();
         let outcome = self.cluster.submit(session, &op);
         let expected = effect(&mut self.model, self.cluster.now);
@@ -94,7 +105,10 @@ impl World {
             for destination in op.destinations() {
                 before.on(destination.group, |namespace| namespace.tick());
             }
-            assert_eq!(before.stores, self.cluster.stores, "a refused update changes nothing: {op:?}");
+            assert_eq!(
+                before.stores, self.cluster.stores,
+                "a refused update changes nothing: {op:?}"
+            );
         }
         self.verify();
     }
@@ -111,7 +125,12 @@ impl World {
     /// Whatever a client could have kept and is no longer true has been called back.
     fn check_invalidations(&mut self) {
         for (group, answers) in &self.cached {
-            let changed = self.cluster.changes.get(group).map(|changes| changes.keys.clone()).unwrap_or_default();
+            let changed = self
+                .cluster
+                .changes
+                .get(group)
+                .map(|changes| changes.keys.clone())
+                .unwrap_or_default();
             let same_content = self.cluster.changes.get(group).map(|changes| &changes.same_content[..]);
             let same_content = keys_with_same_content(&changed, same_content.unwrap_or_default());
             for (op, before) in answers {
@@ -122,7 +141,11 @@ impl World {
                 if let Ok(ReadAnswer::Content { attr, content }) = before
                     && same_content.contains(&op.keys()[0])
                 {
-                    let Ok(ReadAnswer::Content { attr: later, content: later_content }) = &now else {
+                    let Ok(ReadAnswer::Content {
+                        attr: later,
+                        content: later_content,
+                    }) = &now
+                    else {
                         panic!("{op:?} is said to have the same content, but answers {now:?}")
                     };
                     assert_eq!(
@@ -140,7 +163,10 @@ impl World {
         }
         self.cached.clear();
         for group in self.cluster.groups() {
-            let answers = self.questions().into_iter().map(|op| (op.clone(), self.cluster.read(group, &op)));
+            let answers = self
+                .questions()
+                .into_iter()
+                .map(|op| (op.clone(), self.cluster.read(group, &op)));
             self.cached.insert(group, answers.collect());
         }
     }
@@ -156,12 +182,29 @@ impl World {
             match node.kind {
                 FileKind::Directory => {
                     for entry in ["a", "b", "c"] {
-                        questions.push(ReadOp::Lookup { parent: ino, name: support::name(entry) });
+                        questions.push(ReadOp::Lookup {
+                            parent: ino,
+                            name: support::name(entry),
+                        });
                     }
-                    questions.push(ReadOp::ReadDir { dir: ino, after: 0, limit: 100, plus: true });
-                    questions.push(ReadOp::ReadDir { dir: ino, after: 0, limit: 100, plus: false });
+                    questions.push(ReadOp::ReadDir {
+                        dir: ino,
+                        after: 0,
+                        limit: 100,
+                        plus: true,
+                    });
+                    questions.push(ReadOp::ReadDir {
+                        dir: ino,
+                        after: 0,
+                        limit: 100,
+                        plus: false,
+                    });
                 }
-                FileKind::File => questions.push(ReadOp::Content { ino, offset: 0, len: 1000 }),
+                FileKind::File => questions.push(ReadOp::Content {
+                    ino,
+                    offset: 0,
+                    len: 1000,
+                }),
                 FileKind::Symlink => questions.push(ReadOp::ReadLink { ino }),
                 _ => questions.push(ReadOp::ListXattr { ino }),
             }
@@ -176,8 +219,15 @@ impl World {
             if !self.model.nodes.contains_key(id) || node.kind != FileKind::Directory {
                 continue;
             }
-            let op = ReadOp::ReadDir { dir: node.ino, after: 0, limit: 100, plus: false };
-            let Ok(ReadAnswer::Entries { entries, .. }) = self.cluster.read(node.home, &op) else { panic!() };
+            let op = ReadOp::ReadDir {
+                dir: node.ino,
+                after: 0,
+                limit: 100,
+                plus: false,
+            };
+            let Ok(ReadAnswer::Entries { entries, .. }) = self.cluster.read(node.home, &op) else {
+                panic!()
+            };
             for entry in entries {
                 let key = (node.ino, entry.name.to_vec());
                 if let Some(before) = self.cookies.get(&key) {
@@ -217,8 +267,13 @@ impl World {
                         kind: metadata::wire::op::LockKind::Write,
                         session: SessionId(99),
                     };
-                    let Ok(ReadAnswer::Lock(found)) = self.cluster.read(node_ref.home, &op) else { panic!() };
-                    let held = node.locks.iter().any(|((space, ..), held)| *space == flock && held[at].is_some());
+                    let Ok(ReadAnswer::Lock(found)) = self.cluster.read(node_ref.home, &op) else {
+                        panic!()
+                    };
+                    let held = node
+                        .locks
+                        .iter()
+                        .any(|((space, ..), held)| *space == flock && held[at].is_some());
                     assert_eq!(found.is_some(), held);
                 }
             }
@@ -251,8 +306,15 @@ impl Concurrent {
             // The model moves files at once, and their blobs with them: who may share one can tell.
             return;
         }
-        let World { cluster, model, planner, .. } = &mut self.world;
-        let Some(Plan { session, op, effect }) = planner.plan(model, dice) else { return };
+        let World {
+            cluster,
+            model,
+            planner,
+            ..
+        } = &mut self.world;
+        let Some(Plan { session, op, effect }) = planner.plan(model, dice) else {
+            return;
+        };
         let command = cluster.command(session, &op);
         if self.heeds_conflicts && self.pending.iter().any(|pending| conflict(&pending.command, &command)) {
             return;
@@ -266,7 +328,13 @@ impl Concurrent {
             let now = cluster.now;
             let expected = effect(model, now);
             let (contributions, outcomes) = (BTreeMap::new(), BTreeMap::new());
-            self.pending.push(Pending { command, now, expected, contributions, outcomes });
+            self.pending.push(Pending {
+                command,
+                now,
+                expected,
+                contributions,
+                outcomes,
+            });
         }
         planner.follow(model, cluster);
     }
@@ -277,7 +345,12 @@ impl Concurrent {
         let pending = &mut self.pending[which];
         let groups: Vec<GroupId> = pending.command.groups().collect();
         let group = groups[group % groups.len()];
-        let World { cluster, model, planner, .. } = &mut self.world;
+        let World {
+            cluster,
+            model,
+            planner,
+            ..
+        } = &mut self.world;
         if let std::collections::btree_map::Entry::Vacant(entry) = pending.contributions.entry(group) {
             entry.insert(cluster.on(group, |namespace| namespace.contribute(&pending.command)));
         } else if pending.contributions.len() == groups.len() && !pending.outcomes.contains_key(&group) {
@@ -286,8 +359,15 @@ impl Concurrent {
             let outcome = cluster.on(group, |namespace| namespace.execute(now, command, contributions));
             let mut outcome = metadata::wire::codec::decode_outcome(&outcome).unwrap();
             // Others may have changed those of other groups since they were told of.
-            for attr in support::take_directories(&mut outcome).into_iter().filter(|attr| attr.home == group) {
-                let node = NodeRef { ino: attr.ino, kind: attr.kind, home: group };
+            for attr in support::take_directories(&mut outcome)
+                .into_iter()
+                .filter(|attr| attr.home == group)
+            {
+                let node = NodeRef {
+                    ino: attr.ino,
+                    kind: attr.kind,
+                    home: group,
+                };
                 assert_eq!(cluster.attr(node), attr, "as of this very step");
             }
             pending.outcomes.insert(group, outcome);
@@ -322,19 +402,37 @@ fn random_updates_reach_every_kind_of_outcome() {
     for _ in 0..300 {
         let mut world = World::new(3);
         for _ in 0..100 {
-            let Some(Plan { session, op, effect }) = world.planner.plan(&world.model, throw()) else { continue };
+            let Some(Plan { session, op, effect }) = world.planner.plan(&world.model, throw()) else {
+                continue;
+            };
             let outcome = world.cluster.submit(session, &op);
-            agree(&outcome, &effect(&mut world.model, world.cluster.now), &mut world.planner.refs);
+            agree(
+                &outcome,
+                &effect(&mut world.model, world.cluster.now),
+                &mut world.planner.refs,
+            );
             world.planner.follow(&world.model, &world.cluster);
             let wide = if op.destinations().len() > 1 { "wide" } else { "narrow" };
-            *seen.entry(format!("{} {wide} {}", label(&format!("{op:?}")), result_label(&outcome))).or_default() += 1;
+            *seen
+                .entry(format!(
+                    "{} {wide} {}",
+                    label(&format!("{op:?}")),
+                    result_label(&outcome)
+                ))
+                .or_default() += 1;
         }
     }
     let count = |prefix: &str, suffix: &str| -> usize {
-        seen.iter().filter(|(key, _)| key.starts_with(prefix) && key.ends_with(suffix)).map(|(_, count)| count).sum()
+        seen.iter()
+            .filter(|(key, _)| key.starts_with(prefix) && key.ends_with(suffix))
+            .map(|(_, count)| count)
+            .sum()
     };
     for op in ["Create", "Link", "Unlink", "Rmdir", "Rename", "MoveInode"] {
-        assert!(count(&format!("{op} narrow"), "done") + count(&format!("{op} wide"), "done") >= 40, "{seen:#?}");
+        assert!(
+            count(&format!("{op} narrow"), "done") + count(&format!("{op} wide"), "done") >= 40,
+            "{seen:#?}"
+        );
         assert!(count(&format!("{op} wide"), "done") >= 20, "{op}: {seen:#?}");
     }
     for op in [
@@ -397,7 +495,11 @@ fn ignored_conflicts_are_noticed() {
         let wrong = (0..100).filter(|seed| {
             let run = || {
                 let mut throw = thrower(*seed);
-                let mut concurrent = Concurrent { world: World::new(3), heeds_conflicts, pending: Vec::new() };
+                let mut concurrent = Concurrent {
+                    world: World::new(3),
+                    heeds_conflicts,
+                    pending: Vec::new(),
+                };
                 for _ in 0..300 {
                     concurrent.step(throw());
                 }
@@ -417,10 +519,21 @@ fn ignored_conflicts_are_noticed() {
 fn thrower(seed: u64) -> impl FnMut() -> Dice {
     let mut state = seed;
     let mut roll = move || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         state >> 24
     };
-    move || (roll() as u8, roll() as u16, roll() as u16, roll() as u16, roll() as u16, roll() as u32)
+    move || {
+        (
+            roll() as u8,
+            roll() as u16,
+            roll() as u16,
+            roll() as u16,
+            roll() as u16,
+            roll() as u32,
+        )
+    }
 }
 
 fn label(debug: &str) -> String {
@@ -438,19 +551,31 @@ fn result_label(outcome: &metadata::wire::outcome::Outcome) -> String {
 fn conflict(a: &Command, b: &Command) -> bool {
     a.destinations.iter().any(|of_a| {
         let other = b.footprint(of_a.group).unwrap_or_default();
-        of_a.footprint
-            .iter()
-            .any(|(key, mode)| other.iter().any(|(other, other_mode)| key == other && mode.conflicts(*other_mode)))
+        of_a.footprint.iter().any(|(key, mode)| {
+            other
+                .iter()
+                .any(|(other, other_mode)| key == other && mode.conflicts(*other_mode))
+        })
     })
 }
 
 fn dice(steps: usize) -> impl Strategy<Value = Vec<Dice>> {
-    let one = (any::<u8>(), any::<u16>(), any::<u16>(), any::<u16>(), any::<u16>(), any::<u32>());
+    let one = (
+        any::<u8>(),
+        any::<u16>(),
+        any::<u16>(),
+        any::<u16>(),
+        any::<u16>(),
+        any::<u32>(),
+    );
     proptest::collection::vec(one, 1..steps)
 }
 
 fn cases() -> u32 {
-    std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(test_tier::scaled(96))
+    std::env::var("PROPTEST_CASES")
+        .ok()
+        .and_then(|cases| cases.parse().ok())
+        .unwrap_or(test_tier::scaled(96))
 }
 
 proptest! {

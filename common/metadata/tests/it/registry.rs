@@ -10,11 +10,18 @@ use crate::support::Cluster;
 const TYPED: ReadOp = ReadOp::TypedRegistry { known: 0, after: None };
 
 fn command(line: &str) -> CommandRecord {
-    CommandRecord { words: line.split(' ').map(String::from).collect(), ..CommandRecord::default() }
+    CommandRecord {
+        words: line.split(' ').map(String::from).collect(),
+        ..CommandRecord::default()
+    }
 }
 
 fn update(record: Record) -> FsOp {
-    FsOp::Register(Box::new(RegistryChange { subject: record.subject(), expected: None, next: Some(record) }))
+    FsOp::Register(Box::new(RegistryChange {
+        subject: record.subject(),
+        expected: None,
+        next: Some(record),
+    }))
 }
 
 fn read_back(record: Record, read: &ReadOp) -> Registry {
@@ -22,16 +29,25 @@ fn read_back(record: Record, read: &ReadOp) -> Registry {
     cluster.open_session(SessionId(1));
     cluster.submit(SessionId(1), &update(record)).unwrap();
 
-    let Ok(ReadAnswer::Registry(page)) = cluster.read(GroupId::GLOBAL, read) else { panic!("no registry") };
+    let Ok(ReadAnswer::Registry(page)) = cluster.read(GroupId::GLOBAL, read) else {
+        panic!("no registry")
+    };
     Registry {
         version: page.version,
-        entries: page.entries.into_iter().map(|entry| (entry.record.subject(), entry)).collect(),
+        entries: page
+            .entries
+            .into_iter()
+            .map(|entry| (entry.record.subject(), entry))
+            .collect(),
     }
 }
 
 #[test]
 fn kind_does_not_depend_on_the_command_line() {
-    let registry = read_back(Record::TypedCommand(CommandKind::Membership, command("rebalance")), &TYPED);
+    let registry = read_back(
+        Record::TypedCommand(CommandKind::Membership, command("rebalance")),
+        &TYPED,
+    );
     assert_eq!(registry.commands().next().unwrap().kind, CommandKind::Membership);
 }
 
@@ -42,7 +58,10 @@ fn level_7_neither_logs_nor_reads_a_kind() {
     assert_eq!(update(record.clone().without_kind()).level(), Level(7));
 
     let registry = read_back(record, &ReadOp::Registry { known: 0, after: None });
-    assert_eq!(registry.entries[&Subject::Command(0)].record, Record::Command(command("region set us")));
+    assert_eq!(
+        registry.entries[&Subject::Command(0)].record,
+        Record::Command(command("region set us"))
+    );
 }
 
 #[test]
@@ -54,6 +73,14 @@ fn commands_of_level_7_have_their_kinds() {
         ("place set /a --survive us,eu,ap", CommandKind::Membership),
         ("place set /a --group us", CommandKind::Data),
     ] {
-        assert_eq!(read_back(Record::Command(command(line)), &TYPED).commands().next().unwrap().kind, kind, "{line}");
+        assert_eq!(
+            read_back(Record::Command(command(line)), &TYPED)
+                .commands()
+                .next()
+                .unwrap()
+                .kind,
+            kind,
+            "{line}"
+        );
     }
 }

@@ -59,7 +59,16 @@ fn lost_arrival_of_a_directory_frees_its_name_and_keeps_its_files() {
     let (mut cluster, us, ap) = cluster();
     let dir = cluster.mkdir(S, us, "d");
     let file = cluster.mkfile(S, dir, "f");
-    submit_and_lose(&mut cluster, &FsOp::MoveInode { parent: us, name: name("d"), node: dir, to: ap.home }, ap.home);
+    submit_and_lose(
+        &mut cluster,
+        &FsOp::MoveInode {
+            parent: us,
+            name: name("d"),
+            node: dir,
+            to: ap.home,
+        },
+        ap.home,
+    );
 
     assert_eq!(repair_all(&mut cluster)[0].1, "/us/d");
     assert_eq!(cluster.lookup(us, "d"), None);
@@ -75,12 +84,23 @@ fn file_in_two_groups_becomes_one_and_loses_no_write_to_either() {
         submit_and_lose(&mut cluster, &rename(ap, "f", stale, us, Vec::new()), ap.home);
         let moved = cluster.lookup(us, "f").unwrap();
         for (node, text) in [(stale, "one"), (moved, "other")].into_iter().filter(|_| is_written) {
-            cluster.write(S, node, vec![Change::Inline { offset: 0, bytes: name(text) }]).unwrap();
+            cluster
+                .write(
+                    S,
+                    node,
+                    vec![Change::Inline {
+                        offset: 0,
+                        bytes: name(text),
+                    }],
+                )
+                .unwrap();
         }
 
         let repairs = repair_all(&mut cluster);
         assert_eq!((cluster.lookup(ap, "f"), cluster.attr(moved).nlink), (Some(moved), 2));
-        let found = repairs.iter().filter_map(|(repair, _)| cluster.lookup(ROOT, &found_name(repair.ino)));
+        let found = repairs
+            .iter()
+            .filter_map(|(repair, _)| cluster.lookup(ROOT, &found_name(repair.ino)));
         let sizes: Vec<u64> = found.chain([moved]).map(|node| cluster.attr(node).size).collect();
         assert_eq!(sizes, if is_written { vec![3, 5] } else { vec![0] });
     }
@@ -90,7 +110,20 @@ fn file_in_two_groups_becomes_one_and_loses_no_write_to_either() {
 fn directory_with_two_names_keeps_the_one_in_its_parent() {
     let (mut cluster, us, ap) = cluster();
     let dir = cluster.mkdir(S, ap, "d");
-    submit_and_lose(&mut cluster, &rename(ap, "d", dir, us, vec![Ancestor { dir: us, parent: ROOT.ino }]), ap.home);
+    submit_and_lose(
+        &mut cluster,
+        &rename(
+            ap,
+            "d",
+            dir,
+            us,
+            vec![Ancestor {
+                dir: us,
+                parent: ROOT.ino,
+            }],
+        ),
+        ap.home,
+    );
 
     repair_all(&mut cluster);
     assert_eq!((cluster.lookup(ap, "d"), cluster.lookup(us, "d")), (Some(dir), None));
@@ -101,20 +134,48 @@ fn findings_of_a_scan_amid_work_change_nothing() {
     let (mut cluster, us, ap) = cluster();
     let node = cluster.mkfile(S, us, "f");
     let outdated = cluster.attr(node);
-    cluster.submit(S, &FsOp::Link { node, parent: ap, name: name("g") }).unwrap();
+    cluster
+        .submit(
+            S,
+            &FsOp::Link {
+                node,
+                parent: ap,
+                name: name("g"),
+            },
+        )
+        .unwrap();
     let attr = cluster.attr(node);
-    let entry = Entry { dir: us, name: name("f"), node };
+    let entry = Entry {
+        dir: us,
+        name: name("f"),
+        node,
+    };
 
     let before = cluster.stores.clone();
     for (copies, names, lost_found_dir) in [
         (vec![], vec![entry.clone()], None),
-        (vec![attr.clone(), Attr { home: ap.home, ..attr.clone() }], vec![], None),
+        (
+            vec![
+                attr.clone(),
+                Attr {
+                    home: ap.home,
+                    ..attr.clone()
+                },
+            ],
+            vec![],
+            None,
+        ),
         (vec![attr.clone(), attr.clone()], vec![], None),
         (vec![outdated.clone()], vec![entry.clone()], None),
         (vec![outdated], vec![], Some(ROOT)),
         (vec![attr], vec![entry.clone(), entry], Some(ROOT)),
     ] {
-        let op = FsOp::Repair(Box::new(Repair { ino: node.ino, copies, names, lost_found_dir }));
+        let op = FsOp::Repair(Box::new(Repair {
+            ino: node.ino,
+            copies,
+            names,
+            lost_found_dir,
+        }));
         assert!(cluster.submit(S, &op).is_err(), "{op:?}");
         assert!(cluster.stores == before, "{op:?}");
     }

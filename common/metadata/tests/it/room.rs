@@ -16,7 +16,11 @@ use crate::support::driver::SESSIONS;
 use crate::support::{Cluster, ROOT, name};
 
 const S: SessionId = SessionId(SESSIONS[0]);
-const BLOB: BlobId = BlobId { origin: 0, writer: 1, sequence: 1 };
+const BLOB: BlobId = BlobId {
+    origin: 0,
+    writer: 1,
+    sequence: 1,
+};
 
 fn with_history(level: Level) -> Cluster {
     let mut cluster = Cluster::new(1);
@@ -37,18 +41,44 @@ fn rows(cluster: &Cluster) -> u64 {
 }
 
 fn set_xattr(cluster: &mut Cluster, node: NodeRef, key: &str) {
-    let op = FsOp::SetXattr { node, name: name(key), value: name("v"), condition: XattrCondition::Any };
+    let op = FsOp::SetXattr {
+        node,
+        name: name(key),
+        value: name("v"),
+        condition: XattrCondition::Any,
+    };
     cluster.submit(S, &op).unwrap();
 }
 
 fn unlink(cluster: &mut Cluster, entry: &str, target: NodeRef, keep_open: bool) {
-    cluster.submit(S, &FsOp::Unlink { parent: ROOT, name: name(entry), target, keep_open }).unwrap();
+    cluster
+        .submit(
+            S,
+            &FsOp::Unlink {
+                parent: ROOT,
+                name: name(entry),
+                target,
+                keep_open,
+            },
+        )
+        .unwrap();
 }
 
 fn file_in_blob(cluster: &mut Cluster, entry: &str, fresh: bool) -> NodeRef {
     let file = cluster.mkfile(S, ROOT, entry);
     let source = BlobRange::from(BlobRef::new(BLOB, 900, 0));
-    cluster.write(S, file, vec![Change::Blob { offset: 0, len: 900, source, fresh }]).unwrap();
+    cluster
+        .write(
+            S,
+            file,
+            vec![Change::Blob {
+                offset: 0,
+                len: 900,
+                source,
+                fresh,
+            }],
+        )
+        .unwrap();
     file
 }
 
@@ -56,22 +86,45 @@ fn file_in_blob(cluster: &mut Cluster, entry: &str, fresh: bool) -> NodeRef {
 fn shrink(cluster: &mut Cluster, node: NodeRef) {
     for size in [700, 500, 300, 100] {
         beat_after(cluster, 1);
-        cluster.submit(S, &FsOp::SetAttr { node, set: SetAttr { size: Some(size), ..SetAttr::default() } }).unwrap();
+        cluster
+            .submit(
+                S,
+                &FsOp::SetAttr {
+                    node,
+                    set: SetAttr {
+                        size: Some(size),
+                        ..SetAttr::default()
+                    },
+                },
+            )
+            .unwrap();
     }
 }
 
 fn set_policy(cluster: &mut Cluster, node: NodeRef, regions: &[u16]) {
-    let policy = InodePolicy { regions: regions.into(), sync: 0 };
-    cluster.submit(S, &FsOp::SetInodeData { node, policy, from: 0 }).unwrap();
+    let policy = InodePolicy {
+        regions: regions.into(),
+        sync: 0,
+    };
+    cluster
+        .submit(S, &FsOp::SetInodeData { node, policy, from: 0 })
+        .unwrap();
 }
 
 /// The references that a compactor sees, and the regions that are to have the blob.
 fn use_of_blob(cluster: &Cluster, file: NodeRef) -> (u64, Vec<u16>) {
-    let answers = [ReadOp::Layout { ino: file.ino, offset: 0 }, ReadOp::Places { blobs: vec![BLOB] }];
+    let answers = [
+        ReadOp::Layout {
+            ino: file.ino,
+            offset: 0,
+        },
+        ReadOp::Places { blobs: vec![BLOB] },
+    ];
     match answers.map(|op| cluster.read(ROOT.home, &op)) {
-        [Ok(ReadAnswer::Layout(layout)), Ok(ReadAnswer::Places(places))] => {
-            (layout.pieces[0].references, places[0].as_ref().unwrap().wanted().collect())
-        }
+        [Ok(ReadAnswer::Layout(layout)), Ok(ReadAnswer::Places(places))] => (
+            layout.pieces[0].references,
+            places[0].as_ref().unwrap().wanted().collect(),
+        ),
         other => panic!("{other:?}"),
     }
 }
@@ -86,11 +139,21 @@ fn xattrs_that_came_and_went_leave_nothing_beside_an_old_snapshot() {
         snapshot(&mut cluster, "old", None).unwrap();
         for number in 0..20 {
             let (file, key) = (cluster.mkfile(S, ROOT, "f"), format!("user.{number}"));
-            [file, lasting].into_iter().for_each(|node| set_xattr(&mut cluster, node, &key));
+            [file, lasting]
+                .into_iter()
+                .for_each(|node| set_xattr(&mut cluster, node, &key));
             if number % 2 == 0 {
                 beat_after(&mut cluster, 1);
             }
-            cluster.submit(S, &FsOp::RemoveXattr { node: lasting, name: name(&key) }).unwrap();
+            cluster
+                .submit(
+                    S,
+                    &FsOp::RemoveXattr {
+                        node: lasting,
+                        name: name(&key),
+                    },
+                )
+                .unwrap();
             unlink(&mut cluster, "f", file, false);
         }
         set_xattr(&mut cluster, lasting, "user.0");
@@ -102,8 +165,14 @@ fn xattrs_that_came_and_went_leave_nothing_beside_an_old_snapshot() {
         }
         assert_eq!(rows(&cluster), 3, "two inodes, and the absence of user.0");
         let then = |op: ReadOp| cluster.read(ROOT.home, &op.at(moment));
-        assert_eq!(then(ReadOp::ListXattr { ino: lasting.ino }), Ok(ReadAnswer::Xattrs(vec![name("user.old")])));
-        let later = ReadOp::GetXattr { ino: lasting.ino, name: name("user.0") };
+        assert_eq!(
+            then(ReadOp::ListXattr { ino: lasting.ino }),
+            Ok(ReadAnswer::Xattrs(vec![name("user.old")]))
+        );
+        let later = ReadOp::GetXattr {
+            ino: lasting.ino,
+            name: name("user.0"),
+        };
         assert_eq!(then(later), Err(OpError::Errno(Errno::NoXattr)));
     }
 }
@@ -130,7 +199,9 @@ fn snapshot_does_not_keep_a_file_that_was_removed_and_still_open() {
 fn past_rows_are_not_other_files_that_use_a_blob() {
     let mut cluster = with_history(Level::NEWEST);
     let [file, other] = [("f", true), ("other", false)].map(|(entry, fresh)| file_in_blob(&mut cluster, entry, fresh));
-    [file, other].into_iter().for_each(|node| set_policy(&mut cluster, node, &[1]));
+    [file, other]
+        .into_iter()
+        .for_each(|node| set_policy(&mut cluster, node, &[1]));
     shrink(&mut cluster, file);
     set_policy(&mut cluster, file, &[]);
     assert_eq!(use_of_blob(&cluster, file), (2, vec![0, 1]));
@@ -156,14 +227,26 @@ fn upgrade_frees_what_was_left_to_past_rows_whether_or_not_they_are_pruned() {
         shrink(&mut cluster, file);
         set_policy(&mut cluster, file, &[2]);
         let worn = |cluster: &Cluster| candidates(&cluster.stores[&ROOT.home], InodeId(0)).unwrap().files;
-        let files = worn(&cluster).iter().map(|listed| (listed.ino, listed.candidate.wear)).collect();
+        let files = worn(&cluster)
+            .iter()
+            .map(|listed| (listed.ino, listed.candidate.wear))
+            .collect();
         cluster.submit(S, &FsOp::Compacted { home: ROOT.home, files }).unwrap();
         pass_window(&mut cluster);
-        assert_eq!((use_of_blob(&cluster, file).1, worn(&cluster)), (vec![0, 1, 2], Vec::new()));
+        assert_eq!(
+            (use_of_blob(&cluster, file).1, worn(&cluster)),
+            (vec![0, 1, 2], Vec::new())
+        );
 
         cluster.level = Level::NEWEST;
         pass_window(&mut cluster);
-        assert_eq!(use_of_blob(&cluster, file), if is_shared { (2, vec![0, 1, 2]) } else { (1, vec![0, 2]) });
-        assert_eq!(Vec::from_iter(worn(&cluster).iter().map(|listed| listed.ino)), [file.ino]);
+        assert_eq!(
+            use_of_blob(&cluster, file),
+            if is_shared { (2, vec![0, 1, 2]) } else { (1, vec![0, 2]) }
+        );
+        assert_eq!(
+            Vec::from_iter(worn(&cluster).iter().map(|listed| listed.ino)),
+            [file.ino]
+        );
     }
 }

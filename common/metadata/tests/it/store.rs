@@ -35,8 +35,13 @@ fn action() -> impl Strategy<Value = Action> {
 }
 
 fn scan_of(rows: &BTreeMap<Vec<u8>, Vec<u8>>, prefix: &[u8], start: &[u8], limit: usize) -> Vec<Row> {
-    let wanted = rows.iter().filter(|(key, _)| key.starts_with(prefix) && key.as_slice() >= start);
-    wanted.take(limit).map(|(key, value)| (key.clone(), value.clone())).collect()
+    let wanted = rows
+        .iter()
+        .filter(|(key, _)| key.starts_with(prefix) && key.as_slice() >= start);
+    wanted
+        .take(limit)
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect()
 }
 
 proptest! {
@@ -127,7 +132,10 @@ fn rows_that_are_not_all_there_do_not_agree_with_their_digest() {
     };
     assert!(agrees(&mut rows.iter()) && agrees(&mut rows.iter().rev()));
     for missing in 0..rows.len() {
-        assert!(!agrees(&mut rows[..missing].iter().chain(&rows[missing + 1..])), "{missing}");
+        assert!(
+            !agrees(&mut rows[..missing].iter().chain(&rows[missing + 1..])),
+            "{missing}"
+        );
     }
 }
 
@@ -185,7 +193,11 @@ impl Failing {
     fn read(&self) -> Result<(), Error> {
         let left = self.reads_left.get();
         self.reads_left.set(left.saturating_sub(1));
-        if left == 0 { Err(Error::StoreFailed("the disk is on fire".into())) } else { Ok(()) }
+        if left == 0 {
+            Err(Error::StoreFailed("the disk is on fire".into()))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -207,14 +219,24 @@ fn failing_store_is_told_and_never_answered_over() {
     let session = SessionId(1);
     cluster.open_session(session);
     let file = cluster.mkfile(session, ROOT, "f");
-    let inline = Change::Inline { offset: 0, bytes: support::name("bytes") };
+    let inline = Change::Inline {
+        offset: 0,
+        bytes: support::name("bytes"),
+    };
     let op = support::write_op(file, vec![inline]);
     let command = cluster.command(session, &op);
     let mut succeeded = false;
     for reads in 0..40 {
-        let store = Failing { store: cluster.stores[&GroupId(0)].clone(), reads_left: Cell::new(reads) };
-        let Ok(mut overlay) = Overlay::new(&store) else { continue };
-        let Ok(mut namespace) = Namespace::open(GroupId(0), &mut overlay) else { continue };
+        let store = Failing {
+            store: cluster.stores[&GroupId(0)].clone(),
+            reads_left: Cell::new(reads),
+        };
+        let Ok(mut overlay) = Overlay::new(&store) else {
+            continue;
+        };
+        let Ok(mut namespace) = Namespace::open(GroupId(0), &mut overlay) else {
+            continue;
+        };
         let outcome = namespace.execute(TimeNs(9), &command, &Contributions::new());
         match namespace.failure() {
             Some(error) => assert_eq!(*error, Error::StoreFailed("the disk is on fire".into())),
@@ -260,7 +282,10 @@ fn rows_that_cannot_be_there_are_not_looked_for() {
     cluster.open_session(session);
     let missed_by = |cluster: &mut Cluster, op: &FsOp| {
         let command = cluster.command(session, op);
-        let base = Noting { store: cluster.stores[&GroupId(0)].clone(), missed: RefCell::default() };
+        let base = Noting {
+            store: cluster.stores[&GroupId(0)].clone(),
+            missed: RefCell::default(),
+        };
         let mut overlay = Overlay::new(&base).unwrap();
         let mut namespace = Namespace::open(GroupId(0), &mut overlay).unwrap();
         let outcome = namespace.execute(TimeNs(9), &command, &Contributions::new());
@@ -268,10 +293,22 @@ fn rows_that_cannot_be_there_are_not_looked_for() {
         base.missed.into_inner()
     };
     let create = support::create_op(ROOT, "f", NewNode::File, GroupId(0));
-    assert_eq!(missed_by(&mut cluster, &create), BTreeSet::from([DIRENT, UNFINISHED, LEASES, RECORDER, CORRECTION]));
+    assert_eq!(
+        missed_by(&mut cluster, &create),
+        BTreeSet::from([DIRENT, UNFINISHED, LEASES, RECORDER, CORRECTION])
+    );
     let file = cluster.mkfile(session, ROOT, "f");
-    let write = support::write_op(file, vec![Change::Inline { offset: 0, bytes: support::name("bytes") }]);
-    assert_eq!(missed_by(&mut cluster, &write), BTreeSet::from([UNFINISHED, LEASES, RECORDER, CORRECTION]));
+    let write = support::write_op(
+        file,
+        vec![Change::Inline {
+            offset: 0,
+            bytes: support::name("bytes"),
+        }],
+    );
+    assert_eq!(
+        missed_by(&mut cluster, &write),
+        BTreeSet::from([UNFINISHED, LEASES, RECORDER, CORRECTION])
+    );
 }
 
 #[test]
@@ -280,7 +317,12 @@ fn corrupt_row_is_an_error_that_names_it() {
     cluster.open_session(SessionId(1));
     let mut key = vec![4];
     key.extend_from_slice(&1u64.to_be_bytes());
-    cluster.stores.get_mut(&GroupId(0)).unwrap().put(key.clone(), vec![1, 2, 3]).unwrap();
+    cluster
+        .stores
+        .get_mut(&GroupId(0))
+        .unwrap()
+        .put(key.clone(), vec![1, 2, 3])
+        .unwrap();
     let op = support::create_op(ROOT, "x", NewNode::File, GroupId(0));
     let command = cluster.command(SessionId(1), &op);
     let mut overlay = Overlay::new(&cluster.stores[&GroupId(0)]).unwrap();
@@ -294,6 +336,15 @@ fn namespace_refuses_another_groups_store() {
     let cluster = Cluster::new(2);
     let mut overlay = Overlay::new(&cluster.stores[&GroupId(1)]).unwrap();
     let error = Namespace::open(GroupId(0), &mut overlay).err().unwrap();
-    assert_eq!(error, Error::OtherGroup { found: GroupId(1), expected: GroupId(0) });
-    assert_eq!(Namespace::open(GroupId(0), &mut MemStore::new()).err(), Some(Error::NoVolume));
+    assert_eq!(
+        error,
+        Error::OtherGroup {
+            found: GroupId(1),
+            expected: GroupId(0)
+        }
+    );
+    assert_eq!(
+        Namespace::open(GroupId(0), &mut MemStore::new()).err(),
+        Some(Error::NoVolume)
+    );
 }

@@ -18,15 +18,29 @@ const LABEL: Label = Label::MAX;
 const FULL: Outcome = Err(OpError::Errno(Errno::QuotaExceeded));
 
 fn bytes(limit: u64) -> Quota {
-    Quota { bytes: Some(limit), inodes: None }
+    Quota {
+        bytes: Some(limit),
+        inodes: None,
+    }
 }
 
 /// The subvolume `/s` in group 1, which has a directory in each of three groups.
 fn cluster(quota: Quota) -> (Cluster, NodeRef, [NodeRef; 3]) {
     let mut cluster = Cluster::new(3);
     cluster.open_session(S);
-    cluster.submit(S, &FsOp::Ledger { label: LABEL, change: LedgerChange::Open(quota) }).unwrap();
-    let node = NewNode::Subvolume { placement: Some(GroupId(1)), label: LABEL };
+    cluster
+        .submit(
+            S,
+            &FsOp::Ledger {
+                label: LABEL,
+                change: LedgerChange::Open(quota),
+            },
+        )
+        .unwrap();
+    let node = NewNode::Subvolume {
+        placement: Some(GroupId(1)),
+        label: LABEL,
+    };
     cluster.submit(S, &create_op(ROOT, "s", node, GroupId(1))).unwrap();
     rebalance(&mut cluster, None);
     let root = cluster.lookup(ROOT, "s").unwrap();
@@ -36,7 +50,10 @@ fn cluster(quota: Quota) -> (Cluster, NodeRef, [NodeRef; 3]) {
 }
 
 fn accounts(cluster: &Cluster) -> impl Iterator<Item = (GroupId, Account)> {
-    cluster.stores.iter().filter_map(|(group, store)| Some((*group, subvolume::status(store, LABEL).unwrap().account?)))
+    cluster
+        .stores
+        .iter()
+        .filter_map(|(group, store)| Some((*group, subvolume::status(store, LABEL).unwrap().account?)))
 }
 
 fn used(cluster: &Cluster) -> Amount {
@@ -44,12 +61,18 @@ fn used(cluster: &Cluster) -> Amount {
 }
 
 fn plan(cluster: &Cluster, wanting: Option<(GroupId, Amount)>) -> Rebalance {
-    let ledger = subvolume::status(&cluster.stores[&GroupId::GLOBAL], LABEL).unwrap().ledger.unwrap();
+    let ledger = subvolume::status(&cluster.stores[&GroupId::GLOBAL], LABEL)
+        .unwrap()
+        .ledger
+        .unwrap();
     Rebalance::new(LABEL, ledger, accounts(cluster).collect(), wanting)
 }
 
 fn step(cluster: &mut Cluster, round: &mut Rebalance) -> bool {
-    round.next_step().map(|ops| ops.iter().for_each(|op| round.note(cluster.submit(S, op).unwrap()))).is_some()
+    round
+        .next_step()
+        .map(|ops| ops.iter().for_each(|op| round.note(cluster.submit(S, op).unwrap())))
+        .is_some()
 }
 
 fn rebalance(cluster: &mut Cluster, wanting: Option<(GroupId, Amount)>) {
@@ -137,23 +160,57 @@ fn names_do_not_cross_the_border_and_the_root_is_protected() {
     let outside = cluster.mkfile(S, ROOT, "f");
     for dir in dirs {
         let inside = cluster.create(S, dir, "f", NewNode::CharDevice { rdev: u32::MAX });
-        assert_eq!((cluster.attr(inside).label(), cluster.attr(inside).rdev), (LABEL, u32::MAX));
+        assert_eq!(
+            (cluster.attr(inside).label(), cluster.attr(inside).rdev),
+            (LABEL, u32::MAX)
+        );
         for (from, node, parent) in [(ROOT, outside, dir), (dir, inside, ROOT)] {
             for op in [
-                FsOp::Link { node, parent, name: name("g") },
+                FsOp::Link {
+                    node,
+                    parent,
+                    name: name("g"),
+                },
                 rename((from, "f"), node, (parent, "g"), RenameMode::Replace),
             ] {
                 assert_eq!(cluster.submit(S, &op), refusal(Errno::AccessDenied));
             }
         }
-        cluster.submit(S, &FsOp::Link { node: inside, parent: root, name: name(&inside.ino.to_string()) }).unwrap();
-        cluster.submit(S, &rename((dir, "f"), inside, (dir, "g"), RenameMode::Whiteout { uid: 0, gid: 0 })).unwrap();
+        cluster
+            .submit(
+                S,
+                &FsOp::Link {
+                    node: inside,
+                    parent: root,
+                    name: name(&inside.ino.to_string()),
+                },
+            )
+            .unwrap();
+        cluster
+            .submit(
+                S,
+                &rename((dir, "f"), inside, (dir, "g"), RenameMode::Whiteout { uid: 0, gid: 0 }),
+            )
+            .unwrap();
     }
-    cluster.submit(S, &rename((ROOT, "s"), root, (ROOT, "t"), RenameMode::Replace)).unwrap();
-    let second = NewNode::Subvolume { placement: None, label: Label(1) };
-    assert_eq!(cluster.submit(S, &create_op(root, "e", second.clone(), root.home)), refusal(Errno::NotSupported));
+    cluster
+        .submit(S, &rename((ROOT, "s"), root, (ROOT, "t"), RenameMode::Replace))
+        .unwrap();
+    let second = NewNode::Subvolume {
+        placement: None,
+        label: Label(1),
+    };
+    assert_eq!(
+        cluster.submit(S, &create_op(root, "e", second.clone(), root.home)),
+        refusal(Errno::NotSupported)
+    );
     let target = cluster.create(S, ROOT, "e", second);
-    let rmdir = FsOp::Rmdir { parent: ROOT, name: name("e"), target, keep_open: false };
+    let rmdir = FsOp::Rmdir {
+        parent: ROOT,
+        name: name("e"),
+        target,
+        keep_open: false,
+    };
     assert_eq!(cluster.submit(S, &rmdir), refusal(Errno::Busy));
     cluster.submit(S, &FsOp::Unprotect { dir: target }).unwrap();
     cluster.submit(S, &rmdir).unwrap();
@@ -164,12 +221,26 @@ fn names_do_not_cross_the_border_and_the_root_is_protected() {
 fn over_a_lowered_quota_no_group_reuses_what_it_frees() {
     let (mut cluster, _, dirs) = cluster(Quota::default());
     let files = dirs.map(|dir| cluster.mkfile(S, dir, "f"));
-    files.iter().for_each(|file| _ = cluster.submit(S, &allocate(*file, 400)).unwrap());
-    cluster.submit(S, &FsOp::Ledger { label: LABEL, change: LedgerChange::SetQuota(bytes(500)) }).unwrap();
+    files
+        .iter()
+        .for_each(|file| _ = cluster.submit(S, &allocate(*file, 400)).unwrap());
+    cluster
+        .submit(
+            S,
+            &FsOp::Ledger {
+                label: LABEL,
+                change: LedgerChange::SetQuota(bytes(500)),
+            },
+        )
+        .unwrap();
     rebalance(&mut cluster, None);
-    cluster.write(S, files[2], vec![Change::Zero { offset: 0, len: 400 }]).unwrap();
+    cluster
+        .write(S, files[2], vec![Change::Zero { offset: 0, len: 400 }])
+        .unwrap();
     for (file, room) in files.into_iter().zip([0, 100, 500]) {
-        cluster.write(S, file, vec![Change::Hole { offset: 0, len: 400 }]).unwrap();
+        cluster
+            .write(S, file, vec![Change::Hole { offset: 0, len: 400 }])
+            .unwrap();
         dirs.iter().for_each(|dir| assert_room(&cluster, *dir, room));
     }
 }
@@ -202,7 +273,13 @@ fn journals_need_a_new_mount_and_ample_room_and_are_never_refused() {
     let (mut cluster, root, _) = cluster(bytes(300 << 20));
     let file = cluster.mkfile(S, root, "f");
     let mut send = |journal, requests: &[LeaseRequest], entry: Option<FsOp>| {
-        let entries = entry.iter().map(|op| Entry { time: TimeNs(5), op: encode_op(op) }).collect();
+        let entries = entry
+            .iter()
+            .map(|op| Entry {
+                time: TimeNs(5),
+                op: encode_op(op),
+            })
+            .collect();
         let batch = Batch {
             home: root.home,
             journal,
@@ -211,10 +288,18 @@ fn journals_need_a_new_mount_and_ample_room_and_are_never_refused() {
             requests: requests.into(),
             ends: false,
         };
-        let Ok(Done::Batch(outcome)) = cluster.submit(S, &FsOp::Batch(batch)) else { panic!("no batch's outcome") };
+        let Ok(Done::Batch(outcome)) = cluster.submit(S, &FsOp::Batch(batch)) else {
+            panic!("no batch's outcome")
+        };
         (outcome.granted.len(), outcome.executed, outcome.is_recalled)
     };
-    let requests = [LeaseRequest { inodes: vec![file.ino], below: None }, LeaseRequest::SUBVOLUMES];
+    let requests = [
+        LeaseRequest {
+            inodes: vec![file.ino],
+            below: None,
+        },
+        LeaseRequest::SUBVOLUMES,
+    ];
     assert_eq!(send(1, &requests[..1], None), (0, 0, false));
     assert_eq!(send(2, &requests, None), (1, 0, false));
     assert_eq!(send(2, &[], Some(allocate(file, 30 << 20))), (0, 1, false));
@@ -234,5 +319,8 @@ fn check_finds_an_inode_with_a_wrong_label() {
     let row = other.stores[&ROOT.home].get(&key).unwrap().unwrap();
     cluster.stores.get_mut(&ROOT.home).unwrap().put(key, row).unwrap();
     let found = format!("{:?}", metadata::check::check(&cluster.stores).unwrap());
-    assert!(found.contains("across the border") && found.contains("records the usage"), "{found}");
+    assert!(
+        found.contains("across the border") && found.contains("records the usage"),
+        "{found}"
+    );
 }

@@ -52,7 +52,11 @@ const S: SessionId = SessionId(7);
 const GOLDEN: &str = include_str!("../golden/wire.txt");
 
 fn node(ino: u64) -> NodeRef {
-    NodeRef { ino: InodeId(ino), kind: FileKind::File, home: GroupId(1) }
+    NodeRef {
+        ino: InodeId(ino),
+        kind: FileKind::File,
+        home: GroupId(1),
+    }
 }
 
 fn attr() -> Attr {
@@ -79,7 +83,18 @@ fn attr() -> Attr {
 }
 
 fn source() -> BlobRange {
-    BlobRange { blob: BlobRef::new(BlobId { origin: 1, writer: 2, sequence: 3 }, 100, 0xdead_beef), start: 7 }
+    BlobRange {
+        blob: BlobRef::new(
+            BlobId {
+                origin: 1,
+                writer: 2,
+                sequence: 3,
+            },
+            100,
+            0xdead_beef,
+        ),
+        start: 7,
+    }
 }
 
 fn ops() -> Vec<FsOp> {
@@ -94,8 +109,16 @@ fn ops() -> Vec<FsOp> {
         home: GroupId(1),
     };
     let changes = vec![
-        Change::Inline { offset: 1, bytes: name("xyz") },
-        Change::Blob { offset: 2, len: 3, source: source(), fresh: true },
+        Change::Inline {
+            offset: 1,
+            bytes: name("xyz"),
+        },
+        Change::Blob {
+            offset: 2,
+            len: 3,
+            source: source(),
+            fresh: true,
+        },
         Change::Hole { offset: 4, len: 5 },
         Change::Zero { offset: 6, len: 7 },
         Change::Allocate { offset: 8, len: 9 },
@@ -109,18 +132,37 @@ fn ops() -> Vec<FsOp> {
         mtime: Some(SetTime::At(TimeNs(-3))),
         kill_privileges: true,
     };
-    let ancestors = vec![Ancestor { dir: node(8), parent: InodeId(1) }];
+    let ancestors = vec![Ancestor {
+        dir: node(8),
+        parent: InodeId(1),
+    }];
     vec![
         create(NewNode::File),
-        create(NewNode::Directory { placement: Some(GroupId(2)) }),
+        create(NewNode::Directory {
+            placement: Some(GroupId(2)),
+        }),
         create(NewNode::Symlink { target: name("t") }),
         create(NewNode::Fifo),
         create(NewNode::Socket),
         create(NewNode::CharDevice { rdev: 5 }),
         create(NewNode::BlockDevice { rdev: 6 }),
-        FsOp::Link { node: node(3), parent: ROOT, name: name("l") },
-        FsOp::Unlink { parent: ROOT, name: name("u"), target: node(3), keep_open: true },
-        FsOp::Rmdir { parent: ROOT, name: name("r"), target: ROOT, keep_open: false },
+        FsOp::Link {
+            node: node(3),
+            parent: ROOT,
+            name: name("l"),
+        },
+        FsOp::Unlink {
+            parent: ROOT,
+            name: name("u"),
+            target: node(3),
+            keep_open: true,
+        },
+        FsOp::Rmdir {
+            parent: ROOT,
+            name: name("r"),
+            target: ROOT,
+            keep_open: false,
+        },
         FsOp::Rename {
             from_parent: ROOT,
             from_name: name("a"),
@@ -141,15 +183,52 @@ fn ops() -> Vec<FsOp> {
             mtime: Some(TimeNs(5)),
             kill_privileges: true,
         },
-        FsOp::SetXattr { node: node(3), name: name("user.x"), value: name("v"), condition: XattrCondition::Replace },
-        FsOp::RemoveXattr { node: node(3), name: name("user.x") },
-        FsOp::Lock { node: node(3), owner: 4, flock: true, range, kind: Some(LockKind::Write), pid: 9 },
-        FsOp::ReleaseOrphans { home: GroupId(1), inodes: vec![InodeId(4)] },
-        FsOp::SetPlacement { dir: ROOT, placement: GroupId(3) },
-        FsOp::MoveInode { parent: ROOT, name: name("m"), node: node(3), to: GroupId(2) },
-        FsOp::Collected { home: GroupId(1), blobs: vec![source().blob.id] },
-        FsOp::StageMove { dir: node(3), to: GroupId(2), transfer: 300, after: 400 },
-        FsOp::CancelMove { home: GroupId(1), dir: InodeId(3) },
+        FsOp::SetXattr {
+            node: node(3),
+            name: name("user.x"),
+            value: name("v"),
+            condition: XattrCondition::Replace,
+        },
+        FsOp::RemoveXattr {
+            node: node(3),
+            name: name("user.x"),
+        },
+        FsOp::Lock {
+            node: node(3),
+            owner: 4,
+            flock: true,
+            range,
+            kind: Some(LockKind::Write),
+            pid: 9,
+        },
+        FsOp::ReleaseOrphans {
+            home: GroupId(1),
+            inodes: vec![InodeId(4)],
+        },
+        FsOp::SetPlacement {
+            dir: ROOT,
+            placement: GroupId(3),
+        },
+        FsOp::MoveInode {
+            parent: ROOT,
+            name: name("m"),
+            node: node(3),
+            to: GroupId(2),
+        },
+        FsOp::Collected {
+            home: GroupId(1),
+            blobs: vec![source().blob.id],
+        },
+        FsOp::StageMove {
+            dir: node(3),
+            to: GroupId(2),
+            transfer: 300,
+            after: 400,
+        },
+        FsOp::CancelMove {
+            home: GroupId(1),
+            dir: InodeId(3),
+        },
         FsOp::ReserveNumbers { home: GroupId(1) },
         FsOp::CreateWritten {
             parent: ROOT,
@@ -158,10 +237,21 @@ fn ops() -> Vec<FsOp> {
             mode: 0o644,
             uid: 1,
             gid: 2,
-            changes: vec![Change::Inline { offset: 1, bytes: name("xyz") }],
+            changes: vec![Change::Inline {
+                offset: 1,
+                bytes: name("xyz"),
+            }],
         },
-        FsOp::CreateNameless { parent: ROOT, mode: 0o644, uid: 1, gid: 2 },
-        FsOp::Accessed { home: GroupId(1), files: vec![(InodeId(3), TimeNs(-5))] },
+        FsOp::CreateNameless {
+            parent: ROOT,
+            mode: 0o644,
+            uid: 1,
+            gid: 2,
+        },
+        FsOp::Accessed {
+            home: GroupId(1),
+            files: vec![(InodeId(3), TimeNs(-5))],
+        },
         FsOp::Rename {
             from_parent: ROOT,
             from_name: name("a"),
@@ -173,42 +263,111 @@ fn ops() -> Vec<FsOp> {
             ancestors: vec![],
             keep_open: false,
         },
-        FsOp::SetAttr { node: node(3), set: SetAttr { mtime: Some(SetTime::Next(TimeNs(-3))), ..SetAttr::default() } },
-        FsOp::SetTopology { after: 300, document: name("{}") },
+        FsOp::SetAttr {
+            node: node(3),
+            set: SetAttr {
+                mtime: Some(SetTime::Next(TimeNs(-3))),
+                ..SetAttr::default()
+            },
+        },
+        FsOp::SetTopology {
+            after: 300,
+            document: name("{}"),
+        },
         FsOp::Batch(Batch {
             home: GroupId(0),
             journal: 300,
             begins: true,
-            entries: vec![Entry { time: TimeNs(5), op: encode_op(&create(NewNode::File)) }],
-            requests: vec![LeaseRequest { inodes: vec![InodeId(1), InodeId(3)], below: Some(InodeId(1)) }],
+            entries: vec![Entry {
+                time: TimeNs(5),
+                op: encode_op(&create(NewNode::File)),
+            }],
+            requests: vec![LeaseRequest {
+                inodes: vec![InodeId(1), InodeId(3)],
+                below: Some(InodeId(1)),
+            }],
             ends: false,
         }),
         FsOp::WriteAndSet {
             node: node(3),
             at: WriteAt::Offsets,
-            changes: vec![Change::Inline { offset: 1, bytes: name("ab") }],
-            set: SetAttr { mode: Some(0o640), ..SetAttr::default() },
+            changes: vec![Change::Inline {
+                offset: 1,
+                bytes: name("ab"),
+            }],
+            set: SetAttr {
+                mode: Some(0o640),
+                ..SetAttr::default()
+            },
         },
-        FsOp::SetData { home: GroupId(1), regions: vec![1, 300] },
+        FsOp::SetData {
+            home: GroupId(1),
+            regions: vec![1, 300],
+        },
         FsOp::Replicate {
             home: GroupId(1),
             direction: DIRECTION,
-            reports: vec![CopyReport { blob: source().blob.id, number: 300, failure: Some("full".into()) }],
-            claim: Some(Claim { bytes_max: 400, lasts_ms: 500, is_in_target: true }),
+            reports: vec![CopyReport {
+                blob: source().blob.id,
+                number: 300,
+                failure: Some("full".into()),
+            }],
+            claim: Some(Claim {
+                bytes_max: 400,
+                lasts_ms: 500,
+                is_in_target: true,
+            }),
         },
-        FsOp::SetInodeData { node: node(3), policy: InodePolicy { regions: vec![1, 300], sync: 1 }, from: 400 },
-        FsOp::Missing { home: GroupId(1), region: 2, blobs: vec![source().blob] },
-        support::write_op(node(3), vec![Change::Tail { offset: 300, bytes: name("xyz") }]),
+        FsOp::SetInodeData {
+            node: node(3),
+            policy: InodePolicy {
+                regions: vec![1, 300],
+                sync: 1,
+            },
+            from: 400,
+        },
+        FsOp::Missing {
+            home: GroupId(1),
+            region: 2,
+            blobs: vec![source().blob],
+        },
+        support::write_op(
+            node(3),
+            vec![Change::Tail {
+                offset: 300,
+                bytes: name("xyz"),
+            }],
+        ),
         FsOp::Rewrite(Rewrite {
             node: node(3),
             blob: source().blob,
             places: vec![1, 300],
             ranges: vec![
-                MovedRange { offset: 400, len: 5, from: Found::Blob { id: source().blob.id, start: 6 } },
-                MovedRange { offset: 500, len: 3, from: Found::of(&Source::Inline(name("xyz"))).unwrap() },
+                MovedRange {
+                    offset: 400,
+                    len: 5,
+                    from: Found::Blob {
+                        id: source().blob.id,
+                        start: 6,
+                    },
+                },
+                MovedRange {
+                    offset: 500,
+                    len: 3,
+                    from: Found::of(&Source::Inline(name("xyz"))).unwrap(),
+                },
             ],
         }),
-        FsOp::Compacted { home: GroupId(1), files: vec![(InodeId(300), Wear { short_pieces: 1, wasted_bytes: 400 })] },
+        FsOp::Compacted {
+            home: GroupId(1),
+            files: vec![(
+                InodeId(300),
+                Wear {
+                    short_pieces: 1,
+                    wasted_bytes: 400,
+                },
+            )],
+        },
         FsOp::Catalog(CatalogChange::SetWindow { seconds: 300 }),
         FsOp::Catalog(CatalogChange::Complete),
         FsOp::Catalog(CatalogChange::SwitchOff),
@@ -220,16 +379,41 @@ fn ops() -> Vec<FsOp> {
         }),
         FsOp::Catalog(CatalogChange::DropSnapshot { name: "v".into() }),
         FsOp::Catalog(CatalogChange::SetSchedule([1, 2, 300])),
-        FsOp::Retain { home: GroupId(1), retention: retention() },
-        create(NewNode::Subvolume { placement: Some(GroupId(1)), label: LABEL }),
-        FsOp::Ledger { label: LABEL, change: LedgerChange::Open(QUOTA) },
-        FsOp::Ledger { label: LABEL, change: LedgerChange::SetQuota(QUOTA) },
-        FsOp::Ledger { label: LABEL, change: LedgerChange::Issue(vec![(GroupId(1), ACCOUNT, Amount::INODE)]) },
-        FsOp::Ledger { label: LABEL, change: LedgerChange::Correct { gone: vec![GroupId(2)], carried: Amount::INODE } },
+        FsOp::Retain {
+            home: GroupId(1),
+            retention: retention(),
+        },
+        create(NewNode::Subvolume {
+            placement: Some(GroupId(1)),
+            label: LABEL,
+        }),
+        FsOp::Ledger {
+            label: LABEL,
+            change: LedgerChange::Open(QUOTA),
+        },
+        FsOp::Ledger {
+            label: LABEL,
+            change: LedgerChange::SetQuota(QUOTA),
+        },
+        FsOp::Ledger {
+            label: LABEL,
+            change: LedgerChange::Issue(vec![(GroupId(1), ACCOUNT, Amount::INODE)]),
+        },
+        FsOp::Ledger {
+            label: LABEL,
+            change: LedgerChange::Correct {
+                gone: vec![GroupId(2)],
+                carried: Amount::INODE,
+            },
+        },
         FsOp::Share {
             home: GroupId(1),
             label: LABEL,
-            change: Box::new(ShareChange { terms: ACCOUNT.terms, totals: ACCOUNT.totals, keep: Some(Amount::INODE) }),
+            change: Box::new(ShareChange {
+                terms: ACCOUNT.terms,
+                totals: ACCOUNT.totals,
+                keep: Some(Amount::INODE),
+            }),
         },
         FsOp::Unprotect { dir: ROOT },
         FsOp::Catalog(CatalogChange::SetBackup(true)),
@@ -241,7 +425,11 @@ fn ops() -> Vec<FsOp> {
         FsOp::Publish(Publish {
             parent: ROOT,
             name: "a".into(),
-            replaced: Some(Replaced { node: ROOT, data_version: Some(300), keep_open: true }),
+            replaced: Some(Replaced {
+                node: ROOT,
+                data_version: Some(300),
+                keep_open: true,
+            }),
             file: Some(Published::Nameless(ROOT)),
         }),
         FsOp::Publish(Publish {
@@ -253,9 +441,15 @@ fn ops() -> Vec<FsOp> {
                 umask: 0o022,
                 uid: 3,
                 gid: 4,
-                changes: vec![Change::Inline { offset: 0, bytes: "b".into() }],
+                changes: vec![Change::Inline {
+                    offset: 0,
+                    bytes: "b".into(),
+                }],
                 attributes: FinalAttributes {
-                    set: SetAttr { size: Some(300), ..SetAttr::default() },
+                    set: SetAttr {
+                        size: Some(300),
+                        ..SetAttr::default()
+                    },
                     xattrs: vec![("user.c".into(), "d".into())],
                     stamped: Some(("user.e".into(), "f".into())),
                 },
@@ -265,50 +459,106 @@ fn ops() -> Vec<FsOp> {
 }
 
 const LABEL: Label = Label(300);
-const QUOTA: Quota = Quota { bytes: Some(400), inodes: None };
+const QUOTA: Quota = Quota {
+    bytes: Some(400),
+    inodes: None,
+};
 const ACCOUNT: Account = Account {
     used: Amount::new(300, 2),
     root: Some(InodeId(3)),
     carried: Amount::new(-4, 5),
-    totals: Totals { issued: Amount::new(6, 7), returned: Amount::new(8, 9) },
-    terms: Terms { version: 10, quota: QUOTA, excess: Amount::new(11, 0) },
+    totals: Totals {
+        issued: Amount::new(6, 7),
+        returned: Amount::new(8, 9),
+    },
+    terms: Terms {
+        version: 10,
+        quota: QUOTA,
+        excess: Amount::new(11, 0),
+    },
 };
 
 fn ledger() -> Ledger {
-    Ledger { version: 2, quota: QUOTA, groups: [(GroupId(1), ACCOUNT.totals)].into(), carried: Amount::INODE }
+    Ledger {
+        version: 2,
+        quota: QUOTA,
+        groups: [(GroupId(1), ACCOUNT.totals)].into(),
+        carried: Amount::INODE,
+    }
 }
 
 fn retention() -> Retention {
-    Retention { version: 2, is_on: true, horizon: Moment(300), snapshots: vec![Moment(4)] }
+    Retention {
+        version: 2,
+        is_on: true,
+        horizon: Moment(300),
+        snapshots: vec![Moment(4)],
+    }
 }
 
 const DIRECTION: Direction = Direction { target: 2, origin: 1 };
 
 fn task() -> CopyTask {
-    CopyTask { number: 300, blob: BlobRef::new(source().blob.id, 400, 500), may_exist: true }
+    CopyTask {
+        number: 300,
+        blob: BlobRef::new(source().blob.id, 400, 500),
+        may_exist: true,
+    }
 }
 
 fn outcomes() -> Vec<Outcome> {
     let boxed = || Box::new(attr());
     let facts = vec![
-        Fact::Name { parent: InodeId(1), name: name("n"), dirent: Some(node(3)) },
-        Fact::Parent { dir: InodeId(2), parent: InodeId(1) },
-        Fact::Placement { dir: InodeId(2), placement: GroupId(1) },
+        Fact::Name {
+            parent: InodeId(1),
+            name: name("n"),
+            dirent: Some(node(3)),
+        },
+        Fact::Parent {
+            dir: InodeId(2),
+            parent: InodeId(1),
+        },
+        Fact::Placement {
+            dir: InodeId(2),
+            placement: GroupId(1),
+        },
         Fact::BlobGone(source().blob.id),
         Fact::Attr(boxed()),
     ];
     vec![
         Ok(Done::Nothing),
-        Ok(Done::Node { attr: boxed(), appended_at: Some(4), directories: vec![attr()] }),
-        Ok(Done::Removed { attr: boxed(), directories: Vec::new() }),
-        Ok(Done::Renamed { attr: boxed(), target: Some(boxed()), directories: vec![attr(), attr()] }),
+        Ok(Done::Node {
+            attr: boxed(),
+            appended_at: Some(4),
+            directories: vec![attr()],
+        }),
+        Ok(Done::Removed {
+            attr: boxed(),
+            directories: Vec::new(),
+        }),
+        Ok(Done::Renamed {
+            attr: boxed(),
+            target: Some(boxed()),
+            directories: vec![attr(), attr()],
+        }),
         Ok(Done::Staged { upto: 300, end: true }),
-        Ok(Done::Reserved { first: InodeId(300), count: 512 }),
+        Ok(Done::Reserved {
+            first: InodeId(300),
+            count: 512,
+        }),
         Err(OpError::Errno(Errno::NoLocks)),
         Err(OpError::Exists(node(3))),
         Err(OpError::Stale(facts)),
-        Err(OpError::Moved { ino: InodeId(3), home: GroupId(2) }),
-        Err(OpError::LockHeld { session: S, pid: 1, kind: LockKind::Read, range: LockRange { start: 0, end: 1 } }),
+        Err(OpError::Moved {
+            ino: InodeId(3),
+            home: GroupId(2),
+        }),
+        Err(OpError::LockHeld {
+            session: S,
+            pid: 1,
+            kind: LockKind::Read,
+            range: LockRange { start: 0, end: 1 },
+        }),
         Ok(Done::Batch(Box::new(BatchOutcome {
             executed: 300,
             end: Some(JournalEnd::Refused(OpError::Exists(node(3)))),
@@ -329,22 +579,44 @@ fn reads() -> Vec<ReadOp> {
     let range = LockRange { start: 1, end: 9 };
     let ino = InodeId(3);
     vec![
-        ReadOp::Lookup { parent: ino, name: name("n") },
+        ReadOp::Lookup {
+            parent: ino,
+            name: name("n"),
+        },
         ReadOp::GetAttr { ino },
-        ReadOp::ReadDir { dir: ino, after: 3, limit: 100, plus: true },
+        ReadOp::ReadDir {
+            dir: ino,
+            after: 3,
+            limit: 100,
+            plus: true,
+        },
         ReadOp::ReadLink { ino },
         ReadOp::Content { ino, offset: 1, len: 2 },
         ReadOp::GetXattr { ino, name: name("x") },
         ReadOp::ListXattr { ino },
         ReadOp::Ancestors { dir: ino },
-        ReadOp::TestLock { ino, owner: 1, flock: false, range, kind: LockKind::Read, session: S },
+        ReadOp::TestLock {
+            ino,
+            owner: 1,
+            flock: false,
+            range,
+            kind: LockKind::Read,
+            session: S,
+        },
         ReadOp::Usage,
         ReadOp::Garbage { limit: 5 },
-        ReadOp::BlobsInUse { blobs: vec![source().blob.id] },
+        ReadOp::BlobsInUse {
+            blobs: vec![source().blob.id],
+        },
         ReadOp::Topology { known: 300 },
         ReadOp::Copies,
-        ReadOp::PendingCopies { direction: DIRECTION, queue: Queue::Failed },
-        ReadOp::Places { blobs: vec![source().blob.id] },
+        ReadOp::PendingCopies {
+            direction: DIRECTION,
+            queue: Queue::Failed,
+        },
+        ReadOp::Places {
+            blobs: vec![source().blob.id],
+        },
         ReadOp::Layout { ino, offset: 300 },
         ReadOp::GetAttr { ino }.at(Moment(300)),
         ReadOp::History,
@@ -354,29 +626,68 @@ fn reads() -> Vec<ReadOp> {
         ReadOp::Subvolume(LABEL),
         ReadOp::Accounts { from: LABEL },
         ReadOp::Backup,
-        ReadOp::Touched { from: Moment(3), to: Moment(300), position: "p".into() },
-        ReadOp::Names { ino: InodeId(300), moment: Moment(3) },
+        ReadOp::Touched {
+            from: Moment(3),
+            to: Moment(300),
+            position: "p".into(),
+        },
+        ReadOp::Names {
+            ino: InodeId(300),
+            moment: Moment(3),
+        },
         ReadOp::Sorted {
             dir: InodeId(300),
-            page: Box::new(PageRequest { prefix: "a".into(), from: "ab".into(), limit: 300, xattr: "user.c".into() }),
+            page: Box::new(PageRequest {
+                prefix: "a".into(),
+                from: "ab".into(),
+                limit: 300,
+                xattr: "user.c".into(),
+            }),
         },
     ]
 }
 
 fn answers() -> Vec<ReadAnswer> {
     let boxed = || Box::new(attr());
-    let extents =
-        || vec![Extent { offset: 1, len: 2, source: Some(source()) }, Extent { offset: 5, len: 2, source: None }];
-    let entry = ListEntry { cookie: 3, name: name("n"), dirent: node(3), attr: Some(boxed()) };
+    let extents = || {
+        vec![
+            Extent {
+                offset: 1,
+                len: 2,
+                source: Some(source()),
+            },
+            Extent {
+                offset: 5,
+                len: 2,
+                source: None,
+            },
+        ]
+    };
+    let entry = ListEntry {
+        cookie: 3,
+        name: name("n"),
+        dirent: node(3),
+        attr: Some(boxed()),
+    };
     let content = |content| ReadAnswer::Content { attr: boxed(), content };
     vec![
         ReadAnswer::Lookup(Some((node(3), Some(boxed())))),
         ReadAnswer::Attr(boxed()),
-        ReadAnswer::Entries { entries: vec![entry], end: true },
+        ReadAnswer::Entries {
+            entries: vec![entry],
+            end: true,
+        },
         ReadAnswer::Target(name("t")),
         content(Content::Inline(name("xyz"))),
-        content(Content::Extents { extents: extents(), more: true }),
-        content(Content::Mixed { extents: extents(), inline: vec![(9, name("xyz"))], more: false }),
+        content(Content::Extents {
+            extents: extents(),
+            more: true,
+        }),
+        content(Content::Mixed {
+            extents: extents(),
+            inline: vec![(9, name("xyz"))],
+            more: false,
+        }),
         ReadAnswer::Xattr(name("v")),
         ReadAnswer::Xattrs(vec![name("a"), name("b")]),
         ReadAnswer::Ancestors(vec![(ROOT, InodeId(1))]),
@@ -386,11 +697,20 @@ fn answers() -> Vec<ReadAnswer> {
         ReadAnswer::BlobsInUse {
             used: vec![source().blob.id],
             garbage: vec![source().blob.id],
-            moves: metadata::wire::values::Moves { departed: 1, arrived: 2 },
+            moves: metadata::wire::values::Moves {
+                departed: 1,
+                arrived: 2,
+            },
         },
-        ReadAnswer::Topology(Some(metadata::wire::values::Topology { version: 300, document: name("{}") })),
+        ReadAnswer::Topology(Some(metadata::wire::values::Topology {
+            version: 300,
+            document: name("{}"),
+        })),
         ReadAnswer::Copies(CopyStatus {
-            policy: Some(Policy { regions: vec![1, 2], unscanned: Some((InodeId(3), 4)) }),
+            policy: Some(Policy {
+                regions: vec![1, 2],
+                unscanned: Some((InodeId(3), 4)),
+            }),
             backlogs: vec![(
                 DIRECTION,
                 Backlog {
@@ -409,9 +729,20 @@ fn answers() -> Vec<ReadAnswer> {
             failures: 2,
             reason: "full".into(),
         }]),
-        ReadAnswer::Places(vec![None, Some(Places { stored: vec![1], pending: vec![(2, 300)] })]),
+        ReadAnswer::Places(vec![
+            None,
+            Some(Places {
+                stored: vec![1],
+                pending: vec![(2, 300)],
+            }),
+        ]),
         ReadAnswer::Layout(Layout {
-            pieces: vec![StoredPiece { offset: 300, len: 5, source: Source::Blob(source()), references: 2 }],
+            pieces: vec![StoredPiece {
+                offset: 300,
+                len: 5,
+                source: Source::Blob(source()),
+                references: 2,
+            }],
             more: true,
             regions: vec![1, 300],
             has_tails: false,
@@ -454,15 +785,28 @@ fn answers() -> Vec<ReadAnswer> {
         })),
         ReadAnswer::Names(vec![(InodeId(300), "a".into())]),
         ReadAnswer::Sorted {
-            entries: vec![SortedEntry { name: "a".into(), dirent: ROOT, attr: None, xattr: Some("b".into()) }],
+            entries: vec![SortedEntry {
+                name: "a".into(),
+                dirent: ROOT,
+                attr: None,
+                xattr: Some("b".into()),
+            }],
             end: true,
         },
     ]
 }
 
 fn members() -> Membership {
-    let member = |replica, role| Member { replica: ReplicaId(replica), incarnation: Incarnation(300), role };
-    let members = vec![member(1, MemberRole::Voter), member(2, MemberRole::Joining), member(3, MemberRole::Learner)];
+    let member = |replica, role| Member {
+        replica: ReplicaId(replica),
+        incarnation: Incarnation(300),
+        role,
+    };
+    let members = vec![
+        member(1, MemberRole::Voter),
+        member(2, MemberRole::Joining),
+        member(3, MemberRole::Learner),
+    ];
     Membership { version: 4, members }
 }
 
@@ -477,13 +821,28 @@ fn operations() -> Vec<Operation> {
     ];
     let mut operations = vec![
         Operation::Host { group },
-        Operation::Unhost { group, members: members() },
-        Operation::Force { group, replica, incarnation, keep: vec![ReplicaId(3)] },
-        Operation::Rebuild { group, replica, incarnation },
+        Operation::Unhost {
+            group,
+            members: members(),
+        },
+        Operation::Force {
+            group,
+            replica,
+            incarnation,
+            keep: vec![ReplicaId(3)],
+        },
+        Operation::Rebuild {
+            group,
+            replica,
+            incarnation,
+        },
     ];
     operations.extend(changes.map(|change| Operation::Change { group, change }));
     operations.push(Operation::RaiseLevel { group, level: Level(2) });
-    operations.push(Operation::Skip { group, index: LogIndex(300) });
+    operations.push(Operation::Skip {
+        group,
+        index: LogIndex(300),
+    });
     operations
 }
 
@@ -502,8 +861,12 @@ fn refusals() -> Vec<Refusal> {
         ChangeRefused::Silent(replica),
         ChangeRefused::NoQuorumLeft,
     ];
-    let forces =
-        [ForceRefused::OtherReplica, ForceRefused::NotAMember, ForceRefused::GroupLives, ForceRefused::Exhausted];
+    let forces = [
+        ForceRefused::OtherReplica,
+        ForceRefused::NotAMember,
+        ForceRefused::GroupLives,
+        ForceRefused::Exhausted,
+    ];
     let mut refusals = vec![
         Refusal::NotPermitted,
         Refusal::UnknownGroup,
@@ -517,10 +880,22 @@ fn refusals() -> Vec<Refusal> {
 }
 
 fn directory() -> Directory {
-    let group = GroupMembers { group: GroupId(1), members: members(), applied: Some(LogIndex(300)) };
+    let group = GroupMembers {
+        group: GroupId(1),
+        members: members(),
+        applied: Some(LogIndex(300)),
+    };
     let text = |text: &str| text.to_owned();
-    let node = NodeAddress { number: ReplicaId(2), name: text("eu-1"), region: text("eu"), address: text("host:4400") };
-    Directory { groups: vec![group], nodes: vec![node] }
+    let node = NodeAddress {
+        number: ReplicaId(2),
+        name: text("eu-1"),
+        region: text("eu"),
+        address: text("host:4400"),
+    };
+    Directory {
+        groups: vec![group],
+        nodes: vec![node],
+    }
 }
 
 fn requests() -> Vec<Request> {
@@ -530,12 +905,25 @@ fn requests() -> Vec<Request> {
         id: CommandId { session, sequence: 3 },
         acknowledged_below: 2,
         clock: clock.clone(),
-        destinations: vec![Destination { group, footprint: vec![(Key(4), Mode::Add)].into() }],
+        destinations: vec![Destination {
+            group,
+            footprint: vec![(Key(4), Mode::Add)].into(),
+        }],
         payload: name("payload"),
     };
-    let read = |op| Request::Read { group, session, clock: clock.clone(), linearizable: true, op };
+    let read = |op| Request::Read {
+        group,
+        session,
+        clock: clock.clone(),
+        linearizable: true,
+        op,
+    };
     let mut requests = vec![
-        Request::OpenSession { group, session, label: "host".into() },
+        Request::OpenSession {
+            group,
+            session,
+            label: "host".into(),
+        },
         Request::CloseSession { group, session },
         Request::KeepAlive { session },
         Request::Subscribe { group, session },
@@ -547,42 +935,76 @@ fn requests() -> Vec<Request> {
     requests.extend(operations().into_iter().map(Request::Operate));
     requests.push(Request::Open(vec![InodeId(300)]));
     let through = vec![(group, LogIndex(9))];
-    requests.push(Request::Holding(metadata::wire::protocol::Holding { session, through, open: vec![InodeId(300)] }));
+    requests.push(Request::Holding(metadata::wire::protocol::Holding {
+        session,
+        through,
+        open: vec![InodeId(300)],
+    }));
     requests
 }
 
 fn replies() -> Vec<Reply> {
     let group = GroupId(1);
     let dependencies = || [(GroupId(2), LogIndex(3))].into_iter().collect();
-    let position = || Position { index: LogIndex(9), dependencies: dependencies(), settled: LogIndex(4) };
-    let elsewhere = vec![multicast::Elsewhere { group: GroupId(2), index: LogIndex(3) }];
+    let position = || Position {
+        index: LogIndex(9),
+        dependencies: dependencies(),
+        settled: LogIndex(4),
+    };
+    let elsewhere = vec![multicast::Elsewhere {
+        group: GroupId(2),
+        index: LogIndex(3),
+    }];
     let mut replies = vec![
         Reply::Session(position()),
         Reply::Alive,
-        Reply::Updated { outcome: Ok(Done::Nothing), position: position(), is_noted: true, elsewhere },
+        Reply::Updated {
+            outcome: Ok(Done::Nothing),
+            position: position(),
+            is_noted: true,
+            elsewhere,
+        },
         Reply::Status(name("{}")),
-        Reply::NotPrimary { group, primary: Some(ReplicaId(2)) },
+        Reply::NotPrimary {
+            group,
+            primary: Some(ReplicaId(2)),
+        },
         Reply::Behind { applied: LogIndex(4) },
-        Reply::Unavailable { group, why: "cut".into() },
+        Reply::Unavailable {
+            group,
+            why: "cut".into(),
+        },
         Reply::UnknownSession { group },
         Reply::UnknownGroup { group },
         Reply::Invalid("no".into()),
     ];
-    replies.extend(answers().into_iter().map(|answer| Reply::Read { result: Ok(answer), position: position() }));
+    replies.extend(answers().into_iter().map(|answer| Reply::Read {
+        result: Ok(answer),
+        position: position(),
+    }));
     replies.push(Reply::Members(directory()));
-    let operated =
-        [Operated::Hosted(Incarnation(300)), Operated::Unhosted, Operated::Logged(LogIndex(300)), Operated::Rebuilding]
-            .into_iter()
-            .chain([Operated::Skipping]);
+    let operated = [
+        Operated::Hosted(Incarnation(300)),
+        Operated::Unhosted,
+        Operated::Logged(LogIndex(300)),
+        Operated::Rebuilding,
+    ]
+    .into_iter()
+    .chain([Operated::Skipping]);
     let refused = refusals().into_iter().map(Operated::Refused);
     replies.extend(operated.chain(refused).map(Reply::Operated));
     replies
 }
 
 fn messages() -> (Vec<ToNode>, Vec<ToClient>) {
-    let to_node = requests().into_iter().map(|body| ToNode { request: 300, body }).collect();
-    let mut to_client: Vec<ToClient> =
-        replies().into_iter().map(|body| ToClient::Reply { request: 300, body }).collect();
+    let to_node = requests()
+        .into_iter()
+        .map(|body| ToNode { request: 300, body })
+        .collect();
+    let mut to_client: Vec<ToClient> = replies()
+        .into_iter()
+        .map(|body| ToClient::Reply { request: 300, body })
+        .collect();
     to_client.push(ToClient::Event(Event {
         group: GroupId(1),
         index: LogIndex(300),
@@ -591,7 +1013,10 @@ fn messages() -> (Vec<ToNode>, Vec<ToClient>) {
         invalidate_all: true,
         orphans: vec![InodeId(4)],
         settled: LogIndex(299),
-        executed: vec![Executed { sequence: 7, done: Done::Nothing }],
+        executed: vec![Executed {
+            sequence: 7,
+            done: Done::Nothing,
+        }],
         dependencies: [(GroupId(2), LogIndex(3))].into_iter().collect(),
     }));
     to_client.push(ToClient::Levels(vec![(GroupId(1), Level(2))]));
@@ -600,7 +1025,11 @@ fn messages() -> (Vec<ToNode>, Vec<ToClient>) {
 
 fn same_content_format() -> Bytes {
     let quiet = Event::quiet(GroupId(1), LogIndex(300));
-    let event = ToClient::Event(Event { invalidated: vec![Key(1), Key(2)], same_content: vec![Key(2)], ..quiet });
+    let event = ToClient::Event(Event {
+        invalidated: vec![Key(1), Key(2)],
+        same_content: vec![Key(2)],
+        ..quiet
+    });
     let bytes = encode_to_client(&event);
     assert_eq!(decode_to_client(&bytes).unwrap(), event);
     bytes
@@ -608,14 +1037,37 @@ fn same_content_format() -> Bytes {
 
 /// The document, a session's owner, and the messages of tenants and keys.
 fn access_formats() -> Vec<Bytes> {
-    let (secret, label, version) =
-        (Secret([7; 32]), Label(5).with_encryption(true), KeyVersion { master: 1, generation: 2 });
-    let paths = [PathStep { parent: ROOT.ino, name: name("s"), child: InodeId(9) }].into();
+    let (secret, label, version) = (
+        Secret([7; 32]),
+        Label(5).with_encryption(true),
+        KeyVersion {
+            master: 1,
+            generation: 2,
+        },
+    );
+    let paths = [PathStep {
+        parent: ROOT.ino,
+        name: name("s"),
+        child: InodeId(9),
+    }]
+    .into();
     let tenant = Tenant {
         epoch: 3,
-        grant: Grant { rights: [(label, Right::Write)].into(), paths, owners: Owners::Fixed(1, 2), ..Grant::default() },
+        grant: Grant {
+            rights: [(label, Right::Write)].into(),
+            paths,
+            owners: Owners::Fixed(1, 2),
+            ..Grant::default()
+        },
         machines: [(secret.hash(), "m".into())].into(),
-        tokens: [(secret.hash(), Token { expires: TimeNs(4), uses: 5 })].into(),
+        tokens: [(
+            secret.hash(),
+            Token {
+                expires: TimeNs(4),
+                uses: 5,
+            },
+        )]
+        .into(),
     };
     let access = Access {
         version: 6,
@@ -624,69 +1076,171 @@ fn access_formats() -> Vec<Bytes> {
         masters: vec![1],
         generations: [(label, 2)].into(),
     };
-    let (introduction, voucher) =
-        (Introduction { secret, nonce: 8 }, Voucher { blob: source().blob.id, proof: secret });
+    let (introduction, voucher) = (
+        Introduction { secret, nonce: 8 },
+        Voucher {
+            blob: source().blob.id,
+            proof: secret,
+        },
+    );
     let admission = access.admit("t", &introduction, TimeNs(0)).unwrap();
-    let mut all = vec![admission.owner().encode(), encode_to_client(&ToClient::Vouchers(vec![voucher]))];
+    let mut all = vec![
+        admission.owner().encode(),
+        encode_to_client(&ToClient::Vouchers(vec![voucher])),
+    ];
     let changes = [
-        AccessChange::Replace { next: access, summary: "s".into() },
+        AccessChange::Replace {
+            next: access,
+            summary: "s".into(),
+        },
         AccessChange::Restore(Access::default()),
-        AccessChange::Join { tenant: "t".into(), token: secret.hash(), name: "m".into(), machine: secret.hash() },
+        AccessChange::Join {
+            tenant: "t".into(),
+            token: secret.hash(),
+            name: "m".into(),
+            machine: secret.hash(),
+        },
     ];
     all.extend(changes.map(|change| encode_op(&FsOp::Access(Box::new(change)))));
     let requests = [
         Request::Introduce(introduction),
-        Request::Key { label, version: Some(version), voucher: Some(voucher) },
-        Request::MakeRoom { label, group: GroupId(1), growth: Amount::new(2, 3) },
+        Request::Key {
+            label,
+            version: Some(version),
+            voucher: Some(voucher),
+        },
+        Request::MakeRoom {
+            label,
+            group: GroupId(1),
+            growth: Amount::new(2, 3),
+        },
     ];
     all.extend(requests.map(|body| encode_to_node(&ToNode { request: 1, body })));
     let replies = [
-        Reply::Introduced { version: 6, result: Ok(Box::new(admission.welcome)) },
-        Reply::Introduced { version: 6, result: Err(Denial::Busy) },
+        Reply::Introduced {
+            version: 6,
+            result: Ok(Box::new(admission.welcome)),
+        },
+        Reply::Introduced {
+            version: 6,
+            result: Err(Denial::Busy),
+        },
         Reply::Key(version, secret),
     ];
     all.extend(replies.map(|body| encode_to_client(&ToClient::Reply { request: 1, body })));
-    let body = Request::Traffic { session: SessionId(7), label: "host".into(), read_bytes: 2, written_bytes: 300 };
+    let body = Request::Traffic {
+        session: SessionId(7),
+        label: "host".into(),
+        read_bytes: 2,
+        written_bytes: 300,
+    };
     all.push(encode_to_node(&ToNode { request: 1, body }));
     all
 }
 
 fn purge_formats() -> Vec<Bytes> {
-    let (group, from) = (GroupId(1), GarbagePosition { is_doubtful: true, after: 300 });
-    let found = Leftovers { inodes: vec![InodeId(9)], blobs: vec![source().blob.id], next: Some(from) };
-    let requests = [Operation::Leftovers { group, from }, Operation::Purge { through: vec![(group, LogIndex(300))] }]
-        .map(|operation| encode_to_node(&ToNode { request: 1, body: Request::Operate(operation) }));
-    let replies = [Operated::Leftovers(Box::new(found)), Operated::Purged]
-        .map(|done| encode_to_client(&ToClient::Reply { request: 1, body: Reply::Operated(done) }));
+    let (group, from) = (
+        GroupId(1),
+        GarbagePosition {
+            is_doubtful: true,
+            after: 300,
+        },
+    );
+    let found = Leftovers {
+        inodes: vec![InodeId(9)],
+        blobs: vec![source().blob.id],
+        next: Some(from),
+    };
+    let requests = [
+        Operation::Leftovers { group, from },
+        Operation::Purge {
+            through: vec![(group, LogIndex(300))],
+        },
+    ]
+    .map(|operation| {
+        encode_to_node(&ToNode {
+            request: 1,
+            body: Request::Operate(operation),
+        })
+    });
+    let replies = [Operated::Leftovers(Box::new(found)), Operated::Purged].map(|done| {
+        encode_to_client(&ToClient::Reply {
+            request: 1,
+            body: Reply::Operated(done),
+        })
+    });
     [requests, replies].concat()
 }
 
 fn layout_formats() -> Vec<Bytes> {
     let change = MemberChange::Promote { replica: ReplicaId(2) };
-    let body = Request::Operate(Operation::ChangeFrom { group: GroupId(1), version: 300, change });
+    let body = Request::Operate(Operation::ChangeFrom {
+        group: GroupId(1),
+        version: 300,
+        change,
+    });
     vec![encode_to_node(&ToNode { request: 1, body })]
 }
 
 fn activity_formats() -> Vec<Bytes> {
-    let (group, span) = (GroupId(1), Quiet { since: Moment(3), until: Moment(300) });
-    let answer = ReadAnswer::Activity(Box::new(Activity { groups: [(group, span)].into(), backed_up: span }));
-    let op = FsOp::Catalog(CatalogChange::Quiet { group, span, groups: vec![GroupId(0), group] });
+    let (group, span) = (
+        GroupId(1),
+        Quiet {
+            since: Moment(3),
+            until: Moment(300),
+        },
+    );
+    let answer = ReadAnswer::Activity(Box::new(Activity {
+        groups: [(group, span)].into(),
+        backed_up: span,
+    }));
+    let op = FsOp::Catalog(CatalogChange::Quiet {
+        group,
+        span,
+        groups: vec![GroupId(0), group],
+    });
     let [read, answer] = [postcard::to_allocvec(&ReadOp::Activity), postcard::to_allocvec(&answer)];
     vec![encode_op(&op), read.unwrap().into(), answer.unwrap().into()]
 }
 
 fn placement_formats() -> Vec<Bytes> {
-    let file = NodeRef { ino: InodeId(300), kind: FileKind::File, home: GroupId(1) };
-    let inodes = vec![NamedInode { node: file, names: vec![(ROOT, name("a")), (ROOT, name("b"))] }];
+    let file = NodeRef {
+        ino: InodeId(300),
+        kind: FileKind::File,
+        home: GroupId(1),
+    };
+    let inodes = vec![NamedInode {
+        node: file,
+        names: vec![(ROOT, name("a")), (ROOT, name("b"))],
+    }];
     let (mut writers, directories) = (Writers::default(), vec![InodeId(2), InodeId(300)]);
-    writers.add(Site { directories, region: "ap".into(), group: GroupId(1), confined_to: None }, 300);
-    let requests = [Request::ReportWriters(writers.clone()), Request::Writers { seconds: 300 }]
-        .map(|body| encode_to_node(&ToNode { request: 1, body }));
-    let changes = [MemberChange::Demote { replica: ReplicaId(3) }, MemberChange::Prefer { replica: ReplicaId(3) }]
-        .map(|change| postcard::to_allocvec(&change).unwrap().into());
-    let moved =
-        [encode_op(&FsOp::MoveInodes { inodes, to: GroupId(2) }), encode_outcome(&Ok(Done::Moved(vec![file.ino])))];
-    let reply = encode_to_client(&ToClient::Reply { request: 1, body: Reply::Writers(writers) });
+    writers.add(
+        Site {
+            directories,
+            region: "ap".into(),
+            group: GroupId(1),
+            confined_to: None,
+        },
+        300,
+    );
+    let requests = [
+        Request::ReportWriters(writers.clone()),
+        Request::Writers { seconds: 300 },
+    ]
+    .map(|body| encode_to_node(&ToNode { request: 1, body }));
+    let changes = [
+        MemberChange::Demote { replica: ReplicaId(3) },
+        MemberChange::Prefer { replica: ReplicaId(3) },
+    ]
+    .map(|change| postcard::to_allocvec(&change).unwrap().into());
+    let moved = [
+        encode_op(&FsOp::MoveInodes { inodes, to: GroupId(2) }),
+        encode_outcome(&Ok(Done::Moved(vec![file.ino]))),
+    ];
+    let reply = encode_to_client(&ToClient::Reply {
+        request: 1,
+        body: Reply::Writers(writers),
+    });
     [&requests[..], &changes, &moved, &[reply]].concat()
 }
 
@@ -694,24 +1248,60 @@ fn outage_formats() -> Vec<Bytes> {
     use metadata::rows::{DeferredDelete, FileTransfer};
     use metadata::wire::repair::{Entry, Repair};
 
-    let node = NodeRef { ino: InodeId(300), kind: FileKind::File, home: GroupId(1) };
-    let names = vec![Entry { dir: ROOT, name: name("a"), node }];
-    let repair = Repair { ino: node.ino, copies: vec![Attr::blank(node)], names, lost_found_dir: Some(ROOT) };
+    let node = NodeRef {
+        ino: InodeId(300),
+        kind: FileKind::File,
+        home: GroupId(1),
+    };
+    let names = vec![Entry {
+        dir: ROOT,
+        name: name("a"),
+        node,
+    }];
+    let repair = Repair {
+        ino: node.ino,
+        copies: vec![Attr::blank(node)],
+        names,
+        lost_found_dir: Some(ROOT),
+    };
     let copied = metadata::wire::values::Copied { transfer: 7, upto: 300 };
-    let transfer = FileTransfer { session: S, to: GroupId(2), copied, policy: Some(name("p")), stale: [100].into() };
-    let values = (NewNode::Resharded { placement: GroupId(2), offset: 3 }, DeferredDelete::Extents, transfer);
-    vec![encode_op(&FsOp::Repair(Box::new(repair))), postcard::to_allocvec(&values).unwrap().into()]
+    let transfer = FileTransfer {
+        session: S,
+        to: GroupId(2),
+        copied,
+        policy: Some(name("p")),
+        stale: [100].into(),
+    };
+    let values = (
+        NewNode::Resharded {
+            placement: GroupId(2),
+            offset: 3,
+        },
+        DeferredDelete::Extents,
+        transfer,
+    );
+    vec![
+        encode_op(&FsOp::Repair(Box::new(repair))),
+        postcard::to_allocvec(&values).unwrap().into(),
+    ]
 }
 
 fn registry_formats() -> Vec<Bytes> {
     use metadata::wire::copies::{BlobSample, InodePolicy};
     use metadata::wire::registry::*;
 
-    let survival = Some(Survival { regions: vec![2, 0, 1], group: GroupId(3), is_inherited: true });
+    let survival = Some(Survival {
+        regions: vec![2, 0, 1],
+        group: GroupId(3),
+        is_inherited: true,
+    });
     let intent = Intent {
         top: ROOT,
         path: "/a".into(),
-        policy: InodePolicy { regions: vec![0, 1], sync: 1 },
+        policy: InodePolicy {
+            regions: vec![0, 1],
+            sync: 1,
+        },
         survival,
         groups: [GroupId(3)].into(),
         groups_above: [GroupId(0)].into(),
@@ -719,7 +1309,10 @@ fn registry_formats() -> Vec<Bytes> {
     };
     let bucket = BucketRecord {
         region: 1,
-        incarnation: BucketIncarnation { generation: 2, stamp: "s".into() },
+        incarnation: BucketIncarnation {
+            generation: 2,
+            stamp: "s".into(),
+        },
         needs_scrub: true,
     };
     let command = CommandRecord {
@@ -743,21 +1336,35 @@ fn registry_formats() -> Vec<Bytes> {
         Record::Tree(intent),
         Record::Group(group),
     ];
-    let change = |record: Record| RegistryChange { subject: record.subject(), expected: Some(5), next: Some(record) };
+    let change = |record: Record| RegistryChange {
+        subject: record.subject(),
+        expected: Some(5),
+        next: Some(record),
+    };
 
     let page = RegistryPage {
         version: 9,
-        entries: vec![Entry { version: 8, changed: TimeNs(7), record: Record::Derivation }],
+        entries: vec![Entry {
+            version: 8,
+            changed: TimeNs(7),
+            record: Record::Derivation,
+        }],
         has_more: true,
     };
     let reads = (
-        ReadOp::Registry { known: 1, after: Some(Subject::Bucket(2)) },
+        ReadOp::Registry {
+            known: 1,
+            after: Some(Subject::Bucket(2)),
+        },
         ReadOp::BlobSample { origin: 1, seed: 2 },
         ReadAnswer::Registry(page),
         ReadAnswer::BlobSample(BlobSample::default()),
     );
     let updates = records.map(|record| encode_op(&FsOp::Register(Box::new(change(record)))));
-    updates.into_iter().chain([postcard::to_allocvec(&reads).unwrap().into()]).collect()
+    updates
+        .into_iter()
+        .chain([postcard::to_allocvec(&reads).unwrap().into()])
+        .collect()
 }
 
 fn command_kind_formats() -> Vec<u8> {
@@ -770,16 +1377,34 @@ fn command_kind_formats() -> Vec<u8> {
 
 fn enforcement_formats() -> Vec<u8> {
     use metadata::wire::copies::{PolicyChange, Uncovered};
-    let entries = vec![Uncovered { node: node(2), parent: node(3), is_guest: true }];
-    let changes =
-        [PolicyChange::Replace { expected: Some(vec![1]), regions: vec![2] }, PolicyChange::Covered(entries.clone())];
-    let ops = changes.map(|change| FsOp::Policy { home: GroupId(1), change });
+    let entries = vec![Uncovered {
+        node: node(2),
+        parent: node(3),
+        is_guest: true,
+    }];
+    let changes = [
+        PolicyChange::Replace {
+            expected: Some(vec![1]),
+            regions: vec![2],
+        },
+        PolicyChange::Covered(entries.clone()),
+    ];
+    let ops = changes.map(|change| FsOp::Policy {
+        home: GroupId(1),
+        change,
+    });
     let suspensions = metadata::wire::suspension::Suspensions([(1, Some(2)), (3, None)].into());
     let of_failover = (
-        PolicyChange::Suspend { expected: Box::default(), regions: suspensions.clone() },
+        PolicyChange::Suspend {
+            expected: Box::default(),
+            regions: suspensions.clone(),
+        },
         ReadOp::Suspensions,
         ReadAnswer::Suspensions(suspensions),
-        Operation::Discard { group: GroupId(1), members: members() },
+        Operation::Discard {
+            group: GroupId(1),
+            members: members(),
+        },
     );
     postcard::to_allocvec(&(ops, ReadOp::Uncovered, ReadAnswer::Uncovered(entries), of_failover)).unwrap()
 }
@@ -798,18 +1423,67 @@ fn rows_digest() -> u128 {
     cluster.open_session(SessionId(8));
     let dir = cluster.mkdir_on(S, ROOT, "d", 1);
     let file = cluster.mkfile(S, dir, "f");
-    let blob = Change::Blob { offset: 100, len: 10, source: source(), fresh: true };
-    cluster.write(S, file, vec![Change::Inline { offset: 0, bytes: name("xyz") }, blob]).unwrap();
+    let blob = Change::Blob {
+        offset: 100,
+        len: 10,
+        source: source(),
+        fresh: true,
+    };
+    cluster
+        .write(
+            S,
+            file,
+            vec![
+                Change::Inline {
+                    offset: 0,
+                    bytes: name("xyz"),
+                },
+                blob,
+            ],
+        )
+        .unwrap();
     cluster.create(S, dir, "l", NewNode::Symlink { target: name("t") });
-    let xattr = FsOp::SetXattr { node: file, name: name("user.x"), value: name("v"), condition: XattrCondition::Any };
+    let xattr = FsOp::SetXattr {
+        node: file,
+        name: name("user.x"),
+        value: name("v"),
+        condition: XattrCondition::Any,
+    };
     cluster.submit(S, &xattr).unwrap();
     let range = LockRange { start: 1, end: 9 };
-    let lock = FsOp::Lock { node: file, owner: 4, flock: true, range, kind: Some(LockKind::Write), pid: 9 };
+    let lock = FsOp::Lock {
+        node: file,
+        owner: 4,
+        flock: true,
+        range,
+        kind: Some(LockKind::Write),
+        pid: 9,
+    };
     cluster.submit(S, &lock).unwrap();
     let gone = cluster.mkfile(S, dir, "g");
-    cluster.submit(S, &FsOp::Unlink { parent: dir, name: name("g"), target: gone, keep_open: true }).unwrap();
+    cluster
+        .submit(
+            S,
+            &FsOp::Unlink {
+                parent: dir,
+                name: name("g"),
+                target: gone,
+                keep_open: true,
+            },
+        )
+        .unwrap();
     let moving = cluster.mkfile(S, dir, "m");
-    cluster.submit(S, &FsOp::MoveInode { parent: dir, name: name("m"), node: moving, to: GroupId(0) }).unwrap();
+    cluster
+        .submit(
+            S,
+            &FsOp::MoveInode {
+                parent: dir,
+                name: name("m"),
+                node: moving,
+                to: GroupId(0),
+            },
+        )
+        .unwrap();
     cluster.check();
     digest(&cluster)
 }
@@ -821,9 +1495,16 @@ fn step_rows_digest() -> u128 {
     cluster.open_session(S);
     cluster.open_session(SessionId(8));
     let dir = cluster.mkdir(S, ROOT, "d");
-    let files: Vec<NodeRef> = (0..9).map(|at| cluster.mkfile(SessionId(8), dir, &format!("f{at}"))).collect();
+    let files: Vec<NodeRef> = (0..9)
+        .map(|at| cluster.mkfile(SessionId(8), dir, &format!("f{at}")))
+        .collect();
     let blobs = |count: u64| {
-        let blob = |at| Change::Blob { offset: at * 20, len: 10, source: source(), fresh: true };
+        let blob = |at| Change::Blob {
+            offset: at * 20,
+            len: 10,
+            source: source(),
+            fresh: true,
+        };
         (0..count).map(blob).collect()
     };
     cluster.write(S, files[1], blobs(50)).unwrap();
@@ -831,14 +1512,51 @@ fn step_rows_digest() -> u128 {
     cluster.drain();
     for (at, file) in files.iter().enumerate().skip(3) {
         let range = LockRange { start: 1, end: 9 };
-        let lock =
-            FsOp::Lock { node: *file, owner: at as u64, flock: false, range, kind: Some(LockKind::Write), pid: 9 };
+        let lock = FsOp::Lock {
+            node: *file,
+            owner: at as u64,
+            flock: false,
+            range,
+            kind: Some(LockKind::Write),
+            pid: 9,
+        };
         cluster.submit(SessionId(8), &lock).unwrap();
     }
-    cluster.submit(S, &FsOp::StageMove { dir, to: GroupId(1), transfer: 7, after: 0 }).unwrap();
-    cluster.submit(S, &FsOp::Unlink { parent: dir, name: name("f1"), target: files[1], keep_open: false }).unwrap();
-    let cut = SetAttr { size: Some(15), ..SetAttr::default() };
-    cluster.submit(S, &FsOp::SetAttr { node: files[2], set: cut }).unwrap();
+    cluster
+        .submit(
+            S,
+            &FsOp::StageMove {
+                dir,
+                to: GroupId(1),
+                transfer: 7,
+                after: 0,
+            },
+        )
+        .unwrap();
+    cluster
+        .submit(
+            S,
+            &FsOp::Unlink {
+                parent: dir,
+                name: name("f1"),
+                target: files[1],
+                keep_open: false,
+            },
+        )
+        .unwrap();
+    let cut = SetAttr {
+        size: Some(15),
+        ..SetAttr::default()
+    };
+    cluster
+        .submit(
+            S,
+            &FsOp::SetAttr {
+                node: files[2],
+                set: cut,
+            },
+        )
+        .unwrap();
     cluster.close_session(SessionId(8));
     cluster.check();
     assert!(left_for_later(&cluster.stores[&GroupId(0)]).unwrap() > 1);
@@ -880,10 +1598,18 @@ fn golden() -> String {
     }
     line("rows", &rows_digest().to_be_bytes());
     line("rows-of-steps", &step_rows_digest().to_be_bytes());
-    let (through, silent, inodes) = (LogIndex(9), vec![SessionId(7)], vec![(InodeId(300), vec![SessionId(8)])]);
+    let (through, silent, inodes) = (
+        LogIndex(9),
+        vec![SessionId(7)],
+        vec![(InodeId(300), vec![SessionId(8)])],
+    );
     line(
         "decision",
-        &metadata::wire::codec::encode_decision(&metadata::wire::holders::Decision { through, silent, inodes }),
+        &metadata::wire::codec::encode_decision(&metadata::wire::holders::Decision {
+            through,
+            silent,
+            inodes,
+        }),
     );
     for bytes in access_formats() {
         writeln!(text, "access {}", hex(&bytes)).unwrap();
@@ -904,22 +1630,44 @@ fn golden() -> String {
         writeln!(text, "registry {}", hex(&bytes)).unwrap();
     }
     writeln!(text, "command kinds {}", hex(&command_kind_formats())).unwrap();
-    let generation = multicast::ids::Generation { number: 1, first: LogIndex(300) };
+    let generation = multicast::ids::Generation {
+        number: 1,
+        first: LogIndex(300),
+    };
     let announcement = encode_to_client(&ToClient::Generations(vec![(GroupId(1), generation)]));
     writeln!(text, "generations {}", hex(&announcement)).unwrap();
     writeln!(text, "enforcement {}", hex(&enforcement_formats())).unwrap();
     for bytes in layout_formats() {
         writeln!(text, "layout {}", hex(&bytes)).unwrap();
     }
-    let reads = ToNode { request: 1, body: Request::ReportReads(vec![(GroupId(2), 300)]) };
+    let reads = ToNode {
+        request: 1,
+        body: Request::ReportReads(vec![(GroupId(2), 300)]),
+    };
     writeln!(text, "reads {}", hex(&encode_to_node(&reads))).unwrap();
     writeln!(text, "same content {}", hex(&same_content_format())).unwrap();
-    let rewrites = ops().into_iter().filter_map(|op| if let FsOp::Rewrite(one) = op { Some(one) } else { None });
-    let many = FsOp::RewriteMany { home: GroupId(1), origin: 2, rewrites: rewrites.collect() };
+    let rewrites = ops()
+        .into_iter()
+        .filter_map(|op| if let FsOp::Rewrite(one) = op { Some(one) } else { None });
+    let many = FsOp::RewriteMany {
+        home: GroupId(1),
+        origin: 2,
+        rewrites: rewrites.collect(),
+    };
     writeln!(text, "rewrites {}", hex(&encode_op(&many))).unwrap();
-    let logged = support::write_op(node(3), vec![Change::LogFirst { origin: 2, offset: 0, bytes: name("xyz") }]);
+    let logged = support::write_op(
+        node(3),
+        vec![Change::LogFirst {
+            origin: 2,
+            offset: 0,
+            bytes: name("xyz"),
+        }],
+    );
     writeln!(text, "log first {}", hex(&encode_op(&logged))).unwrap();
-    let file = metadata::wire::compaction::LoggedFile { origin: 2, since: TimeNs(300) };
+    let file = metadata::wire::compaction::LoggedFile {
+        origin: 2,
+        since: TimeNs(300),
+    };
     let read = postcard::to_allocvec(&(ReadOp::Logged { ino: InodeId(3) }, ReadAnswer::Logged(Some(file)))).unwrap();
     writeln!(text, "logged {}", hex(&read)).unwrap();
     text
@@ -978,8 +1726,9 @@ fn understated_footprint_is_malformed() {
     let mut command = cluster.command(S, &op);
     command.destinations[0].footprint.pop();
     let before = cluster.stores.clone();
-    let outcome =
-        cluster.on(GroupId(0), |namespace| namespace.execute(TimeNs(1), &command, &multicast::Contributions::new()));
+    let outcome = cluster.on(GroupId(0), |namespace| {
+        namespace.execute(TimeNs(1), &command, &multicast::Contributions::new())
+    });
     assert_eq!(decode_outcome(&outcome).unwrap(), Err(OpError::Errno(Errno::Malformed)));
     assert_eq!(before, cluster.stores);
 }

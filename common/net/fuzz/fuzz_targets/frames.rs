@@ -17,11 +17,12 @@ const LIMIT: usize = 1 << 16;
 fuzz_target!(|input: (Vec<u8>, u8)| {
     let (stream, chunk_len) = input;
     let (mut whole, mut parts) = (VecDeque::new(), VecDeque::new());
-    let accepted = frame::Decoder::new(LIMIT).push(Bytes::from(stream.clone()), &mut whole).is_ok();
+    let accepted = frame::Decoder::new(LIMIT)
+        .push(Bytes::from(stream.clone()), &mut whole)
+        .is_ok();
     let mut decoder = frame::Decoder::new(LIMIT);
     let mut chunks = stream.chunks(usize::from(chunk_len).max(1));
-    let accepted_in_parts =
-        chunks.all(|chunk| decoder.push(Bytes::copy_from_slice(chunk), &mut parts).is_ok());
+    let accepted_in_parts = chunks.all(|chunk| decoder.push(Bytes::copy_from_slice(chunk), &mut parts).is_ok());
     assert_eq!(accepted, accepted_in_parts);
     assert_eq!(whole, parts);
     assert!(whole.iter().all(|frame| frame.len() <= LIMIT));

@@ -17,7 +17,10 @@ fuzz_target!(|data: &[u8]| {
         && let Ok(sample) = codec::decode::<Sample>(1, data, 1000)
     {
         let again = codec::encode(1, &sample).expect("a decoded value can be encoded");
-        assert_eq!(codec::decode::<Sample>(1, &again, 4000).expect("and decoded again"), sample);
+        assert_eq!(
+            codec::decode::<Sample>(1, &again, 4000).expect("and decoded again"),
+            sample
+        );
     }
     if let Ok(text) = std::str::from_utf8(data)
         && let Ok(matrix) = Matrix::parse(text)

@@ -88,7 +88,9 @@ impl BaseRtt {
         if let Some(seen) = &mut self.drain {
             seen.push(least_rtt);
             // The second round at each share of the window is the one that shows its effect.
-            let [_, fuller, _, emptier] = seen[..] else { return false };
+            let [_, fuller, _, emptier] = seen[..] else {
+                return false;
+            };
             let is_route = fuller.abs_diff(emptier) <= NOISE_MIN.max(self.queue_in(emptier) / 8);
             if is_route {
                 *self = BaseRtt::new(now);
@@ -101,7 +103,11 @@ impl BaseRtt {
         if let Some(rate) = rate {
             self.unconfirmed_rounds += 1;
             self.best_rate = self.best_rate.max(rate);
-            let rounds_max = if rate < SLOWED.0 * self.best_rate { SLOWED.1 } else { UNCONFIRMED_ROUNDS_MAX };
+            let rounds_max = if rate < SLOWED.0 * self.best_rate {
+                SLOWED.1
+            } else {
+                UNCONFIRMED_ROUNDS_MAX
+            };
             if self.unconfirmed_rounds > rounds_max && now > self.checked + DRAIN_PAUSE {
                 self.drain = Some(Vec::new());
                 self.best_rate = rate.max(SLOWED.0 * self.best_rate);

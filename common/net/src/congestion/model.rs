@@ -24,7 +24,9 @@ struct Cubic {
 
 impl Cubic {
     fn on_ack(&mut self, now: Instant, sent: Instant) {
-        let Some((at, before)) = self.reduced else { return self.window += 1.0 };
+        let Some((at, before)) = self.reduced else {
+            return self.window += 1.0;
+        };
         let time = (now - at).as_secs_f64();
         let rtt = (now - sent).as_secs_f64();
 
@@ -85,7 +87,11 @@ impl Flow {
         let due = || self.flight.iter().take_while(|packet| packet.due <= now);
         let has_gap = due().skip_while(|packet| !packet.is_lost).any(|packet| !packet.is_lost);
         let is_urgent = has_gap || due().any(|packet| packet.due + ACK_DELAY_MAX <= now);
-        if is_urgent || due().count() >= self.batch { due().count() } else { 0 }
+        if is_urgent || due().count() >= self.batch {
+            due().count()
+        } else {
+            0
+        }
     }
 
     fn receive(&mut self, now: Instant) {
@@ -104,7 +110,9 @@ impl Flow {
             if !is_idle && self.window() >= self.cubic.window as u64 {
                 self.cubic.on_ack(now, sent);
             }
-            self.floor.iter_mut().for_each(|floor| floor.on_ack(now, sent, PACKET, is_idle));
+            self.floor
+                .iter_mut()
+                .for_each(|floor| floor.on_ack(now, sent, PACKET, is_idle));
         }
     }
 
@@ -179,7 +187,10 @@ impl Line {
     }
 
     fn add(&mut self, floor: Option<Floor>, window: u64) {
-        let cubic = Cubic { window: window as f64, reduced: None };
+        let cubic = Cubic {
+            window: window as f64,
+            reduced: None,
+        };
         let rtt = Duration::from_millis(self.rtt_ms);
         let batch = if floor.is_some() { 11 } else { 2 };
         self.flows.push(Flow {
@@ -227,7 +238,10 @@ impl Line {
                 }
             }
         }
-        Usage { shares, dropped: dropped / sent }
+        Usage {
+            shares,
+            dropped: dropped / sent,
+        }
     }
 
     /// Sends one packet of `flow`, which occupies the line for `slot`. Returns false if the queue drops the packet.
@@ -240,7 +254,11 @@ impl Line {
         let jitter = Duration::from_millis(self.jitter_ms).mul_f64(self.random());
         let due = self.free_at + Duration::from_millis(self.rtt_ms) + jitter;
         let is_lost = !has_room || 100.0 * self.random() < self.loss_percent;
-        self.flows[flow].flight.push_back(Packet { sent: self.now, due, is_lost });
+        self.flows[flow].flight.push_back(Packet {
+            sent: self.now,
+            due,
+            is_lost,
+        });
         has_room
     }
 }

@@ -44,7 +44,10 @@ impl Overflows {
     }
 
     pub(super) fn sample(&mut self, now: Instant, rtt: Duration) {
-        let pause = self.rtts.front().map_or(Duration::ZERO, |last| *last / SAMPLES_PER_ROUND);
+        let pause = self
+            .rtts
+            .front()
+            .map_or(Duration::ZERO, |last| *last / SAMPLES_PER_ROUND);
         if self.sampled.is_none_or(|sampled| now >= sampled + pause) {
             self.sampled = Some(now);
             self.rtts.truncate(SAMPLES_MAX - 1);

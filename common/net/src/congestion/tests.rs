@@ -22,7 +22,10 @@ fn lossy_line_is_filled_without_overrunning_its_queue() {
         line.run(5);
 
         let usage = line.run(30);
-        assert!(usage.shares[0] > 0.75 && usage.dropped < 0.03, "{usage:?} with {queue_ms} ms and {loss} %");
+        assert!(
+            usage.shares[0] > 0.75 && usage.dropped < 0.03,
+            "{usage:?} with {queue_ms} ms and {loss} %"
+        );
     }
 }
 
@@ -46,7 +49,10 @@ fn steady_writer_does_not_lag_on_a_lossy_line() {
 
         for _ in 0..90 {
             line.run(1);
-            assert!(line.flows[0].lag() < 0.5, "with {queue_ms} ms of queue and {jitter_ms} ms of jitter");
+            assert!(
+                line.flows[0].lag() < 0.5,
+                "with {queue_ms} ms of queue and {jitter_ms} ms of jitter"
+            );
         }
     }
 }
@@ -62,7 +68,10 @@ fn tcp_keeps_half_of_its_share_in_a_short_queue() {
             line.run(15);
 
             let shares = line.run(60).shares;
-            assert!(shares[ours] > 0.5 / shares.len() as f64, "{shares:?} of {mbit} Mbit/s with {queue_ms} ms");
+            assert!(
+                shares[ours] > 0.5 / shares.len() as f64,
+                "{shares:?} of {mbit} Mbit/s with {queue_ms} ms"
+            );
         }
     }
 }
@@ -77,7 +86,10 @@ fn line_stays_filled_after_its_route_gets_longer() {
         line.run(25);
 
         let used: Vec<_> = (0..25).map(|_| line.run(3).shares[0]).collect();
-        assert!(used.iter().all(|used| *used > 0.6), "{used:.2?} at {after_ms} ms and {loss} %");
+        assert!(
+            used.iter().all(|used| *used > 0.6),
+            "{used:.2?} at {after_ms} ms and {loss} %"
+        );
     }
 }
 

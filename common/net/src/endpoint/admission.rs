@@ -31,7 +31,12 @@ pub(super) async fn accept_connections(
                 _ = ended.changed() => None,
             };
             let Some(session) = session else { return };
-            tokio::spawn(serve(shared.clone(), Transport::Simulated(session), accepted.clone(), ended.clone()));
+            tokio::spawn(serve(
+                shared.clone(),
+                Transport::Simulated(session),
+                accepted.clone(),
+                ended.clone(),
+            ));
         },
     };
 
@@ -64,7 +69,13 @@ pub(super) async fn accept_connections(
             let clients = shared.client_connections.load(Ordering::Relaxed);
             let other = overflow.as_ref().filter(|(after, _)| clients + handshakes >= *after);
             let runtime = other.map_or_else(Handle::current, |(_, other)| other.clone());
-            runtime.spawn(shake_hands(shared.clone(), incoming, permit, accepted.clone(), ended.clone()));
+            runtime.spawn(shake_hands(
+                shared.clone(),
+                incoming,
+                permit,
+                accepted.clone(),
+                ended.clone(),
+            ));
         } else {
             tracing::debug!(
                 address = %incoming.remote_address(),
@@ -168,7 +179,10 @@ fn count_tenant(shared: &EndpointInner, name: &Arc<str>) -> bool {
     let mut all = shared.tenants.lock();
     let max = shared.limits.client_connections_max;
     all.retain(|known| known.strong_count() > 0);
-    let own = all.iter().filter(|known| known.upgrade().as_ref() == Some(name)).count();
+    let own = all
+        .iter()
+        .filter(|known| known.upgrade().as_ref() == Some(name))
+        .count();
     let has_room = own < max / 2 && all.len() < max / 4 * 3;
     all.extend(has_room.then(|| Arc::downgrade(name)));
     has_room

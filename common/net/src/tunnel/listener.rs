@@ -43,7 +43,11 @@ impl TunnelSocket {
     pub(crate) fn listen(&self, limits: &Limits) -> io::Result<()> {
         let _inside = self.shared.runtime.enter();
         let address = self.udp.local_addr()?;
-        let socket = if address.is_ipv6() { TcpSocket::new_v6()? } else { TcpSocket::new_v4()? };
+        let socket = if address.is_ipv6() {
+            TcpSocket::new_v6()?
+        } else {
+            TcpSocket::new_v4()?
+        };
         if address.is_ipv6() {
             SockRef::from(&socket).set_only_v6(false)?;
         }
@@ -91,8 +95,18 @@ impl Listener {
         let stream = timeout(self.limits.handshake_timeout, acceptor.accept(stream)).await??;
 
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let is_denied = self.shared.identity.read().denylist.check(chain, quinn::Side::Server).is_err();
-        let slots = match chain.first().and_then(|first| pki::verified_name(first).ok()).map(|(peer, _)| peer.role) {
+        let is_denied = self
+            .shared
+            .identity
+            .read()
+            .denylist
+            .check(chain, quinn::Side::Server)
+            .is_err();
+        let slots = match chain
+            .first()
+            .and_then(|first| pki::verified_name(first).ok())
+            .map(|(peer, _)| peer.role)
+        {
             // A denied peer gets a tunnel just long enough to learn the reason from QUIC. It takes no slot, and keeps
             // its handshake permit.
             _ if is_denied => return timeout(self.limits.handshake_timeout, self.carry(stream, address)).await?,
@@ -123,8 +137,13 @@ impl Alias<'_> {
     /// Registers a tunnel under a free alias of the peer's host; `None` if all are taken.
     fn take(shared: &Shared, peer: SocketAddr, outbox: Arc<Outbox>) -> Option<Alias<'_>> {
         let mut accepted = shared.accepted.write();
-        let ports = PORTS.cycle().skip(usize::from(peer.port()) % PORTS.len()).take(PORTS.len());
-        let mut addresses = ports.filter(|port| *port != HTTPS_PORT).map(|port| canonical((peer.ip(), port).into()));
+        let ports = PORTS
+            .cycle()
+            .skip(usize::from(peer.port()) % PORTS.len())
+            .take(PORTS.len());
+        let mut addresses = ports
+            .filter(|port| *port != HTTPS_PORT)
+            .map(|port| canonical((peer.ip(), port).into()));
         let address = addresses.find(|address| !accepted.contains_key(address))?;
 
         accepted.insert(address, outbox);

@@ -93,7 +93,12 @@ impl TunnelSocket {
     /// The route to a node that this side dials. It is created on first use.
     pub(crate) fn route(&self, address: SocketAddr, node: &PeerName) -> Arc<Route> {
         let new = || Route::new(self.shared.clone(), &self.udp, address, node.clone());
-        let route = self.routes.write().entry(canonical(address)).or_insert_with(new).clone();
+        let route = self
+            .routes
+            .write()
+            .entry(canonical(address))
+            .or_insert_with(new)
+            .clone();
         // The name is updated, because a node that replaces another may have the same address.
         route.node.lock().clone_from(node);
         route
@@ -122,7 +127,10 @@ impl TunnelSocket {
     ) -> Poll<io::Result<usize>> {
         let count = std::task::ready!(self.udp.poll_recv(cx, bufs, meta))?;
         let routes = self.routes.read();
-        for route in meta[..count].iter().filter_map(|received| routes.get(&canonical(received.addr))) {
+        for route in meta[..count]
+            .iter()
+            .filter_map(|received| routes.get(&canonical(received.addr)))
+        {
             route.note_answer();
         }
         Poll::Ready(Ok(count))
@@ -141,13 +149,24 @@ impl TunnelSocket {
             && let Poll::Ready(Some((addr, contents))) = inbox.poll_recv(cx)
         {
             let len = contents.len();
-            let Some(room) = bufs[count].get_mut(..len) else { continue };
+            let Some(room) = bufs[count].get_mut(..len) else {
+                continue;
+            };
             room.copy_from_slice(&contents);
-            meta[count] = RecvMeta { addr, len, stride: len, ..RecvMeta::default() };
+            meta[count] = RecvMeta {
+                addr,
+                len,
+                stride: len,
+                ..RecvMeta::default()
+            };
             count += 1;
         }
 
-        if count == 0 { Poll::Pending } else { Poll::Ready(Ok(count)) }
+        if count == 0 {
+            Poll::Pending
+        } else {
+            Poll::Ready(Ok(count))
+        }
     }
 }
 
@@ -158,7 +177,9 @@ impl AsyncUdpSocket for TunnelSocket {
             Some(route) => route.tunnel_for_sending(),
             None => self.shared.accepted.read().get(&destination).cloned(),
         };
-        let Some(tunnel) = tunnel else { return self.udp.try_send(transmit) };
+        let Some(tunnel) = tunnel else {
+            return self.udp.try_send(transmit);
+        };
 
         tunnel.push(transmit.contents.chunks(transmit.segment_size.unwrap_or(usize::MAX)));
         Ok(())
@@ -174,7 +195,11 @@ impl AsyncUdpSocket for TunnelSocket {
         if self.is_udp_first.fetch_not(Ordering::Relaxed) {
             sources.reverse();
         }
-        sources.iter().map(|poll| poll(self, cx, bufs, meta)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+        sources
+            .iter()
+            .map(|poll| poll(self, cx, bufs, meta))
+            .find(Poll::is_ready)
+            .unwrap_or(Poll::Pending)
     }
 
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {

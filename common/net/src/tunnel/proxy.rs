@@ -21,7 +21,9 @@ pub(super) fn find(node: SocketAddr) -> Option<Intercept> {
     let proxy = Matcher::from_env().intercept(&format!("https://{node}").parse().ok()?);
 
     // `Matcher` applies a `*` in `NO_PROXY` only to host names, and `node` is an IP address.
-    let exempt = std::env::var("NO_PROXY").or_else(|_| std::env::var("no_proxy")).unwrap_or_default();
+    let exempt = std::env::var("NO_PROXY")
+        .or_else(|_| std::env::var("no_proxy"))
+        .unwrap_or_default();
     proxy.filter(|_| !node.ip().is_loopback() && exempt.split(',').all(|entry| entry.trim() != "*"))
 }
 
@@ -29,8 +31,14 @@ pub(super) fn find(node: SocketAddr) -> Option<Intercept> {
 /// URL.
 pub(super) fn shown(proxy: &Intercept) -> String {
     let uri = proxy.uri();
-    let server = uri.authority().and_then(|authority| authority.as_str().rsplit('@').next());
-    format!("{}://{}/", uri.scheme_str().unwrap_or_default(), server.unwrap_or_default())
+    let server = uri
+        .authority()
+        .and_then(|authority| authority.as_str().rsplit('@').next());
+    format!(
+        "{}://{}/",
+        uri.scheme_str().unwrap_or_default(),
+        server.unwrap_or_default()
+    )
 }
 
 /// Backs off after a proxy's refusals, because a proxy may lock an account after many wrong passwords. A refused login
@@ -58,7 +66,12 @@ impl ProxyBackoff {
     pub(super) async fn connect(&self, proxy: &Intercept, node: SocketAddr) -> io::Result<TcpStream> {
         let subjects = [Subject::Login, Subject::Node(node)];
         for subject in &subjects {
-            if let Some(refusals) = self.0.lock().get(subject).filter(|refusals| Instant::now() < refusals.retry_at) {
+            if let Some(refusals) = self
+                .0
+                .lock()
+                .get(subject)
+                .filter(|refusals| Instant::now() < refusals.retry_at)
+            {
                 return Err(io::Error::other(refusals.answer.clone()));
             }
         }
@@ -74,7 +87,14 @@ impl ProxyBackoff {
             let first = earlier.map_or_else(Instant::now, |refusals| refusals.first);
             // The pause is as long as the series has lasted, so it doubles with each attempt.
             let retry_at = Instant::now() + first.elapsed().min(pause_max);
-            all.insert(subject, Refusals { first, retry_at, answer: error.to_string() });
+            all.insert(
+                subject,
+                Refusals {
+                    first,
+                    retry_at,
+                    answer: error.to_string(),
+                },
+            );
         }
         opened
     }
@@ -105,7 +125,10 @@ async fn connect(proxy: &Intercept, node: SocketAddr) -> io::Result<TcpStream> {
     let status = response.lines().next().unwrap_or_default();
     match status.split(' ').nth(1) {
         Some(code) if code.starts_with('2') => Ok(stream),
-        Some("401" | "407") => Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("it answered {status:?}"))),
+        Some("401" | "407") => Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            format!("it answered {status:?}"),
+        )),
         _ => Err(io::Error::other(format!("it answered {status:?}"))),
     }
 }
@@ -125,21 +148,33 @@ mod tests {
     async fn check_backoff(code: &str) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let matcher = Matcher::builder().all(format!("http://user:pass@word@{address}")).build();
+        let matcher = Matcher::builder()
+            .all(format!("http://user:pass@word@{address}"))
+            .build();
         let proxy = matcher.intercept(&"https://node".parse().unwrap()).unwrap();
         assert_eq!(shown(&proxy), format!("http://{address}/"));
 
         let mut refused = Vec::new();
         let refuse = async {
             while let Ok((mut stream, _)) = listener.accept().await {
-                stream.write_all(format!("HTTP/1.1 {code} Denied\r\n\r\n").as_bytes()).await.unwrap();
+                stream
+                    .write_all(format!("HTTP/1.1 {code} Denied\r\n\r\n").as_bytes())
+                    .await
+                    .unwrap();
                 refused.push(stream);
             }
         };
         let dial = async {
             let logins = ProxyBackoff::default();
             for _ in 0..200 {
-                assert!(logins.connect(&proxy, address).await.unwrap_err().to_string().contains(code));
+                assert!(
+                    logins
+                        .connect(&proxy, address)
+                        .await
+                        .unwrap_err()
+                        .to_string()
+                        .contains(code)
+                );
             }
         };
         tokio::select! {

@@ -107,7 +107,11 @@ impl Route {
 
     /// Why the tunnel could not be opened, as a suffix for an error message. Empty if no attempt has failed.
     pub(crate) fn failure(&self) -> String {
-        self.failure.lock().iter().map(|failure| format!("; by TCP: {failure}")).collect()
+        self.failure
+            .lock()
+            .iter()
+            .map(|failure| format!("; by TCP: {failure}"))
+            .collect()
     }
 
     pub(super) fn is_tunnelled(&self) -> bool {
@@ -158,7 +162,9 @@ impl Route {
     /// Opens a tunnel and runs it. Returns when the tunnel has ended, or has proved needless.
     async fn try_tunnel(&self) -> io::Result<()> {
         let before = self.probe();
-        let stream = timeout(DIAL_TIMEOUT, self.dial()).await.map_err(|_| io::Error::other("no answer"))??;
+        let stream = timeout(DIAL_TIMEOUT, self.dial())
+            .await
+            .map_err(|_| io::Error::other("no answer"))??;
         // A node that was only busy or restarting has answered the probe by now.
         if self.answers() != before {
             return Ok(());
@@ -183,7 +189,9 @@ impl Route {
     async fn dial(&self) -> io::Result<TlsStream<TcpStream>> {
         let address = canonical(self.address);
         let direct = || async { self.secure(TcpStream::connect(address).await?).await };
-        let Some(proxy) = proxy::find(address) else { return direct().await };
+        let Some(proxy) = proxy::find(address) else {
+            return direct().await;
+        };
 
         let proxied = async { self.secure(self.shared.logins.connect(&proxy, address).await?).await };
 
@@ -196,7 +204,11 @@ impl Route {
         };
 
         // The proxy's failure has cancelled a direct attempt that might still have succeeded.
-        timeout(DIAL_TIMEOUT / 2, direct()).await.ok().and_then(Result::ok).ok_or(error)
+        timeout(DIAL_TIMEOUT / 2, direct())
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .ok_or(error)
     }
 
     async fn secure(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
@@ -222,8 +234,13 @@ impl Route {
         let mut contents = [0; PROBE_BYTES];
         contents[..PROBE_HEADER.len()].copy_from_slice(&PROBE_HEADER);
 
-        let probe =
-            Transmit { destination: self.address, ecn: None, contents: &contents, segment_size: None, src_ip: None };
+        let probe = Transmit {
+            destination: self.address,
+            ecn: None,
+            contents: &contents,
+            segment_size: None,
+            src_ip: None,
+        };
         let _lost = self.udp.upgrade().map(|udp| udp.try_send(&probe));
         before
     }

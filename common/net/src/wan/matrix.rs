@@ -59,7 +59,9 @@ impl Matrix {
             }
         }
         if regions.is_empty() || regions.len() > REGIONS_MAX {
-            return Err(Error::Invalid(format!("the number of regions must be 1 to {REGIONS_MAX}")));
+            return Err(Error::Invalid(format!(
+                "the number of regions must be 1 to {REGIONS_MAX}"
+            )));
         }
         Ok(Matrix {
             regions: regions.to_vec(),
@@ -74,7 +76,10 @@ impl Matrix {
         let new = regions.iter().filter(|region| !self.regions.contains(region));
         let all = Matrix::flat(&self.regions.iter().chain(new).cloned().collect::<Vec<_>>())?;
         let mut shapes = all.shapes;
-        for (new, old) in shapes.chunks_mut(all.regions.len()).zip(self.shapes.chunks(self.regions.len())) {
+        for (new, old) in shapes
+            .chunks_mut(all.regions.len())
+            .zip(self.shapes.chunks(self.regions.len()))
+        {
             new[..old.len()].copy_from_slice(old);
         }
         (self.regions, self.shapes) = (all.regions, shapes);
@@ -114,7 +119,10 @@ impl Matrix {
             0 => matrix.laid_over(regions),
             _ => matrix.restricted_to(regions),
         };
-        loaded.map_err(|error| Error::BadFile { path: path.into(), problem: error.to_string() })
+        loaded.map_err(|error| Error::BadFile {
+            path: path.into(),
+            problem: error.to_string(),
+        })
     }
 
     /// Reads the text form.
@@ -144,20 +152,26 @@ impl Matrix {
 
     /// Time from one region to another; `None` if cut. No delay for unknown regions.
     pub fn one_way(&self, from: &str, to: &str) -> Option<Duration> {
-        let (Some(from), Some(to)) = (self.index(from), self.index(to)) else { return Some(Duration::ZERO) };
+        let (Some(from), Some(to)) = (self.index(from), self.index(to)) else {
+            return Some(Duration::ZERO);
+        };
         let shape = self.shape(from, to);
         (!shape.cut).then_some(shape.one_way)
     }
 
     /// The most that is added at random to the time from one region to another.
     pub fn jitter(&self, from: &str, to: &str) -> Duration {
-        let (Some(from), Some(to)) = (self.index(from), self.index(to)) else { return Duration::ZERO };
+        let (Some(from), Some(to)) = (self.index(from), self.index(to)) else {
+            return Duration::ZERO;
+        };
         self.shape(from, to).jitter
     }
 
     /// The share of datagrams lost from one region to another, in percent.
     pub fn loss(&self, from: &str, to: &str) -> f64 {
-        let (Some(from), Some(to)) = (self.index(from), self.index(to)) else { return 0.0 };
+        let (Some(from), Some(to)) = (self.index(from), self.index(to)) else {
+            return 0.0;
+        };
         self.shape(from, to).loss * 100.0
     }
 
@@ -192,7 +206,9 @@ impl Matrix {
     /// Sets the share of datagrams lost each way, in percent.
     pub fn set_loss(&mut self, a: &str, b: &str, percent: f64) -> Result<()> {
         if !(0.0..=100.0).contains(&percent) {
-            return Err(Error::Invalid(format!("invalid loss of {percent} percent: must be 0 to 100")));
+            return Err(Error::Invalid(format!(
+                "invalid loss of {percent} percent: must be 0 to 100"
+            )));
         }
         self.change(a, b, true, |shape| shape.loss = percent / 100.0)
     }
@@ -233,7 +249,9 @@ impl Matrix {
     /// The directed cuts, for a status display.
     pub fn cuts(&self) -> Vec<(String, String)> {
         let pairs = self.pairs().filter(|&(from, to)| self.shape(from, to).cut);
-        pairs.map(|(from, to)| (self.regions[from].clone(), self.regions[to].clone())).collect()
+        pairs
+            .map(|(from, to)| (self.regions[from].clone(), self.regions[to].clone()))
+            .collect()
     }
 
     pub(crate) fn index(&self, region: &str) -> Option<usize> {
@@ -265,7 +283,10 @@ impl Matrix {
     }
 
     fn restricted_to(self, regions: &[String]) -> Result<Self> {
-        let kept = regions.iter().map(|region| self.require(region)).collect::<Result<Vec<_>>>()?;
+        let kept = regions
+            .iter()
+            .map(|region| self.require(region))
+            .collect::<Result<Vec<_>>>()?;
         let known = self.regions.len();
         self.rebuild(known, &kept, regions)
     }
@@ -275,8 +296,10 @@ impl Matrix {
         let mut matrix = Matrix::flat(regions)?;
         matrix.path = self.path;
         matrix.min_hold = self.min_hold;
-        for (to, (&row, &column)) in
-            kept.iter().flat_map(|row| kept.iter().map(move |column| (row, column))).enumerate()
+        for (to, (&row, &column)) in kept
+            .iter()
+            .flat_map(|row| kept.iter().map(move |column| (row, column)))
+            .enumerate()
         {
             matrix.shapes[to] = self.shapes[row * known + column];
         }
@@ -302,7 +325,9 @@ impl Matrix {
             ["jitter", a, b, time] => self.set_jitter(a, b, parse_delay(time)?),
             ["loss", a, b, percent] => {
                 let percent = percent.trim_end_matches('%');
-                let percent = percent.parse().map_err(|_| Error::Invalid(format!("{percent:?} is not a number")))?;
+                let percent = percent
+                    .parse()
+                    .map_err(|_| Error::Invalid(format!("{percent:?} is not a number")))?;
                 self.set_loss(a, b, percent)
             }
             ["bandwidth", a, b, mbit] => {
@@ -342,8 +367,12 @@ impl Matrix {
     }
 
     fn require(&self, region: &str) -> Result<usize> {
-        self.index(region)
-            .ok_or_else(|| Error::Invalid(format!("no region {region:?}; the regions are {}", self.regions.join(", "))))
+        self.index(region).ok_or_else(|| {
+            Error::Invalid(format!(
+                "no region {region:?}; the regions are {}",
+                self.regions.join(", ")
+            ))
+        })
     }
 
     fn pairs(&self) -> impl Iterator<Item = (usize, usize)> + use<> {
@@ -354,7 +383,10 @@ impl Matrix {
 
 impl fmt::Display for Matrix {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "# Emulated network, read again by every process when it changes. Times in ms.")?;
+        writeln!(
+            f,
+            "# Emulated network, read again by every process when it changes. Times in ms."
+        )?;
         writeln!(f, "regions {}", self.regions.join(" "))?;
         writeln!(f, "path {}", ms(self.path))?;
         writeln!(f, "min-hold {}", ms(self.min_hold))?;
@@ -407,7 +439,9 @@ pub fn parse_delay(text: &str) -> Result<Duration> {
 
 fn check_delay(delay: Duration) -> Result<()> {
     if delay > DELAY_MAX {
-        return Err(Error::Invalid(format!("a delay of {delay:?} exceeds the maximum of {DELAY_MAX:?}")));
+        return Err(Error::Invalid(format!(
+            "a delay of {delay:?} exceeds the maximum of {DELAY_MAX:?}"
+        )));
     }
     Ok(())
 }
@@ -447,7 +481,12 @@ mod tests {
         assert_eq!((rtt_ms(&ec2, "d", "h"), rtt_ms(&ec2, "i", "h")), (326.0, 93.0));
         assert_eq!(rtt_ms(&ec2, "e", "e"), 0.5);
         assert!(Matrix::preset("geo3", &nine).is_err());
-        assert!(Matrix::load("geo4", &names).unwrap_err().to_string().contains("geo3-fast"));
+        assert!(
+            Matrix::load("geo4", &names)
+                .unwrap_err()
+                .to_string()
+                .contains("geo3-fast")
+        );
     }
 
     #[test]

@@ -87,7 +87,10 @@ impl Wan {
         thread::Builder::new()
             .name("wan-watch".into())
             .spawn(move || follow(&weak, &path, stamp))
-            .map_err(|source| Error::File { path: wan.path.clone().unwrap_or_default(), source })?;
+            .map_err(|source| Error::File {
+                path: wan.path.clone().unwrap_or_default(),
+                source,
+            })?;
         Ok(wan)
     }
 
@@ -148,26 +151,47 @@ pub struct WanSide {
 impl WanSide {
     /// A node's side, which delays outgoing datagrams.
     pub fn node(wan: Arc<Wan>, region: impl Into<String>, nodes: Vec<(SocketAddr, String)>) -> Self {
-        WanSide { wan, region: region.into(), nodes, both_ways: false }
+        WanSide {
+            wan,
+            region: region.into(),
+            nodes,
+            both_ways: false,
+        }
     }
 
     /// A client's side, which delays outgoing and incoming datagrams.
     pub fn client(wan: Arc<Wan>, region: impl Into<String>, nodes: Vec<(SocketAddr, String)>) -> Self {
-        WanSide { wan, region: region.into(), nodes, both_ways: true }
+        WanSide {
+            wan,
+            region: region.into(),
+            nodes,
+            both_ways: true,
+        }
     }
 }
 
 /// Reads a matrix from its file.
 pub fn read_file(path: &Path) -> Result<Matrix> {
-    let length = fs::metadata(path).map_err(|source| Error::File { path: path.into(), source })?.len();
+    let length = fs::metadata(path)
+        .map_err(|source| Error::File {
+            path: path.into(),
+            source,
+        })?
+        .len();
     if length > FILE_BYTES_MAX {
         return Err(Error::BadFile {
             path: path.into(),
             problem: "exceeds the size limit for an emulated network's file".into(),
         });
     }
-    let text = fs::read_to_string(path).map_err(|source| Error::File { path: path.into(), source })?;
-    Matrix::parse(&text).map_err(|error| Error::BadFile { path: path.into(), problem: error.to_string() })
+    let text = fs::read_to_string(path).map_err(|source| Error::File {
+        path: path.into(),
+        source,
+    })?;
+    Matrix::parse(&text).map_err(|error| Error::BadFile {
+        path: path.into(),
+        problem: error.to_string(),
+    })
 }
 
 /// Writes a matrix to its file atomically: readers see the old or the new one.
@@ -180,7 +204,10 @@ pub fn write_file(path: &Path, matrix: &Matrix) -> Result<()> {
     };
     write().map_err(|source| {
         let _ = fs::remove_file(&temporary);
-        Error::File { path: path.into(), source }
+        Error::File {
+            path: path.into(),
+            source,
+        }
     })
 }
 
@@ -195,7 +222,9 @@ pub fn update_file(path: &Path, change: impl FnOnce(&mut Matrix) -> Result<()>) 
 /// Identifies a version of a file by its inode number, mtime (seconds and nanoseconds) and length. Every replacement by
 /// a rename brings a new inode.
 fn stamp(path: &Path) -> Option<(u64, i64, i64, u64)> {
-    fs::metadata(path).ok().map(|meta| (meta.ino(), meta.mtime(), meta.mtime_nsec(), meta.len()))
+    fs::metadata(path)
+        .ok()
+        .map(|meta| (meta.ino(), meta.mtime(), meta.mtime_nsec(), meta.len()))
 }
 
 fn follow(wan: &Weak<Wan>, path: &Path, mut seen: Option<(u64, i64, i64, u64)>) {

@@ -56,7 +56,11 @@ struct Entry {
 
 impl DelayQueue {
     pub(crate) fn new() -> Arc<Self> {
-        Arc::new_cyclic(|this| DelayQueue { state: Mutex::default(), timer: OnceLock::new(), this: this.clone() })
+        Arc::new_cyclic(|this| DelayQueue {
+            state: Mutex::default(),
+            timer: OnceLock::new(),
+            this: this.clone(),
+        })
     }
 
     /// Runs `job` at `due`, on the queue's own thread; false if the queue is full and the job was dropped.
@@ -95,7 +99,9 @@ impl DelayQueue {
                 .ok()?,
         );
         let (queue, descriptor) = (self.this.clone(), timer.clone());
-        let spawned = thread::Builder::new().name("wan-delay".into()).spawn(move || run(&queue, &descriptor));
+        let spawned = thread::Builder::new()
+            .name("wan-delay".into())
+            .spawn(move || run(&queue, &descriptor));
         spawned
             .inspect_err(|error| {
                 tracing::error!(
@@ -162,9 +168,17 @@ fn run(queue: &Weak<DelayQueue>, timer: &OwnedFd) {
 
 fn arm(timer: &OwnedFd, due: Instant) {
     // A wait of zero would disarm the timer.
-    let wait = due.saturating_duration_since(Instant::now()).max(Duration::from_nanos(1));
-    let value = Timespec { tv_sec: wait.as_secs() as i64, tv_nsec: i64::from(wait.subsec_nanos()) };
-    let once = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: value };
+    let wait = due
+        .saturating_duration_since(Instant::now())
+        .max(Duration::from_nanos(1));
+    let value = Timespec {
+        tv_sec: wait.as_secs() as i64,
+        tv_nsec: i64::from(wait.subsec_nanos()),
+    };
+    let once = Itimerspec {
+        it_interval: Timespec { tv_sec: 0, tv_nsec: 0 },
+        it_value: value,
+    };
     if let Err(error) = rustix::time::timerfd_settime(timer, TimerfdTimerFlags::empty(), &once) {
         tracing::error!(%error, "the WAN delay timer failed; restart this process");
     }

@@ -40,7 +40,10 @@ async fn pipelined_echo_keeps_order_over_all_sizes() {
         assert_eq!(frame, vec![at as u8; length(at)], "frame {at}");
     }
     drop(sending.await.unwrap());
-    assert!(timeout(HANG, receiver.recv()).await.unwrap().unwrap().is_none(), "the echo ends with us");
+    assert!(
+        timeout(HANG, receiver.recv()).await.unwrap().unwrap().is_none(),
+        "the echo ends with us"
+    );
 }
 
 #[tokio::test]
@@ -50,12 +53,18 @@ async fn acceptor_sees_verified_peer_and_kind() {
     let (_first, sender, _receiver) = open(&client, &node, "us-1").await;
     sender.send(frame("hello")).await.unwrap();
     let mut incoming = node.accept().await.unwrap();
-    assert_eq!((incoming.peer.clone(), incoming.kind), (PeerName::client("laptop"), ECHO));
+    assert_eq!(
+        (incoming.peer.clone(), incoming.kind),
+        (PeerName::client("laptop"), ECHO)
+    );
     assert_eq!(incoming.receiver.recv().await.unwrap().unwrap(), frame("hello"));
     let second = other.connect(node.local_addr(), "us-1").await.unwrap();
     let _channel = second.open(ChannelKind::new(1, 2)).await.unwrap();
     let incoming = node.accept().await.unwrap();
-    assert_eq!((incoming.peer.to_string(), incoming.kind.version), ("node.us-2.globalfs".into(), 2));
+    assert_eq!(
+        (incoming.peer.to_string(), incoming.kind.version),
+        ("node.us-2.globalfs".into(), 2)
+    );
 }
 
 #[tokio::test]
@@ -79,7 +88,10 @@ async fn sender_to_slow_peer_is_bounded_and_goes_on_when_read() {
             Err(error) => panic!("{error:?}"),
         }
     }
-    assert!(sent < 1000, "a client's receive window bounds the data that the node holds");
+    assert!(
+        sent < 1000,
+        "a client's receive window bounds the data that the node holds"
+    );
     let waiting = tokio::spawn({
         let sender = sender.clone();
         async move { sender.send(frame("last")).await }
@@ -102,8 +114,20 @@ async fn frame_above_limit_is_refused_on_both_sides() {
     sender.send(Bytes::from(vec![0; 1001])).await.unwrap();
     let mut incoming = node.accept().await.unwrap();
     let error = incoming.receiver.recv().await.unwrap_err();
-    assert!(matches!(error, Error::FrameTooLong { len_bytes: 1001, len_bytes_max: 1000 }), "{error}");
-    assert_eq!(incoming.sender.try_send(Bytes::from(vec![0; 1001])), Err(TrySendError::TooLong));
+    assert!(
+        matches!(
+            error,
+            Error::FrameTooLong {
+                len_bytes: 1001,
+                len_bytes_max: 1000
+            }
+        ),
+        "{error}"
+    );
+    assert_eq!(
+        incoming.sender.try_send(Bytes::from(vec![0; 1001])),
+        Err(TrySendError::TooLong)
+    );
     assert!(incoming.sender.send(Bytes::from(vec![0; 1001])).await.is_err());
 }
 
@@ -143,7 +167,10 @@ async fn endpoint_closed_tells_peers_at_once() {
 async fn second_endpoint_on_same_address_fails_naming_it() {
     let cluster = Cluster::new();
     let node = cluster.node("us-1");
-    let config = EndpointConfig { bind: node.local_addr(), ..cluster.node_config("us-2") };
+    let config = EndpointConfig {
+        bind: node.local_addr(),
+        ..cluster.node_config("us-2")
+    };
     let error = Endpoint::bind(config).unwrap_err().to_string();
     assert!(error.contains(&node.local_addr().to_string()), "{error}");
     let joiner = EndpointConfig::node(LOCAL, cluster.identity(Role::Joiner, "laptop"));
@@ -188,7 +215,10 @@ async fn certificates_change_without_a_restart_and_revoked_ones_end_connections(
     let own = cluster.identity(Role::Node, "us-1");
     let node = Endpoint::bind(node_config(load(&own))).unwrap();
     serve_echo(node.clone());
-    let (laptop, phone) = (cluster.identity(Role::Client, "laptop"), cluster.identity(Role::Client, "phone"));
+    let (laptop, phone) = (
+        cluster.identity(Role::Client, "laptop"),
+        cluster.identity(Role::Client, "phone"),
+    );
     let [stolen, kept] = [&laptop, &phone].map(|identity| Endpoint::bind(client_config(identity.clone())).unwrap());
     let (lost, ..) = open(&stolen, &node, "us-1").await;
     let (connection, sender, mut receiver) = open(&kept, &node, "us-1").await;
@@ -201,8 +231,13 @@ async fn certificates_change_without_a_restart_and_revoked_ones_end_connections(
     trust.save_revoked(&file("ca.crt")).unwrap();
     let successor = ClusterCa::succeed(net::Trust::load(&file("ca.crt")).unwrap()).unwrap();
     successor.trust().save_authorities(&file("ca.crt")).unwrap();
-    node.renew(&load(&successor.issue(Role::Node, "us-1").unwrap())).unwrap();
-    assert!(node.renew(&load(&successor.issue(Role::Node, "us-2").unwrap())).is_err(), "another member's");
+    node.renew(&load(&successor.issue(Role::Node, "us-1").unwrap()))
+        .unwrap();
+    assert!(
+        node.renew(&load(&successor.issue(Role::Node, "us-2").unwrap()))
+            .is_err(),
+        "another member's"
+    );
 
     tokio::time::timeout(HANG, lost.closed()).await.unwrap();
     let refused = async {
@@ -210,14 +245,18 @@ async fn certificates_change_without_a_restart_and_revoked_ones_end_connections(
         let (_sender, mut receiver) = connection.open(ECHO).await?;
         receiver.recv().await
     };
-    assert!(tokio::time::timeout(HANG, refused).await.unwrap().is_err(), "the refused peer cannot reconnect");
+    assert!(
+        tokio::time::timeout(HANG, refused).await.unwrap().is_err(),
+        "the refused peer cannot reconnect"
+    );
     sender.send(frame("two")).await.unwrap();
     assert_eq!(receiver.recv().await.unwrap().unwrap(), frame("two"));
     assert!(!connection.is_closed(), "other connections stay open");
     // Who does not know the new authority yet does not believe the node; who does, does.
     assert!(kept.connect(node.local_addr(), "us-1").await.is_err());
     phone.save(&file("phone.crt"), &file("phone.key")).unwrap();
-    kept.renew(&net::Identity::load(&file("phone.crt"), &file("phone.key"), &file("ca.crt")).unwrap()).unwrap();
+    kept.renew(&net::Identity::load(&file("phone.crt"), &file("phone.key"), &file("ca.crt")).unwrap())
+        .unwrap();
     kept.connect(node.local_addr(), "us-1").await.unwrap();
 }
 
@@ -227,7 +266,10 @@ async fn denylist_ends_connections_in_both_directions_until_an_entry_is_lifted()
     let bind = |identity: net::Identity| Endpoint::bind(node_config(identity)).unwrap();
     let other = cluster.identity(Role::Node, "us-2");
     let serial = other.facts().unwrap().serial;
-    let (node, other) = (bind(cluster.identity(Role::Node, "us-1").with_denylist(denylist.clone())), bind(other));
+    let (node, other) = (
+        bind(cluster.identity(Role::Node, "us-1").with_denylist(denylist.clone())),
+        bind(other),
+    );
     serve_echo(node.clone());
     serve_echo(other.clone());
     let echo = async |from: &Endpoint, to: &Endpoint| {
@@ -236,19 +278,30 @@ async fn denylist_ends_connections_in_both_directions_until_an_entry_is_lifted()
         sender.send(frame("hello")).await?;
         receiver.recv().await.map(|_| connection)
     };
-    let by_name = net::Denied { nodes: ["us-2".to_owned()].into(), ..net::Denied::default() };
-    let by_serial = net::Denied { serials: [serial].into(), ..net::Denied::default() };
+    let by_name = net::Denied {
+        nodes: ["us-2".to_owned()].into(),
+        ..net::Denied::default()
+    };
+    let by_serial = net::Denied {
+        serials: [serial].into(),
+        ..net::Denied::default()
+    };
     let namesake = cluster.identity(Role::Client, "us-2");
     let keys = [net::PeerName::node("us-2"), net::PeerName::client("us-2")]
         .map(|peer| (peer, [namesake.facts().unwrap().serial].into()));
     let by_key = net::Denied {
-        unless_listed: Some(net::Listed { keys: keys.into(), ..net::Listed::default() }),
+        unless_listed: Some(net::Listed {
+            keys: keys.into(),
+            ..net::Listed::default()
+        }),
         ..net::Denied::default()
     };
     for (denied, reason) in [(by_name, "removed"), (by_serial, "revoked"), (by_key, "roster")] {
         denylist.set(net::Denied::default());
         let connections = [echo(&node, &other).await.unwrap(), echo(&other, &node).await.unwrap()];
-        let namesake = echo(&Endpoint::bind(client_config(namesake.clone())).unwrap(), &node).await.unwrap();
+        let namesake = echo(&Endpoint::bind(client_config(namesake.clone())).unwrap(), &node)
+            .await
+            .unwrap();
         denylist.set(denied);
         for connection in connections {
             tokio::time::timeout(HANG, connection.closed()).await.unwrap();
@@ -263,7 +316,11 @@ async fn denylist_ends_connections_in_both_directions_until_an_entry_is_lifted()
 async fn clients_after_the_first_are_served_by_the_other_runtime() {
     let (cluster, other) = (Cluster::new(), net::runtime("other").unwrap());
     let overflow = Some((1, other.handle().clone()));
-    let node = Endpoint::bind(EndpointConfig { overflow, ..cluster.node_config("us-1") }).unwrap();
+    let node = Endpoint::bind(EndpointConfig {
+        overflow,
+        ..cluster.node_config("us-1")
+    })
+    .unwrap();
     let (mut kept, mut is_other) = (Vec::new(), Vec::new());
     for name in ["first", "second", "third"] {
         let (connection, sender, _receiver) = open(&cluster.client(name), &node, "us-1").await;

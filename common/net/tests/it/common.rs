@@ -19,7 +19,9 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn new() -> Self {
-        Cluster { ca: ClusterCa::create("test").unwrap() }
+        Cluster {
+            ca: ClusterCa::create("test").unwrap(),
+        }
     }
 
     pub fn identity(&self, role: Role, name: &str) -> Identity {
@@ -55,7 +57,10 @@ pub fn node_config(identity: Identity) -> EndpointConfig {
 }
 
 pub fn client_config(identity: Identity) -> EndpointConfig {
-    patient(EndpointConfig { bind: LOCAL, ..EndpointConfig::client(identity) })
+    patient(EndpointConfig {
+        bind: LOCAL,
+        ..EndpointConfig::client(identity)
+    })
 }
 
 /// No stall of the machine ends a connection, and no timeout can pass for the event that a test waits for.

@@ -51,7 +51,9 @@ impl rustls::client::danger::ServerCertVerifier for TrustAll {
     }
 
     fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-        rustls::crypto::ring::default_provider().signature_verification_algorithms.supported_schemes()
+        rustls::crypto::ring::default_provider()
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }
 
@@ -74,7 +76,9 @@ async fn raw(
             let (certificate, key) = (directory.path().join("c"), directory.path().join("k"));
             ca.issue(role, "intruder").unwrap().save(&certificate, &key).unwrap();
             let chain = vec![CertificateDer::from_pem_file(&certificate).unwrap()];
-            builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(&key).unwrap()).unwrap()
+            builder
+                .with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(&key).unwrap())
+                .unwrap()
         }
     };
     tls.alpn_protocols = vec![alpn.to_vec()];
@@ -85,10 +89,15 @@ async fn raw(
 
 /// Tries to get anything out of the node; true if it got a single byte.
 async fn gets_anything(connection: quinn::Connection) -> bool {
-    let Ok((mut send, mut receive)) = connection.open_bi().await else { return false };
+    let Ok((mut send, mut receive)) = connection.open_bi().await else {
+        return false;
+    };
     let _ = send.write_all(&[0; 100]).await;
     let mut answer = [0; 1];
-    timeout(HANG, receive.read(&mut answer)).await.unwrap().is_ok_and(|read| read.is_some())
+    timeout(HANG, receive.read(&mut answer))
+        .await
+        .unwrap()
+        .is_ok_and(|read| read.is_some())
 }
 
 async fn assert_refused(node: &Endpoint, member: Option<(&ClusterCa, Role)>, alpn: &[u8]) {
@@ -98,7 +107,10 @@ async fn assert_refused(node: &Endpoint, member: Option<(&ClusterCa, Role)>, alp
         Ok(connection) => assert!(!gets_anything(connection).await),
     }
     assert_eq!(node.connections(), 0);
-    assert!(timeout(Duration::from_millis(50), node.accept()).await.is_err(), "nothing reaches the application");
+    assert!(
+        timeout(Duration::from_millis(50), node.accept()).await.is_err(),
+        "nothing reaches the application"
+    );
 }
 
 async fn assert_still_serves(cluster: &Cluster, node: &Endpoint) {
@@ -112,7 +124,10 @@ async fn assert_still_serves(cluster: &Cluster, node: &Endpoint) {
 
     // A node with tight limits may turn an honest client away once.
     until("the node serves", async || {
-        timeout(HANG, echo()).await.unwrap().is_ok_and(|echoed| echoed == Some(frame("still here?")))
+        timeout(HANG, echo())
+            .await
+            .unwrap()
+            .is_ok_and(|echoed| echoed == Some(frame("still here?")))
     })
     .await;
 }
@@ -165,7 +180,14 @@ async fn client_that_accepts_is_reached_only_under_its_own_name_and_authority() 
     let client = cluster.client("gpu-2");
     let name = net::PeerName::client;
 
-    assert_eq!(client.connect_to(sharing.local_addr(), &name("gpu-1")).await.unwrap().peer(), &name("gpu-1"));
+    assert_eq!(
+        client
+            .connect_to(sharing.local_addr(), &name("gpu-1"))
+            .await
+            .unwrap()
+            .peer(),
+        &name("gpu-1")
+    );
     assert!(client.connect_to(sharing.local_addr(), &name("gpu-3")).await.is_err());
     assert!(client.connect_to(foreign.local_addr(), &name("gpu-1")).await.is_err());
     assert!(client.connect_to(node.local_addr(), &name("gpu-1")).await.is_err());
@@ -178,7 +200,10 @@ fn impersonate(ca: &ClusterCa) -> quinn::Endpoint {
     use rustls::pki_types::{PrivateKeyDer, pem::PemObject};
     let directory = tempfile::tempdir().unwrap();
     let (certificate, key) = (directory.path().join("c"), directory.path().join("k"));
-    ca.issue(Role::Client, "laptop").unwrap().save(&certificate, &key).unwrap();
+    ca.issue(Role::Client, "laptop")
+        .unwrap()
+        .save(&certificate, &key)
+        .unwrap();
     let mut tls = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
@@ -227,7 +252,9 @@ async fn member_that_sends_garbage_is_dropped_and_harms_nobody() {
         with_hello(&vec![0; 100_000]),
     ];
     for attack in attacks {
-        let intruder = raw(node.local_addr(), Some((&cluster.ca, Role::Client)), b"globalfs/1").await.unwrap();
+        let intruder = raw(node.local_addr(), Some((&cluster.ca, Role::Client)), b"globalfs/1")
+            .await
+            .unwrap();
         let (mut send, mut receive) = intruder.open_bi().await.unwrap();
         let _ = send.write_all(&attack).await;
         let _ = send.finish();
@@ -243,8 +270,14 @@ async fn member_that_opens_everything_and_says_nothing_is_bounded() {
         async |node: &Endpoint| raw(node.local_addr(), Some((&cluster.ca, Role::Client)), b"globalfs/1").await;
     let patient = cluster.echo("us-1");
     let intruder = intrude(&patient).await.unwrap();
-    assert!(timeout(Duration::from_millis(50), intruder.open_uni()).await.is_err(), "no unidirectional streams");
-    assert!(intruder.send_datagram(Bytes::from_static(b"x")).is_err(), "no datagrams");
+    assert!(
+        timeout(Duration::from_millis(50), intruder.open_uni()).await.is_err(),
+        "no unidirectional streams"
+    );
+    assert!(
+        intruder.send_datagram(Bytes::from_static(b"x")).is_err(),
+        "no datagrams"
+    );
 
     let mut streams = Vec::new();
     for _ in 0..16 {
@@ -252,7 +285,10 @@ async fn member_that_opens_everything_and_says_nothing_is_bounded() {
         send.write_all(b"G").await.unwrap();
         streams.push((send, receive));
     }
-    assert!(timeout(Duration::from_millis(100), intruder.open_bi()).await.is_err(), "no further streams");
+    assert!(
+        timeout(Duration::from_millis(100), intruder.open_bi()).await.is_err(),
+        "no further streams"
+    );
 
     let mut config = cluster.node_config("us-1");
     config.limits.handshake_timeout = Duration::from_millis(500);
@@ -261,10 +297,18 @@ async fn member_that_opens_everything_and_says_nothing_is_bounded() {
 
     // The same limit may end the handshake already, which gives no such reason.
     until("no hello in time ends the connection", async || {
-        let Ok(intruder) = intrude(&hasty).await else { return false };
-        let Ok((mut send, _receive)) = intruder.open_bi().await else { return false };
+        let Ok(intruder) = intrude(&hasty).await else {
+            return false;
+        };
+        let Ok((mut send, _receive)) = intruder.open_bi().await else {
+            return false;
+        };
         let _ = send.write_all(b"G").await;
-        timeout(HANG, intruder.closed()).await.unwrap().to_string().contains("hello")
+        timeout(HANG, intruder.closed())
+            .await
+            .unwrap()
+            .to_string()
+            .contains("hello")
     })
     .await;
     assert_still_serves(&cluster, &hasty).await;
@@ -303,7 +347,11 @@ async fn handshakes_beyond_the_rate_are_refused_and_recover() {
 
         // One host may have a quarter of the rate, and two seconds' worth at once.
         let allowed = 2.5 * (2.0 + begun.elapsed().as_secs_f64());
-        assert!(connected.len() as f64 <= allowed && begun.elapsed() < HANG, "none of {} refused", connected.len());
+        assert!(
+            connected.len() as f64 <= allowed && begun.elapsed() < HANG,
+            "none of {} refused",
+            connected.len()
+        );
     }
 
     assert!(connected.len() >= 5, "refused after {}", connected.len());

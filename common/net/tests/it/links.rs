@@ -12,12 +12,19 @@ use tokio::time::{sleep, timeout};
 use crate::common::{Cluster, ECHO, bind_again, frame, serve_echo, until};
 
 async fn restart(cluster: &Cluster, name: &str, bind: SocketAddr) -> Endpoint {
-    bind_again(EndpointConfig { bind, ..cluster.node_config(name) }).await
+    bind_again(EndpointConfig {
+        bind,
+        ..cluster.node_config(name)
+    })
+    .await
 }
 
 /// For a peer that accepts only one connection, so that the first attempt must not time out.
 fn patient() -> LinkConfig {
-    LinkConfig { connect_timeout: HANG, ..LinkConfig::default() }
+    LinkConfig {
+        connect_timeout: HANG,
+        ..LinkConfig::default()
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -28,7 +35,10 @@ async fn link_reconnects_after_peer_restarts_and_keeps_order() {
     let own = cluster.node("us-1");
     let (link, mut receiver) = PeerLink::dial(&own, address.to_string(), "us-2", ECHO, LinkConfig::default());
     assert!(link.send(frame("before the connection")));
-    assert_eq!(timeout(HANG, receiver.recv()).await.unwrap().unwrap(), frame("before the connection"));
+    assert_eq!(
+        timeout(HANG, receiver.recv()).await.unwrap().unwrap(),
+        frame("before the connection")
+    );
     assert!(link.is_connected() && link.status().rtt.is_some());
 
     node.close().await;
@@ -36,17 +46,26 @@ async fn link_reconnects_after_peer_restarts_and_keeps_order() {
     until("the loss is noticed", async || !link.is_connected()).await;
     assert!(link.send(frame("meanwhile")));
     let status = link.status();
-    assert!(status.connected_since.is_none() && status.queued == (1, 9), "{status:?}");
+    assert!(
+        status.connected_since.is_none() && status.queued == (1, 9),
+        "{status:?}"
+    );
     sleep(Duration::from_millis(300)).await;
     assert!(link.status().last_error.is_some());
 
     serve_echo(restart(&cluster, "us-2", address).await);
-    assert_eq!(timeout(HANG, receiver.recv()).await.unwrap().unwrap(), frame("meanwhile"));
+    assert_eq!(
+        timeout(HANG, receiver.recv()).await.unwrap().unwrap(),
+        frame("meanwhile")
+    );
     for at in 0..1000u32 {
         assert!(link.send(Bytes::copy_from_slice(&at.to_le_bytes())));
     }
     for at in 0..1000u32 {
-        assert_eq!(timeout(HANG, receiver.recv()).await.unwrap().unwrap(), at.to_le_bytes()[..]);
+        assert_eq!(
+            timeout(HANG, receiver.recv()).await.unwrap().unwrap(),
+            at.to_le_bytes()[..]
+        );
     }
     assert_eq!((link.status().connects, link.status().dropped), (2, 0));
 }
@@ -61,7 +80,10 @@ async fn link_without_peer_drops_the_oldest_and_counts() {
         gone.close().await;
         address
     };
-    let config = LinkConfig { backlog_frames_max: 3, ..LinkConfig::default() };
+    let config = LinkConfig {
+        backlog_frames_max: 3,
+        ..LinkConfig::default()
+    };
     let (link, mut receiver) = PeerLink::dial(&own, address.to_string(), "us-2", ECHO, config);
     let kept: Vec<bool> = ["a", "b", "c", "d", "e"].map(|text| link.send(frame(text))).into();
     assert_eq!(kept, [true, true, true, false, false]);
@@ -142,7 +164,10 @@ async fn link_whose_frames_nobody_reads_still_reconnects() {
     let address = node.local_addr();
     let (link, _receiver) = PeerLink::dial(&own, address.to_string(), "us-2", ECHO, LinkConfig::default());
     for connects in 1..4 {
-        until("it connects", async || link.status().connects == connects && link.is_connected()).await;
+        until("it connects", async || {
+            link.status().connects == connects && link.is_connected()
+        })
+        .await;
         link.send(frame("x"));
         node.close().await;
         drop(node);
@@ -160,7 +185,10 @@ async fn passive_link_refuses_another_member() {
     let (dialling, _frames) = PeerLink::dial(&other, own.local_addr().to_string(), "us-1", ECHO, patient());
     assert!(!passive.attach(own.accept().await.unwrap()));
     assert!(!passive.is_connected());
-    until("the other side hears of it", async || dialling.status().last_error.is_some()).await;
+    until("the other side hears of it", async || {
+        dialling.status().last_error.is_some()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -189,7 +217,13 @@ async fn link_to_crashed_node_returns_as_soon_as_the_node_does() {
     drop(node);
     sleep(Duration::from_millis(300)).await;
     assert!(link.is_connected(), "the link has not noticed the failure yet");
-    serve_echo(bind_again(EndpointConfig { bind: address, ..node_config }).await);
+    serve_echo(
+        bind_again(EndpointConfig {
+            bind: address,
+            ..node_config
+        })
+        .await,
+    );
     until("the reset is heard", async || link.status().connects == 2).await;
     link.send(frame("b"));
     assert_eq!(timeout(HANG, receiver.recv()).await.unwrap().unwrap(), frame("b"));
@@ -201,8 +235,16 @@ async fn frames_and_other_lanes_overtake_a_backlog_on_a_thin_line() {
     let (cluster, regions) = (Cluster::new(), ["us", "ap"].map(String::from));
     let far = cluster.node("ap-1");
     let matrix = Matrix::parse("regions us ap\nbandwidth us ap 8\nloss us ap 1").unwrap();
-    let side = WanSide::node(Wan::fixed(matrix), &regions[0], vec![(far.local_addr(), regions[1].clone())]);
-    let own = Endpoint::bind(EndpointConfig { wan: Some(side), ..cluster.node_config("us-1") }).unwrap();
+    let side = WanSide::node(
+        Wan::fixed(matrix),
+        &regions[0],
+        vec![(far.local_addr(), regions[1].clone())],
+    );
+    let own = Endpoint::bind(EndpointConfig {
+        wan: Some(side),
+        ..cluster.node_config("us-1")
+    })
+    .unwrap();
     let (link, _answers) = PeerLink::dial(&own, far.local_addr().to_string(), "ap-1", ECHO, patient());
     let (passive, mut receiver) = PeerLink::passive("us-1", LinkConfig::default());
     assert!(passive.attach(far.accept().await.unwrap()));
@@ -222,7 +264,9 @@ async fn frames_and_other_lanes_overtake_a_backlog_on_a_thin_line() {
     until("the loss is measured", async || {
         assert!(link.send_bulk(1, vec![0; 64 << 10].into()));
         timeout(HANG, receiver.recv()).await.unwrap().unwrap();
-        link.status().line.is_some_and(|line| line.loss > 0.0 && line.bytes_per_second > 0)
+        link.status()
+            .line
+            .is_some_and(|line| line.loss > 0.0 && line.bytes_per_second > 0)
     })
     .await;
 }

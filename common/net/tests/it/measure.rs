@@ -23,7 +23,11 @@ fn cpu() -> Duration {
 fn runtime(workers: usize) -> Runtime {
     match workers {
         0 => Builder::new_current_thread().enable_all().build().unwrap(),
-        _ => Builder::new_multi_thread().worker_threads(workers).enable_all().build().unwrap(),
+        _ => Builder::new_multi_thread()
+            .worker_threads(workers)
+            .enable_all()
+            .build()
+            .unwrap(),
     }
 }
 

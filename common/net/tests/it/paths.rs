@@ -20,11 +20,24 @@ async fn silent_and_wrong_addresses_are_passed_over() {
     let client = cluster.client("c");
 
     let addresses = [silent.local_addr().unwrap(), stranger.local_addr(), node.local_addr()];
-    let connection = timeout(HANG, client.connect_any(&addresses, "a")).await.unwrap().unwrap();
+    let connection = timeout(HANG, client.connect_any(&addresses, "a"))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(connection.remote_address(), node.local_addr());
 
-    assert!(matches!(client.connect_any(&addresses[1..], "d").await, Err(Error::Connect { .. })));
-    assert!(client.dial("[::1]:4400", "a").await.unwrap_err().to_string().contains("listen on [::]"));
+    assert!(matches!(
+        client.connect_any(&addresses[1..], "d").await,
+        Err(Error::Connect { .. })
+    ));
+    assert!(
+        client
+            .dial("[::1]:4400", "a")
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("listen on [::]")
+    );
 }
 
 #[tokio::test]
@@ -33,13 +46,29 @@ async fn connection_survives_a_falling_mtu() {
     const INSIDE: &str = "GLOBALFS_TEST_OWN_NETWORK";
     if std::env::var_os(INSIDE).is_none() {
         let mut again = Command::new("unshare");
-        again.args(["--map-root-user", "--net"]).arg(std::env::current_exe().unwrap());
-        let output = again.arg("connection_survives_a_falling_mtu").env(INSIDE, "1").output().unwrap();
-        return assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+        again
+            .args(["--map-root-user", "--net"])
+            .arg(std::env::current_exe().unwrap());
+        let output = again
+            .arg("connection_survives_a_falling_mtu")
+            .env(INSIDE, "1")
+            .output()
+            .unwrap();
+        return assert!(
+            String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"),
+            "{output:?}"
+        );
     }
 
-    let set_mtu =
-        |mtu| assert!(Command::new("ip").args(["link", "set", "lo", "up", "mtu", mtu]).status().unwrap().success());
+    let set_mtu = |mtu| {
+        assert!(
+            Command::new("ip")
+                .args(["link", "set", "lo", "up", "mtu", mtu])
+                .status()
+                .unwrap()
+                .success()
+        )
+    };
     set_mtu("9000");
     let cluster = Cluster::new();
     let node = cluster.echo("a");

@@ -22,7 +22,10 @@ fn files() -> Files {
     };
     let ca = ClusterCa::create("prod").unwrap();
     ca.save(&files.ca, &files.ca_key).unwrap();
-    ca.issue(Role::Node, "us-1").unwrap().save(&files.certificate, &files.key).unwrap();
+    ca.issue(Role::Node, "us-1")
+        .unwrap()
+        .save(&files.certificate, &files.key)
+        .unwrap();
     files
 }
 
@@ -47,7 +50,10 @@ fn authority_loaded_again_issues_certificates_that_verify() {
     let ca = ClusterCa::load(&files.ca, &files.ca_key).unwrap();
     let loaded = Identity::load(&files.certificate, &files.key, &files.ca).unwrap();
     assert_eq!((ca.cluster(), ca.fingerprint()), ("prod", loaded.fingerprint()));
-    ca.issue(Role::Client, "laptop").unwrap().save(&files.certificate, &files.key).unwrap();
+    ca.issue(Role::Client, "laptop")
+        .unwrap()
+        .save(&files.certificate, &files.key)
+        .unwrap();
     let client = Identity::load(&files.certificate, &files.key, &files.ca).unwrap();
     assert_eq!(client.peer_name(), &PeerName::client("laptop"));
     assert_ne!(ClusterCa::create("prod").unwrap().fingerprint(), ca.fingerprint());
@@ -69,19 +75,37 @@ fn cluster_stays_the_same_when_its_authority_is_replaced() {
     assert_eq!(load(&files).unwrap().fingerprint(), old.fingerprint());
     // What the first release reads of it: the first certificate, whose hash is the cluster's.
     let first = fs::read_to_string(&files.ca).unwrap();
-    assert!(first.starts_with("-----BEGIN CERTIFICATE-----") && first.matches("BEGIN").count() == 2, "{first}");
-    let renewed = ClusterCa::load(&files.ca, &files.ca_key).unwrap().issue(Role::Node, "us-1").unwrap();
+    assert!(
+        first.starts_with("-----BEGIN CERTIFICATE-----") && first.matches("BEGIN").count() == 2,
+        "{first}"
+    );
+    let renewed = ClusterCa::load(&files.ca, &files.ca_key)
+        .unwrap()
+        .issue(Role::Node, "us-1")
+        .unwrap();
     let mut trust = Trust::load(&files.ca).unwrap();
-    let [(founder, _), (newest, _)] = &trust.authorities().unwrap()[..] else { panic!("two authorities") };
+    let [(founder, _), (newest, _)] = &trust.authorities().unwrap()[..] else {
+        panic!("two authorities")
+    };
     assert_eq!(*founder, old.fingerprint());
     trust.drop_authority(*founder).unwrap();
-    assert!(trust.drop_authority(*newest).is_err(), "at least one authority must stay trusted");
+    assert!(
+        trust.drop_authority(*newest).is_err(),
+        "at least one authority must stay trusted"
+    );
     trust.save_authorities(&files.ca).unwrap();
     let error = load(&files).unwrap_err().to_string();
     assert!(error.contains(files.certificate.to_str().unwrap()), "{error}");
     renewed.save(&files.certificate, &files.key).unwrap();
-    assert_eq!(load(&files).unwrap().fingerprint(), old.fingerprint(), "data and channels go by it");
-    assert_eq!(ClusterCa::load(&files.ca, &files.ca_key).unwrap().fingerprint(), old.fingerprint());
+    assert_eq!(
+        load(&files).unwrap().fingerprint(),
+        old.fingerprint(),
+        "data and channels go by it"
+    );
+    assert_eq!(
+        ClusterCa::load(&files.ca, &files.ca_key).unwrap().fingerprint(),
+        old.fingerprint()
+    );
 }
 
 #[test]
@@ -104,7 +128,10 @@ fn revoked_certificate_counts_no_more() {
     trust.revoke(text.join(":").parse().unwrap(), "node.us-1");
     let revoked = trust.save_revoked(&files.ca).unwrap();
     let error = load(&files).unwrap_err().to_string();
-    assert!(error.contains(files.certificate.to_str().unwrap()) && error.contains("revoked"), "{error}");
+    assert!(
+        error.contains(files.certificate.to_str().unwrap()) && error.contains("revoked"),
+        "{error}"
+    );
     fs::write(&revoked, "# nobody\n\nnonsense\n").unwrap();
     let error = load(&files).unwrap_err().to_string();
     assert!(error.contains("line 3"), "{error}");
@@ -114,14 +141,22 @@ fn revoked_certificate_counts_no_more() {
 fn authority_is_never_written_over_another() {
     let files = files();
     let before = fs::read(&files.ca).unwrap();
-    assert!(ClusterCa::create("prod").unwrap().save(&files.ca, &files.ca_key).is_err());
+    assert!(
+        ClusterCa::create("prod")
+            .unwrap()
+            .save(&files.ca, &files.ca_key)
+            .is_err()
+    );
     assert_eq!(fs::read(&files.ca).unwrap(), before);
 }
 
 #[test]
 fn identity_with_wrong_files_fails_naming_the_file() {
     let files = files();
-    let (other_ca, other_key) = (files.ca.with_extension("other"), files.ca_key.with_extension("other-key"));
+    let (other_ca, other_key) = (
+        files.ca.with_extension("other"),
+        files.ca_key.with_extension("other-key"),
+    );
     ClusterCa::create("prod").unwrap().save(&other_ca, &other_key).unwrap();
     let empty = files.ca.with_extension("empty");
     fs::write(&empty, "hello").unwrap();
@@ -142,7 +177,10 @@ fn identity_with_wrong_files_fails_naming_the_file() {
         assert!(error.to_string().contains(culprit.to_str().unwrap()), "{error}");
     }
     assert!(ClusterCa::load(&files.ca, &other_key).is_err());
-    assert!(ClusterCa::load(&files.certificate, &files.key).is_err(), "a member is not an authority");
+    assert!(
+        ClusterCa::load(&files.certificate, &files.key).is_err(),
+        "a member is not an authority"
+    );
 }
 
 #[test]
@@ -154,5 +192,8 @@ fn names_that_are_not_one_label_are_refused() {
     assert!("node.a.b.globalfs".parse::<PeerName>().is_err());
     assert!("root.a.globalfs".parse::<PeerName>().is_err());
     assert!("node.a.example".parse::<PeerName>().is_err());
-    assert_eq!("client.a-1.globalfs".parse::<PeerName>().unwrap(), PeerName::client("a-1"));
+    assert_eq!(
+        "client.a-1.globalfs".parse::<PeerName>().unwrap(),
+        PeerName::client("a-1")
+    );
 }

@@ -29,7 +29,9 @@ impl Firewall {
         loop {
             let udp = UdpSocket::bind(LOCAL).await.unwrap();
             let address = udp.local_addr().unwrap();
-            let Ok(tcp) = TcpListener::bind(address).await else { continue };
+            let Ok(tcp) = TcpListener::bind(address).await else {
+                continue;
+            };
             tokio::spawn(firewall.clone().relay_udp(udp, node));
             tokio::spawn(firewall.clone().relay_tcp(tcp, node));
             return (firewall, address);
@@ -46,8 +48,11 @@ impl Firewall {
         let mut buffer = [0; 1472];
         while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
             client = if from == node { client } else { from };
-            let (passes, to) =
-                if from == node { (&self.passes_answers, client) } else { (&self.passes_requests, node) };
+            let (passes, to) = if from == node {
+                (&self.passes_answers, client)
+            } else {
+                (&self.passes_requests, node)
+            };
             if passes.load(Ordering::Relaxed) {
                 socket.send_to(&buffer[..len], to).await.unwrap();
             }
@@ -67,7 +72,10 @@ impl Firewall {
 
 /// The TCP port of the same number may be another test's.
 fn listening(bind: impl Fn() -> Endpoint) -> Endpoint {
-    let node = std::iter::repeat_with(bind).take(20).find(|node| node.listen_tcp().is_ok()).unwrap();
+    let node = std::iter::repeat_with(bind)
+        .take(20)
+        .find(|node| node.listen_tcp().is_ok())
+        .unwrap();
     serve_echo(node.clone());
     node
 }
@@ -124,7 +132,11 @@ async fn strangers_get_few_handshakes_and_little_time() {
     let cluster = Cluster::new();
     let limited = |handshake_timeout| {
         let mut config = cluster.node_config("a");
-        config.limits = net::Limits { handshakes_max: 4, handshake_timeout, ..config.limits };
+        config.limits = net::Limits {
+            handshakes_max: 4,
+            handshake_timeout,
+            ..config.limits
+        };
         listening(|| Endpoint::bind(config.clone()).unwrap())
     };
     let knock = async |node: &Endpoint| TcpStream::connect(node.local_addr()).await.unwrap();

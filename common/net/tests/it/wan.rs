@@ -96,7 +96,10 @@ async fn link_to_a_node_that_is_farther_than_an_attempt_is_long_comes_about() {
     matrix.set_rtt("us", "eu", Duration::from_millis(300)).unwrap();
     let pair = Pair::new(matrix);
     // Enough for one round trip, and not for two.
-    let config = LinkConfig { connect_timeout: Duration::from_millis(500), ..LinkConfig::default() };
+    let config = LinkConfig {
+        connect_timeout: Duration::from_millis(500),
+        ..LinkConfig::default()
+    };
     let (link, _receiver) = PeerLink::dial(&pair.client(), pair.node.local_addr().to_string(), "eu-1", ECHO, config);
     let connected = async {
         while !link.is_connected() {
@@ -153,7 +156,10 @@ async fn cut_stops_everything_in_flight_and_heal_resumes() {
             matrix.heal();
             matrix.set_rtt("us", "eu", Duration::from_millis(10)).unwrap();
         });
-        assert_eq!(timeout(HANG, receiver.recv()).await.unwrap().unwrap().unwrap(), frame("in flight"));
+        assert_eq!(
+            timeout(HANG, receiver.recv()).await.unwrap().unwrap().unwrap(),
+            frame("in flight")
+        );
         is_in_flight
     })
     .await;
@@ -165,7 +171,11 @@ async fn one_way_cut_blocks_only_that_direction() {
     let wan = Wan::fixed(Matrix::flat(&regions()).unwrap());
     let node = cluster.node("eu-1");
     let mut config = cluster.client_config("laptop");
-    config.wan = Some(WanSide::client(wan.clone(), "us", vec![(node.local_addr(), "eu".into())]));
+    config.wan = Some(WanSide::client(
+        wan.clone(),
+        "us",
+        vec![(node.local_addr(), "eu".into())],
+    ));
     let client = Endpoint::bind(config).unwrap();
     let connection = client.connect(node.local_addr(), "eu-1").await.unwrap();
     let (sender, mut receiver) = connection.open(ECHO).await.unwrap();
@@ -176,7 +186,10 @@ async fn one_way_cut_blocks_only_that_direction() {
     matrix.cut_one_way("eu", "us").unwrap();
     wan.set(matrix).unwrap();
     sender.send(frame("there")).await.unwrap();
-    assert_eq!(timeout(HANG, incoming.receiver.recv()).await.unwrap().unwrap().unwrap(), frame("there"));
+    assert_eq!(
+        timeout(HANG, incoming.receiver.recv()).await.unwrap().unwrap().unwrap(),
+        frame("there")
+    );
     incoming.sender.send(frame("back")).await.unwrap();
     assert!(timeout(Duration::from_millis(500), receiver.recv()).await.is_err());
 }
@@ -185,37 +198,44 @@ async fn one_way_cut_blocks_only_that_direction() {
 async fn link_through_long_cut_is_lost_within_idle_timeout_and_returns() {
     let pair = Pair::new(Matrix::flat(&regions()).unwrap());
     let mut config = pair.cluster.node_config("us-1");
-    config.wan = Some(WanSide::client(pair.wan.clone(), "us", vec![(pair.node.local_addr(), "eu".into())]));
+    config.wan = Some(WanSide::client(
+        pair.wan.clone(),
+        "us",
+        vec![(pair.node.local_addr(), "eu".into())],
+    ));
     config.tuning.idle_timeout = Duration::from_millis(800);
     config.tuning.keep_alive = Duration::from_millis(200);
     let own = Endpoint::bind(config).unwrap();
 
     // A stall can cost so short a timeout a further connection, and a frame with it.
-    until("only the cut ends a connection, and sooner than by default", async || {
-        let address = pair.node.local_addr().to_string();
-        let (link, mut receiver) = PeerLink::dial(&own, address, "eu-1", ECHO, LinkConfig::default());
-        let mut is_echoed = async |text, connects| {
-            tokio::select! {
-                echoed = receiver.recv() => assert_eq!(echoed.unwrap(), frame(text)),
-                () = until("the echo", async || link.status().connects > connects) => {}
+    until(
+        "only the cut ends a connection, and sooner than by default",
+        async || {
+            let address = pair.node.local_addr().to_string();
+            let (link, mut receiver) = PeerLink::dial(&own, address, "eu-1", ECHO, LinkConfig::default());
+            let mut is_echoed = async |text, connects| {
+                tokio::select! {
+                    echoed = receiver.recv() => assert_eq!(echoed.unwrap(), frame(text)),
+                    () = until("the echo", async || link.status().connects > connects) => {}
+                }
+                link.status().connects == connects
+            };
+
+            assert!(link.send(frame("a")));
+            if !is_echoed("a", 1).await {
+                return false;
             }
-            link.status().connects == connects
-        };
 
-        assert!(link.send(frame("a")));
-        if !is_echoed("a", 1).await {
-            return false;
-        }
+            pair.change(|matrix| matrix.cut("us", "*").unwrap());
+            let begun = Instant::now();
+            until("the loss is noticed", async || !link.is_connected()).await;
+            let noticed_after = begun.elapsed();
 
-        pair.change(|matrix| matrix.cut("us", "*").unwrap());
-        let begun = Instant::now();
-        until("the loss is noticed", async || !link.is_connected()).await;
-        let noticed_after = begun.elapsed();
-
-        assert!(link.send(frame("b")));
-        pair.change(Matrix::heal);
-        is_echoed("b", 2).await && noticed_after < Duration::from_secs(5)
-    })
+            assert!(link.send(frame("b")));
+            pair.change(Matrix::heal);
+            is_echoed("b", 2).await && noticed_after < Duration::from_secs(5)
+        },
+    )
     .await;
 }
 
@@ -257,7 +277,10 @@ async fn bulk_over_long_fat_link_is_not_capped_by_windows() {
         };
         let receive = async {
             for _ in 0..count {
-                assert_eq!(timeout(HANG, receiver.recv()).await.unwrap().unwrap().unwrap().len(), length);
+                assert_eq!(
+                    timeout(HANG, receiver.recv()).await.unwrap().unwrap().unwrap().len(),
+                    length
+                );
             }
         };
 

@@ -41,10 +41,15 @@ async fn listed(bucket: &Bucket) -> Vec<ListedObject> {
 #[tokio::test(start_paused = true)]
 async fn folder_put_is_there_whole_and_leaves_nothing_behind() {
     let folder = tempfile::tempdir().unwrap();
-    let bucket = Bucket::open(&BucketConfig::new(folder.path().to_str().unwrap())).await.unwrap();
+    let bucket = Bucket::open(&BucketConfig::new(folder.path().to_str().unwrap()))
+        .await
+        .unwrap();
     let data = Bytes::from(vec![7; 100_000]);
     bucket.put_new(&path(1), data.clone()).await.unwrap();
-    assert_eq!(bucket.read(&path(1), 100_000, Duration::from_secs(5)).await.unwrap(), data);
+    assert_eq!(
+        bucket.read(&path(1), 100_000, Duration::from_secs(5)).await.unwrap(),
+        data
+    );
     assert_eq!(std::fs::read(folder.path().join(id(1).object_path())).unwrap(), data);
     assert_eq!(leftovers(folder.path()), 0);
     assert_eq!(listed(&bucket).await.len(), 1);
@@ -55,7 +60,10 @@ async fn folder_put_over_existing_object_only_on_demand() {
     let folder = tempfile::tempdir().unwrap();
     let bucket = open(folder.path());
     bucket.put_new(&path(1), Bytes::from_static(b"first")).await.unwrap();
-    let failure = bucket.put_new(&path(1), Bytes::from_static(b"other")).await.unwrap_err();
+    let failure = bucket
+        .put_new(&path(1), Bytes::from_static(b"other"))
+        .await
+        .unwrap_err();
     assert_eq!(failure.kind, FailureKind::Exists);
     assert_eq!(bucket.read(&path(1), 5, Duration::from_secs(5)).await.unwrap(), "first");
     bucket.put_over(&path(1), Bytes::from_static(b"third")).await.unwrap();
@@ -94,7 +102,10 @@ async fn folder_cleaned_while_putting_starts_again() {
         })
     };
     for sequence in 0..100 {
-        bucket.put_new(&path(sequence), Bytes::from(vec![1; 5000])).await.unwrap();
+        bucket
+            .put_new(&path(sequence), Bytes::from(vec![1; 5000]))
+            .await
+            .unwrap();
     }
     done.store(true, std::sync::atomic::Ordering::Relaxed);
     cleaner.join().unwrap();
@@ -131,8 +142,14 @@ async fn folder_missing_or_no_folder_is_a_clear_error() {
     let missing = parent.path().join("missing");
     let error = Bucket::configure(&BucketConfig::new(missing.to_str().unwrap())).unwrap_err();
     assert_eq!(error.class(), ErrorClass::Caller);
-    assert!(error.to_string().contains("missing") && error.to_string().contains("does not exist"), "{error}");
-    let created = BucketConfig { create: true, ..BucketConfig::new(missing.to_str().unwrap()) };
+    assert!(
+        error.to_string().contains("missing") && error.to_string().contains("does not exist"),
+        "{error}"
+    );
+    let created = BucketConfig {
+        create: true,
+        ..BucketConfig::new(missing.to_str().unwrap())
+    };
     Bucket::open(&created).await.unwrap();
     let file = parent.path().join("file");
     std::fs::write(&file, b"").unwrap();
@@ -147,7 +164,9 @@ async fn folder_that_cannot_be_written_fails_its_check() {
     // A file where a folder is needed: works for root too, whom permissions do not stop.
     std::fs::write(folder.path().join("probe"), b"").unwrap();
     let error = bucket.check().await.unwrap_err();
-    let Error::Unusable { step, .. } = &error else { panic!("{error}") };
+    let Error::Unusable { step, .. } = &error else {
+        panic!("{error}")
+    };
     assert_eq!(*step, "write to it");
     assert!(error.to_string().contains(folder.path().to_str().unwrap()), "{error}");
 }
@@ -158,7 +177,12 @@ async fn folder_killed_writer_leaves_whole_blobs_only() {
     let mut acknowledged = Vec::new();
     for round in 0..3_u64 {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "bucket::folder::tests::crash_child", "--ignored", "--nocapture"])
+            .args([
+                "--exact",
+                "bucket::folder::tests::crash_child",
+                "--ignored",
+                "--nocapture",
+            ])
             .env(CHILD_FOLDER, format!("{}:{round}", folder.path().display()))
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
@@ -173,18 +197,25 @@ async fn folder_killed_writer_leaves_whole_blobs_only() {
         }
         child.kill().unwrap();
         child.wait().unwrap();
-        acknowledged
-            .extend(lines.map_while(Result::ok).filter_map(|line| line.strip_prefix("put ")?.parse::<BlobId>().ok()));
+        acknowledged.extend(
+            lines
+                .map_while(Result::ok)
+                .filter_map(|line| line.strip_prefix("put ")?.parse::<BlobId>().ok()),
+        );
     }
     let bucket = open(folder.path());
     assert_eq!(leftovers(folder.path()), 0);
     for id in &acknowledged {
         let data = child_data(*id);
-        let read = bucket.read(&Path::from(id.object_path()), data.len() as u64, Duration::from_secs(5)).await;
+        let read = bucket
+            .read(&Path::from(id.object_path()), data.len() as u64, Duration::from_secs(5))
+            .await;
         assert_eq!(read.unwrap(), data);
     }
     for listed in listed(&bucket).await {
-        let ListedObject::Blob { id, len_bytes, .. } = listed else { panic!("{listed:?}") };
+        let ListedObject::Blob { id, len_bytes, .. } = listed else {
+            panic!("{listed:?}")
+        };
         assert_eq!(len_bytes, child_data(id).len() as u64, "unacknowledged, but whole");
     }
 }
@@ -192,7 +223,9 @@ async fn folder_killed_writer_leaves_whole_blobs_only() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by folder_killed_writer_leaves_whole_blobs_only"]
 async fn crash_child() {
-    let Ok(argument) = std::env::var(CHILD_FOLDER) else { return };
+    let Ok(argument) = std::env::var(CHILD_FOLDER) else {
+        return;
+    };
     let (folder, writer) = argument.rsplit_once(':').unwrap();
     let (bucket, writer): (Bucket, u64) = (open(FilePath::new(folder)), writer.parse().unwrap());
     futures::stream::iter(0..)
@@ -200,7 +233,10 @@ async fn crash_child() {
             let bucket = bucket.clone();
             async move {
                 let id = BlobId::new(0, writer, sequence);
-                bucket.put_new(&Path::from(id.object_path()), child_data(id)).await.unwrap();
+                bucket
+                    .put_new(&Path::from(id.object_path()), child_data(id))
+                    .await
+                    .unwrap();
                 println!("put {id}");
             }
         })
@@ -208,5 +244,8 @@ async fn crash_child() {
 }
 
 fn child_data(id: BlobId) -> Bytes {
-    Bytes::from(vec![(id.sequence % 251) as u8; 20_000 + (id.sequence as usize * 7919) % 300_000])
+    Bytes::from(vec![
+        (id.sequence % 251) as u8;
+        20_000 + (id.sequence as usize * 7919) % 300_000
+    ])
 }

@@ -24,12 +24,27 @@ fn owner(cluster: &str, region: u16) -> Owner {
 }
 
 fn folder(path: &FilePath, create: bool) -> Bucket {
-    Bucket::configure(&BucketConfig { create, ..BucketConfig::new(path.to_str().unwrap()) }).unwrap()
+    Bucket::configure(&BucketConfig {
+        create,
+        ..BucketConfig::new(path.to_str().unwrap())
+    })
+    .unwrap()
 }
 
 fn store(region: u16, bucket: &Bucket) -> BlobStore {
-    let limits = StoreLimits { memory_bytes_max: 0, deadline: Duration::from_secs(5), ..StoreLimits::default() };
-    BlobStore::new(Region(region), [(Region(region), bucket.clone())], None, Arc::new(Direct), limits).unwrap()
+    let limits = StoreLimits {
+        memory_bytes_max: 0,
+        deadline: Duration::from_secs(5),
+        ..StoreLimits::default()
+    };
+    BlobStore::new(
+        Region(region),
+        [(Region(region), bucket.clone())],
+        None,
+        Arc::new(Direct),
+        limits,
+    )
+    .unwrap()
 }
 
 async fn stamp_of(bucket: &Bucket) -> Option<Stamp> {
@@ -39,7 +54,10 @@ async fn stamp_of(bucket: &Bucket) -> Option<Stamp> {
 
 #[test]
 fn stamp_golden() {
-    let stamp = Stamp { id: "5".repeat(32), ..Stamp::new(&owner("prod", 1)) };
+    let stamp = Stamp {
+        id: "5".repeat(32),
+        ..Stamp::new(&owner("prod", 1))
+    };
     let line = "{\"layout\":1,\"cluster\":\"prod\",\"authority\":\"0000000000000000000000000000000000000000000000000000000000000004\",\
                 \"region\":1,\"region_name\":\"eu\",\"id\":\"55555555555555555555555555555555\"}";
     let expected = format!("{line}\ncrc32c {:08x}\n", crc32c::crc32c(line.as_bytes()));
@@ -73,13 +91,23 @@ async fn folder_is_marked_once_and_refused_to_everybody_else() {
     folder(&path, false).owned_by(owner("prod", 0)).check().await.unwrap();
     assert_eq!(stamp_of(&folder(&path, false)).await.unwrap(), first, "written once");
     for (stranger, told) in [
-        (owner("prod", 1), "the bucket belongs to region \"us\", not to region \"eu\""),
+        (
+            owner("prod", 1),
+            "the bucket belongs to region \"us\", not to region \"eu\"",
+        ),
         (owner("test1", 0), "of cluster \"prod\""),
     ] {
         let before = std::fs::read_dir(&path).unwrap().count();
-        let error = folder(&path, true).owned_by(stranger.clone()).check().await.unwrap_err();
+        let error = folder(&path, true)
+            .owned_by(stranger.clone())
+            .check()
+            .await
+            .unwrap_err();
         assert_eq!(error.class(), ErrorClass::Caller);
-        assert!(error.to_string().contains(told) && error.to_string().contains("`url`"), "{error}");
+        assert!(
+            error.to_string().contains(told) && error.to_string().contains("`url`"),
+            "{error}"
+        );
         assert_eq!(std::fs::read_dir(&path).unwrap().count(), before);
         // Nor does a process that has not checked it write or delete anything there.
         let store = store(stranger.region.0, &folder(&path, true).owned_by(stranger));
@@ -89,12 +117,21 @@ async fn folder_is_marked_once_and_refused_to_everybody_else() {
             store.delete(&[blob.id]).await.remove(0).1,
             store.get(&blob, 0..1).await.unwrap_err(),
         ] {
-            assert!(error.to_string().contains(told) && error.class() == ErrorClass::Caller, "{error}");
+            assert!(
+                error.to_string().contains(told) && error.class() == ErrorClass::Caller,
+                "{error}"
+            );
         }
     }
-    let both = Owner { shared_with: vec![Region(0)], ..owner("prod", 1) };
+    let both = Owner {
+        shared_with: vec![Region(0)],
+        ..owner("prod", 1)
+    };
     folder(&path, false).owned_by(both).check().await.unwrap();
-    let in_doubt = Owner { perhaps_shared_with: vec![Region(0)], ..owner("prod", 1) };
+    let in_doubt = Owner {
+        perhaps_shared_with: vec![Region(0)],
+        ..owner("prod", 1)
+    };
     folder(&path, false).owned_by(in_doubt).check().await.unwrap();
 }
 
@@ -102,16 +139,30 @@ async fn folder_is_marked_once_and_refused_to_everybody_else() {
 async fn bare_directory_is_refused_unless_it_may_be_new() {
     let mount_point = tempfile::tempdir().unwrap();
     let path = mount_point.path();
-    let error = folder(path, false).owned_by(owner("prod", 0)).check().await.unwrap_err();
-    assert!(error.to_string().contains("mount its disk") && error.to_string().contains("`create = true`"), "{error}");
-    assert_eq!(std::fs::read_dir(path).unwrap().count(), 0, "nothing is written below a mount point");
+    let error = folder(path, false)
+        .owned_by(owner("prod", 0))
+        .check()
+        .await
+        .unwrap_err();
+    assert!(
+        error.to_string().contains("mount its disk") && error.to_string().contains("`create = true`"),
+        "{error}"
+    );
+    assert_eq!(
+        std::fs::read_dir(path).unwrap().count(),
+        0,
+        "nothing is written below a mount point"
+    );
     // A collector there must not take its region's blobs for deleted; others' copies cannot be there.
     let store = store(0, &folder(path, false).owned_by(owner("prod", 0)));
     let (own, _) = blob(0, 1, 1);
     let (copy, _) = blob(1, 1, 1);
     let failed = store.delete(&[own.id, copy.id]).await;
     assert_eq!(failed.len(), 1, "{failed:?}");
-    assert!(failed[0].0 == own.id && failed[0].1.to_string().contains("never been a bucket"), "{failed:?}");
+    assert!(
+        failed[0].0 == own.id && failed[0].1.to_string().contains("never been a bucket"),
+        "{failed:?}"
+    );
     folder(path, true).owned_by(owner("prod", 0)).check().await.unwrap();
     assert!(store.delete(&[own.id, copy.id]).await.is_empty());
 }
@@ -141,7 +192,16 @@ async fn bucket_is_stamped_even_if_missing_objects_are_denied() {
     ours.check().await.unwrap();
     assert!(stamp_of(&bucket).await.is_some());
     let error = bucket.clone().owned_by(owner("prod", 1)).check().await.unwrap_err();
-    assert!(matches!(error, Error::Unusable { step: "use it for this region", .. }), "{error}");
+    assert!(
+        matches!(
+            error,
+            Error::Unusable {
+                step: "use it for this region",
+                ..
+            }
+        ),
+        "{error}"
+    );
     // What cannot be asked now is no reason to believe that it is another's.
     faults.always(Operation::Get, Some(Fault::Fail));
     let error = bucket.clone().owned_by(owner("prod", 1)).check().await.unwrap_err();
@@ -154,19 +214,31 @@ async fn folder_that_is_mounted_again_is_known_by_its_stamp() {
     let path = parent.path().join("bucket");
     let bucket = folder(&path, true).owned_by(owner("prod", 0));
     bucket.check().await.unwrap();
-    bucket.put_new(&Path::from("blobs/1"), Bytes::from_static(b"data")).await.unwrap();
+    bucket
+        .put_new(&Path::from("blobs/1"), Bytes::from_static(b"data"))
+        .await
+        .unwrap();
     // Another inode with the same content, as after mounting some file systems again.
     let copy = parent.path().join("copy");
     std::fs::create_dir(&copy).unwrap();
     std::fs::copy(path.join(STAMP), copy.join(STAMP)).unwrap();
     std::fs::rename(&path, parent.path().join("old")).unwrap();
     std::fs::rename(&copy, &path).unwrap();
-    bucket.put_new(&Path::from("blobs/2"), Bytes::from_static(b"data")).await.unwrap();
+    bucket
+        .put_new(&Path::from("blobs/2"), Bytes::from_static(b"data"))
+        .await
+        .unwrap();
     assert!(path.join("blobs/2").exists());
     // The region's next bucket is used, and another region's is not.
     std::fs::write(path.join(STAMP), Stamp::new(&owner("prod", 0)).encode().unwrap()).unwrap();
-    bucket.put_new(&Path::from("blobs/4"), Bytes::from_static(b"data")).await.unwrap();
+    bucket
+        .put_new(&Path::from("blobs/4"), Bytes::from_static(b"data"))
+        .await
+        .unwrap();
     std::fs::write(path.join(STAMP), Stamp::new(&owner("prod", 1)).encode().unwrap()).unwrap();
-    let failure = bucket.put_new(&Path::from("blobs/3"), Bytes::from_static(b"data")).await.unwrap_err();
+    let failure = bucket
+        .put_new(&Path::from("blobs/3"), Bytes::from_static(b"data"))
+        .await
+        .unwrap_err();
     assert!(failure.reason.contains("was removed or replaced"), "{}", failure.reason);
 }

@@ -26,7 +26,12 @@ impl Stored {
     async fn new(fault: Option<Fault>) -> Stored {
         let ((bucket, faults), (blob, data)) = (memory_bucket("b"), blob(0, 1, LEN as usize));
         faults.next(Operation::Put, [fault]);
-        let stored = Stored { bucket, faults, blob: blob.clone(), data };
+        let stored = Stored {
+            bucket,
+            faults,
+            blob: blob.clone(),
+            data,
+        };
         stored.store(None).put(blob.id, stored.data.clone()).await.unwrap();
         stored
     }
@@ -38,7 +43,10 @@ impl Stored {
 
     async fn read(&self, store: &BlobStore, range: Range<u32>) {
         let got = store.get_scattered(&self.blob, range.clone()).await.unwrap();
-        assert!(got == self.data[range.start as usize..range.end as usize], "wrong bytes in {range:?}");
+        assert!(
+            got == self.data[range.start as usize..range.end as usize],
+            "wrong bytes in {range:?}"
+        );
         store.settle().await;
     }
 }
@@ -62,7 +70,11 @@ async fn reads_fetch_their_blocks_until_the_blob_is_popular() {
         stored.read(&store, LEN - 1..LEN).await;
         assert_eq!(traffic(&store), (3, 4 * BLOCK_BYTES - 1000));
         stored.read(&store, 1 << 20..(1 << 20) + 1).await;
-        assert_eq!(traffic(&store), (4, 5 * BLOCK_BYTES - 1000), "the second miss only went on after the first");
+        assert_eq!(
+            traffic(&store),
+            (4, 5 * BLOCK_BYTES - 1000),
+            "the second miss only went on after the first"
+        );
         stored.read(&store, 2 << 20..(2 << 20) + 1).await;
         stored.read(&store, 0..LEN).await;
         assert_eq!(traffic(&store), (5, 5 * BLOCK_BYTES - 1000 + LEN));
@@ -78,7 +90,9 @@ async fn reads_fetch_their_blocks_until_the_blob_is_popular() {
 async fn overlapping_prefetches_and_reads_fetch_each_block_once() {
     let stored = Stored::new(None).await;
     let store = stored.store(None);
-    stored.faults.always(Operation::Get, Some(Fault::Delay(Duration::from_millis(10))));
+    stored
+        .faults
+        .always(Operation::Get, Some(Fault::Delay(Duration::from_millis(10))));
 
     let began = Instant::now();
     assert!(
@@ -107,9 +121,18 @@ async fn damaged_or_leftover_blocks_on_disk_are_not_used() {
 #[tokio::test(start_paused = true)]
 async fn object_without_a_table_is_fetched_whole() {
     let stored = Stored::new(Some(Fault::DropMetadata)).await;
-    let limits = StoreLimits { memory_bytes_max: 0, ..StoreLimits::default() };
-    let store =
-        BlobStore::new(Region(0), [(Region(0), stored.bucket.clone())], None, Arc::new(Direct), limits).unwrap();
+    let limits = StoreLimits {
+        memory_bytes_max: 0,
+        ..StoreLimits::default()
+    };
+    let store = BlobStore::new(
+        Region(0),
+        [(Region(0), stored.bucket.clone())],
+        None,
+        Arc::new(Direct),
+        limits,
+    )
+    .unwrap();
     stored.read(&store, 0..10).await;
     assert_eq!(traffic(&store), (2, LEN));
     stored.read(&store, 0..10).await;
@@ -119,8 +142,15 @@ async fn object_without_a_table_is_fetched_whole() {
 #[tokio::test(start_paused = true)]
 async fn directory_serves_blocks_until_a_tool_drops_the_table() {
     let (folder, (blob, data)) = (tempfile::tempdir().unwrap(), blob(0, 1, LEN as usize));
-    let bucket = Bucket::open(&BucketConfig::new(folder.path().to_str().unwrap())).await.unwrap();
-    let stored = Stored { bucket, faults: Faults::default(), blob: blob.clone(), data };
+    let bucket = Bucket::open(&BucketConfig::new(folder.path().to_str().unwrap()))
+        .await
+        .unwrap();
+    let stored = Stored {
+        bucket,
+        faults: Faults::default(),
+        blob: blob.clone(),
+        data,
+    };
     stored.store(None).put(blob.id, stored.data.clone()).await.unwrap();
     let path = folder.path().join(blob.id.object_path());
     // Not every file system has extended attributes.
@@ -129,7 +159,9 @@ async fn directory_serves_blocks_until_a_tool_drops_the_table() {
         let store = stored.store(None);
         stored.read(&store, 70_000..80_000).await;
         assert_eq!(traffic(&store).1, bytes);
-        std::fs::remove_file(&path).and_then(|()| std::fs::write(&path, &stored.data)).unwrap();
+        std::fs::remove_file(&path)
+            .and_then(|()| std::fs::write(&path, &stored.data))
+            .unwrap();
     }
 }
 
@@ -146,11 +178,24 @@ async fn other_blob_with_its_own_table_is_refused() {
 async fn copy_in_another_bucket_serves_blocks_too() {
     let (stored, far) = (Stored::new(None).await, memory_bucket("far").0);
     let buckets = [(Region(0), stored.bucket.clone()), (Region(1), far)];
-    let open = || BlobStore::new(Region(1), buckets.clone(), None, Arc::new(Direct), StoreLimits::default()).unwrap();
+    let open = || {
+        BlobStore::new(
+            Region(1),
+            buckets.clone(),
+            None,
+            Arc::new(Direct),
+            StoreLimits::default(),
+        )
+        .unwrap()
+    };
     let bytes_read = async || {
         let store = open();
         stored.read(&store, 0..10).await;
-        store.status().iter().map(|bucket| bucket.traffic.read_bytes as u32).collect::<Vec<_>>()
+        store
+            .status()
+            .iter()
+            .map(|bucket| bucket.traffic.read_bytes as u32)
+            .collect::<Vec<_>>()
     };
     assert_eq!(bytes_read().await, [BLOCK_BYTES, 0]);
     open().copy(&stored.blob, Region(1), false).await.unwrap();

@@ -62,8 +62,13 @@ struct Run {
 impl Run {
     fn new() -> Run {
         let folders: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
-        let mut run =
-            Run { world: World::new(), folders, stores: Vec::new(), faulty: BTreeMap::new(), model: BTreeMap::new() };
+        let mut run = Run {
+            world: World::new(),
+            folders,
+            stores: Vec::new(),
+            faulty: BTreeMap::new(),
+            model: BTreeMap::new(),
+        };
         run.restart();
         run
     }
@@ -72,9 +77,14 @@ impl Run {
         // Drops the caches first: a folder is used by one at a time.
         self.stores.clear();
         for (region, folder) in (0..).map(Region).zip(&self.folders) {
-            let cache = Cache::open(CacheConfig { bytes_max: 8000, block_bytes: 1, ..CacheConfig::new(folder.path()) })
-                .unwrap();
-            self.stores.push(self.world.store_with(region, Some(cache), Arc::new(Direct), limits()));
+            let cache = Cache::open(CacheConfig {
+                bytes_max: 8000,
+                block_bytes: 1,
+                ..CacheConfig::new(folder.path())
+            })
+            .unwrap();
+            self.stores
+                .push(self.world.store_with(region, Some(cache), Arc::new(Direct), limits()));
         }
     }
 
@@ -107,7 +117,10 @@ impl Run {
             Action::PutOther(key) => {
                 let (blob, data) = key_blob(key);
                 if self.model.get(&key) == Some(&Known::Yes) {
-                    let error = self.stores[usize::from(key % 3)].put(blob.id, data.slice(1..)).await.unwrap_err();
+                    let error = self.stores[usize::from(key % 3)]
+                        .put(blob.id, data.slice(1..))
+                        .await
+                        .unwrap_err();
                     let conflict = matches!(error, Error::Conflict { .. });
                     assert!(conflict || self.is_faulty(key % 3), "{error}");
                 }

@@ -9,14 +9,21 @@ use crate::{Direct, Region, StoreLimits};
 
 fn uploader(config: UploaderConfig) -> (Uploader, BlobStore, Faults) {
     let (bucket, faults) = memory_bucket("us");
-    let limits = StoreLimits { blob_len_bytes_max: 1000, deadline: Duration::from_secs(5), ..StoreLimits::default() };
+    let limits = StoreLimits {
+        blob_len_bytes_max: 1000,
+        deadline: Duration::from_secs(5),
+        ..StoreLimits::default()
+    };
     let store = BlobStore::new(Region(0), [(Region(0), bucket)], None, Arc::new(Direct), limits).unwrap();
     (Uploader::new(store.clone(), config), store, faults)
 }
 
 #[tokio::test(start_paused = true)]
 async fn submitted_blobs_are_in_the_bucket_after_flush() {
-    let (uploader, store, faults) = uploader(UploaderConfig { parallel_max: 8, ..UploaderConfig::default() });
+    let (uploader, store, faults) = uploader(UploaderConfig {
+        parallel_max: 8,
+        ..UploaderConfig::default()
+    });
     faults.always(Operation::Put, Some(Fault::Delay(Duration::from_secs(1))));
     let started = Instant::now();
     let mut ids = Vec::new();
@@ -27,7 +34,14 @@ async fn submitted_blobs_are_in_the_bucket_after_flush() {
         ids.push(blob.id);
     }
     assert_eq!(started.elapsed().as_millis(), 0, "submitting does not wait");
-    assert_eq!(uploader.status(), UploaderStatus { pending: 16, failed: 0, bytes: 16_000 });
+    assert_eq!(
+        uploader.status(),
+        UploaderStatus {
+            pending: 16,
+            failed: 0,
+            bytes: 16_000
+        }
+    );
     uploader.flush(&ids).await.unwrap();
     assert_eq!(started.elapsed().as_secs(), 2, "eight at a time");
     assert_eq!(uploader.status(), UploaderStatus::default());
@@ -41,7 +55,10 @@ async fn submitted_blobs_are_in_the_bucket_after_flush() {
 
 #[tokio::test(start_paused = true)]
 async fn full_buffer_makes_writers_wait_and_then_fail() {
-    let config = UploaderConfig { buffer_bytes_max: 3000, ..UploaderConfig::default() };
+    let config = UploaderConfig {
+        buffer_bytes_max: 3000,
+        ..UploaderConfig::default()
+    };
     let (uploader, _store, faults) = uploader(config);
     faults.always(Operation::Put, Some(Fault::Delay(Duration::from_secs(1))));
     let started = Instant::now();
@@ -60,7 +77,16 @@ async fn full_buffer_makes_writers_wait_and_then_fail() {
     }
     let (late, data) = blob(0, 200, 1000);
     let error = uploader.submit(late.id, data.clone()).await.unwrap_err();
-    assert!(matches!(error, Error::BufferFull { bytes_max: 3000, failed: 3 }), "{error}");
+    assert!(
+        matches!(
+            error,
+            Error::BufferFull {
+                bytes_max: 3000,
+                failed: 3
+            }
+        ),
+        "{error}"
+    );
     uploader.abandon(&ids);
     faults.heal();
     uploader.submit(late.id, data).await.unwrap();
@@ -80,11 +106,25 @@ async fn failed_blobs_are_kept_and_can_be_tried_again() {
         let error = uploader.flush(&[good.id, bad.id]).await.unwrap_err();
         assert!(matches!(error, Error::Put { .. }), "{error}");
     }
-    assert_eq!(uploader.status(), UploaderStatus { pending: 0, failed: 1, bytes: 500 });
+    assert_eq!(
+        uploader.status(),
+        UploaderStatus {
+            pending: 0,
+            failed: 1,
+            bytes: 500
+        }
+    );
     assert_eq!(uploader.pending(bad.id).unwrap(), data);
     faults.heal();
     uploader.retry(&[good.id, bad.id]);
-    assert_eq!(uploader.status(), UploaderStatus { pending: 1, failed: 0, bytes: 500 });
+    assert_eq!(
+        uploader.status(),
+        UploaderStatus {
+            pending: 1,
+            failed: 0,
+            bytes: 500
+        }
+    );
     uploader.flush(&[good.id, bad.id]).await.unwrap();
     assert_eq!(store.get(&bad, 0..500).await.unwrap(), data);
     assert_eq!(uploader.status(), UploaderStatus::default());
@@ -92,7 +132,10 @@ async fn failed_blobs_are_kept_and_can_be_tried_again() {
 
 #[tokio::test(start_paused = true)]
 async fn abandoned_blobs_free_their_room_and_wake_those_who_wait() {
-    let (uploader, _store, faults) = uploader(UploaderConfig { parallel_max: 1, ..UploaderConfig::default() });
+    let (uploader, _store, faults) = uploader(UploaderConfig {
+        parallel_max: 1,
+        ..UploaderConfig::default()
+    });
     faults.always(Operation::Put, Some(Fault::Hang));
     let ids: Vec<BlobId> = (0..3).map(|sequence| blob(0, sequence, 100).0.id).collect();
     for (sequence, id) in ids.iter().enumerate() {
@@ -107,14 +150,24 @@ async fn abandoned_blobs_free_their_room_and_wake_those_who_wait() {
     let error = waiting.await.unwrap().unwrap_err();
     assert!(matches!(error, Error::Abandoned { id } if id == ids[0]), "{error}");
     assert_eq!(uploader.status(), UploaderStatus::default());
-    assert_eq!(uploader.shared.buffer.available_permits(), uploader.shared.config.buffer_bytes_max);
+    assert_eq!(
+        uploader.shared.buffer.available_permits(),
+        uploader.shared.config.buffer_bytes_max
+    );
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert_eq!(faults.requests(Operation::Put), 1, "uploads that had not started are dropped");
+    assert_eq!(
+        faults.requests(Operation::Put),
+        1,
+        "uploads that had not started are dropped"
+    );
 }
 
 #[test]
 fn runtime_that_shuts_down_fails_the_uploads() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .unwrap();
     let (uploader, _store, faults) = runtime.block_on(async { uploader(UploaderConfig::default()) });
     faults.always(Operation::Put, Some(Fault::Hang));
     let (blob, data) = blob(0, 1, 100);
@@ -129,7 +182,10 @@ fn runtime_that_shuts_down_fails_the_uploads() {
 
 #[tokio::test(start_paused = true)]
 async fn bucket_without_room_is_told_at_once_and_taken_up_again_when_there_is_room() {
-    let config = UploaderConfig { buffer_bytes_max: 3000, ..UploaderConfig::default() };
+    let config = UploaderConfig {
+        buffer_bytes_max: 3000,
+        ..UploaderConfig::default()
+    };
     let (uploader, store, faults) = uploader(config);
     faults.always(Operation::Put, Some(Fault::Full));
     let started = Instant::now();
@@ -142,7 +198,11 @@ async fn bucket_without_room_is_told_at_once_and_taken_up_again_when_there_is_ro
     assert!(matches!(error, Error::Full { by_quota: false, .. }), "{error}");
     let error = uploader.flush(&ids[..3]).await.unwrap_err();
     assert!(matches!(error, Error::Full { .. }), "{error}");
-    assert!(started.elapsed() < Duration::from_millis(100), "no caller waits: {:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_millis(100),
+        "no caller waits: {:?}",
+        started.elapsed()
+    );
     assert_eq!(uploader.status().failed, 3, "kept");
     // Whoever waits for room brings the others along.
     faults.heal();

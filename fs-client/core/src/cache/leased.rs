@@ -26,7 +26,10 @@ impl Cache {
     /// As [`Cache::usable`], for the entries of one inode or the names of one directory.
     pub(super) fn usable_for(&self, group: GroupId, ino: InodeId) -> Option<Usable> {
         // Check the journals before the clock: once a journal has ended, the clock includes its last batch.
-        let is_leased = self.journals.get().is_some_and(|journals| journals.lock().holds(group, ino));
+        let is_leased = self
+            .journals
+            .get()
+            .is_some_and(|journals| journals.lock().holds(group, ino));
         if is_leased { None } else { self.usable(group) }
     }
 

@@ -61,9 +61,18 @@ impl Page {
         let mut names = BytesMut::with_capacity(entries.iter().map(|entry| entry.name.len()).sum());
         let keep = |entry: &ListEntry| {
             names.extend_from_slice(&entry.name);
-            ListEntry { name: names.split().freeze(), attr: None, ..*entry }
+            ListEntry {
+                name: names.split().freeze(),
+                attr: None,
+                ..*entry
+            }
         };
-        Page { after, entries: entries.iter().map(keep).collect(), end, plus: false }
+        Page {
+            after,
+            entries: entries.iter().map(keep).collect(),
+            end,
+            plus: false,
+        }
     }
 
     fn bytes(&self) -> u64 {
@@ -96,7 +105,10 @@ impl Weighter<CacheKey, Arc<DirectoryPages>> for PagesWeight {
 pub(super) fn no_pages() -> Pages {
     // One shard, because an entry cannot be larger than its shard.
     let mut options = OptionsBuilder::new();
-    options.shards(1).estimated_items_capacity(DIRECTORIES).weight_capacity(BYTES_MAX);
+    options
+        .shards(1)
+        .estimated_items_capacity(DIRECTORIES)
+        .weight_capacity(BYTES_MAX);
     let options = options.build().expect("all required cache options are set");
     Pages::with_options(options, PagesWeight, DefaultHashBuilder::default(), Default::default())
 }
@@ -106,7 +118,10 @@ impl Cache {
     #[must_use]
     pub fn page(&self, group: GroupId, dir: InodeId, after: u64) -> Option<Arc<Page>> {
         let usable = self.usable_for(group, dir)?;
-        let known = self.pages.get(&(group, key_inode(dir))).filter(|known| known.dir == dir)?;
+        let known = self
+            .pages
+            .get(&(group, key_inode(dir)))
+            .filter(|known| known.dir == dir)?;
         let (stamp, page) = known.pages.iter().find(|(_, page)| page.holds(after))?;
         self.is_valid(group, usable, stamp).then(|| page.clone())
     }
@@ -115,7 +130,9 @@ impl Cache {
 impl Fill<'_> {
     /// Caches the names of a page for lookups, until any entry of the directory changes.
     pub fn listed_names(&self, dir: InodeId, entries: &[ListEntry]) {
-        let Fill { cache, group, stamp, .. } = *self;
+        let Fill {
+            cache, group, stamp, ..
+        } = *self;
         if cache.is_mute || !stamp.subscribed {
             return;
         }
@@ -129,7 +146,14 @@ impl Fill<'_> {
             };
             if !cache.names.peek(&cache_key).is_some_and(is_better) {
                 let (name, dirent) = (Bytes::copy_from_slice(&entry.name), Some(entry.dirent));
-                let slot = NameSlot { stamp, parent: dir, name, dirent, home: home.clone(), is_listed: true };
+                let slot = NameSlot {
+                    stamp,
+                    parent: dir,
+                    name,
+                    dirent,
+                    home: home.clone(),
+                    is_listed: true,
+                };
                 cache.names.insert(cache_key, Arc::new(slot));
             }
         }
@@ -137,14 +161,19 @@ impl Fill<'_> {
 
     /// Caches the entries that follow cookie `after`, if they continue the cached pages. `end` marks the last page.
     pub fn page(&self, dir: InodeId, after: u64, entries: &[ListEntry], end: bool) {
-        let Fill { cache, group, stamp, .. } = self;
+        let Fill {
+            cache, group, stamp, ..
+        } = self;
         if cache.is_mute || !stamp.subscribed {
             return;
         }
         let cache_key = (*group, key_inode(dir));
         let floor = cache.progress.floor(*group);
         let is_usable = |(known, _): &(Stamp, _)| known.epoch == stamp.epoch && known.asked >= floor;
-        let known = cache.pages.peek(&cache_key).filter(|known| known.dir == dir && known.pages.iter().all(is_usable));
+        let known = cache
+            .pages
+            .peek(&cache_key)
+            .filter(|known| known.dir == dir && known.pages.iter().all(is_usable));
         let (mut pages, mut bytes) = known.map_or((Vec::new(), 0), |known| (known.pages.clone(), known.bytes));
 
         // The cookie after which the next page must start; `None` if no page can follow.
@@ -160,7 +189,9 @@ impl Fill<'_> {
         bytes += page.bytes();
         if bytes <= DIRECTORY_BYTES_MAX {
             pages.push((*stamp, Arc::new(page)));
-            cache.pages.insert(cache_key, Arc::new(DirectoryPages { dir, pages, bytes }));
+            cache
+                .pages
+                .insert(cache_key, Arc::new(DirectoryPages { dir, pages, bytes }));
         }
     }
 }

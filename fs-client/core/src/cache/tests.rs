@@ -16,7 +16,11 @@ fn name(key: u8) -> Bytes {
 
 /// A value names the log index that wrote it.
 fn dirent(written: u64) -> Dirent {
-    NodeRef { ino: InodeId(1000 + written), kind: FileKind::File, home: G }
+    NodeRef {
+        ino: InodeId(1000 + written),
+        kind: FileKind::File,
+        home: G,
+    }
 }
 
 /// A group whose log changes names, one stream from a replica that may lag, a primary whose replies overtake the
@@ -73,13 +77,24 @@ impl Model {
         let cache = Cache::new(Arc::new(Progress::new(multicast::ids::SessionId(1), [G])), 1000);
         let source = Some(cache.begin_stream(G, LogIndex(0)));
         let (noted, stream, late) = (BTreeSet::new(), VecDeque::new(), VecDeque::new());
-        Model { log: Vec::new(), applied: 0, noted, stream, source, late, cache }
+        Model {
+            log: Vec::new(),
+            applied: 0,
+            noted,
+            stream,
+            source,
+            late,
+            cache,
+        }
     }
 
     /// The last index at or below `at` that wrote the key; zero if none did.
     fn written(&self, key: u8, at: u64) -> u64 {
         let until = &self.log[..at as usize];
-        until.iter().rposition(|changed| *changed == key).map_or(0, |position| position as u64 + 1)
+        until
+            .iter()
+            .rposition(|changed| *changed == key)
+            .map_or(0, |position| position as u64 + 1)
     }
 
     fn fill(&self, key: u8, as_of: u64, source: Option<StreamId>) {
@@ -104,7 +119,8 @@ impl Model {
             Message::Begin { .. } => {}
             Message::Event { index, keys } => {
                 let keys: Vec<Key> = keys.into_iter().map(|key| key_dirent(DIR, &name(key))).collect();
-                self.cache.invalidate(G, source, &keys, (LogIndex(index), LogIndex::ZERO));
+                self.cache
+                    .invalidate(G, source, &keys, (LogIndex(index), LogIndex::ZERO));
             }
             Message::Answer { key, as_of } => {
                 self.fill(key, as_of, Some(source));
@@ -121,13 +137,19 @@ impl Model {
                 self.applied = (from + u64::from(count)).min(self.log.len() as u64);
                 let changed: BTreeSet<u8> = self.log[from as usize..self.applied as usize].iter().copied().collect();
                 let keys: Vec<u8> = changed.into_iter().filter(|key| self.noted.remove(key)).collect();
-                self.stream.push_back(Message::Event { index: self.applied, keys });
+                self.stream.push_back(Message::Event {
+                    index: self.applied,
+                    keys,
+                });
             }
             Step::Ask(key) => {
                 // The replica serves once it has applied what the client has seen.
                 if self.applied >= self.cache.seen(G).0 {
                     self.noted.insert(key);
-                    self.stream.push_back(Message::Answer { key, as_of: self.applied });
+                    self.stream.push_back(Message::Answer {
+                        key,
+                        as_of: self.applied,
+                    });
                 }
             }
             Step::Receive(count) => (0..count).for_each(|_| self.receive()),
@@ -141,8 +163,11 @@ impl Model {
             Step::Resubscribe => {
                 // A new connection: what was on its way is lost, but for what was being taken in.
                 let source = self.source.take();
-                self.late
-                    .extend(source.into_iter().flat_map(|id| self.stream.pop_front().map(|message| (id, message))));
+                self.late.extend(
+                    source
+                        .into_iter()
+                        .flat_map(|id| self.stream.pop_front().map(|message| (id, message))),
+                );
                 self.stream.clear();
                 self.cache.end_stream(G);
                 self.noted.clear();
@@ -158,7 +183,9 @@ impl Model {
     }
 
     fn look(&self, key: u8) {
-        let Some(found) = self.cache.dirent(G, DIR, &name(key)) else { return };
+        let Some(found) = self.cache.dirent(G, DIR, &name(key)) else {
+            return;
+        };
         let shown = found.map_or(0, |dirent| dirent.ino.0 - 1000);
         let least = self.written(key, self.cache.seen(G).0);
         assert!(shown >= least, "key {key}: {shown} was shown, {least} had been seen");
@@ -183,7 +210,13 @@ proptest! {
 #[test]
 fn entry_answers_while_the_stream_keeps_up() {
     let mut model = Model::new();
-    for step in [Step::Change(0), Step::Apply(1), Step::Ask(0), Step::Ask(1), Step::Receive(3)] {
+    for step in [
+        Step::Change(0),
+        Step::Apply(1),
+        Step::Ask(0),
+        Step::Ask(1),
+        Step::Receive(3),
+    ] {
         model.apply(&step);
     }
     let found = |model: &Model, key| model.cache.dirent(G, DIR, &name(key));
@@ -211,7 +244,11 @@ fn own_outcome_answers_until_something_newer_is_seen() {
         model.apply(&step);
     }
     model.cache.progress.see(G, LogIndex(3));
-    assert_eq!(model.cache.dirent(G, DIR, &name(0)), None, "no stream reports changes to the entry");
+    assert_eq!(
+        model.cache.dirent(G, DIR, &name(0)),
+        None,
+        "no stream reports changes to the entry"
+    );
 }
 
 #[test]
@@ -221,23 +258,48 @@ fn directory_that_moved_or_ended_takes_its_names_along() {
         model.apply(&step);
     }
     assert!(model.cache.dirent(G, DIR, &name(0)).is_some());
-    model.cache.invalidate(G, model.source.unwrap(), &[key_home(DIR)], (LogIndex(2), LogIndex::ZERO));
+    model.cache.invalidate(
+        G,
+        model.source.unwrap(),
+        &[key_home(DIR)],
+        (LogIndex(2), LogIndex::ZERO),
+    );
     assert_eq!(model.cache.dirent(G, DIR, &name(0)), None);
 }
 
 #[test]
 fn what_a_former_stream_brings_late_neither_fills_nor_moves_the_new_one() {
     let mut model = Model::new();
-    for step in [Step::Ask(0), Step::Apply(0), Step::Resubscribe, Step::Receive(1), Step::ReceiveLate] {
+    for step in [
+        Step::Ask(0),
+        Step::Apply(0),
+        Step::Resubscribe,
+        Step::Receive(1),
+        Step::ReceiveLate,
+    ] {
         model.apply(&step);
     }
-    assert_eq!(model.cache.dirent(G, DIR, &name(0)), None, "the new stream would not report changes to the entry");
-    let (old, late) = (model.source.unwrap(), Message::Event { index: 9, keys: Vec::new() });
+    assert_eq!(
+        model.cache.dirent(G, DIR, &name(0)),
+        None,
+        "the new stream would not report changes to the entry"
+    );
+    let (old, late) = (
+        model.source.unwrap(),
+        Message::Event {
+            index: 9,
+            keys: Vec::new(),
+        },
+    );
     model.apply(&Step::Resubscribe);
     model.apply(&Step::Receive(1));
     model.cache.progress.see(G, LogIndex(5));
     model.take_in(old, late);
-    assert_eq!(model.cache.progress.usable(G), None, "the new stream has not come so far");
+    assert_eq!(
+        model.cache.progress.usable(G),
+        None,
+        "the new stream has not come so far"
+    );
 }
 
 fn directory(version: u64) -> Attr {
@@ -267,7 +329,12 @@ fn directory(version: u64) -> Attr {
 #[test]
 fn whole_directory_knows_what_is_not_there_until_it_changes() {
     let model = Model::new();
-    let fill = |as_of| model.cache.fill(G, model.source, LogIndex(as_of), LogIndex(as_of)).unwrap();
+    let fill = |as_of| {
+        model
+            .cache
+            .fill(G, model.source, LogIndex(as_of), LogIndex(as_of))
+            .unwrap()
+    };
     let found = |key| model.cache.dirent(G, DIR, &name(key));
     fill(1).listing(DIR, [name(0)].iter());
     assert_eq!(found(1), None, "of which version is not known");
@@ -275,12 +342,22 @@ fn whole_directory_knows_what_is_not_there_until_it_changes() {
     fill(2).listing(DIR, [name(0)].iter());
     assert_eq!((found(0), found(1)), (None, Some(None)));
     // Its own attributes are void: it may have changed.
-    model.cache.invalidate(G, model.source.unwrap(), &[key_inode(DIR)], (LogIndex(3), LogIndex::ZERO));
+    model.cache.invalidate(
+        G,
+        model.source.unwrap(),
+        &[key_inode(DIR)],
+        (LogIndex(3), LogIndex::ZERO),
+    );
     assert_eq!(found(1), None);
     // Only its mode had changed.
     fill(4).attr(&directory(7));
     assert_eq!(found(1), Some(None));
-    model.cache.invalidate(G, model.source.unwrap(), &[key_inode(DIR)], (LogIndex(5), LogIndex::ZERO));
+    model.cache.invalidate(
+        G,
+        model.source.unwrap(),
+        &[key_inode(DIR)],
+        (LogIndex(5), LogIndex::ZERO),
+    );
     fill(5).attr(&directory(8));
     assert_eq!(found(1), None, "another client has created a name");
 }
@@ -291,7 +368,11 @@ fn change_of_an_inode_is_told_also_if_nothing_is_cached_of_it_any_more() {
     let told = Arc::new(Mutex::new(Vec::new()));
     let heard = told.clone();
     cache.on_drop(Box::new(move |dropped| heard.lock().push(dropped)));
-    let attr = Attr::blank(NodeRef { ino: InodeId(5), kind: FileKind::File, home: G });
+    let attr = Attr::blank(NodeRef {
+        ino: InodeId(5),
+        kind: FileKind::File,
+        home: G,
+    });
     cache.fill(G, source, LogIndex(0), LogIndex(0)).unwrap().attr(&attr);
     let key = key_inode(attr.ino);
     (1..=2).for_each(|index| cache.invalidate(G, source.unwrap(), &[key], (LogIndex(index), LogIndex::ZERO)));

@@ -15,8 +15,13 @@ const EXPIRED: Reply = Reply::UnknownSession { group: GROUP };
 
 fn registered_session() -> Session {
     let id = SessionId(7);
-    let config =
-        SessionConfig { id, first_sequence: 1, cache_entries_max: 100, answers_from_cache: true, silence_max_ms: 1000 };
+    let config = SessionConfig {
+        id,
+        first_sequence: 1,
+        cache_entries_max: 100,
+        answers_from_cache: true,
+        silence_max_ms: 1000,
+    };
     let voters = vec![Member { id: NEAR, local: true }, Member { id: FAR, local: false }];
     let session = Session::new(config, vec![(GROUP, voters)], 0);
     confirm(&session, registration(&session, 0));
@@ -28,18 +33,30 @@ fn registration(session: &Session, now_ms: u64) -> Call {
 }
 
 fn confirm(session: &Session, mut registration: Call) {
-    let position = Position { index: LogIndex(1), dependencies: VectorClock::new(), settled: LogIndex::ZERO };
+    let position = Position {
+        index: LogIndex(1),
+        dependencies: VectorClock::new(),
+        settled: LogIndex::ZERO,
+    };
     assert_eq!(reply(session, &mut registration, &Reply::Session(position)), Ok(None));
 }
 
 fn update() -> Call {
-    Call::update(GROUP, Update::new(FsOp::Collected { home: GROUP, blobs: Vec::new() }))
+    Call::update(
+        GROUP,
+        Update::new(FsOp::Collected {
+            home: GROUP,
+            blobs: Vec::new(),
+        }),
+    )
 }
 
 /// Makes an attempt, and returns its sequence number.
 fn send(session: &Session, call: &mut Call) -> u64 {
     assert!(matches!(call.poll(session, |_| true), Ok(Step::Send(_))));
-    let (Request::Update { command, .. }, _) = call.request(session) else { panic!("not an update") };
+    let (Request::Update { command, .. }, _) = call.request(session) else {
+        panic!("not an update")
+    };
     command.id.sequence
 }
 
@@ -66,7 +83,15 @@ fn update_gets_a_new_id_after_an_expiry_only_if_it_cannot_have_been_logged() {
 fn pending_update_gets_no_new_id_however_soon_it_is_answered() {
     let (session, mut call) = (registered_session(), update());
     send(&session, &mut call);
-    reply(&session, &mut call, &Reply::Unavailable { group: GROUP, why: STILL_PENDING.into() }).unwrap();
+    reply(
+        &session,
+        &mut call,
+        &Reply::Unavailable {
+            group: GROUP,
+            why: STILL_PENDING.into(),
+        },
+    )
+    .unwrap();
     send(&session, &mut call);
     assert_eq!(reply(&session, &mut call, &EXPIRED).err(), Some(CallError::SessionLost));
 }
@@ -101,7 +126,17 @@ fn voter_that_returns_during_a_registration_calls_for_another_one() {
     let session = registered_session();
     assert!(!session.may_have_expired(GROUP, 1000) && session.may_have_expired(GROUP, 1001));
     let early = registration(&session, 2000);
-    assert!(session.handle_connected(ConnectionId { node: FAR, generation: 1 }, 2001).keep_alive);
+    assert!(
+        session
+            .handle_connected(
+                ConnectionId {
+                    node: FAR,
+                    generation: 1
+                },
+                2001
+            )
+            .keep_alive
+    );
     confirm(&session, early);
     assert!(session.may_have_expired(GROUP, 2002));
     confirm(&session, registration(&session, 2002));
@@ -114,14 +149,26 @@ fn opens(session: &Session, call: &mut Call) -> bool {
 }
 
 fn executed() -> Reply {
-    let position = Position { index: LogIndex(1), dependencies: VectorClock::new(), settled: LogIndex::ZERO };
-    Reply::Updated { outcome: Ok(Done::Nothing), position, is_noted: false, elsewhere: Vec::new() }
+    let position = Position {
+        index: LogIndex(1),
+        dependencies: VectorClock::new(),
+        settled: LogIndex::ZERO,
+    };
+    Reply::Updated {
+        outcome: Ok(Done::Nothing),
+        position,
+        is_noted: false,
+        elsewhere: Vec::new(),
+    }
 }
 
 #[test]
 fn unanswered_update_under_a_lock_is_fenced_off_before_its_session_returns() {
     let session = registered_session();
-    let op = FsOp::Collected { home: GROUP, blobs: Vec::new() };
+    let op = FsOp::Collected {
+        home: GROUP,
+        blobs: Vec::new(),
+    };
     let mut write = Call::update(GROUP, Update::fenced(op, Some(session.fences().current(GROUP))));
     send(&session, &mut write);
     write.handle_failure(&session, NEAR, &NoReply::Lost(String::new()));

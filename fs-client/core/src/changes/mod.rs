@@ -106,8 +106,14 @@ pub async fn between<E>(source: &dyn Source<E>, path: &[Bytes], from: Moment, to
 
     // Look up each touched name at both moments. The root is compared too, since `path` may lead to another inode.
     let roots = (past.find_root(path, from).await?, past.find_root(path, to).await?);
-    let mut differing = vec![(roots.0.map(|node| (node, Bytes::new())), roots.1.map(|node| (node, Bytes::new())))];
-    let dirs = names.iter().flat_map(|((dir, _), group)| [((*dir, from), *group), ((*dir, to), *group)]).collect();
+    let mut differing = vec![(
+        roots.0.map(|node| (node, Bytes::new())),
+        roots.1.map(|node| (node, Bytes::new())),
+    )];
+    let dirs = names
+        .iter()
+        .flat_map(|((dir, _), group)| [((*dir, from), *group), ((*dir, to), *group)])
+        .collect();
     past.load(dirs).await?;
     let at_both = |((dir, name), group): (&(InodeId, Bytes), &GroupId)| {
         let entry = |moment| entry(&past, (*dir, moment), *group, name.clone());
@@ -124,14 +130,32 @@ pub async fn between<E>(source: &dyn Source<E>, path: &[Bytes], from: Moment, to
     let mut changes = pair(removed, added);
 
     // Add the changes of content and attributes, under each path of the inode that is not reported as created.
-    let created: BTreeSet<Bytes> =
-        changes.iter().filter(|change| change.kind == ChangeKind::Created).map(|change| change.path.clone()).collect();
-    let modified = all(inodes.iter().map(|(ino, group)| modification(&past, *ino, *group, from, to)).collect()).await?;
-    let wanted = modified.iter().flatten().map(|(_, attr)| ((attr.ino, to), attr.home)).collect();
+    let created: BTreeSet<Bytes> = changes
+        .iter()
+        .filter(|change| change.kind == ChangeKind::Created)
+        .map(|change| change.path.clone())
+        .collect();
+    let modified = all(inodes
+        .iter()
+        .map(|(ino, group)| modification(&past, *ino, *group, from, to))
+        .collect())
+    .await?;
+    let wanted = modified
+        .iter()
+        .flatten()
+        .map(|(_, attr)| ((attr.ino, to), attr.home))
+        .collect();
     past.load(wanted).await?;
     for (kind, attr) in modified.into_iter().flatten() {
-        let paths = past.paths((attr.ino, to)).into_iter().filter(|path| !created.contains(path));
-        changes.extend(paths.map(|path| Change { kind: kind.clone(), path, file_kind: attr.kind }));
+        let paths = past
+            .paths((attr.ino, to))
+            .into_iter()
+            .filter(|path| !created.contains(path));
+        changes.extend(paths.map(|path| Change {
+            kind: kind.clone(),
+            path,
+            file_kind: attr.kind,
+        }));
     }
 
     changes.sort_by(|a, b| match (&a.kind, &b.kind) {
@@ -149,7 +173,10 @@ async fn entry<E>(
     name: Bytes,
 ) -> Result<Option<(NodeRef, Bytes)>, E> {
     let Some(path) = past.path(dir) else { return Ok(None) };
-    Ok(past.lookup(dir, likely, &name).await?.map(|node| (node, join(&path, &name))))
+    Ok(past
+        .lookup(dir, likely, &name)
+        .await?
+        .map(|node| (node, join(&path, &name))))
 }
 
 /// Collects the paths of `entries`. For each directory among them that is in the tree at `moment` but not at `other`,
@@ -163,7 +190,11 @@ async fn with_descendants<E>(
     let mut paths = Paths::new();
     while !entries.is_empty() {
         entries.retain(|(node, path)| {
-            let is_new = paths.entry(node.ino).or_insert_with(|| (*node, BTreeSet::new())).1.insert(path.clone());
+            let is_new = paths
+                .entry(node.ino)
+                .or_insert_with(|| (*node, BTreeSet::new()))
+                .1
+                .insert(path.clone());
             is_new && node.kind == FileKind::Directory
         });
         let wanted = entries.iter().map(|(dir, _)| ((dir.ino, other), dir.home)).collect();
@@ -171,7 +202,9 @@ async fn with_descendants<E>(
         entries.retain(|(dir, _)| past.path((dir.ino, other)).is_none());
         let listings = all(entries.iter().map(|(dir, _)| past.list(*dir, moment)).collect()).await?;
         let below = entries.into_iter().zip(listings).flat_map(|((_, path), listing)| {
-            listing.into_iter().map(move |entry| (entry.dirent, join(&path, &entry.name)))
+            listing
+                .into_iter()
+                .map(move |entry| (entry.dirent, join(&path, &entry.name)))
         });
         entries = below.collect();
     }
@@ -185,11 +218,19 @@ fn pair(mut removed: Paths, added: Paths) -> Vec<Change> {
         for path in paths {
             let from = removed.get_mut(&node.ino).and_then(|(_, old)| old.pop_first());
             let kind = from.map_or(ChangeKind::Created, |from| ChangeKind::Renamed { from });
-            changes.push(Change { kind, path, file_kind: node.kind });
+            changes.push(Change {
+                kind,
+                path,
+                file_kind: node.kind,
+            });
         }
     }
     for (node, paths) in removed.into_values() {
-        changes.extend(paths.into_iter().map(|path| Change { kind: ChangeKind::Removed, path, file_kind: node.kind }));
+        changes.extend(paths.into_iter().map(|path| Change {
+            kind: ChangeKind::Removed,
+            path,
+            file_kind: node.kind,
+        }));
     }
     changes
 }
@@ -202,8 +243,12 @@ async fn modification<E>(
     from: Moment,
     to: Moment,
 ) -> Result<Option<(ChangeKind, Box<Attr>)>, E> {
-    let Some(old) = past.attr((ino, from), likely).await? else { return Ok(None) };
-    let Some(new) = past.attr((ino, to), likely).await? else { return Ok(None) };
+    let Some(old) = past.attr((ino, from), likely).await? else {
+        return Ok(None);
+    };
+    let Some(new) = past.attr((ino, to), likely).await? else {
+        return Ok(None);
+    };
     let is_written = old.data_version != new.data_version;
     if is_written && new.kind == FileKind::File {
         return Ok(Some((ChangeKind::Content, new)));
@@ -220,7 +265,16 @@ async fn xattrs<E>(past: &Past<'_, E>, attr: &Attr, moment: Moment) -> Result<Ve
     let Some(ReadAnswer::Xattrs(names)) = past.read((ino, moment), home, ReadOp::ListXattr { ino }).await? else {
         return Ok(Vec::new());
     };
-    let reads = names.iter().map(|name| past.read((ino, moment), home, ReadOp::GetXattr { ino, name: name.clone() }));
+    let reads = names.iter().map(|name| {
+        past.read(
+            (ino, moment),
+            home,
+            ReadOp::GetXattr {
+                ino,
+                name: name.clone(),
+            },
+        )
+    });
     let reads = reads.collect();
     let values = all(reads).await?;
     Ok(names.into_iter().zip(values).collect())
@@ -254,7 +308,11 @@ pub async fn removals<E>(source: &dyn Source<E>, path: &[Bytes], from: Moment, t
     let top = path.join(&b'/');
     let is_below = |path: &[u8]| top.is_empty() || matches!(path.strip_prefix(&top[..]), Some([] | [b'/', ..]));
     names.retain(|(dir, _, name)| past.path(*dir).is_some_and(|path| is_below(&join(&path, name))));
-    let found = all(names.into_iter().map(|(dir, group, name)| removal(&past, dir, group, name)).collect()).await?;
+    let found = all(names
+        .into_iter()
+        .map(|(dir, group, name)| removal(&past, dir, group, name))
+        .collect())
+    .await?;
     let mut found: Vec<Removal> = found.into_iter().flatten().collect();
     found.sort_by(|a, b| (b.moment, &a.path).cmp(&(a.moment, &b.path)));
     found.dedup();
@@ -269,11 +327,21 @@ async fn removal<E>(
     name: Bytes,
 ) -> Result<Option<Removal>, E> {
     let (before, moment) = (dir.1, dir.1.next());
-    let Some((node, path)) = entry(past, dir, likely, name).await? else { return Ok(None) };
-    let (old, new) =
-        try_join(past.attr((node.ino, before), node.home), past.attr((node.ino, moment), node.home)).await?;
+    let Some((node, path)) = entry(past, dir, likely, name).await? else {
+        return Ok(None);
+    };
+    let (old, new) = try_join(
+        past.attr((node.ino, before), node.home),
+        past.attr((node.ino, moment), node.home),
+    )
+    .await?;
     // A renamed file has as many names as before.
     let lost = old.filter(|old| new.is_none_or(|new| new.name_count() < old.name_count()));
     let bytes = |attr: Box<Attr>| if attr.kind == FileKind::File { attr.size } else { 0 };
-    Ok(lost.map(|old| Removal { moment, path, file_kind: node.kind, bytes: bytes(old) }))
+    Ok(lost.map(|old| Removal {
+        moment,
+        path,
+        file_kind: node.kind,
+        bytes: bytes(old),
+    }))
 }

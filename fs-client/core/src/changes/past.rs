@@ -41,7 +41,11 @@ pub(super) async fn all<T, E>(reads: Vec<impl Future<Output = Result<T, E>>>) ->
 
 /// A path below another. The tree's root has the empty path.
 pub(super) fn join(dir: &[u8], name: &[u8]) -> Bytes {
-    if dir.is_empty() { Bytes::copy_from_slice(name) } else { [dir, name].join(&b'/').into() }
+    if dir.is_empty() {
+        Bytes::copy_from_slice(name)
+    } else {
+        [dir, name].join(&b'/').into()
+    }
 }
 
 /// The past of one directory tree.
@@ -71,25 +75,43 @@ impl<'s, E> Past<'s, E> {
         // The global group comes first: once it has closed the moment, it knows all groups that had files by then.
         let mut found = vec![ask(GroupId::GLOBAL, START.into()).await?];
         let others = source.groups().await.map_err(Failure::Source)?.into_iter();
-        let others: Vec<_> = others.filter(|id| *id != GroupId::GLOBAL).map(|id| ask(id, START.into())).collect();
+        let others: Vec<_> = others
+            .filter(|id| *id != GroupId::GLOBAL)
+            .map(|id| ask(id, START.into()))
+            .collect();
         found.extend(try_join_all(others).await?);
         // If one group has scanned, all must. When an inode changes and moves in one moment, the touches show it in one
         // group and a scan in the other, so a mix of both methods could miss it.
         if found.iter().any(|one| one.is_scanned) {
-            let rest: Vec<_> =
-                found.iter().filter(|one| !one.is_scanned).map(|one| ask(one.group, SCAN.into())).collect();
+            let rest: Vec<_> = found
+                .iter()
+                .filter(|one| !one.is_scanned)
+                .map(|one| ask(one.group, SCAN.into()))
+                .collect();
             found.extend(try_join_all(rest).await?);
         }
         // A group that was asked again is in `found` twice. The `since` of its scan comes later, and wins in the map.
         // The candidates of both answers are kept, so one may be returned twice.
         let groups = found.iter().map(|one| (one.group, one.since)).collect();
         let candidates = found.into_iter().flat_map(|one| one.candidates).collect();
-        Ok((Past { source, groups, roots: BTreeMap::new(), names: BTreeMap::new() }, candidates))
+        Ok((
+            Past {
+                source,
+                groups,
+                roots: BTreeMap::new(),
+                names: BTreeMap::new(),
+            },
+            candidates,
+        ))
     }
 
     /// Makes whatever had this path at a moment the root, and returns it.
     pub(super) async fn find_root(&mut self, path: &[Bytes], moment: Moment) -> Result<Option<NodeRef>, E> {
-        let mut node = Some(NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL });
+        let mut node = Some(NodeRef {
+            ino: InodeId::ROOT,
+            kind: FileKind::Directory,
+            home: GroupId::GLOBAL,
+        });
         for name in path {
             node = match node.filter(|node| node.kind == FileKind::Directory) {
                 Some(dir) => self.lookup((dir.ino, moment), dir.home, name).await?,
@@ -142,25 +164,44 @@ impl<'s, E> Past<'s, E> {
     }
 
     pub(super) async fn lookup(&self, dir: Version, likely: GroupId, name: &Bytes) -> Result<Option<NodeRef>, E> {
-        Ok(match self.read(dir, likely, ReadOp::Lookup { parent: dir.0, name: name.clone() }).await? {
-            Some(ReadAnswer::Lookup(found)) => found.map(|(node, _)| node),
-            _ => None,
-        })
+        Ok(
+            match self
+                .read(
+                    dir,
+                    likely,
+                    ReadOp::Lookup {
+                        parent: dir.0,
+                        name: name.clone(),
+                    },
+                )
+                .await?
+            {
+                Some(ReadAnswer::Lookup(found)) => found.map(|(node, _)| node),
+                _ => None,
+            },
+        )
     }
 
     /// The attributes of an inode that had a name.
     pub(super) async fn attr(&self, version: Version, likely: GroupId) -> Result<Option<Box<Attr>>, E> {
-        Ok(match self.read(version, likely, ReadOp::GetAttr { ino: version.0 }).await? {
-            Some(ReadAnswer::Attr(attr)) if attr.nlink > 0 => Some(attr),
-            _ => None,
-        })
+        Ok(
+            match self.read(version, likely, ReadOp::GetAttr { ino: version.0 }).await? {
+                Some(ReadAnswer::Attr(attr)) if attr.nlink > 0 => Some(attr),
+                _ => None,
+            },
+        )
     }
 
     pub(super) async fn list(&self, dir: NodeRef, moment: Moment) -> Result<Vec<ListEntry>, E> {
         let mut all: Vec<ListEntry> = Vec::new();
         loop {
             let after = all.last().map_or(0, |entry| entry.cookie);
-            let op = ReadOp::ReadDir { dir: dir.ino, after, limit: ENTRIES_MAX as u32, plus: false };
+            let op = ReadOp::ReadDir {
+                dir: dir.ino,
+                after,
+                limit: ENTRIES_MAX as u32,
+                plus: false,
+            };
             let Some(ReadAnswer::Entries { entries, end }) = self.read((dir.ino, moment), dir.home, op).await? else {
                 return Ok(all);
             };
@@ -183,12 +224,16 @@ impl<'s, E> Past<'s, E> {
             if wanted.is_empty() {
                 return Ok(());
             }
-            let found =
-                all(wanted.iter().map(|(version, likely)| self.find_names(*version, *likely)).collect()).await?;
+            let found = all(wanted
+                .iter()
+                .map(|(version, likely)| self.find_names(*version, *likely))
+                .collect())
+            .await?;
             // Empty `wanted`, and refill it with the directories of the names just found. Each round climbs one level.
             for (version, names) in std::mem::take(&mut wanted).into_keys().zip(found) {
                 wanted.extend(names.iter().map(|(group, dir, _)| ((*dir, version.1), *group)));
-                self.names.insert(version, names.into_iter().map(|(_, dir, name)| (dir, name)).collect());
+                self.names
+                    .insert(version, names.into_iter().map(|(_, dir, name)| (dir, name)).collect());
             }
         }
     }
@@ -196,7 +241,9 @@ impl<'s, E> Past<'s, E> {
     /// An inode's names, each with its group and directory. Names are stored with their directories, which are nearly
     /// always in the inode's group or its parent's, so those groups are asked first.
     async fn find_names(&self, version: Version, likely: GroupId) -> Result<Vec<(GroupId, InodeId, Bytes)>, E> {
-        let Some(attr) = self.attr(version, likely).await? else { return Ok(Vec::new()) };
+        let Some(attr) = self.attr(version, likely).await? else {
+            return Ok(Vec::new());
+        };
         let ((ino, moment), mut found) = (version, Vec::new());
         // Only a directory records its parent, and only by number. The number tells the group in which the parent was
         // created, where it still is unless it has moved.
@@ -209,8 +256,14 @@ impl<'s, E> Past<'s, E> {
                 break;
             }
             if self.had_inodes(group, moment) {
-                let answer = self.source.read(group, ReadOp::Names { ino, moment }).await.map_err(Failure::Source)?;
-                let ReadAnswer::Names(names) = answer.map_err(Failure::of)? else { return Err(Failure::WrongAnswer) };
+                let answer = self
+                    .source
+                    .read(group, ReadOp::Names { ino, moment })
+                    .await
+                    .map_err(Failure::Source)?;
+                let ReadAnswer::Names(names) = answer.map_err(Failure::of)? else {
+                    return Err(Failure::WrongAnswer);
+                };
                 found.extend(names.into_iter().map(|(dir, name)| (group, dir, name)));
             }
         }
@@ -239,7 +292,9 @@ impl<'s, E> Past<'s, E> {
             return vec![Bytes::new()];
         }
         let names = self.names.get(&(ino, moment)).into_iter().flatten();
-        names.filter_map(|(dir, name)| Some(join(&self.path((*dir, moment))?, name))).collect()
+        names
+            .filter_map(|(dir, name)| Some(join(&self.path((*dir, moment))?, name)))
+            .collect()
     }
 }
 
@@ -263,7 +318,10 @@ async fn touched<E>(
 ) -> Result<GroupCandidates, E> {
     let (mut candidates, mut is_scanned) = (BTreeSet::new(), false);
     loop {
-        let answer = source.read(group, ReadOp::Touched { from, to, position }).await.map_err(Failure::Source)?;
+        let answer = source
+            .read(group, ReadOp::Touched { from, to, position })
+            .await
+            .map_err(Failure::Source)?;
         let page = match answer {
             Ok(ReadAnswer::Touched(page)) => page,
             Ok(_) => return Err(Failure::WrongAnswer),
@@ -276,7 +334,14 @@ async fn touched<E>(
         candidates.extend(wanted.map(|(moment, item)| (group, moment, item)));
         match page.next {
             Some(next) => position = next,
-            None => return Ok(GroupCandidates { group, since: page.since, is_scanned, candidates }),
+            None => {
+                return Ok(GroupCandidates {
+                    group,
+                    since: page.since,
+                    is_scanned,
+                    candidates,
+                });
+            }
         }
     }
 }
@@ -296,10 +361,17 @@ mod tests {
 
     impl Source<()> for Groups {
         fn read(&self, group: GroupId, op: ReadOp) -> BoxFuture<'_, std::result::Result<ReadResult, ()>> {
-            let ReadOp::Touched { to, position, .. } = op else { panic!("{op:?}") };
+            let ReadOp::Touched { to, position, .. } = op else {
+                panic!("{op:?}")
+            };
             let next = (position.is_empty() && self.0 == Some(group)).then_some(SCAN.into());
             let items = Vec::from_iter((position == SCAN).then_some((to, Touched::Inode(InodeId(7)))));
-            ready(Ok(Ok(ReadAnswer::Touched(Box::new(TouchedPage { since: Moment::ZERO, items, next }))))).boxed()
+            ready(Ok(Ok(ReadAnswer::Touched(Box::new(TouchedPage {
+                since: Moment::ZERO,
+                items,
+                next,
+            })))))
+            .boxed()
         }
 
         fn groups(&self) -> BoxFuture<'_, std::result::Result<Vec<GroupId>, ()>> {
@@ -311,7 +383,12 @@ mod tests {
     fn all_groups_scan_if_one_must() {
         let scans = |dropped: Option<u16>| {
             let groups = Groups(dropped.map(GroupId));
-            Past::open(&groups, (Moment(1), Moment(2)), |_| true).now_or_never().unwrap().unwrap().1.len()
+            Past::open(&groups, (Moment(1), Moment(2)), |_| true)
+                .now_or_never()
+                .unwrap()
+                .unwrap()
+                .1
+                .len()
         };
         assert_eq!([None, Some(0), Some(1)].map(scans), [0, 2, 2]);
     }

@@ -47,7 +47,12 @@ pub(super) struct Losses {
 
 impl Losses {
     pub fn inherited(inodes: BTreeSet<InodeId>, origins: BTreeSet<Origin>, is_any: bool) -> Losses {
-        Losses { is_any, inodes, origins, recent: VecDeque::new() }
+        Losses {
+            is_any,
+            inodes,
+            origins,
+            recent: VecDeque::new(),
+        }
     }
 
     /// Records the uncommitted entries of a journal that has ended. `None` if there are none.
@@ -69,8 +74,16 @@ impl Losses {
         while self.inodes.len() > INODES_MAX {
             self.inodes.pop_first();
         }
-        let ops = entries.iter().filter_map(|lost| decode_op(&lost.entry.op).ok()).collect();
-        Some(Loss { group, why, ops, unused_blobs: entries.into_iter().flat_map(|lost| lost.blobs).collect() })
+        let ops = entries
+            .iter()
+            .filter_map(|lost| decode_op(&lost.entry.op).ok())
+            .collect();
+        Some(Loss {
+            group,
+            why,
+            ops,
+            unused_blobs: entries.into_iter().flat_map(|lost| lost.blobs).collect(),
+        })
     }
 
     pub fn inodes(&self) -> &BTreeSet<InodeId> {

@@ -41,7 +41,10 @@ impl Policy {
         let is_within = |since: Option<Duration>, span| since.is_some_and(|since| now < since + span);
         // During what looks like `rm -r`, also request the leases of the tree `below` the directory.
         let wants_tree = is_within(self.removed_at, REMOVAL_RUN) && !is_within(self.recalled_at, SHARED);
-        Some(LeaseRequest { inodes: missing, below: removes_from(op).filter(|_| wants_tree) })
+        Some(LeaseRequest {
+            inodes: missing,
+            below: removes_from(op).filter(|_| wants_tree),
+        })
     }
 
     pub fn note_entry(&mut self, now: Duration, op: &FsOp) {
@@ -77,7 +80,11 @@ impl Policy {
 fn removes_from(op: &FsOp) -> Option<InodeId> {
     match op {
         FsOp::Unlink { parent, .. } | FsOp::Rmdir { parent, .. } => Some(parent.ino),
-        FsOp::Rename { to_parent, target: Some(_), .. } => Some(to_parent.ino),
+        FsOp::Rename {
+            to_parent,
+            target: Some(_),
+            ..
+        } => Some(to_parent.ino),
         _ => None,
     }
 }

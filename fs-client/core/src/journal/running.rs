@@ -206,8 +206,15 @@ impl Journal {
     /// Adds a request to the next batch, unless its inodes are requested already. Callers ask again after each reply,
     /// so a request that does not fit is only delayed.
     pub fn request(&mut self, request: LeaseRequest) {
-        let asked = || self.requests.iter().chain(self.sent.iter().flat_map(|sent| &sent.requests));
-        let is_asked = request.inodes.iter().all(|ino| asked().any(|known| known.inodes.contains(ino)));
+        let asked = || {
+            self.requests
+                .iter()
+                .chain(self.sent.iter().flat_map(|sent| &sent.requests))
+        };
+        let is_asked = request
+            .inodes
+            .iter()
+            .all(|ino| asked().any(|known| known.inodes.contains(ino)));
         // One place stays free for the `LeaseRequest::SUBVOLUMES` that `poll` appends.
         if !is_asked && !self.is_ending && self.requests.len() + 1 < REQUESTS_MAX {
             self.requests.push(request);
@@ -218,7 +225,9 @@ impl Journal {
     fn current(&self, progress: &Progress) -> Option<&Leases> {
         let leases = self.leases.as_ref()?;
         let needed = progress.seen(self.home).max(progress.effects(self.home));
-        let has_reached = progress.stream(self.home).is_some_and(|(_, position)| position >= needed);
+        let has_reached = progress
+            .stream(self.home)
+            .is_some_and(|(_, position)| position >= needed);
         // Read the position before the epoch: a revocation advances the position only after it has changed the epoch.
         (leases.index >= needed || (has_reached && self.is_watched(progress))).then_some(leases)
     }
@@ -226,7 +235,9 @@ impl Journal {
     /// True if the group's stream will tell when the leases end. It does not tell of an end that the mount asks for.
     fn is_watched(&self, progress: &Progress) -> bool {
         let proven = self.leases.as_ref().and_then(|leases| leases.epoch);
-        progress.stream(self.home).is_some_and(|(epoch, _)| Some(epoch) == proven)
+        progress
+            .stream(self.home)
+            .is_some_and(|(epoch, _)| Some(epoch) == proven)
             && self.sent.as_ref().is_none_or(|sent| !sent.ends)
     }
 
@@ -240,7 +251,9 @@ impl Journal {
     /// Takes the keys that the kernel may have cached and that `op` changes; with `None`, all such keys.
     pub fn take_lent(&mut self, op: Option<&FsOp>) -> Vec<(GroupId, Key)> {
         let keys: Vec<Key> = match op.filter(|_| !self.lent.is_empty()) {
-            Some(op) => fill::changed(&op.destinations(), self.home).filter(|key| self.lent.remove(key)).collect(),
+            Some(op) => fill::changed(&op.destinations(), self.home)
+                .filter(|key| self.lent.remove(key))
+                .collect(),
             None => std::mem::take(&mut self.lent).into_iter().collect(),
         };
         keys.into_iter().map(|key| (self.home, key)).collect()
@@ -274,7 +287,10 @@ impl Journal {
         let is_full = self.uncommitted.len() >= UNCOMMITTED_MAX
             || self.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX
             || self.uncommitted_growth + ENTRY_GROWTH_MAX > JOURNAL_ROOM.bytes;
-        let waiting = self.uncommitted.front().filter(|oldest| matches!(oldest.upload, Upload::Running | Upload::Held));
+        let waiting = self
+            .uncommitted
+            .front()
+            .filter(|oldest| matches!(oldest.upload, Upload::Running | Upload::Held));
         let trusted_since = waiting.map_or(leases.answered_at, |oldest| oldest.since.min(leases.answered_at));
         let is_held = waiting.is_some_and(|oldest| oldest.upload == Upload::Held);
         let is_trusted = !leases.is_late && !is_held && now.saturating_sub(trusted_since) <= TRUST;
@@ -293,14 +309,21 @@ impl Journal {
             if let (FsOp::Create { .. }, Done::Node { attr, .. }) = (op, done) {
                 inodes.push(attr.ino);
             }
-            let entry = Entry { time, op: encode_op(op) };
+            let entry = Entry {
+                time,
+                op: encode_op(op),
+            };
             self.accepted += 1;
             self.bytes += entry.op.len() + 3 * ROW_BYTES;
             self.uncommitted_bytes += entry.op.len();
             let growth = leases.copy.growth(op);
             self.uncommitted_growth += growth;
             self.origins.extend(caller.origin);
-            let upload = if caller.is_uploading { Upload::Running } else { Upload::Done };
+            let upload = if caller.is_uploading {
+                Upload::Running
+            } else {
+                Upload::Done
+            };
             self.uncommitted.push_back(Uncommitted {
                 entry,
                 inodes,
@@ -316,7 +339,10 @@ impl Journal {
 
     /// The entry at `position`, if it is one of this journal and not committed.
     fn entry_at(&mut self, position: Position) -> Option<&mut Uncommitted> {
-        let at = self.uncommitted.binary_search_by_key(&position, |entry| entry.position).ok()?;
+        let at = self
+            .uncommitted
+            .binary_search_by_key(&position, |entry| entry.position)
+            .ok()?;
         self.uncommitted.get_mut(at)
     }
 
@@ -328,11 +354,16 @@ impl Journal {
     }
 
     pub fn handle_full_bucket(&mut self, position: Position) -> bool {
-        self.entry_at(position).map(|entry| entry.upload = Upload::Held).is_some()
+        self.entry_at(position)
+            .map(|entry| entry.upload = Upload::Held)
+            .is_some()
     }
 
     pub fn waiting_for_room(&self) -> Option<Position> {
-        self.uncommitted.front().filter(|oldest| oldest.upload == Upload::Held).map(|oldest| oldest.position)
+        self.uncommitted
+            .front()
+            .filter(|oldest| oldest.upload == Upload::Held)
+            .map(|oldest| oldest.position)
     }
 
     pub fn attach_blobs(&mut self, position: Position, blobs: &[BlobId]) {
@@ -355,7 +386,10 @@ impl Journal {
 
     /// True if no selected entry before `position` is uncommitted. Otherwise they are sent without delay.
     pub fn commit_before(&mut self, position: Position, is_meant: impl Fn(&[InodeId]) -> bool) -> bool {
-        let awaited = self.uncommitted.iter().rposition(|entry| entry.position < position && is_meant(&entry.inodes));
+        let awaited = self
+            .uncommitted
+            .iter()
+            .rposition(|entry| entry.position < position && is_meant(&entry.inodes));
         let sent = self.sent.as_ref().map_or(0, |sent| sent.entries);
         self.is_hurried |= awaited.is_some_and(|at| at >= sent);
         awaited.is_none()
@@ -386,7 +420,11 @@ impl Journal {
         let Some(leases) = self.leases.as_ref().filter(|_| !is_full && !is_awaited) else {
             return Some(Duration::ZERO);
         };
-        Some(self.uncommitted.front().map_or(leases.answered_at + HEARTBEAT, |oldest| oldest.since + REST))
+        Some(
+            self.uncommitted
+                .front()
+                .map_or(leases.answered_at + HEARTBEAT, |oldest| oldest.since + REST),
+        )
     }
 
     /// The next batch, if it is due.
@@ -401,41 +439,82 @@ impl Journal {
             bytes += next.entry.op.len();
             next.upload == Upload::Done && (is_first || bytes <= BATCH_BYTES_MAX)
         };
-        let entries: Vec<Entry> =
-            self.uncommitted.iter().take(ENTRIES_MAX).take_while(fits).map(|next| next.entry.clone()).collect();
+        let entries: Vec<Entry> = self
+            .uncommitted
+            .iter()
+            .take(ENTRIES_MAX)
+            .take_while(fits)
+            .map(|next| next.entry.clone())
+            .collect();
 
         // Entries from a failed upload on can never be sent, so the batch is complete without them.
         let has_all = matches!(self.upload_of(entries.len()), None | Some(Upload::Failed(_)));
         self.is_hurried &= !has_all;
-        let mut requests = Some(std::mem::take(&mut self.requests)).filter(|_| !self.is_ending).unwrap_or_default();
+        let mut requests = Some(std::mem::take(&mut self.requests))
+            .filter(|_| !self.is_ending)
+            .unwrap_or_default();
         // Ask the group not to revoke the leases while the bucket is full.
         if self.waiting_for_room().is_some() {
             requests = vec![LeaseRequest::RENEWAL];
         }
-        let (ends, epoch) = (self.is_ending && has_all, progress.stream(self.home).map(|(epoch, _)| epoch));
-        self.sent = Some(Sent { at: now, entries: entries.len(), requests: requests.clone(), ends, epoch });
+        let (ends, epoch) = (
+            self.is_ending && has_all,
+            progress.stream(self.home).map(|(epoch, _)| epoch),
+        );
+        self.sent = Some(Sent {
+            at: now,
+            entries: entries.len(),
+            requests: requests.clone(),
+            ends,
+            epoch,
+        });
         // This marker tells the group that it may lease inodes of subvolumes to this mount.
         if requests.iter().any(|request| !request.inodes.is_empty()) {
             requests.push(LeaseRequest::SUBVOLUMES);
         }
-        Some(Batch { home: self.home, journal: self.id, begins: self.leases.is_none(), entries, requests, ends })
+        Some(Batch {
+            home: self.home,
+            journal: self.id,
+            begins: self.leases.is_none(),
+            entries,
+            requests,
+            ends,
+        })
     }
 
     pub fn handle_reply(&mut self, now: Duration, session: SessionId, reply: Result<Outcome, String>) -> Answered {
         let Some(sent) = self.sent.take() else {
-            return Answered { continuation: Continuation::Runs, refused: Vec::new(), is_recalled: false };
+            return Answered {
+                continuation: Continuation::Runs,
+                refused: Vec::new(),
+                is_recalled: false,
+            };
         };
         if !matches!(reply, Ok(Ok(Done::Batch(_)))) {
             self.keep_blobs(sent.entries);
         }
         let (continuation, is_recalled) = match reply {
             Ok(Ok(Done::Batch(outcome))) => (self.apply(now, session, &sent, &outcome), outcome.is_recalled),
-            Ok(other) => (Continuation::Ends(format!("unexpected reply from the group to a batch: {other:?}")), false),
-            Err(why) => (Continuation::Ends(format!("a batch got no reply, and may still be committed: {why}")), false),
+            Ok(other) => (
+                Continuation::Ends(format!("unexpected reply from the group to a batch: {other:?}")),
+                false,
+            ),
+            Err(why) => (
+                Continuation::Ends(format!("a batch got no reply, and may still be committed: {why}")),
+                false,
+            ),
         };
         // A recalled journal gets no leases, but the next journal may, so its requests do not count as refused.
-        let requested = sent.requests.into_iter().flat_map(|request| request.inodes).filter(|_| !is_recalled);
-        Answered { continuation, refused: requested.filter(|ino| !self.holds(*ino)).collect(), is_recalled }
+        let requested = sent
+            .requests
+            .into_iter()
+            .flat_map(|request| request.inodes)
+            .filter(|_| !is_recalled);
+        Answered {
+            continuation,
+            refused: requested.filter(|ino| !self.holds(*ino)).collect(),
+            is_recalled,
+        }
     }
 
     /// Drops the entries that the batch has committed. Unless the journal has ended, adds the new leases to the copy.
@@ -461,19 +540,43 @@ impl Journal {
         }
 
         let took = now.saturating_sub(sent.at);
-        let is_late = took > TRUST + self.leases.as_ref().map_or(Duration::ZERO, |last| last.took.min(ROUND_TRIP_MAX));
+        let is_late = took
+            > TRUST
+                + self
+                    .leases
+                    .as_ref()
+                    .map_or(Duration::ZERO, |last| last.took.min(ROUND_TRIP_MAX));
         let (copy, last_time) = match self.leases.take() {
-            Some(Leases { mut copy, last_time, .. }) => (copy.extend(outcome).map(|()| copy), last_time),
+            Some(Leases {
+                mut copy, last_time, ..
+            }) => (copy.extend(outcome).map(|()| copy), last_time),
             None => (LeasedCopy::new(self.home, session, outcome), outcome.time),
         };
         let copy = match copy {
             Ok(copy) => copy,
             Err(error) => return Continuation::Ends(format!("the rows of a lease are unusable: {error}")),
         };
-        let BatchOutcome { index, time: group_time, .. } = *outcome;
+        let BatchOutcome {
+            index,
+            time: group_time,
+            ..
+        } = *outcome;
         let (epoch, answered_at) = (sent.epoch, now);
-        self.leases = Some(Leases { copy, index, epoch, answered_at, took, is_late, group_time, last_time });
-        self.bytes += outcome.rows.iter().map(|(key, value)| key.len() + value.len() + ROW_BYTES).sum::<usize>();
+        self.leases = Some(Leases {
+            copy,
+            index,
+            epoch,
+            answered_at,
+            took,
+            is_late,
+            group_time,
+            last_time,
+        });
+        self.bytes += outcome
+            .rows
+            .iter()
+            .map(|(key, value)| key.len() + value.len() + ROW_BYTES)
+            .sum::<usize>();
         self.is_ending |= outcome.is_recalled;
         if !outcome.granted.is_empty() {
             self.used_at = now;
@@ -493,7 +596,12 @@ impl Leases {
     /// machine's clock shows.
     fn next_time(&mut self, now: Duration) -> TimeNs {
         let passed = i64::try_from(now.saturating_sub(self.answered_at).as_nanos()).unwrap_or(i64::MAX);
-        self.last_time = TimeNs(self.group_time.0.saturating_add(passed).max(self.last_time.0.saturating_add(1)));
+        self.last_time = TimeNs(
+            self.group_time
+                .0
+                .saturating_add(passed)
+                .max(self.last_time.0.saturating_add(1)),
+        );
         self.last_time
     }
 }

@@ -85,7 +85,9 @@ impl KernelCaches {
         let granted = self.lease_noted(place, is_wanted, |usable, noted| {
             // A listed name depends on every change in its directory, which is too often to drop all names.
             if self.has_epochs.load(Ordering::Acquire) && !noted.is_listed {
-                return self.lease_name(place.dir.home, usable, place.dir.ino, place.name).then_some(LIFETIME);
+                return self
+                    .lease_name(place.dir.home, usable, place.dir.ino, place.name)
+                    .then_some(LIFETIME);
             }
             // Some kernels do not expire names that do not exist.
             let kind = dirent?.kind;
@@ -103,7 +105,13 @@ impl KernelCaches {
         let age = |time| SystemTime::now().duration_since(time).unwrap_or_default();
         let Some(attr) = self.cache.attr_hint(dir.home, dir.ino) else {
             // The cache evicts attributes that are leased, because the kernel has no reason to ask for them.
-            let leased = self.leases_of(dir.home).table.lock().attrs.get(&key_inode(dir.ino).0).copied()?;
+            let leased = self
+                .leases_of(dir.home)
+                .table
+                .lock()
+                .attrs
+                .get(&key_inode(dir.ino).0)
+                .copied()?;
             return Some(age(system_time(leased.ctime.0.into())));
         };
 
@@ -127,7 +135,9 @@ impl KernelCaches {
         let Some(names) = self.names.get() else { return };
         // The leases that move from `from` to `to` and, in an exchange, the other way.
         let forth = names.removed(from, Some(to.number), thread);
-        let back = names.removed(to, is_exchange.then_some(from.number), thread).filter(|_| is_exchange);
+        let back = names
+            .removed(to, is_exchange.then_some(from.number), thread)
+            .filter(|_| is_exchange);
         for (place, held) in [(to, forth), (from, back)] {
             let Some(HeldName { ino, until }) = held else { continue };
             let is_wanted = |noted: NotedName| noted.dirent.is_some_and(|dirent| Some(dirent.ino) == ino);
@@ -135,7 +145,10 @@ impl KernelCaches {
             // The kernel keeps the lease anyway. If it cannot be recorded at its new place, it is revoked at once.
             if self.lease_noted(place, is_wanted, grant).is_none() {
                 let invalidation = self.leases_of(place.dir.home).change(|_| {
-                    self.begin_invalidation(Lease::of_directories(names.revoke_arriving(place, until, thread)), false)
+                    self.begin_invalidation(
+                        Lease::of_directories(names.revoke_arriving(place, until, thread)),
+                        false,
+                    )
                 });
                 self.finish_invalidation(&invalidation);
             }
@@ -169,7 +182,9 @@ impl KernelCaches {
     ) -> Option<Duration> {
         let (names, ino) = (self.names.get()?, noted.dirent?.ino);
         self.leases_of(place.dir.home).change(|table| {
-            let ttl = table.may_grant(usable).then(|| names.grant(place, (ino, noted.is_listed), term, thread))??;
+            let ttl = table
+                .may_grant(usable)
+                .then(|| names.grant(place, (ino, noted.is_listed), term, thread))??;
             table.has_brief_names = true;
             Some(ttl)
         })

@@ -46,9 +46,17 @@ impl Record {
         let version = dir.data_version;
         let explained = known.and_then(|known| {
             let uncommitted = known.uncommitted.checked_sub(version.checked_sub(known.version)?)?;
-            Some(Record { version, uncommitted, ..*known })
+            Some(Record {
+                version,
+                uncommitted,
+                ..*known
+            })
         });
-        explained.unwrap_or(Record { version, uncommitted: 0, changed_by_others: system_time(dir.modified_ns()) })
+        explained.unwrap_or(Record {
+            version,
+            uncommitted: 0,
+            changed_by_others: system_time(dir.modified_ns()),
+        })
     }
 }
 
@@ -66,7 +74,10 @@ impl OwnChanges {
     pub(super) fn note_change(&self, dir: &Attr) {
         self.put(dir, |known| {
             let record = Record::advanced(known, dir);
-            Record { uncommitted: UNCOMMITTED_MAX.min(record.uncommitted + 1), ..record }
+            Record {
+                uncommitted: UNCOMMITTED_MAX.min(record.uncommitted + 1),
+                ..record
+            }
         });
     }
 
@@ -96,14 +107,26 @@ mod tests {
 
     /// A directory whose last change was at the second of its version.
     fn dir(version: u64) -> Attr {
-        let node = NodeRef { ino: InodeId(7), kind: FileKind::Directory, home: GroupId(1) };
-        Attr { data_version: version, mtime: TimeNs(version.cast_signed() * 1_000_000_000), ..Attr::blank(node) }
+        let node = NodeRef {
+            ino: InodeId(7),
+            kind: FileKind::Directory,
+            home: GroupId(1),
+        };
+        Attr {
+            data_version: version,
+            mtime: TimeNs(version.cast_signed() * 1_000_000_000),
+            ..Attr::blank(node)
+        }
     }
 
     #[test]
     fn only_versions_beyond_the_own_updates_count_as_changes() {
         let own = OwnChanges::default();
-        let second = |version| own.changed_by_others(&dir(version)).duration_since(SystemTime::UNIX_EPOCH).ok();
+        let second = |version| {
+            own.changed_by_others(&dir(version))
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .ok()
+        };
         let at = |second| Some(Duration::from_secs(second));
         assert_eq!(second(5), at(5));
 

@@ -14,7 +14,11 @@ use test_tier::HANG;
 use super::*;
 
 const G: GroupId = GroupId::GLOBAL;
-const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: G };
+const ROOT: NodeRef = NodeRef {
+    ino: InodeId::ROOT,
+    kind: FileKind::Directory,
+    home: G,
+};
 
 /// Takes down what the kernel would be told.
 struct Kernel {
@@ -35,12 +39,24 @@ impl Kernel {
         let (heard, told) = std::io::pipe().unwrap();
         fcntl_setfl(&heard, OFlags::NONBLOCK).unwrap();
         let caches = KernelCaches::new(mode, volume.cache().clone());
-        caches.start(Device::of(&told, metadata::wire::types::InodeId::ROOT).unwrap()).unwrap();
-        Kernel { caches, heard: heard.into(), volume, cluster }
+        caches
+            .start(Device::of(&told, metadata::wire::types::InodeId::ROOT).unwrap())
+            .unwrap();
+        Kernel {
+            caches,
+            heard: heard.into(),
+            volume,
+            cluster,
+        }
     }
 
     async fn root(&self) -> Attr {
-        match self.volume.read(G, ReadOp::GetAttr { ino: InodeId::ROOT }).await.unwrap() {
+        match self
+            .volume
+            .read(G, ReadOp::GetAttr { ino: InodeId::ROOT })
+            .await
+            .unwrap()
+        {
             Ok(ReadAnswer::Attr(attr)) => *attr,
             other => panic!("{other:?}"),
         }
@@ -58,7 +74,11 @@ impl Kernel {
         let (mut told, mut rest) = (Vec::new(), &bytes[..len]);
         while let Some(len) = rest.first_chunk() {
             let (message, next) = rest.split_at(u32::from_ne_bytes(*len) as usize);
-            told.push(message.get(16..24).map_or(0, |number| u64::from_ne_bytes(number.try_into().unwrap())));
+            told.push(
+                message
+                    .get(16..24)
+                    .map_or(0, |number| u64::from_ne_bytes(number.try_into().unwrap())),
+            );
             rest = next;
         }
         told
@@ -72,7 +92,12 @@ impl Drop for Kernel {
 }
 
 fn run<T>(test: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap().block_on(test)
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(test)
 }
 
 #[test]
@@ -85,14 +110,36 @@ fn only_what_is_known_current_and_noted_is_lent() {
             Duration::ZERO,
             "the kernel cannot be told of it"
         );
-        let other = Attr { mode: 0, ..root.clone() };
-        assert_eq!(kernel.caches.attr_ttl(1, &other, InKernel::Known), Duration::ZERO, "not what the cache has");
-        let unknown = Attr { ino: InodeId(99), ..root.clone() };
-        assert_eq!(kernel.caches.attr_ttl(99, &unknown, InKernel::Known), Duration::ZERO, "nobody would tell");
+        let other = Attr {
+            mode: 0,
+            ..root.clone()
+        };
+        assert_eq!(
+            kernel.caches.attr_ttl(1, &other, InKernel::Known),
+            Duration::ZERO,
+            "not what the cache has"
+        );
+        let unknown = Attr {
+            ino: InodeId(99),
+            ..root.clone()
+        };
+        assert_eq!(
+            kernel.caches.attr_ttl(99, &unknown, InKernel::Known),
+            Duration::ZERO,
+            "nobody would tell"
+        );
         assert_eq!(kernel.caches.attr_ttl(1, &root, InKernel::Known), LIFETIME);
-        assert_eq!(kernel.caches.attr_ttl(7, &root, InKernel::Known), Duration::ZERO, "lent under another number");
+        assert_eq!(
+            kernel.caches.attr_ttl(7, &root, InKernel::Known),
+            Duration::ZERO,
+            "lent under another number"
+        );
         kernel.caches.forget(G, InodeId::ROOT, || true);
-        assert_eq!(kernel.caches.attr_ttl(7, &root, InKernel::Known), Duration::ZERO, "introduced again meanwhile");
+        assert_eq!(
+            kernel.caches.attr_ttl(7, &root, InKernel::Known),
+            Duration::ZERO,
+            "introduced again meanwhile"
+        );
         kernel.caches.forget(G, InodeId::ROOT, || false);
         assert_eq!(kernel.caches.attr_ttl(7, &root, InKernel::Known), LIFETIME);
         assert!(kernel.told().is_empty());
@@ -104,8 +151,15 @@ fn change_by_others_is_told_before_anything_newer_is() {
     run(async {
         let kernel = Kernel::new();
         kernel.lend_root().await;
-        let op =
-            FsOp::Create { parent: ROOT, name: "f".into(), node: NewNode::File, mode: 0o644, uid: 0, gid: 0, home: G };
+        let op = FsOp::Create {
+            parent: ROOT,
+            name: "f".into(),
+            node: NewNode::File,
+            mode: 0o644,
+            uid: 0,
+            gid: 0,
+            home: G,
+        };
         kernel.cluster.client().update(op).await.unwrap().unwrap();
         assert_eq!(kernel.told(), [1], "a directory, so not by the thread");
         assert!(kernel.caches.is_settled());
@@ -118,14 +172,26 @@ fn names_that_are_too_many_go_at_once_and_further_ones_are_lent() {
     run(async {
         let kernel = Kernel::keeping(KernelCache::Names);
         let root = kernel.root().await;
-        assert_eq!(kernel.told(), [0], "whether the kernel takes such a message is tried at the start");
+        assert_eq!(
+            kernel.told(),
+            [0],
+            "whether the kernel takes such a message is tried at the start"
+        );
         let usable = kernel.volume.cache().usable(G).unwrap();
-        let mark = |count: usize| kernel.caches.lease_name(G, usable, ROOT.ino, count.to_string().as_bytes());
+        let mark = |count: usize| {
+            kernel
+                .caches
+                .lease_name(G, usable, ROOT.ino, count.to_string().as_bytes())
+        };
         // One key is the directory's.
         assert!((0..NAMES_MAX - 2).all(mark) && kernel.told().is_empty());
         assert!(mark(NAMES_MAX));
         assert_eq!(kernel.told(), [0]);
-        assert_eq!(kernel.caches.leases_of(G).table.lock().names.len(), 2, "the name, and its directory");
+        assert_eq!(
+            kernel.caches.leases_of(G).table.lock().names.len(),
+            2,
+            "the name, and its directory"
+        );
         // Inodes have room of their own.
         assert_eq!(kernel.caches.attr_ttl(1, &root, InKernel::Known), LIFETIME);
     });
@@ -151,7 +217,11 @@ async fn clock_ahead_of_the_stream_takes_everything_back_unless_the_stream_comes
     assert_eq!(kernel.told(), [1]);
     assert!(kernel.caches.is_settled(), "nothing is lent any more");
     let root = kernel.root().await;
-    assert_eq!(kernel.caches.attr_ttl(1, &root, InKernel::Known), Duration::ZERO, "behind the clock");
+    assert_eq!(
+        kernel.caches.attr_ttl(1, &root, InKernel::Known),
+        Duration::ZERO,
+        "behind the clock"
+    );
 }
 
 #[test]
@@ -181,7 +251,9 @@ fn file_on_its_way_out_holds_up_neither_answers_for_long_nor_what_others_are_tol
         let (heard, told) = std::io::pipe().unwrap();
         fcntl_setfl(&heard, OFlags::NONBLOCK).unwrap();
         let caches = KernelCaches::new(KernelCache::Attributes, MemCluster::new(1).client().cache().clone());
-        caches.start(Device::of(&told, metadata::wire::types::InodeId::ROOT).unwrap()).unwrap();
+        caches
+            .start(Device::of(&told, metadata::wire::types::InodeId::ROOT).unwrap())
+            .unwrap();
         // Full, so whoever tells something waits.
         fcntl_setfl(&told, OFlags::NONBLOCK).unwrap();
         while rustix::io::write(&told, &[0; 40]).is_ok() {}
@@ -192,7 +264,11 @@ fn file_on_its_way_out_holds_up_neither_answers_for_long_nor_what_others_are_tol
         assert!(!caches.is_settled());
         caches.settle().await;
         assert!(caches.is_settled());
-        assert_eq!(caches.queue.lock().stalled, 2, "the second did not wait behind the first");
+        assert_eq!(
+            caches.queue.lock().stalled,
+            2,
+            "the second did not wait behind the first"
+        );
         let mut numbers = Vec::new();
         let started = Instant::now();
         while started.elapsed() < HANG && numbers.len() < 3 {
@@ -218,13 +294,25 @@ fn file_on_its_way_out_holds_up_neither_answers_for_long_nor_what_others_are_tol
 
 #[test]
 fn full_table_revokes_the_leases_that_end_first() {
-    let lease = |until| Lease { until, ..Lease::placeholder(u64::from(until), true) };
-    let attrs = (0..ATTRS_MAX as u32).map(|until| (u64::from(until), lease(until))).collect();
-    let mut table = LeaseTable { attrs, ..LeaseTable::default() };
+    let lease = |until| Lease {
+        until,
+        ..Lease::placeholder(u64::from(until), true)
+    };
+    let attrs = (0..ATTRS_MAX as u32)
+        .map(|until| (u64::from(until), lease(until)))
+        .collect();
+    let mut table = LeaseTable {
+        attrs,
+        ..LeaseTable::default()
+    };
 
     let mut revoked = Vec::from_iter(table.make_room(|| 100).iter().map(|lease| lease.until as usize));
     revoked.sort_unstable();
-    assert_eq!(revoked, Vec::from_iter(100..ATTRS_EVICTED), "those that have ended need no invalidation");
+    assert_eq!(
+        revoked,
+        Vec::from_iter(100..ATTRS_EVICTED),
+        "those that have ended need no invalidation"
+    );
     assert!(table.make_room(|| 100).is_empty());
 }
 
@@ -235,21 +323,49 @@ fn names_are_leased_in_a_directory_whose_attributes_only_the_kernel_has() {
         let kernel = Kernel::keeping(KernelCache::On);
         let (_expiries, device) = std::io::pipe().unwrap();
         let device = Device::of(&device, InodeId::ROOT).unwrap();
-        kernel.caches.start_names(NameLeases::new(device, tokio::runtime::Handle::current()));
+        kernel
+            .caches
+            .start_names(NameLeases::new(device, tokio::runtime::Handle::current()));
 
-        let create =
-            FsOp::Create { parent: ROOT, name: "f".into(), node: NewNode::File, mode: 0o644, uid: 0, gid: 0, home: G };
+        let create = FsOp::Create {
+            parent: ROOT,
+            name: "f".into(),
+            node: NewNode::File,
+            mode: 0o644,
+            uid: 0,
+            gid: 0,
+            home: G,
+        };
         kernel.cluster.client().update(create).await.unwrap().unwrap();
         kernel.lend_root().await;
-        let found = kernel.volume.read(G, ReadOp::Lookup { parent: ROOT.ino, name: "f".into() }).await.unwrap();
-        let Ok(ReadAnswer::Lookup(Some((node, _)))) = found else { panic!("{found:?}") };
+        let found = kernel
+            .volume
+            .read(
+                G,
+                ReadOp::Lookup {
+                    parent: ROOT.ino,
+                    name: "f".into(),
+                },
+            )
+            .await
+            .unwrap();
+        let Ok(ReadAnswer::Lookup(Some((node, _)))) = found else {
+            panic!("{found:?}")
+        };
 
         let cache = kernel.volume.cache();
-        cache.fill(G, None, cache.seen(G), cache.effects(G)).unwrap().forget_inode(ROOT.ino);
+        cache
+            .fill(G, None, cache.seen(G), cache.effects(G))
+            .unwrap()
+            .forget_inode(ROOT.ino);
         assert!(cache.attr_hint(G, ROOT.ino).is_none());
 
         let thread = std::process::id();
-        let place = crate::name_leases::Place { number: 1, dir: ROOT, name: b"f" };
+        let place = crate::name_leases::Place {
+            number: 1,
+            dir: ROOT,
+            name: b"f",
+        };
         let _lookup = kernel.caches.begin_request(1, Some(thread));
         tokio::time::sleep(Duration::from_millis(250)).await;
         assert!(!kernel.caches.name_ttl(place, Some(node), thread).is_zero());
@@ -263,28 +379,64 @@ fn introduced_attributes_are_invalidated_again_when_their_thread_has_applied_the
         let kernel = Kernel::keeping(KernelCache::On);
         let (_expiries, device) = std::io::pipe().unwrap();
         let device = Device::of(&device, InodeId::ROOT).unwrap();
-        kernel.caches.start_names(NameLeases::new(device, tokio::runtime::Handle::current()));
+        kernel
+            .caches
+            .start_names(NameLeases::new(device, tokio::runtime::Handle::current()));
 
         let other = kernel.cluster.client();
-        let create =
-            FsOp::Create { parent: ROOT, name: "f".into(), node: NewNode::File, mode: 0o644, uid: 0, gid: 0, home: G };
+        let create = FsOp::Create {
+            parent: ROOT,
+            name: "f".into(),
+            node: NewNode::File,
+            mode: 0o644,
+            uid: 0,
+            gid: 0,
+            home: G,
+        };
         other.update(create).await.unwrap().unwrap();
         kernel.root().await;
-        let found = kernel.volume.read(G, ReadOp::Lookup { parent: ROOT.ino, name: "f".into() }).await.unwrap();
-        let Ok(ReadAnswer::Lookup(Some((node, Some(attr))))) = found else { panic!("{found:?}") };
+        let found = kernel
+            .volume
+            .read(
+                G,
+                ReadOp::Lookup {
+                    parent: ROOT.ino,
+                    name: "f".into(),
+                },
+            )
+            .await
+            .unwrap();
+        let Ok(ReadAnswer::Lookup(Some((node, Some(attr))))) = found else {
+            panic!("{found:?}")
+        };
 
         let thread = std::process::id();
-        let place = crate::name_leases::Place { number: 1, dir: ROOT, name: b"f" };
+        let place = crate::name_leases::Place {
+            number: 1,
+            dir: ROOT,
+            name: b"f",
+        };
         let _lookup = kernel.caches.begin_request(1, Some(thread));
         // Only a directory that has been unchanged for a while gets leases.
         tokio::time::sleep(Duration::from_millis(250)).await;
         let began = Instant::now();
         let ttl = kernel.caches.name_ttl(place, Some(node), thread);
-        assert!(matches!(kernel.caches.introduction(place, Duration::ZERO, thread), InKernel::Untracked));
-        assert_eq!(kernel.caches.attr_ttl(9, &attr, kernel.caches.introduction(place, ttl, thread)), ttl);
+        assert!(matches!(
+            kernel.caches.introduction(place, Duration::ZERO, thread),
+            InKernel::Untracked
+        ));
+        assert_eq!(
+            kernel
+                .caches
+                .attr_ttl(9, &attr, kernel.caches.introduction(place, ttl, thread)),
+            ttl
+        );
         assert!(!ttl.is_zero());
 
-        let set = metadata::wire::op::SetAttr { mode: Some(0), ..Default::default() };
+        let set = metadata::wire::op::SetAttr {
+            mode: Some(0),
+            ..Default::default()
+        };
         other.update(FsOp::SetAttr { node, set }).await.unwrap().unwrap();
         let mut told = Vec::new();
         let mut await_invalidations = async |count| {
@@ -296,7 +448,10 @@ fn introduced_attributes_are_invalidated_again_when_their_thread_has_applied_the
             assert_eq!(told, vec![9; count]);
         };
         await_invalidations(2).await;
-        assert!(began.elapsed() >= Duration::from_millis(20), "the first waits for the reply, the second is a retry");
+        assert!(
+            began.elapsed() >= Duration::from_millis(20),
+            "the first waits for the reply, the second is a retry"
+        );
 
         kernel.caches.heard_from(thread);
         await_invalidations(3).await;

@@ -47,7 +47,12 @@ impl NameLeases {
         let table = self.table.lock();
         let serial = table.applying.get(&thread)?.serial;
         let is_leased = table.directories.get(&place.number)?.leases.contains_key(&name);
-        is_leased.then_some(Delivery { thread, serial, home: place.dir.home, name })
+        is_leased.then_some(Delivery {
+            thread,
+            serial,
+            home: place.dir.home,
+            name,
+        })
     }
 
     /// Blocks until the reply is applied, and returns true. Gives up and returns false once the reply is `patience`

@@ -15,11 +15,24 @@ use super::*;
 
 /// A directory whose inode lives in another group than its name.
 fn far_directory(fixture: &Fixture, home: GroupId) -> PathBuf {
-    let root = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
+    let root = NodeRef {
+        ino: InodeId::ROOT,
+        kind: FileKind::Directory,
+        home: GroupId::GLOBAL,
+    };
     let node = NewNode::Directory { placement: Some(home) };
-    let entry = NewEntry { node, mode: 0o755, umask: 0, uid: 0, gid: 0 };
+    let entry = NewEntry {
+        node,
+        mode: 0o755,
+        umask: 0,
+        uid: 0,
+        gid: 0,
+    };
     let fs = &fixture.mounts[0].fs;
-    let created = fixture.runtime.block_on(fs.names().create(root, &Bytes::from_static(b"far"), &entry)).unwrap();
+    let created = fixture
+        .runtime
+        .block_on(fs.names().create(root, &Bytes::from_static(b"far"), &entry))
+        .unwrap();
     assert!(matches!(created, CreateOutcome::New(_)));
     fixture.path(0, "far")
 }
@@ -31,11 +44,21 @@ fn what_is_mounted_on_top_and_who_works_there_outlive_a_region_that_is_cut_off()
         let home = GroupId(1);
         let far = far_directory(&fixture, home);
         let here = fixture.path(0, "");
-        sh("mkdir top && touch file && mount -t tmpfs none top && touch top/inside", &far);
+        sh(
+            "mkdir top && touch file && mount -t tmpfs none top && touch top/inside",
+            &far,
+        );
         // Its name is here, and the file is there.
-        sh("ln far/file linked && echo mounted > source && mount --bind source linked", &here);
+        sh(
+            "ln far/file linked && echo mounted > source && mount --bind source linked",
+            &here,
+        );
         let mut worker = Command::new("sh");
-        worker.args(["-c", "read go && /bin/pwd"]).current_dir(&far).stdin(Stdio::piped()).stdout(Stdio::piped());
+        worker
+            .args(["-c", "read go && /bin/pwd"])
+            .current_dir(&far)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut worker = worker.spawn().unwrap();
 
         fixture.cluster.unanswered.lock().insert(home);
@@ -51,7 +74,10 @@ fn what_is_mounted_on_top_and_who_works_there_outlive_a_region_that_is_cut_off()
         assert!(String::from_utf8_lossy(&said).trim_end().ends_with("/far"), "{said:?}");
 
         fixture.cluster.unanswered.lock().clear();
-        assert_eq!(sh("ls far/top; cat linked; umount far/top linked", &here), "inside\nmounted\n");
+        assert_eq!(
+            sh("ls far/top; cat linked; umount far/top linked", &here),
+            "inside\nmounted\n"
+        );
         fixture.unmount_all();
     }
 }
@@ -95,7 +121,11 @@ fn locks_are_free_for_everybody_once_close_has_returned() {
             drop(file);
             let file = File::open(fixture.path(other, "f")).unwrap();
             let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
-            assert_eq!(locked, Ok(()), "round {round}, closed on mount {one}, locked on mount {other}");
+            assert_eq!(
+                locked,
+                Ok(()),
+                "round {round}, closed on mount {one}, locked on mount {other}"
+            );
         }
     }
     // One that is held stays so.

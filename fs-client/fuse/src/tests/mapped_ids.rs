@@ -43,6 +43,10 @@ fn tree_is_seen_and_changed_with_mapped_ids() {
     sh("touch ours && chmod 777 .", &here);
     let output = python(SCRIPT, [&here, &mapped]);
     let _not_there = rustix::mount::unmount(&mapped, rustix::mount::UnmountFlags::DETACH);
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "100000\n100007 7\n", "{output:?}");
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout),
+        "100000\n100007 7\n",
+        "{output:?}"
+    );
     fixture.unmount_all();
 }

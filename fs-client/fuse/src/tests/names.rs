@@ -37,10 +37,15 @@ fn kept_name_goes_when_others_remove_it_and_mounts_on_other_names_stay() {
 #[test]
 fn lease_that_moves_with_an_own_rename_is_still_revoked() {
     let mut fixture = Fixture::new(2, KernelCache::On);
-    for (round, flags) in [rustix::fs::RenameFlags::empty(), rustix::fs::RenameFlags::EXCHANGE].into_iter().enumerate()
+    for (round, flags) in [rustix::fs::RenameFlags::empty(), rustix::fs::RenameFlags::EXCHANGE]
+        .into_iter()
+        .enumerate()
     {
         let [from, to] = ["a", "b"].map(|dir| format!("{dir}{round}/f"));
-        sh(&format!("mkdir a{round} b{round} && touch {from} {to}"), &fixture.path(1, ""));
+        sh(
+            &format!("mkdir a{round} b{round} && touch {from} {to}"),
+            &fixture.path(1, ""),
+        );
         lease(&fixture, 0, &from);
         if flags.is_empty() {
             fs::remove_file(fixture.path(1, &to)).unwrap();
@@ -65,9 +70,15 @@ fn stale_name_is_not_used_while_a_waiting_request_holds_its_directory() {
         std::thread::sleep(Duration::from_millis(1));
     }
     fixture.cluster.mute.store(false, Ordering::Relaxed);
-    let dir = fixture.mounts[1].fs.table().directory(InodeId(fs::metadata(fixture.path(1, "d")).unwrap().ino()));
+    let dir = fixture.mounts[1]
+        .fs
+        .table()
+        .directory(InodeId(fs::metadata(fixture.path(1, "d")).unwrap().ino()));
     let (from, to, mode) = ("f".into(), "g".into(), metadata::wire::op::RenameMode::Replace);
-    fixture.runtime.block_on(fixture.mounts[1].fs.names().rename((dir, &from), (dir, &to), mode)).unwrap();
+    fixture
+        .runtime
+        .block_on(fixture.mounts[1].fs.names().rename((dir, &from), (dir, &to), mode))
+        .unwrap();
     let is_gone = !fixture.path(0, "d/f").exists();
     waiting.kill().unwrap();
     waiting.wait().unwrap();
@@ -82,7 +93,10 @@ fn name_is_gone_for_who_has_seen_what_followed_its_removal() {
     const ROUNDS: usize = 40;
     let mut fixture = Fixture::new(2, KernelCache::On);
     let (here, there) = (fixture.path(0, ""), fixture.path(1, ""));
-    sh(&format!("mkdir marks && for n in $(seq 0 {ROUNDS}); do mkdir $n && touch $n/f; done"), &there);
+    sh(
+        &format!("mkdir marks && for n in $(seq 0 {ROUNDS}); do mkdir $n && touch $n/f; done"),
+        &there,
+    );
     for round in 0..ROUNDS {
         let (dir, mark) = (here.join(round.to_string()), format!("marks/{round}"));
         let is_over = AtomicBool::new(false);
@@ -101,7 +115,9 @@ fn name_is_gone_for_who_has_seen_what_followed_its_removal() {
                 while !is_over.load(Ordering::Relaxed) {
                     match round % 4 {
                         0 => _ = fs::read_dir(&dir).unwrap().count(),
-                        1 => fs::create_dir(dir.join("own")).and_then(|()| fs::remove_dir(dir.join("own"))).unwrap(),
+                        1 => fs::create_dir(dir.join("own"))
+                            .and_then(|()| fs::remove_dir(dir.join("own")))
+                            .unwrap(),
                         _ => return,
                     }
                 }
@@ -125,7 +141,10 @@ fn listing_and_lookup_lease_the_attributes_of_new_inodes() {
             &fixture.path(1, ""),
         );
         let before = fixture.asked(0, RequestKind::GetAttr);
-        sh(&format!("du -s {round} && stat -c %s $(seq -f {round}x/%g {FILES})"), &fixture.path(0, ""));
+        sh(
+            &format!("du -s {round} && stat -c %s $(seq -f {round}x/%g {FILES})"),
+            &fixture.path(0, ""),
+        );
         fixture.asked(0, RequestKind::GetAttr) - before < FILES / 4
     };
     assert!((0..10).any(is_cheap));
@@ -137,14 +156,21 @@ fn listing_and_lookup_lease_the_attributes_of_new_inodes() {
 #[test]
 fn attributes_that_arrive_after_their_invalidation_are_not_used() {
     let mut fixture = Fixture::new(2, KernelCache::On);
-    sh("mkdir d && touch d/blocked d/f && touch -d 2001-01-01 d", &fixture.path(1, ""));
+    sh(
+        "mkdir d && touch d/blocked d/f && touch -d 2001-01-01 d",
+        &fixture.path(1, ""),
+    );
     let listing = fs::read_dir(fixture.path(0, "d")).unwrap();
 
     fixture.cluster.mute.store(true, Ordering::Relaxed);
     let mut waiting = Command::new("stat").arg(fixture.path(0, "d/blocked")).spawn().unwrap();
     let mut polls_asleep = 0;
     assert!(comes_soon(|| {
-        polls_asleep = if crate::signals::is_at_rest(waiting.id()) { polls_asleep + 1 } else { 0 };
+        polls_asleep = if crate::signals::is_at_rest(waiting.id()) {
+            polls_asleep + 1
+        } else {
+            0
+        };
         polls_asleep == 10
     }));
     fixture.cluster.mute.store(false, Ordering::Relaxed);

@@ -18,9 +18,16 @@ fn opening_a_file_again_reads_it_anew_only_if_it_has_changed() {
     };
     assert!(reads(&content(0)) > 0);
     for round in 1..10 {
-        assert_eq!((reads(&content(round - 1)), reads(&content(round - 1))), (0, 0), "round {round}");
+        assert_eq!(
+            (reads(&content(round - 1)), reads(&content(round - 1))),
+            (0, 0),
+            "round {round}"
+        );
         // Of the same length, and the time is put back.
-        let writer = OpenOptions::new().write(true).open(if round % 3 == 0 { &here } else { &there }).unwrap();
+        let writer = OpenOptions::new()
+            .write(true)
+            .open(if round % 3 == 0 { &here } else { &there })
+            .unwrap();
         let modified = writer.metadata().unwrap().modified().unwrap();
         writer.write_all_at(&content(round), 0).unwrap();
         writer.sync_all().unwrap();
@@ -55,7 +62,12 @@ fn sendfile_gives_what_was_there_before_anything_that_was_seen() {
         let out = tempfile::tempfile().unwrap();
         for round in 1..100 {
             assert_eq!(sent(&server, &out, 1000), text(round - 1));
-            OpenOptions::new().write(true).open(fixture.path(0, "f")).unwrap().write_all(&text(round)).unwrap();
+            OpenOptions::new()
+                .write(true)
+                .open(fixture.path(0, "f"))
+                .unwrap()
+                .write_all(&text(round))
+                .unwrap();
             fs::create_dir(fixture.path(0, &format!("effect-{round}"))).unwrap();
             while !fixture.path(1, &format!("effect-{round}")).exists() {}
         }
@@ -67,7 +79,9 @@ fn sendfile_gives_what_was_there_before_anything_that_was_seen() {
 fn sendfile_follows_a_file_that_is_being_written() {
     const BYTES: usize = 3 << 20;
     let mut fixture = Fixture::new(2, KernelCache::Attributes);
-    let content: Vec<u8> = (0..BYTES / 4).flat_map(|word| (word as u32 * 7).to_le_bytes()).collect();
+    let content: Vec<u8> = (0..BYTES / 4)
+        .flat_map(|word| (word as u32 * 7).to_le_bytes())
+        .collect();
     let writer = File::create(fixture.path(0, "f")).unwrap();
     writer.sync_all().unwrap();
     let over = AtomicBool::new(false);
@@ -158,7 +172,12 @@ fn open_file_keeps_its_pages_until_its_content_changes() {
     fs::rename(there("f"), there("h")).unwrap();
     assert_eq!(reads("link and rename", 1), 0);
 
-    OpenOptions::new().write(true).open(there("h")).unwrap().write_all(&vec![2; 300_000]).unwrap();
+    OpenOptions::new()
+        .write(true)
+        .open(there("h"))
+        .unwrap()
+        .write_all(&vec![2; 300_000])
+        .unwrap();
     assert!(reads("write", 2) > 0);
     drop(reader);
     fixture.unmount_all();
@@ -177,13 +196,25 @@ fn sendfile_reaches_the_end_of_a_file_that_has_grown_and_then_changed_its_mode()
 
     // The kernel's size is not extended while this is open.
     let writer = OpenOptions::new().read(true).write(true).open(&here).unwrap();
-    OpenOptions::new().append(true).open(&there).unwrap().write_all(&vec![2; 100_000]).unwrap();
+    OpenOptions::new()
+        .append(true)
+        .open(&there)
+        .unwrap()
+        .write_all(&vec![2; 100_000])
+        .unwrap();
     std::thread::sleep(REFRESH);
     fs::set_permissions(&there, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     std::thread::sleep(REFRESH);
     drop(writer);
 
-    assert!(comes_soon(|| rustix::fs::sendfile(&out, &reader, Some(&mut 100_000), 100_000).unwrap() > 0));
+    assert!(comes_soon(|| rustix::fs::sendfile(
+        &out,
+        &reader,
+        Some(&mut 100_000),
+        100_000
+    )
+    .unwrap()
+        > 0));
     drop(reader);
     fixture.unmount_all();
 }

@@ -51,8 +51,12 @@ impl Attrs<'_> {
             return;
         }
         // Without cached attributes, leave it to the next read.
-        let Some(attr) = self.fs.volume.cache().attr(self.fs.table.home(ino), ino) else { return };
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let Some(attr) = self.fs.volume.cache().attr(self.fs.table.home(ino), ino) else {
+            return;
+        };
+        let now = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
         if attr.kind != FileKind::File || !is_due(&attr, i128::try_from(now.as_nanos()).unwrap_or(i128::MAX)) {
             return;
         }
@@ -89,7 +93,13 @@ pub(super) fn spawn_reporter(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
                 if !is_there || fs.volume.level(home) < ATIME_LEVEL {
                     continue;
                 }
-                let (fs, op) = (fs.clone(), FsOp::Accessed { home, files: files.into_iter().collect() });
+                let (fs, op) = (
+                    fs.clone(),
+                    FsOp::Accessed {
+                        home,
+                        files: files.into_iter().collect(),
+                    },
+                );
                 tokio::spawn(async move {
                     let result = tokio::time::timeout(fs.deadline, fs.volume.update(op)).await;
                     if !matches!(result, Ok(Ok(Ok(_)))) {
@@ -109,10 +119,19 @@ mod tests {
 
     #[test]
     fn reading_counts_after_a_change_and_once_a_day() {
-        let node = NodeRef { ino: InodeId(5), kind: FileKind::File, home: GroupId(1) };
+        let node = NodeRef {
+            ino: InodeId(5),
+            kind: FileKind::File,
+            home: GroupId(1),
+        };
         let at = |atime, mtime, ctime| {
             let [atime, mtime, ctime] = [atime, mtime, ctime].map(TimeNs);
-            Attr { atime, mtime, ctime, ..Attr::blank(node) }
+            Attr {
+                atime,
+                mtime,
+                ctime,
+                ..Attr::blank(node)
+            }
         };
         assert!(is_due(&at(5, 5, 5), 6), "new");
         assert!(is_due(&at(5, 7, 3), 8) && is_due(&at(5, 3, 7), 8));

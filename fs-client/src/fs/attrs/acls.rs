@@ -17,7 +17,11 @@ impl Attrs<'_> {
     /// Refuses an ACL if the group's level does not support it.
     pub(super) fn check_acl(self, node: NodeRef, name: &[u8]) -> FsResult<()> {
         let is_acl = name == acl::ACCESS || name == acl::DEFAULT;
-        if is_acl && self.fs.volume.level(node.home) < ACL_LEVEL { Err(Errno::EOPNOTSUPP) } else { Ok(()) }
+        if is_acl && self.fs.volume.level(node.home) < ACL_LEVEL {
+            Err(Errno::EOPNOTSUPP)
+        } else {
+            Ok(())
+        }
     }
 
     /// To be called before an xattr is set. An access ACL changes the mode, so it clears the set-group-id bit unless the
@@ -34,7 +38,14 @@ impl Attrs<'_> {
         self.check_acl(node, name)?;
         let attr = self.show(&*self.attr(node).await?);
         if attr.mode & SET_GROUP_ID != 0 && !may_keep(&attr) {
-            self.set_attr(node, SetAttr { mode: Some(attr.mode & !SET_GROUP_ID), ..SetAttr::default() }).await?;
+            self.set_attr(
+                node,
+                SetAttr {
+                    mode: Some(attr.mode & !SET_GROUP_ID),
+                    ..SetAttr::default()
+                },
+            )
+            .await?;
         }
         Ok(())
     }

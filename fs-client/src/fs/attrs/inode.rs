@@ -52,7 +52,11 @@ impl<'a> Attrs<'a> {
     pub(super) fn ask_attr(self, node: NodeRef) -> BoxFuture<'a, FsResult<Arc<Attr>>> {
         Box::pin(async move {
             let known = || self.fs.volume.cache().attr(node.home, node.ino);
-            match self.fs.ask_unless(node, ReadOp::GetAttr { ino: node.ino }, known).await? {
+            match self
+                .fs
+                .ask_unless(node, ReadOp::GetAttr { ino: node.ino }, known)
+                .await?
+            {
                 Answer::Cache(attr) => Ok(attr),
                 Answer::Replica(ReadAnswer::Attr(attr)) => Ok(Arc::from(attr)),
                 Answer::Replica(_) => Err(Errno::EIO),
@@ -62,7 +66,11 @@ impl<'a> Attrs<'a> {
 
     /// The committed attributes if they are cached, or those of a draft.
     pub fn cached_attr(self, ino: InodeId) -> Option<Arc<Attr>> {
-        self.fs.volume.cache().attr(self.fs.table.home(ino), ino).or_else(|| self.fs.writes().drafted_inode(ino))
+        self.fs
+            .volume
+            .cache()
+            .attr(self.fs.table.home(ino), ino)
+            .or_else(|| self.fs.writes().drafted_inode(ino))
     }
 
     /// The committed attributes, or those of a draft.
@@ -95,8 +103,11 @@ impl<'a> Attrs<'a> {
         let version = file.as_ref().map(|file| file.version());
         let attr = self.cached_attr(ino)?;
         let mut shown = (*attr).clone();
-        let is_steady =
-            file.is_none_or(|file| version.flatten().is_some_and(|version| file.show_since(version, &mut shown)));
+        let is_steady = file.is_none_or(|file| {
+            version
+                .flatten()
+                .is_some_and(|version| file.show_since(version, &mut shown))
+        });
         is_steady.then_some((attr, shown))
     }
 
@@ -104,7 +115,9 @@ impl<'a> Attrs<'a> {
     /// misses its data or counts them twice would make the next write overwrite data or leave a hole.
     pub async fn seen_attr(self, node: NodeRef) -> FsResult<(Arc<Attr>, Attr)> {
         for _ in 0..LOOKS_MAX {
-            let Some(file) = self.fs.table.file(node.ino) else { break };
+            let Some(file) = self.fs.table.file(node.ino) else {
+                break;
+            };
             let Some(version) = file.version() else {
                 // Wait for the flush to end, but not for as long as a region may be cut off.
                 if tokio::time::timeout(FLUSH_PATIENCE, file.work.lock()).await.is_err() {
@@ -126,10 +139,20 @@ impl<'a> Attrs<'a> {
     /// Flushes before stat(2), so that size and times are final. Skipped while the bucket is failing, unless the file
     /// is short enough to be stored inline.
     pub async fn settle_size(self, ino: InodeId) {
-        let Some(file) = self.fs.table.file(ino).filter(|file| file.is_dirty()) else { return };
-        let known = self.fs.volume.cache().attr_hint(self.fs.table.home(ino), ino).map_or(0, |attr| attr.size);
+        let Some(file) = self.fs.table.file(ino).filter(|file| file.is_dirty()) else {
+            return;
+        };
+        let known = self
+            .fs
+            .volume
+            .cache()
+            .attr_hint(self.fs.table.home(ino), ino)
+            .map_or(0, |attr| attr.size);
         let fits = |end: u64| end <= u64::from(self.fs.limits.inline_bytes_max);
-        let is_short = self.fs.writes().with_state(&file, |state| state.is_only_in_memory() && fits(state.size(known)));
+        let is_short = self
+            .fs
+            .writes()
+            .with_state(&file, |state| state.is_only_in_memory() && fits(state.size(known)));
         if is_short || !self.fs.writes().is_bucket_failing() {
             // stat(2) reports no write errors. fsync and close do, also for this flush.
             let _ = self.fs.writes().write_back(&file).await;
@@ -209,7 +232,10 @@ impl<'a> Attrs<'a> {
                         if empties {
                             self.fs.losses().note_emptied(node.ino);
                         }
-                        self.fs.table.file(node.ino).inspect(|file| file.unsynced.lock().note_change(&attr));
+                        self.fs
+                            .table
+                            .file(node.ino)
+                            .inspect(|file| file.unsynced.lock().note_change(&attr));
                         return Ok(*attr);
                     }
                     Some(_) => return Err(Errno::EIO),
@@ -252,7 +278,13 @@ impl<'a> Attrs<'a> {
 
     /// All xattrs' names, each ended by a zero byte.
     pub async fn xattr_names(self, node: NodeRef) -> FsResult<Vec<u8>> {
-        if self.fs.volume.cache().attr(node.home, node.ino).is_some_and(|attr| attr.xattrs == 0) {
+        if self
+            .fs
+            .volume
+            .cache()
+            .attr(node.home, node.ino)
+            .is_some_and(|attr| attr.xattrs == 0)
+        {
             return Ok(Vec::new());
         }
         let ReadAnswer::Xattrs(names) = self.fs.ask(node, ReadOp::ListXattr { ino: node.ino }).await? else {
@@ -277,12 +309,22 @@ impl<'a> Attrs<'a> {
             return Ok(());
         }
         // Held changes go first: a later change of mode or owner would alter an ACL, and drop capabilities.
-        if let Some(file) = self.fs.table.file(node.ino).filter(|file| self.fs.writes().holds_attrs(file)) {
+        if let Some(file) = self
+            .fs
+            .table
+            .file(node.ino)
+            .filter(|file| self.fs.writes().holds_attrs(file))
+        {
             self.fs.writes().write_back(&file).await?;
         }
         let mut facts = Facts::new(self.fs.timeouts.deadline);
         loop {
-            let op = FsOp::SetXattr { node: facts.at_home(node), name: name.clone(), value: value.clone(), condition };
+            let op = FsOp::SetXattr {
+                node: facts.at_home(node),
+                name: name.clone(),
+                value: value.clone(),
+                condition,
+            };
             if self.fs.update(op, &mut facts).await?.is_some() {
                 return Ok(());
             }
@@ -294,7 +336,10 @@ impl<'a> Attrs<'a> {
         check_xattr(&name)?;
         let mut facts = Facts::new(self.fs.timeouts.deadline);
         loop {
-            let op = FsOp::RemoveXattr { node: facts.at_home(node), name: name.clone() };
+            let op = FsOp::RemoveXattr {
+                node: facts.at_home(node),
+                name: name.clone(),
+            };
             if self.fs.update(op, &mut facts).await?.is_some() {
                 return Ok(());
             }

@@ -62,6 +62,9 @@ pub(super) fn spawn(fs: &Arc<Fs>, ended: watch::Receiver<()>) {
 impl Fs {
     /// Attributes, symlinks, extended attributes and totals.
     pub fn attrs(self: &Arc<Self>) -> Attrs<'_> {
-        Attrs { fs: self, state: &self.attrs }
+        Attrs {
+            fs: self,
+            state: &self.attrs,
+        }
     }
 }

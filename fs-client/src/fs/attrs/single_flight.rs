@@ -48,7 +48,10 @@ impl SingleFlight {
     /// Sends a request, or waits for a pending one that is recent enough.
     pub async fn get_attr(&self, fs: &Arc<Fs>, node: NodeRef) -> FsResult<Arc<Attr>> {
         let cache = fs.volume.cache();
-        let seen = Position { index: cache.seen(node.home), effects: cache.effects(node.home) };
+        let seen = Position {
+            index: cache.seen(node.home),
+            effects: cache.effects(node.home),
+        };
         let (sender, receiver) = watch::channel(None);
         let joined = {
             let mut flying = self.flying.lock();
@@ -70,7 +73,11 @@ impl SingleFlight {
                 Err(_) => Err(Errno::ETIMEDOUT),
             };
         }
-        let guard = FlightGuard { flights: self, ino: node.ino, seen };
+        let guard = FlightGuard {
+            flights: self,
+            ino: node.ino,
+            seen,
+        };
         let answer = fs.attrs().ask_attr(node).await;
         drop(guard);
         sender.send_replace(Some(answer.clone()));
@@ -111,10 +118,21 @@ mod tests {
         let cluster = MemCluster::new(1);
         let client = cluster.client();
         let fs = Fs::start(client.clone(), &cluster.config(), None);
-        let root = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
+        let root = NodeRef {
+            ino: InodeId::ROOT,
+            kind: FileKind::Directory,
+            home: GroupId::GLOBAL,
+        };
         let (_asker, answer) = watch::channel(None);
-        let seen = Position { index: LogIndex(9), effects: LogIndex(0) };
-        fs.attrs.attr_flights.flying.lock().insert(root.ino, Flight { seen, answer });
+        let seen = Position {
+            index: LogIndex(9),
+            effects: LogIndex(0),
+        };
+        fs.attrs
+            .attr_flights
+            .flying
+            .lock()
+            .insert(root.ino, Flight { seen, answer });
         let get_attr = || tokio::time::timeout(Duration::from_millis(300), fs.attrs.attr_flights.get_attr(&fs, root));
         assert!(get_attr().await.is_err(), "shares the question");
         let mut clock = VectorClock::new();

@@ -36,7 +36,11 @@ impl Attrs<'_> {
         // Together, so that a silent group costs one wait.
         let (of_group, of_subvolume) = tokio::join!(self.group_usage(node), self.subvolume_usage(node));
         let (inodes, bytes) = of_group?;
-        Ok(of_subvolume.unwrap_or(Usage { inodes, bytes, quota: Quota::default() }))
+        Ok(of_subvolume.unwrap_or(Usage {
+            inodes,
+            bytes,
+            quota: Quota::default(),
+        }))
     }
 
     async fn subvolume_usage(self, node: NodeRef) -> Option<Usage> {
@@ -64,7 +68,10 @@ impl Attrs<'_> {
     }
 
     async fn briefly<T, E>(self, asking: impl Future<Output = Result<T, E>>) -> Option<T> {
-        tokio::time::timeout(USAGE_PATIENCE.min(self.fs.timeouts.deadline), asking).await.ok()?.ok()
+        tokio::time::timeout(USAGE_PATIENCE.min(self.fs.timeouts.deadline), asking)
+            .await
+            .ok()?
+            .ok()
     }
 
     /// Inodes and bytes in an inode's home group. Unless the mount is linearizable, falls back to the last known

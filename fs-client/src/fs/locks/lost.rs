@@ -43,7 +43,11 @@ impl Locks<'_> {
     /// between the two calls is missed.
     pub fn check_handle(self, ino: InodeId, handle: u64, may_write: bool) -> FsResult<()> {
         let fails = |lost: &LostLocks| lost.holders.contains(&handle) || (may_write && handle < lost.opened_below);
-        if self.has_lost_where(ino, fails) { Err(Errno::EIO) } else { Ok(()) }
+        if self.has_lost_where(ino, fails) {
+            Err(Errno::EIO)
+        } else {
+            Ok(())
+        }
     }
 
     /// True if a lock was lost since the file was first opened.
@@ -54,7 +58,11 @@ impl Locks<'_> {
     /// Whether the open file's lost locks satisfy `applies`. A mount that has never lost a lock skips the lookup.
     fn has_lost_where(self, ino: InodeId, applies: impl FnOnce(&LostLocks) -> bool) -> bool {
         self.state.is_any_lost.load(Ordering::Acquire)
-            && self.fs.table.file(self.fs.node(ino).ino).is_some_and(|file| applies(&file.lost_locks.lock()))
+            && self
+                .fs
+                .table
+                .file(self.fs.node(ino).ino)
+                .is_some_and(|file| applies(&file.lost_locks.lock()))
     }
 
     /// Notes the losses so far, and each later one as soon as the session learns of it.
@@ -71,7 +79,10 @@ impl Locks<'_> {
     /// Records the loss of all locks whose fences have expired, and starts a flush of their files.
     pub(super) fn note_expired(self) {
         let opened_below = self.fs.next_handle().load(Ordering::Relaxed);
-        let inodes = self.state.owners.take_expired(|ino, handle| self.note_lost(ino, handle, opened_below));
+        let inodes = self
+            .state
+            .owners
+            .take_expired(|ino, handle| self.note_lost(ino, handle, opened_below));
 
         for file in inodes.into_iter().filter_map(|ino| self.fs.table.file(ino)) {
             tracing::error!(
@@ -94,7 +105,11 @@ impl Locks<'_> {
         let mut lost = file.lost_locks.lock();
         if lost.holders.insert(handle) || lost.opened_below < opened_below {
             lost.opened_below = lost.opened_below.max(opened_below);
-            lost.records.push(self.fs.handover().record(Record::LostLock { ino, handle, opened_below }));
+            lost.records.push(self.fs.handover().record(Record::LostLock {
+                ino,
+                handle,
+                opened_below,
+            }));
         }
         self.state.is_any_lost.store(true, Ordering::Release);
     }

@@ -33,6 +33,9 @@ pub(super) struct State {
 impl Fs {
     /// Byte-range locks and flock(2).
     pub fn locks(self: &Arc<Self>) -> Locks<'_> {
-        Locks { fs: self, state: &self.locks }
+        Locks {
+            fs: self,
+            state: &self.locks,
+        }
     }
 }

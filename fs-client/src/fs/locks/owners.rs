@@ -20,7 +20,10 @@ use crate::fencing::Fence;
 use crate::handover::{Handover, Record, Recorded};
 
 /// The whole of a file.
-pub const WHOLE: LockRange = LockRange { start: 0, end: i64::MAX as u64 };
+pub const WHOLE: LockRange = LockRange {
+    start: 0,
+    end: i64::MAX as u64,
+};
 
 /// Owners that hold something through this mount, or are about to.
 #[derive(Debug, Default)]
@@ -86,7 +89,11 @@ impl LockOwners {
         let mut owners = self.owners.lock();
         let owner = owners.entry(key).or_default();
         owner.calls += 1;
-        Call { owners_of: self, key, turn: owner.turn.clone() }
+        Call {
+            owners_of: self,
+            key,
+            turn: owner.turn.clone(),
+        }
     }
 
     /// A number for another request.
@@ -108,12 +115,19 @@ impl LockOwners {
     pub fn owners(&self, ino: InodeId, handle: u64) -> Vec<u64> {
         let owners = self.owners.lock();
         let is_by = |owner: &Owner| owner.calls > 0 || owner.parts.iter().any(|part| part.handle == handle);
-        owners.range(keys_of(ino)).filter(|(_, owner)| is_by(owner)).map(|((_, owner), _)| *owner).collect()
+        owners
+            .range(keys_of(ino))
+            .filter(|(_, owner)| is_by(owner))
+            .map(|((_, owner), _)| *owner)
+            .collect()
     }
 
     /// The fence of the locks on a file.
     pub fn fence(&self, ino: InodeId) -> Option<Fence> {
-        self.owners.lock().range(keys_of(ino)).find_map(|(_, owner)| owner.fence.clone())
+        self.owners
+            .lock()
+            .range(keys_of(ino))
+            .find_map(|(_, owner)| owner.fence.clone())
     }
 
     /// Passes the handles of expired locks to `note`, once, and returns their files. The ranges are still released as
@@ -141,7 +155,9 @@ impl LockOwners {
     /// The latest [`LockOwners::note_close`] among the other owners that hold some of the range.
     pub fn last_close(&self, ino: InodeId, asker: u64, range: LockRange) -> Option<Instant> {
         let owners = self.owners.lock();
-        let others = owners.range(keys_of(ino)).filter(|((_, id), owner)| *id != asker && overlap(&owner.parts, range));
+        let others = owners
+            .range(keys_of(ino))
+            .filter(|((_, id), owner)| *id != asker && overlap(&owner.parts, range));
         others.filter_map(|(_, owner)| owner.closed_at).max()
     }
 }
@@ -151,7 +167,9 @@ fn keys_of(ino: InodeId) -> RangeInclusive<(InodeId, u64)> {
 }
 
 fn overlap(parts: &[Part], range: LockRange) -> bool {
-    parts.iter().any(|part| part.range.start <= range.end && range.start <= part.range.end)
+    parts
+        .iter()
+        .any(|part| part.range.start <= range.end && range.start <= part.range.end)
 }
 
 impl Call<'_> {
@@ -170,7 +188,11 @@ impl Call<'_> {
         self.with(|parts| match parts.iter().filter(|part| is_selected(part)).count() {
             0 => Vec::new(),
             all if all == parts.len() => vec![WHOLE],
-            _ => parts.iter().filter(|part| is_selected(part)).map(|part| part.range).collect(),
+            _ => parts
+                .iter()
+                .filter(|part| is_selected(part))
+                .map(|part| part.range)
+                .collect(),
         })
     }
 
@@ -183,7 +205,17 @@ impl Call<'_> {
 
     /// Records that the range is locked, or may be. The caller holds `turn`.
     pub fn note_locked(&self, range: LockRange, handle: u64, number: u64) {
-        self.with(|parts| lock(parts, Part { range, handle, number, is_unreported: true }));
+        self.with(|parts| {
+            lock(
+                parts,
+                Part {
+                    range,
+                    handle,
+                    number,
+                    is_unreported: true,
+                },
+            )
+        });
     }
 
     /// Records the fence under which a lock was granted.
@@ -237,12 +269,21 @@ fn cut(parts: &mut Vec<Part>, range: LockRange) -> Vec<Part> {
             outside.push(part);
             continue;
         }
-        inside.push(Part { range: LockRange { start: from, end: to }, ..part });
+        inside.push(Part {
+            range: LockRange { start: from, end: to },
+            ..part
+        });
         if start < from {
-            outside.push(Part { range: LockRange { start, end: from - 1 }, ..part });
+            outside.push(Part {
+                range: LockRange { start, end: from - 1 },
+                ..part
+            });
         }
         if end > to {
-            outside.push(Part { range: LockRange { start: to + 1, end }, ..part });
+            outside.push(Part {
+                range: LockRange { start: to + 1, end },
+                ..part
+            });
         }
     }
     *parts = outside;
@@ -257,19 +298,38 @@ fn lock(parts: &mut Vec<Part>, new: Part) {
     for old in cut(parts, new.range) {
         let LockRange { start, end } = old.range;
         if let Some(free) = next.filter(|free| *free < start) {
-            parts.push(Part { range: LockRange { start: free, end: start - 1 }, ..new });
+            parts.push(Part {
+                range: LockRange {
+                    start: free,
+                    end: start - 1,
+                },
+                ..new
+            });
         }
-        parts.push(Part { range: old.range, is_unreported: old.is_unreported, ..new });
+        parts.push(Part {
+            range: old.range,
+            is_unreported: old.is_unreported,
+            ..new
+        });
         next = end.checked_add(1);
     }
     if let Some(free) = next.filter(|free| *free <= new.range.end) {
-        parts.push(Part { range: LockRange { start: free, end: new.range.end }, ..new });
+        parts.push(Part {
+            range: LockRange {
+                start: free,
+                end: new.range.end,
+            },
+            ..new
+        });
     }
     parts.sort_unstable_by_key(|part| part.range.start);
     // Merge neighbours, so that there are never many more parts than locks.
     parts.dedup_by(|next, last| {
-        let is_one =
-            Part { range: last.range, ..*next } == *last && last.range.end.checked_add(1) == Some(next.range.start);
+        let is_one = Part {
+            range: last.range,
+            ..*next
+        } == *last
+            && last.range.end.checked_add(1) == Some(next.range.start);
         if is_one {
             last.range.end = next.range.end;
         }
@@ -299,7 +359,11 @@ mod tests {
         assert_eq!(call.ranges(LockSelector::OfHandle(1)), [range(0, 4)]);
         assert_eq!(call.ranges(LockSelector::OfHandle(2)), [range(5, 9), range(10, 19)]);
         assert_eq!(call.ranges(LockSelector::UpTo(1)), [range(0, 4)]);
-        assert_eq!(call.ranges(LockSelector::Unreported(2)), [range(10, 19)], "the rest was its owner's before");
+        assert_eq!(
+            call.ranges(LockSelector::Unreported(2)),
+            [range(10, 19)],
+            "the rest was its owner's before"
+        );
         assert_eq!(call.ranges(LockSelector::UpTo(2)), [WHOLE]);
         call.note_unlocked(range(0, 9));
         assert!(!call.holds(range(0, 9)) && call.holds(range(0, 10)));
@@ -307,7 +371,10 @@ mod tests {
         // A second unreported grant does not make the first one reported.
         call.note_locked(range(10, 19), 2, 3);
         assert_eq!(
-            (call.ranges(LockSelector::Unreported(2)), call.ranges(LockSelector::Unreported(3))),
+            (
+                call.ranges(LockSelector::Unreported(2)),
+                call.ranges(LockSelector::Unreported(3))
+            ),
             (vec![], vec![WHOLE])
         );
         call.note_reported(3);

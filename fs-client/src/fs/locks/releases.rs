@@ -50,7 +50,11 @@ impl LockReleases {
 
     /// Watches the file.
     pub fn watch(self: &Arc<Self>, ino: InodeId) -> Watch {
-        let watch = Watch { all: self.clone(), ino, seen: 0 };
+        let watch = Watch {
+            all: self.clone(),
+            ino,
+            seen: 0,
+        };
         watch.with(|file| file.watchers += 1);
         watch
     }

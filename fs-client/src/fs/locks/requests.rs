@@ -73,7 +73,9 @@ impl Drop for GrantGuard {
         {
             let (fs, node, owner) = (self.fs.clone(), self.node, self.owner);
             runtime.spawn(async move {
-                fs.locks().unlock_with_retries(node, owner, LockSelector::Unreported(number)).await
+                fs.locks()
+                    .unlock_with_retries(node, owner, LockSelector::Unreported(number))
+                    .await
             });
         }
     }
@@ -155,9 +157,18 @@ impl Locks<'_> {
             // In a task of its own, so that an interrupt cannot lose track of a grant.
             let taking = spawn_for_asker(since, async move {
                 let number = fs.locks().take_lock(node, request).await?;
-                let grant = GrantGuard { fs: fs.clone(), node, owner: request.owner, number: Some(number) };
+                let grant = GrantGuard {
+                    fs: fs.clone(),
+                    node,
+                    owner: request.owner,
+                    number: Some(number),
+                };
                 // After the last close, only the guard can release the lock.
-                if fs.table.is_open(node.ino) { Ok(grant) } else { Err(LockError::Errno(Errno::EBADF)) }
+                if fs.table.is_open(node.ino) {
+                    Ok(grant)
+                } else {
+                    Err(LockError::Errno(Errno::EBADF))
+                }
             });
             let may_be_closed = match taking.await.unwrap_or(Err(LockError::Errno(Errno::EIO))) {
                 Ok(mut grant) => {
@@ -195,7 +206,12 @@ impl Locks<'_> {
         let (call, number) = (self.state.owners.begin((ino, owner)), self.state.owners.next());
         call.record(self.fs.handover(), handle);
         call.note_locked(WHOLE, handle, number);
-        call.note_fence(self.fs.volume.fences().map(|fences| fences.inherited(self.fs.node(ino).home)));
+        call.note_fence(
+            self.fs
+                .volume
+                .fences()
+                .map(|fences| fences.inherited(self.fs.node(ino).home)),
+        );
         call.note_reported(number);
     }
 
@@ -232,7 +248,10 @@ impl Locks<'_> {
             // mount are created first.
             self.fs.writes().settle_drafts_before(&op).await;
 
-            let fence = request.kind.and(self.fs.volume.fences()).map(|fences| fences.current(node.home));
+            let fence = request
+                .kind
+                .and(self.fs.volume.fences())
+                .map(|fences| fences.current(node.home));
             let update = Update::fenced(op, fence);
             let answer = self.fs.volume.settle(&update).await;
             match request.kind {
@@ -253,7 +272,9 @@ impl Locks<'_> {
             match answer.map_err(|error| log_errno(&error))? {
                 Ok(_) => return Ok(()),
                 Err(OpError::LockHeld { range, .. }) => {
-                    return Err(LockError::Conflict { may_be_closed: range == WHOLE });
+                    return Err(LockError::Conflict {
+                        may_be_closed: range == WHOLE,
+                    });
                 }
                 Err(OpError::Errno(metadata::wire::outcome::Errno::Locked)) => {
                     return Err(LockError::Conflict { may_be_closed: false });
@@ -309,9 +330,12 @@ impl Locks<'_> {
             session: self.fs.volume.session(),
         };
         match self.fs.ask(node, op).await? {
-            ReadAnswer::Lock(found) => {
-                Ok(found.map(|(session, pid, kind, range)| TestedLock { session, pid, kind, range }))
-            }
+            ReadAnswer::Lock(found) => Ok(found.map(|(session, pid, kind, range)| TestedLock {
+                session,
+                pid,
+                kind,
+                range,
+            })),
             _ => Err(Errno::EIO),
         }
     }
@@ -332,7 +356,11 @@ impl Locks<'_> {
         let dropped = self.unlock_some(node, owner, LockSelector::UpTo(last)).await;
         if dropped.is_err_and(is_transient) {
             let fs = self.fs.clone();
-            tokio::spawn(async move { fs.locks().unlock_with_retries(node, owner, LockSelector::UpTo(last)).await });
+            tokio::spawn(async move {
+                fs.locks()
+                    .unlock_with_retries(node, owner, LockSelector::UpTo(last))
+                    .await
+            });
         }
         dropped
     }
@@ -355,13 +383,17 @@ impl Locks<'_> {
 
     /// Drops the locks that an open file holds by itself, once it is closed for good, as flock(2) says.
     pub async fn unlock_closed(self, node: NodeRef, owner: u64, handle: u64) {
-        self.unlock_with_retries(node, owner, LockSelector::OfHandle(handle)).await;
+        self.unlock_with_retries(node, owner, LockSelector::OfHandle(handle))
+            .await;
     }
 
     /// Retries until a quorum answers: nothing else releases these locks while the mount lives.
     async fn unlock_with_retries(self, node: NodeRef, owner: u64, which: LockSelector) {
         // Each try has its full time.
-        while awaited(Instant::now(), self.unlock_some(node, owner, which)).await.is_err_and(is_transient) {
+        while awaited(Instant::now(), self.unlock_some(node, owner, which))
+            .await
+            .is_err_and(is_transient)
+        {
             tokio::time::sleep(GIVE_BACK_PAUSE).await;
         }
     }
@@ -372,7 +404,13 @@ impl Locks<'_> {
         let call = self.state.owners.begin((node.ino, owner));
         let _turn = call.turn.lock().await;
         for range in call.ranges(which) {
-            let request = LockRequest { owner, handle: 0, pid: 0, range, kind: None };
+            let request = LockRequest {
+                owner,
+                handle: 0,
+                pid: 0,
+                range,
+                kind: None,
+            };
             self.change_lock(&call, node, request, 0).await?;
         }
         Ok(())
@@ -405,7 +443,13 @@ mod tests {
 
     fn request(owner: u64, handle: u64) -> LockRequest {
         let kind = Some(LockKind::Write);
-        LockRequest { owner, handle, pid: 1, range: WHOLE, kind }
+        LockRequest {
+            owner,
+            handle,
+            pid: 1,
+            range: WHOLE,
+            kind,
+        }
     }
 
     async fn unlock_all(fs: &Arc<Fs>, node: NodeRef, owner: u64) -> FsResult<()> {
@@ -425,15 +469,39 @@ mod tests {
             let folder = tempfile::tempdir().unwrap();
             let cluster = MemCluster::new(1);
             let (one, other) = (cluster.fs(folder.path()).await, cluster.fs(folder.path()).await);
-            let root = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
-            let entry = NewEntry { node: NewNode::File, mode: 0o644, umask: 0, uid: 0, gid: 0 };
-            let CreateOutcome::New(attr) = one.names().create(root, &Bytes::from_static(b"f"), &entry).await.unwrap()
+            let root = NodeRef {
+                ino: InodeId::ROOT,
+                kind: FileKind::Directory,
+                home: GroupId::GLOBAL,
+            };
+            let entry = NewEntry {
+                node: NewNode::File,
+                mode: 0o644,
+                umask: 0,
+                uid: 0,
+                gid: 0,
+            };
+            let CreateOutcome::New(attr) = one
+                .names()
+                .create(root, &Bytes::from_static(b"f"), &entry)
+                .await
+                .unwrap()
             else {
                 panic!("an empty tree has the name")
             };
-            let file = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
+            let file = NodeRef {
+                ino: attr.ino,
+                kind: attr.kind,
+                home: attr.home,
+            };
             one.table.open(file.ino, file.kind, file.home);
-            Fixture { _folder: folder, cluster, one, other, file }
+            Fixture {
+                _folder: folder,
+                cluster,
+                one,
+                other,
+                file,
+            }
         }
 
         async fn is_free(&self) -> bool {
@@ -453,7 +521,10 @@ mod tests {
         // Another file is opened at the same address and takes the lock, before the kernel releases the first.
         one.locks().lock(*file, request(OWNER, 2)).await.unwrap();
         one.locks().unlock_closed(*file, OWNER, 1).await;
-        assert!(!fixture.is_free().await, "the first one has given back the lock of the second");
+        assert!(
+            !fixture.is_free().await,
+            "the first one has given back the lock of the second"
+        );
         one.locks().unlock_closed(*file, OWNER, 2).await;
         assert!(fixture.is_free().await, "nobody has given it back");
         assert!(!one.locks().holds_locks(file.ino, OWNER));
@@ -529,7 +600,10 @@ mod tests {
     async fn lock_of_a_closed_file_is_in_nobodys_way_although_its_release_comes_late() {
         let fixture = Fixture::new().await;
         let Fixture { one, file, cluster, .. } = &fixture;
-        let part = |owner, handle| LockRequest { range: LockRange { start: 5, end: 9 }, ..request(owner, handle) };
+        let part = |owner, handle| LockRequest {
+            range: LockRange { start: 5, end: 9 },
+            ..request(owner, handle)
+        };
         let release_after_request = async || {
             while cluster.trips().is_empty() {
                 tokio::task::yield_now().await;
@@ -567,13 +641,22 @@ mod tests {
         cluster.trips();
         assert!(one.locks().test_lock(*file, request(8, 2)).await.unwrap().is_some());
         assert_eq!(cluster.trips(), ["TestLock 0"]);
-        assert_eq!(one.locks().lock_for(*file, request(8, 2), None).await, Err(Errno::EAGAIN));
+        assert_eq!(
+            one.locks().lock_for(*file, request(8, 2), None).await,
+            Err(Errno::EAGAIN)
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn whoever_gives_up_waiting_does_not_get_the_lock() {
         let fixture = Fixture::new().await;
-        let Fixture { one, other, file, cluster, .. } = &fixture;
+        let Fixture {
+            one,
+            other,
+            file,
+            cluster,
+            ..
+        } = &fixture;
         other.locks().lock(*file, request(1, 1)).await.unwrap();
         let waiting = one.locks().lock_for(*file, request(OWNER, 1), Some(&|| false));
         assert!(tokio::time::timeout(Duration::from_millis(50), waiting).await.is_err());
@@ -587,7 +670,10 @@ mod tests {
         while !fixture.is_free().await || one.locks().holds_locks(file.ino, OWNER) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        one.locks().lock_for(*file, request(OWNER, 1), Some(&|| false)).await.unwrap();
+        one.locks()
+            .lock_for(*file, request(OWNER, 1), Some(&|| false))
+            .await
+            .unwrap();
         assert!(!fixture.is_free().await);
     }
 

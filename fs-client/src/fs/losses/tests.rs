@@ -52,11 +52,17 @@ struct Life {
 
 /// Nothing runs between two steps, so a process can be dropped there as if it were killed.
 fn process() -> Runtime {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
 }
 
 fn start(cluster: &Arc<MemCluster>, store: &BlobStore, handover: Handover) -> Arc<Fs> {
-    let config = crate::ClientConfig { handover, ..cluster.config() };
+    let config = crate::ClientConfig {
+        handover,
+        ..cluster.config()
+    };
     let fs = Fs::start(cluster.client(), &config, Some(store.clone()));
     handover.discard_inherited();
     fs
@@ -64,13 +70,25 @@ fn start(cluster: &Arc<MemCluster>, store: &BlobStore, handover: Handover) -> Ar
 
 impl Life {
     async fn new() -> Life {
-        let (cluster, buckets) = (MemCluster::new(1), [(Region(0), datastore::faulty::memory_bucket("b").0)]);
+        let (cluster, buckets) = (
+            MemCluster::new(1),
+            [(Region(0), datastore::faulty::memory_bucket("b").0)],
+        );
         let store = BlobStore::new(Region(0), buckets, None, Arc::new(Direct), StoreLimits::default()).unwrap();
         let (fs, mut files) = (start(&cluster, &store, Handover::create(0, None).unwrap()), Vec::new());
         for name in ["log", "plain", "database"] {
             files.push(node(&make(&fs, ROOT, name, NewNode::File).await));
         }
-        Life { cluster, store, files, fs, handles: Vec::new(), written: Vec::new(), now: 0, seen: [0; 2] }
+        Life {
+            cluster,
+            store,
+            files,
+            fs,
+            handles: Vec::new(),
+            written: Vec::new(),
+            now: 0,
+            seen: [0; 2],
+        }
     }
 
     /// What a mount does for a new or inherited handle.
@@ -79,15 +97,35 @@ impl Life {
         if file == DATABASE {
             self.fs.table.file(ino).unwrap().kernel_view.add_mapper();
         }
-        let _recorded = self.fs.handover().record(Record::Handle { number, ino, may_write: true, is_broken: false });
-        self.handles.push(Handle { number, file, opened_at, _recorded });
+        let _recorded = self.fs.handover().record(Record::Handle {
+            number,
+            ino,
+            may_write: true,
+            is_broken: false,
+        });
+        self.handles.push(Handle {
+            number,
+            file,
+            opened_at,
+            _recorded,
+        });
     }
 
     fn take_over(&mut self) {
         let old = self.fs.handover();
         let memory = old.descriptor().unwrap().try_clone_to_owned().unwrap();
-        self.fs = start(&self.cluster, &self.store, Handover::create(old.generation() + 1, Some(memory)).unwrap());
-        for Handle { number, file, opened_at, .. } in std::mem::take(&mut self.handles) {
+        self.fs = start(
+            &self.cluster,
+            &self.store,
+            Handover::create(old.generation() + 1, Some(memory)).unwrap(),
+        );
+        for Handle {
+            number,
+            file,
+            opened_at,
+            ..
+        } in std::mem::take(&mut self.handles)
+        {
             self.register(number, file, opened_at);
         }
     }
@@ -99,16 +137,32 @@ impl Life {
             contents.push(other.reads().read(*file, 0, 4096).await.unwrap());
         }
         let is_there = |written: &Written| {
-            let words = contents[written.file].as_chunks().0.iter().map(|word| u64::from_le_bytes(*word));
-            words.zip(0..).any(|(at, index)| at == written.at && (written.file == LOG || index * 8 == written.offset))
+            let words = contents[written.file]
+                .as_chunks()
+                .0
+                .iter()
+                .map(|word| u64::from_le_bytes(*word));
+            words
+                .zip(0..)
+                .any(|(at, index)| at == written.at && (written.file == LOG || index * 8 == written.offset))
         };
-        (0..self.written.len()).filter(|at| !is_there(&self.written[*at])).collect()
+        (0..self.written.len())
+            .filter(|at| !is_there(&self.written[*at]))
+            .collect()
     }
 
     async fn fsync(&mut self, at: usize) {
-        let Handle { number, file, opened_at, .. } = self.handles[at];
+        let Handle {
+            number,
+            file,
+            opened_at,
+            ..
+        } = self.handles[at];
         let open = self.fs.table.file(self.files[file].ino).unwrap();
-        let recipient = ErrorRecipient { handle: number, next: self.fs.next_handle().clone() };
+        let recipient = ErrorRecipient {
+            handle: number,
+            next: self.fs.next_handle().clone(),
+        };
         let writes = self.fs.writes();
         let is_synced = !writes.needs_sync(&open) || writes.sync_file(&open, recipient).await.is_ok();
         let mut missing = self.missing().await;
@@ -117,7 +171,12 @@ impl Life {
         for lost in missing {
             let lost = &mut self.written[lost];
             let is_known = lost.reports.iter().any(|(at, to)| *to == number || *at < opened_at);
-            assert!(is_known || !is_synced, "step {}: fsync succeeds without the write of step {}", self.now, lost.at);
+            assert!(
+                is_known || !is_synced,
+                "step {}: fsync succeeds without the write of step {}",
+                self.now,
+                lost.at
+            );
             if !is_synced {
                 lost.reports.push((self.now, number));
             }
@@ -129,7 +188,12 @@ impl Life {
         let is_synced = self.fs.writes().report_losses().and(flushed).is_ok();
         for lost in self.missing().await {
             let lost = &mut self.written[lost];
-            assert!(lost.is_named || !is_synced, "step {}: sync succeeds without step {}", self.now, lost.at);
+            assert!(
+                lost.is_named || !is_synced,
+                "step {}: sync succeeds without step {}",
+                self.now,
+                lost.at
+            );
             lost.is_named = true;
         }
     }
@@ -137,21 +201,45 @@ impl Life {
     async fn step(&mut self, kind: u64, choice: u64) {
         if self.handles.is_empty() || kind < 3 {
             let file = choice as usize % self.files.len();
-            self.fs.table.open(self.files[file].ino, self.files[file].kind, self.files[file].home);
-            return self.register(self.fs.next_handle().fetch_add(HANDLE_STEP, Ordering::Relaxed), file, self.now);
+            self.fs
+                .table
+                .open(self.files[file].ino, self.files[file].kind, self.files[file].home);
+            return self.register(
+                self.fs.next_handle().fetch_add(HANDLE_STEP, Ordering::Relaxed),
+                file,
+                self.now,
+            );
         }
         let (fs, at) = (self.fs.clone(), choice as usize % self.handles.len());
         let Handle { number, file, .. } = self.handles[at];
         let open = fs.table.file(self.files[file].ino).unwrap();
-        let recipient = ErrorRecipient { handle: number, next: fs.next_handle().clone() };
+        let recipient = ErrorRecipient {
+            handle: number,
+            next: fs.next_handle().clone(),
+        };
         match kind {
             3..9 => {
-                let offset = 8 * if file == DATABASE { (choice >> 8) % PAGES } else { self.now };
+                let offset = 8 * if file == DATABASE {
+                    (choice >> 8) % PAGES
+                } else {
+                    self.now
+                };
                 let bytes = &self.now.to_le_bytes();
-                let write = Write { offset, bytes, append: file == LOG, kill_privileges: false };
+                let write = Write {
+                    offset,
+                    bytes,
+                    append: file == LOG,
+                    kill_privileges: false,
+                };
                 fs.writes().write_settled(&open, write).await.unwrap();
                 self.written.retain(|old| (old.file, old.offset) != (file, offset));
-                self.written.push(Written { file, offset, at: self.now, reports: Vec::new(), is_named: false });
+                self.written.push(Written {
+                    file,
+                    offset,
+                    at: self.now,
+                    reports: Vec::new(),
+                    is_named: false,
+                });
             }
             9..12 => self.fsync(at).await,
             // A child's `exec`.
@@ -163,7 +251,9 @@ impl Life {
             }
             // The last reference goes, perhaps while no group answers.
             15..17 => {
-                self.cluster.cut.store(kind == 16 && file != DATABASE, Ordering::Relaxed);
+                self.cluster
+                    .cut
+                    .store(kind == 16 && file != DATABASE, Ordering::Relaxed);
                 self.handles.swap_remove(at);
                 let _ = fs.writes().write_back(&open).await;
                 fs.close_handle(open.ino);
@@ -199,11 +289,17 @@ fn after_a_successful_fsync_the_bytes_are_there_or_were_reported_as_lost() {
         runtime.block_on(async {
             life.sync_mount().await;
             let missing = life.missing().await;
-            assert!(missing.iter().all(|at| life.written[*at].file != DATABASE), "a kept write is lost");
+            assert!(
+                missing.iter().all(|at| life.written[*at].file != DATABASE),
+                "a kept write is lost"
+            );
         });
         seen = [0, 1].map(|kind| seen[kind] + life.seen[kind]);
     }
-    assert!(seen.iter().all(|count| *count > SEEDS), "too few calls have met a loss: {seen:?}");
+    assert!(
+        seen.iter().all(|count| *count > SEEDS),
+        "too few calls have met a loss: {seen:?}"
+    );
 }
 
 #[test]
@@ -216,7 +312,10 @@ fn fsync_whose_error_the_kernel_has_not_received_fails_again() {
         assert_eq!(losses.report(ino, 1), Err(Errno::EDQUOT));
         let memory = first.descriptor().unwrap().try_clone_to_owned().unwrap();
         let losses = Losses::restore(Handover::create(1, Some(memory)).unwrap());
-        assert_eq!([losses.report(ino, 1), losses.report(ino, 2)], [repeated, Err(Errno::EDQUOT)]);
+        assert_eq!(
+            [losses.report(ino, 1), losses.report(ino, 2)],
+            [repeated, Err(Errno::EDQUOT)]
+        );
     }
 }
 
@@ -224,11 +323,17 @@ fn fsync_whose_error_the_kernel_has_not_received_fails_again() {
 fn file_that_is_written_anew_or_removed_has_no_loss_for_later_users() {
     let (losses, ino) = (Losses::restore(Handover::default()), InodeId(7));
     losses.note(ino, Errno::EDQUOT);
-    assert_eq!([losses.check_close(ino, 1), losses.check_whole(ino)], [Err(Errno::EDQUOT); 2]);
+    assert_eq!(
+        [losses.check_close(ino, 1), losses.check_whole(ino)],
+        [Err(Errno::EDQUOT); 2]
+    );
     losses.note_closed(ino, false);
     assert!(losses.name_unnoticed().is_empty() && losses.check_whole(ino).is_ok());
     losses.note_emptied(ino);
-    assert_eq!((losses.report_once(ino), losses.name_all()), (Ok(()), vec![(ino, Errno::EDQUOT)]));
+    assert_eq!(
+        (losses.report_once(ino), losses.name_all()),
+        (Ok(()), vec![(ino, Errno::EDQUOT)])
+    );
     assert!(!losses.has(ino));
     losses.note(ino, Errno::EIO);
     losses.note_closed(ino, true);

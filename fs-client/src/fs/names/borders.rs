@@ -58,7 +58,9 @@ impl Names<'_> {
             if attr.waits_for_copies() && self.is_surviving(attr.home) {
                 return Ok(Some(attr.home));
             }
-            let Some(parent) = attr.parent.filter(|parent| *parent != InodeId::ROOT) else { break };
+            let Some(parent) = attr.parent.filter(|parent| *parent != InodeId::ROOT) else {
+                break;
+            };
             node = self.fs.table.directory(parent);
         }
         Ok(None)
@@ -80,20 +82,46 @@ mod tests {
         let cluster = MemCluster::new(3);
         let fs = Fs::start(cluster.client(), &cluster.config(), None);
         let mkdir = async |parent, name: &'static str, group| {
-            let node = NewNode::Directory { placement: Some(GroupId(group)) };
-            let entry = NewEntry { node, mode: 0o755, umask: 0, uid: 0, gid: 0 };
+            let node = NewNode::Directory {
+                placement: Some(GroupId(group)),
+            };
+            let entry = NewEntry {
+                node,
+                mode: 0o755,
+                umask: 0,
+                uid: 0,
+                gid: 0,
+            };
             let made = fs.names().create(parent, &name.into(), &entry).await.unwrap();
-            let CreateOutcome::New(attr) = made else { panic!("{name} is taken") };
+            let CreateOutcome::New(attr) = made else {
+                panic!("{name} is taken")
+            };
             attr.node()
         };
         let root = fs.table.directory(InodeId::ROOT);
-        let (top, plain, outside) =
-            (mkdir(root, "top", 2).await, mkdir(root, "plain", 2).await, mkdir(root, "us", 1).await);
+        let (top, plain, outside) = (
+            mkdir(root, "top", 2).await,
+            mkdir(root, "plain", 2).await,
+            mkdir(root, "us", 1).await,
+        );
         let unmoved = mkdir(top, "unmoved", 1).await;
         for dir in [top, outside] {
-            fs.writes().set_inode_policy(dir, &InodePolicy { regions: vec![0, 1], sync: 1 }).await.unwrap();
+            fs.writes()
+                .set_inode_policy(
+                    dir,
+                    &InodePolicy {
+                        regions: vec![0, 1],
+                        sync: 1,
+                    },
+                )
+                .await
+                .unwrap();
         }
-        assert_eq!(fs.names().check_border(outside, top).await, Ok(()), "no group is marked");
+        assert_eq!(
+            fs.names().check_border(outside, top).await,
+            Ok(()),
+            "no group is marked"
+        );
         fs.names().set_surviving_groups([GroupId(2)].into());
         for (one, other) in [(top, unmoved), (plain, outside), (root, outside)] {
             assert_eq!(fs.names().check_border(one, other).await, Ok(()));

@@ -55,7 +55,11 @@ impl Directory {
     /// Opens a directory.
     #[must_use]
     pub fn new(ino: InodeId) -> Directory {
-        Directory { ino, page: Mutex::new(None), bound: Mutex::new(None) }
+        Directory {
+            ino,
+            page: Mutex::new(None),
+            bound: Mutex::new(None),
+        }
     }
 }
 
@@ -72,14 +76,21 @@ impl Names<'_> {
         let mut listed = Vec::new();
         if offset < DOT_DOT {
             let attr = self.fs.attrs().attr(node).await?;
-            let dots = [(DOT, dir.ino, &b"."[..]), (DOT_DOT, attr.parent.unwrap_or(dir.ino), b"..")];
-            listed.extend(dots.into_iter().filter(|(at, ..)| *at > offset).map(|(offset, ino, name)| DirEntry {
-                offset,
-                ino,
-                kind: FileKind::Directory,
-                name: bytes::Bytes::from_static(name),
-                attr: None,
-            }));
+            let dots = [
+                (DOT, dir.ino, &b"."[..]),
+                (DOT_DOT, attr.parent.unwrap_or(dir.ino), b".."),
+            ];
+            listed.extend(
+                dots.into_iter()
+                    .filter(|(at, ..)| *at > offset)
+                    .map(|(offset, ino, name)| DirEntry {
+                        offset,
+                        ino,
+                        kind: FileKind::Directory,
+                        name: bytes::Bytes::from_static(name),
+                        attr: None,
+                    }),
+            );
         }
 
         let (mut after, mut rewind) = (if offset <= DOT_DOT { 0 } else { offset }, offset == 0);
@@ -132,7 +143,13 @@ impl Names<'_> {
         }
         let mut bound = page.entries.last().map_or(page.after, |entry| entry.cookie);
         if !page.end {
-            bound = bound.max(self.fs.attrs().attr(self.fs.table.directory(dir.ino)).await?.last_cookie());
+            bound = bound.max(
+                self.fs
+                    .attrs()
+                    .attr(self.fs.table.directory(dir.ino))
+                    .await?
+                    .last_cookie(),
+            );
         }
         *dir.bound.lock() = Some(bound);
         Ok(bound)
@@ -148,8 +165,15 @@ impl Names<'_> {
         let mut all: Vec<ListEntry> = Vec::new();
         loop {
             let after = all.last().map_or(0, |entry| entry.cookie);
-            let op = ReadOp::ReadDir { dir: dir.ino, after, limit: PAGE_ENTRIES, plus };
-            let ReadAnswer::Entries { entries, end } = self.fs.ask(dir, op).await? else { return Err(Errno::EIO) };
+            let op = ReadOp::ReadDir {
+                dir: dir.ino,
+                after,
+                limit: PAGE_ENTRIES,
+                plus,
+            };
+            let ReadAnswer::Entries { entries, end } = self.fs.ask(dir, op).await? else {
+                return Err(Errno::EIO);
+            };
             let none = entries.is_empty();
             all.extend(entries);
             if end || none {
@@ -180,10 +204,22 @@ impl Names<'_> {
                 if after == 0 {
                     self.note_inode_miss(Demand::Listing, dir.ino);
                 }
-                let op = ReadOp::ReadDir { dir: dir.ino, after, limit: PAGE_ENTRIES, plus };
-                let ReadAnswer::Entries { entries, end } = self.fs.ask(node, op).await? else { return Err(Errno::EIO) };
+                let op = ReadOp::ReadDir {
+                    dir: dir.ino,
+                    after,
+                    limit: PAGE_ENTRIES,
+                    plus,
+                };
+                let ReadAnswer::Entries { entries, end } = self.fs.ask(node, op).await? else {
+                    return Err(Errno::EIO);
+                };
                 self.note_listed(node, &entries);
-                Arc::new(Page { after, entries, end, plus })
+                Arc::new(Page {
+                    after,
+                    entries,
+                    end,
+                    plus,
+                })
             }
         };
         *dir.page.lock() = Some(page.clone());
@@ -194,14 +230,22 @@ impl Names<'_> {
     /// groups.
     fn are_attrs_known(self, home: GroupId, entries: &[ListEntry]) -> bool {
         let is_known = |node: &NodeRef| node.home != home || self.fs.volume.cache().attr(home, node.ino).is_some();
-        entries.iter().take(PLUS_ENTRIES_MAX).all(|entry| is_known(&entry.dirent))
+        entries
+            .iter()
+            .take(PLUS_ENTRIES_MAX)
+            .all(|entry| is_known(&entry.dirent))
     }
 
     /// The attributes of a listed file that is open here, with its uncommitted writes; `None` if it is gone. They must
     /// be current: the kernel adopts the size and drops mapped pages beyond it.
     async fn open_attr(self, dirent: NodeRef) -> FsResult<Option<Arc<Attr>>> {
         // The timeout must exceed the time for which `seen_attr` waits for appends.
-        match tokio::time::timeout(FLUSH_PATIENCE + self.entry_patience(), self.fs.attrs().seen_attr(dirent)).await {
+        match tokio::time::timeout(
+            FLUSH_PATIENCE + self.entry_patience(),
+            self.fs.attrs().seen_attr(dirent),
+        )
+        .await
+        {
             Ok(Ok((_, shown))) => Ok(Some(Arc::new(shown))),
             Ok(Err(Errno::ENOENT | Errno::ESTALE)) => Ok(None),
             Ok(Err(errno)) => Err(errno),
@@ -241,15 +285,26 @@ impl Names<'_> {
 /// Stands for attributes that cannot be fetched. Linux before 6.14 cuts a symlink's cached target to the size that it
 /// was last told, so that size must not be too small.
 fn unknown_attr(node: NodeRef) -> Attr {
-    let size = if node.kind == FileKind::Symlink { SYMLINK_BYTES_MAX as u64 } else { 0 };
-    Attr { size, ..Attr::blank(node) }
+    let size = if node.kind == FileKind::Symlink {
+        SYMLINK_BYTES_MAX as u64
+    } else {
+        0
+    };
+    Attr {
+        size,
+        ..Attr::blank(node)
+    }
 }
 
 impl DirEntry {
     /// Stands for the attributes of `.` and `..`.
     #[must_use]
     pub fn placeholder(&self) -> Attr {
-        Attr::blank(NodeRef { ino: self.ino, kind: self.kind, home: self.ino.birth_group() })
+        Attr::blank(NodeRef {
+            ino: self.ino,
+            kind: self.kind,
+            home: self.ino.birth_group(),
+        })
     }
 }
 

@@ -95,7 +95,12 @@ impl<'a> Names<'a> {
                 found = self.find_newest(parent, name).await?;
             }
             if found.is_none() && name == SNAPSHOTS_DIRECTORY {
-                let snapshots = self.fs.volume.snapshots_of(parent).await.map_err(|error| log_errno(&error))?;
+                let snapshots = self
+                    .fs
+                    .volume
+                    .snapshots_of(parent)
+                    .await
+                    .map_err(|error| log_errno(&error))?;
                 return snapshots.map(Arc::new).ok_or(Errno::ENOENT);
             }
             let (dirent, attr) = found.ok_or(Errno::ENOENT)?;
@@ -123,7 +128,14 @@ impl<'a> Names<'a> {
             return Ok(reported.map(|dirent| (dirent, None)));
         }
         if let Some(attr) = self.fs.writes().drafted(parent.ino, name) {
-            return Ok(Some((NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }, Some(attr))));
+            return Ok(Some((
+                NodeRef {
+                    ino: attr.ino,
+                    kind: attr.kind,
+                    home: attr.home,
+                },
+                Some(attr),
+            )));
         }
         let parent = facts.at_home(parent);
         let cache = self.fs.volume.cache();
@@ -132,7 +144,18 @@ impl<'a> Names<'a> {
         }
         self.note_name_miss(parent.ino, name);
         let known = || cache.dirent(parent.home, parent.ino, name);
-        match self.fs.ask_unless(parent, ReadOp::Lookup { parent: parent.ino, name: name.clone() }, known).await? {
+        match self
+            .fs
+            .ask_unless(
+                parent,
+                ReadOp::Lookup {
+                    parent: parent.ino,
+                    name: name.clone(),
+                },
+                known,
+            )
+            .await?
+        {
             Answer::Cache(dirent) => Ok(dirent.map(|dirent| (dirent, cache.attr(dirent.home, dirent.ino)))),
             Answer::Replica(ReadAnswer::Lookup(None)) => {
                 self.learn_names(parent);
@@ -175,9 +198,9 @@ impl<'a> Names<'a> {
     ) -> FsResult<(CreateOutcome, NodeRef)> {
         let mut facts = self.facts();
         let node = match &entry.node {
-            NewNode::Directory { placement: None } => {
-                NewNode::Directory { placement: Box::pin(self.group_of_unit(parent)).await }
-            }
+            NewNode::Directory { placement: None } => NewNode::Directory {
+                placement: Box::pin(self.group_of_unit(parent)).await,
+            },
             node => node.clone(),
         };
         loop {
@@ -220,11 +243,18 @@ impl<'a> Names<'a> {
         self.fs.trees().admit(node, None, parent, None).await?;
         let mut facts = self.facts();
         loop {
-            let op = FsOp::Link { node: facts.at_home(node), parent: facts.at_home(parent), name: name.clone() };
+            let op = FsOp::Link {
+                node: facts.at_home(node),
+                parent: facts.at_home(parent),
+                name: name.clone(),
+            };
             match self.fs.update(op, &mut facts).await.map_err(gone_or_across)? {
                 Some(Done::Node { attr, directories, .. }) => {
                     self.fs.table.adopt(attr.ino);
-                    self.fs.trees().confirm_arrival(attr.node(), None, facts.at_home(parent), &directories).await?;
+                    self.fs
+                        .trees()
+                        .confirm_arrival(attr.node(), None, facts.at_home(parent), &directories)
+                        .await?;
                     return Ok(*attr);
                 }
                 Some(_) => return Err(Errno::EIO),
@@ -239,7 +269,11 @@ impl<'a> Names<'a> {
         let whose = parent;
         let mut facts = self.facts();
         loop {
-            let (target, _) = self.find(parent, name, &facts).await.map_err(gone)?.ok_or(Errno::ENOENT)?;
+            let (target, _) = self
+                .find(parent, name, &facts)
+                .await
+                .map_err(gone)?
+                .ok_or(Errno::ENOENT)?;
             let target = facts.at_home(target);
             match (directory, target.kind) {
                 (false, FileKind::Directory) => return Err(Errno::EISDIR),
@@ -249,9 +283,19 @@ impl<'a> Names<'a> {
             let removal = self.begin_removal(target.ino);
             let (parent, name, keep_open) = (facts.at_home(parent), name.clone(), removal.keep_open);
             let op = if directory {
-                FsOp::Rmdir { parent, name, target, keep_open }
+                FsOp::Rmdir {
+                    parent,
+                    name,
+                    target,
+                    keep_open,
+                }
             } else {
-                FsOp::Unlink { parent, name, target, keep_open }
+                FsOp::Unlink {
+                    parent,
+                    name,
+                    target,
+                    keep_open,
+                }
             };
             match self.fs.update(op, &mut facts).await.map_err(gone)? {
                 Some(Done::Removed { attr, .. }) => {
@@ -274,7 +318,17 @@ impl<'a> Names<'a> {
         // A subvolume's root refuses its removal with `EBUSY` until it is unprotected.
         let mut facts = self.facts();
         let (dir, _) = self.find(parent, name, &facts).await?.ok_or(Errno::ENOENT)?;
-        while self.fs.update(FsOp::Unprotect { dir: facts.at_home(dir) }, &mut facts).await?.is_none() {}
+        while self
+            .fs
+            .update(
+                FsOp::Unprotect {
+                    dir: facts.at_home(dir),
+                },
+                &mut facts,
+            )
+            .await?
+            .is_none()
+        {}
         self.remove(parent, name, true).await
     }
 
@@ -284,8 +338,16 @@ impl<'a> Names<'a> {
         check_name(to.1)?;
         let mut facts = self.facts();
         loop {
-            let (source, _) = self.find(from.0, from.1, &facts).await.map_err(gone)?.ok_or(Errno::ENOENT)?;
-            let target = self.find(to.0, to.1, &facts).await.map_err(gone)?.map(|(dirent, _)| facts.at_home(dirent));
+            let (source, _) = self
+                .find(from.0, from.1, &facts)
+                .await
+                .map_err(gone)?
+                .ok_or(Errno::ENOENT)?;
+            let target = self
+                .find(to.0, to.1, &facts)
+                .await
+                .map_err(gone)?
+                .map(|(dirent, _)| facts.at_home(dirent));
             let source = facts.at_home(source);
             let (from_parent, to_parent) = (facts.at_home(from.0), facts.at_home(to.0));
             match (mode, &target) {
@@ -305,17 +367,25 @@ impl<'a> Names<'a> {
             // Each inode that changes its directory needs that directory's data policies: `admit` adds them before the
             // update, and `confirm_arrival` afterwards those that `admit` has missed.
             self.fs.writes().check_rename(source, from_parent, to_parent).await?;
-            self.fs.trees().admit(source, Some(from_parent), to_parent, target.filter(|_| mode.replaces())).await?;
+            self.fs
+                .trees()
+                .admit(source, Some(from_parent), to_parent, target.filter(|_| mode.replaces()))
+                .await?;
             if let Some(target) = target.filter(|_| mode == RenameMode::Exchange) {
                 self.fs.writes().check_rename(target, to_parent, from_parent).await?;
-                self.fs.trees().admit(target, Some(to_parent), from_parent, None).await?;
+                self.fs
+                    .trees()
+                    .admit(target, Some(to_parent), from_parent, None)
+                    .await?;
             }
             if facts.is_first_try() {
                 // Protecting a large tree may have taken longer than the deadline.
                 facts = self.facts();
             }
 
-            let ancestors = self.ancestors_of_rename(&facts, mode, from_parent, source, to_parent, target).await?;
+            let ancestors = self
+                .ancestors_of_rename(&facts, mode, from_parent, source, to_parent, target)
+                .await?;
             let replaced = target.filter(|_| mode.replaces());
             let removal = replaced.map(|target| self.begin_replacement(target));
             let keep_open = removal.as_ref().is_some_and(|removal| removal.keep_open);
@@ -331,7 +401,11 @@ impl<'a> Names<'a> {
                 keep_open,
             };
             match self.fs.update(op, &mut facts).await.map_err(gone_or_across)? {
-                Some(Done::Renamed { attr, target, directories }) => {
+                Some(Done::Renamed {
+                    attr,
+                    target,
+                    directories,
+                }) => {
                     self.fs.table.moved(attr.ino, attr.home);
                     if let Some(target) = target {
                         self.fs.table.moved(target.ino, target.home);
@@ -447,7 +521,10 @@ impl<'a> Names<'a> {
     pub async fn set_placement(self, dir: NodeRef, placement: GroupId) -> FsResult<()> {
         let mut facts = self.facts();
         loop {
-            let op = FsOp::SetPlacement { dir: facts.at_home(dir), placement };
+            let op = FsOp::SetPlacement {
+                dir: facts.at_home(dir),
+                placement,
+            };
             if self.fs.update(op, &mut facts).await?.is_some() {
                 return Ok(());
             }
@@ -467,7 +544,12 @@ impl<'a> Names<'a> {
             if node.home == to {
                 return Ok(false);
             }
-            let op = FsOp::MoveInode { parent: facts.at_home(parent), name: name.clone(), node, to };
+            let op = FsOp::MoveInode {
+                parent: facts.at_home(parent),
+                name: name.clone(),
+                node,
+                to,
+            };
             match self.fs.update(op, &mut facts).await {
                 Ok(Some(done)) => {
                     if let Done::Node { attr, .. } = done {
@@ -501,7 +583,19 @@ impl<'a> Names<'a> {
         let mut facts = self.facts();
         let mut is_cleared = false;
         loop {
-            match self.fs.update(FsOp::StageMove { dir, to, transfer, after }, &mut facts).await {
+            match self
+                .fs
+                .update(
+                    FsOp::StageMove {
+                        dir,
+                        to,
+                        transfer,
+                        after,
+                    },
+                    &mut facts,
+                )
+                .await
+            {
                 Ok(Some(Done::Staged { upto, end: true })) => return Ok(upto),
                 // Each step has a deadline of its own.
                 Ok(Some(Done::Staged { upto, .. })) => (after, facts, is_cleared) = (upto, self.facts(), false),
@@ -535,7 +629,11 @@ pub(in crate::fs) fn gone(errno: Errno) -> Errno {
 
 /// As [`gone`], for a link or rename. Groups check no permissions: their `EACCES` means a subvolume's border.
 pub(super) fn gone_or_across(errno: Errno) -> Errno {
-    if errno == Errno::EACCES { Errno::EXDEV } else { gone(errno) }
+    if errno == Errno::EACCES {
+        Errno::EXDEV
+    } else {
+        gone(errno)
+    }
 }
 
 pub(crate) fn check_name(name: &Bytes) -> FsResult<()> {

@@ -111,7 +111,10 @@ impl Facts {
 
     /// The reference with the latest known home.
     pub fn at_home(&self, node: NodeRef) -> NodeRef {
-        NodeRef { home: self.homes.get(&node.ino).copied().unwrap_or(node.home), ..node }
+        NodeRef {
+            home: self.homes.get(&node.ino).copied().unwrap_or(node.home),
+            ..node
+        }
     }
 
     /// A name's entry, if a refusal has reported it.

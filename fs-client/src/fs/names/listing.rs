@@ -24,13 +24,27 @@ impl Names<'_> {
 
     async fn ask_names(self, dir: NodeRef) {
         // The attributes identify the version of the directory to which the names will belong.
-        let Ok(attr) = self.fs.attrs().attr(dir).await else { return };
+        let Ok(attr) = self.fs.attrs().attr(dir).await else {
+            return;
+        };
         if attr.size <= ASKED_MAX {
             // Ask for one name more than the limit, because a full page does not say whether it is the last.
             let limit = u32::try_from(ASKED_MAX).unwrap_or(u32::MAX).saturating_add(1);
             // The result is not needed here: the session puts the reply into the cache. `after: 0` starts at the first
             // name, and `plus: false` leaves out the entries' attributes.
-            let _ = self.fs.volume.read(dir.home, ReadOp::ReadDir { dir: dir.ino, after: 0, limit, plus: false }).await;
+            let _ = self
+                .fs
+                .volume
+                .read(
+                    dir.home,
+                    ReadOp::ReadDir {
+                        dir: dir.ino,
+                        after: 0,
+                        limit,
+                        plus: false,
+                    },
+                )
+                .await;
         }
     }
 }

@@ -85,6 +85,9 @@ pub(super) fn spawn(fs: &Arc<Fs>, ended: watch::Receiver<()>) {
 impl Fs {
     /// Lookups, listings and changes of names.
     pub fn names(self: &Arc<Self>) -> Names<'_> {
-        Names { fs: self, state: &self.names }
+        Names {
+            fs: self,
+            state: &self.names,
+        }
     }
 }

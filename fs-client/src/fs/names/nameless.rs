@@ -51,12 +51,21 @@ impl Names<'_> {
                 return Err(Errno::EOPNOTSUPP);
             }
             let mode = self.fs.attrs().mode_in(parent, entry).await.map_err(gone)?;
-            let op = FsOp::CreateNameless { parent, mode, uid: entry.uid, gid: entry.gid };
+            let op = FsOp::CreateNameless {
+                parent,
+                mode,
+                uid: entry.uid,
+                gid: entry.gid,
+            };
             match self.fs.update(op, &mut facts).await.map_err(gone)? {
                 Some(Done::Node { attr, .. }) => {
                     self.fs.table.open(attr.ino, FileKind::File, attr.home);
                     self.fs.table.become_orphan(attr.ino);
-                    return Ok(Nameless { fs: self.fs.clone(), attr: *attr, is_taken: false });
+                    return Ok(Nameless {
+                        fs: self.fs.clone(),
+                        attr: *attr,
+                        is_taken: false,
+                    });
                 }
                 Some(_) => return Err(Errno::EIO),
                 None => {}
@@ -66,7 +75,9 @@ impl Names<'_> {
 
     /// Flushes a nameless file before link(2), so that it appears with all its data.
     pub async fn complete_nameless(self, ino: InodeId) -> FsResult<()> {
-        let Some(file) = self.fs.table.file(ino).filter(|_| self.fs.table.is_orphan(ino)) else { return Ok(()) };
+        let Some(file) = self.fs.table.file(ino).filter(|_| self.fs.table.is_orphan(ino)) else {
+            return Ok(());
+        };
         self.fs.writes().write_back(&file).await?;
         self.fs.losses().check_whole(ino)
     }

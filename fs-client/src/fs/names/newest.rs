@@ -89,7 +89,9 @@ impl Walks {
     /// The path by which a thread has reached the inode that it opens, last name first. `None` for a retry after
     /// `ESTALE`.
     fn end(&self, thread: Thread, ino: InodeId) -> Option<Vec<PathComponent>> {
-        let Some(walk) = self.0.lock().remove(&thread) else { return Some(Vec::new()) };
+        let Some(walk) = self.0.lock().remove(&thread) else {
+            return Some(Vec::new());
+        };
         let is_last = walk.steps.back().is_some_and(|step| step.found.ino == ino);
         if is_last && walk.again.is_some_and(|again| again.is_found) {
             return None;
@@ -109,7 +111,10 @@ impl Walks {
 
     /// The thread's open gets `ESTALE`, so the kernel will look up `name`, the last of the path, again.
     fn look_again(&self, thread: Thread, name: Bytes) {
-        let walk = Walk { steps: VecDeque::new(), again: Some(Retry { name, is_found: false }) };
+        let walk = Walk {
+            steps: VecDeque::new(),
+            again: Some(Retry { name, is_found: false }),
+        };
         self.0.lock().insert(thread, walk);
     }
 
@@ -128,16 +133,29 @@ impl Names<'_> {
     /// Records the result of a thread's lookup.
     pub fn note_name(self, thread: Thread, parent: InodeId, name: &Bytes, attr: &Attr) {
         if self.asks_at_open() {
-            let found = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
+            let found = NodeRef {
+                ino: attr.ino,
+                kind: attr.kind,
+                home: attr.home,
+            };
             // Copied, so that the name does not keep a whole network frame alive.
-            self.state.walks.note(thread, PathComponent { parent, name: Bytes::copy_from_slice(name), found });
+            self.state.walks.note(
+                thread,
+                PathComponent {
+                    parent,
+                    name: Bytes::copy_from_slice(name),
+                    found,
+                },
+            );
         }
     }
 
     /// Before an open: catches up with the inode's group. Fails with `ESTALE` if a name on the path has changed.
     pub async fn see_newest(self, node: NodeRef) -> FsResult<()> {
         let thread = asker();
-        let Some(way) = self.state.walks.end(thread, node.ino) else { return Ok(()) };
+        let Some(way) = self.state.walks.end(thread, node.ino) else {
+            return Ok(());
+        };
         if self.fs.writes().drafted_inode(node.ino).is_some() {
             return Ok(());
         }
@@ -169,7 +187,13 @@ impl Names<'_> {
             inode.await?;
             return Ok(vec![self.fs.table.home(node.ino)]);
         };
-        let name = self.ask_newest(dir, ReadOp::Lookup { parent: step.parent, name: step.name.clone() });
+        let name = self.ask_newest(
+            dir,
+            ReadOp::Lookup {
+                parent: step.parent,
+                name: step.name.clone(),
+            },
+        );
         tokio::try_join!(inode, name)?;
         Ok(vec![self.fs.table.home(node.ino), self.fs.table.home(dir.ino)])
     }
@@ -196,7 +220,16 @@ impl Names<'_> {
         parent: NodeRef,
         name: &Bytes,
     ) -> FsResult<Option<(Dirent, Option<Arc<Attr>>)>> {
-        match self.ask_newest(parent, ReadOp::Lookup { parent: parent.ino, name: name.clone() }).await? {
+        match self
+            .ask_newest(
+                parent,
+                ReadOp::Lookup {
+                    parent: parent.ino,
+                    name: name.clone(),
+                },
+            )
+            .await?
+        {
             ReadAnswer::Lookup(Some((dirent, attr))) => Ok(Some((dirent, attr.map(Arc::from)))),
             ReadAnswer::Lookup(None) => {
                 self.state.walks.forget(asker());
@@ -210,7 +243,13 @@ impl Names<'_> {
     async fn ask_newest(self, node: NodeRef, op: ReadOp) -> FsResult<ReadAnswer> {
         let mut home = node.home;
         for _ in 0..MOVES_MAX {
-            match self.fs.volume.read_newest(home, op.clone()).await.map_err(|error| log_errno(&error))? {
+            match self
+                .fs
+                .volume
+                .read_newest(home, op.clone())
+                .await
+                .map_err(|error| log_errno(&error))?
+            {
                 Ok(answer) => return Ok(answer),
                 Err(OpError::Moved { ino, home: now }) if ino == node.ino => {
                     self.fs.table.moved(ino, now);
@@ -237,8 +276,12 @@ impl Names<'_> {
         let asking = async {
             let (_turn, now) = (group.turn.lock().await, Instant::now());
             if !has_caught_up() {
-                let _ =
-                    self.fs.volume.read_newest(node.home, ReadOp::Usage).await.map_err(|error| log_errno(&error))?;
+                let _ = self
+                    .fs
+                    .volume
+                    .read_newest(node.home, ReadOp::Usage)
+                    .await
+                    .map_err(|error| log_errno(&error))?;
                 *group.sent.lock() = Some(now);
             }
             Ok(())
@@ -256,11 +299,17 @@ impl Names<'_> {
             asking.spawn(async move {
                 let asked = volume.read_newest(group, ReadOp::Usage).await.map(drop);
                 // The client may learn only meanwhile that the group was deleted.
-                if volume.groups().contains(&group) { asked } else { Ok(()) }
+                if volume.groups().contains(&group) {
+                    asked
+                } else {
+                    Ok(())
+                }
             });
         }
         while let Some(asked) = asking.join_next().await {
-            let asked = asked.map_err(|_| Errno::EIO).and_then(|asked| asked.map_err(|error| log_errno(&error)));
+            let asked = asked
+                .map_err(|_| Errno::EIO)
+                .and_then(|asked| asked.map_err(|error| log_errno(&error)));
             result = result.and(asked);
         }
         self.fs.writes().finish_flush_all(result).await
@@ -272,10 +321,18 @@ impl Names<'_> {
         // An answer may show that the directory was moved, or placed elsewhere.
         loop {
             let attr = self.fs.attrs().attr(self.fs.node(dir)).await?;
-            let Some(group) = [attr.home, attr.placement].into_iter().find(|group| !asked.contains(group)) else {
+            let Some(group) = [attr.home, attr.placement]
+                .into_iter()
+                .find(|group| !asked.contains(group))
+            else {
                 return Ok(());
             };
-            let _ = self.fs.volume.read_newest(group, ReadOp::Usage).await.map_err(|error| log_errno(&error))?;
+            let _ = self
+                .fs
+                .volume
+                .read_newest(group, ReadOp::Usage)
+                .await
+                .map_err(|error| log_errno(&error))?;
             asked.push(group);
         }
     }
@@ -287,8 +344,16 @@ mod tests {
     use super::*;
 
     fn step(parent: u64, name: &'static str, ino: u64, kind: FileKind) -> PathComponent {
-        let found = NodeRef { ino: InodeId(ino), kind, home: GroupId(1) };
-        PathComponent { parent: InodeId(parent), name: name.into(), found }
+        let found = NodeRef {
+            ino: InodeId(ino),
+            kind,
+            home: GroupId(1),
+        };
+        PathComponent {
+            parent: InodeId(parent),
+            name: name.into(),
+            found,
+        }
     }
 
     #[test]
@@ -305,7 +370,11 @@ mod tests {
         }
         assert_eq!(walks.end(8, InodeId(5)), Some(vec![]), "another thread");
         assert_eq!(walks.end(7, InodeId(5)), Some(vec![file, link, dir]));
-        assert_eq!(walks.end(7, InodeId(5)), Some(vec![]), "a handle is opened by its number");
+        assert_eq!(
+            walks.end(7, InodeId(5)),
+            Some(vec![]),
+            "a handle is opened by its number"
+        );
     }
 
     #[test]

@@ -71,7 +71,10 @@ impl Names<'_> {
     /// Releases orphans, and queues them again if the group does not answer.
     pub(in crate::fs) async fn release_orphans(self, home: GroupId, inodes: Vec<InodeId>) {
         for batch in inodes.chunks(ORPHANS_MAX) {
-            let op = FsOp::ReleaseOrphans { home, inodes: batch.to_vec() };
+            let op = FsOp::ReleaseOrphans {
+                home,
+                inodes: batch.to_vec(),
+            };
             // Bounded, because the next releases of all groups wait for this one.
             match tokio::time::timeout(self.fs.deadline, self.fs.volume.update(op)).await {
                 Ok(Ok(_)) => {}
@@ -100,7 +103,9 @@ fn spawn_reporter(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
                 _ = ended.changed() => return,
             }
             // A report covers the removals up to these log positions, so they are read before the open inodes.
-            let Some(through) = weak.upgrade().map(|fs| fs.volume.holding_positions()) else { return };
+            let Some(through) = weak.upgrade().map(|fs| fs.volume.holding_positions()) else {
+                return;
+            };
             if through.is_empty() || (through == reported && reported_at.elapsed() < REPORT_AGAIN) {
                 continue;
             }

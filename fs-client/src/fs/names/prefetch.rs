@@ -67,14 +67,18 @@ impl Names<'_> {
     /// A program has got this page of a directory from a replica.
     pub(super) fn note_listed(self, dir: NodeRef, entries: &[ListEntry]) {
         if self.state.prefetcher.is_enabled && !self.fs.is_linearizable() {
-            self.state.prefetcher.detect(|detector, now| detector.listed(dir, entries, now));
+            self.state
+                .prefetcher
+                .detect(|detector, now| detector.listed(dir, entries, now));
         }
     }
 
     /// A program has got this page of a directory from the cache.
     pub(super) fn note_listed_again(self, dir: NodeRef, entries: &[ListEntry]) {
         let is_tracked = |first: &ListEntry| {
-            self.state.prefetcher.detect(|detector, now| detector.tracks(dir.ino, &first.name, now))
+            self.state
+                .prefetcher
+                .detect(|detector, now| detector.tracks(dir.ino, &first.name, now))
         };
         if !entries.first().is_none_or(is_tracked) {
             self.note_listed(dir, entries);
@@ -87,18 +91,27 @@ impl Names<'_> {
         if self.lookup_cached(dir, name).is_some() {
             return;
         }
-        let missed =
-            self.state.prefetcher.detect(|detector, now| detector.name_missed(Demand::Attributes, dir, name, now));
+        let missed = self
+            .state
+            .prefetcher
+            .detect(|detector, now| detector.name_missed(Demand::Attributes, dir, name, now));
         let Some(chunk) = missed else { return };
-        let op = ReadOp::ReadDir { dir, after: chunk.after, limit: PAGE_ENTRIES, plus: true };
+        let op = ReadOp::ReadDir {
+            dir,
+            after: chunk.after,
+            limit: PAGE_ENTRIES,
+            plus: true,
+        };
         let patience = PATIENCE.min(self.fs.deadline / 4);
         let _ = tokio::time::timeout(patience, self.fs.volume.read(chunk.dir.home, op)).await;
     }
 
     /// A lookup is about to go to a replica.
     pub(super) fn note_name_miss(self, dir: InodeId, name: &[u8]) {
-        if let Some(chunk) =
-            self.state.prefetcher.detect(|detector, now| detector.name_missed(Demand::Name, dir, name, now))
+        if let Some(chunk) = self
+            .state
+            .prefetcher
+            .detect(|detector, now| detector.name_missed(Demand::Name, dir, name, now))
         {
             self.prefetch(Demand::Name, &chunk, 0, |other, _| other == name);
         }
@@ -107,10 +120,16 @@ impl Names<'_> {
     /// A read of a file's map or a directory's first page is about to go to a replica.
     pub(in crate::fs) fn note_inode_miss(self, demand: Demand, ino: InodeId) {
         let prefetcher = &self.state.prefetcher;
-        let Some(chunk) = prefetcher.detect(|detector, now| detector.inode_missed(demand, ino, now)) else { return };
+        let Some(chunk) = prefetcher.detect(|detector, now| detector.inode_missed(demand, ino, now)) else {
+            return;
+        };
 
         let may_widen = demand == Demand::Content && prefetcher.are_blobs_free.load(Ordering::Relaxed);
-        let following = if may_widen { prefetcher.detector.lock().widen(&chunk) } else { None };
+        let following = if may_widen {
+            prefetcher.detector.lock().widen(&chunk)
+        } else {
+            None
+        };
         let blob_room = if following.is_some() { u64::MAX } else { BLOB_BYTES_MAX };
         for chunk in std::iter::once(chunk).chain(following.into_iter().flatten()) {
             self.prefetch(demand, &chunk, blob_room, |_, other| other == ino);
@@ -125,16 +144,38 @@ impl Names<'_> {
         for (name, node) in chunk.entries.iter().filter(|(name, node)| !is_asking(name, node.ino)) {
             let ino = node.ino;
             // An inode of another group has no size here, and is left out: its region may be far away or cut off.
-            let size_up_to = |max| cache.attr_hint(home, ino).map(|attr| attr.size).filter(|size| *size <= max);
+            let size_up_to = |max| {
+                cache
+                    .attr_hint(home, ino)
+                    .map(|attr| attr.size)
+                    .filter(|size| *size <= max)
+            };
             match (demand, node.kind) {
                 (Demand::Name, _) if cache.dirent(home, dir.ino, name).is_none() => {
-                    self.spawn_prefetch(dir, ReadOp::Lookup { parent: dir.ino, name: name.clone() }, 0);
+                    self.spawn_prefetch(
+                        dir,
+                        ReadOp::Lookup {
+                            parent: dir.ino,
+                            name: name.clone(),
+                        },
+                        0,
+                    );
                 }
                 (Demand::Content, FileKind::File) if cache.map(home, ino).is_none() => {
-                    let Some(size) = size_up_to(FILE_BYTES_MAX).filter(|size| *size > 0) else { continue };
+                    let Some(size) = size_up_to(FILE_BYTES_MAX).filter(|size| *size > 0) else {
+                        continue;
+                    };
                     let blob_bytes = if size <= blob_room { size } else { 0 };
                     blob_room -= blob_bytes;
-                    self.spawn_prefetch(*node, ReadOp::Content { ino, offset: 0, len: STRETCH_BYTES }, blob_bytes);
+                    self.spawn_prefetch(
+                        *node,
+                        ReadOp::Content {
+                            ino,
+                            offset: 0,
+                            len: STRETCH_BYTES,
+                        },
+                        blob_bytes,
+                    );
                 }
                 (Demand::Listing, FileKind::Directory) if cache.page(home, ino, 0).is_none() => {
                     // A directory's size is the number of its entries.
@@ -142,7 +183,16 @@ impl Names<'_> {
                     room -= entries;
                     // The node reserves memory for as many entries as a request allows.
                     let limit = (entries as u32 + SPARE_ENTRIES).min(PAGE_ENTRIES);
-                    self.spawn_prefetch(*node, ReadOp::ReadDir { dir: ino, after: 0, limit, plus: true }, 0);
+                    self.spawn_prefetch(
+                        *node,
+                        ReadOp::ReadDir {
+                            dir: ino,
+                            after: 0,
+                            limit,
+                            plus: true,
+                        },
+                        0,
+                    );
                 }
                 _ => {}
             }
@@ -162,12 +212,20 @@ impl Names<'_> {
             };
 
             // A subdirectory was listed. If the walk goes on, its entries are prefetched, too.
-            let Some(chunk) = fs.names.prefetcher.detect(|detector, now| detector.listed(node, &entries, now)) else {
+            let Some(chunk) = fs
+                .names
+                .prefetcher
+                .detect(|detector, now| detector.listed(node, &entries, now))
+            else {
                 return;
             };
             // No `Demand::Listing`: prefetching stays one level ahead of the program.
             for demand in [Demand::Name, Demand::Content] {
-                if fs.names.prefetcher.detect(|detector, now| detector.continues_in(demand, &chunk, now)) {
+                if fs
+                    .names
+                    .prefetcher
+                    .detect(|detector, now| detector.continues_in(demand, &chunk, now))
+                {
                     fs.names().prefetch(demand, &chunk, BLOB_BYTES_MAX, |_, _| false);
                 }
             }
@@ -181,7 +239,9 @@ impl Names<'_> {
         };
         for piece in map.pieces_behind(0) {
             let Source::Blob(range) = &piece.source else { continue };
-            let Some(left) = room.checked_sub(u64::from(range.blob.len_bytes)) else { continue };
+            let Some(left) = room.checked_sub(u64::from(range.blob.len_bytes)) else {
+                continue;
+            };
             room = left;
 
             let blob = range.blob.clone();
@@ -218,9 +278,18 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        let (mut contents, mut misses) =
-            (Vec::new(), usize::from(fs.volume.cache().page(dir.home, dir.ino, 0).is_none()));
-        for entry in fs.names().read_dir(&Directory::new(dir.ino), 0, true).await.unwrap().into_iter().skip(2) {
+        let (mut contents, mut misses) = (
+            Vec::new(),
+            usize::from(fs.volume.cache().page(dir.home, dir.ino, 0).is_none()),
+        );
+        for entry in fs
+            .names()
+            .read_dir(&Directory::new(dir.ino), 0, true)
+            .await
+            .unwrap()
+            .into_iter()
+            .skip(2)
+        {
             settle().await;
             misses += usize::from(fs.names().lookup_cached(dir.ino, &entry.name).is_none());
             let found = node(&fs.names().lookup(dir, &entry.name).await.unwrap());
@@ -278,7 +347,13 @@ mod tests {
                 let before = cluster.counts().1;
                 let mut entries = reader.names().read_dir(&dir, 0, plus).await.unwrap();
                 while entries.len() < 1002 {
-                    entries.extend(reader.names().read_dir(&dir, entries.last().unwrap().offset, plus).await.unwrap());
+                    entries.extend(
+                        reader
+                            .names()
+                            .read_dir(&dir, entries.last().unwrap().offset, plus)
+                            .await
+                            .unwrap(),
+                    );
                 }
                 for entry in &entries[2..] {
                     reader.names().prefetch_for_lookup(ROOT.ino, &entry.name).await;

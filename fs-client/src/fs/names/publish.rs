@@ -36,7 +36,10 @@ impl Condition {
     /// The name must still have the file with these attributes, and nobody may have written to it.
     #[must_use]
     pub fn unchanged(attr: &Attr) -> Condition {
-        Condition::Unchanged { ino: attr.ino.0, data_version: attr.data_version }
+        Condition::Unchanged {
+            ino: attr.ino.0,
+            data_version: attr.data_version,
+        }
     }
 
     fn check(self, target: Option<NodeRef>) -> FsResult<()> {
@@ -85,14 +88,21 @@ impl Names<'_> {
         let (guess, data_version) = match condition {
             Condition::Always | Condition::Absent => (cached, None),
             Condition::Unchanged { ino, data_version } => {
-                let beside = NodeRef { ino: InodeId(ino), kind: FileKind::File, home: parent.home };
+                let beside = NodeRef {
+                    ino: InodeId(ino),
+                    kind: FileKind::File,
+                    home: parent.home,
+                };
                 (cached.or(Some(beside)), Some(data_version))
             }
         };
         let mut facts = Facts::new(self.fs.timeouts.deadline);
         loop {
             let parent = facts.at_home(parent);
-            let target = facts.name(parent.ino, name).unwrap_or(guess).map(|node| facts.at_home(node));
+            let target = facts
+                .name(parent.ino, name)
+                .unwrap_or(guess)
+                .map(|node| facts.at_home(node));
             if let Err(errno) = condition.check(target) {
                 return Ok(Publication::Refused(errno));
             }
@@ -105,10 +115,23 @@ impl Names<'_> {
             }
             let removal = target.map(|node| self.begin_removal(node.ino));
             let keep_open = removal.as_ref().is_some_and(|removal| removal.keep_open);
-            let replaced = target.map(|node| Replaced { node, data_version, keep_open });
-            let op = FsOp::Publish(Publish { parent, name: name.clone(), replaced, file: file.clone() });
+            let replaced = target.map(|node| Replaced {
+                node,
+                data_version,
+                keep_open,
+            });
+            let op = FsOp::Publish(Publish {
+                parent,
+                name: name.clone(),
+                replaced,
+                file: file.clone(),
+            });
             let (attr, old, directories) = match self.fs.volume.update(op).await {
-                Ok(Ok(Done::Renamed { attr, target, directories })) => (attr, target, directories),
+                Ok(Ok(Done::Renamed {
+                    attr,
+                    target,
+                    directories,
+                })) => (attr, target, directories),
                 Ok(Ok(Done::Removed { attr, directories })) => (attr.clone(), Some(attr), directories),
                 Ok(Ok(_)) => return Err(Errno::EIO),
                 Ok(Err(error)) => {
@@ -128,7 +151,10 @@ impl Names<'_> {
                 self.track_orphan(&old, keep_open);
             }
             if let Some(Published::Nameless(_)) = file {
-                self.fs.trees().confirm_arrival(attr.node(), None, parent, &directories).await?;
+                self.fs
+                    .trees()
+                    .confirm_arrival(attr.node(), None, parent, &directories)
+                    .await?;
             }
             return Ok(Publication::Done(*attr));
         }

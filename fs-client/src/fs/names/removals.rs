@@ -79,8 +79,11 @@ impl Names<'_> {
     pub(in crate::fs) fn begin_removal(self, ino: InodeId) -> Removal {
         let is_kept = {
             let mut pending = self.state.removals.pending.lock();
-            let new =
-                || PendingRemovals { count: 0, ended: watch::channel(()).0, is_kept: Arc::new(AtomicBool::new(true)) };
+            let new = || PendingRemovals {
+                count: 0,
+                ended: watch::channel(()).0,
+                is_kept: Arc::new(AtomicBool::new(true)),
+            };
             let entry = pending.entry(ino).or_insert_with(new);
             entry.count += 1;
             entry.is_kept.clone()
@@ -88,12 +91,21 @@ impl Names<'_> {
         // Checked after registering: a later open sees the removal, and an earlier one is seen here.
         let keep_open = self.fs.table.is_open(ino);
         is_kept.fetch_and(keep_open, Ordering::AcqRel);
-        Removal { fs: self.fs.clone(), ino, keep_open }
+        Removal {
+            fs: self.fs.clone(),
+            ino,
+            keep_open,
+        }
     }
 
     /// As [`Names::begin_removal`], for the target of a rename.
     pub(in crate::fs) fn begin_replacement(self, target: NodeRef) -> Removal {
-        let is_raced = self.state.removals.last_race.lock().is_some_and(|at| at.elapsed() < RACE_PERIOD);
+        let is_raced = self
+            .state
+            .removals
+            .last_race
+            .lock()
+            .is_some_and(|at| at.elapsed() < RACE_PERIOD);
         if is_raced && target.kind == FileKind::File {
             let fs = self.fs.clone();
             fs.table.open(target.ino, target.kind, target.home);
@@ -133,9 +145,10 @@ impl Names<'_> {
     /// The file's pending removals. If there are any, an open must call [`Names::settle_open`].
     pub fn removal_of(self, ino: InodeId) -> Option<RemovalWatch> {
         let pending = self.state.removals.pending.lock();
-        pending
-            .get(&ino)
-            .map(|pending| RemovalWatch { ended: pending.ended.subscribe(), is_kept: pending.is_kept.clone() })
+        pending.get(&ino).map(|pending| RemovalWatch {
+            ended: pending.ended.subscribe(),
+            is_kept: pending.is_kept.clone(),
+        })
     }
 
     /// Waits for the removals that overlapped an open. Fails if the file is not kept for this mount.

@@ -24,14 +24,32 @@ pub struct Named {
 impl Names<'_> {
     /// Reads a page, which may be empty. Also returns the request for the next one, unless this is the last.
     pub async fn sorted(self, dir: NodeRef, request: PageRequest) -> FsResult<(Vec<Named>, Option<PageRequest>)> {
-        let answer = self.fs.ask(dir, ReadOp::Sorted { dir: dir.ino, page: Box::new(request.clone()) }).await;
-        let ReadAnswer::Sorted { entries, end } = answer.map_err(gone)? else { return Err(Errno::EIO) };
+        let answer = self
+            .fs
+            .ask(
+                dir,
+                ReadOp::Sorted {
+                    dir: dir.ino,
+                    page: Box::new(request.clone()),
+                },
+            )
+            .await;
+        let ReadAnswer::Sorted { entries, end } = answer.map_err(gone)? else {
+            return Err(Errno::EIO);
+        };
         // The last name plus a zero byte is the smallest name after it.
-        let next = entries.last().filter(|_| !end).map(|last| Bytes::from([&last.name[..], &[0]].concat()));
+        let next = entries
+            .last()
+            .filter(|_| !end)
+            .map(|last| Bytes::from([&last.name[..], &[0]].concat()));
         let (mut page, mut lookups) = (Vec::with_capacity(entries.len()), Vec::new());
         for SortedEntry { name, attr, xattr, .. } in entries {
             match attr {
-                Some(attr) => page.push(Named { name, attr: *attr, xattr }),
+                Some(attr) => page.push(Named {
+                    name,
+                    attr: *attr,
+                    xattr,
+                }),
                 // The page lacks this inode's attributes.
                 None => lookups.push(self.named(dir, name, &request.xattr)),
             }
@@ -40,7 +58,13 @@ impl Names<'_> {
             page.extend(futures::future::try_join_all(lookups).await?.into_iter().flatten());
             page.sort_by(|one, other| one.name.cmp(&other.name));
         }
-        Ok((page, next.map(|from| PageRequest { from, ..request.clone() })))
+        Ok((
+            page,
+            next.map(|from| PageRequest {
+                from,
+                ..request.clone()
+            }),
+        ))
     }
 
     /// All pages from `request` on.
@@ -69,7 +93,13 @@ impl Names<'_> {
                 None => self.fs.attrs().xattr(attr.node(), xattr.clone()).await,
             };
             match value {
-                Ok(_) | Err(Errno::ENODATA) => return Ok(Some(Named { name, attr, xattr: value.ok() })),
+                Ok(_) | Err(Errno::ENODATA) => {
+                    return Ok(Some(Named {
+                        name,
+                        attr,
+                        xattr: value.ok(),
+                    }));
+                }
                 // The name may stand for another file by now: look it up again, unless this inode has failed before.
                 Err(Errno::ESTALE) if vanished.replace(attr.ino) != Some(attr.ino) => {}
                 Err(errno) => return Err(errno),

@@ -35,10 +35,18 @@ impl Names<'_> {
     /// parent takes its number from another counter at each attempt, because the stalled creation of any other name may
     /// block a counter.
     pub(super) fn for_attempt(self, node: &NewNode, parent: NodeRef, refusals: u32) -> NewNode {
-        let NewNode::Directory { placement: Some(placement) } = *node else { return node.clone() };
+        let NewNode::Directory {
+            placement: Some(placement),
+        } = *node
+        else {
+            return node.clone();
+        };
         let is_known = |group| self.fs.volume.level(group) >= YIELD_LEVEL;
         match refusals > 0 && placement != parent.home && is_known(placement) && is_known(parent.home) {
-            true => NewNode::Resharded { placement, offset: refusals as u8 },
+            true => NewNode::Resharded {
+                placement,
+                offset: refusals as u8,
+            },
             false => node.clone(),
         }
     }
@@ -51,12 +59,19 @@ impl Names<'_> {
             return None;
         }
         let rules = &self.state.unit_rules;
-        let deepest = rules.lock().values().filter(|rule| rule.group.is_some()).map(|rule| rule.depth).max()?;
+        let deepest = rules
+            .lock()
+            .values()
+            .filter(|rule| rule.group.is_some())
+            .map(|rule| rule.depth)
+            .max()?;
         let (mut dir, mut depth) = (parent, 1);
         loop {
             let found = rules.lock().get(&dir.ino).copied();
             if let Some(rule) = found {
-                return rule.group.filter(|group| rule.depth == depth && self.fs.volume.may_have_quorum(*group));
+                return rule
+                    .group
+                    .filter(|group| rule.depth == depth && self.fs.volume.may_have_quorum(*group));
             }
             if depth == deepest || dir.ino == InodeId::ROOT {
                 return None;
@@ -82,10 +97,24 @@ mod tests {
 
         let mut shards = std::collections::BTreeSet::new();
         for refusals in 0..3 {
-            let node = fs.names().for_attempt(&NewNode::Directory { placement: Some(GroupId(1)) }, root, refusals);
-            let entry = NewEntry { node, mode: 0o755, umask: 0, uid: 0, gid: 0 };
+            let node = fs.names().for_attempt(
+                &NewNode::Directory {
+                    placement: Some(GroupId(1)),
+                },
+                root,
+                refusals,
+            );
+            let entry = NewEntry {
+                node,
+                mode: 0o755,
+                umask: 0,
+                uid: 0,
+                gid: 0,
+            };
             let made = fs.names().create(root, &"unit".into(), &entry).await.unwrap();
-            let CreateOutcome::New(attr) = made else { panic!("the name is taken") };
+            let CreateOutcome::New(attr) = made else {
+                panic!("the name is taken")
+            };
             assert_eq!((attr.home, fs.attrs().attr(root).await.unwrap().nlink), (GroupId(1), 3));
             shards.insert(metadata::wire::birth::Birth::of_inode(attr.ino).unwrap().shard);
 
@@ -105,24 +134,51 @@ mod tests {
         let cluster = MemCluster::new(3);
         let fs = Fs::start(cluster.client(), &cluster.config(), None);
         let make = async |parent, name: &'static str, node| {
-            let entry = NewEntry { node, mode: 0o755, umask: 0, uid: 0, gid: 0 };
+            let entry = NewEntry {
+                node,
+                mode: 0o755,
+                umask: 0,
+                uid: 0,
+                gid: 0,
+            };
             let made = fs.names().create(parent, &name.into(), &entry).await.unwrap();
-            let CreateOutcome::New(attr) = made else { panic!("{name} is taken") };
+            let CreateOutcome::New(attr) = made else {
+                panic!("{name} is taken")
+            };
             attr.node()
         };
         let mkdir = async |parent, name| make(parent, name, NewNode::Directory { placement: None }).await;
         let root = fs.table.directory(InodeId::ROOT);
         let work = mkdir(root, "work").await;
         let (team, others) = (mkdir(work, "team").await, mkdir(work, "others").await);
-        let (near, foreign) = (UnitRule { depth: 2, group: Some(GroupId(1)) }, UnitRule { depth: 1, group: None });
-        fs.names().set_unit_rules([(work.ino, near), (others.ino, foreign)].into());
+        let (near, foreign) = (
+            UnitRule {
+                depth: 2,
+                group: Some(GroupId(1)),
+            },
+            UnitRule { depth: 1, group: None },
+        );
+        fs.names()
+            .set_unit_rules([(work.ino, near), (others.ino, foreign)].into());
 
         let unit = mkdir(team, "unit").await;
-        let chosen = make(team, "chosen", NewNode::Directory { placement: Some(GroupId(2)) }).await;
+        let chosen = make(
+            team,
+            "chosen",
+            NewNode::Directory {
+                placement: Some(GroupId(2)),
+            },
+        )
+        .await;
         let homes = [unit, mkdir(unit, "inside").await, chosen, mkdir(chosen, "inside").await].map(|dir| dir.home.0);
         assert_eq!(homes, [1, 1, 2, 2]);
         let file = make(team, "file", NewNode::File).await;
-        for node in [file, mkdir(work, "above").await, mkdir(root, "beside").await, mkdir(others, "nested").await] {
+        for node in [
+            file,
+            mkdir(work, "above").await,
+            mkdir(root, "beside").await,
+            mkdir(others, "nested").await,
+        ] {
             assert_eq!(node.home, GroupId::GLOBAL);
         }
     }

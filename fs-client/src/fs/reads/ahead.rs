@@ -43,7 +43,10 @@ pub(super) struct Scans {
 
 impl Scans {
     pub(super) fn new() -> Scans {
-        Scans { detector: Mutex::default(), began: Instant::now() }
+        Scans {
+            detector: Mutex::default(),
+            began: Instant::now(),
+        }
     }
 }
 
@@ -51,7 +54,9 @@ impl Reads<'_> {
     /// Records a read, and starts the fetches that it calls for. Returns how to fetch its own bytes.
     pub(super) fn read_ahead(self, file: &OpenFile, map: &FileMap, read: Range<u64>) -> Access {
         let first = map.pieces(read.start, read.end).find_map(|piece| blob_of(&piece));
-        let (Some(blobs), Some(first)) = (&self.fs.blobs, first) else { return Access::Sequential };
+        let (Some(blobs), Some(first)) = (&self.fs.blobs, first) else {
+            return Access::Sequential;
+        };
         let (store, size) = (&blobs.store, map.attr.size);
         let window = store.window_bytes(&first, self.fs.limits.read_ahead_blobs as usize);
         let is_expected_whole = read.start == 0 && self.begin_file(store, map, &first, window);
@@ -66,7 +71,11 @@ impl Reads<'_> {
         // Fetch the pieces in `step.ahead` until the store takes no more. The next read continues from there.
         let behind = map.pieces(step.ahead.start, map.known_to().min(size).max(step.ahead.start));
         for piece in behind.take_while(|piece| !step.ahead.is_empty() && piece.offset < step.ahead.end) {
-            let end = if step.is_sequential { piece.end() } else { piece.end().min(step.ahead.end) };
+            let end = if step.is_sequential {
+                piece.end()
+            } else {
+                piece.end().min(step.ahead.end)
+            };
             if let Source::Blob(range) = &piece.source
                 && let blob = &range.blob
                 && blobs.uploader.pending(blob.id).is_none()
@@ -93,7 +102,11 @@ impl Reads<'_> {
         if let Some(dir) = step.finishes_file.then(|| self.fs.table.parent(map.attr.ino)).flatten() {
             self.detect(|detector, now| detector.finished(dir, size, now));
         }
-        if step.is_sequential { Access::Sequential } else { Access::Scattered }
+        if step.is_sequential {
+            Access::Sequential
+        } else {
+            Access::Scattered
+        }
     }
 
     /// The last handle of a file is closed: learns whether reading ahead from its start was worthwhile.
@@ -111,26 +124,48 @@ impl Reads<'_> {
         let ino = map.attr.ino;
         tokio::spawn(async move {
             let load = async |blob: BlobRef| {
-                let is_stored = fs.blobs.as_ref().is_some_and(|blobs| blobs.uploader.pending(blob.id).is_none());
+                let is_stored = fs
+                    .blobs
+                    .as_ref()
+                    .is_some_and(|blobs| blobs.uploader.pending(blob.id).is_none());
                 if is_stored && fs.table.file(ino).is_some() && store.is_free(&blob) {
                     store.load(&blob).await;
                 }
             };
-            futures::stream::iter(wanted).for_each_concurrent(REST_BLOBS_AT_ONCE, load).await;
+            futures::stream::iter(wanted)
+                .for_each_concurrent(REST_BLOBS_AT_ONCE, load)
+                .await;
         });
     }
 
     fn detect<T>(self, with: impl FnOnce(&mut ScanDetector, Duration) -> T) -> Option<T> {
-        self.state.scans.as_ref().map(|scans| with(&mut scans.detector.lock(), scans.began.elapsed()))
+        self.state
+            .scans
+            .as_ref()
+            .map(|scans| with(&mut scans.detector.lock(), scans.began.elapsed()))
     }
 
     /// A program starts to read a file. True if it will probably read all of it.
     fn begin_file(self, store: &BlobStore, map: &FileMap, first: &BlobRef, window: u64) -> bool {
         let attr = &map.attr;
-        let Some(dir) = self.fs.table.parent(attr.ino) else { return false };
-        let file = Sibling { node: NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }, size: attr.size };
-        let room = Room { window, cache: store.cache_bytes() };
-        let Some(plan) = self.detect(|detector, now| detector.began(dir, file, room, now)) else { return false };
+        let Some(dir) = self.fs.table.parent(attr.ino) else {
+            return false;
+        };
+        let file = Sibling {
+            node: NodeRef {
+                ino: attr.ino,
+                kind: attr.kind,
+                home: attr.home,
+            },
+            size: attr.size,
+        };
+        let room = Room {
+            window,
+            cache: store.cache_bytes(),
+        };
+        let Some(plan) = self.detect(|detector, now| detector.began(dir, file, room, now)) else {
+            return false;
+        };
         if !plan.siblings.is_empty() {
             let fs = self.fs.clone();
             tokio::spawn(async move { fs.reads().load_siblings(dir, plan.siblings, window).await });
@@ -145,7 +180,12 @@ impl Reads<'_> {
     /// Lists a directory in the background for the detector, if that asks for it, so that it knows the next files.
     fn list_for_scan(self, dir: NodeRef) {
         // A directory's size is the number of its entries.
-        let entries = self.fs.volume.cache().attr_hint(dir.home, dir.ino).map_or(0, |attr| attr.size);
+        let entries = self
+            .fs
+            .volume
+            .cache()
+            .attr_hint(dir.home, dir.ino)
+            .map_or(0, |attr| attr.size);
         if self.detect(|detector, now| detector.wants_listing(dir.ino, entries, now)) != Some(true) {
             return;
         }
@@ -153,9 +193,16 @@ impl Reads<'_> {
         tokio::spawn(async move {
             let (mut all, mut after) = (Vec::new(), 0);
             while (all.len() as u64) < ENTRIES_MAX {
-                let op = ReadOp::ReadDir { dir: dir.ino, after, limit: PAGE_ENTRIES, plus: true };
+                let op = ReadOp::ReadDir {
+                    dir: dir.ino,
+                    after,
+                    limit: PAGE_ENTRIES,
+                    plus: true,
+                };
                 let page = tokio::time::timeout(METADATA_TIMEOUT, fs.volume.read(dir.home, op)).await;
-                let Ok(Ok(Ok(ReadAnswer::Entries { entries, end }))) = page else { return };
+                let Ok(Ok(Ok(ReadAnswer::Entries { entries, end }))) = page else {
+                    return;
+                };
                 let Some(last) = entries.last() else { break };
                 after = last.cookie;
                 all.extend(entries);
@@ -165,7 +212,8 @@ impl Reads<'_> {
             }
             all.truncate(ENTRIES_MAX as usize);
             let inline_bytes_max = fs.limits.inline_bytes_max.into();
-            fs.reads().detect(|detector, now| detector.listed(dir.ino, &all, inline_bytes_max, now));
+            fs.reads()
+                .detect(|detector, now| detector.listed(dir.ino, &all, inline_bytes_max, now));
         });
     }
 
@@ -175,21 +223,34 @@ impl Reads<'_> {
         let at_once = (window.saturating_mul(siblings.len() as u64) / bytes.max(1)).clamp(1, FILES_AT_ONCE);
         let is_running = |_: &Sibling| self.detect(|detector, now| detector.is_running(dir, now)) == Some(true);
         let siblings = futures::stream::iter(siblings.into_iter().take_while(is_running));
-        siblings.for_each_concurrent(at_once as usize, |sibling| self.load_start(sibling.node, window)).await;
+        siblings
+            .for_each_concurrent(at_once as usize, |sibling| self.load_start(sibling.node, window))
+            .await;
     }
 
     /// Fetches the blobs that hold the first `bytes` of a file.
     async fn load_start(self, node: NodeRef, bytes: u64) {
         let Some(blobs) = &self.fs.blobs else { return };
-        let map = match self.fs.volume.cache().map(node.home, node.ino).filter(|map| map.covers(0, 1)) {
+        let map = match self
+            .fs
+            .volume
+            .cache()
+            .map(node.home, node.ino)
+            .filter(|map| map.covers(0, 1))
+        {
             Some(map) => map,
             None => match tokio::time::timeout(METADATA_TIMEOUT, self.fetch_map(node, 0, bytes)).await {
                 Ok(Ok(map)) => map,
                 Ok(Err(_)) | Err(_) => return,
             },
         };
-        let wanted = map.pieces(0, bytes).filter_map(|piece| blob_of(&piece)).take(BLOBS_PER_FILE_MAX);
-        let wanted: BTreeSet<BlobRef> = wanted.filter(|blob| blobs.uploader.pending(blob.id).is_none()).collect();
+        let wanted = map
+            .pieces(0, bytes)
+            .filter_map(|piece| blob_of(&piece))
+            .take(BLOBS_PER_FILE_MAX);
+        let wanted: BTreeSet<BlobRef> = wanted
+            .filter(|blob| blobs.uploader.pending(blob.id).is_none())
+            .collect();
         futures::future::join_all(wanted.iter().map(|blob| blobs.store.load(blob))).await;
     }
 }

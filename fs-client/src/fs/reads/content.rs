@@ -108,9 +108,15 @@ impl<'a> Reads<'a> {
                 return Ok(Bytes::new());
             }
             // The map may cover less than was asked for.
-            let end = if map.covers(offset, end) { end } else { end.min(map.known_to()) };
+            let end = if map.covers(offset, end) {
+                end
+            } else {
+                end.min(map.known_to())
+            };
             overlay.parts = overlay.parts.into_iter().filter_map(|part| part.before(end)).collect();
-            let access = file.as_ref().map_or(Access::Sequential, |file| self.read_ahead(file, &map, offset..end));
+            let access = file
+                .as_ref()
+                .map_or(Access::Sequential, |file| self.read_ahead(file, &map, offset..end));
             match self
                 .assemble(&map, &overlay, offset..end, access)
                 .await
@@ -132,8 +138,11 @@ impl<'a> Reads<'a> {
     pub(crate) async fn cheapest_len(self, node: NodeRef, Range { start, end }: Range<u64>) -> FsResult<u32> {
         let mut end = end.min(start + u64::from(BLOB_BYTES_MAX));
         if end - start > LONG_PIECE_BYTES
-            && let Some(long) =
-                self.map(node, start, end, false).await?.pieces(start, end).find(|piece| piece.len >= LONG_PIECE_BYTES)
+            && let Some(long) = self
+                .map(node, start, end, false)
+                .await?
+                .pieces(start, end)
+                .find(|piece| piece.len >= LONG_PIECE_BYTES)
         {
             end = if long.offset == start { long.end() } else { long.offset };
         }
@@ -143,7 +152,11 @@ impl<'a> Reads<'a> {
     /// Fails with `ESTALE` if anything that this client has read of a file may be newer than these attributes.
     pub async fn check_unchanged(self, file: &Attr) -> FsResult<()> {
         let now = self.fs.attrs().attr(file.node()).await?;
-        if now.data_version == file.data_version { Ok(()) } else { Err(Errno::ESTALE) }
+        if now.data_version == file.data_version {
+            Ok(())
+        } else {
+            Err(Errno::ESTALE)
+        }
     }
 
     /// Flushes a file's appends. Returns those that are not committed and will not be soon.
@@ -186,9 +199,17 @@ impl<'a> Reads<'a> {
     /// Asks for the map, without reading ahead.
     pub(super) async fn fetch_map(self, node: NodeRef, offset: u64, to: u64) -> FsResult<Arc<FileMap>> {
         let len = STRETCH_BYTES.max(to - offset);
-        let op = ReadOp::Content { ino: node.ino, offset, len };
-        let ReadAnswer::Content { attr, content } = self.fs.ask(node, op).await? else { return Err(Errno::EIO) };
-        FileMap::new(*attr, content, offset, len).map(Arc::new).ok_or(Errno::EIO)
+        let op = ReadOp::Content {
+            ino: node.ino,
+            offset,
+            len,
+        };
+        let ReadAnswer::Content { attr, content } = self.fs.ask(node, op).await? else {
+            return Err(Errno::EIO);
+        };
+        FileMap::new(*attr, content, offset, len)
+            .map(Arc::new)
+            .ok_or(Errno::EIO)
     }
 
     /// The blobs of a file.
@@ -217,7 +238,9 @@ impl<'a> Reads<'a> {
         let mut buffer = vec![0; (to - from) as usize];
         let pieces: Vec<Piece> = map.pieces(from, to.min(map.attr.size)).collect();
         let fetch = |piece: Piece| async move { Ok::<_, Errno>((piece.offset, self.piece(piece, access).await?)) };
-        let mut fetched = futures::stream::iter(pieces).map(fetch).buffer_unordered(PIECES_AT_ONCE);
+        let mut fetched = futures::stream::iter(pieces)
+            .map(fetch)
+            .buffer_unordered(PIECES_AT_ONCE);
         while let Some((offset, bytes)) = fetched.try_next().await? {
             put(&mut buffer, from, offset, &bytes);
         }
@@ -233,7 +256,10 @@ impl<'a> Reads<'a> {
     async fn piece(self, piece: Piece, access: Access) -> FsResult<Bytes> {
         match piece.source {
             Source::Inline(bytes) => Ok(bytes),
-            Source::Blob(range) => self.fetch(&range, piece.len, access).await.map_err(|error| log_errno(&error)),
+            Source::Blob(range) => self
+                .fetch(&range, piece.len, access)
+                .await
+                .map_err(|error| log_errno(&error)),
             Source::Zeros => Ok(vec![0; piece.len as usize].into()),
         }
     }
@@ -283,7 +309,9 @@ impl<'a> Reads<'a> {
     fn fetch(self, range: &'a BlobRange, len: u64, access: Access) -> BoxFuture<'a, Result<Bytes, Error>> {
         Box::pin(async move {
             let span = span_of(range, len);
-            self.fs.decode(&span, self.fetch_stored(range, span.stored.clone(), access).await?).await
+            self.fs
+                .decode(&span, self.fetch_stored(range, span.stored.clone(), access).await?)
+                .await
         })
     }
 
@@ -298,7 +326,10 @@ impl<'a> Reads<'a> {
         }
         // A blob that was diverted to another region's bucket has another name there. Uncommitted data still have the
         // name under which it was submitted.
-        let blob = BlobRef { id: blobs.uploader.stored_as(range.blob.id), ..range.blob.clone() };
+        let blob = BlobRef {
+            id: blobs.uploader.stored_as(range.blob.id),
+            ..range.blob.clone()
+        };
         let since = waiting::since();
         let getting = match access {
             Access::Sequential => Either::Left(blobs.store.get(&blob, wanted)),
@@ -362,7 +393,10 @@ pub(in crate::fs) struct FailedFetches(Mutex<BTreeMap<BlobId, (Instant, Error)>>
 impl FailedFetches {
     fn lately(&self, blob: BlobId) -> Option<Error> {
         let missed = self.0.lock();
-        missed.get(&blob).filter(|(when, _)| when.elapsed() < MISSED_FOR).map(|(_, error)| error.clone())
+        missed
+            .get(&blob)
+            .filter(|(when, _)| when.elapsed() < MISSED_FOR)
+            .map(|(_, error)| error.clone())
     }
 
     fn note(&self, blob: BlobId, error: &Error) {

@@ -38,6 +38,9 @@ impl State {
 impl Fs {
     /// Reads of file contents.
     pub fn reads(self: &Arc<Self>) -> Reads<'_> {
-        Reads { fs: self, state: &self.reads }
+        Reads {
+            fs: self,
+            state: &self.reads,
+        }
     }
 }

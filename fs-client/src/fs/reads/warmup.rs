@@ -33,7 +33,10 @@ impl Reads<'_> {
                 *blobs.entry(range.blob.clone()).or_default() += piece.len;
             }
         }
-        let mut warmed = Warmed { next: (offset < next && next < map.attr.size).then_some(next), ..Warmed::default() };
+        let mut warmed = Warmed {
+            next: (offset < next && next < map.attr.size).then_some(next),
+            ..Warmed::default()
+        };
         let warm = |(blob, bytes): (BlobRef, u64)| async move { (store.warm(&blob, action).await, bytes) };
         let mut all = futures::stream::iter(blobs).map(warm).buffer_unordered(BLOBS_AT_ONCE);
         while let Some((is_cached, bytes)) = all.next().await {

@@ -94,7 +94,12 @@ impl<'a> Trees<'a> {
             let registry = self.registry().await?;
             let mut tops = BTreeSet::new();
             for dir in dirs {
-                tops.insert(self.locate(dir).await?.governing(&registry).map(|intent| intent.top.ino));
+                tops.insert(
+                    self.locate(dir)
+                        .await?
+                        .governing(&registry)
+                        .map(|intent| intent.top.ino),
+                );
             }
             Result::<_>::Ok(tops.len() > 1)
         };
@@ -104,7 +109,11 @@ impl<'a> Trees<'a> {
     /// A directory with those above it, and without its path.
     async fn locate(self, dir: NodeRef) -> Result<super::Located> {
         let attr = self.fs.attrs().attr(dir).await?;
-        Ok(super::Located { above: self.ancestors(&attr).await?, attr, path: String::new() })
+        Ok(super::Located {
+            above: self.ancestors(&attr).await?,
+            attr,
+            path: String::new(),
+        })
     }
 
     /// Fails with `EPERM` if `node` is or contains a tree that must survive the loss of any region, while `to` or a
@@ -127,7 +136,9 @@ impl<'a> Trees<'a> {
         let registry = self.registry().await?;
         let surviving = Vec::from_iter(registry.intents().filter(|intent| intent.survival.is_some()));
         for intent in surviving {
-            let Some(tree) = self.find(intent.top, &intent.path).await? else { continue };
+            let Some(tree) = self.find(intent.top, &intent.path).await? else {
+                continue;
+            };
             if tree.attr.ino == node.ino || tree.is_below(node.ino) {
                 tracing::warn!(
                     tree = tree.path,
@@ -143,7 +154,9 @@ impl<'a> Trees<'a> {
     /// Fails as the rename would if `node` cannot replace `replaced`. The contents must not be copied to other regions
     /// for a rename that is bound to fail.
     async fn check_replaceable(self, node: NodeRef, replaced: Option<NodeRef>) -> FsResult<()> {
-        let Some(replaced) = replaced.filter(|replaced| replaced.ino != node.ino) else { return Ok(()) };
+        let Some(replaced) = replaced.filter(|replaced| replaced.ino != node.ino) else {
+            return Ok(());
+        };
         match (node.kind == FileKind::Directory, replaced.kind == FileKind::Directory) {
             (true, false) => Err(Errno::ENOTDIR),
             (false, true) => Err(Errno::EISDIR),
@@ -215,7 +228,9 @@ impl<'a> Trees<'a> {
                 self.check_replicas(node.home, wanted).await?;
             }
             groups.lock().insert(node.home);
-            nested.lock().extend(registry.intent(node.ino).map(|intent| intent.top.ino));
+            nested
+                .lock()
+                .extend(registry.intent(node.ino).map(|intent| intent.top.ino));
 
             let writes = self.fs.writes();
             let old = writes.inode_policy(node).await?;
@@ -226,7 +241,9 @@ impl<'a> Trees<'a> {
 
             if wanted.sync > 0 && node.kind == FileKind::File {
                 let size = self.fs.attrs().attr(node).await?.size;
-                let _permit = copy_budget.acquire_many(size.min(u64::from(COPIED_BYTES_MAX / 2)) as u32).await;
+                let _permit = copy_budget
+                    .acquire_many(size.min(u64::from(COPIED_BYTES_MAX / 2)) as u32)
+                    .await;
                 writes.copy_whole_file(node).await?;
             }
             Ok(Some(()))
@@ -271,10 +288,19 @@ impl<'a> Trees<'a> {
     async fn widen_intent(self, top: InodeId, wanted: &InodePolicy) -> Result<()> {
         loop {
             let registry = self.registry().await?;
-            let Some(old) = registry.intent(top).filter(|old| !old.policy.covers(wanted)) else { return Ok(()) };
+            let Some(old) = registry.intent(top).filter(|old| !old.policy.covers(wanted)) else {
+                return Ok(());
+            };
 
-            let new = Intent { policy: old.policy.union(wanted), state: IntentState::Applying, ..old.clone() };
-            if self.record(Record::Tree(new), Some(registry.version_of(Subject::Tree(top)))).await? {
+            let new = Intent {
+                policy: old.policy.union(wanted),
+                state: IntentState::Applying,
+                ..old.clone()
+            };
+            if self
+                .record(Record::Tree(new), Some(registry.version_of(Subject::Tree(top))))
+                .await?
+            {
                 return Ok(());
             }
         }
@@ -284,7 +310,11 @@ impl<'a> Trees<'a> {
     /// to that region, so the program has to copy them.
     async fn check_replicas(self, group: GroupId, policy: &InodePolicy) -> Result<()> {
         for number in &self.fs.writes().in_effect(policy.clone(), group).await?.regions {
-            if let Some(region) = self.fs.blobs.as_ref().and_then(|blobs| blobs.store.region_name(Region(*number)))
+            if let Some(region) = self
+                .fs
+                .blobs
+                .as_ref()
+                .and_then(|blobs| blobs.store.region_name(Region(*number)))
                 && self.fs.volume.lacks_replica(region, group).await?
             {
                 return Err(Errno::EXDEV.into());
@@ -302,8 +332,10 @@ impl<'a> Trees<'a> {
         let located = self.locate(dir).await?;
         loop {
             let registry = self.registry().await?;
-            let Some(mut intent) =
-                located.governing(&registry).filter(|intent| !intent.groups.is_superset(groups)).cloned()
+            let Some(mut intent) = located
+                .governing(&registry)
+                .filter(|intent| !intent.groups.is_superset(groups))
+                .cloned()
             else {
                 return Ok(());
             };
@@ -343,18 +375,26 @@ impl<'a> Trees<'a> {
         let noting = async {
             loop {
                 let registry = self.registry().await?;
-                let blank =
-                    GroupIntent { group, regions: Vec::new(), guests: BTreeSet::new(), groups_above: BTreeSet::new() };
+                let blank = GroupIntent {
+                    group,
+                    regions: Vec::new(),
+                    guests: BTreeSet::new(),
+                    groups_above: BTreeSet::new(),
+                };
                 let old = registry.group(group).unwrap_or(&blank);
                 let new = change(old);
                 if new == *old
-                    || self.record(Record::Group(new), Some(registry.version_of(Subject::Group(group)))).await?
+                    || self
+                        .record(Record::Group(new), Some(registry.version_of(Subject::Group(group))))
+                        .await?
                 {
                     return Ok(());
                 }
             }
         };
-        tokio::time::timeout(REGISTRY_PATIENCE, noting).await.unwrap_or(Err(Errno::ETIMEDOUT.into()))
+        tokio::time::timeout(REGISTRY_PATIENCE, noting)
+            .await
+            .unwrap_or(Err(Errno::ETIMEDOUT.into()))
     }
 
     /// Adds the regions of the policy of `group` to the own policies of `top` and all below it. `group` is that of the
@@ -364,9 +404,16 @@ impl<'a> Trees<'a> {
             if top.home == group || self.fs.volume.level(group) < REGISTRY_LEVEL || !(Walk::CONTENTS.wants)(top.kind) {
                 return Ok(());
             }
-            let wanted = InodePolicy { regions: self.group_policy(group).await?, sync: 0 };
+            let wanted = InodePolicy {
+                regions: self.group_policy(group).await?,
+                sync: 0,
+            };
             if !wanted.regions.is_empty()
-                && !(InodePolicy { regions: self.group_policy(top.home).await?, sync: 0 }).covers(&wanted)
+                && !(InodePolicy {
+                    regions: self.group_policy(top.home).await?,
+                    sync: 0,
+                })
+                .covers(&wanted)
             {
                 // A tenant may set no policy, so it has to copy.
                 if self.fs.tenancy.is_some() {

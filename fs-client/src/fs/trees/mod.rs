@@ -68,7 +68,12 @@ impl Trees<'_> {
         let writes = self.fs.writes();
         let policy = writes.inode_policy(dir.node()).await?;
         let has_intent = !policy.regions.is_empty()
-            && self.registry().await.map_err(|error| super::log_errno(&error))?.intent(dir.ino).is_some();
+            && self
+                .registry()
+                .await
+                .map_err(|error| super::log_errno(&error))?
+                .intent(dir.ino)
+                .is_some();
 
         let all = [
             (Setting::Subvolume, dir.is_subvolume_root()),
@@ -77,6 +82,9 @@ impl Trees<'_> {
             (Setting::Rule, self.fs.names().has_unit_rule(dir.ino)),
             (Setting::Intent, has_intent),
         ];
-        Ok(all.into_iter().filter_map(|(setting, is_set)| is_set.then_some(setting)).collect())
+        Ok(all
+            .into_iter()
+            .filter_map(|(setting, is_set)| is_set.then_some(setting))
+            .collect())
     }
 }

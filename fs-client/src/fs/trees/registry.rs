@@ -111,7 +111,9 @@ impl Trees<'_> {
                 true => ReadOp::TypedRegistry { known: version, after },
                 false => ReadOp::Registry { known: version, after },
             };
-            let Ok(ReadAnswer::Registry(page)) = read(op).await? else { return Err(Errno::EIO.into()) };
+            let Ok(ReadAnswer::Registry(page)) = read(op).await? else {
+                return Err(Errno::EIO.into());
+            };
             match after {
                 None if page.version == known.version => return Ok(known),
                 // The copy keeps the first page's version, so a change between pages makes the next call read anew.
@@ -119,7 +121,9 @@ impl Trees<'_> {
                 Some(_) => {}
             }
 
-            registry.entries.extend(page.entries.into_iter().map(|entry| (entry.record.subject(), entry)));
+            registry
+                .entries
+                .extend(page.entries.into_iter().map(|entry| (entry.record.subject(), entry)));
             if !page.has_more {
                 let registry = Arc::new(registry);
                 *self.fs.names.registry.lock() = registry.clone();
@@ -130,13 +134,27 @@ impl Trees<'_> {
 
     /// Writes a record, if there is a registry. False if its entry no longer has the version `expected`.
     pub async fn record(self, record: Record, expected: Option<u64>) -> Result<bool> {
-        let record = if self.has_command_kinds() { record } else { record.without_kind() };
-        self.register(RegistryChange { subject: record.subject(), expected, next: Some(record) }).await
+        let record = if self.has_command_kinds() {
+            record
+        } else {
+            record.without_kind()
+        };
+        self.register(RegistryChange {
+            subject: record.subject(),
+            expected,
+            next: Some(record),
+        })
+        .await
     }
 
     /// Deletes a record, if there is a registry. False if its entry no longer has the version `expected`.
     pub async fn erase(self, subject: Subject, expected: Option<u64>) -> Result<bool> {
-        self.register(RegistryChange { subject, expected, next: None }).await
+        self.register(RegistryChange {
+            subject,
+            expected,
+            next: None,
+        })
+        .await
     }
 
     async fn register(self, change: RegistryChange) -> Result<bool> {
@@ -166,7 +184,11 @@ impl Trees<'_> {
             let next = self.fs.names().lookup(attr.node(), name).await?;
             above.push(std::mem::replace(&mut attr, next));
         }
-        Ok(Located { attr, above, path: format!("/{}", String::from_utf8_lossy(&names.join(&b'/'))) })
+        Ok(Located {
+            attr,
+            above,
+            path: format!("/{}", String::from_utf8_lossy(&names.join(&b'/'))),
+        })
     }
 
     /// Locates an inode that was last seen at `path`; `None` if it has been removed.
@@ -189,12 +211,20 @@ impl Trees<'_> {
     /// Locates an inode by climbing its parents, and builds its path from their listings. Fails if a directory on the
     /// way changes its parent meanwhile.
     async fn find_by_parents(self, node: NodeRef, path: &str) -> Result<Option<Located>> {
-        let Some(attr) = self.follow(node).await?.filter(|attr| attr.nlink > 0) else { return Ok(None) };
+        let Some(attr) = self.follow(node).await?.filter(|attr| attr.nlink > 0) else {
+            return Ok(None);
+        };
         let above = self.ancestors(&attr).await?;
         // A file does not know its parent, and the root has none. Both keep the recorded path.
-        let mut found = Located { path: if above.is_empty() { path.into() } else { String::new() }, attr, above };
+        let mut found = Located {
+            path: if above.is_empty() { path.into() } else { String::new() },
+            attr,
+            above,
+        };
         for (at, dir) in found.above.iter().enumerate() {
-            let name = self.name_in(dir, found.above.get(at + 1).unwrap_or(&found.attr).ino).await?;
+            let name = self
+                .name_in(dir, found.above.get(at + 1).unwrap_or(&found.attr).ino)
+                .await?;
             found.path = format!("{}/{}", found.path, String::from_utf8_lossy(&name));
         }
         Ok(Some(found))
@@ -217,7 +247,11 @@ impl Trees<'_> {
     /// Searches a directory for an inode's name.
     pub async fn name_in(self, dir: &Attr, ino: InodeId) -> Result<Bytes> {
         let entries = self.fs.names().list(dir.node()).await?;
-        Ok(entries.into_iter().find(|entry| entry.dirent.ino == ino).ok_or(Errno::EAGAIN)?.name)
+        Ok(entries
+            .into_iter()
+            .find(|entry| entry.dirent.ino == ino)
+            .ok_or(Errno::EAGAIN)?
+            .name)
     }
 
     /// The attributes of an inode that once lived in `node.home`, found by following forwarding rows; `None` if the

@@ -38,11 +38,18 @@ impl<'a> Trees<'a> {
         to: NodeRef,
         directories: &[Attr],
     ) -> BoxFuture<'a, FsResult<()>> {
-        let may_wait = directories.iter().find(|dir| dir.ino == to.ino).is_none_or(Attr::waits_for_copies);
+        let may_wait = directories
+            .iter()
+            .find(|dir| dir.ino == to.ino)
+            .is_none_or(Attr::waits_for_copies);
         // Only now is it known whether a renamed file has moved to its directory's group, or is a guest that stays out.
         let is_guest =
             node.kind == FileKind::File && node.home != to.home && from.is_some_and(|from| from.home != to.home);
-        let entry = Uncovered { node, parent: to, is_guest };
+        let entry = Uncovered {
+            node,
+            parent: to,
+            is_guest,
+        };
 
         Box::pin(async move {
             let is_concerned = self.fs.blobs.is_some() && self.fs.volume.level(to.home) >= REGISTRY_LEVEL;
@@ -64,7 +71,9 @@ impl<'a> Trees<'a> {
                 Ok(())
             };
             // Any error code other than `EIO` would tell the program that the name has not changed.
-            unless_gone(repairing.await).inspect_err(|error| _ = log_errno(error)).map_err(|_| Errno::EIO)
+            unless_gone(repairing.await)
+                .inspect_err(|error| _ = log_errno(error))
+                .map_err(|_| Errno::EIO)
         })
     }
 
@@ -79,7 +88,11 @@ impl<'a> Trees<'a> {
     async fn repair(self, entry: Uncovered) -> Result<()> {
         if self.fs.tenancy.is_none() {
             let is_complete = self.cover(&entry).await?.is_ok();
-            return if is_complete { self.clear(entry.parent.home, vec![entry]).await } else { Ok(()) };
+            return if is_complete {
+                self.clear(entry.parent.home, vec![entry]).await
+            } else {
+                Ok(())
+            };
         }
 
         // A tenant may set no policy, so it waits for the steward.
@@ -98,7 +111,11 @@ impl<'a> Trees<'a> {
 
     /// Repairs a file that has stayed outside its directory's group, if that group has a policy.
     async fn repair_guest(self, entry: Uncovered) -> Result<()> {
-        if self.group_policy(entry.parent.home).await?.is_empty() { Ok(()) } else { self.repair(entry).await }
+        if self.group_policy(entry.parent.home).await?.is_empty() {
+            Ok(())
+        } else {
+            self.repair(entry).await
+        }
     }
 
     /// Gives an inode, with all below it, the policies that its directory has now.
@@ -123,7 +140,14 @@ impl<'a> Trees<'a> {
     /// Removes these entries from the uncovered inodes that the group `home` has recorded.
     async fn clear(self, home: GroupId, entries: Vec<Uncovered>) -> Result<()> {
         if self.fs.volume.level(home) >= ENFORCEMENT_LEVEL {
-            let outcome = self.fs.volume.update(FsOp::Policy { home, change: PolicyChange::Covered(entries) }).await?;
+            let outcome = self
+                .fs
+                .volume
+                .update(FsOp::Policy {
+                    home,
+                    change: PolicyChange::Covered(entries),
+                })
+                .await?;
             outcome.map_err(|_| Errno::EIO)?;
         }
         Ok(())

@@ -30,11 +30,20 @@ pub struct Walk {
 
 impl Walk {
     /// Visits every entry.
-    pub const ALL: Walk = Walk { wants: |_| true, at_once: 128 };
+    pub const ALL: Walk = Walk {
+        wants: |_| true,
+        at_once: 128,
+    };
     /// Visits the inodes that can have a data policy.
-    pub const CONTENTS: Walk = Walk { wants: |kind| matches!(kind, FileKind::File | FileKind::Directory), ..Walk::ALL };
+    pub const CONTENTS: Walk = Walk {
+        wants: |kind| matches!(kind, FileKind::File | FileKind::Directory),
+        ..Walk::ALL
+    };
     /// Visits only directories.
-    pub const DIRECTORIES: Walk = Walk { wants: |kind| kind == FileKind::Directory, ..Walk::ALL };
+    pub const DIRECTORIES: Walk = Walk {
+        wants: |kind| kind == FileKind::Directory,
+        ..Walk::ALL
+    };
 }
 
 /// An inode that the walk has reached.
@@ -83,7 +92,13 @@ impl Trees<'_> {
         visit: impl Fn(Visit<C>) -> F,
         mut report: impl FnMut(u64, u64),
     ) -> Result<u64> {
-        let mut unvisited = vec![Visit { node: top, attr: None, name: Bytes::new(), depth: 0, above }];
+        let mut unvisited = vec![Visit {
+            node: top,
+            attr: None,
+            name: Bytes::new(),
+            depth: 0,
+            above,
+        }];
         let mut unlisted = Vec::new();
         let mut visits = FuturesUnordered::new();
         let mut listings = FuturesUnordered::new();
@@ -128,13 +143,23 @@ impl Trees<'_> {
         how: Walk,
     ) -> Result<(Vec<Visit<C>>, Option<Listing<C>>)> {
         let Listing { dir, depth, after, .. } = listing;
-        let op = ReadOp::ReadDir { dir: dir.ino, after, limit: PAGE_ENTRIES, plus: (how.wants)(FileKind::File) };
-        let ReadAnswer::Entries { entries, end } = self.fs.ask(dir, op).await? else { return Err(Errno::EIO.into()) };
+        let op = ReadOp::ReadDir {
+            dir: dir.ino,
+            after,
+            limit: PAGE_ENTRIES,
+            plus: (how.wants)(FileKind::File),
+        };
+        let ReadAnswer::Entries { entries, end } = self.fs.ask(dir, op).await? else {
+            return Err(Errno::EIO.into());
+        };
         if !end && listing.last.is_none() {
             listing.last = Some(self.fs.attrs().attr(dir).await?.last_cookie());
         }
 
-        let next = entries.last().map(|entry| entry.cookie).filter(|cookie| !end && Some(*cookie) < listing.last);
+        let next = entries
+            .last()
+            .map(|entry| entry.cookie)
+            .filter(|cookie| !end && Some(*cookie) < listing.last);
         let visit = |ListEntry { name, dirent, attr, .. }| Visit {
             node: dirent,
             attr,
@@ -142,7 +167,11 @@ impl Trees<'_> {
             depth: depth + 1,
             above: listing.context.clone(),
         };
-        let visits = entries.into_iter().filter(|entry| (how.wants)(entry.dirent.kind)).map(visit).collect();
+        let visits = entries
+            .into_iter()
+            .filter(|entry| (how.wants)(entry.dirent.kind))
+            .map(visit)
+            .collect();
         Ok((visits, next.map(|after| Listing { after, ..listing })))
     }
 }
@@ -154,7 +183,13 @@ async fn run_visit<C>(
     visit: impl Future<Output = Result<Option<C>>>,
 ) -> Result<Option<Listing<C>>> {
     let context = visit.await?.filter(|_| dir.kind == FileKind::Directory);
-    Ok(context.map(|context| Listing { dir, depth, context, after: 0, last: None }))
+    Ok(context.map(|context| Listing {
+        dir,
+        depth,
+        context,
+        after: 0,
+        last: None,
+    }))
 }
 
 /// Turns the error for a removed inode into an empty result.

@@ -77,9 +77,17 @@ impl Writes<'_> {
             }
             self.fs.traffic.note_written(write.bytes.len());
             let has_full_blob = state.buffered_writes().is_some_and(WriteBuffer::has_full);
-            Ok(if has_full_blob || self.is_batch_full(state) { WriteOutcome::Settle } else { WriteOutcome::Done })
+            Ok(if has_full_blob || self.is_batch_full(state) {
+                WriteOutcome::Settle
+            } else {
+                WriteOutcome::Done
+            })
         })?;
-        Ok(if self.is_full() && written == WriteOutcome::Done { WriteOutcome::Settle } else { written })
+        Ok(if self.is_full() && written == WriteOutcome::Done {
+            WriteOutcome::Settle
+        } else {
+            written
+        })
     }
 
     /// Writes and makes room. Fails only if the write was not accepted, because an application that repeats a failed
@@ -127,7 +135,9 @@ impl Writes<'_> {
     /// True if the file has buffered enough for one update.
     fn is_batch_full(self, state: &FileState) -> bool {
         state.buffered_appends().len() >= APPEND_BYTES_MAX
-            || state.buffered_writes().is_some_and(|writes| writes.count() > self.fs.limits.changes_max)
+            || state
+                .buffered_writes()
+                .is_some_and(|writes| writes.count() > self.fs.limits.changes_max)
     }
 
     /// The bytes in memory, over all files.
@@ -144,7 +154,9 @@ impl Writes<'_> {
     async fn make_room(self, file: &Arc<OpenFile>) -> FsResult<()> {
         while self.is_full() {
             let bytes = |file: &Arc<OpenFile>| self.with_state(file, |state| state.memory_bytes());
-            let Some(largest) = self.fs.table.files().into_iter().max_by_key(bytes) else { return Ok(()) };
+            let Some(largest) = self.fs.table.files().into_iter().max_by_key(bytes) else {
+                return Ok(());
+            };
             if bytes(&largest) == 0 {
                 return Ok(());
             }
@@ -167,7 +179,11 @@ impl Writes<'_> {
         if !self.with_state(file, |state| state.buffered_writes().is_some_and(WriteBuffer::has_full)) {
             return Ok(());
         }
-        let encoding = self.fs.encoding(self.fs.node(file.ino)).await.map_err(|error| log_errno(&error))?;
+        let encoding = self
+            .fs
+            .encoding(self.fs.node(file.ino))
+            .await
+            .map_err(|error| log_errno(&error))?;
         loop {
             let Some((chunk, bytes)) = self.with_state(file, |state| state.buffered_writes_mut()?.freeze_full()) else {
                 return Ok(());
@@ -180,7 +196,11 @@ impl Writes<'_> {
             let is_streamed = end > CACHED_BYTES_MAX
                 && !blobs.store.has_room_for_written(end)
                 && self.may_wait_for_copies(self.policy_holder(file).ino) == Some(false);
-            let submit = if is_streamed { Uploader::submit_uncached } else { Uploader::submit_with };
+            let submit = if is_streamed {
+                Uploader::submit_uncached
+            } else {
+                Uploader::submit_with
+            };
             let submitted = submit(&blobs.uploader, id, bytes.clone(), Some(self.fallback(file))).await;
             if let Ok(blob) = &submitted {
                 self.start_copies(file, blob, bytes);
@@ -201,7 +221,11 @@ impl Writes<'_> {
                     // The file was closed meanwhile.
                     (_, None) => false,
                 };
-                if is_wanted { Vec::new() } else { state.take_unused_blobs() }
+                if is_wanted {
+                    Vec::new()
+                } else {
+                    state.take_unused_blobs()
+                }
             });
             self.abandon(unused);
             // Success only means that the blob is queued, not that the bucket works.

@@ -56,12 +56,21 @@ impl Segment {
         let (skip, end) = ((from - self.offset) as usize, (to - self.offset) as usize);
         let data = match &self.data {
             Data::Memory(bytes) => Data::Memory(bytes[skip..end].to_vec()),
-            Data::Frozen { chunk, start, bytes } => {
-                Data::Frozen { chunk: *chunk, start: start + skip as u32, bytes: bytes.slice(skip..end) }
-            }
-            Data::Blob(range) => Data::Blob(BlobRange { start: range.start + skip as u32, ..range.clone() }),
+            Data::Frozen { chunk, start, bytes } => Data::Frozen {
+                chunk: *chunk,
+                start: start + skip as u32,
+                bytes: bytes.slice(skip..end),
+            },
+            Data::Blob(range) => Data::Blob(BlobRange {
+                start: range.start + skip as u32,
+                ..range.clone()
+            }),
         };
-        Segment { offset: from, len: to - from, data }
+        Segment {
+            offset: from,
+            len: to - from,
+            data,
+        }
     }
 }
 
@@ -155,13 +164,21 @@ impl WriteBuffer {
                     if part.len() == BLOB_LEN {
                         self.full.push(offset);
                     }
-                    self.put(Segment { offset, len: part.len() as u64, data: Data::Memory(part.to_vec()) });
+                    self.put(Segment {
+                        offset,
+                        len: part.len() as u64,
+                        data: Data::Memory(part.to_vec()),
+                    });
                     offset += part.len() as u64;
                     bytes = &bytes[part.len()..];
                     continue;
                 }
             };
-            let (_, segment) = self.segments.range_mut(..offset).next_back().expect("the buffer has a growing segment");
+            let (_, segment) = self
+                .segments
+                .range_mut(..offset)
+                .next_back()
+                .expect("the buffer has a growing segment");
             segment.len += taken as u64;
             if segment.len == BLOB_LEN as u64 {
                 self.full.push(segment.offset);
@@ -195,10 +212,15 @@ impl WriteBuffer {
     pub fn become_blob(&mut self, chunk: u64, blob: BlobRange) -> bool {
         let mut found = false;
         for segment in self.segments.values_mut() {
-            if let Data::Frozen { chunk: frozen, start, .. } = &segment.data
+            if let Data::Frozen {
+                chunk: frozen, start, ..
+            } = &segment.data
                 && *frozen == chunk
             {
-                segment.data = Data::Blob(BlobRange { start: blob.start + start, ..blob.clone() });
+                segment.data = Data::Blob(BlobRange {
+                    start: blob.start + start,
+                    ..blob.clone()
+                });
                 found = true;
             }
         }
@@ -222,7 +244,9 @@ impl WriteBuffer {
     pub fn thaw(&mut self, chunk: u64) {
         let mut thawed = 0;
         for segment in self.segments.values_mut() {
-            if let Data::Frozen { chunk: frozen, bytes, .. } = &segment.data
+            if let Data::Frozen {
+                chunk: frozen, bytes, ..
+            } = &segment.data
                 && *frozen == chunk
             {
                 thawed += bytes.len();
@@ -236,12 +260,20 @@ impl WriteBuffer {
     #[must_use]
     pub fn take(&mut self) -> WriteBuffer {
         let cut = std::mem::take(&mut self.cut);
-        let taken = WriteBuffer { next_chunk: self.next_chunk, cut, ..WriteBuffer::default() };
+        let taken = WriteBuffer {
+            next_chunk: self.next_chunk,
+            cut,
+            ..WriteBuffer::default()
+        };
         let mut taken = std::mem::replace(self, taken);
         for segment in taken.segments.values_mut() {
             if let Data::Memory(bytes) = &mut segment.data {
                 let bytes = Bytes::from(std::mem::take(bytes));
-                segment.data = Data::Frozen { chunk: LOOSE, start: 0, bytes };
+                segment.data = Data::Frozen {
+                    chunk: LOOSE,
+                    start: 0,
+                    bytes,
+                };
             }
         }
         taken.memory_bytes = 0;
@@ -303,23 +335,37 @@ impl WriteBuffer {
             parts.push(match &segment.data {
                 Data::Memory(bytes) => Overlay::Bytes(start, Bytes::copy_from_slice(&bytes[skip..stop])),
                 Data::Frozen { bytes, .. } => Overlay::Bytes(start, bytes.slice(skip..stop)),
-                Data::Blob(range) => {
-                    Overlay::Blob(start, end - start, BlobRange { start: range.start + skip as u32, ..range.clone() })
-                }
+                Data::Blob(range) => Overlay::Blob(
+                    start,
+                    end - start,
+                    BlobRange {
+                        start: range.start + skip as u32,
+                        ..range.clone()
+                    },
+                ),
             });
         }
         parts
     }
 
     fn touching(&self, from: u64, to: u64) -> impl Iterator<Item = &Segment> {
-        let first = self.segments.range(..=from).next_back().filter(|(_, segment)| segment.end() > from);
+        let first = self
+            .segments
+            .range(..=from)
+            .next_back()
+            .filter(|(_, segment)| segment.end() > from);
         let begin = first.map_or(from, |(offset, _)| *offset);
-        self.segments.range(begin..).map(|(_, segment)| segment).take_while(move |segment| segment.offset < to)
+        self.segments
+            .range(begin..)
+            .map(|(_, segment)| segment)
+            .take_while(move |segment| segment.offset < to)
     }
 
     /// Writes in place if the range lies within one mutable segment, which then needs no cutting. False otherwise.
     fn overwrite(&mut self, offset: u64, bytes: &[u8]) -> bool {
-        let Some((_, segment)) = self.segments.range_mut(..=offset).next_back() else { return false };
+        let Some((_, segment)) = self.segments.range_mut(..=offset).next_back() else {
+            return false;
+        };
         if segment.end() < offset + bytes.len() as u64 {
             return false;
         }
@@ -347,12 +393,18 @@ impl WriteBuffer {
 
     fn freeze(&mut self, offset: u64) -> Option<(u64, Bytes)> {
         let segment = self.segments.get_mut(&offset)?;
-        let Data::Memory(bytes) = &mut segment.data else { return None };
+        let Data::Memory(bytes) = &mut segment.data else {
+            return None;
+        };
         let bytes = Bytes::from(std::mem::take(bytes));
         let chunk = self.next_chunk;
         self.next_chunk += 1;
         self.memory_bytes -= bytes.len();
-        segment.data = Data::Frozen { chunk, start: 0, bytes: bytes.clone() };
+        segment.data = Data::Frozen {
+            chunk,
+            start: 0,
+            bytes: bytes.clone(),
+        };
         Some((chunk, bytes))
     }
 
@@ -370,7 +422,9 @@ impl WriteBuffer {
         }
         let offsets: Vec<u64> = self.touching(from, to).map(|segment| segment.offset).collect();
         for offset in offsets {
-            let Some(mut segment) = self.segments.remove(&offset) else { continue };
+            let Some(mut segment) = self.segments.remove(&offset) else {
+                continue;
+            };
             match &segment.data {
                 Data::Memory(bytes) => self.memory_bytes -= bytes.len(),
                 Data::Blob(range) => self.cut.push(range.blob.id),

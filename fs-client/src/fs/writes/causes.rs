@@ -121,7 +121,8 @@ impl Writes<'_> {
     /// to the caller, which settles them.
     pub(super) async fn publish_known(self, is_touched: impl Fn(&Draft) -> bool) {
         if let Ok(asker) = ASKER.try_with(|thread| *thread) {
-            self.publish_those(|draft| draft.is_known_to(asker) && !is_touched(draft)).await;
+            self.publish_those(|draft| draft.is_known_to(asker) && !is_touched(draft))
+                .await;
         }
     }
 
@@ -134,7 +135,8 @@ impl Writes<'_> {
         let own = file.draft();
         let is_other = |draft: &Draft| own.as_ref().is_none_or(|own| own.number != draft.number);
         let led_to_it = |draft: &Draft| own.as_ref().is_some_and(|own| draft.led_to(own));
-        self.publish_those(|draft| is_other(draft) && (draft.is_known_to_everybody() || led_to_it(draft))).await;
+        self.publish_those(|draft| is_other(draft) && (draft.is_known_to_everybody() || led_to_it(draft)))
+            .await;
     }
 
     /// Publishes drafts oldest first, as each may depend on earlier ones. The wait is bounded: a region may be cut off.

@@ -88,11 +88,19 @@ impl<'a> Writes<'a> {
                 if layout.is_busy {
                     return Ok(Compacted { is_busy: true, ..done });
                 }
-                next = layout.pieces.last().filter(|_| layout.more).map(|last| last.offset + last.len);
+                next = layout
+                    .pieces
+                    .last()
+                    .filter(|_| layout.more)
+                    .map(|last| last.offset + last.len);
                 let batches = self.plan(node, &layout, how, origin).await?;
                 let rewrite = |batch: Batch| async move {
                     tokio::time::sleep((how.pace)(batch.bytes())).await;
-                    let bytes = if how.is_dry_run { batch.bytes() } else { self.rewrite(node, &batch, origin).await? };
+                    let bytes = if how.is_dry_run {
+                        batch.bytes()
+                    } else {
+                        self.rewrite(node, &batch, origin).await?
+                    };
                     Ok::<_, Error>((bytes, batch.pieces.len() as u64))
                 };
                 // If one batch fails, the concurrent ones still finish, so that their blobs become referenced or
@@ -123,8 +131,21 @@ impl<'a> Writes<'a> {
         // Only their writer compacts tails alone, so they were written in this region.
         let writer = recorded.or((how.scope == Scope::Tails).then_some(local));
         let may_sync = layout.has_tails && !layout.regions.is_empty();
-        let sync = if may_sync { self.inode_policy(node).await?.sync } else { 0 };
-        Ok(compaction::plan(layout, how.scope, Regions { local, writer, is_in_use: how.is_in_use, sync }))
+        let sync = if may_sync {
+            self.inode_policy(node).await?.sync
+        } else {
+            0
+        };
+        Ok(compaction::plan(
+            layout,
+            how.scope,
+            Regions {
+                local,
+                writer,
+                is_in_use: how.is_in_use,
+                sync,
+            },
+        ))
     }
 
     /// The region into whose bucket this client puts its blobs.
@@ -140,7 +161,12 @@ impl<'a> Writes<'a> {
             if self.fs.volume.level(node.home) < COMPACTION_LEVEL {
                 return Err(Errno::EOPNOTSUPP.into());
             }
-            let page = match self.fs.volume.read(node.home, ReadOp::Layout { ino: node.ino, offset }).await? {
+            let page = match self
+                .fs
+                .volume
+                .read(node.home, ReadOp::Layout { ino: node.ino, offset })
+                .await?
+            {
                 Ok(ReadAnswer::Layout(page)) => page,
                 Err(OpError::Moved { home, .. }) if moves < MOVES_MAX => {
                     (node.home, moves) = (home, moves + 1);
@@ -163,7 +189,11 @@ impl<'a> Writes<'a> {
     async fn rewrite(self, node: NodeRef, batch: &Batch, origin: Option<Origin>) -> Result<u64> {
         let Upload { rewrite, stored } = self.upload_batch(node, batch).await?;
         let op = match origin.filter(|_| self.fs.volume.level(node.home) >= LOG_FIRST_LEVEL) {
-            Some(origin) => FsOp::RewriteMany { home: node.home, origin: origin.region, rewrites: vec![rewrite] },
+            Some(origin) => FsOp::RewriteMany {
+                home: node.home,
+                origin: origin.region,
+                rewrites: vec![rewrite],
+            },
             None => FsOp::Rewrite(rewrite),
         };
         let moved = self.send_rewrite(op).await;
@@ -181,8 +211,17 @@ impl<'a> Writes<'a> {
     pub(super) async fn upload_batch(self, node: NodeRef, batch: &Batch) -> Result<Upload> {
         let blobs = self.fs.blobs.as_ref().ok_or(Errno::EIO)?;
         let encoding = self.fs.encoding(node).await?;
-        let (id, data) = blobs.encode(self.fs.session(), &encoding, gather(self.fs, &blobs.store, batch).await?).await;
-        let id = datastore::BlobId { origin: batch.origin, ..id };
+        let (id, data) = blobs
+            .encode(
+                self.fs.session(),
+                &encoding,
+                gather(self.fs, &blobs.store, batch).await?,
+            )
+            .await;
+        let id = datastore::BlobId {
+            origin: batch.origin,
+            ..id
+        };
         let blob = blobs.store.describe(id, &data)?;
         let places: Vec<Region> = batch.places.iter().copied().map(Region).collect();
         let uploaded = blobs.store.put_everywhere(&blob, data, &places).await;
@@ -190,9 +229,16 @@ impl<'a> Writes<'a> {
         if uploaded.is_err() {
             // A rewrite without ranges makes the blob garbage, so the collector deletes it from the buckets that have
             // it.
-            rewrite = Rewrite { places: Vec::new(), ranges: Vec::new(), ..rewrite };
+            rewrite = Rewrite {
+                places: Vec::new(),
+                ranges: Vec::new(),
+                ..rewrite
+            };
         }
-        Ok(Upload { rewrite, stored: uploaded.map_err(Error::from) })
+        Ok(Upload {
+            rewrite,
+            stored: uploaded.map_err(Error::from),
+        })
     }
 }
 

@@ -58,7 +58,13 @@ impl Writes<'_> {
             None => {
                 match self
                     .fs
-                    .ask(node, ReadOp::GetXattr { ino: node.ino, name: Bytes::from_static(POLICY_XATTR) })
+                    .ask(
+                        node,
+                        ReadOp::GetXattr {
+                            ino: node.ino,
+                            name: Bytes::from_static(POLICY_XATTR),
+                        },
+                    )
                     .await
                 {
                     Ok(ReadAnswer::Xattr(value)) => Ok(value),
@@ -83,7 +89,13 @@ impl Writes<'_> {
         if !self.state.suspensions.read().affect(&policy.regions) || self.fs.volume.level(home) < SUSPENSION_LEVEL {
             return Ok(policy);
         }
-        match self.fs.volume.read(home, ReadOp::Suspensions).await.map_err(|error| log_errno(&error))? {
+        match self
+            .fs
+            .volume
+            .read(home, ReadOp::Suspensions)
+            .await
+            .map_err(|error| log_errno(&error))?
+        {
             Ok(ReadAnswer::Suspensions(suspensions)) => Ok(suspensions.apply(&policy)),
             _ => Err(Errno::EIO),
         }
@@ -93,7 +105,11 @@ impl Writes<'_> {
     pub async fn set_inode_policy(self, node: NodeRef, policy: &InodePolicy) -> FsResult<()> {
         let (mut from, mut facts) = (0, Facts::new(self.fs.timeouts.deadline));
         loop {
-            let op = FsOp::SetInodeData { node: facts.at_home(node), policy: policy.clone(), from };
+            let op = FsOp::SetInodeData {
+                node: facts.at_home(node),
+                policy: policy.clone(),
+                from,
+            };
             match self.fs.update(op, &mut facts).await? {
                 Some(Done::Staged { upto, end: false }) => from = upto,
                 Some(_) => return Ok(()),
@@ -134,7 +150,11 @@ impl Writes<'_> {
                     regions.extend(status.policy.unwrap_or_default().regions);
                 }
                 let suspensions = fs.writes().state.suspensions.read().clone();
-                regions.into_iter().filter_map(|region| suspensions.stand_in(region)).map(Region).collect()
+                regions
+                    .into_iter()
+                    .filter_map(|region| suspensions.stand_in(region))
+                    .map(Region)
+                    .collect()
             })
         })
     }
@@ -147,17 +167,27 @@ impl Writes<'_> {
             return Some(false);
         }
 
-        let by_policy = self.fs.volume.cache().attr_hint(home, ino).map(|attr| attr.waits_for_copies());
+        let by_policy = self
+            .fs
+            .volume
+            .cache()
+            .attr_hint(home, ino)
+            .map(|attr| attr.waits_for_copies());
         // Only `await_copies` reports an update that a failover has discarded, and the failover may have discarded the
         // policy with it.
-        let has_loss = self.fs.volume.update_positions().is_some_and(|positions| positions.has_unreported_loss(ino));
+        let has_loss = self
+            .fs
+            .volume
+            .update_positions()
+            .is_some_and(|positions| positions.has_unreported_loss(ino));
         if has_loss { Some(true) } else { by_policy }
     }
 
     /// As `may_wait_for_copies`, but falls back on the file's last lookup: `fsync` of a file without `sync` must need
     /// no request.
     pub(super) fn waits_for_copies(self, file: &OpenFile) -> bool {
-        self.may_wait_for_copies(file.ino).unwrap_or_else(|| self.fs.table.waited_for_copies(file.ino))
+        self.may_wait_for_copies(file.ino)
+            .unwrap_or_else(|| self.fs.table.waited_for_copies(file.ino))
     }
 
     /// Returns when the regions that a file waits for have all that this mount has committed to it.
@@ -173,7 +203,14 @@ impl Writes<'_> {
 
     /// Makes the copies of all committed contents for which a file's policy lets its writers wait.
     pub(in crate::fs) async fn copy_whole_file(self, node: NodeRef) -> FsResult<()> {
-        let blobs = self.fs.reads().blobs_of(node).await?.into_iter().map(|blob| (blob, Holders::new())).collect();
+        let blobs = self
+            .fs
+            .reads()
+            .blobs_of(node)
+            .await?
+            .into_iter()
+            .map(|blob| (blob, Holders::new()))
+            .collect();
         self.await_copies(node, &blobs).await
     }
 
@@ -207,7 +244,11 @@ impl Writes<'_> {
     /// Returns when enough regions of the inode's policy have these blobs, and all metadata that this mount has seen.
     /// Fails if a failover has discarded one of this mount's updates of the inode.
     pub(super) async fn await_copies(self, node: NodeRef, blobs: &BTreeMap<BlobRef, Holders>) -> FsResult<()> {
-        let wait = self.fs.volume.update_positions().map(|positions| (positions, positions.start_wait()));
+        let wait = self
+            .fs
+            .volume
+            .update_positions()
+            .map(|positions| (positions, positions.start_wait()));
         self.await_buckets_and_logs(node, blobs).await?;
 
         let tell_other_handles = || {
@@ -231,7 +272,9 @@ impl Writes<'_> {
     /// Makes the missing copies of `blobs`, and meanwhile waits until the logs that this mount has seen are in enough
     /// regions. Starts again if the file has moved to another group.
     async fn await_buckets_and_logs(self, mut node: NodeRef, blobs: &BTreeMap<BlobRef, Holders>) -> FsResult<()> {
-        let Some(store) = self.fs.blobs.as_ref().map(|blobs| &blobs.store) else { return Ok(()) };
+        let Some(store) = self.fs.blobs.as_ref().map(|blobs| &blobs.store) else {
+            return Ok(());
+        };
         for _ in 0..MOVES_MAX {
             let attr = match self.fs.attrs().attr(node).await {
                 Ok(attr) if attr.waits_for_copies() => attr,
@@ -245,7 +288,10 @@ impl Writes<'_> {
             let late = self.late_copies(store, &policy, blobs);
 
             // For the logs, the writer's own region counts too if the policy names it.
-            let own = policy.regions.iter().find(|region| store.share_bucket(Region(**region), store.local()));
+            let own = policy
+                .regions
+                .iter()
+                .find(|region| store.share_bucket(Region(**region), store.local()));
             let regions = further.among.iter().copied().chain(own.copied());
             let names = regions.filter_map(|region| store.region_name(Region(region))).collect();
             let logged = self.fs.volume.await_regions(names, further.count, node.home);
@@ -253,11 +299,20 @@ impl Writes<'_> {
             // finish the others.
             let home = attr.home;
             let copied = try_join_all(late.iter().map(|(need, blobs)| {
-                enough(need.clone(), move |region| self.copy_late(store, home, blobs, Region(region)))
+                enough(need.clone(), move |region| {
+                    self.copy_late(store, home, blobs, Region(region))
+                })
             }));
             try_join(copied, logged).await.map_err(|error| log_errno(&error))?;
             // The old group of a file that has moved knows none of its blobs.
-            if late.is_empty() || !self.fs.attrs().attr(node).await.is_ok_and(|attr| attr.home != node.home) {
+            if late.is_empty()
+                || !self
+                    .fs
+                    .attrs()
+                    .attr(node)
+                    .await
+                    .is_ok_and(|attr| attr.home != node.home)
+            {
                 self.report_early_copies(node.home, blobs);
                 return Ok(());
             }
@@ -276,7 +331,9 @@ impl Writes<'_> {
         let mut late: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (blob, holders) in blobs {
             let is_own = blob.id.writer == self.fs.session().0 || !Safeguard::ForeignBlobs.is_on();
-            late.entry(need(store, policy, blob, holders, is_own)).or_default().push(blob.clone());
+            late.entry(need(store, policy, blob, holders, is_own))
+                .or_default()
+                .push(blob.clone());
         }
         late.retain(|need, _| need.count > 0);
         late
@@ -287,8 +344,12 @@ impl Writes<'_> {
     pub async fn check_rename(self, node: NodeRef, from_parent: NodeRef, to_parent: NodeRef) -> FsResult<()> {
         let name_moves = from_parent.home != to_parent.home;
         let may_move = (name_moves || node.kind == FileKind::File) && node.home != to_parent.home;
-        let Some(blobs) = self.fs.blobs.as_ref().filter(|_| may_move) else { return Ok(()) };
-        let Some(policy) = self.sync_policy(node).await? else { return Ok(()) };
+        let Some(blobs) = self.fs.blobs.as_ref().filter(|_| may_move) else {
+            return Ok(());
+        };
+        let Some(policy) = self.sync_policy(node).await? else {
+            return Ok(());
+        };
 
         // A file with several names keeps its home.
         if !name_moves && self.fs.attrs().attr(node).await?.nlink > 1 {
@@ -296,8 +357,18 @@ impl Writes<'_> {
         }
 
         let group = to_parent.home;
-        for region in policy.regions.into_iter().filter_map(|region| blobs.store.region_name(Region(region))) {
-            if self.fs.volume.lacks_replica(region.clone(), group).await.map_err(|error| log_errno(&error))? {
+        for region in policy
+            .regions
+            .into_iter()
+            .filter_map(|region| blobs.store.region_name(Region(region)))
+        {
+            if self
+                .fs
+                .volume
+                .lacks_replica(region.clone(), group)
+                .await
+                .map_err(|error| log_errno(&error))?
+            {
                 tracing::warn!(
                     "inode {} waits for region {region}, so it cannot be renamed into group {group}, which has no \
                      replica there: run `globalfs region follow {region}`",
@@ -314,7 +385,9 @@ impl Writes<'_> {
     fn report_early_copies(self, home: GroupId, blobs: &BTreeMap<BlobRef, Holders>) {
         let mut made: BTreeMap<u16, Vec<BlobRef>> = BTreeMap::new();
         for (blob, holders) in blobs.iter().filter(|_| self.fs.tenancy.is_none()) {
-            for (region, _) in holders.iter().filter(|(_, put)| put.is_some_and(|put| put.elapsed() < REPORTED_AGE_MAX))
+            for (region, _) in holders
+                .iter()
+                .filter(|(_, put)| put.is_some_and(|put| put.elapsed() < REPORTED_AGE_MAX))
             {
                 made.entry(*region).or_default().push(blob.clone());
             }
@@ -323,7 +396,10 @@ impl Writes<'_> {
             let fs = self.fs.clone();
             tokio::spawn(async move {
                 for part in blobs.chunks(TASKS_MAX) {
-                    let places = fs.writes().places(home, part.iter().map(|blob| blob.id).collect()).await?;
+                    let places = fs
+                        .writes()
+                        .places(home, part.iter().map(|blob| blob.id).collect())
+                        .await?;
                     let tasks = pending_tasks(part, places, Region(target));
                     fs.writes().report(home, tasks, Region(target)).await?;
                 }
@@ -335,7 +411,11 @@ impl Writes<'_> {
     /// Makes and reports the copies of committed blobs that a region lacks. Never returns `Ok(false)`, by which
     /// `enough` would exempt the region.
     async fn copy_late(self, store: &BlobStore, home: GroupId, blobs: &[BlobRef], target: Region) -> Result<bool> {
-        let unknown = || Error::Config(format!("{target} of a file's policy is not usable: see `globalfs data list`"));
+        let unknown = || {
+            Error::Config(format!(
+                "{target} of a file's policy is not usable: see `globalfs data list`"
+            ))
+        };
         store.region_name(target).ok_or_else(unknown)?;
         if self.fs.tenancy.is_some() {
             return self.await_replicators(home, blobs, target).await.map(|()| true);
@@ -353,7 +433,11 @@ impl Writes<'_> {
             let tasks = pending_tasks(part, places, target);
             // `false`: copy without first looking whether the target has the blob.
             let copy = |blob: BlobRef| async move { store.copy(&blob, target, false).await };
-            stream::iter(missing).map(copy).buffer_unordered(COPIES_AT_ONCE).try_collect::<()>().await?;
+            stream::iter(missing)
+                .map(copy)
+                .buffer_unordered(COPIES_AT_ONCE)
+                .try_collect::<()>()
+                .await?;
             crate::waiting::note_progress();
             self.report(home, tasks, target).await?;
         }
@@ -364,12 +448,28 @@ impl Writes<'_> {
     async fn report(self, home: GroupId, done: Vec<(BlobRef, u64)>, target: Region) -> Result<()> {
         let mut by_origin: BTreeMap<u16, Vec<CopyReport>> = BTreeMap::new();
         for (blob, number) in done {
-            by_origin.entry(blob.id.origin).or_default().push(CopyReport { blob: blob.id, number, failure: None });
+            by_origin.entry(blob.id.origin).or_default().push(CopyReport {
+                blob: blob.id,
+                number,
+                failure: None,
+            });
         }
         for (origin, reports) in by_origin {
-            let direction = Direction { target: target.0, origin };
+            let direction = Direction {
+                target: target.0,
+                origin,
+            };
             // Without the report a replicator only looks again.
-            let _ = self.fs.volume.update(FsOp::Replicate { home, direction, reports, claim: None }).await?;
+            let _ = self
+                .fs
+                .volume
+                .update(FsOp::Replicate {
+                    home,
+                    direction,
+                    reports,
+                    claim: None,
+                })
+                .await?;
         }
         Ok(())
     }
@@ -407,7 +507,10 @@ impl Writes<'_> {
 /// Those of the blobs whose copy in a region is pending, each with the number of its task.
 fn pending_tasks(blobs: &[BlobRef], places: Vec<Option<Places>>, target: Region) -> Vec<(BlobRef, u64)> {
     let task = |(blob, places): (&BlobRef, Option<Places>)| {
-        Some((blob.clone(), places?.pending.into_iter().find(|(region, _)| *region == target.0)?.1))
+        Some((
+            blob.clone(),
+            places?.pending.into_iter().find(|(region, _)| *region == target.0)?.1,
+        ))
     };
     blobs.iter().zip(places).filter_map(task).collect()
 }
@@ -434,7 +537,16 @@ pub struct Unsynced {
 impl Unsynced {
     pub(in crate::fs) fn new(ino: InodeId, handover: Handover) -> Unsynced {
         let (blobs, early, records) = (BTreeMap::new(), EarlyCopies::default(), RecordList::new(handover));
-        Unsynced { ino, committed: 0, synced: 0, blobs, early, listed_below: 0, is_inherited: false, records }
+        Unsynced {
+            ino,
+            committed: 0,
+            synced: 0,
+            blobs,
+            early,
+            listed_below: 0,
+            is_inherited: false,
+            records,
+        }
     }
 
     /// Takes over from the mount's previous process.

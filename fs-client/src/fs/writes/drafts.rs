@@ -108,7 +108,10 @@ impl Draft {
     fn is_touched_by(&self, op: &FsOp) -> bool {
         let outline = op.outline();
         let is_node = |node: &NodeRef| node.ino == self.attr.ino || node.ino == self.parent.ino;
-        outline.names.iter().any(|name| name.parent.ino == self.parent.ino && *name.name == *self.name)
+        outline
+            .names
+            .iter()
+            .any(|name| name.parent.ino == self.parent.ino && *name.name == *self.name)
             || outline.nodes.iter().any(is_node)
     }
 }
@@ -139,7 +142,11 @@ impl Drafts {
             return None;
         }
         let open = self.open.lock();
-        if open.is_empty() { None } else { open.get(&(parent, Bytes::copy_from_slice(name)))?.0.draft() }
+        if open.is_empty() {
+            None
+        } else {
+            open.get(&(parent, Bytes::copy_from_slice(name)))?.0.draft()
+        }
     }
 
     /// The files of the selected drafts, oldest first.
@@ -208,7 +215,9 @@ impl Writes<'_> {
         self.fs.check_writable(parent).ok()?;
         let entry = &self.fs.squashed(entry);
         let ino = self.take_number(parent.home)?;
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let now = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
         let now = TimeNs(i64::try_from(now.as_nanos()).unwrap_or(i64::MAX));
         let op = op(parent, name, ino, entry, Vec::new());
         let attr = op.newborn(&above, now)?;
@@ -229,7 +238,11 @@ impl Writes<'_> {
         let file = self.fs.table.file(ino)?;
         file.is_new.store(true, Ordering::Relaxed);
         self.with_state(&file, |state| state.begin_draft(draft.clone()));
-        self.state.drafts.open.lock().insert((parent.ino, name.clone()), (file, draft));
+        self.state
+            .drafts
+            .open
+            .lock()
+            .insert((parent.ino, name.clone()), (file, draft));
         if !self.state.drafts.is_keeper_awake.swap(true, Ordering::AcqRel) {
             self.state.drafts.first.notify_one();
         }
@@ -292,7 +305,8 @@ impl Writes<'_> {
 
     /// As [`Writes::settle_drafts_before`], before a name is created.
     pub(in crate::fs) async fn settle_drafts_named(self, parent: InodeId, name: &[u8]) {
-        self.settle_drafts_touched(|draft| draft.parent.ino == parent && draft.name == name).await;
+        self.settle_drafts_touched(|draft| draft.parent.ino == parent && draft.name == name)
+            .await;
     }
 
     async fn settle_drafts_touched(self, is_touched: impl Fn(&Draft) -> bool) {
@@ -367,7 +381,14 @@ impl Writes<'_> {
             OpError::Exists(there) => self.write_there(file, draft, there).await,
             // The draft's inode number is no longer reserved for this session.
             OpError::Errno(metadata::wire::outcome::Errno::Invalid) => {
-                self.state.drafts.numbers.lock().entry(draft.parent.home).or_default().left.clear();
+                self.state
+                    .drafts
+                    .numbers
+                    .lock()
+                    .entry(draft.parent.home)
+                    .or_default()
+                    .left
+                    .clear();
                 self.create_elsewhere(file, draft).await
             }
             error => match facts.learn(&self.fs.table, error).await {
@@ -396,9 +417,21 @@ impl Writes<'_> {
 
     /// Creates the file in the ordinary way, under a new inode number for which the draft then stands.
     async fn create_elsewhere(self, file: &OpenFile, draft: &Draft) -> FsResult<()> {
-        match self.fs.names().create_now(draft.parent, &draft.name, &draft.entry).await? {
+        match self
+            .fs
+            .names()
+            .create_now(draft.parent, &draft.name, &draft.entry)
+            .await?
+        {
             (CreateOutcome::New(attr), _) => {
-                self.stand_for(file, NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home });
+                self.stand_for(
+                    file,
+                    NodeRef {
+                        ino: attr.ino,
+                        kind: attr.kind,
+                        home: attr.home,
+                    },
+                );
                 Ok(())
             }
             (CreateOutcome::Taken(there), _) => self.write_there(file, draft, there).await,
@@ -424,7 +457,11 @@ impl Writes<'_> {
             return Err(Errno::EACCES);
         }
         if draft.truncates {
-            let set = SetAttr { size: Some(0), kill_privileges: draft.entry.uid != 0, ..SetAttr::default() };
+            let set = SetAttr {
+                size: Some(0),
+                kill_privileges: draft.entry.uid != 0,
+                ..SetAttr::default()
+            };
             self.fs.attrs().send_attr(there, &set).await?;
         }
         self.stand_for(file, there);
@@ -443,7 +480,15 @@ impl Writes<'_> {
 
 fn op(parent: NodeRef, name: &Bytes, ino: InodeId, entry: &NewEntry, changes: Vec<Change>) -> FsOp {
     let NewEntry { uid, gid, .. } = *entry;
-    FsOp::CreateWritten { parent, name: name.clone(), ino, mode: entry.masked(), uid, gid, changes }
+    FsOp::CreateWritten {
+        parent,
+        name: name.clone(),
+        ino,
+        mode: entry.masked(),
+        uid,
+        gid,
+        changes,
+    }
 }
 
 /// Starts the keeper task, which publishes drafts that stay open.

@@ -44,13 +44,21 @@ impl<'a> Writes<'a> {
     /// caller must not wait for anything afterwards: an interruption would drop the report.
     pub(in crate::fs) async fn finish_flush_all(self, flushed: FsResult<()>) -> FsResult<()> {
         let result = flushed.and(self.sync_journals(None).await);
-        self.fs.losses().name_unnoticed().first().map_or(result, |(_, errno)| Err(*errno))
+        self.fs
+            .losses()
+            .name_unnoticed()
+            .first()
+            .map_or(result, |(_, errno)| Err(*errno))
     }
 
     /// Fails once after any file has lost data, as syncfs(2) does. That includes losses that a failed `close` has
     /// reported, because shells ignore its result.
     pub fn report_losses(self) -> FsResult<()> {
-        if self.fs.losses().name_all().is_empty() { Ok(()) } else { Err(Errno::EIO) }
+        if self.fs.losses().name_all().is_empty() {
+            Ok(())
+        } else {
+            Err(Errno::EIO)
+        }
     }
 
     /// As [`Writes::flush_all`], within the configured time.
@@ -63,7 +71,12 @@ impl<'a> Writes<'a> {
 
     /// Awaits `work` for up to `limit`, not counting the time in which uploads move.
     pub async fn unless_stalled<T>(self, limit: std::time::Duration, work: impl Future<Output = T>) -> Option<T> {
-        let uploads = self.fs.blobs.as_ref().map(|blobs| blobs.uploader.progress().clone()).unwrap_or_default();
+        let uploads = self
+            .fs
+            .blobs
+            .as_ref()
+            .map(|blobs| blobs.uploader.progress().clone())
+            .unwrap_or_default();
         datastore::progress::timeout(limit, uploads.follow(work)).await.ok()
     }
 
@@ -85,12 +98,19 @@ impl<'a> Writes<'a> {
         file.tails.is_synced.store(true, Ordering::Relaxed);
         let flushed = self.write_back_for(file, known_asker()).await;
         let committed = self.sync_journals(Some(file.ino)).await;
-        self.reported(file, self.fs.losses().report(file.ino, recipient.handle)).and(flushed).and(committed)?;
+        self.reported(file, self.fs.losses().report(file.ino, recipient.handle))
+            .and(flushed)
+            .and(committed)?;
 
         let waits = file.unsynced.lock().is_any() || self.waits_for_copies(file);
-        let copied = if waits { self.sync_all_copies(file, &recipient).await } else { Ok(()) };
+        let copied = if waits {
+            self.sync_all_copies(file, &recipient).await
+        } else {
+            Ok(())
+        };
         // This wait, or another handle's, may have found that a failover has discarded an update.
-        self.reported(file, self.fs.losses().report(file.ino, recipient.handle)).and(copied)
+        self.reported(file, self.fs.losses().report(file.ino, recipient.handle))
+            .and(copied)
     }
 
     /// Commits the changes of a directory's names and attributes.
@@ -112,9 +132,14 @@ impl<'a> Writes<'a> {
 
     /// See [`crate::session::journaling::Journaling::sync`].
     pub(super) async fn sync_journals(self, ino: Option<InodeId>) -> FsResult<()> {
-        let Some(journaling) = &self.state.journaling else { return Ok(()) };
+        let Some(journaling) = &self.state.journaling else {
+            return Ok(());
+        };
         // The journal reports a loss once, but every open handle must hear of it.
-        journaling.sync(ino, |lost| self.fs.losses().note_journaled(lost)).await.map_err(|error| log_errno(&error))
+        journaling
+            .sync(ino, |lost| self.fs.losses().note_journaled(lost))
+            .await
+            .map_err(|error| log_errno(&error))
     }
 }
 

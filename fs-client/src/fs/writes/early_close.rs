@@ -77,7 +77,12 @@ impl Writes<'_> {
             // If the entry is lost, these blobs can be deleted.
             journaling.attach_blobs(position, &delivery.exclusive_blobs());
             if !ids.is_empty() {
-                tokio::spawn(finish_upload(Arc::downgrade(self.fs), position, blobs.uploader.clone(), ids));
+                tokio::spawn(finish_upload(
+                    Arc::downgrade(self.fs),
+                    position,
+                    blobs.uploader.clone(),
+                    ids,
+                ));
             }
         }
         Ok(outcome)
@@ -94,7 +99,9 @@ async fn finish_upload(fs: Weak<Fs>, position: Position, uploader: Uploader, ids
         uploader.retry(&ids);
         let uploaded = uploader.flush(&ids).await;
         let Some(fs) = fs.upgrade() else { return };
-        let Some(journaling) = &fs.writes.journaling else { return };
+        let Some(journaling) = &fs.writes.journaling else {
+            return;
+        };
 
         match &uploaded {
             // The journal was lost, which says nothing about the bucket.
@@ -112,7 +119,10 @@ async fn finish_upload(fs: Weak<Fs>, position: Position, uploader: Uploader, ids
         // `hold` keeps the entry waiting for room, and returns `None` if the entry is lost already. A call that waits
         // for the entry gets the error `full` if it began before `tried`. A later call notifies `is_awaited` instead,
         // to get another attempt at once, because there may be room by now.
-        let held = full.clone().filter(|_| uploaded.is_err()).and_then(|full| journaling.hold(position, tried, full));
+        let held = full
+            .clone()
+            .filter(|_| uploaded.is_err())
+            .and_then(|full| journaling.hold(position, tried, full));
         let Some(is_awaited) = held else {
             // The upload has succeeded, or has failed for good.
             journaling.handle_upload(position, &uploaded.as_ref().map_err(ToString::to_string).copied());

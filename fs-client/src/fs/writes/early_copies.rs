@@ -69,7 +69,10 @@ fn named_blobs(changes: &[Change]) -> BTreeMap<BlobRef, bool> {
 /// Runs `decide` with the store's knowledge of the local region, and of which regions share a bucket.
 pub(super) fn with_buckets<T>(store: &BlobStore, decide: impl FnOnce(Buckets<'_>) -> T) -> T {
     let are_same = |one, other| store.share_bucket(Region(one), Region(other));
-    decide(Buckets { local: store.local().0, are_same: &are_same })
+    decide(Buckets {
+        local: store.local().0,
+        are_same: &are_same,
+    })
 }
 
 /// The copies that a blob still needs. A blob that `is_new` has been offered to the local bucket already.
@@ -83,15 +86,22 @@ pub(super) fn need(
     // A *slice* is a blob that was imported from an object in another bucket. No writer has put it anywhere, not even
     // into its origin's bucket.
     let was_written = blob.slice().is_none();
-    let holders: Vec<u16> = holders.keys().copied().chain(was_written.then_some(blob.id.origin)).collect();
-    with_buckets(store, |buckets| blob_need(policy, buckets, &holders, is_new && was_written))
+    let holders: Vec<u16> = holders
+        .keys()
+        .copied()
+        .chain(was_written.then_some(blob.id.origin))
+        .collect();
+    with_buckets(store, |buckets| {
+        blob_need(policy, buckets, &holders, is_new && was_written)
+    })
 }
 
 impl<'a> Writes<'a> {
     /// The inode whose policy applies to a file's new blobs: the file, or its directory while the file is not created
     /// yet.
     pub(super) fn policy_holder(self, file: &OpenFile) -> NodeRef {
-        file.draft().map_or_else(|| self.fs.node(file.ino), |draft| draft.parent())
+        file.draft()
+            .map_or_else(|| self.fs.node(file.ino), |draft| draft.parent())
     }
 
     /// An inode's policy in effect, if that has `sync`. Needs no request for an inode that is known to have none.
@@ -114,13 +124,19 @@ impl<'a> Writes<'a> {
         if self.may_wait_for_copies(node.ino) == Some(false) {
             return;
         }
-        let Ok(room) = self.state.head_starts.clone().try_acquire_many_owned(blob.len_bytes) else { return };
+        let Ok(room) = self.state.head_starts.clone().try_acquire_many_owned(blob.len_bytes) else {
+            return;
+        };
         let fs = self.fs.clone();
         let copied_blob = blob.clone();
         let task = tokio::spawn(async move {
             let (_room, writes, mut holders) = (room, fs.writes(), Holders::new());
             let copied = match writes.sync_policy(node).await {
-                Ok(Some(policy)) => writes.spread(&policy, (copied_blob, true), Some(data), &mut holders).await,
+                Ok(Some(policy)) => {
+                    writes
+                        .spread(&policy, (copied_blob, true), Some(data), &mut holders)
+                        .await
+                }
                 other => other.map(drop).map_err(Error::from),
             };
             (holders, copied)
@@ -133,22 +149,43 @@ impl<'a> Writes<'a> {
         let named = named_blobs(changes);
         Box::pin(async move {
             let node = self.policy_holder(file);
-            let policy = if named.is_empty() { None } else { self.sync_policy(node).await? };
+            let policy = if named.is_empty() {
+                None
+            } else {
+                self.sync_policy(node).await?
+            };
             let Some(policy) = &policy else { return Ok(()) };
 
             // A shared blob may have copies already, which its group knows.
-            let shared: Vec<BlobRef> =
-                named.iter().filter(|(_, is_new)| !**is_new).map(|(blob, _)| blob.clone()).collect();
+            let shared: Vec<BlobRef> = named
+                .iter()
+                .filter(|(_, is_new)| !**is_new)
+                .map(|(blob, _)| blob.clone())
+                .collect();
             for part in shared.chunks(TASKS_MAX) {
-                let places = self.places(node.home, part.iter().map(|blob| blob.id).collect()).await?;
+                let places = self
+                    .places(node.home, part.iter().map(|blob| blob.id).collect())
+                    .await?;
                 for (blob, places) in part.iter().zip(places) {
-                    let stored = places.unwrap_or_default().stored.into_iter().map(|region| (region, None));
-                    file.unsynced.lock().early.holders.insert(blob.clone(), stored.collect());
+                    let stored = places
+                        .unwrap_or_default()
+                        .stored
+                        .into_iter()
+                        .map(|region| (region, None));
+                    file.unsynced
+                        .lock()
+                        .early
+                        .holders
+                        .insert(blob.clone(), stored.collect());
                 }
             }
 
             let copy = |blob: (BlobRef, bool)| self.finish_copies(file, policy, blob);
-            stream::iter(named).map(copy).buffer_unordered(COPIES_AT_ONCE).try_collect().await
+            stream::iter(named)
+                .map(copy)
+                .buffer_unordered(COPIES_AT_ONCE)
+                .try_collect()
+                .await
         })
     }
 
@@ -191,7 +228,10 @@ impl<'a> Writes<'a> {
             let blobs = self.fs.blobs.as_ref().ok_or(Errno::EIO)?;
             let need = need(&blobs.store, policy, &blob, holders, is_new);
             let object = &blob;
-            let (data, holders) = (&data.or_else(|| blobs.uploader.pending(object.id)), &Mutex::new(holders));
+            let (data, holders) = (
+                &data.or_else(|| blobs.uploader.pending(object.id)),
+                &Mutex::new(holders),
+            );
             let put = |target: u16| async move {
                 blobs.store.put_copy(object, data.clone(), Region(target)).await?;
                 holders.lock().insert(target, Some(Instant::now()));
@@ -201,7 +241,12 @@ impl<'a> Writes<'a> {
             match enough(need, put).await {
                 // The cache node that relays the puts cannot make them. `close` and `fsync` then wait for the
                 // replicators.
-                Err(Error::Data(error @ datastore::Error::Relay { class: ErrorClass::Caller, .. })) => {
+                Err(Error::Data(
+                    error @ datastore::Error::Relay {
+                        class: ErrorClass::Caller,
+                        ..
+                    },
+                )) => {
                     static WARNING: Once = Once::new();
                     WARNING.call_once(|| {
                         tracing::warn!(

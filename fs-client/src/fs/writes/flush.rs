@@ -172,8 +172,18 @@ impl<'a> Writes<'a> {
     pub(in crate::fs) fn with_state<T>(self, file: &OpenFile, change: impl FnOnce(&mut FileState) -> T) -> T {
         let (result, unused) = file.with(&self.state.dirty_bytes, |state| {
             let result = change(state);
-            let overwritten = state.buffered_writes_mut().map(WriteBuffer::take_overwritten).unwrap_or_default();
-            (result, if overwritten.is_empty() { overwritten } else { state.take_unused_blobs() })
+            let overwritten = state
+                .buffered_writes_mut()
+                .map(WriteBuffer::take_overwritten)
+                .unwrap_or_default();
+            (
+                result,
+                if overwritten.is_empty() {
+                    overwritten
+                } else {
+                    state.take_unused_blobs()
+                },
+            )
         });
         self.abandon(unused);
         result
@@ -193,7 +203,11 @@ impl<'a> Writes<'a> {
 
     /// Ends a flush that has sent nothing: discards its batch, or buffers it again.
     pub(in crate::fs) fn cancel_flush(self, file: &OpenFile, delivery: Delivery, discard: bool) {
-        let result = if discard { Ok(()) } else { Err(Failure::Retry(Errno::EIO)) };
+        let result = if discard {
+            Ok(())
+        } else {
+            Err(Failure::Retry(Errno::EIO))
+        };
         let _ = self.finish_flush(file, delivery, result);
     }
 
@@ -253,7 +267,9 @@ impl<'a> Writes<'a> {
             // An earlier flush has panicked. Its batch may not be committed, so no later fsync may succeed.
             return Err(Errno::EIO);
         }
-        let Some((update, mut delivery)) = self.with_state(file, |state| state.in_doubt()) else { return Ok(()) };
+        let Some((update, mut delivery)) = self.with_state(file, |state| state.in_doubt()) else {
+            return Ok(());
+        };
         let settled = self.fs.volume.settle(&update).await;
         if matches!(settled, Ok(Err(_))) {
             self.with_state(file, |state| state.mark_rejected(&mut delivery));
@@ -295,7 +311,10 @@ impl<'a> Writes<'a> {
     /// Small data first try the ways that need no upload: inline in a small file, as tails (`tails.rs`), or in the log
     /// first (`log_first.rs`). If none applies or the group refuses, the data become blobs.
     async fn deliver(self, file: &OpenFile, delivery: &mut Delivery) -> Result<(), Failure> {
-        if self.with_state(file, |state| state.fence()).is_some_and(|fence| fence.has_expired()) {
+        if self
+            .with_state(file, |state| state.fence())
+            .is_some_and(|fence| fence.has_expired())
+        {
             return Err(Failure::Dropped(Errno::EIO));
         }
 
@@ -319,7 +338,11 @@ impl<'a> Writes<'a> {
             let (_, bytes) = change.range();
             delivery.sent = delivery.segments.len();
             let committed = self.commit(file, vec![change], delivery, &mut facts).await;
-            self.upload_later(file, bytes, committed.as_ref().is_ok_and(|end| !matches!(end, CommitOutcome::Done)));
+            self.upload_later(
+                file,
+                bytes,
+                committed.as_ref().is_ok_and(|end| !matches!(end, CommitOutcome::Done)),
+            );
             if let CommitOutcome::Done = committed? {
                 return Ok(());
             }
@@ -329,7 +352,9 @@ impl<'a> Writes<'a> {
             Some(blobs) if self.may_close_early(blobs, file, delivery) => {
                 // The journal entry names its blobs before they are stored, so they get no fallback to another region's
                 // bucket.
-                let submitted = self.pack(blobs, &self.encoding(file).await?, file, &mut delivery.segments, None).await;
+                let submitted = self
+                    .pack(blobs, &self.encoding(file).await?, file, &mut delivery.segments, None)
+                    .await;
                 submitted.map_err(|error| Failure::Retry(log_errno(&Error::Data(error))))?;
             }
             _ => self.upload_new(file, delivery).await?,
@@ -338,7 +363,10 @@ impl<'a> Writes<'a> {
         // One update carries at most `changes_max` segments.
         while !delivery.segments.is_empty() {
             delivery.sent = delivery.segments.len().min(self.fs.limits.changes_max.max(1));
-            let changes = delivery.segments[..delivery.sent].iter().filter_map(blob_change).collect();
+            let changes = delivery.segments[..delivery.sent]
+                .iter()
+                .filter_map(blob_change)
+                .collect();
             match self.commit(file, changes, delivery, &mut facts).await? {
                 CommitOutcome::Done => {}
                 CommitOutcome::NotInline => return Err(Failure::Retry(Errno::EIO)),
@@ -357,14 +385,21 @@ impl<'a> Writes<'a> {
     /// Sends all segments as tails. False if they must become blobs.
     async fn commit_tails(self, file: &OpenFile, delivery: &mut Delivery, facts: &mut Facts) -> Result<bool, Failure> {
         let tail = |offset, bytes| Change::Tail { offset, bytes };
-        let Some(changes) = inline_changes(&delivery.segments, tail) else { return Ok(false) };
+        let Some(changes) = inline_changes(&delivery.segments, tail) else {
+            return Ok(false);
+        };
         delivery.sent = delivery.segments.len();
-        Ok(matches!(self.commit(file, changes, delivery, facts).await?, CommitOutcome::Done))
+        Ok(matches!(
+            self.commit(file, changes, delivery, facts).await?,
+            CommitOutcome::Done
+        ))
     }
 
     /// As [`Writes::upload`]. If that takes long, a draft's file is created meanwhile, so that other clients find its name.
     async fn upload_new(self, file: &OpenFile, delivery: &mut Delivery) -> Result<(), Failure> {
-        let Some(draft) = file.draft() else { return self.upload(file, delivery).await };
+        let Some(draft) = file.draft() else {
+            return self.upload(file, delivery).await;
+        };
         let (uploaded, unanswered) = {
             let mut uploading = std::pin::pin!(self.upload(file, delivery));
             if let Ok(uploaded) = tokio::time::timeout(NAME_FIRST, &mut uploading).await {
@@ -394,10 +429,19 @@ impl<'a> Writes<'a> {
 
     /// Uploads all segments and waits until they are in all buckets that must have them.
     async fn upload(self, file: &OpenFile, delivery: &mut Delivery) -> Result<(), Failure> {
-        let Some(blobs) = &self.fs.blobs else { return Err(Failure::Dropped(Errno::EIO)) };
+        let Some(blobs) = &self.fs.blobs else {
+            return Err(Failure::Dropped(Errno::EIO));
+        };
         let encoding = self.encoding(file).await?;
         let uploaded = async {
-            self.pack(blobs, &encoding, file, &mut delivery.segments, Some(self.fallback(file))).await?;
+            self.pack(
+                blobs,
+                &encoding,
+                file,
+                &mut delivery.segments,
+                Some(self.fallback(file)),
+            )
+            .await?;
             let ids = delivery.blobs();
             blobs.uploader.retry(&ids);
             blobs.uploader.flush(&ids).await?;
@@ -410,10 +454,11 @@ impl<'a> Writes<'a> {
             blobs.uploader.release(&ids);
             Ok(())
         };
-        self.note_bucket(uploaded.await).map_err(|errno| match self.fs.is_locked_out() {
-            true => Failure::Dropped(Errno::EACCES),
-            false => Failure::Retry(errno),
-        })?;
+        self.note_bucket(uploaded.await)
+            .map_err(|errno| match self.fs.is_locked_out() {
+                true => Failure::Dropped(Errno::EACCES),
+                false => Failure::Retry(errno),
+            })?;
         self.copy_delivery(file, delivery).await
     }
 
@@ -422,20 +467,27 @@ impl<'a> Writes<'a> {
     async fn copy_delivery(self, file: &OpenFile, delivery: &Delivery) -> Result<(), Failure> {
         let changes: Vec<Change> = delivery.segments.iter().filter_map(blob_change).collect();
         file.unsynced.lock().early.retain(&changes);
-        self.copy_before_commit(file, &changes).await.map_err(|error| Failure::Retry(log_errno(&error)))
+        self.copy_before_commit(file, &changes)
+            .await
+            .map_err(|error| Failure::Retry(log_errno(&error)))
     }
 
     async fn encoding(self, file: &OpenFile) -> Result<Encoding, Failure> {
-        self.fs.encoding(self.fs.node(file.ino)).await.map_err(|error| match log_errno(&error) {
-            errno @ (Errno::ESTALE | Errno::EACCES) => Failure::Dropped(errno),
-            errno => Failure::Retry(errno),
-        })
+        self.fs
+            .encoding(self.fs.node(file.ino))
+            .await
+            .map_err(|error| match log_errno(&error) {
+                errno @ (Errno::ESTALE | Errno::EACCES) => Failure::Dropped(errno),
+                errno => Failure::Retry(errno),
+            })
     }
 
     /// Remembers whether the bucket takes blobs.
     pub(super) fn note_bucket<T>(self, result: datastore::Result<T>) -> FsResult<T> {
         let result = result.map_err(|error| log_errno(&Error::Data(error)));
-        self.state.bucket_errno.store(result.as_ref().err().map_or(0, |errno| errno.0), Ordering::Relaxed);
+        self.state
+            .bucket_errno
+            .store(result.as_ref().err().map_or(0, |errno| errno.0), Ordering::Relaxed);
         result
     }
 
@@ -454,7 +506,9 @@ impl<'a> Writes<'a> {
     async fn reload_collected(self, delivery: &mut Delivery, gone: BlobId) -> Result<(), Failure> {
         for at in 0..delivery.segments.len() {
             let segment = &delivery.segments[at];
-            let Data::Blob(range) = segment.data.clone() else { continue };
+            let Data::Blob(range) = segment.data.clone() else {
+                continue;
+            };
             if range.blob.id.writer != gone.writer || range.blob.id.sequence > gone.sequence {
                 continue;
             }
@@ -465,7 +519,11 @@ impl<'a> Writes<'a> {
                 }
                 Err(error) => return Err(Failure::Dropped(log_errno(&error))),
             };
-            delivery.segments[at].data = Data::Frozen { chunk: LOOSE, start: 0, bytes };
+            delivery.segments[at].data = Data::Frozen {
+                chunk: LOOSE,
+                start: 0,
+                bytes,
+            };
         }
         Ok(())
     }
@@ -473,9 +531,16 @@ impl<'a> Writes<'a> {
     /// True if the file stays within the inline limit with these data, going by its cached size.
     fn may_be_inline(self, file: &OpenFile, delivery: &Delivery) -> bool {
         let max = u64::from(self.fs.limits.inline_bytes_max);
-        let last = delivery.segments.last().map_or(0, |segment| segment.offset + segment.len);
-        let known =
-            self.fs.volume.cache().attr_hint(self.fs.table.home(file.ino), file.ino).map_or(0, |attr| attr.size);
+        let last = delivery
+            .segments
+            .last()
+            .map_or(0, |segment| segment.offset + segment.len);
+        let known = self
+            .fs
+            .volume
+            .cache()
+            .attr_hint(self.fs.table.home(file.ino), file.ino)
+            .map_or(0, |attr| attr.size);
         match delivery.at {
             WriteAt::Offsets => last.max(known) <= max,
             WriteAt::End => last + known <= max,
@@ -500,13 +565,18 @@ impl<'a> Writes<'a> {
                 Some(draft) => draft.op(changes.clone()),
                 None => {
                     let node = facts.at_home(self.fs.node(file.ino));
-                    self.write_op(file, node, changes.clone(), delivery).await.map_err(Failure::Retry)?
+                    self.write_op(file, node, changes.clone(), delivery)
+                        .await
+                        .map_err(Failure::Retry)?
                 }
             };
             let update = Arc::new(Update::fenced(op, self.with_state(file, |state| state.fence())));
             // The file may have moved to a group that an upgrade has not reached.
             if update.op.has_tail()
-                && update.destinations.iter().any(|to| self.fs.volume.level(to.group) < update.op.level())
+                && update
+                    .destinations
+                    .iter()
+                    .any(|to| self.fs.volume.level(to.group) < update.op.level())
             {
                 return Ok(CommitOutcome::NotInline);
             }
@@ -563,17 +633,23 @@ impl<'a> Writes<'a> {
             let fallback = fallback.clone();
             async move {
                 let (id, bytes) = blobs.encode(self.fs.session(), encoding, content).await;
-                blobs.uploader.submit_with(id, bytes.clone(), fallback).await.inspect(|blob| {
-                    self.with_state(file, |state| state.note_upload(blob.id));
-                    self.start_copies(file, blob, bytes);
-                })
+                blobs
+                    .uploader
+                    .submit_with(id, bytes.clone(), fallback)
+                    .await
+                    .inspect(|blob| {
+                        self.with_state(file, |state| state.note_upload(blob.id));
+                        self.start_copies(file, blob, bytes);
+                    })
             }
         };
         // `pack` collects the bytes of the next shared blob, and `packed` the indexes of the segments in it.
         let mut packed: Vec<usize> = Vec::new();
         let mut pack: Vec<u8> = Vec::new();
         for at in 0..segments.len() {
-            let Data::Frozen { bytes, .. } = &segments[at].data else { continue };
+            let Data::Frozen { bytes, .. } = &segments[at].data else {
+                continue;
+            };
             let bytes = bytes.clone();
             if bytes.len() >= OWN_BLOB_BYTES_MIN {
                 let blob = submit(bytes).await?;
@@ -601,7 +677,9 @@ impl<'a> Writes<'a> {
     ) -> FsResult<Facts> {
         self.write_back(file).await?;
         let _work = file.work.lock().await;
-        self.copy_before_commit(file, &changes).await.map_err(|error| log_errno(&error))?;
+        self.copy_before_commit(file, &changes)
+            .await
+            .map_err(|error| log_errno(&error))?;
         let mut facts = Facts::new(self.fs.timeouts.deadline);
         loop {
             let op = FsOp::Write {
@@ -666,7 +744,10 @@ async fn submit_pack<F: Future<Output = datastore::Result<BlobRef>>>(
     let mut start = 0;
     for at in packed.drain(..) {
         let segment = &mut segments[at];
-        segment.data = Data::Blob(BlobRange { blob: blob.clone(), start });
+        segment.data = Data::Blob(BlobRange {
+            blob: blob.clone(),
+            start,
+        });
         // Packs are never longer than a blob.
         start += segment.len as u32;
     }
@@ -686,9 +767,12 @@ fn inline_changes(segments: &[Segment], change: impl Fn(u64, Bytes) -> Change) -
 
 fn blob_change(segment: &Segment) -> Option<Change> {
     match &segment.data {
-        Data::Blob(range) => {
-            Some(Change::Blob { offset: segment.offset, len: segment.len, source: range.clone(), fresh: true })
-        }
+        Data::Blob(range) => Some(Change::Blob {
+            offset: segment.offset,
+            len: segment.len,
+            source: range.clone(),
+            fresh: true,
+        }),
         Data::Memory(_) | Data::Frozen { .. } => None,
     }
 }

@@ -82,8 +82,17 @@ impl<'a> Writes<'a> {
         is_in_use: &'a (dyn Fn(u16) -> bool + Sync),
     ) -> BoxFuture<'a, Folded> {
         Box::pin(async move {
-            let how = Compaction { scope: Scope::Tails, is_dry_run: false, is_in_use, pace: &|_| Duration::ZERO };
-            let round = Round { origin, how, failing: Mutex::default() };
+            let how = Compaction {
+                scope: Scope::Tails,
+                is_dry_run: false,
+                is_in_use,
+                pace: &|_| Duration::ZERO,
+            };
+            let round = Round {
+                origin,
+                how,
+                failing: Mutex::default(),
+            };
             let upload = |node: NodeRef| self.upload_file(node, &round).map(move |step| (node.ino, step));
             let mut steps = stream::iter(files).map(upload).buffer_unordered(FILES_AT_ONCE);
 
@@ -106,7 +115,11 @@ impl<'a> Writes<'a> {
 
             for (home, rewrites) in by_group {
                 for rewrites in rewrites.chunks(REWRITES_MAX) {
-                    let op = FsOp::RewriteMany { home, origin: origin.region, rewrites: rewrites.to_vec() };
+                    let op = FsOp::RewriteMany {
+                        home,
+                        origin: origin.region,
+                        rewrites: rewrites.to_vec(),
+                    };
                     match self.send_rewrite(op).await {
                         Ok(bytes) => folded.bytes += bytes,
                         Err(error) => folded.note_failure(rewrites.iter().map(|rewrite| rewrite.node.ino), error),

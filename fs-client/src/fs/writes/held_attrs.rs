@@ -28,7 +28,11 @@ impl Writes<'_> {
         {
             return None;
         }
-        let file = self.fs.table.file(node.ino).filter(|file| file.is_new.load(Ordering::Relaxed))?;
+        let file = self
+            .fs
+            .table
+            .file(node.ino)
+            .filter(|file| file.is_new.load(Ordering::Relaxed))?;
         let mut attr = Attr::clone(&*self.fs.volume.cache().attr_hint(node.home, node.ino)?);
         let is_held = self.with_state(&file, |state| {
             let mut before = attr.clone();
@@ -42,10 +46,21 @@ impl Writes<'_> {
 
     /// As [`Writes::hold_attrs`] for an access list that says no more than a mode, which is how `cp` sets the mode.
     pub(in crate::fs) fn hold_acl(self, node: NodeRef, name: &[u8], value: &[u8]) -> bool {
-        let Some(bits) = acl::as_mode(value).filter(|_| name == acl::ACCESS) else { return false };
-        let Some(attr) = self.fs.volume.cache().attr_hint(node.home, node.ino) else { return false };
+        let Some(bits) = acl::as_mode(value).filter(|_| name == acl::ACCESS) else {
+            return false;
+        };
+        let Some(attr) = self.fs.volume.cache().attr_hint(node.home, node.ino) else {
+            return false;
+        };
         let mode = Some(self.fs.attrs().show(&attr).mode & !0o777 | bits);
-        self.hold_attrs(node, &SetAttr { mode, ..SetAttr::default() }).is_some()
+        self.hold_attrs(
+            node,
+            &SetAttr {
+                mode,
+                ..SetAttr::default()
+            },
+        )
+        .is_some()
     }
 
     /// The update that commits these changes of a flush, together with the file's held attributes.
@@ -54,18 +69,30 @@ impl Writes<'_> {
         file: &OpenFile,
         node: NodeRef,
         changes: Vec<Change>,
-        &Delivery { at, kill_privileges, .. }: &Delivery,
+        &Delivery {
+            at, kill_privileges, ..
+        }: &Delivery,
     ) -> FsResult<FsOp> {
         let mut mtime = None;
         if let Some(held) = self.with_state(file, |state| state.held().cloned()) {
-            let set = SetAttr { kill_privileges: kill_privileges || held.kill_privileges, ..held };
+            let set = SetAttr {
+                kill_privileges: kill_privileges || held.kill_privileges,
+                ..held
+            };
             if self.fs.volume.level(node.home) >= WRITE_AND_SET_LEVEL {
                 return Ok(FsOp::WriteAndSet { node, at, changes, set });
             }
             // The file has moved to a group that an upgrade has not reached.
             mtime = Some(self.fs.attrs().send_attr(node, &set).await?.mtime).filter(|_| set.mtime.is_some());
         }
-        Ok(FsOp::Write { node, at, changes, size_min: 0, mtime, kill_privileges })
+        Ok(FsOp::Write {
+            node,
+            at,
+            changes,
+            size_min: 0,
+            mtime,
+            kill_privileges,
+        })
     }
 
     pub(in crate::fs) fn holds_attrs(self, file: &OpenFile) -> bool {
@@ -82,7 +109,10 @@ fn may_wait(before: &Attr, set: &SetAttr) -> bool {
     let is_group_special = (before.mode >> 3) & 0o7 != before.mode & 0o7;
     let takes_group = is_group_special && set.gid.is_some_and(|gid| gid != before.gid);
     let takes_owner = before.uid != 0 && set.uid.is_some_and(|uid| uid != before.uid);
-    let are_times_given = [set.atime, set.mtime].into_iter().flatten().all(|time| matches!(time, SetTime::At(_)));
+    let are_times_given = [set.atime, set.mtime]
+        .into_iter()
+        .flatten()
+        .all(|time| matches!(time, SetTime::At(_)));
     let is_plain = set.size.is_none() && (mode | before.mode) & SET_ID == 0 && before.xattrs == 0;
     is_plain && are_times_given && !takes_bits && !takes_group && !takes_owner
 }

@@ -42,10 +42,21 @@ impl Writes<'_> {
         let names = self.fs.names();
         let mut outcome = Publication::NeedsNameless;
         if file.object.size <= self.bytes_per_update() {
-            let NewEntry { mode, umask, uid, gid, .. } = file.entry;
+            let NewEntry {
+                mode, umask, uid, gid, ..
+            } = file.entry;
             let changes = self.slices(parent, file, 0)?;
-            let content = NewContent { mode, umask, uid, gid, changes, attributes: file.attributes.clone() };
-            outcome = names.publish(parent.node(), name, condition, Some(Published::New(Box::new(content)))).await?;
+            let content = NewContent {
+                mode,
+                umask,
+                uid,
+                gid,
+                changes,
+                attributes: file.attributes.clone(),
+            };
+            outcome = names
+                .publish(parent.node(), name, condition, Some(Published::New(Box::new(content))))
+                .await?;
         }
         if let Publication::NeedsNameless = outcome {
             outcome = Box::pin(self.import_in_steps((parent, name), condition, file)).await?;
@@ -85,9 +96,14 @@ impl Writes<'_> {
             Ok(())
         };
         // `ESTALE` here means that the file has gone with its session. That must not look like a failed condition.
-        filled.await.map_err(|errno| if errno == Errno::ESTALE { Errno::EIO } else { errno })?;
+        filled
+            .await
+            .map_err(|errno| if errno == Errno::ESTALE { Errno::EIO } else { errno })?;
 
-        self.fs.names().publish(parent.node(), name, condition, Some(Published::Nameless(node))).await
+        self.fs
+            .names()
+            .publish(parent.node(), name, condition, Some(Published::Nameless(node)))
+            .await
     }
 
     /// Commits one update with the result of `slices`. Each attempt makes new slices, because the garbage collector may
@@ -99,8 +115,14 @@ impl Writes<'_> {
         loop {
             let node = facts.at_home(node);
             let changes = slices()?;
-            let op =
-                FsOp::Write { node, at: WriteAt::Offsets, changes, size_min: 0, mtime: None, kill_privileges: false };
+            let op = FsOp::Write {
+                node,
+                at: WriteAt::Offsets,
+                changes,
+                size_min: 0,
+                mtime: None,
+                kill_privileges: false,
+            };
             if self.fs.update(op, &mut facts).await?.is_some() {
                 return Ok(());
             }
@@ -116,10 +138,24 @@ impl Writes<'_> {
     fn slices(self, parent: &Attr, file: &ImportedFile, start: u64) -> FsResult<Vec<Change>> {
         let counter = &self.fs.blobs.as_ref().ok_or(Errno::EIO)?.sequence;
         let change = |offset| {
-            let id =
-                BlobId::new(file.origin, self.fs.session().0, BlobId::sequence_of(parent.label(), counter.issue()));
-            let blob = BlobRef::of_slice(id, Slice { object: file.object.clone(), offset });
-            Change::Blob { offset, len: blob.content_len().into(), source: blob.into(), fresh: true }
+            let id = BlobId::new(
+                file.origin,
+                self.fs.session().0,
+                BlobId::sequence_of(parent.label(), counter.issue()),
+            );
+            let blob = BlobRef::of_slice(
+                id,
+                Slice {
+                    object: file.object.clone(),
+                    offset,
+                },
+            );
+            Change::Blob {
+                offset,
+                len: blob.content_len().into(),
+                source: blob.into(),
+                fresh: true,
+            }
         };
         let end = file.object.size.min(start + self.bytes_per_update());
         Ok((start..end).step_by(BLOB_BYTES_MAX as usize).map(change).collect())
@@ -137,8 +173,12 @@ impl Writes<'_> {
             }
 
             for piece in map.pieces(offset, end) {
-                let Source::Blob(range) = &piece.source else { return Ok(None) };
-                let Some(slice) = range.blob.slice() else { return Ok(None) };
+                let Source::Blob(range) = &piece.source else {
+                    return Ok(None);
+                };
+                let Some(slice) = range.blob.slice() else {
+                    return Ok(None);
+                };
                 let is_in_place = piece.offset == offset && slice.offset + u64::from(range.start) == offset;
                 if !is_in_place || *object.get_or_insert_with(|| slice.object.clone()) != slice.object {
                     return Ok(None);

@@ -52,7 +52,11 @@ struct Queue {
 
 impl LogFirst {
     pub(super) fn new() -> LogFirst {
-        LogFirst { started: Instant::now(), budget: Mutex::default(), queue: Mutex::default() }
+        LogFirst {
+            started: Instant::now(),
+            budget: Mutex::default(),
+            queue: Mutex::default(),
+        }
     }
 
     fn suspend(&self) {
@@ -73,8 +77,12 @@ impl Writes<'_> {
     ///
     /// The checks here use cached state. The group repeats those on which a promise depends.
     pub(super) fn admit_to_log(self, file: &OpenFile, delivery: &Delivery) -> Option<Change> {
-        let (Some(log_first), [segment]) = (&self.state.log_first, &delivery.segments[..]) else { return None };
-        let Data::Frozen { bytes, .. } = &segment.data else { return None };
+        let (Some(log_first), [segment]) = (&self.state.log_first, &delivery.segments[..]) else {
+            return None;
+        };
+        let Data::Frozen { bytes, .. } = &segment.data else {
+            return None;
+        };
         let lens = u64::from(self.fs.limits.inline_bytes_max) + 1..=u64::from(TAIL_BYTES_MAX);
         if segment.offset > 0 || !lens.contains(&segment.len) {
             return None;
@@ -82,7 +90,13 @@ impl Writes<'_> {
         let origin = self.local_region().ok()?;
 
         let holder = self.policy_holder(file);
-        let is_empty = || self.fs.volume.cache().attr_hint(holder.home, holder.ino).is_some_and(|attr| attr.size == 0);
+        let is_empty = || {
+            self.fs
+                .volume
+                .cache()
+                .attr_hint(holder.home, holder.ino)
+                .is_some_and(|attr| attr.size == 0)
+        };
         // The budget is asked last, because it counts the file and reserves its bytes.
         let is_admitted = (file.draft().is_some() || is_empty())
             && self.fs.volume.level(holder.home) >= LOG_FIRST_LEVEL
@@ -91,7 +105,11 @@ impl Writes<'_> {
             && self.may_wait_for_copies(holder.ino) == Some(false)
             && !self.is_bucket_failing()
             && log_first.budget.lock().admit(segment.len, log_first.started.elapsed());
-        is_admitted.then(|| Change::LogFirst { origin, offset: 0, bytes: bytes.clone() })
+        is_admitted.then(|| Change::LogFirst {
+            origin,
+            offset: 0,
+            bytes: bytes.clone(),
+        })
     }
 
     /// Queues an admitted file for its upload. If its group has refused the tail (`is_refused`), releases the file's
@@ -113,7 +131,9 @@ impl Writes<'_> {
 
     /// The uploader task: moves the queued files into blobs, round by round, until the queue is empty.
     async fn upload_queued(self) {
-        let (Some(log_first), Ok(origin)) = (&self.state.log_first, self.local_region()) else { return };
+        let (Some(log_first), Ok(origin)) = (&self.state.log_first, self.local_region()) else {
+            return;
+        };
         let is_in_use = |region| !self.state.suspensions.read().affect(&[region]);
         // `finish_folds` waits for this guard.
         let _folding = self.state.folds.read().await;
@@ -127,7 +147,14 @@ impl Writes<'_> {
             let nodes = Vec::from_iter(files.iter().map(|(node, _)| *node));
             let groups = BTreeSet::from_iter(nodes.iter().map(|node| node.home));
             let followers = join_all(groups.into_iter().map(|group| self.fs.volume.await_followers(group)));
-            let folding = self.fold_files(nodes, Origin { region: origin, substitute: None }, &is_in_use);
+            let folding = self.fold_files(
+                nodes,
+                Origin {
+                    region: origin,
+                    substitute: None,
+                },
+                &is_in_use,
+            );
             let (folded, followed) = tokio::join!(folding, timeout(FOLLOWER_PATIENCE, followers));
 
             // The bytes return to the budget only now, because it also covers what the followers still lack.
@@ -137,7 +164,10 @@ impl Writes<'_> {
                 None => {
                     // Without an error, the bytes that were not folded are those of changed or removed files.
                     let changed_bytes = bytes.saturating_sub(folded.bytes);
-                    log_first.budget.lock().note_changed(changed_bytes, log_first.started.elapsed());
+                    log_first
+                        .budget
+                        .lock()
+                        .note_changed(changed_bytes, log_first.started.elapsed());
                 }
                 Some(error) => tracing::warn!(
                     %error,

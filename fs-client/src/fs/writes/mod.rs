@@ -74,7 +74,11 @@ pub(super) struct State {
 impl State {
     pub(super) fn new(config: &ClientConfig, journaling: Option<Arc<Journaling>>) -> State {
         // A journal answers every create at once, so drafts would add nothing.
-        let creation = if journaling.is_some() { Creation::Immediate } else { config.settings.creation };
+        let creation = if journaling.is_some() {
+            Creation::Immediate
+        } else {
+            config.settings.creation
+        };
         let drafts = Arc::new(drafts::Drafts::new(creation));
         // A journal does not wait for puts, and a tenant cannot rewrite files.
         let is_log_first = config.settings.log_first && journaling.is_none() && config.tenancy.is_none();
@@ -85,9 +89,13 @@ impl State {
             bucket_errno: AtomicI32::new(0),
             drafts,
             folds: RwLock::new(()),
-            small_files: Arc::new(Semaphore::new((config.limits.dirty_bytes_max / 4).min(Semaphore::MAX_PERMITS))),
+            small_files: Arc::new(Semaphore::new(
+                (config.limits.dirty_bytes_max / 4).min(Semaphore::MAX_PERMITS),
+            )),
             suspensions: parking_lot::RwLock::default(),
-            head_starts: Arc::new(Semaphore::new((config.limits.dirty_bytes_max / 2).min(Semaphore::MAX_PERMITS))),
+            head_starts: Arc::new(Semaphore::new(
+                (config.limits.dirty_bytes_max / 2).min(Semaphore::MAX_PERMITS),
+            )),
         }
     }
 }
@@ -101,6 +109,9 @@ pub(super) fn spawn(fs: &Arc<Fs>, ended: watch::Receiver<()>) {
 impl Fs {
     /// Writes of file contents, from the buffer to the commit.
     pub fn writes(self: &Arc<Self>) -> Writes<'_> {
-        Writes { fs: self, state: &self.writes }
+        Writes {
+            fs: self,
+            state: &self.writes,
+        }
     }
 }

@@ -33,7 +33,10 @@ impl Writes<'_> {
         if mode & !KNOWN_MODES != 0 {
             return Err(Errno::EOPNOTSUPP);
         }
-        let end = offset.checked_add(len).filter(|end| *end <= FILE_BYTES_MAX).ok_or(Errno::EFBIG)?;
+        let end = offset
+            .checked_add(len)
+            .filter(|end| *end <= FILE_BYTES_MAX)
+            .ok_or(Errno::EFBIG)?;
         if len == 0 {
             return Err(Errno::EINVAL);
         }
@@ -45,7 +48,9 @@ impl Writes<'_> {
             _ => return Err(Errno::EOPNOTSUPP),
         };
         let size_min = if keep_size { 0 } else { end };
-        self.change(file, vec![change], size_min, kill_privileges).await.map(drop)
+        self.change(file, vec![change], size_min, kill_privileges)
+            .await
+            .map(drop)
     }
 
     /// lseek(2) with `SEEK_DATA` or `SEEK_HOLE`.
@@ -56,12 +61,20 @@ impl Writes<'_> {
         let mut at = offset;
         loop {
             // After the first map, ask for all the rest at once: a sparse file may have terabytes of holes.
-            let to = if at == offset { at.saturating_add(1) } else { FILE_BYTES_MAX };
+            let to = if at == offset {
+                at.saturating_add(1)
+            } else {
+                FILE_BYTES_MAX
+            };
             let map = self.fs.reads().map(node, at, to.max(at), false).await?;
             let size = map.attr.size;
             if at >= size {
                 // The end of the file counts as a hole, unless the search starts there.
-                return if at > offset && hole { Ok(size) } else { Err(Errno::ENXIO) };
+                return if at > offset && hole {
+                    Ok(size)
+                } else {
+                    Err(Errno::ENXIO)
+                };
             }
             let known = map.known_to().min(size);
             for piece in map.pieces(at, known) {
@@ -103,7 +116,11 @@ impl Writes<'_> {
         if wanted == 0 {
             return if len == 0 { Ok(0) } else { Err(Errno::EFBIG) };
         }
-        let map = self.fs.reads().map(from.0, from.1, from.1.saturating_add(wanted), false).await?;
+        let map = self
+            .fs
+            .reads()
+            .map(from.0, from.1, from.1.saturating_add(wanted), false)
+            .await?;
         let end = from.1.saturating_add(wanted).min(map.attr.size).min(map.known_to());
         if from.1 >= end {
             return Ok(0);
@@ -121,8 +138,17 @@ impl Writes<'_> {
 
         // The blobs cannot be shared, or the group no longer refers to one of them: copy the bytes.
         let len = (end - from.1).min(COPY_BYTES_MAX);
-        let bytes = self.fs.reads().read(from.0, from.1, u32::try_from(len).unwrap_or(u32::MAX)).await?;
-        let write = Write { offset: to.1, bytes: &bytes, append: false, kill_privileges };
+        let bytes = self
+            .fs
+            .reads()
+            .read(from.0, from.1, u32::try_from(len).unwrap_or(u32::MAX))
+            .await?;
+        let write = Write {
+            offset: to.1,
+            bytes: &bytes,
+            append: false,
+            kill_privileges,
+        };
         self.write_settled(to.0, write).await?;
         Ok(bytes.len() as u64)
     }
@@ -147,22 +173,31 @@ impl Writes<'_> {
                 return Some((changes, at - from));
             }
             if piece.offset > at {
-                changes.push(Change::Hole { offset: to + (at - from), len: piece.offset - at });
+                changes.push(Change::Hole {
+                    offset: to + (at - from),
+                    len: piece.offset - at,
+                });
             }
             let offset = to + (piece.offset - from);
             at = piece.end();
             changes.push(match piece.source {
                 // A *slice* is a blob that was imported from an object in another bucket. A tenant, from whom that
                 // object is hidden, sees it as a plain blob. A full slice is too long for one, and then not valid.
-                Source::Blob(source) if may_share(source.blob.id.label()) && source.blob.is_valid() => {
-                    Change::Blob { offset, len: piece.len, source, fresh: false }
-                }
+                Source::Blob(source) if may_share(source.blob.id.label()) && source.blob.is_valid() => Change::Blob {
+                    offset,
+                    len: piece.len,
+                    source,
+                    fresh: false,
+                },
                 Source::Zeros => Change::Zero { offset, len: piece.len },
                 Source::Blob(_) | Source::Inline(_) => return None,
             });
         }
         if at < end {
-            changes.push(Change::Hole { offset: to + (at - from), len: end - at });
+            changes.push(Change::Hole {
+                offset: to + (at - from),
+                len: end - at,
+            });
         }
         Some((changes, end - from))
     }

@@ -70,7 +70,12 @@ enum Phase {
     /// A flush is delivering the batch. `is_sent`: an update went out, so the metadata may have the batch.
     Flushing { layers: Layers, is_sent: bool },
     /// `update` carries exactly the batch and got no answer. The other fields are as in its delivery.
-    InDoubt { layers: Layers, update: Arc<Update>, kill_privileges: bool, claim: Claim },
+    InDoubt {
+        layers: Layers,
+        update: Arc<Update>,
+        kill_privileges: bool,
+        claim: Claim,
+    },
     /// `update` publishes a draft, carries no data and got no answer. Further appends wait until it is resolved.
     CreateInDoubt { buffer: Buffer, update: Arc<Update> },
     /// The last handle was closed during a flush. If the flush fails, its batch is discarded.
@@ -238,7 +243,9 @@ impl<D> WriteState<D> {
     /// wait for that flush, in at most `segments_max` segments, so that one update carries all.
     #[must_use]
     pub fn try_hold(&mut self, set: &SetAttr, segments_max: usize) -> bool {
-        let Phase::Buffering(Buffer::Writes(writes)) = &self.phase else { return false };
+        let Phase::Buffering(Buffer::Writes(writes)) = &self.phase else {
+            return false;
+        };
         if writes.is_empty() || writes.count() > segments_max || !matches!(self.inode, Inode::Regular) {
             return false;
         }
@@ -246,13 +253,24 @@ impl<D> WriteState<D> {
         let (mode, uid, gid) = (set.mode.or(held.mode), set.uid.or(held.uid), set.gid.or(held.gid));
         let (atime, mtime) = (set.atime.or(held.atime), set.mtime.or(held.mtime));
         let kill_privileges = set.kill_privileges || held.kill_privileges;
-        self.held = Some(SetAttr { mode, uid, gid, atime, mtime, size: None, kill_privileges });
+        self.held = Some(SetAttr {
+            mode,
+            uid,
+            gid,
+            atime,
+            mtime,
+            size: None,
+            kill_privileges,
+        });
         true
     }
 
     /// Turns the buffered data into the batch of a flush; `None` if there are none.
     pub fn begin_flush(&mut self) -> Option<Delivery> {
-        debug_assert!(self.in_doubt().is_none(), "an update in doubt is resolved before the next flush");
+        debug_assert!(
+            self.in_doubt().is_none(),
+            "an update in doubt is resolved before the next flush"
+        );
         self.version.0 += 1;
         self.waiting_since = None;
         self.counts.flushed = self.counts.accepted;
@@ -261,8 +279,14 @@ impl<D> WriteState<D> {
             return None;
         }
         let layers = match self.take_data()?.into_buffer() {
-            Buffer::Writes(mut newer) => Layers::Writes { batch: newer.take(), newer },
-            Buffer::Appends(bytes) => Layers::Appends { batch: bytes.into(), newer: Vec::new() },
+            Buffer::Writes(mut newer) => Layers::Writes {
+                batch: newer.take(),
+                newer,
+            },
+            Buffer::Appends(bytes) => Layers::Appends {
+                batch: bytes.into(),
+                newer: Vec::new(),
+            },
         };
         let delivery = layers.delivery(kill_privileges);
         self.phase = Phase::Flushing { layers, is_sent: false };
@@ -316,7 +340,9 @@ impl<D> WriteState<D> {
         }
 
         // A closed file keeps no data, whatever the result is.
-        let Some(data) = self.take_data() else { return self.take_unused_blobs() };
+        let Some(data) = self.take_data() else {
+            return self.take_unused_blobs();
+        };
         // Data that stay wait for the next background flush. Otherwise the held attributes were committed or dropped
         // with the batch, if there was one.
         if matches!(result, Err(Failure::Retry(_) | Failure::InDoubt(..))) {
@@ -334,17 +360,29 @@ impl<D> WriteState<D> {
             (Err(Failure::Retry(_)), data) => Phase::Buffering(self.restore(data, delivery)),
             // The update carries data. Only its segments stay in the batch; the unsent ones are buffered again.
             (Err(Failure::InDoubt(_, update)), FileData::Layers(mut layers)) if delivery.sent > 0 => {
-                let Delivery { mut segments, kill_privileges, sent, claim, .. } = delivery;
+                let Delivery {
+                    mut segments,
+                    kill_privileges,
+                    sent,
+                    claim,
+                    ..
+                } = delivery;
                 if let Layers::Writes { batch, newer } = &mut layers {
                     newer.restore(WriteBuffer::from_segments(segments.drain(sent..)));
                     *batch = WriteBuffer::from_segments(segments);
                 }
-                Phase::InDoubt { layers, update, kill_privileges, claim }
+                Phase::InDoubt {
+                    layers,
+                    update,
+                    kill_privileges,
+                    claim,
+                }
             }
             // The update carries no data, so it only creates a draft's file.
-            (Err(Failure::InDoubt(_, update)), data) => {
-                Phase::CreateInDoubt { buffer: self.restore(data, delivery), update }
-            }
+            (Err(Failure::InDoubt(_, update)), data) => Phase::CreateInDoubt {
+                buffer: self.restore(data, delivery),
+                update,
+            },
         };
         self.take_unused_blobs()
     }
@@ -354,7 +392,10 @@ impl<D> WriteState<D> {
     #[must_use]
     pub fn close(&mut self) -> Vec<BlobId> {
         self.phase = match mem::replace(&mut self.phase, Phase::Closed) {
-            Phase::Flushing { layers, is_sent } => Phase::Closing { batch: layers.split().0, is_sent },
+            Phase::Flushing { layers, is_sent } => Phase::Closing {
+                batch: layers.split().0,
+                is_sent,
+            },
             closing @ Phase::Closing { .. } => closing,
             Phase::Buffering(_) | Phase::InDoubt { .. } | Phase::CreateInDoubt { .. } | Phase::Closed => Phase::Closed,
         };
@@ -422,9 +463,18 @@ impl<D> WriteState<D> {
     pub fn buffered_writes_mut(&mut self) -> Option<&mut WriteBuffer> {
         match &mut self.phase {
             Phase::Buffering(Buffer::Writes(writes))
-            | Phase::CreateInDoubt { buffer: Buffer::Writes(writes), .. }
-            | Phase::Flushing { layers: Layers::Writes { newer: writes, .. }, .. }
-            | Phase::InDoubt { layers: Layers::Writes { newer: writes, .. }, .. } => Some(writes),
+            | Phase::CreateInDoubt {
+                buffer: Buffer::Writes(writes),
+                ..
+            }
+            | Phase::Flushing {
+                layers: Layers::Writes { newer: writes, .. },
+                ..
+            }
+            | Phase::InDoubt {
+                layers: Layers::Writes { newer: writes, .. },
+                ..
+            } => Some(writes),
             _ => None,
         }
     }
@@ -479,7 +529,14 @@ impl<D> WriteState<D> {
 
     /// How many writes there were, and how many of them are no longer held here.
     pub fn counts(&self) -> WriteCounts {
-        if self.is_dirty() { self.counts } else { WriteCounts { settled: self.counts.accepted, ..self.counts } }
+        if self.is_dirty() {
+            self.counts
+        } else {
+            WriteCounts {
+                settled: self.counts.accepted,
+                ..self.counts
+            }
+        }
     }
 
     /// True once the last handle is closed.
@@ -496,25 +553,47 @@ impl<D> WriteState<D> {
     pub fn is_due(&self, after: Duration, now: Instant) -> bool {
         !self.is_flushing()
             && self.is_dirty()
-            && self.waiting_since.is_some_and(|since| now.duration_since(since) >= after)
+            && self
+                .waiting_since
+                .is_some_and(|since| now.duration_since(since) >= after)
     }
 
     /// The draft, until the file has an inode or is refused.
     pub fn draft(&self) -> Option<&D> {
-        if let Inode::Draft(draft) = &self.inode { Some(draft) } else { None }
+        if let Inode::Draft(draft) = &self.inode {
+            Some(draft)
+        } else {
+            None
+        }
     }
 
     /// The error with which the draft was refused.
     pub fn refusal(&self) -> Option<Errno> {
-        if let Inode::Refused(errno) = self.inode { Some(errno) } else { None }
+        if let Inode::Refused(errno) = self.inode {
+            Some(errno)
+        } else {
+            None
+        }
     }
 
     /// The update in doubt and its data. The phase stays until [`WriteState::finish_flush`] brings the answer.
     pub fn in_doubt(&self) -> Option<(Arc<Update>, Delivery)> {
         match &self.phase {
-            Phase::InDoubt { layers, update, kill_privileges, claim } => {
+            Phase::InDoubt {
+                layers,
+                update,
+                kill_privileges,
+                claim,
+            } => {
                 let delivery = layers.delivery(*kill_privileges);
-                Some((update.clone(), Delivery { sent: delivery.segments.len(), claim: claim.clone(), ..delivery }))
+                Some((
+                    update.clone(),
+                    Delivery {
+                        sent: delivery.segments.len(),
+                        claim: claim.clone(),
+                        ..delivery
+                    },
+                ))
             }
             Phase::CreateInDoubt { update, .. } => Some((update.clone(), Delivery::empty())),
             Phase::Buffering(_) | Phase::Flushing { .. } | Phase::Closing { .. } | Phase::Closed => None,
@@ -540,10 +619,19 @@ impl<D> WriteState<D> {
     pub fn memory_bytes(&self) -> usize {
         match &self.phase {
             // A batch is normally freed soon, but one in doubt may stay for long.
-            Phase::InDoubt { layers: Layers::Appends { batch, newer }, .. } => batch.len() + newer.capacity(),
+            Phase::InDoubt {
+                layers: Layers::Appends { batch, newer },
+                ..
+            } => batch.len() + newer.capacity(),
             Phase::Buffering(Buffer::Appends(bytes))
-            | Phase::CreateInDoubt { buffer: Buffer::Appends(bytes), .. }
-            | Phase::Flushing { layers: Layers::Appends { newer: bytes, .. }, .. } => bytes.capacity(),
+            | Phase::CreateInDoubt {
+                buffer: Buffer::Appends(bytes),
+                ..
+            }
+            | Phase::Flushing {
+                layers: Layers::Appends { newer: bytes, .. },
+                ..
+            } => bytes.capacity(),
             _ => self.buffered_writes().map_or(0, WriteBuffer::memory_bytes),
         }
     }
@@ -572,8 +660,15 @@ impl<D> WriteState<D> {
 
     /// The uncommitted data for a read of `from..to`.
     pub fn overlay(&self, from: u64, to: u64) -> ReadOverlay {
-        let parts = self.write_layers().flat_map(|writes| writes.overlay(from, to)).collect();
-        ReadOverlay { parts, end: self.writes_end(), has_appends: self.append_bytes() > 0 }
+        let parts = self
+            .write_layers()
+            .flat_map(|writes| writes.overlay(from, to))
+            .collect();
+        ReadOverlay {
+            parts,
+            end: self.writes_end(),
+            has_appends: self.append_bytes() > 0,
+        }
     }
 
     /// The length of all uncommitted appends, a flush's batch included.
@@ -600,9 +695,18 @@ impl<D> WriteState<D> {
     pub fn buffered_writes(&self) -> Option<&WriteBuffer> {
         match &self.phase {
             Phase::Buffering(Buffer::Writes(writes))
-            | Phase::CreateInDoubt { buffer: Buffer::Writes(writes), .. }
-            | Phase::Flushing { layers: Layers::Writes { newer: writes, .. }, .. }
-            | Phase::InDoubt { layers: Layers::Writes { newer: writes, .. }, .. } => Some(writes),
+            | Phase::CreateInDoubt {
+                buffer: Buffer::Writes(writes),
+                ..
+            }
+            | Phase::Flushing {
+                layers: Layers::Writes { newer: writes, .. },
+                ..
+            }
+            | Phase::InDoubt {
+                layers: Layers::Writes { newer: writes, .. },
+                ..
+            } => Some(writes),
             _ => None,
         }
     }
@@ -611,18 +715,36 @@ impl<D> WriteState<D> {
     pub fn buffered_appends(&self) -> &[u8] {
         match &self.phase {
             Phase::Buffering(Buffer::Appends(bytes))
-            | Phase::CreateInDoubt { buffer: Buffer::Appends(bytes), .. }
-            | Phase::Flushing { layers: Layers::Appends { newer: bytes, .. }, .. }
-            | Phase::InDoubt { layers: Layers::Appends { newer: bytes, .. }, .. } => bytes,
+            | Phase::CreateInDoubt {
+                buffer: Buffer::Appends(bytes),
+                ..
+            }
+            | Phase::Flushing {
+                layers: Layers::Appends { newer: bytes, .. },
+                ..
+            }
+            | Phase::InDoubt {
+                layers: Layers::Appends { newer: bytes, .. },
+                ..
+            } => bytes,
             _ => &[],
         }
     }
 
     fn batch_appends(&self) -> &[u8] {
         match &self.phase {
-            Phase::Flushing { layers: Layers::Appends { batch, .. }, .. }
-            | Phase::InDoubt { layers: Layers::Appends { batch, .. }, .. }
-            | Phase::Closing { batch: Batch::Appends(batch), .. } => batch,
+            Phase::Flushing {
+                layers: Layers::Appends { batch, .. },
+                ..
+            }
+            | Phase::InDoubt {
+                layers: Layers::Appends { batch, .. },
+                ..
+            }
+            | Phase::Closing {
+                batch: Batch::Appends(batch),
+                ..
+            } => batch,
             _ => &[],
         }
     }
@@ -630,9 +752,18 @@ impl<D> WriteState<D> {
     /// All uncommitted writes at offsets, the older layer first.
     fn write_layers(&self) -> impl Iterator<Item = &WriteBuffer> {
         let batch = match &self.phase {
-            Phase::Flushing { layers: Layers::Writes { batch, .. }, .. }
-            | Phase::InDoubt { layers: Layers::Writes { batch, .. }, .. }
-            | Phase::Closing { batch: Batch::Writes(batch), .. } => Some(batch),
+            Phase::Flushing {
+                layers: Layers::Writes { batch, .. },
+                ..
+            }
+            | Phase::InDoubt {
+                layers: Layers::Writes { batch, .. },
+                ..
+            }
+            | Phase::Closing {
+                batch: Batch::Writes(batch),
+                ..
+            } => Some(batch),
             _ => None,
         };
         batch.into_iter().chain(self.buffered_writes())
@@ -669,7 +800,11 @@ impl Buffer {
 
     fn try_write(&mut self, write: Write<'_>) -> bool {
         if self.is_empty() && write.append != matches!(self, Buffer::Appends(_)) {
-            *self = if write.append { Buffer::Appends(Vec::new()) } else { Buffer::Writes(WriteBuffer::default()) };
+            *self = if write.append {
+                Buffer::Appends(Vec::new())
+            } else {
+                Buffer::Writes(WriteBuffer::default())
+            };
         }
         match self {
             Buffer::Writes(writes) if !write.append => writes.write(write.offset, write.bytes),
@@ -702,11 +837,28 @@ impl Layers {
         let (segments, at) = match self {
             Layers::Writes { batch, .. } => (batch.segments().cloned().collect(), WriteAt::Offsets),
             Layers::Appends { batch, .. } => {
-                let data = Data::Frozen { chunk: LOOSE, start: 0, bytes: batch.clone() };
-                (vec![Segment { offset: 0, len: batch.len() as u64, data }], WriteAt::End)
+                let data = Data::Frozen {
+                    chunk: LOOSE,
+                    start: 0,
+                    bytes: batch.clone(),
+                };
+                (
+                    vec![Segment {
+                        offset: 0,
+                        len: batch.len() as u64,
+                        data,
+                    }],
+                    WriteAt::End,
+                )
             }
         };
-        Delivery { segments, at, kill_privileges, sent: 0, claim: Claim::default() }
+        Delivery {
+            segments,
+            at,
+            kill_privileges,
+            sent: 0,
+            claim: Claim::default(),
+        }
     }
 }
 

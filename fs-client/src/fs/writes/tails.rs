@@ -40,9 +40,17 @@ impl Writes<'_> {
         let bytes: u64 = delivery.segments.iter().map(|segment| segment.len).sum();
         // A tail would end the journal that has leased the file. That journal answers a flush at once, so a tail pays
         // only if the program calls fsync(2).
-        let is_leased = || self.state.journaling.as_ref().is_some_and(|journaling| journaling.holds(node));
+        let is_leased = || {
+            self.state
+                .journaling
+                .as_ref()
+                .is_some_and(|journaling| journaling.holds(node))
+        };
         (1..=RANGES_MAX).contains(&delivery.segments.len())
-            && delivery.segments.iter().all(|segment| matches!(segment.data, Data::Frozen { .. }))
+            && delivery
+                .segments
+                .iter()
+                .all(|segment| matches!(segment.data, Data::Frozen { .. }))
             && bytes <= self.fs.limits.inline_bytes_max.into()
             && self.fs.volume.level(node.home) >= COMPACTION_LEVEL
             && file.draft().is_none()
@@ -56,8 +64,16 @@ impl Writes<'_> {
         if self.fs.tenancy.is_some() {
             return;
         }
-        let taken: u32 = delivery.segments.iter().map(|segment| (segment.len as u32).max(ROW_BYTES)).sum();
-        let bytes = file.tails.bytes.fetch_add(taken, Ordering::Relaxed).saturating_add(taken);
+        let taken: u32 = delivery
+            .segments
+            .iter()
+            .map(|segment| (segment.len as u32).max(ROW_BYTES))
+            .sum();
+        let bytes = file
+            .tails
+            .bytes
+            .fetch_add(taken, Ordering::Relaxed)
+            .saturating_add(taken);
         if (has_fitted && bytes < TAIL_BYTES_MAX / 2) || file.tails.is_folding.swap(true, Ordering::Acquire) {
             return;
         }
@@ -66,7 +82,12 @@ impl Writes<'_> {
         tokio::spawn(async move {
             let _folding = fs.writes.folds.read().await;
             let is_in_use = &|region| !fs.writes.suspensions.read().affect(&[region]);
-            let how = Compaction { scope: Scope::Tails, is_dry_run: false, is_in_use, pace: &|_| Duration::ZERO };
+            let how = Compaction {
+                scope: Scope::Tails,
+                is_dry_run: false,
+                is_in_use,
+                pace: &|_| Duration::ZERO,
+            };
             if let Err(error) = fs.writes().compact(node, &how).await {
                 tracing::debug!(ino = %node.ino, %error, "a file's tails stay in the metadata until a node folds them");
             }

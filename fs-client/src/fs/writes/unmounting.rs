@@ -64,8 +64,16 @@ impl Writes<'_> {
             // Even if nothing is listed by now: a loss may be yet to be reported.
             Err(_) => (Cause::Waiting, self.uncommitted_inodes()),
         };
-        let paths = inodes.iter().take(PATHS_MAX).map(|ino| self.fs.table.path(*ino)).collect();
-        (cause != Cause::Lost || !inodes.is_empty()).then_some(Uncommitted { cause, count: inodes.len(), paths })
+        let paths = inodes
+            .iter()
+            .take(PATHS_MAX)
+            .map(|ino| self.fs.table.path(*ino))
+            .collect();
+        (cause != Cause::Lost || !inodes.is_empty()).then_some(Uncommitted {
+            cause,
+            count: inodes.len(),
+            paths,
+        })
     }
 
     /// Commits all files and journals. Losses stay recorded for those who have suffered them.
@@ -83,7 +91,9 @@ impl Writes<'_> {
     }
 
     async fn commit_journals(self) -> FsResult<()> {
-        let Some(journaling) = &self.state.journaling else { return Ok(()) };
+        let Some(journaling) = &self.state.journaling else {
+            return Ok(());
+        };
         journaling.commit().await.map_err(|error| log_errno(&error))
     }
 
@@ -94,7 +104,13 @@ impl Writes<'_> {
             // Data that a failure has dropped are recorded as lost.
             flushing.spawn(async move { fs.writes().write_back(&file).await.err().filter(|_| file.is_unsaved()) });
         }
-        flushing.join_all().await.into_iter().flatten().next().map_or(Ok(()), Err)
+        flushing
+            .join_all()
+            .await
+            .into_iter()
+            .flatten()
+            .next()
+            .map_or(Ok(()), Err)
     }
 
     /// Returns the inodes with unreported losses once nothing is left to commit.
@@ -119,8 +135,21 @@ impl Writes<'_> {
     }
 
     fn uncommitted_inodes(self) -> BTreeSet<InodeId> {
-        let files = self.fs.table.files().into_iter().filter(|file| file.is_unsaved()).map(|file| file.ino);
-        files.chain(self.state.journaling.iter().flat_map(|journaling| journaling.uncommitted_inodes())).collect()
+        let files = self
+            .fs
+            .table
+            .files()
+            .into_iter()
+            .filter(|file| file.is_unsaved())
+            .map(|file| file.ino);
+        files
+            .chain(
+                self.state
+                    .journaling
+                    .iter()
+                    .flat_map(|journaling| journaling.uncommitted_inodes()),
+            )
+            .collect()
     }
 }
 
@@ -154,7 +183,11 @@ mod tests {
         run_alone(async |cluster, folder| {
             let fs = cluster.fs(folder).await;
             make(&fs, ROOT, "before", DIRECTORY).await;
-            assert_eq!(fs.writes().uncommitted_inodes().len(), 2, "the directory and its parent");
+            assert_eq!(
+                fs.writes().uncommitted_inodes().len(),
+                2,
+                "the directory and its parent"
+            );
             assert_eq!(fs.writes().commit_for_unmount(LONG).await, None);
             make(&fs, ROOT, "after", DIRECTORY).await;
             assert!(fs.writes().uncommitted_inodes().is_empty());
@@ -183,10 +216,23 @@ mod tests {
             fs.writes().flush(&file).await.unwrap();
             fs.close_handle(new.ino);
             let left = fs.writes().commit_for_unmount(LONG).await.unwrap();
-            assert_eq!((left.cause, left.paths), (Cause::BucketFull, vec![fs.table.path(new.ino)]));
+            assert_eq!(
+                (left.cause, left.paths),
+                (Cause::BucketFull, vec![fs.table.path(new.ino)])
+            );
             faults.heal();
             assert_eq!(fs.writes().commit_for_unmount(LONG).await, None);
-            assert_eq!(cluster.fs(folder).await.names().lookup(ROOT, &"kept".into()).await.unwrap().size, 50_000);
+            assert_eq!(
+                cluster
+                    .fs(folder)
+                    .await
+                    .names()
+                    .lookup(ROOT, &"kept".into())
+                    .await
+                    .unwrap()
+                    .size,
+                50_000
+            );
         });
     }
 }

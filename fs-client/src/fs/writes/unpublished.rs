@@ -65,13 +65,26 @@ impl Writes<'_> {
         }
         self.fs.check_writable(near)?;
         let (fs, runtime, entry) = (self.fs.clone(), Handle::current(), self.fs.squashed(&entry));
-        Ok(Unpublished { fs, near, entry, small: Vec::new(), room: None, nameless: None, is_usable: true, runtime })
+        Ok(Unpublished {
+            fs,
+            near,
+            entry,
+            small: Vec::new(),
+            room: None,
+            nameless: None,
+            is_usable: true,
+            runtime,
+        })
     }
 }
 
 impl Unpublished {
     fn begin_call(&mut self) -> FsResult<()> {
-        if std::mem::take(&mut self.is_usable) { Ok(()) } else { Err(Errno::EBADF) }
+        if std::mem::take(&mut self.is_usable) {
+            Ok(())
+        } else {
+            Err(Errno::EBADF)
+        }
     }
 
     /// Ranges that are never written become holes.
@@ -90,7 +103,13 @@ impl Unpublished {
         if self.nameless.is_some() || self.small.len() + bytes.len() > SMALL_BYTES_MAX {
             return false;
         }
-        let Ok(mut room) = self.fs.writes.small_files.clone().try_acquire_many_owned(bytes.len() as u32) else {
+        let Ok(mut room) = self
+            .fs
+            .writes
+            .small_files
+            .clone()
+            .try_acquire_many_owned(bytes.len() as u32)
+        else {
             return false;
         };
         if let Some(held) = self.room.take() {
@@ -105,7 +124,15 @@ impl Unpublished {
         for (offset, bytes) in (offset..).step_by(SMALL_BYTES_MAX).zip(bytes.chunks(SMALL_BYTES_MAX)) {
             self.fs
                 .writes()
-                .write_settled(file, Write { offset, bytes, append: false, kill_privileges: false })
+                .write_settled(
+                    file,
+                    Write {
+                        offset,
+                        bytes,
+                        append: false,
+                        kill_privileges: false,
+                    },
+                )
                 .await?;
         }
         Ok(())
@@ -124,7 +151,10 @@ impl Unpublished {
                 return Err(errno);
             }
         };
-        let file = self.nameless.insert(self.fs.table.file(attr.ino).ok_or(Errno::EIO)?).clone();
+        let file = self
+            .nameless
+            .insert(self.fs.table.file(attr.ino).ok_or(Errno::EIO)?)
+            .clone();
         let (small, _room) = (std::mem::take(&mut self.small), self.room.take());
         self.write_through(&file, 0, &small).await?;
         Ok(file)
@@ -142,15 +172,26 @@ impl Unpublished {
 
     /// Shares the blobs of sources in the same group, and copies the bytes of others. `ESTALE` if a source changes.
     pub async fn share(&mut self, sources: &[SharedRange]) -> FsResult<()> {
-        let sources: Vec<_> = sources.iter().filter(|source| !source.range.is_empty()).cloned().collect();
+        let sources: Vec<_> = sources
+            .iter()
+            .filter(|source| !source.range.is_empty())
+            .cloned()
+            .collect();
         match &sources[..] {
             [] => return Ok(()),
-            _ if sources.iter().any(|one| one.to.saturating_add(one.range.end - one.range.start) > FILE_BYTES_MAX) => {
+            _ if sources
+                .iter()
+                .any(|one| one.to.saturating_add(one.range.end - one.range.start) > FILE_BYTES_MAX) =>
+            {
                 return Err(Errno::EFBIG);
             }
             // Inline bytes cannot be shared, and this way they take one update.
             [SharedRange { file, range, to }] if file.size <= self.fs.limits.inline_bytes_max.into() => {
-                let bytes = self.fs.reads().read(file.node(), range.start, (range.end - range.start) as u32).await?;
+                let bytes = self
+                    .fs
+                    .reads()
+                    .read(file.node(), range.start, (range.end - range.start) as u32)
+                    .await?;
                 self.fs.reads().check_unchanged(file).await?;
                 return self.write_at(*to, &bytes).await;
             }
@@ -160,10 +201,23 @@ impl Unpublished {
         for sources in sources.chunks(SOURCES_AT_ONCE) {
             // Share what one request per source shows, and leave the rest to `copy_range`.
             let shared = self.share_first_extents(&file, sources).await?;
-            for (SharedRange { file: source, range, to }, mut done) in sources.iter().zip(shared) {
+            for (
+                SharedRange {
+                    file: source,
+                    range,
+                    to,
+                },
+                mut done,
+            ) in sources.iter().zip(shared)
+            {
                 while range.start + done < range.end {
                     let (from, left) = ((source.node(), range.start + done), range.end - range.start - done);
-                    match self.fs.writes().copy_range(from, (&file, to + done), left, false).await? {
+                    match self
+                        .fs
+                        .writes()
+                        .copy_range(from, (&file, to + done), left, false)
+                        .await?
+                    {
                         0 => return Err(Errno::ESTALE),
                         copied => done += copied,
                     }
@@ -179,8 +233,9 @@ impl Unpublished {
     /// covered, which is usually all.
     async fn share_first_extents(&self, file: &Arc<OpenFile>, sources: &[SharedRange]) -> FsResult<Vec<u64>> {
         let (reads, writes, home) = (self.fs.reads(), self.fs.writes(), self.fs.node(file.ino).home);
-        let maps =
-            sources.iter().map(|source| reads.map(source.file.node(), source.range.start, source.range.end, false));
+        let maps = sources
+            .iter()
+            .map(|source| reads.map(source.file.node(), source.range.start, source.range.end, false));
         let label = self.fs.label(self.fs.node(file.ino)).await?;
         let (mut changes, mut shared) = (Vec::new(), Vec::new());
         for (SharedRange { range, to, .. }, map) in sources.iter().zip(futures::future::try_join_all(maps).await?) {
@@ -194,8 +249,18 @@ impl Unpublished {
             shared.push(len);
         }
         for batch in changes.chunks(self.fs.limits.changes_max.max(1)) {
-            let end = batch.iter().map(Change::range).map(|(offset, len)| offset + len).max().unwrap_or(0);
-            if writes.change(file, batch.to_vec(), end, false).await?.blob_gone.is_some() {
+            let end = batch
+                .iter()
+                .map(Change::range)
+                .map(|(offset, len)| offset + len)
+                .max()
+                .unwrap_or(0);
+            if writes
+                .change(file, batch.to_vec(), end, false)
+                .await?
+                .blob_gone
+                .is_some()
+            {
                 // A compactor has replaced a blob, so the extents are read again.
                 return Ok(vec![0; sources.len()]);
             }
@@ -213,7 +278,10 @@ impl Unpublished {
         self.begin_call()?;
         self.near = parent.node();
         let set = self.fs.checked_change(FileKind::File, attributes.set.clone())?;
-        let attributes = &FinalAttributes { set, ..attributes.clone() };
+        let attributes = &FinalAttributes {
+            set,
+            ..attributes.clone()
+        };
         let mut outcome = Publication::NeedsNameless;
         if self.nameless.is_none() {
             outcome = self.publish_small(parent, name, condition, attributes).await?;
@@ -254,20 +322,44 @@ impl Unpublished {
             _ if len <= self.fs.limits.inline_bytes_max.into() => (vec![Change::Inline { offset: 0, bytes }], None),
             _ => {
                 let source = self.upload(parent, bytes, &mut holders).await?;
-                (vec![Change::Blob { offset: 0, len, source: source.clone(), fresh: true }], Some(source))
+                (
+                    vec![Change::Blob {
+                        offset: 0,
+                        len,
+                        source: source.clone(),
+                        fresh: true,
+                    }],
+                    Some(source),
+                )
             }
         };
-        let NewEntry { mode, umask, uid, gid, .. } = self.entry;
-        let content = Box::new(NewContent { mode, umask, uid, gid, changes, attributes: attributes.clone() });
+        let NewEntry {
+            mode, umask, uid, gid, ..
+        } = self.entry;
+        let content = Box::new(NewContent {
+            mode,
+            umask,
+            uid,
+            gid,
+            changes,
+            attributes: attributes.clone(),
+        });
         // After an error, the sweep finds out whether the blob is in use.
-        let outcome = self.fs.names().publish(self.near, name, condition, Some(Published::New(content))).await?;
+        let outcome = self
+            .fs
+            .names()
+            .publish(self.near, name, condition, Some(Published::New(content)))
+            .await?;
         match &outcome {
             Publication::Done(attr) if attr.waits_for_copies() => {
                 let blobs = blob.map(|range| (range.blob, holders)).into_iter().collect();
                 Box::pin(self.fs.writes().await_copies(attr.node(), &blobs)).await?;
             }
             Publication::Done(_) => {}
-            _ => self.fs.writes().abandon(Vec::from_iter(blob.map(|range| range.blob.id))),
+            _ => self
+                .fs
+                .writes()
+                .abandon(Vec::from_iter(blob.map(|range| range.blob.id))),
         }
         Ok(outcome)
     }
@@ -275,10 +367,21 @@ impl Unpublished {
     /// Returns when the blob is in all buckets that the directory's policy needs before the commit.
     async fn upload(&self, parent: &Attr, bytes: Bytes, holders: &mut Holders) -> FsResult<BlobRange> {
         let (blobs, writes, near) = (self.fs.blobs.as_ref().ok_or(Errno::EIO)?, self.fs.writes(), self.near);
-        let encoding = self.fs.encoding_in(parent.label()).await.map_err(|error| log_errno(&error))?;
-        let policy = if parent.waits_for_copies() { Box::pin(writes.sync_policy(near)).await? } else { None };
+        let encoding = self
+            .fs
+            .encoding_in(parent.label())
+            .await
+            .map_err(|error| log_errno(&error))?;
+        let policy = if parent.waits_for_copies() {
+            Box::pin(writes.sync_policy(near)).await?
+        } else {
+            None
+        };
         let ((id, bytes), uploader) = (blobs.encode(self.fs.session(), &encoding, bytes).await, &blobs.uploader);
-        let submitted = match uploader.submit_with(id, bytes.clone(), Some(writes.fallback_of(move |_| near))).await {
+        let submitted = match uploader
+            .submit_with(id, bytes.clone(), Some(writes.fallback_of(move |_| near)))
+            .await
+        {
             Ok(blob) => blob,
             Err(error) => return writes.note_bucket(Err(error)),
         };
@@ -286,7 +389,9 @@ impl Unpublished {
         let uploaded = async {
             let mut copied = Ok(());
             if let Some(policy) = &policy {
-                copied = writes.spread(policy, (blob.clone(), true), Some(bytes.clone()), holders).await;
+                copied = writes
+                    .spread(policy, (blob.clone(), true), Some(bytes.clone()), holders)
+                    .await;
             }
             writes.note_bucket(uploader.flush(&[id]).await)?;
             blob.id = uploader.stored_as(id);
@@ -323,12 +428,18 @@ impl Unpublished {
             Ok(())
         };
         // `ESTALE` here means that the file has gone with its session. That must not look like a failed condition.
-        finished.await.map_err(|errno| if errno == Errno::ESTALE { Errno::EIO } else { errno })?;
+        finished
+            .await
+            .map_err(|errno| if errno == Errno::ESTALE { Errno::EIO } else { errno })?;
         // The directory may have got a policy during the upload. The file must not replace a protected one without it.
         if self.fs.tenancy.is_none() && Safeguard::LatePolicies.is_on() {
             self.fs.trees().admit(node, None, self.near, None).await?;
         }
-        let outcome = self.fs.names().publish(self.near, name, condition, Some(Published::Nameless(node))).await?;
+        let outcome = self
+            .fs
+            .names()
+            .publish(self.near, name, condition, Some(Published::Nameless(node)))
+            .await?;
         if let Publication::Done(attr) = &outcome
             && attr.waits_for_copies()
         {

@@ -48,7 +48,11 @@ impl AtRisk {
     /// Records the inodes and the origin of an update that has become an entry.
     pub fn add(&self, op: &FsOp, done: &Done, origin: Option<Origin>) {
         let mut records = self.0.lock();
-        let created = if let Done::Node { attr, .. } = done { Some(attr.ino) } else { None };
+        let created = if let Done::Node { attr, .. } = done {
+            Some(attr.ino)
+        } else {
+            None
+        };
         for ino in op.guarded_inodes().iter().map(|node| node.ino).chain(created) {
             records.push(Record::JournaledInode(ino));
         }
@@ -60,9 +64,15 @@ impl AtRisk {
     /// Replaces all records, after entries were committed or a loss was reported.
     pub fn refresh(&self, journals: &Journals) {
         let lost = journals.lost_inodes().into_iter().map(Record::LostInode);
-        let origins = journals.origins_at_risk().map(|origin| Record::JournaledOrigin(origin.0));
+        let origins = journals
+            .origins_at_risk()
+            .map(|origin| Record::JournaledOrigin(origin.0));
         let uncommitted = journals.uncommitted_inodes().into_iter().map(Record::JournaledInode);
-        self.0.lock().set(lost.chain(origins).chain(uncommitted).chain([Record::JournalOwes(journals.owes_loss())]));
+        self.0.lock().set(
+            lost.chain(origins)
+                .chain(uncommitted)
+                .chain([Record::JournalOwes(journals.owes_loss())]),
+        );
     }
 }
 
@@ -86,7 +96,11 @@ mod tests {
                 let mut journals = Journals::new(SessionId(1), 0);
                 let at_risk = AtRisk::restore(handover, &mut journals);
                 handover.discard_inherited();
-                assert_eq!(journals.take_loss(report), generation <= 2, "{report:?} in process {generation}");
+                assert_eq!(
+                    journals.take_loss(report),
+                    generation <= 2,
+                    "{report:?} in process {generation}"
+                );
                 at_risk.refresh(&journals);
                 // As when the process ends.
                 std::mem::forget(at_risk);

@@ -31,8 +31,14 @@ impl Journaling {
     pub fn hold(&self, position: Position, tried: Instant, error: datastore::Error) -> Option<Arc<Notify>> {
         let is_awaited = Arc::new(Notify::new());
         self.with(|journals| {
-            let refusal = Refusal { tried, error, is_awaited: is_awaited.clone() };
-            journals.handle_full_bucket(position).then(|| self.refusals.lock().insert(position, refusal))
+            let refusal = Refusal {
+                tried,
+                error,
+                is_awaited: is_awaited.clone(),
+            };
+            journals
+                .handle_full_bucket(position)
+                .then(|| self.refusals.lock().insert(position, refusal))
         })?;
         self.answered.notify_waiters();
         Some(is_awaited)

@@ -60,12 +60,19 @@ impl Engine {
     /// The ancestors of `dir`, the nearest first, as far as they can be found.
     async fn ancestors_at(&self, dir: &Attr, moment: Option<Moment>) -> Result<Vec<Attr>> {
         let mut found = Vec::<Attr>::new();
-        while let &Attr { ino, parent: Some(parent), home, .. } = found.last().unwrap_or(dir)
+        while let &Attr {
+            ino,
+            parent: Some(parent),
+            home,
+            ..
+        } = found.last().unwrap_or(dir)
             && ino != InodeId::ROOT
             && found.len() < DEPTH_MAX
         {
             let likely = if parent == InodeId::ROOT { GroupId::GLOBAL } else { home };
-            let Some(above) = self.directory_at(parent, likely, moment).await? else { break };
+            let Some(above) = self.directory_at(parent, likely, moment).await? else {
+                break;
+            };
             found.push(*above);
         }
         Ok(found)
@@ -104,6 +111,10 @@ fn narrowed(top: &Attr, closed: &[Attr], present: &[Attr]) -> u16 {
     let guards_alike = |then: &Attr, now: &Attr| {
         (now.ino, now.uid, now.gid) == (then.ino, then.uid, then.gid) && now.mode & !then.mode & ENTER_BITS == 0
     };
-    let lifted = closed.iter().filter(|then| !present.iter().any(|now| guards_alike(then, now)));
-    lifted.fold(top.mode, |mode, then| mode & if then.uid == top.uid { !0o077 } else { !0o777 })
+    let lifted = closed
+        .iter()
+        .filter(|then| !present.iter().any(|now| guards_alike(then, now)));
+    lifted.fold(top.mode, |mode, then| {
+        mode & if then.uid == top.uid { !0o077 } else { !0o777 }
+    })
 }

@@ -37,7 +37,11 @@ impl Weighter<Question, Arc<ReadAnswer>> for Entries {
                 Content::Inline(bytes) => bytes.len() / ENTRY_BYTES,
                 Content::Extents { extents, .. } => extents.len() / 4,
                 Content::Mixed { extents, inline, .. } => {
-                    extents.len() / 4 + inline.iter().map(|(_, bytes)| 1 + bytes.len() / ENTRY_BYTES).sum::<usize>()
+                    extents.len() / 4
+                        + inline
+                            .iter()
+                            .map(|(_, bytes)| 1 + bytes.len() / ENTRY_BYTES)
+                            .sum::<usize>()
                 }
             },
             _ => 0,
@@ -61,11 +65,24 @@ impl Answers {
             (ReadOp::ReadDir { dir, .. }, ReadAnswer::Entries { entries, .. }) => {
                 for entry in entries.iter().filter(|entry| entry.attr.is_some()) {
                     let found = ReadAnswer::Lookup(Some((entry.dirent, entry.attr.clone())));
-                    self.learn(group, moment, &ReadOp::Lookup { parent: *dir, name: entry.name.clone() }, &found);
+                    self.learn(
+                        group,
+                        moment,
+                        &ReadOp::Lookup {
+                            parent: *dir,
+                            name: entry.name.clone(),
+                        },
+                        &found,
+                    );
                 }
             }
             (_, ReadAnswer::Lookup(Some((_, Some(attr))))) => {
-                self.insert(group, moment, &ReadOp::GetAttr { ino: attr.ino }, ReadAnswer::Attr(attr.clone()));
+                self.insert(
+                    group,
+                    moment,
+                    &ReadOp::GetAttr { ino: attr.ino },
+                    ReadAnswer::Attr(attr.clone()),
+                );
             }
             // Pages of sorted listings are large and read once, so they are not cached.
             (ReadOp::Sorted { .. }, _) => return,
@@ -76,20 +93,30 @@ impl Answers {
 }
 
 fn question(group: GroupId, moment: Moment, op: &ReadOp) -> Question {
-    let ReadOp::At { op, .. } = op.at(moment) else { unreachable!("`at` makes this variant") };
+    let ReadOp::At { op, .. } = op.at(moment) else {
+        unreachable!("`at` makes this variant")
+    };
     (group, moment, op)
 }
 
 impl Engine {
     /// Reads a real inode as it was at a moment. `ESTALE` if the moment is no longer kept.
     pub(super) async fn read_then(&self, group: GroupId, moment: Moment, op: &ReadOp) -> Result<ReadResult> {
-        let &ReadOp::Content { ino, offset, len } = op else { return self.read_cached(group, moment, op).await };
+        let &ReadOp::Content { ino, offset, len } = op else {
+            return self.read_cached(group, moment, op).await;
+        };
 
         // Ask for the file's map from an aligned offset, and then drop the pieces that end before the wanted offset.
         let lead = offset % MAP_ALIGNMENT;
-        let aligned = ReadOp::Content { ino, offset: offset - lead, len: len.saturating_add(MAP_ALIGNMENT) };
+        let aligned = ReadOp::Content {
+            ino,
+            offset: offset - lead,
+            len: len.saturating_add(MAP_ALIGNMENT),
+        };
         let mut result = self.read_cached(group, moment, &aligned).await?;
-        let Ok(ReadAnswer::Content { content, .. }) = &mut result else { return Ok(result) };
+        let Ok(ReadAnswer::Content { content, .. }) = &mut result else {
+            return Ok(result);
+        };
         let (extents, inline, more) = match content {
             Content::Inline(_) => return Ok(result),
             Content::Extents { extents, more } => (extents, &mut Vec::new(), *more),
@@ -120,7 +147,9 @@ impl Engine {
     /// False if a tenant lacks the voucher, the proof of its right, for a blob of this answer. The read must then be
     /// sent again, so that the node sends the voucher again.
     fn has_vouchers(&self, answer: &ReadAnswer) -> bool {
-        let (ReadAnswer::Content { content, .. }, Some(tenancy)) = (answer, &self.config.tenancy) else { return true };
+        let (ReadAnswer::Content { content, .. }, Some(tenancy)) = (answer, &self.config.tenancy) else {
+            return true;
+        };
         content.blobs().all(|blob| tenancy.can_fetch(blob))
     }
 }

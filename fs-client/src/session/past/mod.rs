@@ -74,7 +74,11 @@ pub(super) fn settle(op: &FsOp) -> Result<Outcome> {
 }
 
 fn directory(ino: InodeId, home: GroupId) -> NodeRef {
-    NodeRef { ino, kind: FileKind::Directory, home }
+    NodeRef {
+        ino,
+        kind: FileKind::Directory,
+        home,
+    }
 }
 
 impl Engine {
@@ -102,7 +106,10 @@ impl Engine {
 
     /// The number that an inode has in its group. Those below `.snapshots` differ from client to client.
     pub(crate) fn stored_number(&self, ino: InodeId) -> InodeId {
-        is_past(ino).then(|| self.past.numbers.lock().meaning(ino)).flatten().map_or(ino, |past| past.ino)
+        is_past(ino)
+            .then(|| self.past.numbers.lock().meaning(ino))
+            .flatten()
+            .map_or(ino, |past| past.ino)
     }
 
     /// Answers a read whose subject [is past](Engine::is_past_inode).
@@ -110,7 +117,11 @@ impl Engine {
         let found = match &self.config.settings.root {
             Some(root) if subject == InodeId::ROOT => {
                 let record = |root: &PastInode| self.config.handover.record_permanently(root.record(None));
-                self.past.root.get_or_try_init(|| async { self.find_root(root).await.inspect(record) }).await?.clone()
+                self.past
+                    .root
+                    .get_or_try_init(|| async { self.find_root(root).await.inspect(record) })
+                    .await?
+                    .clone()
             }
             _ => self.past.numbers.lock().meaning(subject).ok_or(Errno::ESTALE)?,
         };
@@ -130,7 +141,9 @@ impl Engine {
 
         // From here on `op` names the real inode. Without a view, the subject is that inode's `.snapshots` directory.
         *ino = found.ino;
-        let Some(view) = &found.view else { return self.read_snapshots(directory(found.ino, found.home), &op).await };
+        let Some(view) = &found.view else {
+            return self.read_snapshots(directory(found.ino, found.home), &op).await;
+        };
 
         let mut result = self.read_then(found.home, view.moment, &op).await?;
         if let Ok(ReadAnswer::Attr(top)) = &mut result
@@ -150,20 +163,33 @@ impl Engine {
         Ok(Ok(match op {
             ReadOp::GetAttr { .. } => ReadAnswer::Attr(Box::new(self.snapshots_attr(dir)?)),
             ReadOp::Lookup { name, .. } => {
-                let Some(bookmark) = bookmark::of_entry(name) else { return Ok(Ok(ReadAnswer::Lookup(None))) };
-                let Some(moment) = self.resolve(bookmark).await? else { return Ok(Ok(ReadAnswer::Lookup(None))) };
+                let Some(bookmark) = bookmark::of_entry(name) else {
+                    return Ok(Ok(ReadAnswer::Lookup(None)));
+                };
+                let Some(moment) = self.resolve(bookmark).await? else {
+                    return Ok(Ok(ReadAnswer::Lookup(None)));
+                };
                 let top = self.top_of_view(dir, name, moment).await?;
                 ReadAnswer::Lookup(top.map(|attr| (attr.node(), Some(attr))))
             }
-            ReadOp::ReadDir { after, .. } => {
-                ReadAnswer::Entries { entries: self.list_snapshots(dir, *after).await?, end: true }
-            }
+            ReadOp::ReadDir { after, .. } => ReadAnswer::Entries {
+                entries: self.list_snapshots(dir, *after).await?,
+                end: true,
+            },
             ReadOp::Sorted { page, .. } => {
                 let mut all = self.list_snapshots(dir, 0).await?;
                 all.retain(|entry| entry.name >= page.from && entry.name.starts_with(&page.prefix));
                 all.sort_by(|one, other| one.name.cmp(&other.name));
-                let entry = |ListEntry { name, dirent, attr, .. }| SortedEntry { name, dirent, attr, xattr: None };
-                ReadAnswer::Sorted { entries: all.into_iter().map(entry).collect(), end: true }
+                let entry = |ListEntry { name, dirent, attr, .. }| SortedEntry {
+                    name,
+                    dirent,
+                    attr,
+                    xattr: None,
+                };
+                ReadAnswer::Sorted {
+                    entries: all.into_iter().map(entry).collect(),
+                    end: true,
+                }
             }
             ReadOp::ListXattr { .. } => ReadAnswer::Xattrs(Vec::new()),
             _ => return Ok(Err(OpError::Errno(outcome::Errno::NoXattr))),
@@ -172,7 +198,12 @@ impl Engine {
 
     fn snapshots_attr(&self, dir: NodeRef) -> Result<Attr> {
         let node = self.issue(None, dir)?;
-        Ok(Attr { mode: 0o555, nlink: 1, parent: Some(dir.ino), ..Attr::blank(node) })
+        Ok(Attr {
+            mode: 0o555,
+            nlink: 1,
+            parent: Some(dir.ino),
+            ..Attr::blank(node)
+        })
     }
 
     /// The snapshots in which the directory exists, after the cookie `after`, all on one page.
@@ -183,11 +214,22 @@ impl Engine {
         let entry = |(cookie, snapshot): (u64, Snapshot)| async move {
             let name = Bytes::from(snapshot.name);
             let top = self.top_of_view(dir, &name, snapshot.moment).await?;
-            Ok::<_, Error>(top.map(|attr| ListEntry { cookie, name, dirent: attr.node(), attr: Some(attr) }))
+            Ok::<_, Error>(top.map(|attr| ListEntry {
+                cookie,
+                name,
+                dirent: attr.node(),
+                attr: Some(attr),
+            }))
         };
-        let wanted: Vec<_> = (COOKIE_RESERVED_MAX + 1..).zip(all).filter(|(cookie, _)| *cookie > after).collect();
-        let entries: Vec<_> =
-            futures::stream::iter(wanted).map(entry).buffered(SNAPSHOTS_AT_ONCE).try_collect().await?;
+        let wanted: Vec<_> = (COOKIE_RESERVED_MAX + 1..)
+            .zip(all)
+            .filter(|(cookie, _)| *cookie > after)
+            .collect();
+        let entries: Vec<_> = futures::stream::iter(wanted)
+            .map(entry)
+            .buffered(SNAPSHOTS_AT_ONCE)
+            .try_collect()
+            .await?;
         Ok(entries.into_iter().flatten().collect())
     }
 
@@ -204,16 +246,24 @@ impl Engine {
             // So the read is repeated at the primary.
             result = self.read_for(super::Purpose::Quorum, GroupId::GLOBAL, op, None).await?;
         }
-        let Ok(ReadAnswer::Moment(moment)) = result else { return Ok(None) };
+        let Ok(ReadAnswer::Moment(moment)) = result else {
+            return Ok(None);
+        };
         self.past.recent.lock().note(bookmark, moment, seen);
         Ok(Some(moment))
     }
 
     /// The attributes of the entry `name` in the `.snapshots` of `dir`. `None` if `dir` did not exist at that moment.
     async fn top_of_view(&self, dir: NodeRef, name: &Bytes, moment: Moment) -> Result<Option<Box<Attr>>> {
-        let Some(mut attr) = self.directory_at(dir.ino, dir.home, Some(moment)).await? else { return Ok(None) };
+        let Some(mut attr) = self.directory_at(dir.ino, dir.home, Some(moment)).await? else {
+            return Ok(None);
+        };
         self.guard_past_top(&mut attr, moment).await;
-        let view = View { top: dir.ino, name: xxhash_rust::xxh3::xxh3_64(name), moment };
+        let view = View {
+            top: dir.ino,
+            name: xxhash_rust::xxh3::xxh3_64(name),
+            moment,
+        };
         self.renumber_attr(&Arc::new(view), &mut attr)?;
         Ok(Some(attr))
     }
@@ -228,12 +278,30 @@ impl Engine {
         let moment = self.resolve(bookmark.clone()).await?.ok_or(Errno::ENOENT)?;
         let mut dir = directory(InodeId::ROOT, GroupId::GLOBAL);
         for name in names {
-            match self.read_then(dir.home, moment, &ReadOp::Lookup { parent: dir.ino, name: name.clone() }).await? {
+            match self
+                .read_then(
+                    dir.home,
+                    moment,
+                    &ReadOp::Lookup {
+                        parent: dir.ino,
+                        name: name.clone(),
+                    },
+                )
+                .await?
+            {
                 Ok(ReadAnswer::Lookup(Some((found, _)))) if found.kind == FileKind::Directory => dir = found,
                 _ => return Err(Errno::ENOENT.into()),
             }
         }
-        Ok(PastInode { view: Some(Arc::new(View { top: dir.ino, name: 0, moment })), ino: dir.ino, home: dir.home })
+        Ok(PastInode {
+            view: Some(Arc::new(View {
+                top: dir.ino,
+                name: 0,
+                moment,
+            })),
+            ino: dir.ino,
+            home: dir.home,
+        })
     }
 
     /// The reference by which the mount knows `real` in a view; without a view, that of the `.snapshots` of `real`.
@@ -252,12 +320,12 @@ impl Engine {
         };
         match answer {
             ReadAnswer::Lookup(Some((node, attr))) => entry(node, attr),
-            ReadAnswer::Entries { entries, .. } => {
-                entries.iter_mut().try_for_each(|one| entry(&mut one.dirent, &mut one.attr))
-            }
-            ReadAnswer::Sorted { entries, .. } => {
-                entries.iter_mut().try_for_each(|one| entry(&mut one.dirent, &mut one.attr))
-            }
+            ReadAnswer::Entries { entries, .. } => entries
+                .iter_mut()
+                .try_for_each(|one| entry(&mut one.dirent, &mut one.attr)),
+            ReadAnswer::Sorted { entries, .. } => entries
+                .iter_mut()
+                .try_for_each(|one| entry(&mut one.dirent, &mut one.attr)),
             ReadAnswer::Attr(attr) | ReadAnswer::Content { attr, .. } => self.renumber_attr(view, attr),
             _ => Ok(()),
         }
@@ -266,10 +334,18 @@ impl Engine {
     fn renumber_attr(&self, view: &Arc<View>, attr: &mut Attr) -> Result<()> {
         // The top of a view is its own parent. Any other parent is assumed to be in its child's group: only listings
         // show the parent's number, so a wrong group does no harm.
-        let parent =
-            attr.parent.map(|parent| directory(if attr.ino == view.top { attr.ino } else { parent }, attr.home));
-        attr.parent = parent.map(|parent| self.issue(Some(view), parent)).transpose()?.map(|parent| parent.ino);
-        NodeRef { ino: attr.ino, home: attr.home, .. } = self.issue(Some(view), attr.node())?;
+        let parent = attr
+            .parent
+            .map(|parent| directory(if attr.ino == view.top { attr.ino } else { parent }, attr.home));
+        attr.parent = parent
+            .map(|parent| self.issue(Some(view), parent))
+            .transpose()?
+            .map(|parent| parent.ino);
+        NodeRef {
+            ino: attr.ino,
+            home: attr.home,
+            ..
+        } = self.issue(Some(view), attr.node())?;
         attr.placement = attr.home;
         Ok(())
     }

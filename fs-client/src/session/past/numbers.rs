@@ -64,18 +64,34 @@ pub fn is_past(ino: InodeId) -> bool {
 impl PastInode {
     pub(super) fn record(&self, slot: Option<u64>) -> Record {
         let view = self.view.as_ref().map(|view| (view.top, view.name, view.moment));
-        Record::Past { slot, view, ino: self.ino, home: self.home }
+        Record::Past {
+            slot,
+            view,
+            ino: self.ino,
+            home: self.home,
+        }
     }
 }
 
 impl Numbers {
     /// The numbers that earlier processes of the mount have issued, and the root of a mounted snapshot.
     pub(super) fn restore(handover: Handover) -> (Numbers, Option<PastInode>) {
-        let (mut numbers, mut root) = (Numbers { handover, ..Numbers::default() }, None);
+        let (mut numbers, mut root) = (
+            Numbers {
+                handover,
+                ..Numbers::default()
+            },
+            None,
+        );
         for record in handover.inherited() {
-            let Record::Past { slot, view, ino, home } = record else { continue };
-            let inode =
-                PastInode { view: view.map(|(top, name, moment)| Arc::new(View { top, name, moment })), ino, home };
+            let Record::Past { slot, view, ino, home } = record else {
+                continue;
+            };
+            let inode = PastInode {
+                view: view.map(|(top, name, moment)| Arc::new(View { top, name, moment })),
+                ino,
+                home,
+            };
             if let Some(slot) = slot {
                 numbers.issued = numbers.issued.max(slot + 1);
                 numbers.insert(slot, inode);
@@ -89,13 +105,21 @@ impl Numbers {
 
     /// The reference by which the mount knows an inode of a view. `None` when all slots are used up.
     pub(super) fn issue(&mut self, view: Option<&Arc<View>>, real: NodeRef) -> Option<NodeRef> {
-        let first = PastInode { view: view.cloned(), ino: InodeId(real.ino.0 & !LOW_MASK), home: real.home };
+        let first = PastInode {
+            view: view.cloned(),
+            ino: InodeId(real.ino.0 & !LOW_MASK),
+            home: real.home,
+        };
         let slot = match self.slots.get(&first) {
             Some(slot) => *slot,
             None => self.add(first)?,
         };
         let ino = InodeId::new(GroupId::RESERVED, slot << LOW_BITS | real.ino.0 & LOW_MASK);
-        Some(NodeRef { ino, kind: real.kind, home: GroupId::RESERVED })
+        Some(NodeRef {
+            ino,
+            kind: real.kind,
+            home: GroupId::RESERVED,
+        })
     }
 
     fn add(&mut self, first: PastInode) -> Option<u64> {
@@ -120,7 +144,10 @@ impl Numbers {
     /// The inverse of `issue`. `None` if the number's slot is forgotten.
     pub(super) fn meaning(&self, number: InodeId) -> Option<PastInode> {
         let (first, _) = self.meanings.get(&(number.0 >> LOW_BITS & (SLOTS_IN_ALL - 1)))?;
-        Some(PastInode { ino: InodeId(first.ino.0 | number.0 & LOW_MASK), ..first.clone() })
+        Some(PastInode {
+            ino: InodeId(first.ino.0 | number.0 & LOW_MASK),
+            ..first.clone()
+        })
     }
 }
 
@@ -133,12 +160,29 @@ mod tests {
 
     #[test]
     fn each_view_has_its_own_numbers_and_forgotten_ones_are_not_reused() {
-        let real = NodeRef { ino: InodeId::new(GroupId(3), 1 << 47 | 9), kind: FileKind::File, home: GroupId(2) };
-        let view = |moment| Arc::new(View { top: InodeId::ROOT, name: 1, moment: Moment(moment) });
+        let real = NodeRef {
+            ino: InodeId::new(GroupId(3), 1 << 47 | 9),
+            kind: FileKind::File,
+            home: GroupId(2),
+        };
+        let view = |moment| {
+            Arc::new(View {
+                top: InodeId::ROOT,
+                name: 1,
+                moment: Moment(moment),
+            })
+        };
         let mut numbers = Numbers::default();
         let first = numbers.issue(Some(&view(0)), real).unwrap();
         assert!(is_past(first.ino) && numbers.issue(Some(&view(0)), real) == Some(first));
-        assert_eq!(numbers.meaning(first.ino), Some(PastInode { view: Some(view(0)), ino: real.ino, home: real.home }));
+        assert_eq!(
+            numbers.meaning(first.ino),
+            Some(PastInode {
+                view: Some(view(0)),
+                ino: real.ino,
+                home: real.home
+            })
+        );
         for moment in 1..=SLOTS_MAX as u64 {
             assert_ne!(numbers.issue(Some(&view(moment)), real), Some(first));
         }

@@ -40,7 +40,10 @@ impl Recent {
     }
 
     pub(super) fn mode(&self, dir: InodeId, moment: Moment) -> Option<u16> {
-        self.modes.get(&(dir, moment)).filter(|(_, found)| found.elapsed() < LIFETIME).map(|(mode, _)| *mode)
+        self.modes
+            .get(&(dir, moment))
+            .filter(|(_, found)| found.elapsed() < LIFETIME)
+            .map(|(mode, _)| *mode)
     }
 
     pub(super) fn note_mode(&mut self, dir: InodeId, moment: Moment, mode: u16) {
@@ -51,7 +54,8 @@ impl Recent {
     }
 
     pub(super) fn note(&mut self, bookmark: Bookmark, moment: Moment, seen: LogIndex) {
-        self.moments.drain(..self.moments.len().saturating_sub(BOOKMARKS_MAX - 1));
+        self.moments
+            .drain(..self.moments.len().saturating_sub(BOOKMARKS_MAX - 1));
         self.moments.push((bookmark, moment, seen, Instant::now()));
     }
 }

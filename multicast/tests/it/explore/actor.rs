@@ -85,12 +85,21 @@ impl Machine for Notes {
         }
         if let Some(seen) = self.contributed.remove(&at) {
             if seen != self.seen(at) {
-                self.wrong(format!("something came between contribution and execution of command {at}"));
+                self.wrong(format!(
+                    "something came between contribution and execution of command {at}"
+                ));
             }
-            if !command.groups().all(|group| contributions.get(group).is_some_and(|value| !value.is_empty())) {
-                self.wrong(format!("command {at} executed in {} without every contribution", context.group));
+            if !command
+                .groups()
+                .all(|group| contributions.get(group).is_some_and(|value| !value.is_empty()))
+            {
+                self.wrong(format!(
+                    "command {at} executed in {} without every contribution",
+                    context.group
+                ));
             }
-            self.verdicts.insert(at, xxh3_64(format!("{contributions:?}").as_bytes()));
+            self.verdicts
+                .insert(at, xxh3_64(format!("{contributions:?}").as_bytes()));
         }
         self.executed |= 1 << at;
         self.history.push((context.index.0, at));
@@ -152,7 +161,9 @@ impl Actor {
         let group = config.group;
         let mut conflicts = [0; COMMANDS_MAX];
         for (at, row) in conflicts.iter_mut().enumerate().take(commands.len()) {
-            let Some(mine) = commands[at].footprint(group) else { continue };
+            let Some(mine) = commands[at].footprint(group) else {
+                continue;
+            };
             let theirs = |other: &usize| commands[*other].footprint(group);
             let others = (0..commands.len()).filter(|&other| other != at);
             let conflicting = others
@@ -160,11 +171,32 @@ impl Actor {
             *row = conflicting.fold(0, |mask, other| mask | 1 << other);
         }
         let is_visitor = |at: &usize| commands[*at].footprint(group).is_some();
-        let visitors = (0..commands.len()).filter(is_visitor).fold(0, |mask, at| mask | 1 << at);
-        let Scope { ordered_only, flush, planted, .. } = *scope;
-        let notes = Notes { conflicts, visitors, ordered_only, ..Notes::default() };
+        let visitors = (0..commands.len())
+            .filter(is_visitor)
+            .fold(0, |mask, at| mask | 1 << at);
+        let Scope {
+            ordered_only,
+            flush,
+            planted,
+            ..
+        } = *scope;
+        let notes = Notes {
+            conflicts,
+            visitors,
+            ordered_only,
+            ..Notes::default()
+        };
         let (wal, under_way) = (Wal::default(), VecDeque::new());
-        let mut actor = Actor { config, core: None, notes, wal, under_way, now: 0, flush, planted };
+        let mut actor = Actor {
+            config,
+            core: None,
+            notes,
+            wal,
+            under_way,
+            now: 0,
+            flush,
+            planted,
+        };
         actor.start();
         actor
     }
@@ -179,7 +211,11 @@ impl Actor {
 
     pub fn start(&mut self) {
         let entries = self.wal.entries.values().cloned().collect();
-        let durable = Durable { promised: self.wal.promised, first: LogIndex::ZERO, entries };
+        let durable = Durable {
+            promised: self.wal.promised,
+            first: LogIndex::ZERO,
+            entries,
+        };
         let order = OrderState::new(self.config.group);
         let mut core = Core::new(Time(self.now), self.config.clone(), durable, order).unwrap();
         if let Some(planted) = self.planted {
@@ -193,8 +229,18 @@ impl Actor {
     pub fn crash(&mut self) {
         self.core = None;
         self.under_way.clear();
-        let Notes { conflicts, visitors, ordered_only, .. } = self.notes;
-        self.notes = Notes { conflicts, visitors, ordered_only, ..Notes::default() };
+        let Notes {
+            conflicts,
+            visitors,
+            ordered_only,
+            ..
+        } = self.notes;
+        self.notes = Notes {
+            conflicts,
+            visitors,
+            ordered_only,
+            ..Notes::default()
+        };
     }
 
     pub fn visitors(&self) -> u8 {
@@ -203,7 +249,11 @@ impl Actor {
 
     pub fn standings(&self) -> Standings {
         let wait_queue = self.core.as_ref().map(Core::wait_queue).unwrap_or_default();
-        let mut standings = Standings { clock: wait_queue.clock.0, known: self.notes.executed, ..Standings::default() };
+        let mut standings = Standings {
+            clock: wait_queue.clock.0,
+            known: self.notes.executed,
+            ..Standings::default()
+        };
         for place in wait_queue.waiting {
             let at = place.id.sequence as usize - 1;
             standings.known |= 1 << at;
@@ -228,7 +278,9 @@ impl Actor {
 
     /// Nothing is left to do or to wait for.
     pub fn is_idle(&self) -> bool {
-        self.core.as_ref().is_some_and(|core| core.unfinished().is_empty() && core.status().in_flight == 0)
+        self.core
+            .as_ref()
+            .is_some_and(|core| core.unfinished().is_empty() && core.status().in_flight == 0)
     }
 
     pub fn submit(&mut self, command: &Arc<Command>) -> Done {
@@ -289,7 +341,8 @@ impl Actor {
                     }
                     Output::Reply(_) | Output::Event(_) | Output::SessionDeclined { .. } => {}
                     Output::ReadLog { .. } | Output::TransferState { .. } => {
-                        self.notes.wrong("asked for something that was never dropped".to_owned());
+                        self.notes
+                            .wrong("asked for something that was never dropped".to_owned());
                     }
                 }
             }
@@ -303,10 +356,15 @@ impl Actor {
             while core.apply_next(now, &mut self.notes).is_some() {
                 busy = true;
             }
-            done.executed.extend(self.notes.history[before..].iter().map(|&(index, command)| {
-                let verdict = self.notes.verdicts.get(&command).copied().unwrap_or_default();
-                Execution { index, command, verdict }
-            }));
+            done.executed
+                .extend(self.notes.history[before..].iter().map(|&(index, command)| {
+                    let verdict = self.notes.verdicts.get(&command).copied().unwrap_or_default();
+                    Execution {
+                        index,
+                        command,
+                        verdict,
+                    }
+                }));
             core.order_mut().drain_changes();
             if !busy {
                 return done;
@@ -318,10 +376,18 @@ impl Actor {
         let mut state = Xxh3::new();
         let kept = match identity {
             Identity::Whole => None,
-            Identity::Behaviour(settled) => Some(HashScope { settled, proposals: true, clock: true }),
+            Identity::Behaviour(settled) => Some(HashScope {
+                settled,
+                proposals: true,
+                clock: true,
+            }),
             Identity::Future => {
                 let clock = self.notes.visitors & !self.standings().known != 0;
-                Some(HashScope { settled: false, proposals: false, clock })
+                Some(HashScope {
+                    settled: false,
+                    proposals: false,
+                    clock,
+                })
             }
         };
         match (kept, &self.core) {

@@ -40,10 +40,23 @@ impl Pattern {
     pub fn all(groups: u8, commands: usize, symmetry: Symmetry) -> Vec<Pattern> {
         let mut shapes = Vec::new();
         for mask in 1..1_u8 << groups {
-            shapes.extend((0..groups).filter(|home| mask & (1 << home) != 0).map(|home| Shape { groups: mask, home }));
+            shapes.extend(
+                (0..groups)
+                    .filter(|home| mask & (1 << home) != 0)
+                    .map(|home| Shape { groups: mask, home }),
+            );
         }
-        let names = |count: usize, free: bool| if free { permutations(count) } else { vec![(0..count).collect()] };
-        let (of_groups, of_commands) = (names(groups.into(), symmetry.groups), names(commands, symmetry.commands));
+        let names = |count: usize, free: bool| {
+            if free {
+                permutations(count)
+            } else {
+                vec![(0..count).collect()]
+            }
+        };
+        let (of_groups, of_commands) = (
+            names(groups.into(), symmetry.groups),
+            names(commands, symmetry.commands),
+        );
         let mut patterns = Vec::new();
         let mut chosen = vec![0_usize; commands];
         loop {
@@ -53,7 +66,9 @@ impl Pattern {
             if sorted && covers {
                 with_conflicts(groups, &picked, &of_groups, &of_commands, &mut patterns);
             }
-            let Some(at) = (0..commands).rfind(|&at| chosen[at] + 1 < shapes.len()) else { return patterns };
+            let Some(at) = (0..commands).rfind(|&at| chosen[at] + 1 < shapes.len()) else {
+                return patterns;
+            };
             chosen[at] += 1;
             chosen[at + 1..].fill(0);
         }
@@ -67,12 +82,20 @@ impl Pattern {
     pub fn commands(&self) -> Vec<Arc<Command>> {
         let footprints: Vec<Vec<Vec<(Key, Mode)>>> = (0..self.groups).map(|group| self.footprints(group)).collect();
         let command = |(at, shape): (usize, &Shape)| {
-            let destinations = (0..self.groups).filter(|group| shape.groups & (1 << group) != 0).map(|group| {
-                let footprint = footprints[group as usize][at].clone();
-                Destination { group: GroupId(u16::from(group)), footprint: footprint.into() }
-            });
+            let destinations = (0..self.groups)
+                .filter(|group| shape.groups & (1 << group) != 0)
+                .map(|group| {
+                    let footprint = footprints[group as usize][at].clone();
+                    Destination {
+                        group: GroupId(u16::from(group)),
+                        footprint: footprint.into(),
+                    }
+                });
             Arc::new(Command {
-                id: CommandId { session: SESSION, sequence: at as u64 + 1 },
+                id: CommandId {
+                    session: SESSION,
+                    sequence: at as u64 + 1,
+                },
                 acknowledged_below: 0,
                 clock: VectorClock::new(),
                 destinations: destinations.collect(),
@@ -109,7 +132,9 @@ impl Pattern {
                     }
                     return all;
                 }
-                let Some(at) = (0..choice.len()).rfind(|&at| choice[at] + 1 < modes.len()) else { break };
+                let Some(at) = (0..choice.len()).rfind(|&at| choice[at] + 1 < modes.len()) else {
+                    break;
+                };
                 choice[at] += 1;
                 choice[at + 1..].fill(0);
             }
@@ -120,12 +145,16 @@ impl Pattern {
     /// The same pattern with groups and commands renamed.
     fn renamed(&self, groups: &[usize], commands: &[usize]) -> Pattern {
         let mask = |bits: u8, names: &[usize]| {
-            (0..names.len()).filter(|&at| bits & (1 << at) != 0).fold(0_u8, |mask, at| mask | 1 << names[at])
+            (0..names.len())
+                .filter(|&at| bits & (1 << at) != 0)
+                .fold(0_u8, |mask, at| mask | 1 << names[at])
         };
         let mut renamed = self.clone();
         for (at, shape) in self.shapes.iter().enumerate() {
-            renamed.shapes[commands[at]] =
-                Shape { groups: mask(shape.groups, groups), home: groups[shape.home as usize] as u8 };
+            renamed.shapes[commands[at]] = Shape {
+                groups: mask(shape.groups, groups),
+                home: groups[shape.home as usize] as u8,
+            };
         }
         for (group, rows) in self.conflicts.iter().enumerate() {
             for at in 0..self.shapes.len() {
@@ -144,7 +173,11 @@ fn with_conflicts(
     of_commands: &[Vec<usize>],
     patterns: &mut Vec<Pattern>,
 ) {
-    let plain = Pattern { groups, shapes: shapes.to_vec(), conflicts: vec![[0; COMMANDS_MAX]; usize::from(groups)] };
+    let plain = Pattern {
+        groups,
+        shapes: shapes.to_vec(),
+        conflicts: vec![[0; COMMANDS_MAX]; usize::from(groups)],
+    };
     // Other shapes decide. Only names that leave them as they are can tell conflicts apart.
     let mut names = Vec::new();
     for groups in of_groups {
@@ -174,8 +207,15 @@ fn with_conflicts(
                 conflicts[group][b] |= 1 << a;
             }
         }
-        let pattern = Pattern { groups, shapes: shapes.to_vec(), conflicts };
-        if names.iter().all(|(groups, commands)| pattern <= pattern.renamed(groups, commands)) {
+        let pattern = Pattern {
+            groups,
+            shapes: shapes.to_vec(),
+            conflicts,
+        };
+        if names
+            .iter()
+            .all(|(groups, commands)| pattern <= pattern.renamed(groups, commands))
+        {
             patterns.push(pattern);
         }
     }
@@ -197,5 +237,6 @@ fn permutations(count: usize) -> Vec<Vec<usize>> {
 }
 
 fn conflict(a: &[(Key, Mode)], b: &[(Key, Mode)]) -> bool {
-    a.iter().any(|(key, mode)| b.iter().any(|(other, theirs)| key == other && mode.conflicts(*theirs)))
+    a.iter()
+        .any(|(key, mode)| b.iter().any(|(other, theirs)| key == other && mode.conflicts(*theirs)))
 }

@@ -156,7 +156,9 @@ impl State {
     /// Notes that one command comes before another. There must be one order for all.
     fn note(&mut self, earlier: usize, later: usize) -> Result<(), String> {
         if earlier == later || self.after[later] & (1 << earlier) != 0 {
-            return Err(format!("command {earlier} comes before and after command {later}: no order explains this"));
+            return Err(format!(
+                "command {earlier} comes before and after command {later}: no order explains this"
+            ));
         }
         let gained = self.after[later] | 1 << later;
         for at in 0..COMMANDS_MAX {
@@ -393,7 +395,11 @@ pub fn explore(scope: &Scope) -> Result<Explored, Violation> {
                     _ = world.follow(&mut state.clone(), taken, Some(&mut trace));
                 }
             }
-            return Err(Violation { what, trace, states: visited.len() });
+            return Err(Violation {
+                what,
+                trace,
+                states: visited.len(),
+            });
         }
     }
     world.explored.states = visited.len();
@@ -440,7 +446,11 @@ impl World {
             completed: HashSet::new(),
             explored: Explored::default(),
         };
-        let actors = actors.into_iter().enumerate().map(|(at, actor)| world.know(at as u8, actor)).collect();
+        let actors = actors
+            .into_iter()
+            .enumerate()
+            .map(|(at, actor)| world.know(at as u8, actor))
+            .collect();
         let faults = scope.faults;
         let state = State {
             actors,
@@ -503,14 +513,21 @@ impl World {
                 Message::Facts(facts) => facts.timestamp.map_or(0, |timestamp| timestamp.0),
                 _ => 0,
             };
-            self.messages.push(Envelope { from, to, message: Box::new(message), says, timestamp });
+            self.messages.push(Envelope {
+                from,
+                to,
+                message: Box::new(message),
+                says,
+                timestamp,
+            });
         }
         number
     }
 
     /// Everything that can happen next. In the order in which it is tried.
     fn moves(&self, state: &State) -> Vec<Move> {
-        self.first(state).map_or_else(|| self.choices(state), |message| vec![Move::First { message }])
+        self.first(state)
+            .map_or_else(|| self.choices(state), |message| vec![Move::First { message }])
     }
 
     /// Everything that can happen next if nothing comes first.
@@ -545,19 +562,29 @@ impl World {
             }
         }
         if !state.session_open {
-            moves.push(Move::OpenSession { actor: state.actors.len() as u8 - 1 });
+            moves.push(Move::OpenSession {
+                actor: state.actors.len() as u8 - 1,
+            });
         }
         for (command, shape) in (0_u8..).zip(&self.scope.pattern.shapes) {
             if state.submitted & (1 << command) == 0 {
                 let actor = shape.home * self.scope.voters;
-                moves.push(Move::Submit { command, actor, again: false });
+                moves.push(Move::Submit {
+                    command,
+                    actor,
+                    again: false,
+                });
             } else if state.retries > 0 {
                 let is_there = |actor: &u8| {
                     let known = &self.known[state.actors[*actor as usize] as usize];
                     known.is_ready && shape.groups & (1 << (actor / self.scope.voters)) != 0
                 };
                 let actors = (0..state.actors.len() as u8).filter(is_there);
-                moves.extend(actors.map(|actor| Move::Submit { command, actor, again: true }));
+                moves.extend(actors.map(|actor| Move::Submit {
+                    command,
+                    actor,
+                    again: true,
+                }));
             }
         }
         let is_idle = |number: &u32| self.known[*number as usize].is_idle;
@@ -611,7 +638,9 @@ impl World {
                 continue;
             }
             let actor = self.messages[first as usize].to;
-            let others = arriving.iter().filter(|&&other| other != first && self.messages[other as usize].to == actor);
+            let others = arriving
+                .iter()
+                .filter(|&&other| other != first && self.messages[other as usize].to == actor);
             let mut others: Vec<Input> = others.map(|&other| Input::Deliver(other)).collect();
             let is_open = |&command: &u8| {
                 let shape = self.scope.pattern.shapes[usize::from(command)];
@@ -620,8 +649,10 @@ impl World {
             others.extend((0..self.commands.len() as u8).filter(is_open).map(Input::Submit));
             let before = state.actors[usize::from(actor)];
             for other in others {
-                let ways =
-                    [self.both(before, Input::Deliver(first), other), self.both(before, other, Input::Deliver(first))];
+                let ways = [
+                    self.both(before, Input::Deliver(first), other),
+                    self.both(before, other, Input::Deliver(first)),
+                ];
                 self.explored.tried += 1;
                 if ways[0] != ways[1] {
                     let message = &self.messages[first as usize].message;
@@ -651,7 +682,12 @@ impl World {
 
     /// True for a timestamp if it makes no difference to others when it comes.
     fn may_come_first(&self, state: &State, envelope: &Envelope, command: usize, reduction: Reduction) -> bool {
-        let Known { at, visitors, standings, .. } = &self.known[state.actors[usize::from(envelope.to)] as usize];
+        let Known {
+            at,
+            visitors,
+            standings,
+            ..
+        } = &self.known[state.actors[usize::from(envelope.to)] as usize];
         let from = 1 << envelope.from.0.0;
         let lacks = standings.lacks[command];
         if lacks & from == 0 {
@@ -669,7 +705,9 @@ impl World {
         // The last one that comes moves the clock, whichever it is. What differs is who must wait for the command until
         // then: nobody, or nobody who need not wait anyway.
         self.scope.pattern.conflicts[usize::from(*at)][command] == 0
-            || self.largest_missing(state, envelope.to, command, lacks & !from).is_some_and(|largest| largest <= reach)
+            || self
+                .largest_missing(state, envelope.to, command, lacks & !from)
+                .is_some_and(|largest| largest <= reach)
     }
 
     /// The largest of those timestamps of a command that these groups have given it and an actor lacks. None if one of
@@ -690,14 +728,18 @@ impl World {
 
     /// An actor's clock, while there is a command that will get a timestamp there.
     fn live_clock(&self, state: &State, actor: u8) -> Option<u64> {
-        let Known { visitors, standings, .. } = &self.known[state.actors[usize::from(actor)] as usize];
+        let Known {
+            visitors, standings, ..
+        } = &self.known[state.actors[usize::from(actor)] as usize];
         (visitors & !standings.known != 0).then_some(standings.clock)
     }
 
     /// True if it is sure which timestamp a command will get from an actor: it is the last to get one there, and no
     /// final timestamp of another will move the clock.
     fn is_sure(&self, state: &State, actor: u8, command: usize) -> bool {
-        let Known { visitors, standings, .. } = &self.known[state.actors[usize::from(actor)] as usize];
+        let Known {
+            visitors, standings, ..
+        } = &self.known[state.actors[usize::from(actor)] as usize];
         let stays_below = |at: usize| {
             standings.lacks[at] == 0
                 || standings.bounds[at] <= standings.clock
@@ -838,7 +880,11 @@ impl World {
         for &(command, reason) in &step.declined {
             self.decline(to, command, reason, taken)?;
         }
-        let mut executed = if input == Input::Crash { 0 } else { self.known[before as usize].executed };
+        let mut executed = if input == Input::Crash {
+            0
+        } else {
+            self.known[before as usize].executed
+        };
         for &execution in &step.executed {
             self.execute(to, actor, executed, execution)?;
             executed |= 1 << execution.command;
@@ -863,7 +909,11 @@ impl World {
 
     /// A command executes where others have before.
     fn execute(&self, to: &mut State, actor: u8, before: u8, execution: Execution) -> Result<(), String> {
-        let Execution { index, command, verdict } = execution;
+        let Execution {
+            index,
+            command,
+            verdict,
+        } = execution;
         let number = to.actors[actor as usize];
         let conflicting = self.known[number as usize].conflicts[usize::from(command)];
         for earlier in (0..COMMANDS_MAX).filter(|at| before & conflicting & (1 << at) != 0) {
@@ -930,8 +980,18 @@ impl World {
             wrong = wrong.or_else(|| follows_clock(&self.known[before as usize], &actor).err());
         }
         let number = self.know(at, actor);
-        let sent = done.sent.into_iter().map(|(to, message)| self.know_message(address, to, message)).collect();
-        let step = Step { actor: number, sent, executed: done.executed, declined: done.declined, wrong };
+        let sent = done
+            .sent
+            .into_iter()
+            .map(|(to, message)| self.know_message(address, to, message))
+            .collect();
+        let step = Step {
+            actor: number,
+            sent,
+            executed: done.executed,
+            declined: done.declined,
+            wrong,
+        };
         self.steps_by.insert((before, input), self.steps.len() as u32);
         self.steps.push(step);
         self.steps.len() - 1
@@ -949,11 +1009,15 @@ impl World {
                 let number = state.actors[*group as usize];
                 self.known[number as usize].executed & (1 << command) != 0
             };
-            let wanted: Vec<u8> =
-                (0..self.scope.pattern.groups).filter(|group| shape.groups & (1 << group) != 0).collect();
+            let wanted: Vec<u8> = (0..self.scope.pattern.groups)
+                .filter(|group| shape.groups & (1 << group) != 0)
+                .collect();
             let count = wanted.iter().filter(|group| executed(group)).count();
             if count != 0 && count != wanted.len() {
-                return Err(format!("command {command} executed in {count} of {} groups", wanted.len()));
+                return Err(format!(
+                    "command {command} executed in {count} of {} groups",
+                    wanted.len()
+                ));
             }
             if count == 0 && !self.scope.faults.late_session {
                 return Err(format!("command {command} never executed"));
@@ -971,12 +1035,17 @@ impl World {
         if !self.completed.insert(state.actors.clone()) {
             return Ok(());
         }
-        let mut actors: Vec<Actor> =
-            state.actors.iter().map(|&number| Actor::clone(&self.known[number as usize].actor)).collect();
+        let mut actors: Vec<Actor> = state
+            .actors
+            .iter()
+            .map(|&number| Actor::clone(&self.known[number as usize].actor))
+            .collect();
         let latest = actors.iter().map(|actor| actor.now).max().unwrap_or_default();
         actors.iter_mut().for_each(|actor| actor.now = latest);
         let is_through = |actors: &[Actor]| {
-            actors.iter().all(|actor| actor.notes.executed.count_ones() as usize == self.commands.len())
+            actors
+                .iter()
+                .all(|actor| actor.notes.executed.count_ones() as usize == self.commands.len())
         };
         for _ in 0..400 {
             let mut done = round(&mut actors);
@@ -1003,7 +1072,9 @@ impl World {
         for &(index, command) in &history {
             let known = state.indexes[command as usize];
             if known != 0 && u64::from(known) != index {
-                return Err(format!("command {command} was executed at {known}, and then at {index}"));
+                return Err(format!(
+                    "command {command} was executed at {known}, and then at {index}"
+                ));
             }
         }
         Ok(())
@@ -1015,7 +1086,10 @@ impl World {
                 let envelope = &self.messages[message as usize];
                 let (from, to) = (envelope.from, self.addresses[envelope.to as usize]);
                 let again = if again { ", and stays under way" } else { "" };
-                format!("{}{} -> {}{}: {:?}{again}", from.0, from.1, to.0, to.1, envelope.message)
+                format!(
+                    "{}{} -> {}{}: {:?}{again}",
+                    from.0, from.1, to.0, to.1, envelope.message
+                )
             }
             Move::First { message } => self.describe(state, Move::Deliver { message, again: false }),
             Move::Lose { message } => format!("lost: {:?}", self.messages[message as usize].message),
@@ -1070,10 +1144,16 @@ fn follows_clock(before: &Known, after: &Actor) -> Result<(), String> {
             && !has(before.known)
             && (after.clock == before.clock || bound != 0 && bound <= before.clock)
         {
-            return Err(format!("the new timestamp {bound} of command {at} is not beyond the clock {}", before.clock));
+            return Err(format!(
+                "the new timestamp {bound} of command {at} is not beyond the clock {}",
+                before.clock
+            ));
         }
         if has(after.ordered) && bound > after.clock {
-            return Err(format!("the final timestamp {bound} of command {at} is beyond the clock {}", after.clock));
+            return Err(format!(
+                "the final timestamp {bound} of command {at} is beyond the clock {}",
+                after.clock
+            ));
         }
         let is_over = has(executed);
         if !is_over && (bound < old || has(before.ordered) && (bound != old || !has(after.ordered))) {
@@ -1102,7 +1182,11 @@ fn set_up(actors: &mut [Actor], late: Option<usize>) {
 
 /// A little time passes everywhere.
 fn round(actors: &mut [Actor]) -> Vec<(usize, Done)> {
-    actors.iter_mut().enumerate().map(|(at, actor)| (at, actor.pass(60 * MS))).collect()
+    actors
+        .iter_mut()
+        .enumerate()
+        .map(|(at, actor)| (at, actor.pass(60 * MS)))
+        .collect()
 }
 
 /// All messages arrive, all disks work.
@@ -1116,7 +1200,9 @@ fn deliver_all(actors: &mut [Actor], done: Vec<(usize, Done)>) {
                 open.push_back((to, actors[to].deliver(address, message)));
             }
         }
-        let Some(at) = actors.iter().position(Actor::has_unflushed) else { return };
+        let Some(at) = actors.iter().position(Actor::has_unflushed) else {
+            return;
+        };
         let flushed = actors[at].flush_one();
         open.push_back((at, flushed));
     }

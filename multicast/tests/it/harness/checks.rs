@@ -12,9 +12,24 @@ use super::machine::{Executed, is_ordered_only};
 /// What clients saw, in the order of time.
 #[derive(Clone, Debug)]
 pub enum Seen {
-    Submit { client: usize, id: CommandId, at: u64 },
-    Reply { client: usize, id: CommandId, at: u64, result: Result<Bytes, Rejection>, group: GroupId },
-    Read { client: usize, group: GroupId, key: Key, got: Option<CommandId> },
+    Submit {
+        client: usize,
+        id: CommandId,
+        at: u64,
+    },
+    Reply {
+        client: usize,
+        id: CommandId,
+        at: u64,
+        result: Result<Bytes, Rejection>,
+        group: GroupId,
+    },
+    Read {
+        client: usize,
+        group: GroupId,
+        key: Key,
+        got: Option<CommandId>,
+    },
 }
 
 #[derive(Default)]
@@ -61,12 +76,17 @@ impl Checks {
         }
         for (&(group, id), entry) in &executed {
             for other in &entry.groups {
-                assert!(executed.contains_key(&(*other, id)), "{id} executed in {group}, so in {other}");
+                assert!(
+                    executed.contains_key(&(*other, id)),
+                    "{id} executed in {group}, so in {other}"
+                );
             }
         }
         let mut acknowledged: BTreeMap<CommandId, bool> = BTreeMap::new();
         for seen in &self.seen {
-            let Seen::Reply { id, result, group, .. } = seen else { continue };
+            let Seen::Reply { id, result, group, .. } = seen else {
+                continue;
+            };
             let is_ok = result.is_ok();
             assert_eq!(*acknowledged.entry(*id).or_insert(is_ok), is_ok, "{id} has one fate");
             match (result, executed.get(&(*group, *id))) {
@@ -84,7 +104,12 @@ impl Checks {
         let mut verdicts: BTreeMap<CommandId, (u64, u64)> = BTreeMap::new();
         for entry in histories.values().flatten() {
             let verdict = (entry.verdict, entry.timestamp);
-            assert_eq!(*verdicts.entry(entry.id).or_insert(verdict), verdict, "{} has one verdict", entry.id);
+            assert_eq!(
+                *verdicts.entry(entry.id).or_insert(verdict),
+                verdict,
+                "{} has one verdict",
+                entry.id
+            );
         }
     }
 
@@ -110,7 +135,9 @@ impl Checks {
                 Seen::Submit { id, at, .. } => {
                     submitted.entry(*id).or_insert(*at);
                 }
-                Seen::Reply { id, at, result: Ok(_), .. } => {
+                Seen::Reply {
+                    id, at, result: Ok(_), ..
+                } => {
                     replied.entry(*id).or_insert(*at);
                 }
                 Seen::Reply { .. } | Seen::Read { .. } => {}
@@ -153,7 +180,9 @@ impl Checks {
             }
         }
         let position = |group: GroupId, key: Key, id: CommandId| {
-            writes.get(&(group, key)).and_then(|order| order.iter().position(|&writer| writer == id))
+            writes
+                .get(&(group, key))
+                .and_then(|order| order.iter().position(|&writer| writer == id))
         };
         let mut pasts: BTreeMap<usize, BTreeSet<usize>> = BTreeMap::new();
         let mut past_of: BTreeMap<usize, BTreeSet<usize>> = BTreeMap::new();
@@ -163,12 +192,22 @@ impl Checks {
                     let past = pasts.entry(*client).or_default().clone();
                     past_of.entry(numbers[id]).or_insert(past);
                 }
-                Seen::Reply { client, id, result: Ok(_), .. } => {
+                Seen::Reply {
+                    client,
+                    id,
+                    result: Ok(_),
+                    ..
+                } => {
                     let causes = causes_of(numbers[id], &past_of, &saw);
                     pasts.entry(*client).or_default().extend(causes);
                 }
                 Seen::Reply { .. } => {}
-                Seen::Read { client, group, key, got } => {
+                Seen::Read {
+                    client,
+                    group,
+                    key,
+                    got,
+                } => {
                     let past = pasts.entry(*client).or_default();
                     let got_at = got.map(|got| position(*group, *key, got).expect("every value read was written"));
                     for &cause in past.iter() {
@@ -207,7 +246,8 @@ fn causes_of(command: usize, past_of: &BTreeMap<usize, BTreeSet<usize>>, saw: &[
 }
 
 pub fn conflict(a: &[(Key, Mode)], b: &[(Key, Mode)]) -> bool {
-    a.iter().any(|(key, mode)| b.iter().any(|(other, theirs)| key == other && mode.conflicts(*theirs)))
+    a.iter()
+        .any(|(key, mode)| b.iter().any(|(other, theirs)| key == other && mode.conflicts(*theirs)))
 }
 
 fn assert_acyclic(edges: &BTreeMap<CommandId, BTreeSet<CommandId>>) {
@@ -218,7 +258,11 @@ fn assert_acyclic(edges: &BTreeMap<CommandId, BTreeSet<CommandId>>) {
             *incoming.entry(to).or_default() += 1;
         }
     }
-    let mut free: Vec<CommandId> = incoming.iter().filter(|(_, count)| **count == 0).map(|(&id, _)| id).collect();
+    let mut free: Vec<CommandId> = incoming
+        .iter()
+        .filter(|(_, count)| **count == 0)
+        .map(|(&id, _)| id)
+        .collect();
     let mut done = 0;
     while let Some(id) = free.pop() {
         done += 1;

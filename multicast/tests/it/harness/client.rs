@@ -52,7 +52,11 @@ impl Client {
     }
 
     pub fn next_command(&mut self, rnd: &mut Rnd, mix: &Mix) -> Arc<Command> {
-        let count = if rnd.chance(mix.single_per_mille) { 1 } else { rnd.range(1, u64::from(mix.groups.min(4))) };
+        let count = if rnd.chance(mix.single_per_mille) {
+            1
+        } else {
+            rnd.range(1, u64::from(mix.groups.min(4)))
+        };
         let mut groups: Vec<u16> = (0..mix.groups).collect();
         rnd.shuffle(&mut groups);
         groups.truncate(count as usize);
@@ -71,18 +75,27 @@ impl Client {
                     Mode::Write
                 }
             };
-            Destination { group: GroupId(group), footprint: keys.into_iter().map(|key| (Key(key), mode())).collect() }
+            Destination {
+                group: GroupId(group),
+                footprint: keys.into_iter().map(|key| (Key(key), mode())).collect(),
+            }
         });
         let destinations = destinations.collect();
         let ordered_only = mix.ordered_only_per_mille > 0 && rnd.chance(mix.ordered_only_per_mille);
         let sequence = self.next_sequence;
         self.next_sequence += 1;
         let command = Arc::new(Command {
-            id: CommandId { session: self.session, sequence },
+            id: CommandId {
+                session: self.session,
+                sequence,
+            },
             acknowledged_below: self.outstanding.first_key_value().map_or(sequence, |(&first, _)| first),
             clock: self.clock.clone(),
             destinations,
-            payload: Bytes::from(format!("{}{sequence}", if ordered_only { ORDERED_ONLY } else { "payload " })),
+            payload: Bytes::from(format!(
+                "{}{sequence}",
+                if ordered_only { ORDERED_ONLY } else { "payload " }
+            )),
         });
         self.outstanding.insert(sequence, Arc::clone(&command));
         command

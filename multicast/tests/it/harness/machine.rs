@@ -73,13 +73,21 @@ impl Machine for TestMachine {
     }
 
     fn execute(&mut self, context: &Context, command: &Command, contributions: &Contributions) -> Bytes {
-        if command.groups().any(|group| contributions.get(group).is_some_and(|value| *value == VETO)) {
+        if command
+            .groups()
+            .any(|group| contributions.get(group).is_some_and(|value| *value == VETO))
+        {
             return VETO.into();
         }
         let seen = self.observed(context, command);
         if let Some(own) = contributions.get(context.group) {
             // Its keys were locked since: nothing that it depends on may have changed.
-            assert_eq!(own, seen.as_bytes(), "the contribution of {} still holds when it executes", command.id);
+            assert_eq!(
+                own,
+                seen.as_bytes(),
+                "the contribution of {} still holds when it executes",
+                command.id
+            );
         }
         let footprint = command.footprint(context.group).unwrap_or(&[]).to_vec();
         for &(key, mode) in &footprint {
@@ -92,7 +100,11 @@ impl Machine for TestMachine {
             }
         }
         let verdict = xxh3_64(format!("{contributions:?}").as_bytes());
-        let outcome = if command.is_multi_group() { verdict.to_string() } else { seen };
+        let outcome = if command.is_multi_group() {
+            verdict.to_string()
+        } else {
+            seen
+        };
         self.mix(&format!("{} {verdict} {outcome} {}", command.id, context.timestamp.0));
         let outcome = Bytes::from(outcome);
         self.history.push(Executed {

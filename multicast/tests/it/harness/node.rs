@@ -22,20 +22,31 @@ pub struct Wal {
 impl Wal {
     pub fn write(&mut self, writes: Writes) {
         if let Some(promised) = writes.promised {
-            assert!(promised > self.promised || !writes.rewrite.is_empty(), "a promise only grows");
+            assert!(
+                promised > self.promised || !writes.rewrite.is_empty(),
+                "a promise only grows"
+            );
             self.promised = promised;
         }
         if let Some((promised, committed)) = writes.committed {
             assert_eq!(promised, self.promised, "a write carries the current promise");
             assert!(committed > self.committed, "the commit index only grows");
             assert!(
-                writes.begin_at.is_none() && self.entries.last_key_value().is_some_and(|(&last, _)| last >= committed),
+                writes.begin_at.is_none()
+                    && self
+                        .entries
+                        .last_key_value()
+                        .is_some_and(|(&last, _)| last >= committed),
                 "committed entries are on disk"
             );
             self.committed = committed;
         }
         if let Some(index) = writes.begin_at {
-            assert_eq!(writes.append.first().map(|entry| entry.index), Some(index), "the new log has a beginning");
+            assert_eq!(
+                writes.append.first().map(|entry| entry.index),
+                Some(index),
+                "the new log has a beginning"
+            );
             self.entries.clear();
             self.committed = LogIndex::ZERO;
             self.newest_from = index;
@@ -46,7 +57,11 @@ impl Wal {
         }
         if let Some(first) = writes.rewrite.first() {
             let kept: Vec<&Entry> = self.entries.range(first.index..).map(|(_, entry)| entry).collect();
-            assert_eq!(kept, writes.rewrite.iter().collect::<Vec<_>>(), "all kept entries are rewritten");
+            assert_eq!(
+                kept,
+                writes.rewrite.iter().collect::<Vec<_>>(),
+                "all kept entries are rewritten"
+            );
             self.newest_from = first.index;
         }
         for entry in writes.append {
@@ -128,9 +143,23 @@ impl Node {
         let order = OrderState::load(self.config.group, rows).unwrap();
         assert_eq!(order.applied(), self.flushed.applied, "rows and machine are one batch");
         self.machine = self.flushed.machine.clone();
-        let first = self.wal.entries.first_key_value().map_or(LogIndex::ZERO, |(&index, _)| index);
-        let entries = self.wal.entries.values().filter(|entry| entry.index >= order.applied()).cloned().collect();
-        let durable = Durable { promised: self.wal.promised, first, entries };
+        let first = self
+            .wal
+            .entries
+            .first_key_value()
+            .map_or(LogIndex::ZERO, |(&index, _)| index);
+        let entries = self
+            .wal
+            .entries
+            .values()
+            .filter(|entry| entry.index >= order.applied())
+            .cloned()
+            .collect();
+        let durable = Durable {
+            promised: self.wal.promised,
+            first,
+            entries,
+        };
         self.config.seed = self.config.seed.wrapping_add(1);
         let mut core = Core::new(self.time(now), self.config.clone(), durable, order).unwrap();
         core.restore_committed(self.wal.committed);

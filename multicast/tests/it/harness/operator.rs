@@ -11,7 +11,11 @@ use super::sim::{Address, Happening, MS, Sim};
 impl Sim {
     /// All replicas of a group, members or not.
     pub fn replicas(&self, group: GroupId) -> Vec<ReplicaId> {
-        self.nodes.keys().filter(|address| address.0 == group).map(|address| address.1).collect()
+        self.nodes
+            .keys()
+            .filter(|address| address.0 == group)
+            .map(|address| address.1)
+            .collect()
     }
 
     pub fn change_members(&mut self, address: Address, change: MemberChange) -> Result<LogIndex, ChangeRefused> {
@@ -56,22 +60,35 @@ impl Sim {
     fn may_lose_a_disk(&self, primary: Address) -> bool {
         let members = self.core(primary).membership();
         let of_group = self.nodes.iter().filter(|(address, _)| address.0 == primary.0);
-        let is_committed =
-            self.core(primary).order().membership().map_or(0, |applied| applied.version) == members.version;
+        let is_committed = self
+            .core(primary)
+            .order()
+            .membership()
+            .map_or(0, |applied| applied.version)
+            == members.version;
         is_committed
             && members.voters().count() >= 3
             && members
                 .voters()
                 .all(|voter| self.nodes[&(primary.0, voter.replica)].config.incarnation == voter.incarnation)
-            && of_group.filter(|(address, _)| members.member(address.1).is_some()).all(|(_, node)| {
-                node.frozen_until <= self.now
-                    && node.core.as_ref().is_some_and(|core| core.membership().version == members.version)
-            })
+            && of_group
+                .filter(|(address, _)| members.member(address.1).is_some())
+                .all(|(_, node)| {
+                    node.frozen_until <= self.now
+                        && node
+                            .core
+                            .as_ref()
+                            .is_some_and(|core| core.membership().version == members.version)
+                })
             && self
                 .nodes
                 .iter()
                 .filter(|(address, _)| address.0 == primary.0)
-                .all(|(_, node)| node.core.as_ref().is_some_and(|core| core.membership().version <= members.version))
+                .all(|(_, node)| {
+                    node.core
+                        .as_ref()
+                        .is_some_and(|core| core.membership().version <= members.version)
+                })
     }
 
     pub(super) fn operate(&mut self) {
@@ -107,8 +124,9 @@ impl Sim {
         let replica = *self.rnd.pick(&replicas);
         let incarnation = self.nodes[&(group, replica)].config.incarnation;
         let voters = members.voters().count();
-        let has_lost =
-            members.voters().any(|voter| self.nodes[&(group, voter.replica)].config.incarnation != voter.incarnation);
+        let has_lost = members
+            .voters()
+            .any(|voter| self.nodes[&(group, voter.replica)].config.incarnation != voter.incarnation);
         if has_lost {
             // Whoever takes away another voter now, takes the quorum away.
             return self.replace_lost(primary);
@@ -146,9 +164,27 @@ impl Sim {
         match copied.filter(|_| !is_lost) {
             Some((transfer, store)) => {
                 let (transfer, store) = (transfer.encode(), Box::new(store));
-                self.at(delay, Happening::Copied { from, life, to: target, incarnation, transfer, store });
+                self.at(
+                    delay,
+                    Happening::Copied {
+                        from,
+                        life,
+                        to: target,
+                        incarnation,
+                        transfer,
+                        store,
+                    },
+                );
             }
-            None => self.at(delay, Happening::CopySent { from, life, to, installed: None }),
+            None => self.at(
+                delay,
+                Happening::CopySent {
+                    from,
+                    life,
+                    to,
+                    installed: None,
+                },
+            ),
         }
     }
 

@@ -148,30 +148,99 @@ impl Options {
 
 #[derive(Debug)]
 pub(super) enum Happening {
-    Deliver { from: Address, to: Address, bytes: Bytes },
-    Drain { node: Address, life: u64 },
-    Timer { node: Address, life: u64 },
-    Synced { node: Address, life: u64 },
-    LogRead { node: Address, life: u64, from: LogIndex, bytes_max: usize },
-    Flush { node: Address },
+    Deliver {
+        from: Address,
+        to: Address,
+        bytes: Bytes,
+    },
+    Drain {
+        node: Address,
+        life: u64,
+    },
+    Timer {
+        node: Address,
+        life: u64,
+    },
+    Synced {
+        node: Address,
+        life: u64,
+    },
+    LogRead {
+        node: Address,
+        life: u64,
+        from: LogIndex,
+        bytes_max: usize,
+    },
+    Flush {
+        node: Address,
+    },
     Crash,
     StrikePrimary,
-    Restart { node: Address },
+    Restart {
+        node: Address,
+    },
     Cut,
-    Heal { from: Address, to: Address },
+    Heal {
+        from: Address,
+        to: Address,
+    },
     HealAll,
-    Step { client: usize },
-    Retry { client: usize, sequence: u64 },
-    RetryOpen { client: usize, group: GroupId },
-    Submit { node: Address, command: Arc<Command> },
-    Session { node: Address, change: SessionChange },
-    Answer { client: usize, from: Address, reply: Reply, seen: VectorClock },
-    Declined { client: usize, from: Address, id: CommandId, reason: Decline },
-    SessionAnswer { client: usize, from: Address, result: Result<(), Decline> },
-    Read { client: usize, node: Address, key: Key },
+    Step {
+        client: usize,
+    },
+    Retry {
+        client: usize,
+        sequence: u64,
+    },
+    RetryOpen {
+        client: usize,
+        group: GroupId,
+    },
+    Submit {
+        node: Address,
+        command: Arc<Command>,
+    },
+    Session {
+        node: Address,
+        change: SessionChange,
+    },
+    Answer {
+        client: usize,
+        from: Address,
+        reply: Reply,
+        seen: VectorClock,
+    },
+    Declined {
+        client: usize,
+        from: Address,
+        id: CommandId,
+        reason: Decline,
+    },
+    SessionAnswer {
+        client: usize,
+        from: Address,
+        result: Result<(), Decline>,
+    },
+    Read {
+        client: usize,
+        node: Address,
+        key: Key,
+    },
     Operate,
-    Copied { from: Address, life: u64, to: Address, incarnation: Incarnation, transfer: Bytes, store: Box<Store> },
-    CopySent { from: Address, life: u64, to: ReplicaId, installed: Option<LogIndex> },
+    Copied {
+        from: Address,
+        life: u64,
+        to: Address,
+        incarnation: Incarnation,
+        transfer: Bytes,
+        store: Box<Store>,
+    },
+    CopySent {
+        from: Address,
+        life: u64,
+        to: ReplicaId,
+        installed: Option<LogIndex>,
+    },
 }
 
 pub struct Sim {
@@ -215,7 +284,12 @@ impl Sim {
             .enumerate()
             .map(|(group, &count)| {
                 let group = group as u16;
-                (GroupId(group), (0..count as u32).map(|at| ReplicaId(u32::from(group) * 10 + at + 1)).collect())
+                (
+                    GroupId(group),
+                    (0..count as u32)
+                        .map(|at| ReplicaId(u32::from(group) * 10 + at + 1))
+                        .collect(),
+                )
             })
             .collect();
         let mut nodes = BTreeMap::new();
@@ -237,7 +311,10 @@ impl Sim {
                     log_entries_max: options.log_entries_max,
                     ..Limits::default()
                 };
-                config.timing = Timing { return_ms: 3_000, ..Timing::default() };
+                config.timing = Timing {
+                    return_ms: 3_000,
+                    ..Timing::default()
+                };
                 let skew = 1_000_000 * MS + rnd.below(options.skew_ms * MS + 1);
                 let disk_us = *rnd.pick(&[100, 1_000, 8_000]);
                 nodes.insert((group, replica), Node::new(config, skew, disk_us));
@@ -278,7 +355,11 @@ impl Sim {
         for client in 0..sim.options.clients {
             sim.add_client(client);
         }
-        let (crash, cut, until) = (sim.options.crash_every_ms, sim.options.cut_every_ms, sim.options.faults_until_ms);
+        let (crash, cut, until) = (
+            sim.options.crash_every_ms,
+            sim.options.cut_every_ms,
+            sim.options.faults_until_ms,
+        );
         if crash > 0 {
             sim.at(crash * MS, Happening::Crash);
         }
@@ -328,7 +409,9 @@ impl Sim {
 
     /// One event. False if there is none.
     pub fn step(&mut self) -> bool {
-        let Some(Reverse((at, serial))) = self.queue.pop() else { return false };
+        let Some(Reverse((at, serial))) = self.queue.pop() else {
+            return false;
+        };
         let happening = self.happenings.remove(&serial).unwrap();
         self.now = self.now.max(at);
         self.trace = xxh3_64_with_seed(format!("{at} {happening:?}").as_bytes(), self.trace);
@@ -386,7 +469,12 @@ impl Sim {
                 }
             }
             Happening::Synced { node, life } => self.synced(node, life),
-            Happening::LogRead { node, life, from, bytes_max } => {
+            Happening::LogRead {
+                node,
+                life,
+                from,
+                bytes_max,
+            } => {
                 if self.nodes[&node].restarts == life {
                     let entries = self.nodes[&node].read_log(from, bytes_max);
                     self.on_core(node, |core, time| core.handle_log_read(time, entries));
@@ -417,8 +505,18 @@ impl Sim {
             Happening::Session { node, change } => {
                 self.on_core(node, |core, time| core.handle_session(time, change));
             }
-            Happening::Answer { client, from, reply, seen } => self.client_answer(client, from, reply, &seen),
-            Happening::Declined { client, from, id, reason } => self.client_declined(client, from, id, reason),
+            Happening::Answer {
+                client,
+                from,
+                reply,
+                seen,
+            } => self.client_answer(client, from, reply, &seen),
+            Happening::Declined {
+                client,
+                from,
+                id,
+                reason,
+            } => self.client_declined(client, from, id, reason),
             Happening::SessionAnswer { client, from, result } => {
                 let group = from.0;
                 let client = &mut self.clients[client];
@@ -436,12 +534,32 @@ impl Sim {
             }
             Happening::Read { client, node, key } => self.client_read(client, node, key),
             Happening::Operate => self.operate(),
-            Happening::Copied { from, life, to, incarnation, transfer, store } => {
+            Happening::Copied {
+                from,
+                life,
+                to,
+                incarnation,
+                transfer,
+                store,
+            } => {
                 let installed = self.install(to, incarnation, &transfer, *store);
                 let delay = self.rnd.range(1, 20) * MS;
-                self.at(delay, Happening::CopySent { from, life, to: to.1, installed });
+                self.at(
+                    delay,
+                    Happening::CopySent {
+                        from,
+                        life,
+                        to: to.1,
+                        installed,
+                    },
+                );
             }
-            Happening::CopySent { from, life, to, installed } => {
+            Happening::CopySent {
+                from,
+                life,
+                to,
+                installed,
+            } => {
                 if self.nodes[&from].restarts == life {
                     self.on_core(from, |core, time| core.handle_transfer_ended(time, to, installed));
                 }
@@ -511,17 +629,34 @@ impl Sim {
             Output::Declined { id, reason } => {
                 self.declined.insert(id, reason);
                 if let Some(&client) = self.by_session.get(&id.session) {
-                    self.tell_client(Happening::Declined { client, from: address, id, reason });
+                    self.tell_client(Happening::Declined {
+                        client,
+                        from: address,
+                        id,
+                        reason,
+                    });
                 }
             }
             Output::SessionDeclined { session, reason } => {
                 if let Some(&client) = self.by_session.get(&session) {
-                    self.tell_client(Happening::SessionAnswer { client, from: address, result: Err(reason) });
+                    self.tell_client(Happening::SessionAnswer {
+                        client,
+                        from: address,
+                        result: Err(reason),
+                    });
                 }
             }
             Output::ReadLog { from, bytes_max } => {
                 let delay = self.rnd.below(2 * MS);
-                self.at(delay, Happening::LogRead { node: address, life, from, bytes_max });
+                self.at(
+                    delay,
+                    Happening::LogRead {
+                        node: address,
+                        life,
+                        from,
+                        bytes_max,
+                    },
+                );
             }
             Output::TransferState { to, incarnation } => self.send_copy(address, life, to, incarnation),
             Output::Event(multicast::Event::IgnoredMessage { reason, .. }) => {
@@ -550,7 +685,11 @@ impl Sim {
         node.disk_busy = true;
         let (life, disk_us) = (node.restarts, node.disk_us);
         let slow = if self.rnd.chance(20) { 20 } else { 1 };
-        let delay = if self.options.steady { MS } else { self.rnd.range(disk_us / 2, disk_us * 2) * US * slow };
+        let delay = if self.options.steady {
+            MS
+        } else {
+            self.rnd.range(disk_us / 2, disk_us * 2) * US * slow
+        };
         self.at(delay, Happening::Synced { node: address, life });
     }
 
@@ -570,7 +709,9 @@ impl Sim {
         let node = self.nodes.get_mut(&address).unwrap();
         let time = node.time(self.now);
         let Some(core) = &mut node.core else { return false };
-        let Some(applied) = core.apply_next(time, &mut node.machine) else { return false };
+        let Some(applied) = core.apply_next(time, &mut node.machine) else {
+            return false;
+        };
         let entry = &node.wal.entries[&applied.index];
         let record = xxh3_64(&entry.record);
         let state = (applied.index.0 % 8 == 0).then(|| core.order().digest() ^ node.machine.digest);
@@ -583,7 +724,11 @@ impl Sim {
             && is_primary
             && let Some(&client) = self.by_session.get(&session)
         {
-            self.tell_client(Happening::SessionAnswer { client, from: address, result: Ok(()) });
+            self.tell_client(Happening::SessionAnswer {
+                client,
+                from: address,
+                result: Ok(()),
+            });
         }
         true
     }
@@ -594,7 +739,12 @@ impl Sim {
         self.replied_at.entry(reply.id).or_insert(self.now);
         self.replies.entry(reply.id).or_insert(reply.clone());
         if let Some(&client) = self.by_session.get(&reply.id.session) {
-            self.tell_client(Happening::Answer { client, from: address, reply, seen });
+            self.tell_client(Happening::Answer {
+                client,
+                from: address,
+                reply,
+                seen,
+            });
         }
     }
 
@@ -605,9 +755,17 @@ impl Sim {
         if lost {
             return;
         }
-        let copies = if self.faults && self.rnd.chance(self.options.duplication_per_mille) { 2 } else { 1 };
+        let copies = if self.faults && self.rnd.chance(self.options.duplication_per_mille) {
+            2
+        } else {
+            1
+        };
         for _ in 0..copies {
-            let base = if from.0 == to.0 { self.options.near_us } else { self.options.wide_us };
+            let base = if from.0 == to.0 {
+                self.options.near_us
+            } else {
+                self.options.wide_us
+            };
             let slow = if self.rnd.chance(20) { 10 } else { 1 };
             let mut delay = self.rnd.range(base / 2, base * 3 / 2) * US * slow;
             if self.options.steady {
@@ -618,7 +776,14 @@ impl Sim {
                 *last = (*last).max(self.now + delay);
                 delay = *last - self.now;
             }
-            self.at(delay, Happening::Deliver { from, to, bytes: message.encode() });
+            self.at(
+                delay,
+                Happening::Deliver {
+                    from,
+                    to,
+                    bytes: message.encode(),
+                },
+            );
         }
     }
 
@@ -700,7 +865,11 @@ impl Sim {
         for &from in &addresses {
             for &to in &addresses {
                 let matches = |x: Address, y: Address| {
-                    if whole_groups { x.0 == a.0 && y.0 == b.0 } else { x == a && (alone || y == b) }
+                    if whole_groups {
+                        x.0 == a.0 && y.0 == b.0
+                    } else {
+                        x == a && (alone || y == b)
+                    }
                 };
                 if matches(from, to) || (!one_way && matches(to, from)) {
                     self.cuts.insert((from, to));
@@ -752,7 +921,11 @@ impl Sim {
     fn target(&mut self, client: usize, group: GroupId) -> Address {
         let replicas = self.replicas(group);
         let hint = self.clients[client].hint(group, &replicas);
-        let replica = if self.rnd.chance(100) { *self.rnd.pick(&replicas) } else { hint };
+        let replica = if self.rnd.chance(100) {
+            *self.rnd.pick(&replicas)
+        } else {
+            hint
+        };
         (group, replica)
     }
 
@@ -781,11 +954,22 @@ impl Sim {
                 let replica = *self.rnd.pick(&replicas);
                 let key = Key(self.rnd.range(1, mix.keys));
                 self.clients[client].reading = true;
-                self.at(0, Happening::Read { client, node: (group, replica), key });
+                self.at(
+                    0,
+                    Happening::Read {
+                        client,
+                        node: (group, replica),
+                        key,
+                    },
+                );
             } else {
                 let command = self.clients[client].next_command(&mut self.rnd, &mix);
                 self.checks.commands.insert(command.id, Arc::clone(&command));
-                self.checks.seen.push(Seen::Submit { client, id: command.id, at: self.now });
+                self.checks.seen.push(Seen::Submit {
+                    client,
+                    id: command.id,
+                    at: self.now,
+                });
                 self.client_submit(client, &command);
             }
         }
@@ -797,14 +981,19 @@ impl Sim {
         let groups: Vec<GroupId> = command.groups().collect();
         let group = *self.rnd.pick(&groups);
         let node = self.target(client, group);
-        self.tell_node(Happening::Submit { node, command: Arc::clone(command) });
+        self.tell_node(Happening::Submit {
+            node,
+            command: Arc::clone(command),
+        });
         let sequence = command.id.sequence;
         let delay = self.rnd.range(200, 2_000) * MS;
         self.at(delay, Happening::Retry { client, sequence });
     }
 
     fn client_retry(&mut self, client: usize, sequence: u64) {
-        let Some(command) = self.clients[client].outstanding.get(&sequence).cloned() else { return };
+        let Some(command) = self.clients[client].outstanding.get(&sequence).cloned() else {
+            return;
+        };
         if self.rnd.chance(300) {
             let groups: Vec<GroupId> = command.groups().collect();
             for group in groups {
@@ -824,7 +1013,13 @@ impl Sim {
         }
         state.clock.merge(seen);
         let (at, id, group) = (self.now, reply.id, from.0);
-        self.checks.seen.push(Seen::Reply { client, id, at, result: reply.result, group });
+        self.checks.seen.push(Seen::Reply {
+            client,
+            id,
+            at,
+            result: reply.result,
+            group,
+        });
         if self.faults && self.rnd.chance(self.options.close_per_mille) && self.clients[client].left == 0 {
             let node = self.target(client, group);
             let change = SessionChange::Close(self.clients[client].session);
@@ -868,7 +1063,14 @@ impl Sim {
             let replicas = self.replicas(node.0);
             let replica = *self.rnd.pick(&replicas);
             let delay = self.rnd.range(1, 20) * MS;
-            return self.at(delay, Happening::Read { client, node: (node.0, replica), key });
+            return self.at(
+                delay,
+                Happening::Read {
+                    client,
+                    node: (node.0, replica),
+                    key,
+                },
+            );
         }
         let order = replica.core.as_ref().unwrap().order();
         let got = replica.machine.writers.get(&key).copied();
@@ -876,14 +1078,23 @@ impl Sim {
         state.clock.merge(order.depends_on());
         state.clock.advance(node.0, order.applied());
         state.reading = false;
-        self.checks.seen.push(Seen::Read { client, group: node.0, key, got });
+        self.checks.seen.push(Seen::Read {
+            client,
+            group: node.0,
+            key,
+            got,
+        });
     }
 
     // For tests that look and act by hand.
 
     pub fn primary(&self, group: GroupId) -> Option<Address> {
         let ready = |address: &&Address| {
-            address.0 == group && self.nodes[*address].core.as_ref().is_some_and(multicast::Core::is_ready)
+            address.0 == group
+                && self.nodes[*address]
+                    .core
+                    .as_ref()
+                    .is_some_and(multicast::Core::is_ready)
         };
         let highest = |address: &&Address| self.nodes[*address].core.as_ref().map(|core| core.status().promised);
         self.nodes.keys().filter(ready).max_by_key(highest).copied()
@@ -909,7 +1120,14 @@ impl Sim {
 
     /// Delivers a message that was held back, or was delivered before.
     pub fn deliver(&mut self, from: Address, to: Address, message: &Message) {
-        self.at(0, Happening::Deliver { from, to, bytes: message.encode() });
+        self.at(
+            0,
+            Happening::Deliver {
+                from,
+                to,
+                bytes: message.encode(),
+            },
+        );
     }
 
     pub fn withdraw(&mut self, address: Address, id: CommandId) {
@@ -926,7 +1144,9 @@ impl Sim {
         let groups: Vec<GroupId> = self.voters.keys().copied().collect();
         for group in groups {
             let primary = self.primary(group).unwrap();
-            self.on_core(primary, |core, time| core.handle_session(time, SessionChange::Open(session)));
+            self.on_core(primary, |core, time| {
+                core.handle_session(time, SessionChange::Open(session))
+            });
         }
         self.run_for_ms(500);
     }
@@ -940,7 +1160,9 @@ impl Sim {
         !self.faults
             && self.clients.iter().all(Client::is_done)
             && self.voters.keys().all(|&group| {
-                let Some(primary) = self.primary(group) else { return false };
+                let Some(primary) = self.primary(group) else {
+                    return false;
+                };
                 let last = self.core(primary).status().last;
                 let members = self.core(primary).membership();
                 self.core(primary).unfinished().is_empty()

@@ -90,7 +90,12 @@ impl<T: Ticket> ReplicaCore<T> {
         let (writes, applied) = (overlay.into_writes(), self.ordering.order().applied());
         self.progress_at.get_or_insert(now.after_ms(PROGRESS_PAUSE_MS));
         self.watch_stalls(now);
-        Ok(Some(AppliedBatch { writes, order_rows, applied, batch }))
+        Ok(Some(AppliedBatch {
+            writes,
+            order_rows,
+            applied,
+            batch,
+        }))
     }
 
     /// Advances the header past a batch and queues messages to clients: events first, then replies. Readers must be
@@ -101,7 +106,16 @@ impl<T: Ticket> ReplicaCore<T> {
         header: &mut StateHeader,
         subscriptions: &mut Subscriptions<T::Client>,
     ) -> Vec<Key> {
-        let Batch { entries, changed, same_content, orphans, undecided, revoked, unannounced, .. } = step.batch;
+        let Batch {
+            entries,
+            changed,
+            same_content,
+            orphans,
+            undecided,
+            revoked,
+            unannounced,
+            ..
+        } = step.batch;
         // A primary tracks the removed inodes of which it must still decide whether a mount has them open.
         if let Some(waiting) = &mut self.undecided {
             waiting.extend(undecided);
@@ -126,7 +140,9 @@ impl<T: Ticket> ReplicaCore<T> {
         for session in revoked {
             // The session has lost its journal's *leases*, its sole right to change some inodes. Its whole cache is
             // invalidated first, so that its stream never moves past a change to such an inode while that is cached.
-            subscriptions.invalidate_all(session, header.applied, &mut |client, event| waiting.tell(client, event));
+            subscriptions.invalidate_all(session, header.applied, &mut |client, event| {
+                waiting.tell(client, event)
+            });
         }
 
         // Make sure that the sessions whose commands have advanced get this batch's event.
@@ -169,12 +185,21 @@ impl<T: Ticket> ReplicaCore<T> {
         // The replies follow the events, on which they depend.
         for (applied, end) in entries {
             let is_changed = |key| changed.is_changed_after(end, key);
-            self.settle(applied, BatchEnd { header, subscriptions, is_changed: &is_changed });
+            self.settle(
+                applied,
+                BatchEnd {
+                    header,
+                    subscriptions,
+                    is_changed: &is_changed,
+                },
+            );
         }
 
         // Each linearizable read waits for its *barrier*, a log entry that was appended after the read arrived.
         while self.barriers.front().is_some_and(|&(index, _)| index <= step.applied) {
-            let Some((index, read)) = self.barriers.pop_front() else { break };
+            let Some((index, read)) = self.barriers.pop_front() else {
+                break;
+            };
             self.outputs.push_back(Output::Serve(read.not_before(index)));
         }
         changed.into_all()

@@ -54,21 +54,35 @@ impl<T: Ticket> ReplicaCore<T> {
         if self.quarantine.is_some() {
             return Err(Refusal::Quarantined);
         }
-        self.ordering.skip_entry(now, index).map_err(|refused| Refusal::Failed(refused.to_string()))
+        self.ordering
+            .skip_entry(now, index)
+            .map_err(|refused| Refusal::Failed(refused.to_string()))
     }
 
     /// Counts the entries that a halted replica is sent. True if it must not accept this message.
     pub(super) fn exceeds_backlog(&mut self, message: &Message) -> bool {
-        let (Message::Append { entries, .. }, Some(_)) = (message, self.halted()) else { return false };
+        let (Message::Append { entries, .. }, Some(_)) = (message, self.halted()) else {
+            return false;
+        };
         let is_full = self.backlog_bytes > BACKLOG_BYTES_MAX;
-        self.backlog_bytes = self.backlog_bytes.saturating_add(entries.iter().map(Entry::len_bytes).sum());
+        self.backlog_bytes = self
+            .backlog_bytes
+            .saturating_add(entries.iter().map(Entry::len_bytes).sum());
         is_full
     }
 
     /// Quarantines the replica if it has executed an entry that its group has skipped. True if it did so.
     pub(super) fn has_missed_skip(&mut self, now: Time) -> bool {
-        let Some(index) = self.ordering.missed_skip() else { return false };
-        self.enter_quarantine(now, format!("the replica has executed entry {}, which its group has skipped", index.0));
+        let Some(index) = self.ordering.missed_skip() else {
+            return false;
+        };
+        self.enter_quarantine(
+            now,
+            format!(
+                "the replica has executed entry {}, which its group has skipped",
+                index.0
+            ),
+        );
         true
     }
 }
@@ -109,32 +123,64 @@ mod tests {
     const GROUP: GroupId = GroupId::GLOBAL;
     const NOW: Time = Time(1_000_000_000);
     const PRIMARY: ReplicaId = ReplicaId(2);
-    const BALLOT: Ballot = Ballot { round: 1, owner: Some(PRIMARY) };
+    const BALLOT: Ballot = Ballot {
+        round: 1,
+        owner: Some(PRIMARY),
+    };
     const BAD: LogIndex = LogIndex(1);
 
     fn entry(index: u64, record: &Record) -> Entry {
-        Entry { index: LogIndex(index), ballot: BALLOT, record: record.encode() }
+        Entry {
+            index: LogIndex(index),
+            ballot: BALLOT,
+            record: record.encode(),
+        }
     }
 
     /// The first of three voters. Its log has the entry `BAD`, which is committed, and then `more`.
     fn ordering(more: &[Entry]) -> Core {
         let config = Config::new(GROUP, ReplicaId(1), [(GROUP, (1..=3).map(ReplicaId).collect())].into());
-        let entries = [&[entry(BAD.0, &Record::Tick { timestamp: Timestamp(1) })], more].concat();
-        let durable = Durable { promised: BALLOT, first: BAD, entries };
+        let entries = [
+            &[entry(
+                BAD.0,
+                &Record::Tick {
+                    timestamp: Timestamp(1),
+                },
+            )],
+            more,
+        ]
+        .concat();
+        let durable = Durable {
+            promised: BALLOT,
+            first: BAD,
+            entries,
+        };
         let mut core = Core::new(NOW, config, durable, OrderState::new(GROUP)).unwrap();
         core.restore_committed(BAD);
         core
     }
 
     fn replica(more: &[Entry]) -> ReplicaCore<TestTicket> {
-        let config = ReplicaConfig { group: GROUP, session_lease_ms: 1, batch_entries_max: 9, digest_interval: 1000 };
+        let config = ReplicaConfig {
+            group: GROUP,
+            session_lease_ms: 1,
+            batch_entries_max: 9,
+            digest_interval: 1000,
+        };
         ReplicaCore::new(config, ordering(more))
     }
 
     /// Executes what is committed, and returns the applied index.
     fn execute(replica: &mut ReplicaCore<TestTicket>) -> LogIndex {
         let mut store = MemStore::new();
-        let start = Genesis { inline_bytes_max: 64, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1), is_encrypted: false };
+        let start = Genesis {
+            inline_bytes_max: 64,
+            uid: 0,
+            gid: 0,
+            mode: 0o755,
+            time: TimeNs(1),
+            is_encrypted: false,
+        };
         genesis(&mut store, GROUP, &start).unwrap();
         replica.execute(NOW, &store, &mut Plain).unwrap();
         replica.ordering().order().applied()
@@ -142,8 +188,20 @@ mod tests {
 
     /// The primary sends `entries` behind `BAD`, and commits them.
     fn append(replica: &mut ReplicaCore<TestTicket>, entries: Vec<Entry>) {
-        let (previous, committed) = (Position { ballot: BALLOT, index: BAD }, LogIndex(BAD.0 + entries.len() as u64));
-        let message = Message::Append { ballot: BALLOT, previous, entries, committed, everywhere: LogIndex::ZERO };
+        let (previous, committed) = (
+            Position {
+                ballot: BALLOT,
+                index: BAD,
+            },
+            LogIndex(BAD.0 + entries.len() as u64),
+        );
+        let message = Message::Append {
+            ballot: BALLOT,
+            previous,
+            entries,
+            committed,
+            everywhere: LogIndex::ZERO,
+        };
         replica.handle_message(NOW, (GROUP, PRIMARY), message);
     }
 
@@ -153,7 +211,10 @@ mod tests {
         assert_eq!(execute(&mut replica), BAD);
         append(&mut replica, vec![entry(2, &Record::Skip { index: BAD })]);
         execute(&mut replica);
-        assert_eq!(replica.quarantine(), Some("the replica has executed entry 1, which its group has skipped"));
+        assert_eq!(
+            replica.quarantine(),
+            Some("the replica has executed entry 1, which its group has skipped")
+        );
     }
 
     #[test]
@@ -188,8 +249,19 @@ mod tests {
         let campaigns = |replica: &mut ReplicaCore<TestTicket>, now: Time| {
             replica.handle_turn(now, &MemStore::new()).unwrap();
             while let Some(output) = replica.poll_output(now) {
-                if let Output::Send { to, message: Message::Probe { ballot, incarnation, .. } } = output {
-                    let willing = Message::ProbeAnswer { ballot, willing: true, promised: BALLOT, incarnation };
+                if let Output::Send {
+                    to,
+                    message: Message::Probe {
+                        ballot, incarnation, ..
+                    },
+                } = output
+                {
+                    let willing = Message::ProbeAnswer {
+                        ballot,
+                        willing: true,
+                        promised: BALLOT,
+                        incarnation,
+                    };
                     replica.handle_message(now, to, willing);
                 }
             }

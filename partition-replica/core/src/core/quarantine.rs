@@ -30,7 +30,12 @@ impl<T: Ticket> ReplicaCore<T> {
     }
 
     pub(super) fn handle_digest(&mut self, now: Time, from: (GroupId, ReplicaId), index: LogIndex, digest: u128) {
-        let is_voter = |replica| self.ordering.membership().voters().any(|voter| voter.replica == replica);
+        let is_voter = |replica| {
+            self.ordering
+                .membership()
+                .voters()
+                .any(|voter| voter.replica == replica)
+        };
         if from.0 == self.config.group && is_voter(from.1) {
             self.digests.hear(from.1, index, digest);
             // Called for its effect: it quarantines the replica if this digest completes a quorum against it.
@@ -42,8 +47,11 @@ impl<T: Ticket> ReplicaCore<T> {
     /// wrong data.
     pub(super) fn is_diverged(&mut self, now: Time) -> bool {
         let membership = self.ordering.membership();
-        self.digests.retain(|replica| membership.voters().any(|voter| voter.replica == replica));
-        let Some(found) = self.digests.divergence(membership.quorum_size()) else { return false };
+        self.digests
+            .retain(|replica| membership.voters().any(|voter| voter.replica == replica));
+        let Some(found) = self.digests.divergence(membership.quorum_size()) else {
+            return false;
+        };
         let Divergence { index, own, others } = found;
         let why = format!(
             "at index {index} the replica's state digest is {own:032x}, but a quorum of its group has {others:032x}"
@@ -74,9 +82,9 @@ impl<T: Ticket> ReplicaCore<T> {
                 Ok(())
             }
             // This replica is the primary. It starts a hand-over, and the last arm makes the operator try again.
-            Some(_) if self.ordering.hand_over(now).is_none() => {
-                Err(Refusal::Failed("the replica is the primary, and no other member can take over".into()))
-            }
+            Some(_) if self.ordering.hand_over(now).is_none() => Err(Refusal::Failed(
+                "the replica is the primary, and no other member can take over".into(),
+            )),
             Some(_) | None => Err(Refusal::Change(ChangeRefused::NotReady)),
         }
     }
@@ -107,10 +115,22 @@ impl<T: Ticket> ReplicaCore<T> {
         }
         self.ask_copy_at = now.after_ms(ASK_COPY_PAUSE_MS);
         let status = self.ordering.status();
-        let message = Message::AskCopy { incarnation: status.incarnation, applied: self.ordering.order().applied() };
-        for member in self.ordering.membership().members.iter().filter(|member| member.replica != status.replica) {
+        let message = Message::AskCopy {
+            incarnation: status.incarnation,
+            applied: self.ordering.order().applied(),
+        };
+        for member in self
+            .ordering
+            .membership()
+            .members
+            .iter()
+            .filter(|member| member.replica != status.replica)
+        {
             let to = (self.config.group, member.replica);
-            self.outputs.push_back(Output::Send { to, message: message.clone() });
+            self.outputs.push_back(Output::Send {
+                to,
+                message: message.clone(),
+            });
         }
     }
 
@@ -127,7 +147,10 @@ impl<T: Ticket> ReplicaCore<T> {
             return;
         }
         if self.ordering.order().applied() > applied {
-            self.outputs.push_back(Output::TransferState { to: from.1, incarnation });
+            self.outputs.push_back(Output::TransferState {
+                to: from.1,
+                incarnation,
+            });
         } else if self.ordering.status().last <= applied {
             // The member accepts only a newer state. Log a tick, so that there is one when it asks again.
             self.ordering.handle_tick(now);

@@ -15,7 +15,13 @@ fn running() -> (Starts, Witness) {
     let first = start(None, 1, 0);
     let mut witness = Witness::default();
     assert_eq!(witness.answer(Register, NODE, &first), Ok(()));
-    assert!(witness.hear(NODE, Mark { process: 1, batches: 10 }));
+    assert!(witness.hear(
+        NODE,
+        Mark {
+            process: 1,
+            batches: 10
+        }
+    ));
     (first, witness)
 }
 
@@ -61,7 +67,10 @@ fn empty_disk_is_admitted_only_as_a_new_incarnation() {
     let (first, mut witness) = running();
     let new = Starts::after(Some(first.clone()), Incarnation(7), Mark { process: 2, batches: 0 });
     assert_eq!(witness.answer(Register, NODE, &new), Ok(()));
-    assert_eq!(witness.answer(Register, NODE, &start(None, 3, 0)), Err(Refusal::Outdated));
+    assert_eq!(
+        witness.answer(Register, NODE, &start(None, 3, 0)),
+        Err(Refusal::Outdated)
+    );
     assert_eq!(witness.answer(Register, NODE, &start(Some(&first), 4, 10)), Ok(()));
 }
 
@@ -73,8 +82,14 @@ fn process_that_has_lost_its_address_waits_for_an_original_and_then_counts_as_mo
     assert_eq!(admission.next(&of_peer, ORIGINAL_WAIT_MS - 1), check);
 
     let of_original = BTreeMap::from([(NODE, Err(Refusal::Running)), (PEER, Ok(()))]);
-    assert_eq!(admission.clone().next(&of_original, 0), Step::Refused(NODE, Refusal::Running));
+    assert_eq!(
+        admission.clone().next(&of_original, 0),
+        Step::Refused(NODE, Refusal::Running)
+    );
 
-    assert_eq!(admission.next(&of_peer, ORIGINAL_WAIT_MS), Step::Ask(Register, [PEER].into()));
+    assert_eq!(
+        admission.next(&of_peer, ORIGINAL_WAIT_MS),
+        Step::Ask(Register, [PEER].into())
+    );
     assert_eq!(admission.next(&of_peer, ORIGINAL_WAIT_MS), Step::Run);
 }

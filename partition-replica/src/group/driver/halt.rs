@@ -53,7 +53,16 @@ impl Driver {
 
     /// Restarts the replica from its stored state and log, halted before the entry that has failed.
     pub(super) fn halt(&mut self, index: LogIndex, problem: String) -> Result<()> {
-        let DriverParts { group, core, state, view, wal, router, clock, .. } = &mut self.parts;
+        let DriverParts {
+            group,
+            core,
+            state,
+            view,
+            wal,
+            router,
+            clock,
+            ..
+        } = &mut self.parts;
         view.close();
         // Recovery reads what is durable, and must find every record that was submitted. An empty write completes after
         // all earlier ones.
@@ -67,7 +76,11 @@ impl Driver {
         self.tokens.restart();
 
         let group = *group;
-        self.halt = Some(HaltStatus { index: index.0, problem, ..HaltStatus::default() });
+        self.halt = Some(HaltStatus {
+            index: index.0,
+            problem,
+            ..HaltStatus::default()
+        });
         // Execute the entries before the failed one again. They were in the same batch, so one batch is enough.
         self.apply()?;
         // If one of those has failed this time, `apply` has halted at that earlier index, and has reported it already.
@@ -85,7 +98,9 @@ impl Driver {
     /// Serves clients again once a halt has ended.
     pub(super) fn resume_if_due(&mut self) {
         let DriverParts { group, core, view, .. } = &self.parts;
-        let Some(halt) = self.halt.take_if(|_| core.halted().is_none()) else { return };
+        let Some(halt) = self.halt.take_if(|_| core.halted().is_none()) else {
+            return;
+        };
         tracing::warn!(%group, index = halt.index, "this replica has continued past the entry at which it was halted");
         // The header's `is_quarantined` refuses reads for either of two reasons: the replica is an *outsider*, which
         // its group has not added yet or has removed, or it is in *quarantine*, because its state has diverged.
@@ -122,7 +137,9 @@ impl Tokens {
 
 fn message(panic: &(dyn Any + Send)) -> &str {
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
-    formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
+    formatted
+        .or_else(|| panic.downcast_ref::<&str>().copied())
+        .unwrap_or("no message")
 }
 
 /// Adds to `halt` what the core's next entry, the failed one, does.
@@ -147,17 +164,27 @@ fn describe(core: &Core, halt: &mut HaltStatus) {
 fn describe_command(command: &Command, halt: &mut HaltStatus) {
     halt.command = Some(command.id.to_string());
     halt.destinations = command.groups().map(|group| group.0).collect();
-    let Ok(op) = codec::decode_op(&command.payload) else { return };
+    let Ok(op) = codec::decode_op(&command.payload) else {
+        return;
+    };
     halt.operation = variant_name(&op);
     let outline = op.outline();
-    let names = outline
-        .names
-        .iter()
-        .map(|entry| format!("{:?} in directory {}", String::from_utf8_lossy(entry.name), entry.parent.ino.0));
-    halt.subjects = names.chain(outline.nodes.iter().map(|node| format!("inode {}", node.ino.0))).collect();
+    let names = outline.names.iter().map(|entry| {
+        format!(
+            "{:?} in directory {}",
+            String::from_utf8_lossy(entry.name),
+            entry.parent.ino.0
+        )
+    });
+    halt.subjects = names
+        .chain(outline.nodes.iter().map(|node| format!("inode {}", node.ino.0)))
+        .collect();
 }
 
 /// The name without the fields, which may hold a file's contents.
 fn variant_name(value: &impl std::fmt::Debug) -> String {
-    format!("{value:?}").chars().take_while(char::is_ascii_alphanumeric).collect()
+    format!("{value:?}")
+        .chars()
+        .take_while(char::is_ascii_alphanumeric)
+        .collect()
 }

@@ -28,7 +28,10 @@ impl Router {
     /// Asks all connected nodes for their time.
     pub fn ask_for_clocks(&self) {
         let links = self.links.read().clone();
-        for (node, _) in links.into_iter().filter(|(_, link)| link.status().connected_since.is_some()) {
+        for (node, _) in links
+            .into_iter()
+            .filter(|(_, link)| link.status().connected_since.is_some())
+        {
             self.ask_for_clock(node);
         }
     }
@@ -60,7 +63,13 @@ impl Router {
 
     fn send_clock(&self, kind: GroupId, node: ReplicaId) {
         let mut outbox = Outbox::new(kind);
-        self.post(&mut outbox, (kind, node), Message::Clock { now_ns: self.clock.now().0 });
+        self.post(
+            &mut outbox,
+            (kind, node),
+            Message::Clock {
+                now_ns: self.clock.now().0,
+            },
+        );
         self.flush(&mut outbox);
     }
 }

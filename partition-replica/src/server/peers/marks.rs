@@ -54,7 +54,9 @@ impl Router {
     /// True if the messages after this mark may be delivered.
     pub(super) fn hear_mark(&self, from: ReplicaId, message: &Message) -> bool {
         let Some(mark) = decode_mark(message) else { return false };
-        self.identities.as_ref().is_none_or(|identities| identities.hear(from, mark))
+        self.identities
+            .as_ref()
+            .is_none_or(|identities| identities.hear(from, mark))
     }
 
     /// Keeps a frame of an unregistered process, and asks that process to register.
@@ -84,9 +86,18 @@ impl Router {
         let name = self.link(from)?.node().to_owned();
         match postcard::from_bytes(notice).ok()? {
             Notice::AskStarts => self.notify(from, &Notice::Starts(identities.starts().clone())),
-            Notice::Starts(starts) => match identities.answer(Question::Register, (from, &name), None, &starts).await {
+            Notice::Starts(starts) => match identities
+                .answer(Question::Register, (from, &name), None, &starts)
+                .await
+            {
                 Ok(()) => return Some(std::mem::take(held).frames),
-                Err(refusal) => self.notify(from, &Notice::Refused { process: starts.process(), refusal }),
+                Err(refusal) => self.notify(
+                    from,
+                    &Notice::Refused {
+                        process: starts.process(),
+                        refusal,
+                    },
+                ),
             },
             Notice::Refused { process, refusal } if process == identities.starts().process() => {
                 identities.give_up(&name, refusal);

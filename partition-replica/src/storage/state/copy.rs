@@ -35,7 +35,9 @@ impl GroupState {
         let first = family_name(self.group);
         let generation: u64 = match live.strip_prefix(&first).map(|end| end.trim_start_matches('-')) {
             Some("") => 0,
-            Some(end) => end.parse().map_err(|_| self.damaged("the group's column family has an invalid name"))?,
+            Some(end) => end
+                .parse()
+                .map_err(|_| self.damaged("the group's column family has an invalid name"))?,
             None => return Err(self.damaged("the group's column family has an invalid name")),
         };
         let name = format!("{first}-{}", generation.wrapping_add(1));
@@ -76,7 +78,10 @@ impl GroupState {
         let _flushing = self.flushing.lock();
         let live = self.family.read().clone();
         let first = family_name(self.group);
-        let generation: u64 = live.strip_prefix(&format!("{first}-")).and_then(|end| end.parse().ok()).unwrap_or(0);
+        let generation: u64 = live
+            .strip_prefix(&format!("{first}-"))
+            .and_then(|end| end.parse().ok())
+            .unwrap_or(0);
         let before = match generation {
             0 => return Ok(()),
             1 => first,
@@ -104,7 +109,10 @@ impl StagedState {
     pub fn has_room(&self) -> Result<bool> {
         let path = self.state.db.path();
         let disk = rustix::fs::statvfs(path).map_err(|error| Error::file(path)(error.into()))?;
-        let (free, all) = (disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize));
+        let (free, all) = (
+            disk.f_bavail.saturating_mul(disk.f_frsize),
+            disk.f_blocks.saturating_mul(disk.f_frsize),
+        );
         Ok(free > ROOM_LEFT_BYTES.min(all / 20))
     }
 
@@ -121,7 +129,9 @@ impl StagedState {
 
     /// Writes rows of a copy. Not durable before [`StagedState::finish`].
     pub fn put(&self, rows: &[(Bytes, Bytes)]) -> Result<()> {
-        self.state.family()?.write(&mut rows.iter().map(|(key, value)| (&key[..], Some(&value[..]))), 0)
+        self.state
+            .family()?
+            .write(&mut rows.iter().map(|(key, value)| (&key[..], Some(&value[..]))), 0)
     }
 
     /// Writes the replica-local rows. The whole copy is durable on return.
@@ -131,9 +141,13 @@ impl StagedState {
         founding_record: &[u8],
         applied: LogIndex,
     ) -> Result<()> {
-        let rows: Vec<_> = order.iter().map(|(suffix, value)| (GroupState::order_key(suffix), value)).collect();
+        let rows: Vec<_> = order
+            .iter()
+            .map(|(suffix, value)| (GroupState::order_key(suffix), value))
+            .collect();
         let rows = rows.iter().map(|(key, value)| (key.as_slice(), value.as_deref()));
-        self.state.write_batch(0, rows.chain([(FOUNDING_RECORD, Some(founding_record))]), applied)?;
+        self.state
+            .write_batch(0, rows.chain([(FOUNDING_RECORD, Some(founding_record))]), applied)?;
         self.state.flush_now()
     }
 }

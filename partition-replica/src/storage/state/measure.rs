@@ -25,7 +25,12 @@ fn resident_bytes() -> usize {
 #[test]
 #[ignore = "a measurement"]
 fn measure_memory_of_many_inodes() {
-    let number = |name, default| std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default);
+    let number = |name, default| {
+        std::env::var(name)
+            .ok()
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(default)
+    };
     let (inodes, memory): (usize, usize) = (number("INODES", 400_000), number("MEMORY", 32) << 20);
     let folder = tempfile::tempdir().unwrap();
     let group = GroupId::GLOBAL;
@@ -33,10 +38,21 @@ fn measure_memory_of_many_inodes() {
     let state = db.group(group).unwrap();
     let before = resident_bytes();
     let mut overlay = Overlay::new(&state).unwrap();
-    let start = Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1), is_encrypted: false };
+    let start = Genesis {
+        inline_bytes_max: 4096,
+        uid: 0,
+        gid: 0,
+        mode: 0o755,
+        time: TimeNs(1),
+        is_encrypted: false,
+    };
     genesis(&mut overlay, group, &start).unwrap();
     state.write(overlay.into_writes(), &[], LogIndex(0)).unwrap();
-    let parent = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: group };
+    let parent = NodeRef {
+        ino: InodeId::ROOT,
+        kind: FileKind::Directory,
+        home: group,
+    };
     let mut most = 0;
     for batch in 0..inodes / 500 {
         let mut overlay = Overlay::new(&state).unwrap();
@@ -44,9 +60,20 @@ fn measure_memory_of_many_inodes() {
         for count in 0..500 {
             let name = format!("file-{batch}-{count}").into();
             let (node, home) = (NewNode::File, group);
-            let op = FsOp::Create { parent, name, node, mode: 0o644, uid: 0, gid: 0, home };
+            let op = FsOp::Create {
+                parent,
+                name,
+                node,
+                mode: 0o644,
+                uid: 0,
+                gid: 0,
+                home,
+            };
             let command = Command {
-                id: CommandId { session: SessionId(1), sequence: 1 },
+                id: CommandId {
+                    session: SessionId(1),
+                    sequence: 1,
+                },
                 acknowledged_below: 0,
                 clock: VectorClock::new(),
                 destinations: op.destinations(),
@@ -55,7 +82,9 @@ fn measure_memory_of_many_inodes() {
             let outcome = namespace.execute(TimeNs(5), &command, &multicast::Contributions::new());
             assert!(codec::decode_outcome(&outcome).unwrap().is_ok());
         }
-        state.write(overlay.into_writes(), &[], LogIndex(batch as u64 + 1)).unwrap();
+        state
+            .write(overlay.into_writes(), &[], LogIndex(batch as u64 + 1))
+            .unwrap();
         // Reads all over the place fill the caches.
         for inode in (1..=batch as u64 * 500).step_by(1009) {
             let op = metadata::wire::read::ReadOp::GetAttr { ino: InodeId(inode) };
@@ -77,7 +106,12 @@ fn measure_memory_of_many_inodes() {
     }
     // The margin above the configured memory is for the allocator's slack, the buffers of RocksDB's compactions, and
     // its open tables.
-    assert!(most < memory * 3 / 2 + (48 << 20), "{} MiB for a setting of {}", most >> 20, memory >> 20);
+    assert!(
+        most < memory * 3 / 2 + (48 << 20),
+        "{} MiB for a setting of {}",
+        most >> 20,
+        memory >> 20
+    );
 }
 
 #[test]
@@ -88,10 +122,21 @@ fn measure_execution_of_creates() {
     let db = StateDb::open(folder.path(), &[group], 1, 64 << 20).unwrap();
     let state = db.group(group).unwrap();
     let mut overlay = Overlay::new(&state).unwrap();
-    let start = Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1), is_encrypted: false };
+    let start = Genesis {
+        inline_bytes_max: 4096,
+        uid: 0,
+        gid: 0,
+        mode: 0o755,
+        time: TimeNs(1),
+        is_encrypted: false,
+    };
     genesis(&mut overlay, group, &start).unwrap();
     state.write(overlay.into_writes(), &[], LogIndex(0)).unwrap();
-    let parent = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: group };
+    let parent = NodeRef {
+        ino: InodeId::ROOT,
+        kind: FileKind::Directory,
+        home: group,
+    };
     for batch in [1, 16, 64, 256] {
         let (mut execute, mut write) = (0, 0);
         let rounds = 20_480 / batch;
@@ -110,7 +155,10 @@ fn measure_execution_of_creates() {
                     home: group,
                 };
                 let command = Command {
-                    id: CommandId { session: SessionId(1), sequence: 1 },
+                    id: CommandId {
+                        session: SessionId(1),
+                        sequence: 1,
+                    },
                     acknowledged_below: 0,
                     clock: VectorClock::new(),
                     destinations: op.destinations(),
@@ -126,6 +174,10 @@ fn measure_execution_of_creates() {
             write += started.elapsed().as_micros();
         }
         let each = |micros: u128| micros as f64 / 20_480.0;
-        println!("batch of {batch}: execute {:.1} us, write {:.1} us each", each(execute), each(write));
+        println!(
+            "batch of {batch}: execute {:.1} us, write {:.1} us each",
+            each(execute),
+            each(write)
+        );
     }
 }

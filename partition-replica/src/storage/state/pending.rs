@@ -35,13 +35,19 @@ pub(super) struct PendingRows {
 
 /// The bit of the key's kind in `vacant_kinds`; zero for a kind of 64 or more, which never counts as vacant.
 fn kind_bit(key: &[u8]) -> u64 {
-    key.first().and_then(|kind| 1_u64.checked_shl((*kind).into())).unwrap_or(0)
+    key.first()
+        .and_then(|kind| 1_u64.checked_shl((*kind).into()))
+        .unwrap_or(0)
 }
 
 impl PendingRows {
     /// `Some(None)` if the row is deleted or its kind is vacant; `None` if the caller must look it up elsewhere.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<Vec<u8>>> {
-        if self.vacant_kinds & kind_bit(key) == 0 { self.rows.get(key).cloned() } else { Some(None) }
+        if self.vacant_kinds & kind_bit(key) == 0 {
+            self.rows.get(key).cloned()
+        } else {
+            Some(None)
+        }
     }
 
     /// About the size of the rows in a batch of RocksDB.
@@ -123,7 +129,10 @@ const NUMBER_BITS: usize = 1 << 14;
 
 impl Default for PrefixFilter {
     fn default() -> PrefixFilter {
-        PrefixFilter { kinds: [0; 4], numbers: [0; NUMBER_BITS / 64] }
+        PrefixFilter {
+            kinds: [0; 4],
+            numbers: [0; NUMBER_BITS / 64],
+        }
     }
 }
 

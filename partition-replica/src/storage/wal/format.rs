@@ -37,7 +37,12 @@ const FILLER_BYTES: usize = 28 + 3;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WalRecord {
     /// Appends an entry, discarding any entries at or after its index.
-    Append { group: GroupId, index: LogIndex, ballot: Ballot, bytes: Bytes },
+    Append {
+        group: GroupId,
+        index: LogIndex,
+        ballot: Ballot,
+        bytes: Bytes,
+    },
     /// Discards all entries from an index on.
     Truncate {
         group: GroupId,
@@ -81,7 +86,12 @@ impl WalRecord {
     /// Appends the encoded record; returns the offset in `buffer` of an entry's payload.
     pub fn encode(&self, buffer: &mut Vec<u8>) -> usize {
         match self {
-            WalRecord::Append { group, index, ballot, bytes } => {
+            WalRecord::Append {
+                group,
+                index,
+                ballot,
+                bytes,
+            } => {
                 head(buffer, 1, *group);
                 buffer.put_u64_le(index.0);
                 put_ballot(buffer, *ballot);
@@ -94,7 +104,11 @@ impl WalRecord {
                 head(buffer, 2, *group);
                 buffer.put_u64_le(from.0);
             }
-            WalRecord::HardState { group, promised, committed } => {
+            WalRecord::HardState {
+                group,
+                promised,
+                committed,
+            } => {
                 head(buffer, 3, *group);
                 put_ballot(buffer, *promised);
                 buffer.put_u64_le(committed.0);
@@ -138,7 +152,9 @@ impl<'a> RecordReader<'a> {
         if self.position == self.bytes.len() {
             return Ok(None);
         }
-        self.record().map(Some).ok_or("a record is truncated or of an unknown kind")
+        self.record()
+            .map(Some)
+            .ok_or("a record is truncated or of an unknown kind")
     }
 
     fn record(&mut self) -> Option<(WalRecord, usize)> {
@@ -152,11 +168,30 @@ impl<'a> RecordReader<'a> {
                 let start = self.position;
                 self.position += len;
                 let bytes = Bytes::copy_from_slice(entry);
-                return Some((WalRecord::Append { group, index, ballot, bytes }, start));
+                return Some((
+                    WalRecord::Append {
+                        group,
+                        index,
+                        ballot,
+                        bytes,
+                    },
+                    start,
+                ));
             }
-            2 => WalRecord::Truncate { group, from: self.index()? },
-            3 => WalRecord::HardState { group, promised: self.ballot()?, committed: self.index()? },
-            4 => WalRecord::Trim { group, through: self.index()?, ballot: self.ballot()? },
+            2 => WalRecord::Truncate {
+                group,
+                from: self.index()?,
+            },
+            3 => WalRecord::HardState {
+                group,
+                promised: self.ballot()?,
+                committed: self.index()?,
+            },
+            4 => WalRecord::Trim {
+                group,
+                through: self.index()?,
+                ballot: self.ballot()?,
+            },
             5 => WalRecord::End { group },
             _ => return None,
         };
@@ -173,7 +208,10 @@ impl<'a> RecordReader<'a> {
         let owner = ReplicaId(u32::from_le_bytes(self.take()?));
         match owned {
             0 => Some(Ballot { round, owner: None }),
-            1 => Some(Ballot { round, owner: Some(owner) }),
+            1 => Some(Ballot {
+                round,
+                owner: Some(owner),
+            }),
             _ => None,
         }
     }
@@ -197,8 +235,12 @@ pub fn encode_batch(offset: u64, records: &[WalRecord], batch: &mut Vec<u8>, sta
     // A smaller gap needs no filler: the next batch begins at a multiple of `ALIGNMENT` anyway.
     if missing >= ALIGNMENT as usize {
         let entry = vec![0; missing - FILLER_BYTES];
-        let append =
-            WalRecord::Append { group: FILLER, index: LogIndex(1), ballot: Ballot::default(), bytes: entry.into() };
+        let append = WalRecord::Append {
+            group: FILLER,
+            index: LogIndex(1),
+            ballot: Ballot::default(),
+            bytes: entry.into(),
+        };
         append.encode(batch);
         WalRecord::End { group: FILLER }.encode(batch);
     }
@@ -248,7 +290,11 @@ impl SegmentHeader {
         if crc != crc32c::crc32c(&header[..32]) {
             return Err("the segment header has a wrong checksum".into());
         }
-        Ok(SegmentHeader { number: word(8), salt: word(16), stamp: word(24) })
+        Ok(SegmentHeader {
+            number: word(8),
+            salt: word(16),
+            stamp: word(24),
+        })
     }
 }
 
@@ -288,7 +334,11 @@ impl BatchHeader {
         let word = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("four bytes"));
         let number = u64::from_le_bytes(header[16..24].try_into().expect("eight bytes"));
         let is_one = word(0) == BATCH_MAGIC && word(12) == header_checksum(salt, header);
-        is_one.then(|| BatchHeader { len: word(4), crc: word(8), number })
+        is_one.then(|| BatchHeader {
+            len: word(4),
+            crc: word(8),
+            number,
+        })
     }
 
     /// True for a mark, which has no records and only proves earlier batches durable.
@@ -327,14 +377,23 @@ mod tests {
 
     #[test]
     fn record_golden_bytes_hold() {
-        let ballot = Ballot { round: 3, owner: Some(ReplicaId(7)) };
-        let record =
-            WalRecord::Append { group: GroupId(2), index: LogIndex(5), ballot, bytes: Bytes::from_static(b"xy") };
+        let ballot = Ballot {
+            round: 3,
+            owner: Some(ReplicaId(7)),
+        };
+        let record = WalRecord::Append {
+            group: GroupId(2),
+            index: LogIndex(5),
+            ballot,
+            bytes: Bytes::from_static(b"xy"),
+        };
         let mut bytes = Vec::new();
         assert_eq!(record.encode(&mut bytes), bytes.len() - 2);
         assert_eq!(
             bytes,
-            [1, 2, 0, 5, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 1, 7, 0, 0, 0, 2, 0, 0, 0, b'x', b'y']
+            [
+                1, 2, 0, 5, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 1, 7, 0, 0, 0, 2, 0, 0, 0, b'x', b'y'
+            ]
         );
         assert_eq!(RecordReader::new(&bytes).next().unwrap().unwrap().0, record);
     }
@@ -344,14 +403,22 @@ mod tests {
     fn batch_is_padded_to_the_end_of_its_block() {
         let entry = |len: usize| {
             let (group, ballot) = (GroupId(2), Ballot { round: 3, owner: None });
-            WalRecord::Append { group, index: LogIndex(5), ballot, bytes: vec![1; len].into() }
+            WalRecord::Append {
+                group,
+                index: LogIndex(5),
+                ballot,
+                bytes: vec![1; len].into(),
+            }
         };
         let (mut batch, mut starts) = (Vec::new(), Vec::new());
         for offset in [0, SEGMENT_HEADER_LEN] {
             for len in (0..2 * BLOCK).step_by(7).chain(BLOCK - 60..BLOCK) {
                 encode_batch(offset, &[entry(len)], &mut batch, &mut starts);
                 let end = align(offset + batch.len() as u64);
-                assert!(end.is_multiple_of(BLOCK as u64), "{len} bytes at {offset}: ends at {end}");
+                assert!(
+                    end.is_multiple_of(BLOCK as u64),
+                    "{len} bytes at {offset}: ends at {end}"
+                );
                 let mut reader = RecordReader::new(&batch[BATCH_HEADER_LEN..]);
                 let mut rest = Vec::new();
                 let first = reader.next().unwrap().unwrap();
@@ -363,7 +430,10 @@ mod tests {
                     rest.is_empty()
                         || matches!(
                             &rest[..],
-                            [WalRecord::Append { group: FILLER, .. }, WalRecord::End { group: FILLER }]
+                            [
+                                WalRecord::Append { group: FILLER, .. },
+                                WalRecord::End { group: FILLER }
+                            ]
                         )
                 );
             }

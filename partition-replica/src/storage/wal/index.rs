@@ -51,8 +51,17 @@ pub struct Position {
 impl Position {
     /// The position of a record whose payload begins at `offset`.
     pub fn of(record: &WalRecord, segment: u32, offset: u32) -> Position {
-        let bytes: &[u8] = if let WalRecord::Append { bytes, .. } = record { bytes } else { &[] };
-        Position { segment, offset, len: bytes.len() as u32, crc32c: crc32c::crc32c(bytes) }
+        let bytes: &[u8] = if let WalRecord::Append { bytes, .. } = record {
+            bytes
+        } else {
+            &[]
+        };
+        Position {
+            segment,
+            offset,
+            len: bytes.len() as u32,
+            crc32c: crc32c::crc32c(bytes),
+        }
     }
 }
 
@@ -148,12 +157,16 @@ impl GroupLog {
         }
 
         match record {
-            WalRecord::Append { index, ballot, bytes, .. } => {
+            WalRecord::Append {
+                index, ballot, bytes, ..
+            } => {
                 self.append(*index, *ballot, position)?;
                 self.cache_push(bytes.clone(), cache_bytes_max);
             }
             WalRecord::Truncate { from, .. } => self.truncate(*from)?,
-            WalRecord::HardState { promised, committed, .. } => {
+            WalRecord::HardState {
+                promised, committed, ..
+            } => {
                 if *promised < self.promised {
                     return Err("a promised ballot is lower than an earlier one".into());
                 }
@@ -202,7 +215,11 @@ impl GroupLog {
     fn skip_to(&mut self, first: LogIndex) {
         self.trim(self.last(), Ballot::default());
         let before = LogIndex(first.0 - 1);
-        let ballot = if before == self.trim_proven.0 { self.trim_proven.1 } else { Ballot::default() };
+        let ballot = if before == self.trim_proven.0 {
+            self.trim_proven.1
+        } else {
+            Ballot::default()
+        };
         self.trimmed = (before, ballot);
     }
 
@@ -260,7 +277,9 @@ impl GroupLog {
             return;
         }
 
-        let gone = usize::try_from(through.0 - self.trimmed.0.0).unwrap_or(usize::MAX).min(self.positions.len());
+        let gone = usize::try_from(through.0 - self.trimmed.0.0)
+            .unwrap_or(usize::MAX)
+            .min(self.positions.len());
         self.live_bytes -= len_bytes(self.positions.range(..gone));
         self.positions.drain(..gone);
         if self.positions.capacity() > SPARE_POSITIONS_MAX.max(4 * self.positions.len()) {
@@ -298,7 +317,11 @@ impl GroupLog {
             records.push(WalRecord::Trim { group, through, ballot });
         }
         // This must follow the trim, which resets the commit hint if it restarts the log.
-        records.push(WalRecord::HardState { group, promised: self.promised, committed: self.committed });
+        records.push(WalRecord::HardState {
+            group,
+            promised: self.promised,
+            committed: self.committed,
+        });
     }
 }
 

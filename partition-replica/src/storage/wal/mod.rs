@@ -137,9 +137,19 @@ impl Wal {
         let thread = std::thread::Builder::new()
             .name("log".into())
             .spawn(run)
-            .map_err(|source| Error::Thread { what: "the log thread", source })?;
+            .map_err(|source| Error::Thread {
+                what: "the log thread",
+                source,
+            })?;
         let (thread, marked) = (Mutex::new(Some(thread)), AtomicU64::new(0));
-        Ok(Wal { queue, tables, writer, on_failure, thread, marked })
+        Ok(Wal {
+            queue,
+            tables,
+            writer,
+            on_failure,
+            thread,
+            marked,
+        })
     }
 
     /// Queues records of one group; `done` is called when they are durable. Writes become durable in call order. Blocks
@@ -230,7 +240,12 @@ impl Wal {
     /// The promised ballot and the index range of a group's log.
     #[must_use]
     pub fn state(&self, group: GroupId) -> LogState {
-        self.tables.lock().logs.get(&group).map(index::GroupLog::state).unwrap_or_default()
+        self.tables
+            .lock()
+            .logs
+            .get(&group)
+            .map(index::GroupLog::state)
+            .unwrap_or_default()
     }
 
     /// The ballot of a durable entry (or of the last trimmed one).
@@ -245,7 +260,9 @@ impl Wal {
         let mut found = Vec::new();
         {
             let tables = self.tables.lock();
-            let Some(log) = tables.logs.get(&group) else { return Ok(Vec::new()) };
+            let Some(log) = tables.logs.get(&group) else {
+                return Ok(Vec::new());
+            };
             let (mut index, mut bytes) = (from, 0);
             while index <= through
                 && let Some(next) = tables.find(log, index)
@@ -260,8 +277,13 @@ impl Wal {
         }
 
         // Read from the disk without the lock, which the writer needs too.
-        let read =
-            |(index, found): (LogIndex, EntryRef)| Ok(LogEntry { index, ballot: found.ballot, bytes: found.read()? });
+        let read = |(index, found): (LogIndex, EntryRef)| {
+            Ok(LogEntry {
+                index,
+                ballot: found.ballot,
+                bytes: found.read()?,
+            })
+        };
         found.into_iter().map(read).collect()
     }
 
@@ -327,9 +349,16 @@ fn kept_by(tables: &Tables) -> Option<LogRetention> {
         return None;
     }
     // Name the group with the most bytes: small remainders of others are rewritten at the log's end.
-    let keepers = tables.logs.iter().filter(|(_, log)| log.oldest_segment() == Some(segment));
+    let keepers = tables
+        .logs
+        .iter()
+        .filter(|(_, log)| log.oldest_segment() == Some(segment));
     let (&group, log) = keepers.max_by_key(|(_, log)| log.live_bytes())?;
-    Some(LogRetention { group, from: log.live()?.0, bytes: log.live_bytes() })
+    Some(LogRetention {
+        group,
+        from: log.live()?.0,
+        bytes: log.live_bytes(),
+    })
 }
 
 /// The log's thread: writes batches until the log is stopped.

@@ -32,8 +32,14 @@ pub(super) struct Recovery<'a> {
 
 /// Reads all segments, and changes nothing.
 pub(super) fn read<'c>(disk: &dyn Disk, config: &'c WalConfig) -> Result<Recovery<'c>> {
-    let mut recovery =
-        Recovery { config, tables: Tables::default(), next: None, last: None, torn: None, debris: Vec::new() };
+    let mut recovery = Recovery {
+        config,
+        tables: Tables::default(),
+        next: None,
+        last: None,
+        torn: None,
+        debris: Vec::new(),
+    };
     recovery.open_segments(disk)?;
     for segment in recovery.tables.segments.values().cloned().collect::<Vec<_>>() {
         recovery.read_segment(&segment)?;
@@ -57,12 +63,19 @@ pub(super) fn recover(disk: &dyn Disk, config: &WalConfig) -> Result<(Tables, Op
     recovery.write_last_again()?;
     // A killed process's writes may be only in the page cache. They count from now on, so make them durable.
     for segment in recovery.tables.segments.values() {
-        segment.file.sync().map_err(Error::file(Segment::name(segment.header.number)))?;
+        segment
+            .file
+            .sync()
+            .map_err(Error::file(Segment::name(segment.header.number)))?;
     }
     if let Some((torn, offset, problem)) = &recovery.torn {
         tracing::info!(segment = torn, offset, %problem, "dropped the log's torn tail, which was never acknowledged");
     }
-    let tail = Tail { segment, offset, batch_number: recovery.next.unwrap_or(1) };
+    let tail = Tail {
+        segment,
+        offset,
+        batch_number: recovery.next.unwrap_or(1),
+    };
     Ok((recovery.tables, Some(tail)))
 }
 
@@ -79,16 +92,30 @@ impl Recovery<'_> {
             }
             let file = disk.open(&name).map_err(Error::file(&name))?;
             let mut head = vec![0; SEGMENT_HEADER_LEN.min(file.len_bytes()) as usize];
-            file.read_at(0, &mut head).map_err(|source| unreadable(number, source))?;
+            file.read_at(0, &mut head)
+                .map_err(|source| unreadable(number, source))?;
             let header = SegmentHeader::decode(&head).map_err(|problem| corrupt(number, 0, problem))?;
             if header.number != number {
-                return Err(corrupt(number, 0, format!("the segment's header has the number {}", header.number)));
+                return Err(corrupt(
+                    number,
+                    0,
+                    format!("the segment's header has the number {}", header.number),
+                ));
             }
             if header.stamp != self.config.stamp {
                 let problem = "this log belongs to another node or cluster".into();
-                return Err(Error::ForeignData { path: name.into(), problem });
+                return Err(Error::ForeignData {
+                    path: name.into(),
+                    problem,
+                });
             }
-            self.tables.segments.insert(number, Segment { header, file: Arc::clone(&file) });
+            self.tables.segments.insert(
+                number,
+                Segment {
+                    header,
+                    file: Arc::clone(&file),
+                },
+            );
         }
         Ok(())
     }
@@ -97,7 +124,10 @@ impl Recovery<'_> {
     fn read_segment(&mut self, segment: &Segment) -> Result<()> {
         let number = segment.header.number;
         let mut bytes = vec![0; usize::try_from(segment.file.len_bytes()).unwrap_or(usize::MAX)];
-        segment.file.read_at(0, &mut bytes).map_err(|source| unreadable(number, source))?;
+        segment
+            .file
+            .read_at(0, &mut bytes)
+            .map_err(|source| unreadable(number, source))?;
         let mut offset = SEGMENT_HEADER_LEN;
         if self.torn.is_none() {
             offset = self.read_batches(segment, &bytes)?;
@@ -114,7 +144,10 @@ impl Recovery<'_> {
     fn clear_debris(&self) -> Result<()> {
         for &(number, from, to) in &self.debris {
             let zeros = vec![0; usize::try_from(to - from).unwrap_or(usize::MAX)];
-            self.tables.segments[&number].file.write_at(from, &zeros).map_err(Error::file(Segment::name(number)))?;
+            self.tables.segments[&number]
+                .file
+                .write_at(from, &zeros)
+                .map_err(Error::file(Segment::name(number)))?;
         }
         Ok(())
     }
@@ -123,14 +156,18 @@ impl Recovery<'_> {
     /// marked clean, so that no later flush writes it. Earlier batches were durable before their successors were
     /// written. A batch that is on the device is left alone, since a power failure during the rewrite could destroy it.
     fn write_last_again(&self) -> Result<()> {
-        let Some((number, from, to)) = self.last else { return Ok(()) };
+        let Some((number, from, to)) = self.last else {
+            return Ok(());
+        };
         let file = &self.tables.segments[&number].file;
         let mut batch = vec![0; usize::try_from(to.min(file.len_bytes()) - from).unwrap_or(usize::MAX)];
-        file.read_at(from, &mut batch).map_err(|source| unreadable(number, source))?;
+        file.read_at(from, &mut batch)
+            .map_err(|source| unreadable(number, source))?;
         if file.has_on_disk(from, &batch) {
             return Ok(());
         }
-        file.write_durably(from, &batch).map_err(Error::file(Segment::name(number)))
+        file.write_durably(from, &batch)
+            .map_err(Error::file(Segment::name(number)))
     }
 
     /// Applies a segment's valid batches, and returns the offset at which they end.
@@ -192,8 +229,14 @@ impl Recovery<'_> {
 
     /// Fails if a later header follows the invalid batch: a torn batch is always the last write.
     fn refuse_what_follows_torn(&self, segment: &Segment, bytes: &[u8], from: u64) -> Result<()> {
-        let Some((torn, torn_offset, problem)) = &self.torn else { return Ok(()) };
-        for head in bytes.get(align(from) as usize..).unwrap_or_default().chunks(ALIGNMENT as usize) {
+        let Some((torn, torn_offset, problem)) = &self.torn else {
+            return Ok(());
+        };
+        for head in bytes
+            .get(align(from) as usize..)
+            .unwrap_or_default()
+            .chunks(ALIGNMENT as usize)
+        {
             let later = BatchHeader::decode(segment.header.salt, head).map(|header| header.number);
             // Without a preceding batch the torn one's number is unknown: it was the first of a new log, or is damaged.
             if later.is_some_and(|later| later > self.next.unwrap_or(1)) {
@@ -224,8 +267,14 @@ fn batch_at(bytes: &[u8], offset: u64, salt: u64) -> Result<(BatchHeader, &[u8])
         .and_then(|rest| rest.split_at_checked(BATCH_HEADER_LEN))
         .ok_or("the rest of the segment is too short for a batch")?;
     let header = BatchHeader::decode(salt, head).ok_or("the batch header is missing")?;
-    let records = rest.get(..header.len as usize).ok_or("a batch extends beyond its segment")?;
-    if header.fits(salt, records) { Ok((header, records)) } else { Err("a batch has a wrong checksum") }
+    let records = rest
+        .get(..header.len as usize)
+        .ok_or("a batch extends beyond its segment")?;
+    if header.fits(salt, records) {
+        Ok((header, records))
+    } else {
+        Err("a batch has a wrong checksum")
+    }
 }
 
 /// Classifies a read error. EIO means a lost sector, which is corruption.
@@ -238,12 +287,19 @@ fn unreadable(number: u64, source: io::Error) -> Error {
 }
 
 fn corrupt(segment: u64, offset: u64, problem: impl Into<String>) -> Error {
-    Error::Corrupt { file: Segment::name(segment), offset, problem: problem.into() }
+    Error::Corrupt {
+        file: Segment::name(segment),
+        offset,
+        problem: problem.into(),
+    }
 }
 
 /// The position of the last non-zero byte. Compares whole pages, because most of a preallocated segment is zeros.
 fn last_nonzero(bytes: &[u8]) -> Option<usize> {
     const ZEROS: &[u8] = &[0; 4096];
-    let (number, page) = bytes.chunks(ZEROS.len()).enumerate().rfind(|(_, page)| !ZEROS.starts_with(page))?;
+    let (number, page) = bytes
+        .chunks(ZEROS.len())
+        .enumerate()
+        .rfind(|(_, page)| !ZEROS.starts_with(page))?;
     Some(number * ZEROS.len() + page.iter().rposition(|&byte| byte != 0)?)
 }

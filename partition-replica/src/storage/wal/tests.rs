@@ -23,7 +23,12 @@ const STAMP: u64 = 77;
 const SEGMENT_BYTES: u64 = 16 << 10;
 
 fn config(segment_bytes: u64) -> WalConfig {
-    WalConfig { segment_bytes, cache_bytes: 600, stamp: STAMP, prepare_ahead: false }
+    WalConfig {
+        segment_bytes,
+        cache_bytes: 600,
+        stamp: STAMP,
+        prepare_ahead: false,
+    }
 }
 
 struct Random(u64);
@@ -38,7 +43,10 @@ impl Random {
 }
 
 fn ballot(round: u64) -> Ballot {
-    Ballot { round, owner: Some(ReplicaId(round as u32 % 3)) }
+    Ballot {
+        round,
+        owner: Some(ReplicaId(round as u32 % 3)),
+    }
 }
 
 /// What a group's log must hold.
@@ -65,22 +73,35 @@ impl Model {
             0 => {
                 self.promised.round += random.next(3);
                 self.promised = ballot(self.promised.round);
-                self.committed = self.committed.max(self.trimmed + random.next(self.last() - self.trimmed + 1));
+                self.committed = self
+                    .committed
+                    .max(self.trimmed + random.next(self.last() - self.trimmed + 1));
                 let (promised, committed) = (self.promised, LogIndex(self.committed));
-                records.push(WalRecord::HardState { group, promised, committed });
+                records.push(WalRecord::HardState {
+                    group,
+                    promised,
+                    committed,
+                });
             }
             1 if self.committed > self.trimmed => {
                 let through = self.trimmed + 1 + random.next(self.committed - self.trimmed);
                 self.trimmed_ballot = self.entries[&through].0;
                 self.trimmed = through;
                 self.entries.retain(|&index, _| index > through);
-                records.push(WalRecord::Trim { group, through: LogIndex(through), ballot: self.trimmed_ballot });
+                records.push(WalRecord::Trim {
+                    group,
+                    through: LogIndex(through),
+                    ballot: self.trimmed_ballot,
+                });
             }
             2 if self.last() > self.committed.max(self.trimmed) => {
                 let floor = self.committed.max(self.trimmed);
                 let from = floor + 1 + random.next(self.last() - floor);
                 self.entries.retain(|&index, _| index < from);
-                records.push(WalRecord::Truncate { group, from: LogIndex(from) });
+                records.push(WalRecord::Truncate {
+                    group,
+                    from: LogIndex(from),
+                });
             }
             3 if random.next(12) == 0 => {
                 *self = Model::default();
@@ -88,14 +109,24 @@ impl Model {
             }
             _ => {
                 let floor = self.committed.max(self.trimmed);
-                let from = if random.next(8) == 0 { floor + random.next(self.last() - floor + 1) } else { self.last() };
+                let from = if random.next(8) == 0 {
+                    floor + random.next(self.last() - floor + 1)
+                } else {
+                    self.last()
+                };
                 self.entries.retain(|&index, _| index <= from);
                 for index in from + 1..=from + 1 + random.next(3) {
                     let bytes = Bytes::from(vec![index as u8; random.next(500) as usize]);
                     // No entry is of nobody's ballot.
                     let ballot = ballot(self.promised.round);
-                    self.entries.insert(index, (ballot, bytes.len(), bytes.first().copied()));
-                    records.push(WalRecord::Append { group, index: LogIndex(index), ballot, bytes });
+                    self.entries
+                        .insert(index, (ballot, bytes.len(), bytes.first().copied()));
+                    records.push(WalRecord::Append {
+                        group,
+                        index: LogIndex(index),
+                        ballot,
+                        bytes,
+                    });
                 }
             }
         }
@@ -104,19 +135,30 @@ impl Model {
     fn of(wal: &Wal, group: GroupId) -> Model {
         let state = wal.state(group);
         let mut entries = BTreeMap::new();
-        for entry in wal.read(group, state.trimmed.0.next(), state.last.0, usize::MAX).unwrap() {
+        for entry in wal
+            .read(group, state.trimmed.0.next(), state.last.0, usize::MAX)
+            .unwrap()
+        {
             let bytes = entry.bytes;
             assert!(bytes.iter().all(|&byte| byte == entry.index.0 as u8));
             entries.insert(entry.index.0, (entry.ballot, bytes.len(), bytes.first().copied()));
         }
         let (trimmed, trimmed_ballot) = (state.trimmed.0.0, state.trimmed.1);
-        Model { promised: state.promised, committed: state.committed.0, trimmed, trimmed_ballot, entries }
+        Model {
+            promised: state.promised,
+            committed: state.committed.0,
+            trimmed,
+            trimmed_ballot,
+            entries,
+        }
     }
 }
 
 fn recovered(disk: &SimDisk, segment_bytes: u64) -> Models {
     let wal = Wal::open(Arc::new(disk.clone()), config(segment_bytes), Box::new(|_| {})).unwrap();
-    let models = (0..3).map(|group| (GroupId(group), Model::of(&wal, GroupId(group)))).collect();
+    let models = (0..3)
+        .map(|group| (GroupId(group), Model::of(&wal, GroupId(group))))
+        .collect();
     wal.stop();
     models
 }
@@ -197,8 +239,17 @@ fn log_segments_are_removed_when_all_groups_have_trimmed() {
     for index in 1..=200 {
         let (group, index) = (GroupId(1), LogIndex(index));
         let bytes = Bytes::from(vec![7; 500]);
-        let append = WalRecord::Append { group, index, ballot: ballot(1), bytes };
-        let trim = WalRecord::Trim { group, through: index, ballot: ballot(1) };
+        let append = WalRecord::Append {
+            group,
+            index,
+            ballot: ballot(1),
+            bytes,
+        };
+        let trim = WalRecord::Trim {
+            group,
+            through: index,
+            ballot: ballot(1),
+        };
         writer.write(&[append, trim]).unwrap();
         writer.remove_unneeded().unwrap();
         assert!(tables.lock().segments.len() <= 2);
@@ -212,9 +263,17 @@ fn log_segments_are_removed_when_all_groups_have_trimmed() {
 #[test]
 fn ballot_of_the_last_trimmed_entry_survives_entries_that_are_written_again() {
     let group = GroupId(1);
-    let append =
-        |index| WalRecord::Append { group, index: LogIndex(index), ballot: ballot(3), bytes: Bytes::from_static(b"x") };
-    let trim = WalRecord::Trim { group, through: LogIndex(1), ballot: ballot(2) };
+    let append = |index| WalRecord::Append {
+        group,
+        index: LogIndex(index),
+        ballot: ballot(3),
+        bytes: Bytes::from_static(b"x"),
+    };
+    let trim = WalRecord::Trim {
+        group,
+        through: LogIndex(1),
+        ballot: ballot(2),
+    };
     let mut log = index::GroupLog::default();
     for record in [append(3), trim, append(2), append(3)] {
         log.apply(&record, index::Position::of(&record, 1, 512), 1000).unwrap();
@@ -227,17 +286,38 @@ fn ballot_of_the_last_trimmed_entry_survives_entries_that_are_written_again() {
 #[test]
 fn log_that_begins_anew_forgets_what_was_committed_of_the_old_one() {
     let group = GroupId(1);
-    let append =
-        |index| WalRecord::Append { group, index: LogIndex(index), ballot: ballot(3), bytes: Bytes::from_static(b"x") };
-    let committed = |index| WalRecord::HardState { group, promised: ballot(3), committed: LogIndex(index) };
-    let anew = WalRecord::Trim { group, through: LogIndex(1), ballot: Ballot::default() };
+    let append = |index| WalRecord::Append {
+        group,
+        index: LogIndex(index),
+        ballot: ballot(3),
+        bytes: Bytes::from_static(b"x"),
+    };
+    let committed = |index| WalRecord::HardState {
+        group,
+        promised: ballot(3),
+        committed: LogIndex(index),
+    };
+    let anew = WalRecord::Trim {
+        group,
+        through: LogIndex(1),
+        ballot: Ballot::default(),
+    };
     let mut log = index::GroupLog::default();
-    for record in [append(1), append(2), append(3), committed(3), anew, append(2), append(3)] {
+    for record in [
+        append(1),
+        append(2),
+        append(3),
+        committed(3),
+        anew,
+        append(2),
+        append(3),
+    ] {
         log.apply(&record, index::Position::of(&record, 1, 512), 1000).unwrap();
     }
     assert_eq!(log.state().committed, LogIndex(1));
     // What a new segment begins with says the same.
-    log.apply(&committed(2), index::Position::of(&committed(2), 1, 512), 1000).unwrap();
+    log.apply(&committed(2), index::Position::of(&committed(2), 1, 512), 1000)
+        .unwrap();
     let (mut again, mut records) = (index::GroupLog::default(), Vec::new());
     log.hard_state(group, &mut records);
     for record in &records {
@@ -254,7 +334,12 @@ fn log_of_a_quiet_group_does_not_keep_the_segments_of_a_busy_one() {
     let mut writer = Writer::new(Arc::new(disk.clone()), config(SEGMENT_BYTES), tables.clone(), None).unwrap();
     let append = |group, index, len: usize| {
         let bytes = Bytes::from(vec![index as u8; len]);
-        WalRecord::Append { group: GroupId(group), index: LogIndex(index), ballot: ballot(index.min(2)), bytes }
+        WalRecord::Append {
+            group: GroupId(group),
+            index: LogIndex(index),
+            ballot: ballot(index.min(2)),
+            bytes,
+        }
     };
     let mut most = 0;
     for index in 1..=2000 {
@@ -262,7 +347,11 @@ fn log_of_a_quiet_group_does_not_keep_the_segments_of_a_busy_one() {
         if index <= 3 || index == 900 {
             records.push(append(0, index.min(4), 100));
         }
-        records.push(WalRecord::Trim { group: GroupId(1), through: LogIndex(index), ballot: ballot(index.min(2)) });
+        records.push(WalRecord::Trim {
+            group: GroupId(1),
+            through: LogIndex(index),
+            ballot: ballot(index.min(2)),
+        });
         writer.write(&records).unwrap();
         writer.move_quiet_entries().unwrap();
         writer.remove_unneeded().unwrap();
@@ -272,23 +361,38 @@ fn log_of_a_quiet_group_does_not_keep_the_segments_of_a_busy_one() {
     let found = recovered(&disk, SEGMENT_BYTES);
     let entries = found[&GroupId(0)].entries.clone();
     assert_eq!(entries.keys().copied().collect::<Vec<_>>(), [1, 2, 3, 4]);
-    assert_eq!((entries[&1], entries[&4]), ((ballot(1), 100, Some(1)), (ballot(2), 100, Some(4))));
+    assert_eq!(
+        (entries[&1], entries[&4]),
+        ((ballot(1), 100, Some(1)), (ballot(2), 100, Some(4)))
+    );
 }
 
 /// What is written again is read first: a flipped bit must not become an entry with a right checksum.
 #[test]
 fn damaged_entry_of_a_quiet_group_is_not_written_again() {
     let disk = SimDisk::default();
-    let config = WalConfig { cache_bytes: 0, ..config(SEGMENT_BYTES) };
+    let config = WalConfig {
+        cache_bytes: 0,
+        ..config(SEGMENT_BYTES)
+    };
     let mut writer = Writer::new(Arc::new(disk.clone()), config, Arc::default(), None).unwrap();
     let append = |group, index| {
         let bytes = Bytes::from(vec![5; 500]);
-        WalRecord::Append { group: GroupId(group), index: LogIndex(index), ballot: ballot(1), bytes }
+        WalRecord::Append {
+            group: GroupId(group),
+            index: LogIndex(index),
+            ballot: ballot(1),
+            bytes,
+        }
     };
     writer.write(&[append(0, 1)]).unwrap();
     disk.damage("log-0000000000000001", BLOCK + 200);
     let moved = (1..=200).try_for_each(|index| {
-        let trim = WalRecord::Trim { group: GroupId(1), through: LogIndex(index), ballot: ballot(1) };
+        let trim = WalRecord::Trim {
+            group: GroupId(1),
+            through: LogIndex(index),
+            ballot: ballot(1),
+        };
         writer.write(&[append(1, index), trim])?;
         writer.move_quiet_entries()
     });
@@ -308,13 +412,27 @@ fn group_that_keeps_the_log_is_named() {
             ballot: ballot(1),
             bytes: Bytes::from(vec![7; 500]),
         };
-        let trim = WalRecord::Trim { group: GroupId(1), through: LogIndex(index), ballot: ballot(1) };
+        let trim = WalRecord::Trim {
+            group: GroupId(1),
+            through: LogIndex(index),
+            ballot: ballot(1),
+        };
         let done = done.clone();
-        wal.submit(vec![append(1), append(2), trim], Box::new(move || done.send(()).unwrap()));
+        wal.submit(
+            vec![append(1), append(2), trim],
+            Box::new(move || done.send(()).unwrap()),
+        );
         written.recv_timeout(HANG).unwrap();
     }
     let kept = wal.stats().kept_by.unwrap();
-    assert_eq!(kept, LogRetention { group: GroupId(2), from: LogIndex(1), bytes: 100_000 });
+    assert_eq!(
+        kept,
+        LogRetention {
+            group: GroupId(2),
+            from: LogIndex(1),
+            bytes: 100_000
+        }
+    );
 }
 
 /// No space, or no answer, at any write: nothing behind it is acknowledged, and what was is there after a restart.
@@ -328,7 +446,10 @@ fn disk_that_fails_at_any_write_loses_nothing_acknowledged() {
         let disk = SimDisk::default();
         disk.fail_after(count);
         let (found, history) = work_until_failure(&disk, 25, &mut random);
-        assert!(found.is_some(), "the disk failed after op {count}, and the log did not notice");
+        assert!(
+            found.is_some(),
+            "the disk failed after op {count}, and the log did not notice"
+        );
         check_crash(&disk, &history, disk.op_count(), &mut random);
     }
 }
@@ -366,19 +487,38 @@ fn work_until_failure(disk: &SimDisk, steps: usize, random: &mut Random) -> (Opt
 fn record(kind: u8, group: u16, index: u64, round: u64) -> WalRecord {
     let group = GroupId(group);
     match kind {
-        0 => WalRecord::Truncate { group, from: LogIndex(index) },
-        1 => WalRecord::HardState { group, promised: ballot(round), committed: LogIndex(index) },
-        2 => WalRecord::Trim { group, through: LogIndex(index), ballot: ballot(round) },
+        0 => WalRecord::Truncate {
+            group,
+            from: LogIndex(index),
+        },
+        1 => WalRecord::HardState {
+            group,
+            promised: ballot(round),
+            committed: LogIndex(index),
+        },
+        2 => WalRecord::Trim {
+            group,
+            through: LogIndex(index),
+            ballot: ballot(round),
+        },
         3 if index.is_multiple_of(4) => WalRecord::End { group },
-        _ => {
-            WalRecord::Append { group, index: LogIndex(index), ballot: ballot(round), bytes: Bytes::from_static(b"x") }
-        }
+        _ => WalRecord::Append {
+            group,
+            index: LogIndex(index),
+            ballot: ballot(round),
+            bytes: Bytes::from_static(b"x"),
+        },
     }
 }
 
 fn disk_with(records: &[u8]) -> SimDisk {
     let disk = SimDisk::default();
-    let header = format::SegmentHeader { number: 1, salt: 5, stamp: STAMP }.encode();
+    let header = format::SegmentHeader {
+        number: 1,
+        salt: 5,
+        stamp: STAMP,
+    }
+    .encode();
     let file = disk.create("log-0000000000000001", &header, SEGMENT_BYTES).unwrap();
     let mut batch = vec![0; format::BATCH_HEADER_LEN];
     batch.extend_from_slice(records);
@@ -420,13 +560,21 @@ fn appended(disk: &SimDisk, count: u64) {
     for index in 1..=count {
         let bytes = Bytes::from(vec![9; 1000]);
         writer
-            .write(&[WalRecord::Append { group: GroupId(0), index: LogIndex(index), ballot: ballot(1), bytes }])
+            .write(&[WalRecord::Append {
+                group: GroupId(0),
+                index: LogIndex(index),
+                ballot: ballot(1),
+                bytes,
+            }])
             .unwrap();
     }
 }
 
 fn open_error(disk: &SimDisk, stamp: u64) -> Error {
-    let config = WalConfig { stamp, ..config(64 << 10) };
+    let config = WalConfig {
+        stamp,
+        ..config(64 << 10)
+    };
     recover(disk, &config).map(|_| ()).unwrap_err()
 }
 
@@ -448,8 +596,13 @@ fn log_with_a_flipped_bit_is_refused_or_whole() {
         let history = work(&disk, empty(), 25, &mut random);
         let (_, models) = history.last().unwrap();
         let (tables, tail) = recover(&disk, &config(SEGMENT_BYTES)).unwrap();
-        let mut writer =
-            Writer::new(Arc::new(disk.clone()), config(SEGMENT_BYTES), Arc::new(Mutex::new(tables)), tail).unwrap();
+        let mut writer = Writer::new(
+            Arc::new(disk.clone()),
+            config(SEGMENT_BYTES),
+            Arc::new(Mutex::new(tables)),
+            tail,
+        )
+        .unwrap();
         writer.mark().unwrap();
         let mut refused = 0;
         for _ in 0..150 {
@@ -460,7 +613,10 @@ fn log_with_a_flipped_bit_is_refused_or_whole() {
             match recover(&disk.copy(), &config(SEGMENT_BYTES)) {
                 Ok(_) => assert_eq!(&recovered(&disk.copy(), SEGMENT_BYTES), models, "{name} at {place}"),
                 Err(error) => {
-                    assert!(matches!(error, Error::Corrupt { .. } | Error::ForeignData { .. }), "{error}");
+                    assert!(
+                        matches!(error, Error::Corrupt { .. } | Error::ForeignData { .. }),
+                        "{error}"
+                    );
                     refused += 1;
                 }
             }
@@ -478,7 +634,12 @@ fn log_damaged_in_its_last_batch_is_refused() {
     let name = "log-0000000000000001";
     let append = || {
         let (group, index, bytes) = (GroupId(0), LogIndex(1), Bytes::from(vec![3; 900]));
-        vec![WalRecord::Append { group, index, ballot: ballot(1), bytes }]
+        vec![WalRecord::Append {
+            group,
+            index,
+            ballot: ballot(1),
+            bytes,
+        }]
     };
     let written = |end: &dyn Fn(&Wal)| {
         let disk = SimDisk::default();
@@ -491,7 +652,10 @@ fn log_damaged_in_its_last_batch_is_refused() {
         disk
     };
     let stopped = written(&|wal| wal.stop());
-    assert!(matches!(open_error(&stopped, STAMP), Error::Corrupt { offset: 4096, .. }));
+    assert!(matches!(
+        open_error(&stopped, STAMP),
+        Error::Corrupt { offset: 4096, .. }
+    ));
     let killed_later = written(&|wal| {
         wal.mark();
         // One after the other: this one is done once the mark is.
@@ -500,7 +664,10 @@ fn log_damaged_in_its_last_batch_is_refused() {
         marked.recv_timeout(HANG).unwrap();
         wal.abandon();
     });
-    assert!(matches!(open_error(&killed_later, STAMP), Error::Corrupt { offset: 4096, .. }));
+    assert!(matches!(
+        open_error(&killed_later, STAMP),
+        Error::Corrupt { offset: 4096, .. }
+    ));
     // Killed at once, it looks as if it had been torn. Nothing can tell that.
     let killed = written(&|wal| wal.abandon());
     assert_eq!(recovered(&killed, 64 << 10), empty());
@@ -530,7 +697,12 @@ fn mark_is_overwritten_by_what_comes_next() {
         let mut writer = Writer::new(Arc::new(disk.clone()), config(SEGMENT_BYTES), tables_now, tail).unwrap();
         writer.mark().unwrap();
         let bytes = Bytes::from(vec![index as u8; 1000]);
-        let append = WalRecord::Append { group: GroupId(0), index: LogIndex(index), ballot: ballot(1), bytes };
+        let append = WalRecord::Append {
+            group: GroupId(0),
+            index: LogIndex(index),
+            ballot: ballot(1),
+            bytes,
+        };
         writer.write(&[append]).unwrap();
         writer.mark().unwrap();
         let ops = disk.op_count();
@@ -598,11 +770,20 @@ fn records_are_written_in_the_callers_thread_while_nobody_else_writes() {
     let wal = Wal::open(Arc::new(disk.clone()), config(64 << 10), on_failure).unwrap();
     let append = |index| {
         let (ballot, bytes) = (ballot(1), Bytes::from_static(b"x"));
-        WalRecord::Append { group: GroupId(0), index: LogIndex(index), ballot, bytes }
+        WalRecord::Append {
+            group: GroupId(0),
+            index: LogIndex(index),
+            ballot,
+            bytes,
+        }
     };
     assert!(wal.try_write_inline(&[append(1)]));
     assert_eq!(wal.state(GroupId(0)).last.0, LogIndex(1));
-    let trim = WalRecord::Trim { group: GroupId(0), through: LogIndex(1), ballot: ballot(1) };
+    let trim = WalRecord::Trim {
+        group: GroupId(0),
+        through: LogIndex(1),
+        ballot: ballot(1),
+    };
     assert!(!wal.try_write_inline(&[trim]), "the work after a trim may take long");
 
     // While the thread is not through with a batch, nobody else writes.
@@ -617,7 +798,10 @@ fn records_are_written_in_the_callers_thread_while_nobody_else_writes() {
     assert!(!wal.try_write_inline(&[append(3)]));
     let (third, is_third) = mpsc::channel();
     wal.submit(vec![append(3)], Box::new(move || third.send(()).unwrap()));
-    assert!(!wal.try_write_inline(&[append(4)]), "the write would overtake queued writes");
+    assert!(
+        !wal.try_write_inline(&[append(4)]),
+        "the write would overtake queued writes"
+    );
     go.send(()).unwrap();
     is_third.recv_timeout(HANG).unwrap();
     assert_eq!(wal.state(GroupId(0)).last.0, LogIndex(3));
@@ -632,7 +816,10 @@ fn records_are_written_in_the_callers_thread_while_nobody_else_writes() {
     disk.fail_after(usize::MAX);
     let before = disk.op_count();
     assert!(!wal.try_write_inline(&[append(4)]));
-    wal.submit(vec![append(4)], Box::new(|| panic!("a failed log must not acknowledge a write")));
+    wal.submit(
+        vec![append(4)],
+        Box::new(|| panic!("a failed log must not acknowledge a write")),
+    );
     wal.stop();
     assert_eq!(disk.op_count(), before);
 }
@@ -640,7 +827,12 @@ fn records_are_written_in_the_callers_thread_while_nobody_else_writes() {
 #[test]
 fn log_on_a_real_disk_is_read_back_from_memory_and_file() {
     let folder = tempfile::tempdir().unwrap();
-    let config = WalConfig { segment_bytes: 256 << 10, cache_bytes: 4096, stamp: STAMP, prepare_ahead: true };
+    let config = WalConfig {
+        segment_bytes: 256 << 10,
+        cache_bytes: 4096,
+        stamp: STAMP,
+        prepare_ahead: true,
+    };
     let open = || {
         let disk = Arc::new(RealDisk::open(folder.path().to_owned()).unwrap());
         Wal::open(disk, config.clone(), Box::new(|_| {})).unwrap()
@@ -649,19 +841,31 @@ fn log_on_a_real_disk_is_read_back_from_memory_and_file() {
     let (done, acknowledged) = mpsc::channel();
     for index in 1..=2000u64 {
         let bytes = Bytes::from(vec![index as u8; 300]);
-        let record = WalRecord::Append { group: GroupId(1), index: LogIndex(index), ballot: ballot(2), bytes };
+        let record = WalRecord::Append {
+            group: GroupId(1),
+            index: LogIndex(index),
+            ballot: ballot(2),
+            bytes,
+        };
         let done = done.clone();
         wal.submit(vec![record], Box::new(move || done.send(index).unwrap()));
     }
     for index in 1..=2000 {
         assert_eq!(acknowledged.recv().unwrap(), index);
     }
-    assert!(wal.stats().flushes < 2000, "writes that come during a flush share the next one");
+    assert!(
+        wal.stats().flushes < 2000,
+        "writes that come during a flush share the next one"
+    );
     wal.abandon();
     let wal = open();
     let entries = wal.read(GroupId(1), LogIndex(1), LogIndex(2000), usize::MAX).unwrap();
     assert_eq!(entries.len(), 2000);
-    assert!(entries.iter().all(|entry| entry.bytes == vec![entry.index.0 as u8; 300]));
+    assert!(
+        entries
+            .iter()
+            .all(|entry| entry.bytes == vec![entry.index.0 as u8; 300])
+    );
     assert_eq!(wal.read(GroupId(1), LogIndex(5), LogIndex(9), 700).unwrap().len(), 2);
 }
 
@@ -671,7 +875,12 @@ fn entry_damaged_after_it_was_written_is_not_given_out() {
     let wal = Wal::open(Arc::new(disk.clone()), config(64 << 10), Box::new(|_| {})).unwrap();
     let (done, acknowledged) = mpsc::channel();
     let bytes = Bytes::from(vec![3; 900]);
-    let record = WalRecord::Append { group: GroupId(0), index: LogIndex(1), ballot: ballot(1), bytes };
+    let record = WalRecord::Append {
+        group: GroupId(0),
+        index: LogIndex(1),
+        ballot: ballot(1),
+        bytes,
+    };
     wal.submit(vec![record], Box::new(move || done.send(()).unwrap()));
     acknowledged.recv_timeout(HANG).unwrap();
     let read = || wal.read(GroupId(0), LogIndex(1), LogIndex(1), 1000);
@@ -692,14 +901,22 @@ fn appending(index: u64, bytes: usize) -> WalRecord {
 fn begun(disk: &SimDisk, config: WalConfig) -> (Writer, Arc<Mutex<Tables>>) {
     let (tables, tail) = recover(disk, &config).unwrap();
     let tables = Arc::new(Mutex::new(tables));
-    (Writer::new(Arc::new(disk.clone()), config, tables.clone(), tail).unwrap(), tables)
+    (
+        Writer::new(Arc::new(disk.clone()), config, tables.clone(), tail).unwrap(),
+        tables,
+    )
 }
 
 /// Its batches lie close to each other, and what is written next would be in one block with the last of them.
 #[test]
 fn log_of_a_program_that_knew_nothing_of_blocks_goes_on_in_a_segment_of_its_own() {
     let disk = SimDisk::default();
-    let header = format::SegmentHeader { number: 1, salt: 5, stamp: STAMP }.encode();
+    let header = format::SegmentHeader {
+        number: 1,
+        salt: 5,
+        stamp: STAMP,
+    }
+    .encode();
     let mut segment = vec![0; SEGMENT_BYTES as usize];
     segment[..header.len()].copy_from_slice(&header);
     for index in 1..=5_usize {
@@ -710,7 +927,12 @@ fn log_of_a_program_that_knew_nothing_of_blocks_goes_on_in_a_segment_of_its_own(
     }
     disk.create("log-0000000000000001", &segment, SEGMENT_BYTES).unwrap();
     // It had made the next one ahead.
-    let spare = format::SegmentHeader { number: 2, salt: 6, stamp: STAMP }.encode();
+    let spare = format::SegmentHeader {
+        number: 2,
+        salt: 6,
+        stamp: STAMP,
+    }
+    .encode();
     disk.create("log-0000000000000002", &spare, SEGMENT_BYTES).unwrap();
     let (mut writer, _) = begun(&disk, config(SEGMENT_BYTES));
     writer.mark().unwrap();
@@ -740,7 +962,11 @@ fn batch_whose_flush_has_failed_counts_only_once_it_is_durable() {
     writer.write(&[appending(2, 100)]).unwrap_err();
     drop(writer);
     let after_restart = recovered(&disk, SEGMENT_BYTES);
-    assert_eq!(after_restart[&GroupId(0)].last(), 2, "the log can be read after a restart");
+    assert_eq!(
+        after_restart[&GroupId(0)].last(),
+        2,
+        "the log can be read after a restart"
+    );
     let crashed = disk.crash(disk.op_count(), &mut || false);
     assert_eq!(recovered(&crashed, SEGMENT_BYTES), after_restart);
 }
@@ -762,7 +988,13 @@ fn segment_whose_removal_was_told_as_a_failure_does_not_keep_the_others() {
     for index in 1..=20 {
         writer.write(&[appending(index, 5000)]).unwrap();
     }
-    writer.write(&[WalRecord::Trim { group: GroupId(0), through: LogIndex(20), ballot: ballot(1) }]).unwrap();
+    writer
+        .write(&[WalRecord::Trim {
+            group: GroupId(0),
+            through: LogIndex(20),
+            ballot: ballot(1),
+        }])
+        .unwrap();
     let before = tables.lock().segments.len();
     disk.fail_once(Fault::Remove);
     writer.remove_unneeded().unwrap_err();
@@ -773,7 +1005,13 @@ fn segment_whose_removal_was_told_as_a_failure_does_not_keep_the_others() {
 #[test]
 fn disk_that_was_full_when_the_next_segment_was_made_ahead_may_have_room_when_it_is_needed() {
     let disk = SimDisk::default();
-    let (mut writer, _) = begun(&disk, WalConfig { prepare_ahead: true, ..config(SEGMENT_BYTES) });
+    let (mut writer, _) = begun(
+        &disk,
+        WalConfig {
+            prepare_ahead: true,
+            ..config(SEGMENT_BYTES)
+        },
+    );
     disk.fail_once(Fault::Create(writer::Segment::name(3)));
     for index in 1..=20 {
         let written = writer.write(&[appending(index, 5000)]);

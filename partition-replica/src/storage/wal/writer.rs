@@ -68,7 +68,11 @@ impl Segment {
         number: u64,
         batch: (u64, &[WalRecord]),
     ) -> io::Result<(Segment, u64)> {
-        let header = SegmentHeader { number, salt: crate::random_u64(), stamp: config.stamp };
+        let header = SegmentHeader {
+            number,
+            salt: crate::random_u64(),
+            stamp: config.stamp,
+        };
         let (mut head, mut first) = (header.encode(), Vec::new());
         format::encode_batch(SEGMENT_HEADER_LEN, batch.1, &mut first, &mut Vec::new());
         BatchHeader::seal(&mut first, header.salt, batch.0);
@@ -113,7 +117,11 @@ impl Tables {
             },
             EntrySource::Cached,
         );
-        Some(EntryRef { ballot, len_bytes: position.len as usize, bytes })
+        Some(EntryRef {
+            ballot,
+            len_bytes: position.len as usize,
+            bytes,
+        })
     }
 }
 
@@ -137,7 +145,11 @@ impl Segment {
             .map_err(|source| Error::LogFailed { file: name(), source })?;
         if crc32c::crc32c(&bytes) != position.crc32c {
             let problem = "a log entry is corrupt".into();
-            return Err(Error::Corrupt { file: name(), offset: u64::from(position.offset), problem });
+            return Err(Error::Corrupt {
+                file: name(),
+                offset: u64::from(position.offset),
+                problem,
+            });
         }
         Ok(bytes.into())
     }
@@ -184,10 +196,17 @@ impl Writer {
                 let (segment, offset) =
                     Segment::create(&*disk, &config, 1, (1, &[])).map_err(|source| failed(1, source))?;
                 tables.lock().segments.insert(1, segment.clone());
-                Tail { segment, offset, batch_number: 2 }
+                Tail {
+                    segment,
+                    offset,
+                    batch_number: 2,
+                }
             }
         };
-        tables.lock().batches.store(tail.batch_number.saturating_sub(1), Ordering::Release);
+        tables
+            .lock()
+            .batches
+            .store(tail.batch_number.saturating_sub(1), Ordering::Release);
         Ok(Writer {
             disk,
             config,
@@ -263,7 +282,8 @@ impl Writer {
     fn flush(&mut self) -> Result<()> {
         BatchHeader::seal(&mut self.buffer, self.current.header.salt, self.batch_number);
         let file = &self.current.file;
-        file.write_durably(self.offset, &self.buffer).map_err(|source| failed(self.current.header.number, source))
+        file.write_durably(self.offset, &self.buffer)
+            .map_err(|source| failed(self.current.header.number, source))
     }
 
     /// Enters the records that were just flushed into the index (`tables`), and advances to the next batch's position.
@@ -292,7 +312,10 @@ impl Writer {
         if self.marked == self.batch_number {
             // The segment ends with a mark, which is not flushed yet. Losing its block once later segments exist would
             // look like damage.
-            self.current.file.sync().map_err(|source| failed(self.current.header.number, source))?;
+            self.current
+                .file
+                .sync()
+                .map_err(|source| failed(self.current.header.number, source))?;
         }
         // Ignore a failed preallocation: there may be space again by now.
         let _prepared = self.spare.take().map(JoinHandle::join);
@@ -321,7 +344,10 @@ impl Writer {
         let name = Segment::name(self.current.header.number + 1);
         let prepare = move || disk.prepare(&name, len);
         // Without a thread the segment is made when it is needed.
-        self.spare = std::thread::Builder::new().name("log-segment".into()).spawn(prepare).ok();
+        self.spare = std::thread::Builder::new()
+            .name("log-segment".into())
+            .spawn(prepare)
+            .ok();
     }
 
     /// Rewrites the few entries of idle groups at the log's end, in one batch, since they would retain all later
@@ -350,14 +376,23 @@ impl Writer {
     /// Rewrites the entries that retain the oldest segment, if at least `segments_min` segments follow it.
     fn move_entries(&mut self, segments_min: u64) -> Result<()> {
         let again = self.quiet_entries(segments_min)?;
-        if again.is_empty() { Ok(()) } else { self.write_batch(&again) }
+        if again.is_empty() {
+            Ok(())
+        } else {
+            self.write_batch(&again)
+        }
     }
 
     /// Reads the entries that `find_quiet` picks, and returns them as records to append again.
     fn quiet_entries(&self, segments_min: u64) -> Result<Vec<WalRecord>> {
         // Only the writer removes segments, so the entries stay readable after the lock is released.
         let read = |(group, index, found): (GroupId, LogIndex, EntryRef)| {
-            Ok(WalRecord::Append { group, index, ballot: found.ballot, bytes: found.read()? })
+            Ok(WalRecord::Append {
+                group,
+                index,
+                ballot: found.ballot,
+                bytes: found.read()?,
+            })
         };
         self.find_quiet(segments_min).into_iter().map(read).collect()
     }
@@ -366,13 +401,20 @@ impl Writer {
     /// are too large. A group's later entries must be rewritten too, because an `Append` discards all that follow it.
     fn find_quiet(&self, segments_min: u64) -> Vec<(GroupId, LogIndex, EntryRef)> {
         let tables = self.tables.lock();
-        let Some(&oldest) = tables.segments.keys().next() else { return Vec::new() };
+        let Some(&oldest) = tables.segments.keys().next() else {
+            return Vec::new();
+        };
         if self.current.header.number - oldest < segments_min {
             return Vec::new();
         }
 
         // The groups that keep the oldest segment from being removed, because they have live entries in it.
-        let keepers = || tables.logs.iter().filter(|(_, log)| log.oldest_segment().map(u64::from) == Some(oldest));
+        let keepers = || {
+            tables
+                .logs
+                .iter()
+                .filter(|(_, log)| log.oldest_segment().map(u64::from) == Some(oldest))
+        };
         let cost = |log: &GroupLog| {
             let count = log.live().map_or(0, |(first, last)| last.0 - first.0 + 1);
             log.live_bytes() + count * ENTRY_HEADER_BYTES
@@ -397,7 +439,11 @@ impl Writer {
         loop {
             let oldest = {
                 let tables = self.tables.lock();
-                let needed = tables.logs.values().filter_map(|log| log.oldest_segment().map(u64::from)).min();
+                let needed = tables
+                    .logs
+                    .values()
+                    .filter_map(|log| log.oldest_segment().map(u64::from))
+                    .min();
                 let needed = needed.unwrap_or(u64::MAX).min(self.current.header.number);
                 match tables.segments.keys().next() {
                     Some(&oldest) if oldest < needed => oldest,
@@ -423,5 +469,8 @@ impl Drop for Writer {
 }
 
 fn failed(number: u64, source: io::Error) -> Error {
-    Error::LogFailed { file: Segment::name(number), source }
+    Error::LogFailed {
+        file: Segment::name(number),
+        source,
+    }
 }

@@ -44,7 +44,12 @@ pub fn add(cluster: &Cluster) -> Result<KeyId> {
 }
 
 async fn in_use(client: &Client, cluster: &Cluster) -> Result<Vec<KeyId>> {
-    Ok(cluster.volume.key.into_iter().chain(read(client).await?.masters.into_iter().map(KeyId)).collect())
+    Ok(cluster
+        .volume
+        .key
+        .into_iter()
+        .chain(read(client).await?.masters.into_iter().map(KeyId))
+        .collect())
 }
 
 /// Activates a master key unless one is in use.
@@ -81,9 +86,10 @@ pub async fn activate(client: &Client, cluster: &Cluster, is_key_saved: bool) ->
     }
     let newest = keys.newest();
     needed.push(newest);
-    let lacking =
-        late_nodes(client, cluster, &|status| needed.iter().all(|id| status.backup.keys.contains(&id.to_string())))
-            .await;
+    let lacking = late_nodes(client, cluster, &|status| {
+        needed.iter().all(|id| status.backup.keys.contains(&id.to_string()))
+    })
+    .await;
     if !lacking.is_empty() {
         let problem = format!(
             "these nodes are down, or lack a master key: {}. Start them, and copy {} into their `tls` directories; \
@@ -93,19 +99,28 @@ pub async fn activate(client: &Client, cluster: &Cluster, is_key_saved: bool) ->
         );
         return Err(Failure::new(ErrorKind::Config, problem));
     }
-    let late = change(client, cluster, &format!("activate master key {newest}"), &mut |access| {
-        // The last key of the list encrypts new blobs.
-        access.masters.retain(|id| *id != newest.0);
-        access.masters.push(newest.0);
-        Ok(())
-    })
+    let late = change(
+        client,
+        cluster,
+        &format!("activate master key {newest}"),
+        &mut |access| {
+            // The last key of the list encrypts new blobs.
+            access.masters.retain(|id| *id != newest.0);
+            access.masters.push(newest.0);
+            Ok(())
+        },
+    )
     .await?;
     Ok((newest, late))
 }
 
 /// Gives a new key to the subvolume that holds `path`. Returns the nodes that have not confirmed it.
 pub async fn rekey(client: &Client, cluster: &Cluster, path: &str) -> Result<Vec<String>> {
-    let label = client.stat(path).await.map_err(|error| path_failure(path, error))?.label();
+    let label = client
+        .stat(path)
+        .await
+        .map_err(|error| path_failure(path, error))?
+        .label();
     if !label.is_encrypted() {
         let problem = format!(
             "{} is not encrypted: copy its files into a subvolume that was created with --encrypt",

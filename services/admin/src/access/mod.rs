@@ -41,7 +41,11 @@ pub(crate) async fn read(client: &Client) -> Result<Access> {
 
 /// The names of the tenants that have a right in a subvolume.
 pub(crate) fn tenants_of(access: &Access, label: Label) -> impl Iterator<Item = &String> {
-    access.tenants.iter().filter(move |(_, tenant)| tenant.grant.may_read(label)).map(|(name, _)| name)
+    access
+        .tenants
+        .iter()
+        .filter(move |(_, tenant)| tenant.grant.may_read(label))
+        .map(|(name, _)| name)
 }
 
 /// Edits the document by compare-and-swap. Returns the nodes and cache nodes that have not confirmed the result.
@@ -58,7 +62,10 @@ pub(crate) async fn change(
             next.secret = Secret(rand::random());
         }
         edit(&mut next)?;
-        let op = FsOp::Access(Box::new(AccessChange::Replace { next, summary: summary.into() }));
+        let op = FsOp::Access(Box::new(AccessChange::Replace {
+            next,
+            summary: summary.into(),
+        }));
         let (kind, problem) = match client.update(op).await.map_err(client_failure)? {
             Ok(_) => break,
             // Another command has changed the document since it was read.
@@ -67,7 +74,10 @@ pub(crate) async fn change(
                 ErrorKind::Conflict,
                 "the cluster has too many tenants, machines and tokens: revoke those that are not needed",
             ),
-            Err(_) => (ErrorKind::NotPermitted, "only the certificate `admin` may change tenants and keys"),
+            Err(_) => (
+                ErrorKind::NotPermitted,
+                "only the certificate `admin` may change tenants and keys",
+            ),
         };
         return Err(Failure::new(kind, problem));
     }
@@ -101,13 +111,19 @@ pub(crate) async fn late_nodes(
         };
         unless_soon(&node.name, check).await
     };
-    let nodes = cluster.nodes.iter().filter(|node| cluster.region(&node.region).is_ok_and(Region::is_in_use));
+    let nodes = cluster
+        .nodes
+        .iter()
+        .filter(|node| cluster.region(&node.region).is_ok_and(Region::is_in_use));
     join_all(nodes.map(ask)).await.into_iter().flatten().collect()
 }
 
 /// The names of the cache nodes that do not report at least this version of the document within `NOTICE_TIMEOUT`.
 async fn late_caches(cluster: &Cluster, version: u64) -> Result<Vec<String>> {
-    let options = ClientOptions { emulated: false, ..ClientOptions::tool(cluster, None, NOTICE_TIMEOUT)? };
+    let options = ClientOptions {
+        emulated: false,
+        ..ClientOptions::tool(cluster, None, NOTICE_TIMEOUT)?
+    };
     let (endpoint, _) = connect::endpoint(cluster, &options)?;
     let ask = async |entry: &CacheEntry| {
         let member = Member::new(entry, &endpoint, None);
@@ -117,5 +133,9 @@ async fn late_caches(cluster: &Cluster, version: u64) -> Result<Vec<String>> {
         };
         unless_soon(&entry.name, check).await
     };
-    Ok(join_all(cluster.caches.iter().map(ask)).await.into_iter().flatten().collect())
+    Ok(join_all(cluster.caches.iter().map(ask))
+        .await
+        .into_iter()
+        .flatten()
+        .collect())
 }

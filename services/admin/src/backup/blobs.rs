@@ -24,7 +24,11 @@ enum Fact {
     /// A region's bucket has an object.
     Listed { region: u16, blob: BlobId, len: u64 },
     /// A group counts on these regions to have a blob.
-    Expected { group: GroupId, blob: BlobRef, regions: Vec<u16> },
+    Expected {
+        group: GroupId,
+        blob: BlobRef,
+        regions: Vec<u16>,
+    },
 }
 
 impl Keyed for Fact {
@@ -60,7 +64,12 @@ impl Joined {
             Fact::Listed { region, len, .. } => self.objects.push((region, len)),
             Fact::Expected { group, blob, regions } => {
                 let len = u64::from(blob.len_bytes);
-                self.sound = self.objects.iter().any(|object| object.1 == len).then_some(len).or(self.sound);
+                self.sound = self
+                    .objects
+                    .iter()
+                    .any(|object| object.1 == len)
+                    .then_some(len)
+                    .or(self.sound);
                 for region in regions {
                     if !self.objects.contains(&(region, len)) && !self.missing.contains(&(region, group, blob.clone()))
                     {
@@ -81,15 +90,26 @@ impl Inventory {
     pub async fn list(&mut self, bucket: &Bucket, regions: &[u16]) -> Result<datastore::Result<()>, Error> {
         // The store serves only to list this one bucket, so the region's number is arbitrary.
         let only = Region(0);
-        let mut objects =
-            match BlobStore::new(only, [(only, bucket.clone())], None, Arc::new(Direct), StoreLimits::default()) {
-                Ok(store) => store.list(only, None),
-                Err(error) => return Ok(Err(error)),
-            };
+        let mut objects = match BlobStore::new(
+            only,
+            [(only, bucket.clone())],
+            None,
+            Arc::new(Direct),
+            StoreLimits::default(),
+        ) {
+            Ok(store) => store.list(only, None),
+            Err(error) => return Ok(Err(error)),
+        };
         loop {
             match objects.try_next().await {
-                Ok(Some(ListedObject::Blob { id: blob, len_bytes: len, .. })) => {
-                    regions.iter().try_for_each(|&region| self.0.put(&Fact::Listed { region, blob, len }))?;
+                Ok(Some(ListedObject::Blob {
+                    id: blob,
+                    len_bytes: len,
+                    ..
+                })) => {
+                    regions
+                        .iter()
+                        .try_for_each(|&region| self.0.put(&Fact::Listed { region, blob, len }))?;
                 }
                 Ok(Some(ListedObject::Foreign { .. })) => {}
                 ended => return Ok(ended.map(drop)),
@@ -108,19 +128,37 @@ impl Inventory {
         see: &mut dyn FnMut(ScanFact) -> Result<(), Error>,
     ) -> Result<BTreeMap<u16, u64>, Error> {
         for (&group, state) in states {
-            survey(state, Survey { blobs: true, ..Survey::default() }, &mut |fact| match fact {
-                ScanFact::Held { blob, places, .. } => {
-                    self.0.put(&Fact::Expected { group, blob, regions: places.stored })
-                }
-                _ => Ok(()),
-            })?;
+            survey(
+                state,
+                Survey {
+                    blobs: true,
+                    ..Survey::default()
+                },
+                &mut |fact| match fact {
+                    ScanFact::Held { blob, places, .. } => self.0.put(&Fact::Expected {
+                        group,
+                        blob,
+                        regions: places.stored,
+                    }),
+                    _ => Ok(()),
+                },
+            )?;
         }
         let (mut repairs, mut queued) = (BTreeMap::new(), BTreeMap::<(u16, GroupId), Vec<BlobRef>>::new());
         let request =
             |(region, group), blobs: &[_]| request_copies(&mut states[&group].clone(), group, now, region, blobs);
-        self.0.join(&Joined::add, &mut |blob, Joined { objects, sound, missing }| {
+        self.0.join(&Joined::add, &mut |blob,
+                                         Joined {
+                                             objects,
+                                             sound,
+                                             missing,
+                                         }| {
             if let Some(len) = sound.or(objects.first().map(|(_, len)| *len)) {
-                see(ScanFact::Stored { blob, len, is_new: true })?;
+                see(ScanFact::Stored {
+                    blob,
+                    len,
+                    is_new: true,
+                })?;
             }
             for (region, group, blob) in missing.into_iter().filter(|(region, ..)| wanted.contains(region)) {
                 if sound.is_some() {
@@ -134,7 +172,9 @@ impl Inventory {
             }
             Ok(())
         })?;
-        queued.into_iter().try_for_each(|(target, batch)| request(target, &batch))?;
+        queued
+            .into_iter()
+            .try_for_each(|(target, batch)| request(target, &batch))?;
         Ok(repairs)
     }
 }

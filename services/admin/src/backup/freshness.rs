@@ -35,14 +35,18 @@ enum Answer {
 /// certificates may be lost.
 pub(super) async fn await_fresh(running: &Cluster, progress: &Progress) -> Option<String> {
     let options = ClientOptions::tool(running, None, STATUS_TIMEOUT).ok()?;
-    let waited = connect::with_client(running, &options, async |client| Ok(poll(client, running, progress).await));
+    let waited = connect::with_client(running, &options, async |client| {
+        Ok(poll(client, running, progress).await)
+    });
 
     let problem = match waited.await.ok()?? {
         Answer::Off => "its backup is off".to_owned(),
         Answer::On(age) => status::backup::describe(age),
         Answer::Unknown => "group global has no primary, and the backup cannot advance without one".to_owned(),
     };
-    Some(format!("the cluster runs, but {problem}, so a restore may lose all since: see `globalfs backup status`"))
+    Some(format!(
+        "the cluster runs, but {problem}, so a restore may lose all since: see `globalfs backup status`"
+    ))
 }
 
 /// Returns the last answer, unless the backup has become fresh or the first question got no answer.

@@ -69,17 +69,34 @@ pub struct Report {
 
 /// Asks the global group for the progress, and all nodes for their problems.
 pub async fn status(client: &Client, cluster: &Cluster) -> Result<Report> {
-    let (progress, nodes) = (progress_of(client).await?, status::ask(client, cluster, STATUS_TIMEOUT).await);
-    let (views, key) = (status::views(cluster, &nodes), topology::fetch(client).await?.backup_key);
-    let lacks = |group: &&config::Group| progress.as_ref().is_some_and(|backup| !backup.groups.contains_key(&group.id));
-    let problems = status::backup::delay(cluster, &views).into_iter().chain(status::backup::failures(&nodes));
+    let (progress, nodes) = (
+        progress_of(client).await?,
+        status::ask(client, cluster, STATUS_TIMEOUT).await,
+    );
+    let (views, key) = (
+        status::views(cluster, &nodes),
+        topology::fetch(client).await?.backup_key,
+    );
+    let lacks = |group: &&config::Group| {
+        progress
+            .as_ref()
+            .is_some_and(|backup| !backup.groups.contains_key(&group.id))
+    };
+    let problems = status::backup::delay(cluster, &views)
+        .into_iter()
+        .chain(status::backup::failures(&nodes));
     let problems = problems.chain(status::backup::lost_checkpoints(cluster, progress.as_ref()).await);
     Ok(Report {
         on: progress.is_some() && key.is_some(),
         key,
         age_seconds: status::backup::age(&views).map(|age| age.seconds),
         problems: problems.collect(),
-        waiting_for: cluster.groups.iter().filter(lacks).map(|group| group.name.clone()).collect(),
+        waiting_for: cluster
+            .groups
+            .iter()
+            .filter(lacks)
+            .map(|group| group.name.clone())
+            .collect(),
         restorable_to: progress.and_then(|backup| backup.time).map(|time| format_time(time.0)),
     })
 }
@@ -92,7 +109,10 @@ pub(crate) async fn follow_move(client: &Client, file: &Cluster, bucket: &Bucket
         return Ok(());
     }
     // The nodes write the record too, so this machine needs no key file.
-    for (failed, why) in records::write(&file.clone().with_topology(&topology), &topology).await.unwrap_or_default() {
+    for (failed, why) in records::write(&file.clone().with_topology(&topology), &topology)
+        .await
+        .unwrap_or_default()
+    {
         progress.warn(format!(
             "the bucket {} cannot be told of the change ({}): if it still exists, never restore with a cluster.toml \
              from before",
@@ -104,8 +124,11 @@ pub(crate) async fn follow_move(client: &Client, file: &Cluster, bucket: &Bucket
     let (mut known, mut changed) = (0, Instant::now());
     loop {
         let objects = archive::list_objects(bucket).await?;
-        let whole: BTreeSet<_> =
-            objects.iter().filter(|name| name.checkpoint().is_some()).map(|name| name.group).collect();
+        let whole: BTreeSet<_> = objects
+            .iter()
+            .filter(|name| name.checkpoint().is_some())
+            .map(|name| name.group)
+            .collect();
         if objects.iter().all(|name| whole.contains(&name.group)) {
             return Ok(());
         }
@@ -143,7 +166,11 @@ pub async fn switch_on(client: &Client, cluster: &Cluster, is_key_saved: bool, p
     }
     let key = match &cluster.backup_key {
         Some(key) => key.clone(),
-        None => config::load_keys(&file)?.ids().last().map(|id| id.to_string()).unwrap_or_default(),
+        None => config::load_keys(&file)?
+            .ids()
+            .last()
+            .map(|id| id.to_string())
+            .unwrap_or_default(),
     };
     let lacking = late_nodes(client, cluster, &|status| status.backup.keys.contains(&key)).await;
     if !lacking.is_empty() {
@@ -159,7 +186,10 @@ pub async fn switch_on(client: &Client, cluster: &Cluster, is_key_saved: bool, p
     // A backup that is already there may be all that is left of a lost cluster.
     for (region, bucket) in buckets(cluster).await? {
         if cluster.backup_key.is_none()
-            && bucket.has_named(&names::folder_of(GroupId::GLOBAL)).await.map_err(bucket_failure)?
+            && bucket
+                .has_named(&names::folder_of(GroupId::GLOBAL))
+                .await
+                .map_err(bucket_failure)?
         {
             let problem = format!(
                 "the bucket of region {} holds a backup that this cluster has not written. If the nodes were founded \
@@ -171,7 +201,9 @@ pub async fn switch_on(client: &Client, cluster: &Cluster, is_key_saved: bool, p
         }
     }
     history::ensure_on(client, cluster, progress).await?;
-    history::change(client, CatalogChange::SetBackup(true)).await?.map_err(history::refused)?;
+    history::change(client, CatalogChange::SetBackup(true))
+        .await?
+        .map_err(history::refused)?;
     set_key(client, cluster, Some(key)).await?;
     await_first(client, cluster, progress).await
 }
@@ -184,7 +216,11 @@ pub(crate) async fn await_first(client: &Client, cluster: &Cluster, progress: &P
     }
     let (mut counter, mut fine) = (None, Instant::now());
     while let Some(backup) = progress_of(client).await? {
-        let done = cluster.groups.iter().filter(|group| backup.groups.contains_key(&group.id)).count();
+        let done = cluster
+            .groups
+            .iter()
+            .filter(|group| backup.groups.contains_key(&group.id))
+            .count();
         if done == cluster.groups.len() && backup.time.is_some() {
             break;
         }
@@ -192,7 +228,9 @@ pub(crate) async fn await_first(client: &Client, cluster: &Cluster, progress: &P
         counter.set_total(cluster.groups.len() as u64);
         counter.set_done(done as u64);
         let nodes = status::ask(client, cluster, STATUS_TIMEOUT).await;
-        let leaderless = status::views(cluster, &nodes).into_iter().find(|view| !view.has_primary);
+        let leaderless = status::views(cluster, &nodes)
+            .into_iter()
+            .find(|view| !view.has_primary);
         let leaderless = leaderless.map(|view| format!("group {} has no primary", view.group.name));
         match status::backup::failures(&nodes).next().or(leaderless) {
             None => fine = Instant::now(),
@@ -211,17 +249,27 @@ pub(crate) async fn await_first(client: &Client, cluster: &Cluster, progress: &P
 pub async fn switch_off(client: &Client, cluster: &Cluster, progress: &Progress) -> Result {
     progress_of(client).await?;
     set_key(client, cluster, None).await?;
-    history::change(client, CatalogChange::SetBackup(false)).await?.map_err(history::refused)?;
+    history::change(client, CatalogChange::SetBackup(false))
+        .await?
+        .map_err(history::refused)?;
     let late = late_nodes(client, cluster, &|status| !status.backup.is_on).await;
     if !late.is_empty() {
-        progress.warn(format!("run this command again once these nodes answer: {}", late.join(", ")));
+        progress.warn(format!(
+            "run this command again once these nodes answer: {}",
+            late.join(", ")
+        ));
     }
     let buckets = buckets(cluster).await?;
 
     // Nothing is deleted until this cluster has proved that it owns every bucket with a backup.
     let mut doomed = Vec::new();
     for (region, bucket) in &buckets {
-        let names = bucket.list_named(names::FOLDER).await.map_err(bucket_failure)?.into_iter().map(|(name, _)| name);
+        let names = bucket
+            .list_named(names::FOLDER)
+            .await
+            .map_err(bucket_failure)?
+            .into_iter()
+            .map(|(name, _)| name);
         let names: Vec<String> = names.filter(|name| names::is_of_backup(name)).collect();
         if !names.is_empty() {
             ownership::prove(client, cluster, region).await?;
@@ -240,7 +288,9 @@ async fn set_key(client: &Client, cluster: &Cluster, key: Option<String>) -> Res
         next.backup_key.clone_from(&key);
         Ok(())
     };
-    topology::change(client, &Cluster::load(&cluster.file)?, set).await.map(drop)
+    topology::change(client, &Cluster::load(&cluster.file)?, set)
+        .await
+        .map(drop)
 }
 
 /// The buckets that nodes may write to, checked and stamped.

@@ -40,16 +40,31 @@ pub(super) async fn answering_nodes(Rebuilt { old, lost, sources, .. }: &Rebuilt
     let dial = async |name: &str, address: &str| {
         let targets = tokio::net::lookup_host(address).await.ok()?;
         let answers = join_all(targets.map(|target| dial_one(name, target))).await;
-        answers.iter().any(Option::is_some).then(|| format!("{name} at {address}"))
+        answers
+            .iter()
+            .any(Option::is_some)
+            .then(|| format!("{name} at {address}"))
     };
 
     let nodes = old.nodes.iter().filter(|node| !node.removed);
-    Ok(join_all(nodes.map(|node| dial(&node.name, &node.address))).await.into_iter().flatten().collect())
+    Ok(join_all(nodes.map(|node| dial(&node.name, &node.address)))
+        .await
+        .into_iter()
+        .flatten()
+        .collect())
 }
 
 /// Returns how long the restore must watch the backup for new objects, because a running but idle cluster may add
 /// nothing for that long. Returns zero if the backup is old even by the clock of an object store.
-pub(super) async fn idle_pause(Rebuilt { cluster, sources, pause, last_written, .. }: &Rebuilt) -> Duration {
+pub(super) async fn idle_pause(
+    Rebuilt {
+        cluster,
+        sources,
+        pause,
+        last_written,
+        ..
+    }: &Rebuilt,
+) -> Duration {
     let age = last_written.elapsed().unwrap_or_default();
     if age < CLOCK_ERROR_MAX || pause.is_zero() {
         return *pause;

@@ -130,7 +130,10 @@ pub(super) struct Rebuilt {
 pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) -> Result<Rebuilt> {
     let keys = config::load_keys(&plan.key_file(file))?;
     let parent = plan.scratch.clone().unwrap_or_else(std::env::temp_dir);
-    let folder = tempfile::Builder::new().prefix("globalfs-restore-").tempdir_in(parent).map_err(scratch_failure)?;
+    let folder = tempfile::Builder::new()
+        .prefix("globalfs-restore-")
+        .tempdir_in(parent)
+        .map_err(scratch_failure)?;
     let scratch = Scratch::create(folder.path(), plan.is_cancelled.clone()).map_err(scratch_failure)?;
     let (mut findings, counter) = (Findings::default(), progress.count("rows"));
     counter.set_subject("reading the backup");
@@ -141,7 +144,9 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     let (of_global, old) = loop {
         findings.damage.clear();
         let replayed = replay::group(&sources, GroupId::GLOBAL, &mut global, &mut findings.damage, &counter).await;
-        let replayed = replayed.map_err(with_key_advice)?.ok_or_else(|| sources.absence(file))?;
+        let replayed = replayed
+            .map_err(with_key_advice)?
+            .ok_or_else(|| sources.absence(file))?;
         let topology = topology_of(&global)?;
         if !sources.follow(file, &topology).await? {
             break (replayed, topology);
@@ -161,7 +166,10 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
             Ok(Some(found)) => _ = replayed.insert(group.id, found),
             Err(failure) if failure.kind == ErrorKind::Other => return Err(failure),
             Ok(None) | Err(_) => {
-                findings.losses.push(format!("group {} has no readable checkpoint, and comes back empty", group.name));
+                findings.losses.push(format!(
+                    "group {} has no readable checkpoint, and comes back empty",
+                    group.name
+                ));
                 found_empty(&mut state, group.id, &global)?;
             }
         }
@@ -174,23 +182,35 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
         Some((*id, order.membership()?.voters().map(|voter| voter.replica).collect()))
     });
     let number = sources.restore_begun.checked_add(1).ok_or_else(|| {
-        let problem =
-            format!("a bucket has an object of restore number {}, which no restore has written: delete it", u64::MAX);
+        let problem = format!(
+            "a bucket has an object of restore number {}, which no restore has written: delete it",
+            u64::MAX
+        );
         Failure::new(ErrorKind::Damaged, problem)
     })?;
     let mut topology = successor::topology(file, &old, &voters.collect(), number)?;
     // The topology has only the levels of the groups' founding, and the states may have been upgraded since.
     let level = replayed[&GroupId::GLOBAL].order.level();
-    topology.groups.iter_mut().for_each(|group| group.level = group.level.max(level.0));
+    topology
+        .groups
+        .iter_mut()
+        .for_each(|group| group.level = group.level.max(level.0));
     let cluster = file.clone().with_topology(&topology);
     let configuration = successor::configuration(file, &cluster, number)?;
 
     // A bucket stores an *epoch*, a fencing number. The new one is above that of every bucket, which keeps the lost
     // cluster from deleting there.
     for (region, source) in buckets(&cluster, &sources) {
-        let epoch = source.archive.bucket().epoch_for(&cluster.owner_under(region, String::new())).await;
+        let epoch = source
+            .archive
+            .bucket()
+            .epoch_for(&cluster.owner_under(region, String::new()))
+            .await;
         topology.epoch = topology.epoch.max(epoch.map_err(bucket_failure)?);
-        source.archive.clone().sealed_with(topology.backup_key.as_deref().unwrap_or_default())?;
+        source
+            .archive
+            .clone()
+            .sealed_with(topology.backup_key.as_deref().unwrap_or_default())?;
     }
     topology.epoch += 1;
     // The file may have further groups.
@@ -201,16 +221,31 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
     }
 
     // Choose the moment of the restore.
-    let groups = Groups { cluster: &cluster, states: &states, replayed: &replayed };
+    let groups = Groups {
+        cluster: &cluster,
+        states: &states,
+        replayed: &replayed,
+    };
     groups.check_logs(&sources, &mut findings.losses)?;
-    let Choice { mut target, uneven_ends, common } = groups.choose(plan.is_one_moment, &mut findings.losses)?;
+    let Choice {
+        mut target,
+        uneven_ends,
+        common,
+    } = groups.choose(plan.is_one_moment, &mut findings.losses)?;
     let time = groups.time(target.moment);
-    let time_of = |id: &GroupId| Some((*id, format_time(groups.time(target.moment.min(groups.end(*id)?.last)).0)));
+    let time_of = |id: &GroupId| {
+        Some((
+            *id,
+            format_time(groups.time(target.moment.min(groups.end(*id)?.last)).0),
+        ))
+    };
     let mut times: BTreeMap<GroupId, String> = replayed.keys().filter_map(time_of).collect();
     let pause = groups.pause();
     let last_written = groups.last_written();
     if let Some(moment) = common {
-        findings.common_snapshot = target.keep(&mut global, COMMON_SNAPSHOT, moment).map_err(scratch_failure)?;
+        findings.common_snapshot = target
+            .keep(&mut global, COMMON_SNAPSHOT, moment)
+            .map_err(scratch_failure)?;
     }
     (findings.time, findings.snapshots) = (Some(format_time(time.0)), target.retention.snapshots.len());
 
@@ -219,15 +254,26 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
         restore::rewind(state, id, &target, &mut |rows| counter.advance(rows)).map_err(scratch_failure)?;
 
         // The missing end of this group's log may have given out further inode numbers.
-        if replayed.get(&id).is_none_or(|found| found.order.moment() < target.moment) {
+        if replayed
+            .get(&id)
+            .is_none_or(|found| found.order.moment() < target.moment)
+        {
             restore::skip_inode_numbers(state, id).map_err(scratch_failure)?;
         }
         let Ok(Ok(ReadAnswer::Usage { inodes, bytes })) = answer::read(state, id, &ReadOp::Usage) else {
             return Err(scratch_failure("its totals cannot be read"));
         };
-        let replayed_entries = replayed.get(&id).map_or(0, |found| found.order.applied().0 - found.checkpoint);
+        let replayed_entries = replayed
+            .get(&id)
+            .map_or(0, |found| found.order.applied().0 - found.checkpoint);
         let (group, time) = (cluster.group_name(id), times.remove(&id));
-        findings.groups.push(GroupFindings { group, time, inodes, bytes, replayed_entries });
+        findings.groups.push(GroupFindings {
+            group,
+            time,
+            inodes,
+            bytes,
+            replayed_entries,
+        });
     }
 
     counter.set_subject("checking");
@@ -260,24 +306,40 @@ pub(super) async fn rebuild(file: &Cluster, plan: &Plan, progress: &Progress) ->
 /// The buckets that the new cluster gets, each with its first region.
 pub(super) fn buckets<'a>(cluster: &'a Cluster, sources: &'a Sources) -> Vec<(&'a Region, &'a Source)> {
     let mut places = BTreeSet::new();
-    let regions = cluster.regions.iter().filter(|region| places.insert(place_of(&region.bucket)));
-    regions.filter_map(|region| Some((region, sources.of(region)?))).collect()
+    let regions = cluster
+        .regions
+        .iter()
+        .filter(|region| places.insert(place_of(&region.bucket)));
+    regions
+        .filter_map(|region| Some((region, sources.of(region)?)))
+        .collect()
 }
 
 /// The buckets that may have later updates than those that were found.
 fn bucket_losses(lost: &Cluster, old: &Topology, sources: &Sources) -> Vec<String> {
-    let unread = lost.regions.iter().filter(|region| region.lost.is_none()).filter_map(|region| {
-        let why = sources.failure_of(region)?.message();
-        Some(format!("the bucket of region {} cannot be read: {why}", region.name))
-    });
+    let unread = lost
+        .regions
+        .iter()
+        .filter(|region| region.lost.is_none())
+        .filter_map(|region| {
+            let why = sources.failure_of(region)?.message();
+            Some(format!("the bucket of region {} cannot be read: {why}", region.name))
+        });
     let without_record = sources.listed.iter().filter_map(|source| {
         let why = source.record.as_ref().err()?.message();
-        Some(format!("it is unknown whether region {} has moved to another bucket: {why}", source.region))
+        Some(format!(
+            "it is unknown whether region {} has moved to another bucket: {why}",
+            source.region
+        ))
     });
 
     // A bucket's record may have a newer topology than the replayed state of the global group.
-    let later = sources.newest_record().filter(|record| record.rank() > (old.restored, old.rank()));
-    let pairs = later.into_iter().flat_map(|record| record.topology.regions.iter().zip(&old.regions));
+    let later = sources
+        .newest_record()
+        .filter(|record| record.rank() > (old.restored, old.rank()));
+    let pairs = later
+        .into_iter()
+        .flat_map(|record| record.topology.regions.iter().zip(&old.regions));
     let moved = pairs.filter(|(then, before)| then.bucket.url != before.bucket.url).map(|(then, _)| {
         format!(
             "region {} has moved to the bucket {}, but no backup from after that was found: all later updates are lost",
@@ -289,8 +351,12 @@ fn bucket_losses(lost: &Cluster, old: &Topology, sources: &Sources) -> Vec<Strin
 
 /// The master keys that contents may depend on, and that the key file lacks.
 fn key_losses(lost: &Cluster, access: Option<&Access>, sources: &Sources, plan: &Plan) -> Vec<String> {
-    let needed =
-        lost.volume.key.into_iter().chain(access.into_iter().flat_map(|access| &access.masters).map(|id| KeyId(*id)));
+    let needed = lost.volume.key.into_iter().chain(
+        access
+            .into_iter()
+            .flat_map(|access| &access.masters)
+            .map(|id| KeyId(*id)),
+    );
     let describe = |key: KeyId| {
         format!(
             "{} lacks the master key {key}, so the files that were encrypted with it cannot be read: pass the key file \
@@ -298,12 +364,17 @@ fn key_losses(lost: &Cluster, access: Option<&Access>, sources: &Sources, plan: 
             plan.key_file(lost).display()
         )
     };
-    needed.filter(|key| sources.keys.ids().all(|id| id != *key)).map(describe).collect()
+    needed
+        .filter(|key| sources.keys.ids().all(|id| id != *key))
+        .map(describe)
+        .collect()
 }
 
 /// Describes as losses the names that the reconciliation has removed, and the inodes that it has found without a name.
 fn describe(Reconciled { removed, found }: &Reconciled) -> Vec<String> {
-    let gone = removed.iter().map(|path| format!("{} is lost: it was in a part of a log that is missing", plain(path)));
+    let gone = removed
+        .iter()
+        .map(|path| format!("{} is lost: it was in a part of a log that is missing", plain(path)));
     let nameless = found.iter().map(|ino| {
         format!(
             "inode {ino} has lost its name, and is {} at the top of its subvolume or of the volume",
@@ -312,7 +383,10 @@ fn describe(Reconciled { removed, found }: &Reconciled) -> Vec<String> {
     });
     let more = removed.len().saturating_sub(LISTED_MAX) + found.len().saturating_sub(LISTED_MAX);
     let more = (more > 0).then(|| format!("{more} more names are lost"));
-    gone.take(LISTED_MAX).chain(nameless.take(LISTED_MAX)).chain(more).collect()
+    gone.take(LISTED_MAX)
+        .chain(nameless.take(LISTED_MAX))
+        .chain(more)
+        .collect()
 }
 
 /// Runs the checks of `fsck`, and queues the copies that buckets lack.
@@ -327,11 +401,22 @@ async fn check(
     let mut inventory = Inventory::default();
     for (region, source) in buckets(cluster, sources) {
         let regions = Vec::from_iter(cluster.sharing_bucket(region));
-        if let Err(why) = inventory.list(source.archive.bucket(), &regions).await.map_err(scratch_failure)? {
-            findings.losses.push(format!("the bucket of region {}: {why}", region.name));
+        if let Err(why) = inventory
+            .list(source.archive.bucket(), &regions)
+            .await
+            .map_err(scratch_failure)?
+        {
+            findings
+                .losses
+                .push(format!("the bucket of region {}: {why}", region.name));
         }
     }
-    let wanted = cluster.regions.iter().filter(|region| region.is_in_use()).map(|region| region.number).collect();
+    let wanted = cluster
+        .regions
+        .iter()
+        .filter(|region| region.is_in_use())
+        .map(|region| region.number)
+        .collect();
     let mut queued = BTreeMap::new();
     let problems = fsck::check_states(
         cluster,
@@ -340,7 +425,10 @@ async fn check(
         counter,
     )?;
     findings.losses.extend(problems);
-    findings.queued_copies = queued.into_iter().map(|(region, count)| (region_name(cluster, region), count)).collect();
+    findings.queued_copies = queued
+        .into_iter()
+        .map(|(region, count)| (region_name(cluster, region), count))
+        .collect();
 
     for state in states.values() {
         let known = metadata::rows::sources::all(state).map_err(scratch_failure)?;
@@ -361,7 +449,14 @@ impl Plan {
 fn found_empty(state: &mut ScratchState, group: GroupId, global: &ScratchState) -> Result {
     let inline_bytes_max = volume(global).map_err(scratch_failure)?.inline_bytes_max;
     // The other settings matter only for the root directory, which is in the global group.
-    let settings = Genesis { inline_bytes_max, uid: 0, gid: 0, mode: 0, time: TimeNs(0), is_encrypted: false };
+    let settings = Genesis {
+        inline_bytes_max,
+        uid: 0,
+        gid: 0,
+        mode: 0,
+        time: TimeNs(0),
+        is_encrypted: false,
+    };
     let mut overlay = Overlay::new(&*state).map_err(scratch_failure)?;
     genesis(&mut overlay, group, &settings).map_err(scratch_failure)?;
     let writes = overlay.into_writes();
@@ -373,7 +468,10 @@ fn topology_of(global: &ScratchState) -> Result<Topology> {
         Ok(Ok(ReadAnswer::Topology(Some(row)))) => {
             Topology::parse(&row).map_err(|why| Failure::new(ErrorKind::Config, why))
         }
-        _ => Err(Failure::new(ErrorKind::Damaged, "the backup of the global group has no topology")),
+        _ => Err(Failure::new(
+            ErrorKind::Damaged,
+            "the backup of the global group has no topology",
+        )),
     }
 }
 

@@ -44,8 +44,11 @@ pub(super) async fn group(
     counter: &Counter,
 ) -> Result<Option<Replayed>> {
     let mut objects = sources.of_group(group);
-    let mut manifests: Vec<(Name, usize)> =
-        objects.iter().copied().filter(|(name, _)| name.checkpoint().is_some()).collect();
+    let mut manifests: Vec<(Name, usize)> = objects
+        .iter()
+        .copied()
+        .filter(|(name, _)| name.checkpoint().is_some())
+        .collect();
     manifests.sort_unstable();
     let mut first_failure = None;
 
@@ -80,11 +83,26 @@ pub(super) async fn group(
                 }
             }
             // The checkpoint may have been written just after the last segment.
-            let covered = objects.iter().filter(|(name, _)| name.entries().is_some_and(|(_, last)| last <= checkpoint));
-            if let Some(&(name, source)) = covered.max_by_key(|(name, _)| name.entries()).filter(|_| rest.is_none()) {
-                rest = sources.listed[source].archive.segment(name).await.ok().map(|segment| segment.rest);
+            let covered = objects
+                .iter()
+                .filter(|(name, _)| name.entries().is_some_and(|(_, last)| last <= checkpoint));
+            if let Some(&(name, source)) = covered
+                .max_by_key(|(name, _)| name.entries())
+                .filter(|_| rest.is_none())
+            {
+                rest = sources.listed[source]
+                    .archive
+                    .segment(name)
+                    .await
+                    .ok()
+                    .map(|segment| segment.rest);
             }
-            return Ok(Some(Replayed { lineage: manifest.lineage, checkpoint, order, rest }));
+            return Ok(Some(Replayed {
+                lineage: manifest.lineage,
+                checkpoint,
+                order,
+                rest,
+            }));
         }
     }
     first_failure.map_or(Ok(None), Err)
@@ -120,11 +138,20 @@ async fn load(
 fn apply(name: Name, segment: &Segment, state: &mut ScratchState, order: &mut OrderState, counter: &Counter) -> Result {
     let failure = |why: &dyn std::fmt::Display| {
         let advice = "restore with the version of globalfs that the nodes ran";
-        Failure::new(ErrorKind::Damaged, format!("cannot replay the object {name}: {why}; {advice}"))
+        Failure::new(
+            ErrorKind::Damaged,
+            format!("cannot replay the object {name}: {why}; {advice}"),
+        )
     };
     let first = name.entries().map_or(0, |(first, _)| first);
-    let new = segment.records.get((order.applied().0 + 1 - first) as usize..).filter(|new| !new.is_empty());
-    for some in new.ok_or_else(|| failure(&"it has too few log entries"))?.chunks(RECORDS_AT_ONCE) {
+    let new = segment
+        .records
+        .get((order.applied().0 + 1 - first) as usize..)
+        .filter(|new| !new.is_empty());
+    for some in new
+        .ok_or_else(|| failure(&"it has too few log entries"))?
+        .chunks(RECORDS_AT_ONCE)
+    {
         let records: std::result::Result<Vec<Record>, _> = some.iter().map(|bytes| Record::decode(bytes)).collect();
         let records = records.map_err(|error| failure(&error))?;
         metadata::execute::restore::replay(state, order, &records).map_err(|error| match error {

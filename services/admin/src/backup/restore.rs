@@ -86,7 +86,9 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
     }
 
     if !accepts_loss && !rebuilt.findings.losses.is_empty() {
-        let Findings { losses, damage, time, .. } = &rebuilt.findings;
+        let Findings {
+            losses, damage, time, ..
+        } = &rebuilt.findings;
         let listed = [&losses[..], &damage[..]].concat().join("\n  ");
         let problem = if rebuilt.lacks_keys {
             format!("nothing was changed, because keys are missing. The restore has found:\n  {listed}")
@@ -101,21 +103,36 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
     }
 
     // Nodes that cannot be reached from here may still write their backup.
-    let Rebuilt { cluster, topology, sources, .. } = &rebuilt;
+    let Rebuilt {
+        cluster,
+        topology,
+        sources,
+        ..
+    } = &rebuilt;
     let pause = predecessor::idle_pause(&rebuilt).await;
     if !pause.is_zero() {
-        progress.step(format!("waiting {} s to see whether the cluster is only idle", pause.as_secs()));
+        progress.step(format!(
+            "waiting {} s to see whether the cluster is only idle",
+            pause.as_secs()
+        ));
     }
     if sources.are_written(&rebuilt.lost, pause).await {
         return Err(still_running("new objects of its backup keep arriving"));
     }
 
     // The new certificates stay in a directory of their own until the buckets are claimed.
-    let (number, new_tls) = (topology.restored.unwrap_or_default(), file.tls.with_extension("unfinished"));
+    let (number, new_tls) = (
+        topology.restored.unwrap_or_default(),
+        file.tls.with_extension("unfinished"),
+    );
     let issued = issue_certificates(file, cluster, &new_tls, &plan.key_file(file));
-    issued.and_then(|()| set_documents(&rebuilt)).inspect_err(|_| _ = fs::remove_dir_all(&new_tls))?;
+    issued
+        .and_then(|()| set_documents(&rebuilt))
+        .inspect_err(|_| _ = fs::remove_dir_all(&new_tls))?;
 
-    claim(&rebuilt, number).await.inspect_err(|_| _ = fs::remove_dir_all(&new_tls))?;
+    claim(&rebuilt, number)
+        .await
+        .inspect_err(|_| _ = fs::remove_dir_all(&new_tls))?;
 
     config_file::replace(&file.file, &rebuilt.configuration)?;
     let old_tls = replace_tls(&file.tls, &new_tls)?;
@@ -123,14 +140,25 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
     let mut archives = Vec::new();
     for (region, source) in rebuild::buckets(cluster, sources) {
         let successor = cluster.owner_of_bucket(region)?;
-        if !source.archive.bucket().hand_over(&successor, topology.epoch, number).await.map_err(bucket_failure)? {
+        if !source
+            .archive
+            .bucket()
+            .hand_over(&successor, topology.epoch, number)
+            .await
+            .map_err(bucket_failure)?
+        {
             return Err(overtaken(&region.name, "it has begun after this one"));
         }
 
         // The hand-over has changed the bucket's *stamp*, which names its owner. To the old handle, a directory with a
         // new stamp looks like another disk, so open a new one.
-        let bucket = Bucket::configure(&region.bucket).map_err(bucket_failure)?.owned_by(successor);
-        archives.push((region.name.as_str(), Archive::new(bucket, sources.keys.clone()).sealed_with(&key)?));
+        let bucket = Bucket::configure(&region.bucket)
+            .map_err(bucket_failure)?
+            .owned_by(successor);
+        archives.push((
+            region.name.as_str(),
+            Archive::new(bucket, sources.keys.clone()).sealed_with(&key)?,
+        ));
     }
 
     upload(cluster, &rebuilt, &archives, number, progress).await?;
@@ -140,7 +168,11 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
         archive.put_restore(number, topology).await?;
     }
     check_won(cluster, &archives, number).await?;
-    for region in cluster.regions.iter().filter(|region| sources.failure_of(region).is_some()) {
+    for region in cluster
+        .regions
+        .iter()
+        .filter(|region| sources.failure_of(region).is_some())
+    {
         progress.warn(format!(
             "the bucket of {} still belongs to the lost cluster. If it comes back, make sure that no old node runs, and \
              delete its object `globalfs-bucket`; else give the region another with `globalfs region set`",
@@ -148,15 +180,29 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
         ));
     }
     let tenants = rebuilt.access.iter().flat_map(|access| &access.tenants);
-    let tenants = tenants.filter(|(_, tenant)| !tenant.machines.is_empty()).map(|(name, _)| name.clone()).collect();
-    Ok(Restored { findings: rebuilt.findings, cluster: rebuilt.cluster, old_tls, tenants })
+    let tenants = tenants
+        .filter(|(_, tenant)| !tenant.machines.is_empty())
+        .map(|(name, _)| name.clone())
+        .collect();
+    Ok(Restored {
+        findings: rebuilt.findings,
+        cluster: rebuilt.cluster,
+        old_tls,
+        tenants,
+    })
 }
 
 /// Claims restore `number` in each bucket. All restores claim the buckets in the same order, so one of them gets all.
 async fn claim(Rebuilt { cluster, sources, .. }: &Rebuilt, number: u64) -> Result {
     let claimant = format!("{:032x}", rand::random::<u128>());
     for (region, source) in rebuild::buckets(cluster, sources) {
-        if !source.archive.bucket().claim_restore(number, &claimant).await.map_err(bucket_failure)? {
+        if !source
+            .archive
+            .bucket()
+            .claim_restore(number, &claimant)
+            .await
+            .map_err(bucket_failure)?
+        {
             return Err(overtaken(&region.name, "it has claimed the bucket first"));
         }
     }
@@ -167,7 +213,11 @@ async fn claim(Rebuilt { cluster, sources, .. }: &Rebuilt, number: u64) -> Resul
 async fn check_won(cluster: &Cluster, archives: &[(&str, Archive)], number: u64) -> Result {
     for (region, archive) in archives {
         let owner = cluster.owner_of_bucket(cluster.region(region)?)?;
-        archive.bucket().stamp_id(&owner).await.map_err(|error| overtaken(region, &error.to_string()))?;
+        archive
+            .bucket()
+            .stamp_id(&owner)
+            .await
+            .map_err(|error| overtaken(region, &error.to_string()))?;
         if archive.bucket().last_restore_claim().await.map_err(bucket_failure)? > number {
             return Err(overtaken(region, "it has begun after this one"));
         }
@@ -184,10 +234,16 @@ fn overtaken(region: &str, sign: &str) -> Failure {
 
 /// The names of the nodes that answer. The certificates may be lost too.
 async fn running_nodes(file: &Cluster) -> Vec<String> {
-    let Ok(options) = ClientOptions::tool(file, None, STATUS_TIMEOUT) else { return Default::default() };
+    let Ok(options) = ClientOptions::tool(file, None, STATUS_TIMEOUT) else {
+        return Default::default();
+    };
     let asked = connect::with_client(file, &options, async |client| {
         let nodes = status::ask(client, file, STATUS_TIMEOUT).await;
-        Ok(nodes.iter().filter(|node| node.answer.is_ok()).map(|node| node.name.to_owned()).collect())
+        Ok(nodes
+            .iter()
+            .filter(|node| node.answer.is_ok())
+            .map(|node| node.name.to_owned())
+            .collect())
     });
     asked.await.unwrap_or_default()
 }
@@ -206,26 +262,60 @@ fn issue_certificates(file: &Cluster, cluster: &Cluster, tls: &Path, key_file: &
     if tls.exists() {
         fs::remove_dir_all(tls).with_context(|| tls.display().to_string())?;
     }
-    let old = identity::list(file).map(|inventory| inventory.certificates).unwrap_or_default().into_iter();
+    let old = identity::list(file)
+        .map(|inventory| inventory.certificates)
+        .unwrap_or_default()
+        .into_iter();
     let valid = old.filter(|one| !one.is_replaced && one.standing == CertificateStatus::Valid);
-    let clients = valid.filter(|one| one.peer.role == Role::Client).map(|one| one.peer.name);
-    let clients: BTreeSet<String> = clients.chain(cluster.region_names()).filter(|name| name != TOOL_CLIENT).collect();
-    let nodes = cluster.nodes.iter().map(|node| &node.name).chain(cluster.caches.iter().map(|cache| &cache.name));
-    init::certificates(tls, &cluster.name, nodes.cloned().collect(), clients.into_iter().collect())?;
-    init::write_secret(&tls.join(KEY_FILE), &fs::read(key_file).with_context(|| key_file.display().to_string())?)
+    let clients = valid
+        .filter(|one| one.peer.role == Role::Client)
+        .map(|one| one.peer.name);
+    let clients: BTreeSet<String> = clients
+        .chain(cluster.region_names())
+        .filter(|name| name != TOOL_CLIENT)
+        .collect();
+    let nodes = cluster
+        .nodes
+        .iter()
+        .map(|node| &node.name)
+        .chain(cluster.caches.iter().map(|cache| &cache.name));
+    init::certificates(
+        tls,
+        &cluster.name,
+        nodes.cloned().collect(),
+        clients.into_iter().collect(),
+    )?;
+    init::write_secret(
+        &tls.join(KEY_FILE),
+        &fs::read(key_file).with_context(|| key_file.display().to_string())?,
+    )
 }
 
 /// Gives the global group the new topology, and tenants without machines or tokens: their certificates are void.
-fn set_documents(Rebuilt { topology, access, states, .. }: &Rebuilt) -> Result {
+fn set_documents(
+    Rebuilt {
+        topology,
+        access,
+        states,
+        ..
+    }: &Rebuilt,
+) -> Result {
     let document = Bytes::from(serde_json::to_vec(topology).map_err(anyhow::Error::from)?);
     let mut global = states[&GroupId::GLOBAL].clone();
     let mut overlay = Overlay::new(&global).map_err(scratch_failure)?;
-    let row = metadata::wire::values::Topology { version: topology.version, document };
+    let row = metadata::wire::values::Topology {
+        version: topology.version,
+        document,
+    };
     backup::set_topology(&mut overlay, &row).map_err(scratch_failure)?;
     if let Some(old) = access {
         // A cache node may have kept a later document than the backup has.
         let now = u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos()).unwrap_or_default();
-        let mut next = Access { version: now.max(old.version + 1), secret: Secret(rand::random()), ..old.clone() };
+        let mut next = Access {
+            version: now.max(old.version + 1),
+            secret: Secret(rand::random()),
+            ..old.clone()
+        };
         for tenant in next.tenants.values_mut() {
             (tenant.machines, tenant.tokens) = Default::default();
         }
@@ -237,7 +327,9 @@ fn set_documents(Rebuilt { topology, access, states, .. }: &Rebuilt) -> Result {
 
 /// Puts the new certificates in place, and returns where the old ones went.
 fn replace_tls(tls: &Path, new: &Path) -> Result<Option<PathBuf>> {
-    let free = (1..).map(|number| tls.with_extension(format!("old-{number}"))).find(|path| !path.exists());
+    let free = (1..)
+        .map(|number| tls.with_extension(format!("old-{number}")))
+        .find(|path| !path.exists());
     let old = free.filter(|_| tls.exists());
     if let Some(old) = &old {
         fs::rename(tls, old).with_context(|| format!("moving {} aside", tls.display()))?;
@@ -264,11 +356,19 @@ async fn upload(
             let level = group.founded.map_or(HISTORY_LEVEL, |founded| founded.level);
             let order = OrderState::restored(group.id, level, rebuilt.target.founding_moment());
             let state = rebuilt.states[&group.id].clone();
-            let write =
-                archive.put_checkpoint((group.id, Lineage { restore: number, times_forced: 0 }), move |index, sink| {
+            let write = archive.put_checkpoint(
+                (
+                    group.id,
+                    Lineage {
+                        restore: number,
+                        times_forced: 0,
+                    },
+                ),
+                move |index, sink| {
                     let _ = index.send(order.applied().0);
                     state.export(order, sink)
-                });
+                },
+            );
             write.await?;
         }
         counter.advance(1);

@@ -67,15 +67,24 @@ impl Source {
             Ok(Some(BucketRecord { place: written_at, .. })) => {
                 // Early records leave out an endpoint that comes from a credentials file.
                 let (url, _) = &self.place;
-                let early_form = (url.clone(), self.config.endpoint.clone().or_else(|| self.config.account()));
+                let early_form = (
+                    url.clone(),
+                    self.config.endpoint.clone().or_else(|| self.config.account()),
+                );
                 let is_copy = *written_at != self.place && *written_at != early_form;
 
                 let (original_url, _) = written_at;
-                is_copy.then(|| BucketConfig { url: original_url.clone(), ..in_topology.clone() })
+                is_copy.then(|| BucketConfig {
+                    url: original_url.clone(),
+                    ..in_topology.clone()
+                })
             }
             // The earliest backups have no record, so only the topology can tell.
             _ => {
-                let is_in_use = cluster.regions.iter().any(|region| place_of(&region.bucket) == self.place);
+                let is_in_use = cluster
+                    .regions
+                    .iter()
+                    .any(|region| place_of(&region.bucket) == self.place);
                 (is_in_use && !self.names.is_empty() && place_of(in_topology) != self.place)
                     .then(|| in_topology.clone())
             }
@@ -87,8 +96,14 @@ impl Sources {
     /// Lists the buckets that the file names, and those to which their records lead.
     pub async fn find(file: &Cluster, keys: Keyring) -> Result<Sources> {
         let (listed, unreachable) = Default::default();
-        let mut sources =
-            Sources { keys, listed, unreachable, listed_at: Instant::now(), restore: 0, restore_begun: 0 };
+        let mut sources = Sources {
+            keys,
+            listed,
+            unreachable,
+            listed_at: Instant::now(),
+            restore: 0,
+            restore_begun: 0,
+        };
         sources.add(sources.untried(file.regions.iter())).await;
         while let Some(record) = sources.newest_record().cloned()
             && sources.follow(file, &record.topology).await?
@@ -100,7 +115,9 @@ impl Sources {
     pub async fn follow(&mut self, file: &Cluster, topology: &Topology) -> Result<bool> {
         let cluster = file.clone().with_topology(topology);
         let further = self.untried(cluster.regions.iter().filter(|region| region.lost.is_none()));
-        let Some(unnamed) = further.first() else { return Ok(false) };
+        let Some(unnamed) = further.first() else {
+            return Ok(false);
+        };
         // If the file names a copy, this may be a rehearsal, and the real cluster may still use the unnamed bucket.
         if let Some(copy) = self.listed.iter().find(|source| source.original(&cluster).is_some()) {
             let problem = format!(
@@ -120,10 +137,16 @@ impl Sources {
 
     /// One region for each bucket that has not been tried yet.
     fn untried<'r>(&self, regions: impl Iterator<Item = &'r Region>) -> Vec<&'r Region> {
-        let known = self.listed.iter().map(|source| &source.place).chain(self.unreachable.keys());
+        let known = self
+            .listed
+            .iter()
+            .map(|source| &source.place)
+            .chain(self.unreachable.keys());
         let mut places: BTreeSet<Place> = known.cloned().collect();
         let chosen = regions.filter(|region| region.bucket.url != BucketConfig::UNCHOSEN);
-        chosen.filter(|region| places.insert(place_of(&region.bucket))).collect()
+        chosen
+            .filter(|region| places.insert(place_of(&region.bucket)))
+            .collect()
     }
 
     /// Lists the buckets of these regions, and files each as listed or as unreachable.
@@ -143,7 +166,14 @@ impl Sources {
                 Ok((archive, listing, record, claimed)) => {
                     self.restore_begun = self.restore_begun.max(claimed);
                     let names = listing.iter().filter_map(|name| self.note(name)).collect();
-                    self.listed.push(Source { region, config, archive, record, place, names });
+                    self.listed.push(Source {
+                        region,
+                        config,
+                        archive,
+                        record,
+                        place,
+                        names,
+                    });
                 }
                 Err(failure) => _ = self.unreachable.insert(place, (region, failure)),
             }
@@ -155,14 +185,22 @@ impl Sources {
     fn note(&mut self, name: &str) -> Option<Name> {
         let (object, completed) = (Name::parse(name), names::restore_number(name).unwrap_or_default());
         // Only running nodes write segments. `backup off` may have deleted the object that completed their restore.
-        let running = object.filter(|name| name.entries().is_some()).map_or(0, |name| name.lineage.restore);
+        let running = object
+            .filter(|name| name.entries().is_some())
+            .map_or(0, |name| name.lineage.restore);
         self.restore = self.restore.max(completed).max(running);
-        self.restore_begun = self.restore_begun.max(completed).max(object.map_or(0, |name| name.lineage.restore));
+        self.restore_begun = self
+            .restore_begun
+            .max(completed)
+            .max(object.map_or(0, |name| name.lineage.restore));
         object
     }
 
     pub fn newest_record(&self) -> Option<&BucketRecord> {
-        let records = self.listed.iter().filter_map(|source| source.record.as_ref().ok()?.as_ref());
+        let records = self
+            .listed
+            .iter()
+            .filter_map(|source| source.record.as_ref().ok()?.as_ref());
         records.max_by_key(|record| record.rank())
     }
 
@@ -174,30 +212,45 @@ impl Sources {
 
     /// Why a region's bucket could not be listed, if that was tried.
     pub fn failure_of(&self, region: &Region) -> Option<&Failure> {
-        self.unreachable.get(&place_of(&region.bucket)).map(|(_, failure)| failure)
+        self.unreachable
+            .get(&place_of(&region.bucket))
+            .map(|(_, failure)| failure)
     }
 
     /// The objects of a group since the latest restore, each with the number of its source.
     fn objects(&self, group: GroupId) -> impl Iterator<Item = (Name, usize)> {
-        let all =
-            self.listed.iter().enumerate().flat_map(|(at, source)| source.names.iter().map(move |name| (*name, at)));
+        let all = self
+            .listed
+            .iter()
+            .enumerate()
+            .flat_map(|(at, source)| source.names.iter().map(move |name| (*name, at)));
         all.filter(move |(name, _)| name.group == group && name.lineage.restore == self.restore)
     }
 
     /// The objects of the group's latest log that has a checkpoint.
     pub fn of_group(&self, group: GroupId) -> Vec<(Name, usize)> {
-        let lineage = self.objects(group).filter_map(|(name, _)| name.checkpoint().map(|_| name.lineage)).max();
-        self.objects(group).filter(|(name, _)| Some(name.lineage) == lineage).collect()
+        let lineage = self
+            .objects(group)
+            .filter_map(|(name, _)| name.checkpoint().map(|_| name.lineage))
+            .max();
+        self.objects(group)
+            .filter(|(name, _)| Some(name.lineage) == lineage)
+            .collect()
     }
 
     /// The last entry of a group in any object of the cluster's latest log, whether that can be restored or not.
     pub fn end_of(&self, group: GroupId) -> Option<(names::Lineage, u64)> {
-        self.objects(group).filter_map(|(name, _)| Some((name.lineage, name.entries()?.1))).max()
+        self.objects(group)
+            .filter_map(|(name, _)| Some((name.lineage, name.entries()?.1)))
+            .max()
     }
 
     /// Whether every bucket that holds a backup is a copy of the bucket to which the backup was written.
     pub fn are_all_copies(&self, cluster: &Cluster) -> bool {
-        self.listed.iter().filter(|source| !source.names.is_empty()).all(|source| source.original(cluster).is_some())
+        self.listed
+            .iter()
+            .filter(|source| !source.names.is_empty())
+            .all(|source| source.original(cluster).is_some())
     }
 
     /// Whether a cluster still writes to these buckets. `pause` is how long that cluster may rest while it is idle.
@@ -214,7 +267,9 @@ impl Sources {
             list_objects(config).await.is_ok_and(|now| !now.is_subset(before))
         };
         let of_original = async |config: BucketConfig| {
-            let Ok(before) = list_objects(&config).await else { return false };
+            let Ok(before) = list_objects(&config).await else {
+                return false;
+            };
             sleep(QUIET_TIME + if config.is_folder() { Duration::ZERO } else { REST_MAX }).await;
             grows(&config, &before).await
         };

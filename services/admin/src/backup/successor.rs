@@ -22,7 +22,11 @@ pub(super) fn topology(
     voters: &BTreeMap<GroupId, Vec<ReplicaId>>,
     number: u64,
 ) -> Result<Topology> {
-    let level = old.groups.iter().map(|group| Level(group.level)).fold(HISTORY_LEVEL, Level::max);
+    let level = old
+        .groups
+        .iter()
+        .map(|group| Level(group.level))
+        .fold(HISTORY_LEVEL, Level::max);
     let emptied = Topology {
         nodes: Vec::new(),
         revoked: BTreeSet::new(),
@@ -30,54 +34,95 @@ pub(super) fn topology(
         roster: None,
         ..old.clone()
     };
-    let mut next = emptied.with_file(file, level).map_err(|why| Failure::new(ErrorKind::Config, why))?;
+    let mut next = emptied
+        .with_file(file, level)
+        .map_err(|why| Failure::new(ErrorKind::Config, why))?;
     (next.version, next.restored) = (old.version + 1, Some(number));
-    next.caches.retain(|cache| next.nodes.iter().all(|node| node.name != cache.name));
-    let (base, known) = (file.file.parent().unwrap_or(Path::new("/")), file.clone().with_topology(old));
+    next.caches
+        .retain(|cache| next.nodes.iter().all(|node| node.name != cache.name));
+    let (base, known) = (
+        file.file.parent().unwrap_or(Path::new("/")),
+        file.clone().with_topology(old),
+    );
     for region in known.regions.iter().chain(&known.removed_regions) {
-        let Some(entry) = next.regions.get_mut(usize::from(region.number)) else { continue };
+        let Some(entry) = next.regions.get_mut(usize::from(region.number)) else {
+            continue;
+        };
         if region.bucket.url != BucketConfig::UNCHOSEN {
             // The buckets may have been copied elsewhere.
             entry.bucket = portable(base, &region.bucket);
         }
         // A lost region is in use again if the file gives it nodes: they are not the nodes that were given up.
-        entry.lost.take_if(|_| !entry.removed && file.nodes.iter().any(|node| node.region == region.name));
+        entry
+            .lost
+            .take_if(|_| !entry.removed && file.nodes.iter().any(|node| node.region == region.name));
         entry.closing = false;
         // The file may be older than the region's removal.
-        for node in next.nodes.iter_mut().filter(|node| entry.removed && node.region == region.name) {
+        for node in next
+            .nodes
+            .iter_mut()
+            .filter(|node| entry.removed && node.region == region.name)
+        {
             node.removed = true;
         }
     }
 
     let present: Vec<_> = next.nodes.iter().filter(|node| !node.removed).collect();
     let Some(first) = present.first() else {
-        let problem =
-            format!("{} has only nodes of regions that were removed: add a node of another", file.file.display());
+        let problem = format!(
+            "{} has only nodes of regions that were removed: add a node of another",
+            file.file.display()
+        );
         return Err(Failure::new(ErrorKind::Config, problem));
     };
     let is_present = |name: &String| present.iter().any(|node| node.name == *name);
     for (id, group) in (0..).map(GroupId).zip(&mut next.groups) {
         let old_node = |voter: &ReplicaId| old.nodes.iter().find(|node| node.number == voter.0);
         let last = match voters.get(&id) {
-            Some(voters) => voters.iter().filter_map(old_node).map(|node| node.name.clone()).collect(),
+            Some(voters) => voters
+                .iter()
+                .filter_map(old_node)
+                .map(|node| node.name.clone())
+                .collect(),
             None => group.voters.clone(),
         };
-        let of_file = file.group(&group.name).map(|own| own.voters.clone()).unwrap_or_default();
+        let of_file = file
+            .group(&group.name)
+            .map(|own| own.voters.clone())
+            .unwrap_or_default();
         let edited = Some(&of_file).filter(|own| **own != group.voters);
         let is_whole = |names: &&Vec<String>| !names.is_empty() && names.iter().all(is_present);
 
         // Take the first list whose nodes are all present: the file's voters if the operator has edited them, then the
         // group's last voters, then the file's unedited ones.
-        let mut voters = edited.into_iter().chain([&last, &of_file]).find(is_whole).cloned().unwrap_or_else(|| {
-            // The group should stay in its region, and with as many of its voters as are left.
-            let left: Vec<String> = last.iter().filter(|name| is_present(name)).cloned().collect();
-            let region = old.nodes.iter().find(|node| Some(&node.name) == last.first()).map(|node| &node.region);
-            let near = present.iter().find(|node| Some(&node.region) == region).unwrap_or(first);
-            if left.is_empty() { vec![near.name.clone()] } else { left }
-        });
+        let mut voters = edited
+            .into_iter()
+            .chain([&last, &of_file])
+            .find(is_whole)
+            .cloned()
+            .unwrap_or_else(|| {
+                // The group should stay in its region, and with as many of its voters as are left.
+                let left: Vec<String> = last.iter().filter(|name| is_present(name)).cloned().collect();
+                let region = old
+                    .nodes
+                    .iter()
+                    .find(|node| Some(&node.name) == last.first())
+                    .map(|node| &node.region);
+                let near = present
+                    .iter()
+                    .find(|node| Some(&node.region) == region)
+                    .unwrap_or(first);
+                if left.is_empty() { vec![near.name.clone()] } else { left }
+            });
         // Groups are founded with 1, 3 or 5 voters.
         voters.truncate((voters.len().min(5) - 1) / 2 * 2 + 1);
-        *group = GroupEntry { voters, disk: None, level: level.0, closing: false, ..group.clone() };
+        *group = GroupEntry {
+            voters,
+            disk: None,
+            level: level.0,
+            closing: false,
+            ..group.clone()
+        };
     }
     Ok(next)
 }
@@ -86,7 +131,10 @@ pub(super) fn topology(
 /// topology.
 pub(super) fn configuration(file: &Cluster, cluster: &Cluster, number: u64) -> Result<String> {
     let is_open = |region: &Region| region.bucket.url == BucketConfig::UNCHOSEN;
-    let names_any = file.regions.iter().any(|own| !is_open(own) && cluster.region(&own.name).is_ok());
+    let names_any = file
+        .regions
+        .iter()
+        .any(|own| !is_open(own) && cluster.region(&own.name).is_ok());
     config_file::edited(file, |document| {
         let number = toml_edit::value(i64::try_from(number).unwrap_or(i64::MAX));
         document.entry("volume").or_insert(toml_edit::table())["restored"] = number;
@@ -97,8 +145,10 @@ pub(super) fn configuration(file: &Cluster, cluster: &Cluster, number: u64) -> R
                 config_file::set_bucket(document, file, &own.name, &region.bucket);
             }
         }
-        for group in
-            cluster.groups.iter().filter(|group| file.group(&group.name).is_ok_and(|own| own.voters != group.voters))
+        for group in cluster
+            .groups
+            .iter()
+            .filter(|group| file.group(&group.name).is_ok_and(|own| own.voters != group.voters))
         {
             if let Some(entry) = config_file::entry(document, "group", &group.name) {
                 entry.insert("voters", toml_edit::value(toml_edit::Array::from_iter(&group.voters)));
@@ -123,7 +173,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let plan = init::plan_of_one_machine(&["us".into(), "eu".into()], 3).unwrap();
         let file = init::create(folder.path(), &plan, false).unwrap();
-        let old = Topology { version: 1, ..Topology::default().with_file(&file, Level::NEWEST).unwrap() };
+        let old = Topology {
+            version: 1,
+            ..Topology::default().with_file(&file, Level::NEWEST).unwrap()
+        };
         (folder, file, old)
     }
 
@@ -137,9 +190,17 @@ mod tests {
         let (_folder, mut file, old) = founded();
         assert_eq!(voters_of_eu(&file, &old, &[6, 1, 5]), "eu-3 us-1 eu-2");
         file.nodes.retain(|node| node.name != "us-1");
-        assert_eq!(voters_of_eu(&file, &old, &[6, 1, 5]), "eu-1 eu-2 eu-3", "the founders are all there");
+        assert_eq!(
+            voters_of_eu(&file, &old, &[6, 1, 5]),
+            "eu-1 eu-2 eu-3",
+            "the founders are all there"
+        );
         file.nodes.retain(|node| node.name != "eu-1");
-        assert_eq!(voters_of_eu(&file, &old, &[6, 1, 5]), "eu-3", "two would be no better than one");
+        assert_eq!(
+            voters_of_eu(&file, &old, &[6, 1, 5]),
+            "eu-3",
+            "two would be no better than one"
+        );
         assert_eq!(voters_of_eu(&file, &old, &[4]), "eu-2", "a node of the same region");
         file.groups[2].voters = vec!["us-2".into()];
         assert_eq!(voters_of_eu(&file, &old, &[6]), "us-2", "the operator has edited them");
@@ -152,10 +213,18 @@ mod tests {
         let replaced = std::mem::replace(&mut old.regions[0].bucket, BucketConfig::new("s3://new"));
         old.regions[0].history.replaced.push(replaced);
         let next = topology(&file, &old, &BTreeMap::new(), 3).unwrap();
-        assert!(next.groups.iter().flat_map(|group| &group.voters).all(|voter| voter.starts_with("us-")));
+        assert!(
+            next.groups
+                .iter()
+                .flat_map(|group| &group.voters)
+                .all(|voter| voter.starts_with("us-"))
+        );
         let text = configuration(&file, &file.clone().with_topology(&next), 3).unwrap();
         let after = Cluster::parse(&file.file, &text).unwrap();
-        assert_eq!((after.volume.restored, after.nodes.len(), &*after.regions[0].bucket.url), (Some(3), 3, "s3://new"));
+        assert_eq!(
+            (after.volume.restored, after.nodes.len(), &*after.regions[0].bucket.url),
+            (Some(3), 3, "s3://new")
+        );
         assert_eq!(after.groups[2].voters, next.groups[2].voters);
     }
 }

@@ -44,8 +44,15 @@ impl Groups<'_> {
     /// history window and after that group's backup; for those, the moment's own second is used.
     pub fn time(&self, moment: Moment) -> TimeNs {
         let is_in_calendar = moment <= self.replayed[&GroupId::GLOBAL].order.moment();
-        let time = backup::time_of(&self.states[&GroupId::GLOBAL], moment).ok().flatten().filter(|_| is_in_calendar);
-        time.unwrap_or(TimeNs(i64::try_from(moment.second()).unwrap_or(i64::MAX).saturating_mul(1_000_000_000)))
+        let time = backup::time_of(&self.states[&GroupId::GLOBAL], moment)
+            .ok()
+            .flatten()
+            .filter(|_| is_in_calendar);
+        time.unwrap_or(TimeNs(
+            i64::try_from(moment.second())
+                .unwrap_or(i64::MAX)
+                .saturating_mul(1_000_000_000),
+        ))
     }
 
     fn seconds(&self, from: Moment, to: Moment) -> u64 {
@@ -54,33 +61,59 @@ impl Groups<'_> {
 
     /// Where a group's backup ends, if it has one, with the time for which it is known to have been idle.
     pub fn end(&self, group: GroupId) -> Option<End> {
-        let (order, spans) = (&self.replayed.get(&group)?.order, self.replayed.values().filter_map(|found| found.rest));
-        Some(End { closed: order.closed_moment(), last: order.moment() }.extended(spans.map(|rest| rest.span)))
+        let (order, spans) = (
+            &self.replayed.get(&group)?.order,
+            self.replayed.values().filter_map(|found| found.rest),
+        );
+        Some(
+            End {
+                closed: order.closed_moment(),
+                last: order.moment(),
+            }
+            .extended(spans.map(|rest| rest.span)),
+        )
     }
 
     /// For how long the cluster, if it still runs, may write no segment.
     pub fn pause(&self) -> Duration {
-        Duration::from_secs(self.replayed.values().filter_map(|found| Some(found.rest?.pause_s)).max().unwrap_or(0))
+        Duration::from_secs(
+            self.replayed
+                .values()
+                .filter_map(|found| Some(found.rest?.pause_s))
+                .max()
+                .unwrap_or(0),
+        )
     }
 
     /// The time of the newest state in any group's backup.
     pub fn last_written(&self) -> SystemTime {
-        let newest = self.replayed.values().map(|found| found.order.moment()).max().unwrap_or_default();
+        let newest = self
+            .replayed
+            .values()
+            .map(|found| found.order.moment())
+            .max()
+            .unwrap_or_default();
         UNIX_EPOCH + Duration::from_nanos(self.time(newest).0.unsigned_abs())
     }
 
     /// Adds a loss for each group whose log breaks off early in the backup, and for each whose backup has a *fork*: a
     /// marker that the group has since run with another log, on old or empty disks.
     pub fn check_logs(&self, sources: &Sources, losses: &mut Vec<String>) -> Result {
-        let reported =
-            backup::status(&self.states[&GroupId::GLOBAL]).map_err(scratch_failure)?.unwrap_or_default().groups;
+        let reported = backup::status(&self.states[&GroupId::GLOBAL])
+            .map_err(scratch_failure)?
+            .unwrap_or_default()
+            .groups;
         for (id, Replayed { lineage, order, .. }) in self.replayed {
             let name = self.cluster.group_name(*id);
-            let has_gap = sources.end_of(*id).is_some_and(|end| end > (*lineage, order.applied().0));
+            let has_gap = sources
+                .end_of(*id)
+                .is_some_and(|end| end > (*lineage, order.applied().0));
             // Only the global group knows of objects that are missing at the end. It may have heard of a running
             // cluster's last one while the buckets were being listed.
-            let allowed =
-                self.end(*id).map_or(Moment::ZERO, |end| end.closed).after_seconds(2 * SEGMENT_INTERVAL.as_secs());
+            let allowed = self
+                .end(*id)
+                .map_or(Moment::ZERO, |end| end.closed)
+                .after_seconds(2 * SEGMENT_INTERVAL.as_secs());
             if has_gap || reported.get(id).is_some_and(|moment| *moment > allowed) {
                 losses.push(format!(
                     "the log of group {name} breaks off after entry {}: an object is missing or damaged, or a new \
@@ -99,19 +132,32 @@ impl Groups<'_> {
 
     /// Chooses the latest moment. Unless `is_one_moment`, a group whose backup ends early holds no other back.
     pub fn choose(&self, is_one_moment: bool, losses: &mut Vec<String>) -> Result<Choice> {
-        let ends: BTreeMap<GroupId, End> = self.replayed.keys().filter_map(|id| Some((*id, self.end(*id)?))).collect();
+        let ends: BTreeMap<GroupId, End> = self
+            .replayed
+            .keys()
+            .filter_map(|id| Some((*id, self.end(*id)?)))
+            .collect();
         let mut fates = match is_one_moment {
             true => ends.keys().map(|id| (*id, Fate::Whole)).collect(),
             false => recovery_point::fates(&ends, |from, to| self.seconds(from, to)),
         };
         let target = loop {
             let limit = |id: &GroupId| ends.get(id).map_or(Moment::MAX, |end| end.limit(fates[id]));
-            let Some(oldest) = ends.keys().copied().min_by_key(limit).filter(|id| limit(id) < Moment::MAX) else {
+            let Some(oldest) = ends
+                .keys()
+                .copied()
+                .min_by_key(limit)
+                .filter(|id| limit(id) < Moment::MAX)
+            else {
                 let problem =
                     "no group's backup has a state that can be restored: `globalfs backup on` had not finished";
                 return Err(Failure::new(ErrorKind::Damaged, problem));
             };
-            let limits = self.states.iter().map(|(id, state)| (*id, (state, limit(id)))).collect();
+            let limits = self
+                .states
+                .iter()
+                .map(|(id, state)| (*id, (state, limit(id))))
+                .collect();
             match Target::choose(&limits).map_err(scratch_failure)? {
                 Some(target) => break target,
                 // The other groups' history begins after the oldest group's end, so try again without that limit.
@@ -144,9 +190,22 @@ impl Groups<'_> {
 
         let is_even = fates.values().all(|fate| *fate == Fate::Whole);
         let closed = |id: &GroupId| ends.get(id).map_or(Moment::MAX, |end| end.closed);
-        let common = Target::choose(&self.states.iter().map(|(id, state)| (*id, (state, closed(id)))).collect());
-        let common = common.map_err(scratch_failure)?.map(|common| common.moment).filter(|_| !is_even);
+        let common = Target::choose(
+            &self
+                .states
+                .iter()
+                .map(|(id, state)| (*id, (state, closed(id))))
+                .collect(),
+        );
+        let common = common
+            .map_err(scratch_failure)?
+            .map(|common| common.moment)
+            .filter(|_| !is_even);
         let last = ends.iter().map(|(id, end)| (*id, end.last)).collect();
-        Ok(Choice { target, uneven_ends: (!is_even || ends.len() < self.states.len()).then_some(last), common })
+        Ok(Choice {
+            target,
+            uneven_ends: (!is_even || ends.len() < self.states.len()).then_some(last),
+            common,
+        })
     }
 }

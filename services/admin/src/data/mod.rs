@@ -17,7 +17,11 @@ use serde::Serialize;
 
 /// A group's policy and its backlogs of copies to make. Both are empty if its level is too low for copies.
 async fn copies(client: &Client, group: &Group) -> Result<CopyStatus> {
-    Ok(client.copies(group.id).await.map_err(connect::client_failure)?.unwrap_or_default())
+    Ok(client
+        .copies(group.id)
+        .await
+        .map_err(connect::client_failure)?
+        .unwrap_or_default())
 }
 
 /// The regions of a group's policy.
@@ -35,16 +39,35 @@ async fn stored_regions(client: &Client, group: &Group) -> Result<Option<Vec<u16
 async fn replace_policy(client: &Client, group: &Group, expected: Option<Vec<u16>>, regions: &[u16]) -> Result<bool> {
     let home = group.id;
     let op = match client.level(home).await.map_err(connect::client_failure)? >= ENFORCEMENT_LEVEL {
-        true => FsOp::Policy { home, change: PolicyChange::Replace { expected, regions: regions.to_vec() } },
-        false => FsOp::SetData { home, regions: regions.to_vec() },
+        true => FsOp::Policy {
+            home,
+            change: PolicyChange::Replace {
+                expected,
+                regions: regions.to_vec(),
+            },
+        },
+        false => FsOp::SetData {
+            home,
+            regions: regions.to_vec(),
+        },
     };
     match client.update(op).await.map_err(connect::client_failure)? {
         Ok(_) => {}
         Err(OpError::Errno(Errno::Exists)) => return Ok(false),
-        Err(error) => return Err(Failure::new(ErrorKind::Other, format!("group {} answered {error:?}", group.name))),
+        Err(error) => {
+            return Err(Failure::new(
+                ErrorKind::Other,
+                format!("group {} answered {error:?}", group.name),
+            ));
+        }
     }
 
-    if let Err(error) = client.fs().trees().note_group_policy(group.id, regions, &[].into()).await {
+    if let Err(error) = client
+        .fs()
+        .trees()
+        .note_group_policy(group.id, regions, &[].into())
+        .await
+    {
         tracing::warn!(group = group.name, %error, "the policy is set, but group global has not recorded it; repeat the command later");
     }
     Ok(true)
@@ -103,13 +126,23 @@ pub async fn policies(client: &Client, cluster: &Cluster, depth: usize) -> Resul
     let mut groups = Vec::new();
     for group in &cluster.groups {
         let policy = copies(client, group).await?.policy.unwrap_or_default();
-        groups.push(GroupPolicy { group: group.name.clone(), regions: region_names(cluster, &policy.regions) });
+        groups.push(GroupPolicy {
+            group: group.name.clone(),
+            regions: region_names(cluster, &policy.regions),
+        });
     }
-    let own = client.policies(depth).await.map_err(connect::client_failure)?.into_iter();
+    let own = client
+        .policies(depth)
+        .await
+        .map_err(connect::client_failure)?
+        .into_iter();
     let own = own.map(|(path, policy)| DirectoryPolicy {
         path,
         regions: region_names(cluster, &policy.regions),
         sync: policy.sync,
     });
-    Ok(Policies { groups, directories: own.collect() })
+    Ok(Policies {
+        groups,
+        directories: own.collect(),
+    })
 }

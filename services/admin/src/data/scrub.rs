@@ -47,8 +47,22 @@ pub async fn run<'a>(
     client_options: &ClientOptions,
     plan: &Plan<'_>,
 ) -> Result<Vec<Scrubbed<'a>>> {
-    let (&Operator { cluster, client, progress, .. }, &Plan { reads_content, trims, .. }) = (operator, plan);
-    let mut regions = plan.regions.iter().map(|name| cluster.region(name)).collect::<Result<Vec<_>>>()?;
+    let (
+        &Operator {
+            cluster,
+            client,
+            progress,
+            ..
+        },
+        &Plan {
+            reads_content, trims, ..
+        },
+    ) = (operator, plan);
+    let mut regions = plan
+        .regions
+        .iter()
+        .map(|name| cluster.region(name))
+        .collect::<Result<Vec<_>>>()?;
     if regions.is_empty() {
         regions.extend(cluster.regions.iter().filter(|region| region.is_in_use()));
     }
@@ -58,13 +72,25 @@ pub async fn run<'a>(
     let (store, mut all) = (&connect::store_unchecked(cluster, client_options, None)?, Vec::new());
     for region in regions {
         let counter = progress.count("done");
-        let scrub = Scrub { cluster, client, client_options, store, region, reads_content, trims, counter };
-        let mut findings =
-            Findings { next_shard: if all.is_empty() { plan.first_shard } else { 0 }, ..Findings::default() };
+        let scrub = Scrub {
+            cluster,
+            client,
+            client_options,
+            store,
+            region,
+            reads_content,
+            trims,
+            counter,
+        };
+        let mut findings = Findings {
+            next_shard: if all.is_empty() { plan.first_shard } else { 0 },
+            ..Findings::default()
+        };
         let words = ["data", if trims { "trim" } else { "scrub" }, &region.name];
         let command = Unfinished::new(client, progress, CommandKind::Data, &words.join(" "), &words).await;
-        let command =
-            command.option(reads_content, &["--content"]).option(true, &["--from", &findings.next_shard.to_string()]);
+        let command = command
+            .option(reads_content, &["--content"])
+            .option(true, &["--from", &findings.next_shard.to_string()]);
 
         // Keeps the recorded `--from` up to date, so that a repeated command resumes at that shard.
         let note = |findings: &Findings| {
@@ -83,7 +109,11 @@ pub async fn run<'a>(
             Err(failure) if failure.kind == ErrorKind::Conflict => return Err(failure),
             done => done.err().map(|failure| failure.message()),
         };
-        all.push(Scrubbed { region, findings, problem });
+        all.push(Scrubbed {
+            region,
+            findings,
+            problem,
+        });
     }
     name_files(operator, client_options, &mut all).await;
     Ok(all)
@@ -91,21 +121,34 @@ pub async fn run<'a>(
 
 /// Counts a slice whose object has changed as a lost original. Fails if some could not be checked.
 fn add_lost_slices(checked: source::Checked, findings: &mut Findings) -> Result {
-    let finding = |lost: LostSlice| Finding { blob: lost.blob.to_string(), kind: "lost".into(), files: Vec::new() };
+    let finding = |lost: LostSlice| Finding {
+        blob: lost.blob.to_string(),
+        kind: "lost".into(),
+        files: Vec::new(),
+    };
     findings.lost += checked.lost;
     findings.named.extend(checked.named.into_iter().map(finding));
 
-    let Some(unchecked) = checked.unchecked.first() else { return Ok(()) };
+    let Some(unchecked) = checked.unchecked.first() else {
+        return Ok(());
+    };
     // A repetition must have a shard to resume at.
     findings.next_shard = SHARDS - 1;
-    Err(Failure::new(ErrorKind::Unavailable, format!("cannot check {unchecked}")))
+    Err(Failure::new(
+        ErrorKind::Unavailable,
+        format!("cannot check {unchecked}"),
+    ))
 }
 
 /// Adds to each finding the paths of the files that use its blob.
 async fn name_files(operator: &Operator<'_>, client_options: &ClientOptions, all: &mut [Scrubbed<'_>]) {
-    let named = all.iter_mut().flat_map(|one| &mut one.findings.named).filter(|finding| finding.kind != "unknown");
-    let named: Vec<(BlobId, &mut Finding)> =
-        named.filter_map(|finding| Some((finding.blob.parse().ok()?, finding))).collect();
+    let named = all
+        .iter_mut()
+        .flat_map(|one| &mut one.findings.named)
+        .filter(|finding| finding.kind != "unknown");
+    let named: Vec<(BlobId, &mut Finding)> = named
+        .filter_map(|finding| Some((finding.blob.parse().ok()?, finding)))
+        .collect();
     let blobs: BTreeSet<BlobId> = named.iter().map(|(blob, _)| *blob).collect();
     let files = usage::files_of(operator, client_options, &blobs).await;
     for (blob, finding) in named {

@@ -61,10 +61,17 @@ struct Dropped {
 
 impl Change {
     fn of(cluster: &Cluster, plan: &Plan<'_>) -> Result<Change> {
-        let numbers =
-            |names: &[String]| names.iter().map(|name| Ok(cluster.region(name)?.number)).collect::<Result<Regions>>();
+        let numbers = |names: &[String]| {
+            names
+                .iter()
+                .map(|name| Ok(cluster.region(name)?.number))
+                .collect::<Result<Regions>>()
+        };
         if plan.add.is_empty() && plan.remove.is_empty() {
-            return Ok(Change::Replace { regions: numbers(plan.regions)?, sync: plan.sync });
+            return Ok(Change::Replace {
+                regions: numbers(plan.regions)?,
+                sync: plan.sync,
+            });
         }
         if let Some(both) = plan.add.iter().find(|name| plan.remove.contains(name)) {
             return Err(Failure::new(
@@ -75,7 +82,10 @@ impl Change {
         // Releases up to level 5 can restore a policy with a region that was removed from the cluster. Such a region
         // cannot be named in `--remove`, so every edit drops it.
         let removed = cluster.removed_regions.iter().map(|region| region.number);
-        Ok(Change::Edit { add: numbers(plan.add)?, remove: numbers(plan.remove)?.into_iter().chain(removed).collect() })
+        Ok(Change::Edit {
+            add: numbers(plan.add)?,
+            remove: numbers(plan.remove)?.into_iter().chain(removed).collect(),
+        })
     }
 
     /// The regions that are to get copies, whether they did before or not.
@@ -103,13 +113,19 @@ impl Change {
             Change::Replace { sync: 0, .. } if is_whole => InodePolicy::default(),
             Change::Replace { sync, .. } => InodePolicy { regions, sync: *sync },
             Change::Edit { remove, .. } if is_whole && old.sync == 0 => InodePolicy {
-                regions: old.regions.iter().copied().filter(|one| !remove.contains(one)).collect(),
+                regions: old
+                    .regions
+                    .iter()
+                    .copied()
+                    .filter(|one| !remove.contains(one))
+                    .collect(),
                 sync: 0,
             },
             // No write could wait for more regions than are left.
-            Change::Edit { .. } => {
-                InodePolicy { sync: old.sync.min(u8::try_from(regions.len()).unwrap_or(u8::MAX)), regions }
-            }
+            Change::Edit { .. } => InodePolicy {
+                sync: old.sync.min(u8::try_from(regions.len()).unwrap_or(u8::MAX)),
+                regions,
+            },
         }
     }
 }
@@ -170,10 +186,15 @@ impl Report {
     /// The removed regions to which the policy of the path's group still copies, if there are any.
     pub async fn still_copied(&self, client: &Client, cluster: &Cluster) -> Result<Option<GroupPolicy>> {
         let group = cluster.groups.iter().find(|group| group.id == self.home);
-        let Some(group) = group.filter(|_| !self.removed.is_empty()) else { return Ok(None) };
+        let Some(group) = group.filter(|_| !self.removed.is_empty()) else {
+            return Ok(None);
+        };
         let mut kept = copies(client, group).await?.policy.unwrap_or_default().regions;
         kept.retain(|region| self.removed.contains(region));
-        Ok((!kept.is_empty()).then(|| GroupPolicy { group: group.name.clone(), regions: region_names(cluster, &kept) }))
+        Ok((!kept.is_empty()).then(|| GroupPolicy {
+            group: group.name.clone(),
+            regions: region_names(cluster, &kept),
+        }))
     }
 }
 
@@ -184,24 +205,39 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     let of_path = |error| connect::path_failure(path, error);
     let attr = client.stat(path).await.map_err(of_path)?;
     if !matches!(attr.kind, FileKind::File | FileKind::Directory) {
-        return Err(Failure::new(ErrorKind::InvalidInput, format!("{path} is neither a directory nor a file")));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            format!("{path} is neither a directory nor a file"),
+        ));
     }
     // Only the topology has the rules, and without them units would get no copies.
     let cluster = &match cluster.is_topology_unknown {
         true => cluster.clone().with_topology(&connect::topology::fetch(client).await?),
         false => cluster.clone(),
     };
-    let groups = if plan.is_tree { Vec::new() } else { whole_groups(client, cluster, path, &attr).await? };
+    let groups = if plan.is_tree {
+        Vec::new()
+    } else {
+        whole_groups(client, cluster, path, &attr).await?
+    };
     let is_whole = !groups.is_empty();
     let old = client.policy(path).await.map_err(of_path)?;
     let new = change.inode_policy_after(&old, is_whole);
-    let enforcer = &Enforcer { client, cluster, progress };
+    let enforcer = &Enforcer {
+        client,
+        cluster,
+        progress,
+    };
     let intent = enforcer.begin_change(path).await?.intent();
 
     // For whole groups, the inodes are visited only if they have policies of their own, or are to get some.
     let walks = !is_whole || !intent.policy.regions.is_empty() || plan.sync > 0 || old != InodePolicy::default();
     // A tree may reach into any group.
-    for group in cluster.groups.iter().filter(|group| walks || groups.iter().any(|whole| whole.id == group.id)) {
+    for group in cluster
+        .groups
+        .iter()
+        .filter(|group| walks || groups.iter().any(|whole| whole.id == group.id))
+    {
         if client.level(group.id).await.map_err(connect::client_failure)? < COPIES_LEVEL {
             let problem = format!("copies need level {COPIES_LEVEL}: run `globalfs upgrade finish` first");
             return Err(Failure::new(ErrorKind::Conflict, problem));
@@ -209,12 +245,24 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     }
 
     // An edit keeps the path's `sync`, and is refused if it leaves too few buckets for that.
-    let sync = if matches!(change, Change::Edit { .. }) { old.sync } else { plan.sync };
-    let regions: Vec<&Region> = new.regions.iter().filter_map(|number| cluster.numbered_region(*number)).collect();
+    let sync = if matches!(change, Change::Edit { .. }) {
+        old.sync
+    } else {
+        plan.sync
+    };
+    let regions: Vec<&Region> = new
+        .regions
+        .iter()
+        .filter_map(|number| cluster.numbered_region(*number))
+        .collect();
     let buckets = count_buckets(cluster, &regions, sync)?;
 
     if sync > 0 {
-        let tree_groups = groups.iter().map(|group| group.id).chain([attr.home, attr.placement]).collect();
+        let tree_groups = groups
+            .iter()
+            .map(|group| group.id)
+            .chain([attr.home, attr.placement])
+            .collect();
         prepare_sync(enforcer, plan, &change, regions, tree_groups).await?;
     } else {
         check_targets(cluster, plan, &change).await?;
@@ -236,7 +284,11 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     let mut dropped = Dropped::default();
     let setting = async {
         let policies = set_groups(enforcer, path, &groups, &change, &mut dropped).await?;
-        let inodes = if walks { set_tree(enforcer, None, path, &change, is_whole, &mut dropped).await? } else { 0 };
+        let inodes = if walks {
+            set_tree(enforcer, None, path, &change, is_whole, &mut dropped).await?
+        } else {
+            0
+        };
         Ok((policies, inodes))
     };
     let (policies, inodes) = command.run(setting).await?;
@@ -255,15 +307,26 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
             Change::Edit { remove, .. } if !is_whole => remove,
             _ => Regions::new(),
         },
-        home: if attr.kind == FileKind::Directory { attr.placement } else { attr.home },
+        home: if attr.kind == FileKind::Directory {
+            attr.placement
+        } else {
+            attr.home
+        },
     })
 }
 
 /// Fails unless each region that is to get copies can take them.
 async fn check_targets(cluster: &Cluster, plan: &Plan<'_>, change: &Change) -> Result {
-    for region in cluster.regions.iter().filter(|region| change.targets().contains(&region.number)) {
+    for region in cluster
+        .regions
+        .iter()
+        .filter(|region| change.targets().contains(&region.number))
+    {
         if !region.is_in_use() {
-            return Err(Failure::new(ErrorKind::Conflict, format!("region {} is lost or being removed", region.name)));
+            return Err(Failure::new(
+                ErrorKind::Conflict,
+                format!("region {} is lost or being removed", region.name),
+            ));
         }
         // This also marks a new bucket as the cluster's own; no copy is written to an unmarked one.
         if plan.checks_buckets {
@@ -282,7 +345,11 @@ async fn prepare_sync(
     mut regions: Vec<&Region>,
     mut groups: Vec<GroupId>,
 ) -> Result {
-    let Enforcer { client, cluster, progress } = *enforcer;
+    let Enforcer {
+        client,
+        cluster,
+        progress,
+    } = *enforcer;
     groups.extend(groups_of_units(client, cluster, plan.path).await);
 
     // A failover *suspends* the lost region: no writer waits for it. An edit may therefore leave it in the policy.
@@ -293,19 +360,35 @@ async fn prepare_sync(
     require_replicas(cluster, &Members::ask(client, cluster).await, &regions, &groups)?;
     check_targets(cluster, plan, change).await?;
 
-    let operator = Operator { cluster, client, timeout: follow::CATCH_UP_TIMEOUT, progress };
+    let operator = Operator {
+        cluster,
+        client,
+        timeout: follow::CATCH_UP_TIMEOUT,
+        progress,
+    };
     follow::prepare_promise(&operator, &regions, &groups).await
 }
 
 /// Prepares the registry's record of this command, with the arguments that repeat it after an interruption.
 async fn unfinished<'a>(client: &'a Client, progress: &'a Progress, plan: &Plan<'_>, top: &Attr) -> Unfinished<'a> {
-    let lists = [("--regions", plan.regions), ("--add", plan.add), ("--remove", plan.remove)];
-    let command =
-        Unfinished::new(client, progress, CommandKind::Data, &format!("data {}", top.ino), &["data", "set", plan.path])
-            .await;
+    let lists = [
+        ("--regions", plan.regions),
+        ("--add", plan.add),
+        ("--remove", plan.remove),
+    ];
+    let command = Unfinished::new(
+        client,
+        progress,
+        CommandKind::Data,
+        &format!("data {}", top.ino),
+        &["data", "set", plan.path],
+    )
+    .await;
     lists
         .iter()
-        .fold(command, |command, (name, list)| command.option(!list.is_empty(), &[name, &list.join(",")]))
+        .fold(command, |command, (name, list)| {
+            command.option(!list.is_empty(), &[name, &list.join(",")])
+        })
         .option(lists.iter().all(|(_, list)| list.is_empty()), &["--none"])
         .option(plan.sync > 0, &["--sync", &plan.sync.to_string()])
         .option(plan.is_tree, &["--tree"])
@@ -320,7 +403,11 @@ async fn set_groups(
     change: &Change,
     dropped: &mut Dropped,
 ) -> Result<Vec<GroupPolicy>> {
-    let Enforcer { client, cluster, progress } = *enforcer;
+    let Enforcer {
+        client,
+        cluster,
+        progress,
+    } = *enforcer;
     let mut policies = Vec::new();
     while let Some(group) = groups.get(policies.len()) {
         let stored = stored_regions(client, group).await?;
@@ -329,8 +416,10 @@ async fn set_groups(
         let lost = Vec::from_iter(old.iter().copied().filter(|region| !new.contains(region)));
         if !lost.is_empty() {
             let regions = region_names(cluster, &lost).join(", ");
-            progress
-                .warn(format!("this ends the promise that all files of group {} have copies in {regions}", group.name));
+            progress.warn(format!(
+                "this ends the promise that all files of group {} have copies in {regions}",
+                group.name
+            ));
         }
 
         // Every group has the root's policy anyway.
@@ -346,7 +435,10 @@ async fn set_groups(
             enforcer.cover_guests(path, group.id, &old, &new).await?;
         }
         dropped.note(change, &old);
-        policies.push(GroupPolicy { group: group.name.clone(), regions: region_names(cluster, &new) });
+        policies.push(GroupPolicy {
+            group: group.name.clone(),
+            regions: region_names(cluster, &new),
+        });
     }
     Ok(policies)
 }
@@ -361,8 +453,15 @@ async fn cover_units(enforcer: &Enforcer<'_>, named: &str, group: &Group, new: &
     let client = enforcer.client;
     for rule in &enforcer.cluster.rules {
         // By its inode, because it may be renamed at any time.
-        let found = client.fs().trees().find(rule.directory, "/").await.map_err(connect::client_failure)?;
-        let Some(Located { attr, path, .. }) = found else { continue };
+        let found = client
+            .fs()
+            .trees()
+            .find(rule.directory, "/")
+            .await
+            .map_err(connect::client_failure)?;
+        let Some(Located { attr, path, .. }) = found else {
+            continue;
+        };
         let placement = attr.placement;
 
         if placement == group.id {
@@ -381,8 +480,13 @@ pub(crate) async fn add_to_tree(enforcer: &Enforcer<'_>, top: NodeRef, path: &st
     if regions.is_empty() {
         return Ok(());
     }
-    let change = Change::Edit { add: regions.iter().copied().collect(), remove: Regions::new() };
-    set_tree(enforcer, Some(top), path, &change, false, &mut Dropped::default()).await.map(drop)
+    let change = Change::Edit {
+        add: regions.iter().copied().collect(),
+        remove: Regions::new(),
+    };
+    set_tree(enforcer, Some(top), path, &change, false, &mut Dropped::default())
+        .await
+        .map(drop)
 }
 
 /// Changes the own policy of each inode at and below `path`, and returns their number. With `pinned`, the tree is
@@ -400,13 +504,26 @@ async fn set_tree(
     let (tree, set) = loop {
         let tree = match pinned {
             Some(node) => {
-                let found = enforcer.client.fs().trees().find(node, path).await.map_err(connect::client_failure)?;
+                let found = enforcer
+                    .client
+                    .fs()
+                    .trees()
+                    .find(node, path)
+                    .await
+                    .map_err(connect::client_failure)?;
                 let Some(top) = found else { return Ok(0) };
-                enforcer.client.change_tree(top, enforcer).await.map_err(connect::client_failure)?
+                enforcer
+                    .client
+                    .change_tree(top, enforcer)
+                    .await
+                    .map_err(connect::client_failure)?
             }
             None => enforcer.begin_change(path).await?,
         };
-        match tree.set_policies(&|old| change.inode_policy_after(old, is_whole), shown(&counter)).await {
+        match tree
+            .set_policies(&|old| change.inode_policy_after(old, is_whole), shown(&counter))
+            .await
+        {
             Err(Error::Posix(Errno::EBUSY)) if attempts < ATTEMPTS_MAX => attempts += 1,
             set => break (tree, set),
         }
@@ -415,7 +532,10 @@ async fn set_tree(
 
     let inodes = set.map_err(|error| {
         let failure = connect::path_failure(path, error);
-        Failure::new(failure.kind, format!("{}; repeat the command to set the rest", failure.message()))
+        Failure::new(
+            failure.kind,
+            format!("{}; repeat the command to set the rest", failure.message()),
+        )
     })?;
 
     let lost = tree.dropped();
@@ -429,12 +549,21 @@ async fn set_tree(
 /// The groups that a path stands for: all for the root, one for the top of a placed subtree that is no unit.
 async fn whole_groups<'a>(client: &Client, cluster: &'a Cluster, path: &str, attr: &Attr) -> Result<Vec<&'a Group>> {
     let path = path.trim_end_matches('/');
-    let Some((parent, _)) = path.rsplit_once('/') else { return Ok(cluster.groups.iter().collect()) };
-    let above = client.stat(&format!("{parent}/")).await.map_err(|error| connect::path_failure(parent, error))?;
+    let Some((parent, _)) = path.rsplit_once('/') else {
+        return Ok(cluster.groups.iter().collect());
+    };
+    let above = client
+        .stat(&format!("{parent}/"))
+        .await
+        .map_err(|error| connect::path_failure(parent, error))?;
     let is_placed =
         attr.kind == FileKind::Directory && attr.placement != above.placement && attr.placement != GroupId::GLOBAL;
     let is_placed = is_placed && !rules::is_unit(client, cluster, path).await?;
-    Ok(cluster.groups.iter().filter(|group| is_placed && group.id == attr.placement).collect())
+    Ok(cluster
+        .groups
+        .iter()
+        .filter(|group| is_placed && group.id == attr.placement)
+        .collect())
 }
 
 /// The directories outside `path` that are placed on a group.
@@ -443,14 +572,23 @@ async fn other_trees(client: &Client, path: &str, group: &Group) -> Option<Vec<S
     if depth == 0 {
         return Some(Vec::new());
     }
-    let placed = tokio::time::timeout(TREES_TIMEOUT, client.placements(depth.max(TREES_DEPTH))).await.ok()?.ok()?;
-    let others = placed.into_iter().filter(|one| one.placement == group.id && !Path::new(&one.path).starts_with(path));
+    let placed = tokio::time::timeout(TREES_TIMEOUT, client.placements(depth.max(TREES_DEPTH)))
+        .await
+        .ok()?
+        .ok()?;
+    let others = placed
+        .into_iter()
+        .filter(|one| one.placement == group.id && !Path::new(&one.path).starts_with(path));
     Some(others.map(|one| one.path).collect())
 }
 
 /// Returns the number of distinct buckets of `regions`. Fails if `sync` needs more.
 fn count_buckets(cluster: &Cluster, regions: &[&Region], sync: u8) -> Result<usize> {
-    let buckets = regions.iter().map(|region| cluster.sharing_bucket(region)).collect::<BTreeSet<_>>().len();
+    let buckets = regions
+        .iter()
+        .map(|region| cluster.sharing_bucket(region))
+        .collect::<BTreeSet<_>>()
+        .len();
     if usize::from(sync) > buckets {
         return Err(Failure::new(
             ErrorKind::InvalidInput,
@@ -470,7 +608,11 @@ pub(crate) fn require_replicas(
     let regions = regions.iter().filter(|region| !region.is_selective);
     for (region, &group) in regions.flat_map(|region| groups.iter().map(move |group| (&region.name, group))) {
         if !members.has_replica_in(group, region) {
-            let command = if cluster.region(region)?.lost.is_some() { "return" } else { "follow" };
+            let command = if cluster.region(region)?.lost.is_some() {
+                "return"
+            } else {
+                "follow"
+            };
             let problem = format!(
                 "with --sync, names and small files must reach {region} too, and it has no replica of group {}: run \
                  `globalfs region {command} {region}` first",
@@ -489,7 +631,9 @@ async fn groups_of_units(client: &Client, cluster: &Cluster, path: &str) -> Vec<
         // A rule elsewhere may be in a group that is down.
         let found = tokio::time::timeout(TREES_TIMEOUT, rules::path_of(client, rule)).await;
         let Ok(Ok(Some(ruled))) = found else { continue };
-        let below_rule = Path::new(path).strip_prefix(&ruled).map(|rest| rest.components().count());
+        let below_rule = Path::new(path)
+            .strip_prefix(&ruled)
+            .map(|rest| rest.components().count());
         if Path::new(&ruled).starts_with(path) || below_rule.is_ok_and(|levels| levels < usize::from(rule.depth)) {
             groups.extend(rule.groups.values());
         }
@@ -502,20 +646,34 @@ mod tests {
     use super::*;
 
     fn policy(regions: &[u16], sync: u8) -> InodePolicy {
-        InodePolicy { regions: regions.to_vec(), sync }
+        InodePolicy {
+            regions: regions.to_vec(),
+            sync,
+        }
     }
 
     #[test]
     fn edit_keeps_sync_as_far_as_regions_are_left() {
-        let edit = Change::Edit { add: [3].into(), remove: [0, 1].into() };
-        assert_eq!(edit.inode_policy_after(&policy(&[0, 1, 2], 2), false), policy(&[2, 3], 2));
+        let edit = Change::Edit {
+            add: [3].into(),
+            remove: [0, 1].into(),
+        };
+        assert_eq!(
+            edit.inode_policy_after(&policy(&[0, 1, 2], 2), false),
+            policy(&[2, 3], 2)
+        );
         assert_eq!(edit.inode_policy_after(&policy(&[0, 1], 2), false), policy(&[3], 1));
     }
 
     #[test]
     fn inodes_of_whole_groups_get_a_policy_only_for_sync() {
-        let replace =
-            |sync| Change::Replace { regions: [0, 1].into(), sync }.inode_policy_after(&policy(&[2], 1), true);
+        let replace = |sync| {
+            Change::Replace {
+                regions: [0, 1].into(),
+                sync,
+            }
+            .inode_policy_after(&policy(&[2], 1), true)
+        };
         assert_eq!([replace(0), replace(1)], [policy(&[], 0), policy(&[0, 1], 1)]);
     }
 }

@@ -98,7 +98,12 @@ pub struct Plan {
 
 /// Asks every group for its missing copies.
 pub async fn report(operator: &Operator<'_>, client_options: &ClientOptions, plan: Plan) -> Report {
-    let Operator { cluster, client, progress, .. } = *operator;
+    let Operator {
+        cluster,
+        client,
+        progress,
+        ..
+    } = *operator;
     let (is_scanning, problems) = await_nodes(operator, plan.waits).await;
     let mut report = Report::ask(client, cluster).await;
     if plan.waits {
@@ -125,7 +130,12 @@ pub async fn report(operator: &Operator<'_>, client_options: &ClientOptions, pla
 /// The groups know all missing copies only when the nodes have scrubbed replaced buckets and applied all intents.
 /// Returns whether that is still going on, and what prevents it.
 async fn await_nodes(operator: &Operator<'_>, waits: bool) -> (bool, Vec<String>) {
-    let Operator { cluster, client, progress, .. } = *operator;
+    let Operator {
+        cluster,
+        client,
+        progress,
+        ..
+    } = *operator;
     let mut nodes = if waits {
         probe_buckets(client, cluster, false).await
     } else {
@@ -142,14 +152,20 @@ async fn await_nodes(operator: &Operator<'_>, waits: bool) -> (bool, Vec<String>
                 .map(|(number, _)| region_name(cluster, *number))
         };
         let suspects = Vec::from_iter(having(BucketHealth::Suspect));
-        let is_scanning =
-            !suspects.is_empty() || promises.iter().any(|one| one.promise.state == Some(IntentState::Applying));
+        let is_scanning = !suspects.is_empty()
+            || promises
+                .iter()
+                .any(|one| one.promise.state == Some(IntentState::Applying));
 
         let emptied = having(BucketHealth::Unstamped)
             .map(|region| format!("the bucket of {region} was emptied or replaced: see `globalfs doctor`"));
         let stuck = status::copies::scrubs(&nodes).filter(|scrub| suspects.contains(&scrub.region));
         let stuck = stuck.filter_map(|scrub| {
-            Some(format!("the scrub of {} is postponed: {}", scrub.region, scrub.problem.as_ref()?))
+            Some(format!(
+                "the scrub of {} is postponed: {}",
+                scrub.region,
+                scrub.problem.as_ref()?
+            ))
         });
 
         // These are obstacles only to a wait for copies, and without a promise no copies are due.
@@ -171,7 +187,10 @@ async fn await_nodes(operator: &Operator<'_>, waits: bool) -> (bool, Vec<String>
 
 impl Report {
     async fn ask(client: &Client, cluster: &Cluster) -> Report {
-        let asked = cluster.groups.iter().map(|group| Report::of_group(client, cluster, group));
+        let asked = cluster
+            .groups
+            .iter()
+            .map(|group| Report::of_group(client, cluster, group));
         let mut report = Report::default();
         for (group, answer) in cluster.groups.iter().zip(futures::future::join_all(asked).await) {
             match answer {
@@ -180,7 +199,9 @@ impl Report {
                     report.rows.append(&mut part.rows);
                     report.failures.append(&mut part.failures);
                 }
-                Err(failure) => report.problems.push(format!("group {}: {}", group.name, failure.message())),
+                Err(failure) => report
+                    .problems
+                    .push(format!("group {}: {}", group.name, failure.message())),
             }
         }
         report
@@ -189,13 +210,27 @@ impl Report {
     async fn of_group(client: &Client, cluster: &Cluster, group: &Group) -> Result<Report> {
         let CopyStatus { policy, backlogs } = copies(client, group).await?;
         let policy = policy.unwrap_or_default();
-        let mut report = Report { is_scanning: policy.unscanned.is_some(), ..Report::default() };
-        let targets: BTreeSet<u16> =
-            backlogs.iter().map(|(direction, _)| direction.target).chain(policy.regions).collect();
+        let mut report = Report {
+            is_scanning: policy.unscanned.is_some(),
+            ..Report::default()
+        };
+        let targets: BTreeSet<u16> = backlogs
+            .iter()
+            .map(|(direction, _)| direction.target)
+            .chain(policy.regions)
+            .collect();
         for target in targets.into_iter().filter(|target| !cluster.is_removed(*target)) {
             let (region, scanning) = (region_name(cluster, target), report.is_scanning);
-            let paused = cluster.numbered_region(target).is_some_and(|region| !region.is_in_use());
-            let mut row = Row { group: group.name.clone(), region: region.clone(), scanning, paused, ..Row::default() };
+            let paused = cluster
+                .numbered_region(target)
+                .is_some_and(|region| !region.is_in_use());
+            let mut row = Row {
+                group: group.name.clone(),
+                region: region.clone(),
+                scanning,
+                paused,
+                ..Row::default()
+            };
             for &(direction, backlog) in backlogs.iter().filter(|(direction, _)| direction.target == target) {
                 row.missing += backlog.pending();
                 row.missing_bytes += backlog.bytes;
@@ -205,9 +240,18 @@ impl Report {
                 for queue in Queue::ALL.into_iter().filter(|queue| backlog.queue(*queue).count > 0) {
                     let answer = client.query(group.id, ReadOp::PendingCopies { direction, queue }).await;
                     let Ok(ReadAnswer::PendingCopies(first)) = answer.map_err(connect::client_failure)? else {
-                        return Err(Failure::new(ErrorKind::Other, "the group did not return its pending copies"));
+                        return Err(Failure::new(
+                            ErrorKind::Other,
+                            "the group did not return its pending copies",
+                        ));
                     };
-                    for PendingCopy { task, since, failures: attempts, reason } in first {
+                    for PendingCopy {
+                        task,
+                        since,
+                        failures: attempts,
+                        reason,
+                    } in first
+                    {
                         row.lag_s = row.lag_s.max(age(since).unwrap_or_default().as_secs_f64());
                         if attempts > 0 {
                             // The queue `Failed` was counted above. A copy that is being tried again is in another
@@ -216,7 +260,15 @@ impl Report {
                             let (id, group, region, files) =
                                 (task.blob.id, group.name.clone(), region.clone(), Vec::new());
                             let blob = id.to_string();
-                            report.failures.push(FailedCopy { id, blob, group, region, files, attempts, reason });
+                            report.failures.push(FailedCopy {
+                                id,
+                                blob,
+                                group,
+                                region,
+                                files,
+                                attempts,
+                                reason,
+                            });
                         }
                     }
                 }

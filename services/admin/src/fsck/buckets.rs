@@ -19,7 +19,9 @@ pub async fn list(cluster: &Cluster, client_options: &ClientOptions, scan: &mut 
         if region.lost.is_some() {
             // Its blobs may be read from their copies.
             let name = &region.name;
-            missing.push(format!("the bucket of region {name}, which was given up: see `globalfs region risk {name}`"));
+            missing.push(format!(
+                "the bucket of region {name}, which was given up: see `globalfs region risk {name}`"
+            ));
         } else if let Err(why) = list_one(&store, cluster, region, scan).await {
             missing.push(format!("the bucket of region {}: {why}", region.name));
         }
@@ -27,7 +29,10 @@ pub async fn list(cluster: &Cluster, client_options: &ClientOptions, scan: &mut 
 
     // A removed region's blobs may be in any bucket, so they are all known only if every bucket was listed.
     if missing.is_empty() {
-        cluster.removed_regions.iter().for_each(|region| scan.finish_origin(region.number));
+        cluster
+            .removed_regions
+            .iter()
+            .for_each(|region| scan.finish_origin(region.number));
     }
     Ok(missing)
 }
@@ -40,10 +45,19 @@ async fn list_one(
     scan: &mut Scan<'_>,
 ) -> std::result::Result<(), String> {
     let number = region.number;
-    let mut stored = BucketSummary { number, region: region.name.clone(), ..BucketSummary::default() };
+    let mut stored = BucketSummary {
+        number,
+        region: region.name.clone(),
+        ..BucketSummary::default()
+    };
     let mut listing = store.list(Region(number), None);
     while let Some(listed) = listing.next().await {
-        let ListedObject::Blob { id, len_bytes, modified } = listed.map_err(|error| error.to_string())? else {
+        let ListedObject::Blob {
+            id,
+            len_bytes,
+            modified,
+        } = listed.map_err(|error| error.to_string())?
+        else {
             continue;
         };
         if id.origin == number {
@@ -54,7 +68,12 @@ async fn list_one(
         }
         // A writer uploads before it commits, so a blob this young may still get its reference.
         let is_new = !modified.elapsed().is_ok_and(|age| age >= cluster.timeouts.stray);
-        scan.add_blob(ScanFact::Stored { blob: id, len: len_bytes, is_new }).map_err(|error| error.to_string())?;
+        scan.add_blob(ScanFact::Stored {
+            blob: id,
+            len: len_bytes,
+            is_new,
+        })
+        .map_err(|error| error.to_string())?;
     }
     scan.finish_bucket(number, stored);
     Ok(())

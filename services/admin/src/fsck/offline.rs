@@ -37,11 +37,20 @@ pub fn check_offline(
     for name in names {
         cluster.node(name)?;
     }
-    let mut report = Report { scans: 1, ..Report::default() };
+    let mut report = Report {
+        scans: 1,
+        ..Report::default()
+    };
     let mut nodes = Vec::new();
-    for node in cluster.nodes.iter().filter(|node| names.is_empty() || names.contains(&node.name)) {
+    for node in cluster
+        .nodes
+        .iter()
+        .filter(|node| names.is_empty() || names.contains(&node.name))
+    {
         if !node.data.join("stamp").exists() {
-            report.missing.push(format!("node {}: no data in {}", node.name, node.data.display()));
+            report
+                .missing
+                .push(format!("node {}: no data in {}", node.name, node.data.display()));
             continue;
         }
         let config = config_of(node)?;
@@ -53,16 +62,23 @@ pub fn check_offline(
                     format!("{error}; use --online to check a running cluster"),
                 ));
             }
-            Err(error) => report.problems.push(Problem::new(format!("node {}: {error}", node.name))),
+            Err(error) => report
+                .problems
+                .push(Problem::new(format!("node {}: {error}", node.name))),
         }
     }
     if nodes.is_empty() && report.problems.is_empty() {
-        return Err(Failure::new(ErrorKind::Config, "no node has a data directory on this machine"));
+        return Err(Failure::new(
+            ErrorKind::Config,
+            "no node has a data directory on this machine",
+        ));
     }
     let mut replicas = Vec::new();
     for (name, stopped) in &mut nodes {
         if let Err(error) = stopped.check_log() {
-            report.problems.push(Problem::new(format!("node {name}: the log is damaged: {error}")));
+            report
+                .problems
+                .push(Problem::new(format!("node {name}: the log is damaged: {error}")));
         }
         match stopped.replicas() {
             Ok(found) => replicas.extend(found.into_iter().map(|replica| (*name, replica))),
@@ -114,11 +130,18 @@ fn scan(
     }
     drop(counter);
     let mut scan = scan.into_inner().unwrap_or_else(PoisonError::into_inner);
-    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(cluster, None, TIMEOUT)? };
+    let client_options = ClientOptions {
+        emulated: false,
+        ..ClientOptions::tool(cluster, None, TIMEOUT)?
+    };
     let runtime = process::runtime()?;
-    report.missing.extend(runtime.block_on(buckets::list(cluster, &client_options, &mut scan))?);
+    report
+        .missing
+        .extend(runtime.block_on(buckets::list(cluster, &client_options, &mut scan))?);
     for group in cluster.groups.iter().filter(|group| !newest.contains_key(&group.id)) {
-        report.missing.push(format!("group {}: no replica is on this machine", group.name));
+        report
+            .missing
+            .push(format!("group {}: no replica is on this machine", group.name));
     }
 
     let is_certain = scan.is_of_one_moment();
@@ -126,7 +149,11 @@ fn scan(
     (report.groups, report.buckets) = (scanned.groups, scanned.buckets);
     // A violation within one replica is certain. One across groups may only reflect states of different moments.
     for ((_, _), problem) in scanned.found {
-        let list = if is_certain || !problem.on.is_empty() { &mut report.problems } else { &mut report.uncertain };
+        let list = if is_certain || !problem.on.is_empty() {
+            &mut report.problems
+        } else {
+            &mut report.uncertain
+        };
         list.push(problem);
     }
     Ok(())
@@ -142,17 +169,26 @@ fn check_replicas(cluster: &Cluster, replicas: &[(&str, StoppedReplica)], report
                 report.problems.push(Problem::of(&group.name, what));
                 continue;
             }
-            digests.entry((replica.standing.index.0, replica.standing.digest)).or_default().push(node);
+            digests
+                .entry((replica.standing.index.0, replica.standing.digest))
+                .or_default()
+                .push(node);
             if !replica.unfinished.is_empty() {
                 let (count, name) = (replica.unfinished.len(), &group.name);
-                report
-                    .notes
-                    .push(format!("group {name} on {node}: {count} unfinished commands continue when the nodes run"));
+                report.notes.push(format!(
+                    "group {name} on {node}: {count} unfinished commands continue when the nodes run"
+                ));
             }
         }
-        let at: Vec<(u64, String)> = digests.into_iter().map(|((index, _), nodes)| (index, nodes.join(", "))).collect();
+        let at: Vec<(u64, String)> = digests
+            .into_iter()
+            .map(|((index, _), nodes)| (index, nodes.join(", ")))
+            .collect();
         for pair in at.windows(2).filter(|pair| pair[0].0 == pair[1].0) {
-            let what = format!("the states at index {} differ: {} from {}", pair[0].0, pair[0].1, pair[1].1);
+            let what = format!(
+                "the states at index {} differ: {} from {}",
+                pair[0].0, pair[0].1, pair[1].1
+            );
             report.problems.push(Problem::of(&group.name, what));
         }
     }

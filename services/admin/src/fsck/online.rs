@@ -70,14 +70,31 @@ pub struct Plan {
 /// Checks a running cluster, and repairs it if asked to.
 pub fn check_online(cluster: &Cluster, region: Option<&str>, plan: Plan, progress: &Progress) -> Result<Report> {
     // An emulated cut must not hide nodes from the operator.
-    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(cluster, region, plan.timeout)? };
+    let client_options = ClientOptions {
+        emulated: false,
+        ..ClientOptions::tool(cluster, region, plan.timeout)?
+    };
     let runtime = process::runtime()?;
-    let mut report = Report { online: true, ..Report::default() };
+    let mut report = Report {
+        online: true,
+        ..Report::default()
+    };
     let handle = runtime.handle().clone();
     runtime.block_on(connect::with_client(cluster, &client_options, async |client| {
-        let check = Check { cluster, client_options: &client_options, plan, client, progress };
+        let check = Check {
+            cluster,
+            client_options: &client_options,
+            plan,
+            client,
+            progress,
+        };
         check.run(&mut report).await?;
-        let operator = Operator { cluster, client, timeout: plan.timeout, progress };
+        let operator = Operator {
+            cluster,
+            client,
+            timeout: plan.timeout,
+            progress,
+        };
         sources::check(&operator, &client_options, &mut report).await?;
         check.repair(&mut report, handle).await
     }))?;
@@ -112,7 +129,10 @@ impl Check<'_> {
         if statuses.is_empty() {
             return Err(Failure::new(ErrorKind::Unavailable, "no node answers"));
         }
-        let hosted = statuses.values().flat_map(|status| &status.groups).map(|replica| GroupId(replica.group));
+        let hosted = statuses
+            .values()
+            .flat_map(|status| &status.groups)
+            .map(|replica| GroupId(replica.group));
         collect::check_known(self.cluster, hosted)?;
         self.check_replicas(&statuses, report);
 
@@ -142,10 +162,15 @@ impl Check<'_> {
         report.missing.extend(first.missing);
         report.problems.extend(first.problems);
         report.inspected = first.inspected;
-        report.problems.extend(scanned.found.into_iter().map(|(_, problem)| problem));
+        report
+            .problems
+            .extend(scanned.found.into_iter().map(|(_, problem)| problem));
         for bucket in scanned.buckets.iter().filter(|bucket| !bucket.orphans.is_empty()) {
-            let (count, size, stray) =
-                (bucket.orphans.len(), ByteSize(bucket.orphan_bytes), self.cluster.timeouts.stray);
+            let (count, size, stray) = (
+                bucket.orphans.len(),
+                ByteSize(bucket.orphan_bytes),
+                self.cluster.timeouts.stray,
+            );
             let what = format!(
                 "{count} blobs ({size}) in the bucket of region {} that nothing refers to, older than {}",
                 bucket.region,
@@ -155,9 +180,9 @@ impl Check<'_> {
         }
         for bucket in scanned.buckets.iter().filter(|bucket| bucket.undecided > 0) {
             let (count, region) = (bucket.undecided, &bucket.region);
-            report
-                .notes
-                .push(format!("bucket of {region}: {count} blobs that nothing refers to, too new to count as garbage"));
+            report.notes.push(format!(
+                "bucket of {region}: {count} blobs that nothing refers to, too new to count as garbage"
+            ));
         }
         (report.groups, report.buckets) = (scanned.groups, scanned.buckets);
         Ok(())
@@ -172,8 +197,9 @@ impl Check<'_> {
         };
         let answers = join_all(self.cluster.nodes.iter().map(ask)).await;
         for (node, answer) in self.cluster.nodes.iter().zip(answers) {
-            let answer =
-                answer.map_err(|_| "no answer".to_owned()).and_then(|answer| answer.map_err(|e| e.to_string()));
+            let answer = answer
+                .map_err(|_| "no answer".to_owned())
+                .and_then(|answer| answer.map_err(|e| e.to_string()));
             match answer.and_then(|json| serde_json::from_slice(&json).map_err(|error| error.to_string())) {
                 Ok(status) => drop(statuses.insert(node.id.0, status)),
                 Err(why) => silent.push(format!("node {}: {why}", node.name)),
@@ -196,7 +222,12 @@ impl Check<'_> {
                     continue;
                 }
                 let now = (replica.applied_index, &replica.digest);
-                for (index, digest) in replica.digests.iter().map(|(index, digest)| (*index, digest)).chain([now]) {
+                for (index, digest) in replica
+                    .digests
+                    .iter()
+                    .map(|(index, digest)| (*index, digest))
+                    .chain([now])
+                {
                     let at = digests.entry(index).or_default().entry(digest.as_str()).or_default();
                     if !at.contains(&node.name.as_str()) {
                         at.push(&node.name);
@@ -204,18 +235,25 @@ impl Check<'_> {
                 }
             }
             if let Some((index, differ)) = digests.into_iter().find(|(_, at)| at.len() > 1) {
-                let voters = replicas().map(|(_, replica)| replica.voters.len()).max().unwrap_or_default();
+                let voters = replicas()
+                    .map(|(_, replica)| replica.voters.len())
+                    .max()
+                    .unwrap_or_default();
                 let on = outvoted(differ.values(), voters);
                 let sides: Vec<String> = differ.into_values().map(|nodes| nodes.join(", ")).collect();
                 let what = format!("the states at index {index} differ: {}", sides.join(" from "));
-                report.problems.push(Problem { on, ..Problem::of(&group.name, what) });
+                report.problems.push(Problem {
+                    on,
+                    ..Problem::of(&group.name, what)
+                });
             }
             let unfinished: BTreeMap<&str, u64> = replicas()
                 .flat_map(|(_, replica)| &replica.unfinished)
                 .map(|unfinished| (unfinished.command.as_str(), unfinished.elapsed_ms))
                 .collect();
-            for (command, elapsed_ms) in
-                unfinished.into_iter().filter(|(_, elapsed_ms)| *elapsed_ms >= unfinished_ms_max)
+            for (command, elapsed_ms) in unfinished
+                .into_iter()
+                .filter(|(_, elapsed_ms)| *elapsed_ms >= unfinished_ms_max)
             {
                 let since = TimeSpan(Duration::from_secs(elapsed_ms / 1000));
                 let what = format!(
@@ -232,7 +270,9 @@ impl Check<'_> {
         let jobs = self.jobs(statuses, report);
         let (counter, total) = (self.progress.count("rows"), AtomicU64::new(0));
         let scan = Mutex::new(Scan::new(self.cluster));
-        let inspections = jobs.iter().map(|job| self.inspect(job, &endpoint, &scan, &counter, &total));
+        let inspections = jobs
+            .iter()
+            .map(|job| self.inspect(job, &endpoint, &scan, &counter, &total));
         for (job, done) in jobs.iter().zip(join_all(inspections).await) {
             let (node, group) = (&job.node.name, self.cluster.group_name(job.group));
             match done {
@@ -245,12 +285,16 @@ impl Check<'_> {
                     );
                     report.problems.push(Problem::of(&group, what));
                 }
-                Err(failure) => report.missing.push(format!("the replica of group {group} on {node}: {}", failure.why)),
+                Err(failure) => report
+                    .missing
+                    .push(format!("the replica of group {group} on {node}: {}", failure.why)),
             }
         }
         drop(counter);
         let mut scan = scan.into_inner().unwrap_or_else(PoisonError::into_inner);
-        report.missing.extend(buckets::list(self.cluster, self.client_options, &mut scan).await?);
+        report
+            .missing
+            .extend(buckets::list(self.cluster, self.client_options, &mut scan).await?);
         endpoint.close().await;
         let is_certain = scan.is_of_one_moment();
         // The runtime has nothing else to do meanwhile.
@@ -263,21 +307,32 @@ impl Check<'_> {
         let mut permits: BTreeMap<u32, Arc<Semaphore>> = BTreeMap::new();
         let mut jobs = Vec::new();
         for group in &self.cluster.groups {
-            let sound: Vec<_> =
-                replicas(statuses, group.id).filter(|(_, replica)| replica.quarantine.is_none()).collect();
-            let newest =
-                sound.iter().max_by_key(|(_, replica)| (replica.applied_index, replica.role != ReplicaRole::Primary));
+            let sound: Vec<_> = replicas(statuses, group.id)
+                .filter(|(_, replica)| replica.quarantine.is_none())
+                .collect();
+            let newest = sound
+                .iter()
+                .max_by_key(|(_, replica)| (replica.applied_index, replica.role != ReplicaRole::Primary));
             let Some(newest) = newest.map(|(node, _)| node.node) else {
-                report.missing.push(format!("group {}: no healthy replica is reachable", group.name));
+                report
+                    .missing
+                    .push(format!("group {}: no healthy replica is reachable", group.name));
                 continue;
             };
             for (status, _) in sound {
-                let Some(node) = self.cluster.nodes.iter().find(|node| node.id.0 == status.node) else { continue };
+                let Some(node) = self.cluster.nodes.iter().find(|node| node.id.0 == status.node) else {
+                    continue;
+                };
                 let permits = permits
                     .entry(status.node)
                     .or_insert_with(|| Arc::new(Semaphore::new(INSPECTIONS_PER_NODE)))
                     .clone();
-                jobs.push(Job { group: group.id, node, facts: status.node == newest, permits });
+                jobs.push(Job {
+                    group: group.id,
+                    node,
+                    facts: status.node == newest,
+                    permits,
+                });
             }
         }
         // The jobs that supply facts start together.
@@ -297,8 +352,9 @@ impl Check<'_> {
         let _permit = job.permits.acquire().await.map_err(|error| failed(error.to_string()))?;
         let addresses = job.node.resolve().map_err(|failure| failed(failure.message()))?;
         let connected = tokio::time::timeout(self.plan.timeout, endpoint.connect_any(&addresses, &job.node.name)).await;
-        let connection =
-            connected.map_err(|_| failed("no answer".into()))?.map_err(|error| failed(error.to_string()))?;
+        let connection = connected
+            .map_err(|_| failed("no answer".into()))?
+            .map_err(|error| failed(error.to_string()))?;
         let lock = || scan.lock().unwrap_or_else(PoisonError::into_inner);
         let mut see = |seen| {
             if let metadata::check::ScanFact::Rows(rows) = seen {
@@ -322,8 +378,16 @@ impl Check<'_> {
             return Ok(());
         }
         self.rebuild(report).await;
-        let orphans: Vec<BlobId> = report.buckets.iter().flat_map(|bucket| bucket.orphans.clone()).collect();
-        let with_orphans = report.buckets.iter().filter(|bucket| !bucket.orphans.is_empty()).count();
+        let orphans: Vec<BlobId> = report
+            .buckets
+            .iter()
+            .flat_map(|bucket| bucket.orphans.clone())
+            .collect();
+        let with_orphans = report
+            .buckets
+            .iter()
+            .filter(|bucket| !bucket.orphans.is_empty())
+            .count();
         let of_replicas = report.problems.iter().filter(|problem| !problem.on.is_empty()).count();
 
         // Each bucket with unreferenced blobs counts as one problem, so this means that there are other kinds.
@@ -333,9 +397,21 @@ impl Check<'_> {
                           any other problems";
             report.repairs.push(others.to_owned());
             if self.plan.repair == Repair::Yes && of_replicas == 0 {
-                let Check { cluster, client, progress, .. } = *self;
-                let operator = Operator { cluster, client, timeout: self.plan.timeout, progress };
-                report.repairs.extend(tree::reconcile(&operator, self.client_options).await.lines());
+                let Check {
+                    cluster,
+                    client,
+                    progress,
+                    ..
+                } = *self;
+                let operator = Operator {
+                    cluster,
+                    client,
+                    timeout: self.plan.timeout,
+                    progress,
+                };
+                report
+                    .repairs
+                    .extend(tree::reconcile(&operator, self.client_options).await.lines());
             }
         }
         if of_replicas > 0 && !orphans.is_empty() {
@@ -346,7 +422,10 @@ impl Check<'_> {
             return Ok(());
         }
         if self.plan.repair == Repair::DryRun {
-            report.repairs.push(format!("--repair --yes would delete {} blobs that nothing refers to", orphans.len()));
+            report.repairs.push(format!(
+                "--repair --yes would delete {} blobs that nothing refers to",
+                orphans.len()
+            ));
             return Ok(());
         }
 
@@ -360,9 +439,10 @@ impl Check<'_> {
                         problem.map(|problem| format!("some unreferenced blobs could not be deleted: {problem}")),
                     );
                 }
-                Err(failure) => {
-                    report.missing.push(format!("some unreferenced blobs could not be deleted: {}", failure.message()))
-                }
+                Err(failure) => report.missing.push(format!(
+                    "some unreferenced blobs could not be deleted: {}",
+                    failure.message()
+                )),
             }
         }
         report.repairs.push(format!("{deleted} unreferenced blobs deleted"));
@@ -376,14 +456,20 @@ pub(super) fn replicas(
     group: GroupId,
 ) -> impl Iterator<Item = (&NodeStatus, &GroupStatus)> {
     let of_node = move |status: &'_ NodeStatus| status.groups.iter().position(|replica| replica.group == group.0);
-    statuses.values().filter_map(move |status| Some((status, &status.groups[of_node(status)?])))
+    statuses
+        .values()
+        .filter_map(move |status| Some((status, &status.groups[of_node(status)?])))
 }
 
 /// The nodes whose state differs from the majority's. Empty without a majority, as either side may be right.
 fn outvoted<'a>(sides: impl Iterator<Item = &'a Vec<&'a str>> + Clone, voters: usize) -> Vec<String> {
     let has_majority = |side: &&Vec<&str>| side.len() > voters / 2;
     match sides.clone().any(|side| has_majority(&side)) {
-        true => sides.filter(|side| !has_majority(side)).flatten().map(|node| (*node).to_owned()).collect(),
+        true => sides
+            .filter(|side| !has_majority(side))
+            .flatten()
+            .map(|node| (*node).to_owned())
+            .collect(),
         false => Vec::new(),
     }
 }

@@ -26,7 +26,10 @@ impl Check<'_> {
     /// Rebuilds all diverged replicas or, in a dry run, reports that it would.
     pub(super) async fn rebuild(&self, report: &mut Report) {
         for group in &self.cluster.groups {
-            let of_group = report.problems.iter().filter(|problem| problem.group.as_ref() == Some(&group.name));
+            let of_group = report
+                .problems
+                .iter()
+                .filter(|problem| problem.group.as_ref() == Some(&group.name));
             let mut wrong: BTreeSet<String> = of_group.flat_map(|problem| problem.on.iter().cloned()).collect();
             while let Some(name) = self.next(group, &wrong).await {
                 let what = format!("the replica of group {} on {name}", group.name);
@@ -70,8 +73,17 @@ impl Check<'_> {
             if self.plan.repair == Repair::DryRun {
                 return Ok(false);
             }
-            let operation = Operation::Rebuild { group: group.id, replica: node.id, incarnation };
-            let problem = match self.client.operate(node.id, operation).await.map_err(|error| error.to_string())? {
+            let operation = Operation::Rebuild {
+                group: group.id,
+                replica: node.id,
+                incarnation,
+            };
+            let problem = match self
+                .client
+                .operate(node.id, operation)
+                .await
+                .map_err(|error| error.to_string())?
+            {
                 Reply::Operated(Operated::Rebuilding) => break,
                 Reply::Operated(Operated::Refused(Refusal::Change(ChangeRefused::NotReady))) => {
                     "no other voter became primary in time"
@@ -105,9 +117,11 @@ impl Check<'_> {
                 counter.set_done(copy.percent.min(100));
             }
         }
-        Err("the replica has discarded its state, and the state transfer did not finish in time; the node keeps \
+        Err(
+            "the replica has discarded its state, and the state transfer did not finish in time; the node keeps \
              retrying"
-            .into())
+                .into(),
+        )
     }
 }
 
@@ -141,16 +155,24 @@ fn may_be_rebuilt(
             **voter != node.id.0 && replica.quarantine.is_none() && lag <= LAG_MAX && is_sound(&status.name)
         })
     };
-    let (sound, needed) = (best.voters.iter().filter(can_stand_in).count(), best.voters.len() / 2 + 1);
+    let (sound, needed) = (
+        best.voters.iter().filter(can_stand_in).count(),
+        best.voters.len() / 2 + 1,
+    );
     if sound < needed {
         return Err(format!(
             "the group needs {needed} healthy voters to continue without this replica, and has {sound}"
         ));
     }
     let incarnation = u64::from_str_radix(&own.incarnation, 16).map(Incarnation);
-    let is_member =
-        best.members.iter().any(|member| ReplicaId(member.node) == node.id && member.incarnation == own.incarnation);
-    incarnation.ok().filter(|_| is_member).ok_or_else(|| "the replica is not a member of its group".into())
+    let is_member = best
+        .members
+        .iter()
+        .any(|member| ReplicaId(member.node) == node.id && member.incarnation == own.incarnation);
+    incarnation
+        .ok()
+        .filter(|_| is_member)
+        .ok_or_else(|| "the replica is not a member of its group".into())
 }
 
 #[cfg(test)]
@@ -163,7 +185,15 @@ mod tests {
 
     fn statuses(of: impl Fn(u32) -> GroupStatus) -> BTreeMap<u32, NodeStatus> {
         let node = |node| {
-            (node, NodeStatus { node, name: format!("us-{node}"), groups: vec![of(node)], ..NodeStatus::default() })
+            (
+                node,
+                NodeStatus {
+                    node,
+                    name: format!("us-{node}"),
+                    groups: vec![of(node)],
+                    ..NodeStatus::default()
+                },
+            )
         };
         (1..=3).map(node).collect()
     }
@@ -171,31 +201,52 @@ mod tests {
     #[test]
     fn rebuild_needs_a_healthy_primary_and_quorum() {
         let folder = tempfile::tempdir().unwrap();
-        let cluster =
-            init::create(folder.path(), &init::plan_of_one_machine(&["us".into()], 3).unwrap(), true).unwrap();
+        let cluster = init::create(
+            folder.path(),
+            &init::plan_of_one_machine(&["us".into()], 3).unwrap(),
+            true,
+        )
+        .unwrap();
         let (group, node) = (cluster.group("us").unwrap(), cluster.node("us-2").unwrap());
-        let member = |node| MemberStatus { node, role: MembershipRole::Voter, incarnation: "0".into() };
+        let member = |node| MemberStatus {
+            node,
+            role: MembershipRole::Voter,
+            incarnation: "0".into(),
+        };
         let replica = |node: u32| GroupStatus {
             group: group.id.0,
-            role: if node == 1 { ReplicaRole::Primary } else { ReplicaRole::Follower },
+            role: if node == 1 {
+                ReplicaRole::Primary
+            } else {
+                ReplicaRole::Follower
+            },
             voters: vec![1, 2, 3],
             members: (1..=3).map(member).collect(),
             incarnation: "0".into(),
             ..GroupStatus::default()
         };
         let all = statuses(replica);
-        assert_eq!(may_be_rebuilt(group, node, &all, |name| name != "us-2"), Ok(Incarnation(0)));
+        assert_eq!(
+            may_be_rebuilt(group, node, &all, |name| name != "us-2"),
+            Ok(Incarnation(0))
+        );
         let refused = |statuses: &BTreeMap<u32, NodeStatus>, sound: &[&str]| {
             may_be_rebuilt(group, node, statuses, |name| sound.contains(&name)).unwrap_err()
         };
         assert!(refused(&all, &["us-3"]).contains("us-1, which leads"));
         assert!(refused(&all, &["us-1"]).contains("needs 2 healthy voters"));
-        let lagging = statuses(|number| GroupStatus { lag: BTreeMap::from([(3, 2000)]), ..replica(number) });
+        let lagging = statuses(|number| GroupStatus {
+            lag: BTreeMap::from([(3, 2000)]),
+            ..replica(number)
+        });
         assert!(refused(&lagging, &["us-1", "us-3"]).contains("needs 2 healthy voters"));
         let mut down = all.clone();
         down.remove(&3);
         assert!(refused(&down, &["us-1", "us-3"]).contains("needs 2 healthy voters"));
-        let headless = statuses(|number| GroupStatus { role: ReplicaRole::Follower, ..replica(number) });
+        let headless = statuses(|number| GroupStatus {
+            role: ReplicaRole::Follower,
+            ..replica(number)
+        });
         assert!(refused(&headless, &["us-1", "us-3"]).contains("no primary"));
     }
 }

@@ -27,12 +27,20 @@ pub struct Problem {
 impl Problem {
     /// A problem outside any group.
     pub fn new(what: impl Into<String>) -> Problem {
-        Problem { group: None, what: what.into(), path: None, on: Vec::new() }
+        Problem {
+            group: None,
+            what: what.into(),
+            path: None,
+            on: Vec::new(),
+        }
     }
 
     /// A problem in a group.
     pub fn of(group: &str, what: impl Into<String>) -> Problem {
-        Problem { group: Some(group.to_owned()), ..Problem::new(what) }
+        Problem {
+            group: Some(group.to_owned()),
+            ..Problem::new(what)
+        }
     }
 
     fn json(&self) -> Value {

@@ -59,7 +59,10 @@ impl<'c> Scan<'c> {
         match seen {
             ScanFact::Rows(rows) => *self.rows.entry(group).or_default() += if facts { rows } else { 0 },
             ScanFact::Wrong { about, what } => {
-                self.wrong.entry(Violation { group, about, what }).or_default().push(node.to_owned());
+                self.wrong
+                    .entry(Violation { group, about, what })
+                    .or_default()
+                    .push(node.to_owned());
             }
             fact if facts => self.cross.add(group, fact)?,
             _ => {}
@@ -96,7 +99,12 @@ impl<'c> Scan<'c> {
     /// Runs the checks across groups, once everything is recorded.
     pub fn conclude(mut self) -> Result<ScanResult> {
         let mut found = self.wrong;
-        if self.cluster.groups.iter().any(|group| !self.taken.contains_key(&group.id)) {
+        if self
+            .cluster
+            .groups
+            .iter()
+            .any(|group| !self.taken.contains_key(&group.id))
+        {
             self.cross.lacks_groups(self.taken.keys().copied());
         }
         self.cross
@@ -118,17 +126,38 @@ impl<'c> Scan<'c> {
                 Subject::Group | Subject::Blob(_) => None,
             };
             let name = cluster.group_name(group);
-            let on = if nodes.is_empty() { String::new() } else { format!(" (on {})", nodes.join(", ")) };
-            ((group, about), Problem { group: Some(name), what: format!("{what}{on}"), path, on: nodes })
+            let on = if nodes.is_empty() {
+                String::new()
+            } else {
+                format!(" (on {})", nodes.join(", "))
+            };
+            (
+                (group, about),
+                Problem {
+                    group: Some(name),
+                    what: format!("{what}{on}"),
+                    path,
+                    on: nodes,
+                },
+            )
         };
         for orphan in self.cross.orphans() {
-            if let Some(stored) = self.stored.iter_mut().find(|stored| stored.number == orphan.blob.origin) {
+            if let Some(stored) = self
+                .stored
+                .iter_mut()
+                .find(|stored| stored.number == orphan.blob.origin)
+            {
                 stored.add_orphan(*orphan);
             }
         }
         let rows = self.rows;
         let groups = self.taken.into_iter().map(|(group, (node, standing))| {
-            (cluster.group_name(group), node, standing.index.0, rows.get(&group).copied().unwrap_or_default())
+            (
+                cluster.group_name(group),
+                node,
+                standing.index.0,
+                rows.get(&group).copied().unwrap_or_default(),
+            )
         });
         Ok(ScanResult {
             groups: groups.collect(),

@@ -28,7 +28,10 @@ pub(super) async fn check(operator: &Operator<'_>, client_options: &ClientOption
             object.key, object.source
         );
         let path = files.get(blob).and_then(|paths| paths.first().cloned());
-        let problem = Problem { path, ..Problem::new(what) };
+        let problem = Problem {
+            path,
+            ..Problem::new(what)
+        };
         // A large object has many slices, but is reported only once.
         if !report.problems.contains(&problem) {
             report.problems.push(problem);
@@ -37,9 +40,10 @@ pub(super) async fn check(operator: &Operator<'_>, client_options: &ClientOption
 
     let unnamed = checked.lost - checked.named.len() as u64;
     if unnamed > 0 {
-        report
-            .problems
-            .push(Problem::new(format!("{} of imported files are lost too", counted(unnamed, "more slice"))));
+        report.problems.push(Problem::new(format!(
+            "{} of imported files are lost too",
+            counted(unnamed, "more slice")
+        )));
     }
     report.missing.extend(checked.unchecked);
     Ok(())

@@ -34,7 +34,11 @@ pub(crate) fn check_states(
     let (mut scan, mut problems) = (Scan::new(cluster), Vec::new());
     stored(&mut |blob| scan.add_blob(blob)).map_err(failed)?;
     // The blobs of every region are now known, so any other blob counts as missing.
-    cluster.regions.iter().chain(&cluster.removed_regions).for_each(|region| scan.finish_origin(region.number));
+    cluster
+        .regions
+        .iter()
+        .chain(&cluster.removed_regions)
+        .for_each(|region| scan.finish_origin(region.number));
     for (&group, state) in states {
         let mut see = |seen| {
             if let ScanFact::Rows(rows) = seen {
@@ -46,14 +50,29 @@ pub(crate) fn check_states(
         check_group(group, state, &mut see).map_err(failed)?;
         // These states belong to no running replica, so their log position is a placeholder.
         let (index, dependencies) = (LogIndex::ZERO, VectorClock::new());
-        scan.finish_group(group, SOURCE, StatePosition { index, settled: index, dependencies, digest: 0, rows: 0 });
+        scan.finish_group(
+            group,
+            SOURCE,
+            StatePosition {
+                index,
+                settled: index,
+                dependencies,
+                digest: 0,
+                rows: 0,
+            },
+        );
     }
     let found = scan.conclude()?.found;
     let more = found.len().saturating_sub(LISTED_MAX);
-    problems.extend(found.into_iter().take(LISTED_MAX).map(|(_, problem)| match problem.path {
-        Some(path) => format!("{}: {}", cluster::text::plain(&path), problem.what),
-        None => format!("group {}: {}", problem.group.unwrap_or_default(), problem.what),
-    }));
+    problems.extend(
+        found
+            .into_iter()
+            .take(LISTED_MAX)
+            .map(|(_, problem)| match problem.path {
+                Some(path) => format!("{}: {}", cluster::text::plain(&path), problem.what),
+                None => format!("group {}: {}", problem.group.unwrap_or_default(), problem.what),
+            }),
+    );
     problems.extend((more > 0).then(|| format!("{more} more inconsistencies")));
     Ok(problems)
 }

@@ -67,15 +67,19 @@ impl Reconciled {
 
     /// One sentence for each change.
     pub fn lines(&self) -> impl Iterator<Item = String> {
-        let lost = self
-            .lost
-            .iter()
-            .map(|path| format!("{} is lost: no group has its inode, so the name was removed", plain(path)));
+        let lost = self.lost.iter().map(|path| {
+            format!(
+                "{} is lost: no group has its inode, so the name was removed",
+                plain(path)
+            )
+        });
         let found = self.found.iter().map(|name| {
             format!("an inode without a name is now {name}, in the root of its subvolume or of the volume")
         });
-        let repaired =
-            self.repaired.iter().map(|path| format!("{} was left half moved or renamed, and is repaired", plain(path)));
+        let repaired = self
+            .repaired
+            .iter()
+            .map(|path| format!("{} was left half moved or renamed, and is repaired", plain(path)));
         let unfinished = self.unfinished.iter().map(|why| {
             format!(
                 "names between groups may be inconsistent ({why}); run `globalfs fsck --online --repair --yes` later"
@@ -107,7 +111,11 @@ async fn group_without_primary<'a>(operator: &Operator<'a>) -> Option<&'a Group>
     let until = Instant::now() + ELECTION_TIMEOUTS * operator.cluster.timeouts.election;
     loop {
         let statuses = operator.statuses().await;
-        let down = operator.cluster.groups.iter().find(|group| primary_of(group.id, statuses.clone()).is_none())?;
+        let down = operator
+            .cluster
+            .groups
+            .iter()
+            .find(|group| primary_of(group.id, statuses.clone()).is_none())?;
         if Instant::now() >= until {
             return Some(down);
         }
@@ -143,24 +151,36 @@ async fn repair_all(operator: &Operator<'_>, options: &ClientOptions, reconciled
             all_due.retain(|due| due.suspect.homes.len() != 1);
         }
 
-        let paths = cross.all_paths(&all_due.iter().map(|due| due.ino).collect()).map_err(failed)?;
+        let paths = cross
+            .all_paths(&all_due.iter().map(|due| due.ino).collect())
+            .map_err(failed)?;
         let repairs =
             stream::iter(&all_due).map(|due| repair(operator, due, copies.remove(&due.ino).unwrap_or_default()));
         let results: Vec<_> = repairs.buffered(REQUESTS_AT_ONCE).collect().await;
 
         // Report the repairs that were made before returning the error of any other.
-        results.iter().flatten().flatten().for_each(|done| report_repair(reconciled, done, &paths[&done.ino]));
+        results
+            .iter()
+            .flatten()
+            .flatten()
+            .for_each(|done| report_repair(reconciled, done, &paths[&done.ino]));
         results.into_iter().try_for_each(|result| result.map(drop))?;
 
         earlier = scan(operator, options).await?.suspects().map_err(failed)?;
     }
-    Err(Failure::new(ErrorKind::Incomplete, "damaged files keep changing, or the root of their subvolume is lost"))
+    Err(Failure::new(
+        ErrorKind::Incomplete,
+        "damaged files keep changing, or the root of their subvolume is lost",
+    ))
 }
 
 /// Adds a completed repair to the report. `paths` are those of its inode before the repair.
 fn report_repair(reconciled: &mut Reconciled, repair: &Repair, paths: &[Vec<u8>]) {
     let pathless = paths.is_empty().then(|| format!("inode {}", repair.ino));
-    let paths = paths.iter().map(|path| String::from_utf8_lossy(path).into_owned()).chain(pathless);
+    let paths = paths
+        .iter()
+        .map(|path| String::from_utf8_lossy(path).into_owned())
+        .chain(pathless);
     match repair.lost_found_dir {
         Some(_) => reconciled.found.push(found_name(repair.ino)),
         None if repair.copies.is_empty() => reconciled.lost.extend(paths),
@@ -182,7 +202,9 @@ async fn repair(operator: &Operator<'_>, due: &Due, copies: Vec<Attr>) -> Result
     let repair = due.repair(copies, lost_found_dir);
     let op = FsOp::Repair(Box::new(repair.clone()));
     for destination in op.destinations() {
-        operator.require_level(destination.group, REPAIR_LEVEL, "repairing names").await?;
+        operator
+            .require_level(destination.group, REPAIR_LEVEL, "repairing names")
+            .await?;
     }
     let outcome = operator.client.update(op).await.map_err(client_failure)?;
     Ok(outcome.is_ok().then_some(repair))
@@ -192,8 +214,11 @@ async fn repair(operator: &Operator<'_>, due: &Due, copies: Vec<Attr>) -> Result
 async fn copies_of(operator: &Operator<'_>, ino: InodeId, suspect: &Suspect) -> Result<(InodeId, Vec<Attr>)> {
     let mut copies = Vec::new();
     for &home in suspect.homes.keys() {
-        if let Ok(ReadAnswer::Attr(attr)) =
-            operator.client.query(home, ReadOp::GetAttr { ino }).await.map_err(client_failure)?
+        if let Ok(ReadAnswer::Attr(attr)) = operator
+            .client
+            .query(home, ReadOp::GetAttr { ino })
+            .await
+            .map_err(client_failure)?
         {
             copies.push(*attr);
         }
@@ -204,11 +229,23 @@ async fn copies_of(operator: &Operator<'_>, ino: InodeId, suspect: &Suspect) -> 
 /// Returns the directory in which a nameless inode gets a name: the root of its subvolume, or of the volume. Returns
 /// `None` if no group has the subvolume's root.
 async fn lost_found_dir_for(operator: &Operator<'_>, attr: &Attr) -> Result<Option<NodeRef>> {
-    let directory = |ino, home| Some(NodeRef { ino, kind: FileKind::Directory, home });
-    let Some(label) = lost_found_label(attr) else { return Ok(directory(InodeId::ROOT, GroupId::GLOBAL)) };
+    let directory = |ino, home| {
+        Some(NodeRef {
+            ino,
+            kind: FileKind::Directory,
+            home,
+        })
+    };
+    let Some(label) = lost_found_label(attr) else {
+        return Ok(directory(InodeId::ROOT, GroupId::GLOBAL));
+    };
 
     for group in &operator.cluster.groups {
-        let answer = operator.client.query(group.id, ReadOp::Subvolume(label)).await.map_err(client_failure)?;
+        let answer = operator
+            .client
+            .query(group.id, ReadOp::Subvolume(label))
+            .await
+            .map_err(client_failure)?;
         if let Ok(ReadAnswer::Subvolume(status)) = answer
             && let Some(root) = status.account.and_then(|account| account.root)
         {
@@ -228,11 +265,16 @@ async fn scan(operator: &Operator<'_>, options: &ClientOptions) -> Result<CrossC
     let scan_group = async |(group, node): (GroupId, String)| {
         let unreadable = |why: String| {
             let group = operator.cluster.group_name(group);
-            Failure::new(ErrorKind::Unavailable, format!("group {group} cannot be read on {node}: {why}"))
+            Failure::new(
+                ErrorKind::Unavailable,
+                format!("group {group} cannot be read on {node}: {why}"),
+            )
         };
         let addresses = operator.cluster.node(&node)?.resolve()?;
-        let connection =
-            endpoint.connect_any(&addresses, &node).await.map_err(|error| unreadable(error.to_string()))?;
+        let connection = endpoint
+            .connect_any(&addresses, &node)
+            .await
+            .map_err(|error| unreadable(error.to_string()))?;
 
         let mut see = |fact| {
             match fact {
@@ -251,7 +293,11 @@ async fn scan(operator: &Operator<'_>, options: &ClientOptions) -> Result<CrossC
             .map(drop)
             .map_err(|failed| unreadable(failed.why))
     };
-    let scanned: Result = stream::iter(primaries).map(&scan_group).buffer_unordered(SCANS_AT_ONCE).try_collect().await;
+    let scanned: Result = stream::iter(primaries)
+        .map(&scan_group)
+        .buffer_unordered(SCANS_AT_ONCE)
+        .try_collect()
+        .await;
 
     endpoint.close().await;
     scanned.map(|()| cross.into_inner().unwrap_or_else(PoisonError::into_inner))
@@ -263,7 +309,10 @@ async fn await_commands(operator: &Operator<'_>) -> Result<Vec<(GroupId, String)
     let mut awaited: Option<BTreeSet<String>> = None;
     while Instant::now() < until {
         let statuses = operator.statuses().await;
-        let hosted = statuses.iter().flat_map(|(_, status)| &status.groups).map(|replica| GroupId(replica.group));
+        let hosted = statuses
+            .iter()
+            .flat_map(|(_, status)| &status.groups)
+            .map(|replica| GroupId(replica.group));
         maintenance::collect::check_known(operator.cluster, hosted)?;
 
         let primary = |group: &Group| Some((group.id, primary_of(group.id, statuses.clone())?));
@@ -272,10 +321,16 @@ async fn await_commands(operator: &Operator<'_>) -> Result<Vec<(GroupId, String)
             let locking = BTreeSet::from_iter(unfinished.filter(|one| one.locks_keys).map(|one| one.command.clone()));
             // Only the commands of the first poll are awaited, since a busy cluster keeps starting new ones.
             if awaited.get_or_insert_with(|| locking.clone()).is_disjoint(&locking) {
-                return Ok(primaries.iter().map(|(group, primary)| (*group, operator.name(primary.node))).collect());
+                return Ok(primaries
+                    .iter()
+                    .map(|(group, primary)| (*group, operator.name(primary.node)))
+                    .collect());
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Err(Failure::new(ErrorKind::Unavailable, "commands of several groups do not end: see `globalfs status`"))
+    Err(Failure::new(
+        ErrorKind::Unavailable,
+        "commands of several groups do not end: see `globalfs status`",
+    ))
 }

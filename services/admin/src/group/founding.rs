@@ -39,7 +39,9 @@ pub async fn create(
     voters: &[String],
     waits: bool,
 ) -> Result<Cluster> {
-    voters.iter().try_for_each(|voter| operator.cluster.node(voter).map(drop))?;
+    voters
+        .iter()
+        .try_for_each(|voter| operator.cluster.node(voter).map(drop))?;
     let command = operator
         .unfinished(
             CommandKind::Membership,
@@ -59,43 +61,68 @@ pub async fn found(
     waits: bool,
 ) -> Result<Cluster> {
     net::pki::check_name(name).or_kind(ErrorKind::InvalidInput)?;
-    let nodes = voters.iter().map(|name| operator.cluster.node(name)).collect::<Result<Vec<&Node>>>()?;
+    let nodes = voters
+        .iter()
+        .map(|name| operator.cluster.node(name))
+        .collect::<Result<Vec<&Node>>>()?;
     let Some(&founder) = nodes.first() else {
-        return Err(Failure::new(ErrorKind::InvalidInput, format!("group {name} needs at least one voter")));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            format!("group {name} needs at least one voter"),
+        ));
     };
     let Some(status) = operator.node_status(founder.id).await else {
-        let problem = format!("node {} does not answer, and the group must be founded there", founder.name);
+        let problem = format!(
+            "node {} does not answer, and the group must be founded there",
+            founder.name
+        );
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     };
     // The incarnation of the founder's disk. "0" is that of a disk which the cluster was founded with.
     let disk = status.disk.filter(|disk| disk != "0");
-    let add = |next: &mut Topology, level: multicast::Level| match next
-        .groups
-        .iter_mut()
-        .find(|known| known.name == name)
-    {
-        // An earlier run has added the group: resume.
-        Some(known) if !known.removed && known.voters == [founder.name.clone()] => {
-            // An interrupted deletion may have left the group closing.
-            known.closing = false;
-            Ok(())
-        }
-        Some(_) => {
-            let problem =
-                format!("the group name {:?} is already in use or was used before: choose another name", name);
-            Err(Failure::new(ErrorKind::Conflict, problem))
-        }
-        None => {
-            pending_removal::cancel(next, &founder.name)?;
-            let (name, voters) = (name.to_owned(), vec![founder.name.clone()]);
-            next.groups.push(GroupEntry { name, voters, disk: disk.clone(), level: level.0, ..GroupEntry::default() });
-            Ok(())
-        }
-    };
-    let cluster = file.clone().with_topology(&topology::change(operator.client, file, add).await?);
-    let (group, operator) = (cluster.group(name)?, &Operator { cluster: &cluster, ..*operator });
+    let add =
+        |next: &mut Topology, level: multicast::Level| match next.groups.iter_mut().find(|known| known.name == name) {
+            // An earlier run has added the group: resume.
+            Some(known) if !known.removed && known.voters == [founder.name.clone()] => {
+                // An interrupted deletion may have left the group closing.
+                known.closing = false;
+                Ok(())
+            }
+            Some(_) => {
+                let problem = format!(
+                    "the group name {:?} is already in use or was used before: choose another name",
+                    name
+                );
+                Err(Failure::new(ErrorKind::Conflict, problem))
+            }
+            None => {
+                pending_removal::cancel(next, &founder.name)?;
+                let (name, voters) = (name.to_owned(), vec![founder.name.clone()]);
+                next.groups.push(GroupEntry {
+                    name,
+                    voters,
+                    disk: disk.clone(),
+                    level: level.0,
+                    ..GroupEntry::default()
+                });
+                Ok(())
+            }
+        };
+    let cluster = file
+        .clone()
+        .with_topology(&topology::change(operator.client, file, add).await?);
+    let (group, operator) = (
+        cluster.group(name)?,
+        &Operator {
+            cluster: &cluster,
+            ..*operator
+        },
+    );
     let members = operator.members(group).await?;
-    for node in nodes.into_iter().filter(|node| members.member(node.id).is_none_or(|member| !member.is_voter())) {
+    for node in nodes
+        .into_iter()
+        .filter(|node| members.member(node.id).is_none_or(|member| !member.is_voter()))
+    {
         operator.add(group, node, TargetRole::Voter).await?;
         if waits {
             operator.await_member(group, node, TargetRole::Voter).await?;
@@ -107,7 +134,9 @@ pub async fn found(
     backup::await_first(operator.client, &cluster, operator.progress).await?;
     let completion = follow::complete(operator, waits).await;
     for (group, node) in &completion.added {
-        operator.progress.step(format!("{} is a learner of group {}", node.name, group.name));
+        operator
+            .progress
+            .step(format!("{} is a learner of group {}", node.name, group.name));
     }
     // The group works without the missing learners.
     if let Some(problem) = completion.problem {
@@ -128,10 +157,21 @@ pub async fn delete(operator: &Operator<'_>, file: &Cluster, client_options: &Cl
     operator.check_old_replicas(group).await?;
 
     let command = operator
-        .unfinished(CommandKind::Membership, &format!("group {}", group.name), &["group", "delete", &group.name])
+        .unfinished(
+            CommandKind::Membership,
+            &format!("group {}", group.name),
+            &["group", "delete", &group.name],
+        )
         .await;
-    command.run(close(operator, file, group, is_empty(operator, client_options, group))).await?;
-    await_deletion(operator, &file.clone().with_topology(&topology::fetch(operator.client).await?), group).await;
+    command
+        .run(close(operator, file, group, is_empty(operator, client_options, group)))
+        .await?;
+    await_deletion(
+        operator,
+        &file.clone().with_topology(&topology::fetch(operator.client).await?),
+        group,
+    )
+    .await;
     Ok(())
 }
 
@@ -148,7 +188,12 @@ async fn close(operator: &Operator<'_>, file: &Cluster, group: &Group, check: im
     };
 
     // Mark the group as closing. Clients may go on placing directories there by a rule until they learn of that.
-    if mark(true, false).await?.rules.iter().any(|rule| rule.groups.values().any(|name| *name == group.name)) {
+    if mark(true, false)
+        .await?
+        .rules
+        .iter()
+        .any(|rule| rule.groups.values().any(|name| *name == group.name))
+    {
         rules::await_clients(operator.progress).await;
     }
     if let Err(failure) = check.await {
@@ -165,12 +210,20 @@ async fn await_deletion(operator: &Operator<'_>, remaining: &Cluster, group: &Gr
     let until = Instant::now() + DELETE_TIMEOUT;
     let is_there = |replica: &GroupStatus| replica.group == group.id.0;
     while Instant::now() < until
-        && operator.statuses().await.iter().any(|(_, status)| status.groups.iter().any(is_there))
+        && operator
+            .statuses()
+            .await
+            .iter()
+            .any(|(_, status)| status.groups.iter().any(is_there))
     {
         tokio::time::sleep(PAUSE).await;
     }
     let statuses = operator.statuses().await;
-    let silent = operator.cluster.nodes.iter().filter(|node| statuses.iter().all(|(id, _)| *id != node.id));
+    let silent = operator
+        .cluster
+        .nodes
+        .iter()
+        .filter(|node| statuses.iter().all(|(id, _)| *id != node.id));
     for node in silent {
         operator.progress.step(format!(
             "{} does not answer: any replica of the group there is deleted when the node returns",
@@ -184,18 +237,29 @@ async fn move_linked(operator: &Operator<'_>, files: Vec<NamedInode>) -> Result<
     let mut by_target: BTreeMap<GroupId, Vec<NamedInode>> = BTreeMap::new();
     for file in files {
         // A file with a name in a tree of `place set --survive` must go on surviving, so prefer that tree's group.
-        let survives =
-            |id: &GroupId| operator.cluster.groups.iter().any(|one| one.id == *id && !one.survives.is_empty());
+        let survives = |id: &GroupId| {
+            operator
+                .cluster
+                .groups
+                .iter()
+                .any(|one| one.id == *id && !one.survives.is_empty())
+        };
         if let Some(target) = file.names.iter().map(|(dir, _)| dir.home).max_by_key(survives) {
             by_target.entry(target).or_default().push(file);
         }
     }
     let mut all = 0;
     for (target, files) in by_target {
-        let moved = operator.client.move_files(files, target).await.map_err(client_failure)?.moved;
-        operator
-            .progress
-            .step(format!("{moved} hard-linked files have moved to group {}", operator.cluster.group_name(target)));
+        let moved = operator
+            .client
+            .move_files(files, target)
+            .await
+            .map_err(client_failure)?
+            .moved;
+        operator.progress.step(format!(
+            "{moved} hard-linked files have moved to group {}",
+            operator.cluster.group_name(target)
+        ));
         all += moved;
     }
     Ok(all)
@@ -231,13 +295,26 @@ async fn is_empty(operator: &Operator<'_>, client_options: &ClientOptions, group
     };
     if usage.count > 0 {
         let what = format!("group {} has", group.name);
-        return Err(usage.refuse(operator.progress, &what, "`globalfs place set` moves directories to another group"));
+        return Err(usage.refuse(
+            operator.progress,
+            &what,
+            "`globalfs place set` moves directories to another group",
+        ));
     }
     history::check_unused(operator.client, group).await?;
     let statuses = operator.statuses().await;
-    let unfinished = statuses.iter().flat_map(|(_, status)| &status.groups).flat_map(|replica| &replica.unfinished);
-    if unfinished.flat_map(|command| &command.destinations).any(|destination| *destination == group.id.0) {
-        let problem = format!("group {} is involved in unfinished updates: try again; nothing was removed", group.name);
+    let unfinished = statuses
+        .iter()
+        .flat_map(|(_, status)| &status.groups)
+        .flat_map(|replica| &replica.unfinished);
+    if unfinished
+        .flat_map(|command| &command.destinations)
+        .any(|destination| *destination == group.id.0)
+    {
+        let problem = format!(
+            "group {} is involved in unfinished updates: try again; nothing was removed",
+            group.name
+        );
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     }
     Ok(())

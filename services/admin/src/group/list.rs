@@ -50,10 +50,18 @@ pub async fn list<'a>(operator: &Operator<'a>, only: Option<&str>) -> Result<Lis
         None => operator.cluster.groups.iter().collect(),
     };
     let nodes: BTreeMap<ReplicaId, NodeStatus> = operator.statuses().await.into_iter().collect();
-    let rows: Vec<(&Group, Vec<Row>)> =
-        groups.into_iter().map(|group| (group, rows(operator.cluster, group, &nodes))).collect();
-    let is_well = rows.iter().all(|(_, rows)| !rows.is_empty() && rows.iter().all(|row| row.is_well));
-    Ok(Listing { groups: rows, is_reachable: !nodes.is_empty(), is_well })
+    let rows: Vec<(&Group, Vec<Row>)> = groups
+        .into_iter()
+        .map(|group| (group, rows(operator.cluster, group, &nodes)))
+        .collect();
+    let is_well = rows
+        .iter()
+        .all(|(_, rows)| !rows.is_empty() && rows.iter().all(|row| row.is_well));
+    Ok(Listing {
+        groups: rows,
+        is_reachable: !nodes.is_empty(),
+        is_well,
+    })
 }
 
 /// The members according to the primary or, without one, the most advanced replica.
@@ -65,7 +73,11 @@ fn rows(cluster: &Cluster, group: &Group, nodes: &BTreeMap<ReplicaId, NodeStatus
         .collect();
     let is_primary = |status: &GroupStatus| status.role == ReplicaRole::Primary;
     // Nothing is known about a replica that did not report in time.
-    let is_late = |node: u32| replicas.get(&ReplicaId(node)).is_some_and(|own| own.role == ReplicaRole::Late);
+    let is_late = |node: u32| {
+        replicas
+            .get(&ReplicaId(node))
+            .is_some_and(|own| own.role == ReplicaRole::Late)
+    };
     let best = replicas
         .values()
         .filter(|status| status.role != ReplicaRole::Late)
@@ -75,7 +87,9 @@ fn rows(cluster: &Cluster, group: &Group, nodes: &BTreeMap<ReplicaId, NodeStatus
         .members
         .iter()
         .map(|member| {
-            let own = replicas.get(&ReplicaId(member.node)).filter(|own| own.incarnation == member.incarnation);
+            let own = replicas
+                .get(&ReplicaId(member.node))
+                .filter(|own| own.incarnation == member.incarnation);
             // The second value says whether the member's node has answered.
             let state = match (own, nodes.contains_key(&ReplicaId(member.node))) {
                 (Some(own), _) => own.role.to_string(),
@@ -99,7 +113,11 @@ fn rows(cluster: &Cluster, group: &Group, nodes: &BTreeMap<ReplicaId, NodeStatus
         if !is_late(node.0) && best.members.iter().all(|member| member.node != node.0) {
             let known = cluster.nodes.iter().find(|known| known.id == node);
             let is_lost = known.is_some_and(|known| cluster.region(&known.region).is_ok_and(|own| own.lost.is_some()));
-            let advice = if is_lost { "region return saves its files" } else { "remove-learner deletes it" };
+            let advice = if is_lost {
+                "region return saves its files"
+            } else {
+                "remove-learner deletes it"
+            };
             rows.push(Row {
                 node,
                 role: "none".into(),

@@ -36,7 +36,12 @@ async fn add_voter(operator: &Operator<'_>, group: &Group, node: &Node) -> Resul
     let region = operator.cluster.region_number(&node.region);
     let join = |members: &mut Vec<Member>| {
         members.retain(|member| member.node != node.id);
-        members.push(Member { node: node.id, region, is_voter: true, is_up: true });
+        members.push(Member {
+            node: node.id,
+            region,
+            is_voter: true,
+            is_up: true,
+        });
     };
 
     loop {
@@ -54,9 +59,10 @@ pub async fn promote(operator: &Operator<'_>, group: &Group, node: &Node, waits:
     let members = operator.members(group).await?;
     match members.member(node.id).map(|member| member.role) {
         Some(MemberRole::Learner | MemberRole::Joining) => add(operator, group, node, TargetRole::Voter, waits).await,
-        Some(MemberRole::Voter) => {
-            Err(Failure::new(ErrorKind::Conflict, format!("{} is already a voter of group {}", node.name, group.name)))
-        }
+        Some(MemberRole::Voter) => Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("{} is already a voter of group {}", node.name, group.name),
+        )),
         None => {
             let problem = format!(
                 "{} is not a learner of group {}; use `globalfs group add-voter` for a node that is not a member",
@@ -72,13 +78,17 @@ pub async fn remove(operator: &Operator<'_>, group: &Group, node: &Node, kind: T
     let members = operator.members(group).await?;
     match (members.member(node.id).map(|member| member.role), kind) {
         (Some(MemberRole::Voter), TargetRole::Learner) => {
-            let problem =
-                format!("{} is a voter of group {}: use `globalfs group remove-voter`", node.name, group.name);
+            let problem = format!(
+                "{} is a voter of group {}: use `globalfs group remove-voter`",
+                node.name, group.name
+            );
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
         (Some(MemberRole::Learner), TargetRole::Voter) => {
-            let problem =
-                format!("{} is a learner of group {}: use `globalfs group remove-learner`", node.name, group.name);
+            let problem = format!(
+                "{} is a learner of group {}: use `globalfs group remove-learner`",
+                node.name, group.name
+            );
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
         (Some(_), _) => {}
@@ -131,7 +141,10 @@ pub async fn replace(operator: &Operator<'_>, group: &Group, old: &Node, new: &N
     let is_begun =
         command.is_resumed() || known.is_some_and(|known| known.role != MemberRole::Learner || has_room_for_one);
     if members.member(old.id).is_none() && !is_begun {
-        return Err(Failure::new(ErrorKind::Conflict, format!("{} is not a member of group {}", old.name, group.name)));
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("{} is not a member of group {}", old.name, group.name),
+        ));
     }
     if !waits && members.is_full() && known.is_none_or(|known| !known.is_voter()) {
         let problem = format!(

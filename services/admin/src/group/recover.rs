@@ -48,7 +48,11 @@ pub async fn plan<'a>(operator: &Operator<'a>, group: &Group, from: &Node, named
         );
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
-    Ok(Recovery { survivor, keep, warning })
+    Ok(Recovery {
+        survivor,
+        keep,
+        warning,
+    })
 }
 
 /// Makes the `survivor` on `from` the only voter, and waits until it is the primary.
@@ -62,14 +66,24 @@ pub async fn force(
     let incarnation = u64::from_str_radix(&survivor.incarnation, 16).map(Incarnation);
     let incarnation = incarnation
         .map_err(|_| Failure::new(ErrorKind::Other, "the surviving replica reports no valid incarnation"))?;
-    let force =
-        Operation::Force { group: group.id, replica: from.id, incarnation, keep: keep.iter().map(|n| n.id).collect() };
+    let force = Operation::Force {
+        group: group.id,
+        replica: from.id,
+        incarnation,
+        keep: keep.iter().map(|n| n.id).collect(),
+    };
     // A replica counts on its primary for an election timeout after the last message.
     let until = Instant::now() + 2 * operator.cluster.timeouts.election + PAUSE;
     let reply = loop {
-        let reply = operator.client.operate(from.id, force.clone()).await.map_err(client_failure)?;
-        let hears_primary =
-            matches!(reply, Reply::Operated(Operated::Refused(Refusal::Force(ForceRefused::GroupLives))));
+        let reply = operator
+            .client
+            .operate(from.id, force.clone())
+            .await
+            .map_err(client_failure)?;
+        let hears_primary = matches!(
+            reply,
+            Reply::Operated(Operated::Refused(Refusal::Force(ForceRefused::GroupLives)))
+        );
         if !hears_primary || Instant::now() >= until {
             break reply;
         }
@@ -84,7 +98,10 @@ pub async fn force(
             ));
         }
         other => {
-            return Err(Failure::new(ErrorKind::Other, format!("unexpected reply to the recovery request: {other:?}")));
+            return Err(Failure::new(
+                ErrorKind::Other,
+                format!("unexpected reply to the recovery request: {other:?}"),
+            ));
         }
     }
     await_primary(operator, group, from).await
@@ -96,7 +113,10 @@ pub async fn complete_statuses(operator: &Operator<'_>, group: &Group) -> Result
     loop {
         let statuses = operator.statuses().await;
         let is_late = |status: &NodeStatus| {
-            status.groups.iter().any(|replica| replica.group == group.id.0 && replica.role == ReplicaRole::Late)
+            status
+                .groups
+                .iter()
+                .any(|replica| replica.group == group.id.0 && replica.role == ReplicaRole::Late)
         };
         let Some(late) = statuses.iter().find(|(_, status)| is_late(status)).map(|(id, _)| *id) else {
             return Ok(statuses);
@@ -116,11 +136,16 @@ pub async fn complete_statuses(operator: &Operator<'_>, group: &Group) -> Result
 
 fn survivor(group: &Group, from: &Node, statuses: &[(ReplicaId, NodeStatus)]) -> Result<GroupStatus> {
     let Some((_, status)) = statuses.iter().find(|(id, _)| *id == from.id) else {
-        return Err(Failure::new(ErrorKind::Unavailable, format!("node {} does not answer", from.name)));
+        return Err(Failure::new(
+            ErrorKind::Unavailable,
+            format!("node {} does not answer", from.name),
+        ));
     };
     let found = status.groups.iter().find(|found| found.group == group.id.0);
     let problem = || format!("{} has no replica of group {}", from.name, group.name);
-    found.cloned().ok_or_else(|| Failure::new(ErrorKind::Conflict, problem()))
+    found
+        .cloned()
+        .ok_or_else(|| Failure::new(ErrorKind::Conflict, problem()))
 }
 
 /// The members that stay in the group: the `named` ones, or else those that answer with the incarnation that the
@@ -153,9 +178,17 @@ fn keep<'a>(
         let status = statuses.iter().find(|(id, _)| *id == node.id).map(|(_, status)| status);
         let replica = status.and_then(|status| status.groups.iter().find(|found| found.group == group.id.0));
         let member = survivor.members.iter().find(|member| member.node == node.id.0);
-        replica.zip(member).is_some_and(|(replica, member)| replica.incarnation == member.incarnation)
+        replica
+            .zip(member)
+            .is_some_and(|(replica, member)| replica.incarnation == member.incarnation)
     };
-    keep.extend(operator.cluster.nodes.iter().filter(|node| node.id != from.id && answers(node)));
+    keep.extend(
+        operator
+            .cluster
+            .nodes
+            .iter()
+            .filter(|node| node.id != from.id && answers(node)),
+    );
     Ok(keep)
 }
 
@@ -168,10 +201,23 @@ fn warning(
     keep: &[&Node],
     statuses: &[(ReplicaId, NodeStatus)],
 ) -> String {
-    let GroupStatus { last_index, committed_index, .. } = survivor;
+    let GroupStatus {
+        last_index,
+        committed_index,
+        ..
+    } = survivor;
     let own_end = log_end(survivor);
-    let names = |names: Vec<String>| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-    let voters = survivor.members.iter().filter(|member| member.role == MembershipRole::Voter);
+    let names = |names: Vec<String>| {
+        if names.is_empty() {
+            "none".to_owned()
+        } else {
+            names.join(", ")
+        }
+    };
+    let voters = survivor
+        .members
+        .iter()
+        .filter(|member| member.role == MembershipRole::Voter);
     let given_up = voters
         .map(|voter| ReplicaId(voter.node))
         .filter(|voter| *voter != from.id && keep.iter().all(|kept| kept.id != *voter));
@@ -209,12 +255,19 @@ pub fn log_end(replica: &GroupStatus) -> (u64, Option<u32>, u64) {
 async fn await_primary(operator: &Operator<'_>, group: &Group, from: &Node) -> Result {
     let until = Instant::now() + RETRY_TIMEOUT;
     while Instant::now() < until {
-        if operator.replica(group.id, from.id).await.is_some_and(|status| status.role == ReplicaRole::Primary) {
+        if operator
+            .replica(group.id, from.id)
+            .await
+            .is_some_and(|status| status.role == ReplicaRole::Primary)
+        {
             return Ok(());
         }
         tokio::time::sleep(PAUSE).await;
     }
-    let problem = format!("group {} was recovered from {}, but has no primary yet", group.name, from.name);
+    let problem = format!(
+        "group {} was recovered from {}, but has no primary yet",
+        group.name, from.name
+    );
     Err(Failure::new(ErrorKind::Unavailable, problem))
 }
 
@@ -225,7 +278,11 @@ mod tests {
     #[test]
     fn log_of_a_later_ballot_is_ahead_of_a_longer_one() {
         let end = |last_ballot_round, last_index| {
-            log_end(&GroupStatus { last_ballot_round, last_index, ..GroupStatus::default() })
+            log_end(&GroupStatus {
+                last_ballot_round,
+                last_index,
+                ..GroupStatus::default()
+            })
         };
         assert!(end(3, 90) > end(2, 100));
         assert!(end(3, 91) > end(3, 90));

@@ -40,11 +40,17 @@ pub async fn run(
 ) -> Result<Report> {
     let target = operator.cluster.region(region)?;
     if !target.is_in_use() || target.is_read_only() {
-        return Err(Failure::new(ErrorKind::Conflict, format!("region {region} is read-only, lost or being removed")));
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("region {region} is read-only, lost or being removed"),
+        ));
     }
     let members = operator.members(group).await?;
     operator.require_level(group.id, MOVES_LEVEL, "moving a group").await?;
-    let (old, mut new) = (operator.voters_of(&members), operator.candidates(Some(&members), region).await);
+    let (old, mut new) = (
+        operator.voters_of(&members),
+        operator.candidates(Some(&members), region).await,
+    );
     let command = operator
         .unfinished(
             CommandKind::Membership,
@@ -53,7 +59,14 @@ pub async fn run(
         )
         .await;
     // The command's record keeps the number from the first attempt, so a resumed move aims at the same number.
-    let count = usize::from(*command.record.borrow_mut().voters.entry(group.id).or_insert(voters_wanted(&old) as u8));
+    let count = usize::from(
+        *command
+            .record
+            .borrow_mut()
+            .voters
+            .entry(group.id)
+            .or_insert(voters_wanted(&old) as u8),
+    );
     // `(n - 1) | 1` is the largest odd number up to `n`.
     new.truncate(count.min(new.len().saturating_sub(1) | 1));
     if new.is_empty() {
@@ -72,7 +85,10 @@ pub async fn run(
     };
     losses.extend(operator.breaches(group, relocate).await);
     let names = |nodes: &[&Node]| nodes.iter().map(|node| node.name.clone()).collect();
-    let report = Report { from: names(&old), voters: names(&new) };
+    let report = Report {
+        from: names(&old),
+        voters: names(&new),
+    };
     if is_dry_run {
         losses.iter().for_each(|loss| operator.progress.warn(loss));
         return Ok(report);
@@ -83,7 +99,10 @@ pub async fn run(
     if group.id == GroupId::GLOBAL {
         operator.pin(group).await;
     }
-    command.run(move_voters(operator, file, group, &new)).await.map(|()| report)
+    command
+        .run(move_voters(operator, file, group, &new))
+        .await
+        .map(|()| report)
 }
 
 async fn move_voters(operator: &Operator<'_>, file: &Cluster, group: &Group, new: &[&Node]) -> Result {
@@ -91,16 +110,30 @@ async fn move_voters(operator: &Operator<'_>, file: &Cluster, group: &Group, new
         // The move ends `--survive` for the group's trees. Remove it from their intents (the stored form of the
         // protection that was asked for a tree), and then from the topology.
         let registry = operator.client.registry().await.map_err(client_failure)?;
-        for intent in registry
-            .all_intents()
-            .filter(|intent| intent.survival.as_ref().is_some_and(|survival| survival.group == group.id))
-        {
-            let ended = Record::Tree(Intent { survival: None, ..intent.clone() });
-            operator.client.fs().trees().record(ended, None).await.map_err(client_failure)?;
+        for intent in registry.all_intents().filter(|intent| {
+            intent
+                .survival
+                .as_ref()
+                .is_some_and(|survival| survival.group == group.id)
+        }) {
+            let ended = Record::Tree(Intent {
+                survival: None,
+                ..intent.clone()
+            });
+            operator
+                .client
+                .fs()
+                .trees()
+                .record(ended, None)
+                .await
+                .map_err(client_failure)?;
         }
 
         let unmark = |next: &mut Topology, _| {
-            next.groups.iter_mut().filter(|known| known.name == group.name).for_each(|known| known.survives.clear());
+            next.groups
+                .iter_mut()
+                .filter(|known| known.name == group.name)
+                .for_each(|known| known.survives.clear());
             Ok(())
         };
         topology::change(operator.client, file, unmark).await?;
@@ -122,8 +155,14 @@ fn voters_wanted(voters: &[&Node]) -> usize {
 fn losses(cluster: &Cluster, group: &Group, old: &[&Node], (region, count): (&str, usize)) -> Vec<String> {
     let (name, mut losses) = (&group.name, Vec::new());
     if vital_region(old).is_none() {
-        let who = if group.id == GroupId::GLOBAL { "the whole file system" } else { "its directories" };
-        losses.push(format!("group {name} outlives any region now; afterwards {who} will be down with {region}"));
+        let who = if group.id == GroupId::GLOBAL {
+            "the whole file system"
+        } else {
+            "its directories"
+        };
+        losses.push(format!(
+            "group {name} outlives any region now; afterwards {who} will be down with {region}"
+        ));
     }
     if count < voters_wanted(old) {
         losses.push(format!(
@@ -131,7 +170,11 @@ fn losses(cluster: &Cluster, group: &Group, old: &[&Node], (region, count): (&st
             voters_wanted(old)
         ));
     }
-    let named = cluster.rules.iter().flat_map(|rule| &rule.groups).find(|(of, id)| **id == group.id && *of != region);
+    let named = cluster
+        .rules
+        .iter()
+        .flat_map(|rule| &rule.groups)
+        .find(|(of, id)| **id == group.id && *of != region);
     losses.extend(named.map(|(of, _)| {
         format!("a rule puts new directories of {of} on group {name}, which will be far: repeat `globalfs place auto`")
     }));

@@ -40,7 +40,10 @@ pub async fn skip(operator: &Operator<'_>, group: &Group, entry: u64) -> Result<
     let mut obstacle = "no primary is elected: start a quorum of its voters".to_owned();
     while Instant::now() < until {
         let replicas = replicas(operator, group).await?;
-        let mut past = replicas.iter().map(|(_, replica)| replica).filter(|replica| replica.skipped.contains(&entry));
+        let mut past = replicas
+            .iter()
+            .map(|(_, replica)| replica)
+            .filter(|replica| replica.skipped.contains(&entry));
         if past.clone().any(|replica| replica.role == ReplicaRole::Primary) {
             return Ok(None);
         }
@@ -50,7 +53,17 @@ pub async fn skip(operator: &Operator<'_>, group: &Group, entry: u64) -> Result<
         // Without a halted voter, the skip has been committed and is about to be applied.
         if !is_skipped(&replicas, entry) && halted_voter(&replicas, entry).is_some() {
             let (node, ..) = candidate(operator, group, &replicas, entry)?;
-            match operator.client.operate(node, Operation::Skip { group: group.id, index: LogIndex(entry) }).await {
+            match operator
+                .client
+                .operate(
+                    node,
+                    Operation::Skip {
+                        group: group.id,
+                        index: LogIndex(entry),
+                    },
+                )
+                .await
+            {
                 Ok(Reply::Operated(Operated::Refused(refusal @ Refusal::NotPermitted))) => {
                     return Err(Failure::new(ErrorKind::NotPermitted, refusal.to_string()));
                 }
@@ -61,17 +74,24 @@ pub async fn skip(operator: &Operator<'_>, group: &Group, entry: u64) -> Result<
         }
         tokio::time::sleep(PAUSE).await;
     }
-    let problem = format!("group {} has not skipped entry {entry}: {obstacle}; then repeat this command", group.name);
+    let problem = format!(
+        "group {} has not skipped entry {entry}: {obstacle}; then repeat this command",
+        group.name
+    );
     Err(Failure::new(ErrorKind::Unavailable, problem))
 }
 
 async fn replicas(operator: &Operator<'_>, group: &Group) -> Result<Replicas> {
     let statuses = complete_statuses(operator, group).await?;
     if statuses.is_empty() {
-        return Err(Failure::new(ErrorKind::Unavailable, "no node answers: see `globalfs status`"));
+        return Err(Failure::new(
+            ErrorKind::Unavailable,
+            "no node answers: see `globalfs status`",
+        ));
     }
-    let replicas =
-        statuses.into_iter().flat_map(|(node, status)| status.groups.into_iter().map(move |one| (node, one)));
+    let replicas = statuses
+        .into_iter()
+        .flat_map(|(node, status)| status.groups.into_iter().map(move |one| (node, one)));
     Ok(replicas.filter(|(_, replica)| replica.group == group.id.0).collect())
 }
 
@@ -81,7 +101,9 @@ fn is_skipped(replicas: &Replicas, entry: u64) -> bool {
 
 /// Of the voters that are halted at the entry, the one with the best log.
 fn halted_voter(replicas: &Replicas, entry: u64) -> Option<(ReplicaId, &GroupStatus, &HaltStatus)> {
-    let halted = replicas.iter().filter_map(|(node, replica)| Some((*node, replica, replica.halt.as_ref()?)));
+    let halted = replicas
+        .iter()
+        .filter_map(|(node, replica)| Some((*node, replica, replica.halt.as_ref()?)));
     let voters = halted.filter(|(node, replica, halt)| halt.index == entry && replica.voters.contains(&node.0));
     voters.max_by_key(|(_, replica, _)| log_end(replica))
 }
@@ -94,9 +116,16 @@ fn candidate<'a>(
     entry: u64,
 ) -> Result<(ReplicaId, &'a GroupStatus, &'a HaltStatus)> {
     let name = &group.name;
-    let refuse = |problem: String| Err(Failure::new(ErrorKind::Conflict, format!("{problem}; nothing was changed")));
+    let refuse = |problem: String| {
+        Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("{problem}; nothing was changed"),
+        ))
+    };
     let Some(voter) = halted_voter(replicas, entry) else {
-        return refuse(format!("no voter of group {name} is halted at entry {entry}: see `globalfs status`"));
+        return refuse(format!(
+            "no voter of group {name} is halted at entry {entry}: see `globalfs status`"
+        ));
     };
     match replicas.iter().find(|(_, replica)| replica.has_executed(entry)) {
         Some((node, _)) => refuse(format!(
@@ -115,8 +144,10 @@ fn warning(
     voter: &GroupStatus,
     halt: &HaltStatus,
 ) -> String {
-    let mut lines =
-        vec![format!("Group {} is halted: {halt}", group.name), "If the group skips that entry:".to_owned()];
+    let mut lines = vec![
+        format!("Group {} is halted: {halt}", group.name),
+        "If the group skips that entry:".to_owned(),
+    ];
     lines.push(match (&halt.command, halt.is_decided) {
         (Some(_), false) => "  - the update fails with EIO and changes nothing".to_owned(),
         (Some(_), true) => {
@@ -127,8 +158,10 @@ fn warning(
         (None, _) => "  - the entry has no effect: a session that it closes keeps its locks and orphans".to_owned(),
     });
     let members = voter.members.iter().map(|member| ReplicaId(member.node));
-    let absent: Vec<String> =
-        members.filter(|id| replicas.iter().all(|(node, _)| node != id)).map(|id| operator.name(id)).collect();
+    let absent: Vec<String> = members
+        .filter(|id| replicas.iter().all(|(node, _)| node != id))
+        .map(|id| operator.name(id))
+        .collect();
     if !absent.is_empty() {
         lines.push(format!(
             "  - the update is lost even if an unreachable member ({}) has executed and acknowledged it; start those \
@@ -137,7 +170,10 @@ fn warning(
         ));
     }
     if voter.level < SKIP_LEVEL.0 {
-        lines.push(format!("  - the group rises to level {}, so its nodes cannot be downgraded", SKIP_LEVEL.0));
+        lines.push(format!(
+            "  - the group rises to level {}, so its nodes cannot be downgraded",
+            SKIP_LEVEL.0
+        ));
     }
     lines.join("\n")
 }

@@ -41,15 +41,25 @@ pub async fn diff(
         None => snapshots::present(client, cluster, progress).await?.0,
     };
     if from > to {
-        return Err(Failure::new(ErrorKind::InvalidInput, "the first state is the later one: swap the two"));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            "the first state is the later one: swap the two",
+        ));
     }
     let counter = progress.count("reads");
-    match client.changes(path.as_bytes(), (from, to), &[], &|| counter.advance(1)).await {
-        Err(Error::Posix(Errno::ESTALE)) => {
-            Err(Failure::new(ErrorKind::Conflict, "one of the states is no longer kept: see `globalfs snapshot list`"))
-        }
+    match client
+        .changes(path.as_bytes(), (from, to), &[], &|| counter.advance(1))
+        .await
+    {
+        Err(Error::Posix(Errno::ESTALE)) => Err(Failure::new(
+            ErrorKind::Conflict,
+            "one of the states is no longer kept: see `globalfs snapshot list`",
+        )),
         Ok(none) if none.is_empty() && matches!(client.stat(path).await, Err(Error::Posix(Errno::ENOENT))) => {
-            progress.warn(format!("{} has no changes, but does not exist now: check the path", plain(path)));
+            progress.warn(format!(
+                "{} has no changes, but does not exist now: check the path",
+                plain(path)
+            ));
             Ok(none)
         }
         found => found.map_err(|error| path_failure(path, error)),
@@ -61,16 +71,24 @@ async fn moment_of(client: &Client, bookmark: &Bookmark) -> Result<Moment> {
         Bookmark::Second(second) => snapshots::resolve(client, *second).await,
         Bookmark::Snapshot(name) => {
             of_group(client, GroupId::GLOBAL).await?;
-            resolve(client, bookmark.clone()).await?.map_err(|_| snapshots::missing(name))
+            resolve(client, bookmark.clone())
+                .await?
+                .map_err(|_| snapshots::missing(name))
         }
     }
 }
 
 async fn resolve(client: &Client, bookmark: Bookmark) -> Result<std::result::Result<Moment, OpError>> {
-    Ok(match client.query(GroupId::GLOBAL, ReadOp::Resolve(bookmark)).await.map_err(client_failure)? {
-        Ok(ReadAnswer::Moment(moment)) => Ok(moment),
-        other => Err(other.err().unwrap_or(OpError::Errno(outcome::Errno::Malformed))),
-    })
+    Ok(
+        match client
+            .query(GroupId::GLOBAL, ReadOp::Resolve(bookmark))
+            .await
+            .map_err(client_failure)?
+        {
+            Ok(ReadAnswer::Moment(moment)) => Ok(moment),
+            other => Err(other.err().unwrap_or(OpError::Errno(outcome::Errno::Malformed))),
+        },
+    )
 }
 
 /// A file, or a directory with all that was removed together with it.
@@ -106,17 +124,29 @@ pub async fn trash(
         Err(OpError::Errno(outcome::Errno::OutOfRange)) => Moment::MAX,
         found => found.unwrap_or_default(),
     };
-    let ((to, mut silent), counter) = (snapshots::present(client, cluster, progress).await?, progress.count("reads"));
+    let ((to, mut silent), counter) = (
+        snapshots::present(client, cluster, progress).await?,
+        progress.count("reads"),
+    );
     // No path is known without the global group, so the reads wait for that.
     silent.retain(|name| *name != cluster.group_name(GroupId::GLOBAL));
-    let without = Vec::from_iter(cluster.groups.iter().filter(|one| silent.contains(&one.name)).map(|one| one.id));
+    let without = Vec::from_iter(
+        cluster
+            .groups
+            .iter()
+            .filter(|one| silent.contains(&one.name))
+            .map(|one| one.id),
+    );
 
     // `ESTALE` means that `from` has left the window during the read.
     for margin in MARGINS_SECONDS {
         // The horizon is the last moment before the window.
         let horizon = of_group(client, GroupId::GLOBAL).await?.retention.horizon;
         let from = horizon.next().after_seconds(margin).max(wanted).min(to);
-        let removals = match client.removals(path, (from, to), &without, &|| counter.advance(1)).await {
+        let removals = match client
+            .removals(path, (from, to), &without, &|| counter.advance(1))
+            .await
+        {
             Err(Error::Posix(Errno::ESTALE)) => continue,
             found => found.map_err(|error| path_failure(path, error))?,
         };
@@ -132,7 +162,10 @@ pub async fn trash(
             async |dir: &Bytes, seconds| has_only_lost_names(client, dir, seconds, &without, &counter).await;
         return Ok((fold(timed, is_continued).await?, silent));
     }
-    Err(Failure::new(ErrorKind::TimedOut, "the window slides faster than its trash can be read: shorten --since"))
+    Err(Failure::new(
+        ErrorKind::TimedOut,
+        "the window slides faster than its trash can be read: shorten --since",
+    ))
 }
 
 /// The last second that begins before a moment. That is the moment's own, unless clocks were wrong.
@@ -152,7 +185,11 @@ async fn second_before(client: &Client, moment: Moment) -> Result<u32> {
     }
     while last - first > 1 {
         let middle = first.midpoint(last);
-        if is_before(middle).await? { first = middle } else { last = middle }
+        if is_before(middle).await? {
+            first = middle
+        } else {
+            last = middle
+        }
     }
     Ok(first)
 }
@@ -166,11 +203,17 @@ async fn has_only_lost_names(
     without: &[GroupId],
     counter: &Counter,
 ) -> Result<bool> {
-    let moments = (resolve(client, Bookmark::Second(earlier)).await?, resolve(client, Bookmark::Second(later)).await?);
+    let moments = (
+        resolve(client, Bookmark::Second(earlier)).await?,
+        resolve(client, Bookmark::Second(later)).await?,
+    );
     let (Ok(from), Ok(to)) = moments else { return Ok(false) };
     let dir = [b"/", &dir[..]].concat();
     let compared = async {
-        for change in client.changes(&dir, (from, to), without, &|| counter.advance(1)).await? {
+        for change in client
+            .changes(&dir, (from, to), without, &|| counter.advance(1))
+            .await?
+        {
             let is_removal = match (change.kind, change.file_kind) {
                 (ChangeKind::Removed, _) => true,
                 // A removal changes its directory's time, so compare the other attributes. Reading them could need a
@@ -196,7 +239,9 @@ async fn has_only_lost_names(
 /// A directory's mode, owner and extended attributes.
 async fn settings(client: &Client, path: &[u8], moment: Moment) -> fs_client::Result<impl PartialEq> {
     let past = Past { client, moment };
-    let Some(dir) = past.find(path).await? else { return Ok(None) };
+    let Some(dir) = past.find(path).await? else {
+        return Ok(None);
+    };
     let mut xattrs = BTreeMap::new();
     for name in past.xattr_names(&dir).await? {
         xattrs.insert(name.clone(), past.xattr(&dir, name).await?);
@@ -216,9 +261,20 @@ async fn fold(
 ) -> Result<Vec<Trashed>> {
     // `dirs` maps each removed directory that can still absorb removals to the index of its item in `all`.
     let (mut all, mut dirs) = (Vec::<Trashed>::new(), BTreeMap::<Bytes, usize>::new());
-    for (second, Removal { path, file_kind, bytes, .. }) in removals {
+    for (
+        second,
+        Removal {
+            path, file_kind, bytes, ..
+        },
+    ) in removals
+    {
         let mut whole = None;
-        for ancestor in path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(end, _)| &path[..end]) {
+        for ancestor in path
+            .iter()
+            .enumerate()
+            .filter(|(_, byte)| **byte == b'/')
+            .map(|(end, _)| &path[..end])
+        {
             let Some(&at) = dirs.get(ancestor) else { continue };
             let dir = &all[at];
             if second >= dir.second
@@ -238,7 +294,13 @@ async fn fold(
                 if file_kind == FileKind::Directory {
                     dirs.insert(path.clone(), all.len());
                 }
-                all.push(Trashed { path, file_kind, second, entries: 1, bytes });
+                all.push(Trashed {
+                    path,
+                    file_kind,
+                    second,
+                    entries: 1,
+                    bytes,
+                });
             }
         }
     }
@@ -252,18 +314,46 @@ mod tests {
     #[tokio::test]
     async fn tree_is_one_entry_with_the_time_before_its_first_removal() {
         let removal = |(second, path): (u32, &'static str)| {
-            let file_kind = if path.ends_with(".txt") { FileKind::File } else { FileKind::Directory };
-            (second, Removal { moment: Moment::ZERO, path: path.into(), file_kind, bytes: path.len() as u64 })
-        };
-        let removals = [(100, "a"), (100, "ab.txt"), (95, "a/b"), (86, "a/b/c.txt"), (60, "a/earlier.txt")];
-        let brief = async |written: u32| {
-            let is_continued = async |_: &Bytes, (from, to)| Ok(!(from..to).contains(&written));
-            let folded = fold(removals.map(removal).into(), is_continued).await.unwrap_or_default();
-            Vec::from_iter(
-                folded.iter().map(|one| format!("{:?} {} {} {}", one.path, one.second, one.entries, one.bytes)),
+            let file_kind = if path.ends_with(".txt") {
+                FileKind::File
+            } else {
+                FileKind::Directory
+            };
+            (
+                second,
+                Removal {
+                    moment: Moment::ZERO,
+                    path: path.into(),
+                    file_kind,
+                    bytes: path.len() as u64,
+                },
             )
         };
-        assert_eq!(brief(0).await, [r#"b"a" 86 3 13"#, r#"b"ab.txt" 100 1 6"#, r#"b"a/earlier.txt" 60 1 13"#]);
-        assert_eq!(brief(90).await[..3], [r#"b"a" 95 2 4"#, r#"b"ab.txt" 100 1 6"#, r#"b"a/b/c.txt" 86 1 9"#]);
+        let removals = [
+            (100, "a"),
+            (100, "ab.txt"),
+            (95, "a/b"),
+            (86, "a/b/c.txt"),
+            (60, "a/earlier.txt"),
+        ];
+        let brief = async |written: u32| {
+            let is_continued = async |_: &Bytes, (from, to)| Ok(!(from..to).contains(&written));
+            let folded = fold(removals.map(removal).into(), is_continued)
+                .await
+                .unwrap_or_default();
+            Vec::from_iter(
+                folded
+                    .iter()
+                    .map(|one| format!("{:?} {} {} {}", one.path, one.second, one.entries, one.bytes)),
+            )
+        };
+        assert_eq!(
+            brief(0).await,
+            [r#"b"a" 86 3 13"#, r#"b"ab.txt" 100 1 6"#, r#"b"a/earlier.txt" 60 1 13"#]
+        );
+        assert_eq!(
+            brief(90).await[..3],
+            [r#"b"a" 95 2 4"#, r#"b"ab.txt" 100 1 6"#, r#"b"a/b/c.txt" 86 1 9"#]
+        );
     }
 }

@@ -100,7 +100,13 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         && !plan.as_subvolume
         && let Some((top, way)) = parents::first_missing(client, plan.target).await
     {
-        let whole = Plan { source: top, target: top, state: plan.state.clone(), existing: Existing::Refuse, ..*plan };
+        let whole = Plan {
+            source: top,
+            target: top,
+            state: plan.state.clone(),
+            existing: Existing::Refuse,
+            ..*plan
+        };
         match run_along(client, cluster, &whole, &way, progress).await {
             // Another command may have brought that directory back meanwhile, so look again, but only once for each
             // missing directory.
@@ -149,8 +155,9 @@ async fn run_along(
 
     // Record the command line that repeats this command after an interruption.
     let [source, target] = [plan.source, plan.target].map(|path| {
-        way.iter()
-            .fold(path.to_string_lossy().into_owned(), |path, name| format!("{path}/{}", String::from_utf8_lossy(name)))
+        way.iter().fold(path.to_string_lossy().into_owned(), |path, name| {
+            format!("{path}/{}", String::from_utf8_lossy(name))
+        })
     });
     let words: &[&str] = if source == target && plan.state.is_some() && !plan.as_subvolume {
         &["restore", &target]
@@ -165,8 +172,9 @@ async fn run_along(
         }
         None => command,
     };
-    let command =
-        command.option(plan.existing != Existing::Refuse, &["--replace"]).option(plan.as_subvolume, &["--subvolume"]);
+    let command = command
+        .option(plan.existing != Existing::Refuse, &["--replace"])
+        .option(plan.as_subvolume, &["--subvolume"]);
     let copied = job.run(&command).await;
     if !is_unavailable(&copied) {
         // After an outage, the end of the session releases the lock.
@@ -203,7 +211,12 @@ impl Job<'_> {
         if old.is_some() && plan.existing == Existing::Refuse {
             // A run may have been killed after its rename. One that was killed earlier still needs its snapshot.
             if let Some(staging_dir) = self.lookup(dir, &self.staging_dir()).await?
-                && client.fs().names().list(staging_dir.node()).await.is_ok_and(|entries| entries.is_empty())
+                && client
+                    .fs()
+                    .names()
+                    .list(staging_dir.node())
+                    .await
+                    .is_ok_and(|entries| entries.is_empty())
             {
                 self.clean_up().await;
             }
@@ -236,14 +249,23 @@ impl Job<'_> {
         }
         let (totals, undo_snapshot) = copied?;
         self.pass_rights(old.as_ref(), &totals).await;
-        for region in totals.removed_regions.iter().filter_map(|number| self.cluster.numbered_region(*number)) {
+        for region in totals
+            .removed_regions
+            .iter()
+            .filter_map(|number| self.cluster.numbered_region(*number))
+        {
             self.progress.warn(format!(
                 "the data policies in {} lack region {}, which was removed: check them with `globalfs explain`",
                 plain_path(self.plan.target),
                 region.name
             ));
         }
-        Ok(Report { files: totals.files, directories: totals.directories, bytes: totals.bytes, undo_snapshot })
+        Ok(Report {
+            files: totals.files,
+            directories: totals.directories,
+            bytes: totals.bytes,
+            undo_snapshot,
+        })
     }
 
     fn staging_dir(&self) -> Bytes {
@@ -257,8 +279,21 @@ impl Job<'_> {
     /// Takes the target's lock, or releases it with `None`. That is a lock on the byte at offset `hash` of the target's
     /// directory, which no program can lock. False if another command has it.
     async fn lock(&self, kind: Option<LockKind>) -> Result<bool> {
-        let (range, pid) = (LockRange { start: self.hash, end: self.hash }, std::process::id());
-        let op = FsOp::Lock { node: self.dir, owner: 0, flock: false, range, kind, pid };
+        let (range, pid) = (
+            LockRange {
+                start: self.hash,
+                end: self.hash,
+            },
+            std::process::id(),
+        );
+        let op = FsOp::Lock {
+            node: self.dir,
+            owner: 0,
+            flock: false,
+            range,
+            kind,
+            pid,
+        };
         match self.client.update(op).await.map_err(client_failure)? {
             Ok(_) => Ok(true),
             Err(OpError::LockHeld { .. }) => Ok(false),
@@ -279,12 +314,19 @@ impl Job<'_> {
         let (client, name) = (self.client, &self.snapshot());
         // An interrupted run may have left the snapshot, and its time may have left the window since.
         let time = at.map(|second| format_time(i64::from(second) * 1_000_000_000));
-        let left = snapshots::list(client).await?.into_iter().find(|snapshot| snapshot.name == *name);
+        let left = snapshots::list(client)
+            .await?
+            .into_iter()
+            .find(|snapshot| snapshot.name == *name);
         if left.is_none() || left.as_ref().map(|left| &left.time) != time.as_ref() {
             if left.is_some() {
                 snapshots::delete(client, name).await?;
             }
-            let plan = snapshots::Plan { name, at, lifetime: Some(PIN_LIFETIME) };
+            let plan = snapshots::Plan {
+                name,
+                at,
+                lifetime: Some(PIN_LIFETIME),
+            };
             snapshots::create(client, self.cluster, &plan, self.progress).await?;
         }
         moment_of(client, name).await
@@ -326,12 +368,18 @@ impl Job<'_> {
         for (path, group) in around.map_or_else(|| replaced.surviving(cluster), |around| vec![around]) {
             let moved = match (path.to_str(), client.stat_bytes(path.as_os_str().as_bytes()).await) {
                 (_, Err(fs_client::Error::Posix(Errno::ENOENT))) => continue,
-                (Some(path), Ok(top)) if top.kind == FileKind::Directory => {
-                    client.move_tree(path, group, drop).await.is_ok_and(|moved| moved.kept == 0)
-                }
+                (Some(path), Ok(top)) if top.kind == FileKind::Directory => client
+                    .move_tree(path, group, drop)
+                    .await
+                    .is_ok_and(|moved| moved.kept == 0),
                 _ => {
                     path == self.plan.target
-                        && client.fs().names().move_inode(self.dir, &self.name, group).await.is_ok()
+                        && client
+                            .fs()
+                            .names()
+                            .move_inode(self.dir, &self.name, group)
+                            .await
+                            .is_ok()
                 }
             };
             if !moved {
@@ -370,16 +418,27 @@ impl Job<'_> {
         // A directory that is restored, or that replaces one, brings its own placement. Any other copy must get the
         // data policy of the group in which it appears.
         let takes_group_policy = source.kind != FileKind::Directory || (old.is_none() && plan.source != plan.target);
-        self.protect(&[(staging_dir, takes_group_policy.then_some(staging_dir.home))], &totals).await?;
+        self.protect(
+            &[(staging_dir, takes_group_policy.then_some(staging_dir.home))],
+            &totals,
+        )
+        .await?;
         self.check_lock().await?;
-        let publish = |mode| client.fs().names().rename((staging_dir, &COPY), (dir, &self.name), mode);
+        let publish = |mode| {
+            client
+                .fs()
+                .names()
+                .rename((staging_dir, &COPY), (dir, &self.name), mode)
+        };
         let (undo, published) = match publish(RenameMode::NoReplace).await {
             Err(Errno::EEXIST) if plan.existing != Existing::Refuse => {
                 (self.keep_for_undo(replaced).await?, publish(RenameMode::Exchange).await)
             }
             published => (None, published),
         };
-        published.map(|()| (totals, undo)).map_err(|errno| self.failure(errno.into()))
+        published
+            .map(|()| (totals, undo))
+            .map_err(|errno| self.failure(errno.into()))
     }
 
     /// Builds a copy in a staging directory inside each site, and then exchanges the sites' contents one site at a
@@ -399,7 +458,10 @@ impl Job<'_> {
                     "quotas at or below {target} are raised until this command, or its repetition, ends"
                 ));
             }
-            let (tree, mut copies) = (TreeCopy::new(past, self.cluster, self.progress.count("entries")), Vec::new());
+            let (tree, mut copies) = (
+                TreeCopy::new(past, self.cluster, self.progress.count("entries")),
+                Vec::new(),
+            );
             for site in sites {
                 copies.push(in_place::build(client, &tree, site, name).await?);
             }
@@ -431,8 +493,14 @@ impl Job<'_> {
             };
             exchanged.await.map_err(|error| {
                 let Failure { kind, error } = self.failure(error);
-                let problem = format!("{} may be partly replaced, so repeat the command", plain_path(self.plan.target));
-                Failure { kind, error: error.context(problem) }
+                let problem = format!(
+                    "{} may be partly replaced, so repeat the command",
+                    plain_path(self.plan.target)
+                );
+                Failure {
+                    kind,
+                    error: error.context(problem),
+                }
             })?;
         }
         self.clear(sites).await;
@@ -445,7 +513,11 @@ impl Job<'_> {
 
     /// Fails if another command has the lock: the session may have expired while this process was stopped.
     async fn check_lock(&self) -> Result {
-        if self.lock(Some(LockKind::Write)).await? { Ok(()) } else { Err(self.failure(Errno::ESTALE.into())) }
+        if self.lock(Some(LockKind::Write)).await? {
+            Ok(())
+        } else {
+            Err(self.failure(Errno::ESTALE.into()))
+        }
     }
 
     /// Takes the snapshot that keeps what is replaced. Tells the user its name at once, because the command may be
@@ -471,12 +543,21 @@ impl Job<'_> {
 
     /// A new subvolume takes the tenants of the one that it replaces, or that it restores. A clone elsewhere gets none.
     async fn pass_rights(&self, old: Option<&Attr>, totals: &Totals) {
-        let Job { client, cluster, plan, progress, .. } = *self;
+        let Job {
+            client,
+            cluster,
+            plan,
+            progress,
+            ..
+        } = *self;
         let passed = async {
             let mut successors = Vec::new();
             if let Some(old) = old.filter(|old| old.is_subvolume_root()) {
                 let new = self.lookup(self.dir, &self.name).await?.filter(Attr::is_subvolume_root);
-                successors.extend(new.filter(|new| new.ino != old.ino).map(|new| (old.label(), new.label())));
+                successors.extend(
+                    new.filter(|new| new.ino != old.ino)
+                        .map(|new| (old.label(), new.label())),
+                );
             }
             if plan.source == plan.target {
                 successors.extend(&totals.subvolumes);
@@ -518,13 +599,18 @@ impl Job<'_> {
     /// Removes the temporary snapshot and the staging directory. The directory goes last, because it tells the next run
     /// that something is left.
     async fn clean_up(&self) {
-        let Job { client, plan, progress, .. } = *self;
+        let Job {
+            client, plan, progress, ..
+        } = *self;
         let name = self.snapshot();
         // There is none if the user has named a snapshot.
         if let Err(failure) = snapshots::delete(client, &name).await
             && failure.kind != ErrorKind::InvalidInput
         {
-            progress.warn(format!("the temporary snapshot {name} stays for a day: {}", failure.message()));
+            progress.warn(format!(
+                "the temporary snapshot {name} stays for a day: {}",
+                failure.message()
+            ));
         }
         if let Err(error) = self.remove_staging_dir().await {
             progress.warn(format!(
@@ -550,18 +636,24 @@ impl Job<'_> {
         let counter = self.progress.count("old entries");
         if let Err(error) = in_place::clear(self.client, sites, &self.staging_dir(), &counter).await {
             let (name, target) = (self.snapshot(), plain_path(self.plan.target));
-            self.progress
-                .warn(format!("cannot remove .globalfs-{name} at or below {target} ({error}): remove it by hand"));
+            self.progress.warn(format!(
+                "cannot remove .globalfs-{name} at or below {target} ({error}): remove it by hand"
+            ));
         }
     }
 }
 
 fn is_unavailable<T>(copied: &Result<T>) -> bool {
-    copied.as_ref().is_err_and(|failure| failure.kind == ErrorKind::Unavailable)
+    copied
+        .as_ref()
+        .is_err_and(|failure| failure.kind == ErrorKind::Unavailable)
 }
 
 fn exists(path: &Path) -> Failure {
-    Failure::new(ErrorKind::Conflict, format!("{} exists: choose another name, or add --replace", plain_path(path)))
+    Failure::new(
+        ErrorKind::Conflict,
+        format!("{} exists: choose another name, or add --replace", plain_path(path)),
+    )
 }
 
 async fn moment_of(client: &Client, name: &str) -> Result<Moment> {

@@ -51,16 +51,28 @@ pub(super) async fn raise_quotas(
 ) -> Result<bool> {
     let mut has_raised = false;
     let notes = create(client, staging_dir, &NOTES, NewNode::Directory { placement: None }).await?;
-    for label in sites.iter().filter(|site| site.dir.is_subvolume_root()).map(|site| site.dir.label()) {
+    for label in sites
+        .iter()
+        .filter(|site| site.dir.is_subvolume_root())
+        .map(|site| site.dir.label())
+    {
         let shares = client.shares(label).await?;
-        let (own, (bytes, inodes)) = (shares.ledger.quota, Account::total(shares.accounts.values()).0.clamped());
+        let (own, (bytes, inodes)) = (
+            shares.ledger.quota,
+            Account::total(shares.accounts.values()).0.clamped(),
+        );
         let raise = |limit: Option<u64>, used: u64| match room {
             Room::Quota => limit.map(|limit| limit.saturating_add(used)),
             Room::Any => None,
         };
-        let raised = Quota { bytes: raise(own.bytes, bytes), inodes: raise(own.inodes, inodes) };
+        let raised = Quota {
+            bytes: raise(own.bytes, bytes),
+            inodes: raise(own.inodes, inodes),
+        };
         if raised != own {
-            let target = serde_json::to_vec(&Note { label, own, raised }).map_err(|_| Errno::EIO)?.into();
+            let target = serde_json::to_vec(&Note { label, own, raised })
+                .map_err(|_| Errno::EIO)?
+                .into();
             create(client, notes, &label.to_string().into(), NewNode::Symlink { target }).await?;
             quota::replace(client, label, raised).await?;
             has_raised = true;
@@ -78,7 +90,13 @@ pub(super) async fn lower_quotas(client: &Client, staging_dir: NodeRef) -> Resul
         Ok(_) | Err(Errno::ENOENT) => return Ok(()),
         Err(errno) => return Err(errno.into()),
     };
-    for entry in fs.names().list(notes).await?.into_iter().filter(|entry| entry.dirent.kind == FileKind::Symlink) {
+    for entry in fs
+        .names()
+        .list(notes)
+        .await?
+        .into_iter()
+        .filter(|entry| entry.dirent.kind == FileKind::Symlink)
+    {
         let Ok(Note { label, own, raised }) = serde_json::from_slice(&fs.attrs().read_link(entry.dirent).await?) else {
             continue;
         };
@@ -94,7 +112,11 @@ pub(super) async fn lower_quotas(client: &Client, staging_dir: NodeRef) -> Resul
 pub(super) async fn build<'a>(client: &Client, tree: &TreeCopy<'a>, site: &Site<'a>, name: &Bytes) -> Result<NodeRef> {
     remove_tree(client, site.dir.node(), name, tree.counter()).await?;
     let staging_dir = make_staging_dir(client, site.dir.node(), name).await?;
-    let subvolumes = if site.dir.label().is_subvolume() { Subvolumes::Never } else { Subvolumes::AsInSource };
+    let subvolumes = if site.dir.label().is_subvolume() {
+        Subvolumes::Never
+    } else {
+        Subvolumes::AsInSource
+    };
     tree.copy(site.source, staging_dir, subvolumes, site.spot).await?;
     Ok(client.fs().names().lookup(staging_dir, &COPY).await?.node())
 }
@@ -102,7 +124,12 @@ pub(super) async fn build<'a>(client: &Client, tree: &TreeCopy<'a>, site: &Site<
 /// Moves the entries of `copy` into the site, each by one rename, and what the site had into `copy`.
 pub(super) async fn exchange(client: &Client, site: &Site<'_>, copy: NodeRef, staging_dir: &Bytes) -> Result<()> {
     let (names, dir) = (client.fs().names(), site.dir.node());
-    let list = async |dir| names.list(dir).await.map(|all| BTreeSet::from_iter(all.into_iter().map(|one| one.name)));
+    let list = async |dir| {
+        names
+            .list(dir)
+            .await
+            .map(|all| BTreeSet::from_iter(all.into_iter().map(|one| one.name)))
+    };
     let (new, old) = (list(copy).await?, list(dir).await?);
 
     // A name that both have is exchanged, so that it is never missing.
@@ -110,15 +137,25 @@ pub(super) async fn exchange(client: &Client, site: &Site<'_>, copy: NodeRef, st
         Err(Errno::EEXIST) => names.rename((copy, name), (dir, name), RenameMode::Exchange).await,
         brought => brought,
     };
-    stream::iter(&new).map(bring).buffer_unordered(RENAMES_AT_ONCE).try_collect::<()>().await?;
+    stream::iter(&new)
+        .map(bring)
+        .buffer_unordered(RENAMES_AT_ONCE)
+        .try_collect::<()>()
+        .await?;
 
     // Then move out the names that the copy lacks, except the staging directory and the directories that stay.
     let take = async |name: &Bytes| match names.rename((dir, name), (copy, name), RenameMode::NoReplace).await {
         Err(Errno::ENOENT) => Ok(()),
         taken => taken,
     };
-    let surplus = old.difference(&new).filter(|name| *name != staging_dir && !site.spot.below(name).stays());
-    Ok(stream::iter(surplus).map(take).buffer_unordered(RENAMES_AT_ONCE).try_collect::<()>().await?)
+    let surplus = old
+        .difference(&new)
+        .filter(|name| *name != staging_dir && !site.spot.below(name).stays());
+    Ok(stream::iter(surplus)
+        .map(take)
+        .buffer_unordered(RENAMES_AT_ONCE)
+        .try_collect::<()>()
+        .await?)
 }
 
 /// Removes the sites' staging directories, with what was replaced.

@@ -84,15 +84,27 @@ pub async fn status(client: &Client, cluster: &Cluster) -> Result<Report> {
         let recorder = briefly(of_group(client, group.id)).await.map(|status| status.recorder);
         let (reachable, recorder) = (recorder.is_some(), recorder.unwrap_or_default());
         let (rows, metadata_bytes, content_bytes) = (recorder.rows, recorder.row_bytes, recorder.content_bytes);
-        GroupReport { group: group.name.clone(), reachable, rows, metadata_bytes, content_bytes }
+        GroupReport {
+            group: group.name.clone(),
+            reachable,
+            rows,
+            metadata_bytes,
+            content_bytes,
+        }
     };
     Ok(Report {
         on: catalog.is_complete,
         window_seconds: catalog.window_s,
         // The calendar's oldest second is the last one before the window, so the next is the first to read.
-        oldest: oldest.filter(|_| catalog.is_complete).map(|time| format_time(time.0.saturating_add(1_000_000_000))),
+        oldest: oldest
+            .filter(|_| catalog.is_complete)
+            .map(|time| format_time(time.0.saturating_add(1_000_000_000))),
         snapshots: snapshots::list(client).await?.len(),
-        schedule: Period::ALL.map(Period::name).into_iter().zip(catalog.schedule).collect(),
+        schedule: Period::ALL
+            .map(Period::name)
+            .into_iter()
+            .zip(catalog.schedule)
+            .collect(),
         groups: join_all(cluster.groups.iter().map(report)).await,
     })
 }
@@ -104,9 +116,14 @@ pub async fn switch_on(client: &Client, cluster: &Cluster, window: Option<Durati
     let old = catalog.window_s.map(|seconds| Duration::from_secs(seconds.into()));
     let window = window.unwrap_or(WINDOW_DEFAULT.max(old.unwrap_or_default()));
     if !(WINDOW_MIN..=WINDOW_MAX).contains(&window) {
-        return Err(Failure::new(ErrorKind::InvalidInput, "the window must be from 1m to 90d"));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            "the window must be from 1m to 90d",
+        ));
     }
-    let set_window = CatalogChange::SetWindow { seconds: window.as_secs() as u32 };
+    let set_window = CatalogChange::SetWindow {
+        seconds: window.as_secs() as u32,
+    };
     if catalog.is_complete {
         let old = old.unwrap_or(window);
         let news = format!(
@@ -117,7 +134,9 @@ pub async fn switch_on(client: &Client, cluster: &Cluster, window: Option<Durati
         );
         if window < old {
             progress
-                .confirm([format!("{news}: the older past of all directories is deleted, except for snapshots")])
+                .confirm([format!(
+                    "{news}: the older past of all directories is deleted, except for snapshots"
+                )])
                 .await?;
         } else if window > old {
             progress.notice(news);
@@ -125,14 +144,26 @@ pub async fn switch_on(client: &Client, cluster: &Cluster, window: Option<Durati
         return change(client, set_window).await?.map_err(refused);
     }
     let needed = |group: &Group, failure: Failure| {
-        let problem = format!("history stays off, because it needs group {}: {}", group.name, failure.message());
+        let problem = format!(
+            "history stays off, because it needs group {}: {}",
+            group.name,
+            failure.message()
+        );
         Failure::new(failure.kind, problem)
     };
-    let check = async |group: &Group| of_group(client, group.id).await.map_err(|failure| needed(group, failure));
+    let check = async |group: &Group| {
+        of_group(client, group.id)
+            .await
+            .map_err(|failure| needed(group, failure))
+    };
     try_join_all(cluster.groups.iter().map(check)).await?;
     change(client, set_window).await?.map_err(refused)?;
     let HistoryStatus { retention, .. } = of_group(client, GroupId::GLOBAL).await?;
-    let begin = async |group: &Group| send(client, group, &retention).await.map_err(|failure| needed(group, failure));
+    let begin = async |group: &Group| {
+        send(client, group, &retention)
+            .await
+            .map_err(|failure| needed(group, failure))
+    };
     try_join_all(cluster.groups.iter().map(begin)).await?;
     change(client, CatalogChange::Complete).await?.map_err(refused)
 }
@@ -143,7 +174,10 @@ pub(crate) async fn ensure_on(client: &Client, cluster: &Cluster, progress: &Pro
     if status.catalog.is_complete {
         return Ok(status);
     }
-    let window = status.catalog.window_s.map_or(WINDOW_MIN, |seconds| Duration::from_secs(seconds.into()));
+    let window = status
+        .catalog
+        .window_s
+        .map_or(WINDOW_MIN, |seconds| Duration::from_secs(seconds.into()));
     switch_on(client, cluster, Some(window), progress).await?;
     progress.notice("history is now on; `globalfs history status` shows its window and what it holds");
     of_group(client, GroupId::GLOBAL).await
@@ -153,14 +187,19 @@ pub(crate) async fn ensure_on(client: &Client, cluster: &Cluster, progress: &Pro
 /// of that.
 pub async fn switch_off(client: &Client, cluster: &Cluster, progress: &Progress) -> Result {
     let catalog = of_group(client, GroupId::GLOBAL).await?.catalog;
-    let Some(window) = catalog.window_s.map(|seconds| TimeSpan(Duration::from_secs(seconds.into()))) else {
+    let Some(window) = catalog
+        .window_s
+        .map(|seconds| TimeSpan(Duration::from_secs(seconds.into())))
+    else {
         return Ok(());
     };
     let all = snapshots::list(client).await?;
     // With other snapshots, a schedule or a backup, `SwitchOff` is refused below, so delete nothing in that case.
     if all.iter().all(undo::is_undo) && catalog.schedule == Schedule::default() && !has_backup(client).await? {
-        let past =
-            format!("the past of the whole volume {} is deleted: up to {window} in all directories", cluster.name);
+        let past = format!(
+            "the past of the whole volume {} is deleted: up to {window} in all directories",
+            cluster.name
+        );
         let undone = (!all.is_empty()).then(|| format!("{} runs of --replace can no longer be undone", all.len()));
         progress.confirm([past].into_iter().chain(undone)).await?;
         for snapshot in all {
@@ -178,7 +217,10 @@ pub async fn switch_off(client: &Client, cluster: &Cluster, progress: &Progress)
 }
 
 async fn has_backup(client: &Client) -> Result<bool> {
-    let status = client.query(GroupId::GLOBAL, ReadOp::Backup).await.map_err(client_failure)?;
+    let status = client
+        .query(GroupId::GLOBAL, ReadOp::Backup)
+        .await
+        .map_err(client_failure)?;
     Ok(!matches!(status, Ok(ReadAnswer::Backup(None))))
 }
 
@@ -215,17 +257,21 @@ async fn send(client: &Client, group: &Group, retention: &Retention) -> Result {
     if group.id == GroupId::GLOBAL {
         Ok(())
     } else {
-        retention::send(client, group.id, retention).await.map_err(client_failure)
+        retention::send(client, group.id, retention)
+            .await
+            .map_err(client_failure)
     }
 }
 
 /// Changes the catalog of history's settings and snapshots. The inner error is the catalog's refusal.
 pub(crate) async fn change(client: &Client, change: CatalogChange) -> Result<std::result::Result<(), Errno>> {
-    Ok(match client.update(FsOp::Catalog(change)).await.map_err(client_failure)? {
-        Ok(_) => Ok(()),
-        Err(OpError::Errno(errno)) => Err(errno),
-        Err(_) => Err(Errno::Malformed),
-    })
+    Ok(
+        match client.update(FsOp::Catalog(change)).await.map_err(client_failure)? {
+            Ok(_) => Ok(()),
+            Err(OpError::Errno(errno)) => Err(errno),
+            Err(_) => Err(Errno::Malformed),
+        },
+    )
 }
 
 pub(crate) fn refused(errno: Errno) -> Failure {

@@ -17,8 +17,15 @@ pub(super) struct Past<'a> {
 impl Past<'_> {
     /// The inode that had this path, if any.
     pub(super) async fn find(self, path: &[u8]) -> Result<Option<Attr>> {
-        let mut node = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
-        for name in path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b".")) {
+        let mut node = NodeRef {
+            ino: InodeId::ROOT,
+            kind: FileKind::Directory,
+            home: GroupId::GLOBAL,
+        };
+        for name in path
+            .split(|byte| *byte == b'/')
+            .filter(|name| !matches!(*name, b"" | b"."))
+        {
             let Some(next) = self.lookup(node, &Bytes::copy_from_slice(name)).await? else {
                 return Ok(None);
             };
@@ -31,7 +38,16 @@ impl Past<'_> {
         if dir.kind != FileKind::Directory {
             return Ok(None);
         }
-        match self.read(dir.home, ReadOp::Lookup { parent: dir.ino, name: name.clone() }).await? {
+        match self
+            .read(
+                dir.home,
+                ReadOp::Lookup {
+                    parent: dir.ino,
+                    name: name.clone(),
+                },
+            )
+            .await?
+        {
             ReadAnswer::Lookup(found) => Ok(found.map(|(node, _)| node)),
             _ => Err(Errno::EIO.into()),
         }
@@ -74,9 +90,12 @@ impl Past<'_> {
 
     /// Reads from a group at this moment. Fails with `ESTALE` if the moment is no longer kept.
     pub(super) async fn read(self, group: GroupId, op: ReadOp) -> Result<ReadAnswer> {
-        self.client.query(group, op.at(self.moment)).await?.map_err(|error| match error {
-            OpError::Errno(outcome::Errno::OutOfRange) => Errno::ESTALE.into(),
-            error => Errno::from(&error).into(),
-        })
+        self.client
+            .query(group, op.at(self.moment))
+            .await?
+            .map_err(|error| match error {
+                OpError::Errno(outcome::Errno::OutOfRange) => Errno::ESTALE.into(),
+                error => Errno::from(&error).into(),
+            })
     }
 }

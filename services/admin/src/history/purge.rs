@@ -53,16 +53,27 @@ pub async fn run(
     before: Option<u32>,
     discards_uploads: bool,
 ) -> Result<Report> {
-    let purge = Purge { operator, until: Instant::now() + operator.timeout };
+    let purge = Purge {
+        operator,
+        until: Instant::now() + operator.timeout,
+    };
     purge.check_nodes().await?;
     purge.check_window(before).await?;
-    for entry in operator.cluster.sources.values().filter(|entry| entry.state != SourceState::Removed) {
+    for entry in operator
+        .cluster
+        .sources
+        .values()
+        .filter(|entry| entry.state != SourceState::Removed)
+    {
         let url = &entry.bucket.url;
-        operator.progress.warn(format!("a purge leaves the objects in {url} and its keys, also for imported files"));
+        operator.progress.warn(format!(
+            "a purge leaves the objects in {url} and its keys, also for imported files"
+        ));
     }
 
-    let time =
-        before.map(|second| fs_client::bookmark::format_time(i64::from(second) * 1_000_000_000)).unwrap_or_default();
+    let time = before
+        .map(|second| fs_client::bookmark::format_time(i64::from(second) * 1_000_000_000))
+        .unwrap_or_default();
     let command = operator
         .unfinished(CommandKind::Data, "purge", &["purge"])
         .await
@@ -80,7 +91,11 @@ async fn run_stages(
     let began = SystemTime::now();
     let open_inodes = purge.await_closing().await?;
     let retention = purge.await_window(before).await?;
-    let snapshots = snapshots::list(operator.client).await?.into_iter().map(|snapshot| snapshot.name).collect();
+    let snapshots = snapshots::list(operator.client)
+        .await?
+        .into_iter()
+        .map(|snapshot| snapshot.name)
+        .collect();
     let groups = &operator.cluster.groups;
     for group in groups {
         purge.await_pruning(group, &retention).await?;
@@ -116,7 +131,10 @@ impl Removed {
     /// between, but only two complete listings tell which those are.
     fn remaining(self, later: Removed) -> Removed {
         match (self.is_complete, later.is_complete) {
-            (true, true) => Removed { inodes: &self.inodes & &later.inodes, is_complete: true },
+            (true, true) => Removed {
+                inodes: &self.inodes & &later.inodes,
+                is_complete: true,
+            },
             (true, false) => self,
             (false, _) => later,
         }
@@ -132,7 +150,10 @@ impl Purge<'_> {
     async fn check_nodes(&self) -> Result {
         let survey = Survey::make(self.operator).await;
         if let Some(obstacle) = survey.obstacle() {
-            return Err(Failure::new(obstacle.kind, format!("a purge needs all nodes, but {}", obstacle.message())));
+            return Err(Failure::new(
+                obstacle.kind,
+                format!("a purge needs all nodes, but {}", obstacle.message()),
+            ));
         }
         let is_old = |group| survey.level(group).is_some_and(|level| level < PAST_REFERENCES_LEVEL.0);
         if self.operator.cluster.groups.iter().any(is_old) {
@@ -164,7 +185,8 @@ impl Purge<'_> {
         let mut shown = String::new();
         let mut open = self.removed_inodes().await?;
         while !open.inodes.is_empty() && Instant::now() < until {
-            self.wait(&mut shown, "the mounts to close removed files".into()).await?;
+            self.wait(&mut shown, "the mounts to close removed files".into())
+                .await?;
             open = open.remaining(self.removed_inodes().await?);
         }
         // The last poll may have seen a deletion that is later than the read before that poll. Read again, so that the
@@ -176,7 +198,10 @@ impl Purge<'_> {
     }
 
     async fn removed_inodes(&self) -> Result<Removed> {
-        let mut all = Removed { inodes: BTreeSet::new(), is_complete: true };
+        let mut all = Removed {
+            inodes: BTreeSet::new(),
+            is_complete: true,
+        };
         for group in &self.operator.cluster.groups {
             let inodes = self.leftovers(group, GarbagePosition::default()).await?.inodes;
             all.is_complete &= inodes.len() < INODES_MAX;
@@ -191,13 +216,20 @@ impl Purge<'_> {
         // After this read even a new primary has executed all that is acknowledged.
         of_group(client, group.id).await?;
         let node = self.operator.primary(group).await?.node;
-        match client.operate(node, Operation::Leftovers { group: group.id, from }).await.map_err(client_failure)? {
+        match client
+            .operate(node, Operation::Leftovers { group: group.id, from })
+            .await
+            .map_err(client_failure)?
+        {
             Reply::Operated(Operated::Leftovers(found)) => Ok(*found),
             Reply::Operated(Operated::Refused(Refusal::NotPermitted)) => {
                 Err(Failure::new(ErrorKind::NotPermitted, Refusal::NotPermitted))
             }
             _ => {
-                let problem = format!("the primary of group {} cannot list its garbage: run it again", group.name);
+                let problem = format!(
+                    "the primary of group {} cannot list its garbage: run it again",
+                    group.name
+                );
                 Err(Failure::new(ErrorKind::Unavailable, problem))
             }
         }
@@ -206,14 +238,18 @@ impl Purge<'_> {
     /// Refuses at once if the window would outlast the timeout.
     async fn check_window(&self, before: Option<u32>) -> Result {
         let client = self.operator.client;
-        let Some(seconds) = of_group(client, GroupId::GLOBAL).await?.catalog.window_s else { return Ok(()) };
+        let Some(seconds) = of_group(client, GroupId::GLOBAL).await?.catalog.window_s else {
+            return Ok(());
+        };
         let (window, mut age) = (Duration::from_secs(seconds.into()), Duration::ZERO);
         if let Some(second) = before {
             if snapshots::resolve_unless_older(client, second).await?.is_none() {
                 return Ok(());
             }
-            age =
-                SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(Duration::from_secs(second.into()));
+            age = SystemTime::UNIX_EPOCH
+                .elapsed()
+                .unwrap_or_default()
+                .saturating_sub(Duration::from_secs(second.into()));
         }
         if window.saturating_sub(age) < self.operator.timeout {
             return Ok(());
@@ -234,7 +270,9 @@ impl Purge<'_> {
             return Ok(retention);
         };
         let last = match before {
-            Some(second) => snapshots::resolve_unless_older(client, second).await?.unwrap_or(Moment::ZERO),
+            Some(second) => snapshots::resolve_unless_older(client, second)
+                .await?
+                .unwrap_or(Moment::ZERO),
             // The reads of all groups have brought their moments.
             None => client.clock().moment(),
         };
@@ -246,7 +284,10 @@ impl Purge<'_> {
             if !retention.is_on || (retention.horizon >= last && !has_deleted) {
                 return Ok(retention);
             }
-            let what = format!("the window of {} to pass, which stands still if the backup does", TimeSpan(window));
+            let what = format!(
+                "the window of {} to pass, which stands still if the backup does",
+                TimeSpan(window)
+            );
             self.wait(&mut shown, what).await?;
         }
     }
@@ -255,7 +296,9 @@ impl Purge<'_> {
     async fn await_pruning(&self, group: &Group, wanted: &Retention) -> Result {
         let mut shown = String::new();
         loop {
-            let HistoryStatus { retention, recorder, .. } = of_group(self.operator.client, group.id).await?;
+            let HistoryStatus {
+                retention, recorder, ..
+            } = of_group(self.operator.client, group.id).await?;
             let is_pruned = retention.version >= wanted.version
                 && retention.is_on
                 && recorder.position.is_none()
@@ -263,7 +306,8 @@ impl Purge<'_> {
             if is_pruned || recorder.rows == 0 {
                 return Ok(());
             }
-            self.wait(&mut shown, format!("group {} to drop its history", group.name)).await?;
+            self.wait(&mut shown, format!("group {} to drop its history", group.name))
+                .await?;
         }
     }
 
@@ -282,7 +326,10 @@ impl Purge<'_> {
             while self.has_garbage(batch).await? {
                 let what = match maintenance::collect::pause(cluster) {
                     Some(why) => format!("the collector, but {why}"),
-                    None => format!("the collector, which keeps blobs for {}", TimeSpan(cluster.timeouts.collect)),
+                    None => format!(
+                        "the collector, which keeps blobs for {}",
+                        TimeSpan(cluster.timeouts.collect)
+                    ),
                 };
                 self.wait(&mut shown, what).await?;
             }
@@ -311,7 +358,10 @@ impl Purge<'_> {
     async fn await_backup(&self) -> Result {
         let (client, mut shown) = (self.operator.client, String::new());
         let present = client.clock().moment();
-        while maintenance::backup::progress(client).await?.is_some_and(|backup| backup.point < present) {
+        while maintenance::backup::progress(client)
+            .await?
+            .is_some_and(|backup| backup.point < present)
+        {
             self.wait(&mut shown, "the backup to reach the present".into()).await?;
         }
         Ok(())
@@ -320,7 +370,17 @@ impl Purge<'_> {
     async fn rewrite_files(&self, node: &Node, through: &[(GroupId, LogIndex)]) -> Result {
         let mut shown = String::new();
         loop {
-            let why = match self.operator.client.operate(node.id, Operation::Purge { through: through.into() }).await {
+            let why = match self
+                .operator
+                .client
+                .operate(
+                    node.id,
+                    Operation::Purge {
+                        through: through.into(),
+                    },
+                )
+                .await
+            {
                 Ok(Reply::Operated(Operated::Purged)) => return Ok(()),
                 Ok(Reply::Operated(Operated::Refused(refusal))) => refusal.to_string(),
                 Ok(_) | Err(_) => "it has not answered yet".into(),
@@ -335,7 +395,10 @@ mod tests {
     use super::*;
 
     fn listing(inodes: &[u64], is_complete: bool) -> Removed {
-        Removed { inodes: inodes.iter().copied().map(InodeId).collect(), is_complete }
+        Removed {
+            inodes: inodes.iter().copied().map(InodeId).collect(),
+            is_complete,
+        }
     }
 
     #[test]

@@ -68,8 +68,16 @@ pub(super) struct Spot<'a> {
 
 impl<'a> Spot<'a> {
     pub(super) fn below(self, name: &Bytes) -> Spot<'a> {
-        let found = self.tree.by_name.get(&(self.index, name.clone())).filter(|_| self.is_exact);
-        Spot { index: found.copied().unwrap_or(self.index), is_exact: found.is_some(), ..self }
+        let found = self
+            .tree
+            .by_name
+            .get(&(self.index, name.clone()))
+            .filter(|_| self.is_exact);
+        Spot {
+            index: found.copied().unwrap_or(self.index),
+            is_exact: found.is_some(),
+            ..self
+        }
     }
 
     /// The directory that is at this path now.
@@ -87,11 +95,18 @@ impl<'a> Spot<'a> {
 
     /// The policy of a copy here, which asks for no less than the present one and its source's.
     pub(super) fn policy_with(self, mut source: InodePolicy) -> InodePolicy {
-        let policy = self.tree.nodes.get(self.index).map_or(&self.tree.inherited, |node| &node.policy);
+        let policy = self
+            .tree
+            .nodes
+            .get(self.index)
+            .map_or(&self.tree.inherited, |node| &node.policy);
         source.regions.extend(&policy.regions);
         source.regions.sort_unstable();
         source.regions.dedup();
-        InodePolicy { sync: source.sync.max(policy.sync), ..source }
+        InodePolicy {
+            sync: source.sync.max(policy.sync),
+            ..source
+        }
     }
 }
 
@@ -105,14 +120,20 @@ pub(super) struct Site<'a> {
 impl Replaced {
     /// For a name that is free, in a directory with this policy.
     pub(super) fn nothing(inherited: InodePolicy) -> Replaced {
-        Replaced { inherited, ..Replaced::default() }
+        Replaced {
+            inherited,
+            ..Replaced::default()
+        }
     }
 
     /// Walks the tree at `path`.
     pub(super) async fn survey(client: &Client, path: &Path, top: Attr) -> Result<Replaced> {
         let fs = client.fs();
         let began = Instant::now();
-        let tree = &RefCell::new(Replaced { path: path.components().collect(), ..Replaced::default() });
+        let tree = &RefCell::new(Replaced {
+            path: path.components().collect(),
+            ..Replaced::default()
+        });
         let note = |Visit { node, name, above, .. }: Visit<Option<usize>>| async move {
             if name.starts_with(STAGING_PREFIX.as_bytes()) {
                 return Ok(None);
@@ -136,12 +157,25 @@ impl Replaced {
                 return;
             }
         }
-        self.by_name.extend(parent.map(|parent| ((parent, name.clone()), self.nodes.len())));
-        self.nodes.push(Node { parent, name, attr, policy, is_mounted: false, source: None, stays: false });
+        self.by_name
+            .extend(parent.map(|parent| ((parent, name.clone()), self.nodes.len())));
+        self.nodes.push(Node {
+            parent,
+            name,
+            attr,
+            policy,
+            is_mounted: false,
+            source: None,
+            stays: false,
+        });
     }
 
     pub(super) fn top(&self) -> Spot<'_> {
-        Spot { tree: self, index: 0, is_exact: true }
+        Spot {
+            tree: self,
+            index: 0,
+            is_exact: true,
+        }
     }
 
     /// Notes that a mount shows the directory with this path in the volume.
@@ -193,9 +227,16 @@ impl Replaced {
         }
 
         // Of the directories that can stay, only subvolumes' roots, mounted directories and their ancestors do.
-        let stay = self.nodes.iter().zip(can_stay).map(|(node, can_stay)| can_stay && is_needed(node));
+        let stay = self
+            .nodes
+            .iter()
+            .zip(can_stay)
+            .map(|(node, can_stay)| can_stay && is_needed(node));
         let stay = self.with_ancestors(stay.collect());
-        self.nodes.iter_mut().zip(stay).for_each(|(node, stays)| node.stays = stays);
+        self.nodes
+            .iter_mut()
+            .zip(stay)
+            .for_each(|(node, stays)| node.stays = stays);
         Ok(())
     }
 
@@ -215,7 +256,11 @@ impl Replaced {
         let staying = self.nodes.iter().enumerate().filter(|(_, node)| node.stays);
         staying
             .filter_map(|(index, node)| {
-                Some(Site { dir: &node.attr, source: node.source.as_ref()?, spot: Spot { index, ..self.top() } })
+                Some(Site {
+                    dir: &node.attr,
+                    source: node.source.as_ref()?,
+                    spot: Spot { index, ..self.top() },
+                })
             })
             .collect()
     }
@@ -235,15 +280,26 @@ impl Replaced {
     /// What goes or changes beside the files, each as a sentence.
     pub(super) fn losses(&self, cluster: &Cluster, access: &Access) -> Vec<String> {
         let mut losses = Vec::new();
-        if let Some(top @ Node { attr, source: Some(source), .. }) = self.nodes.first()
+        if let Some(
+            top @ Node {
+                attr,
+                source: Some(source),
+                ..
+            },
+        ) = self.nodes.first()
             && attr.kind == FileKind::Directory
         {
             let path = self.path_of(top);
             if source.kind != FileKind::Directory {
-                losses.push(format!("{path} is a directory with {} files, and a single file replaces it", self.files));
+                losses.push(format!(
+                    "{path} is a directory with {} files, and a single file replaces it",
+                    self.files
+                ));
             } else if !top.stays && source.placement != attr.placement && surviving_group(cluster, attr).is_none() {
                 let [from, to] = [attr, source].map(|dir| cluster.group_name(dir.placement));
-                losses.push(format!("{path} leaves group {from} for group {to}, and gets that group's data policy"));
+                losses.push(format!(
+                    "{path} leaves group {from} for group {to}, and gets that group's data policy"
+                ));
             }
             if attr.is_subvolume_root() && source.kind == FileKind::Directory {
                 let gains =
@@ -251,15 +307,23 @@ impl Replaced {
                 losses.extend(strangers(access, attr, source).into_iter().map(gains));
             }
         }
-        for node in self.nodes.iter().filter(|node| !node.stays && (node.attr.is_subvolume_root() || node.is_mounted)) {
+        for node in self
+            .nodes
+            .iter()
+            .filter(|node| !node.stays && (node.attr.is_subvolume_root() || node.is_mounted))
+        {
             let path = self.path_of(node);
             let has_successor =
                 node.parent.is_none() && node.source.as_ref().is_some_and(|dir| dir.kind == node.attr.kind);
             if !node.attr.is_subvolume_root() || has_successor {
-                losses.push(format!("{path} gets a new inode or goes, so mounts of it must be made again"));
+                losses.push(format!(
+                    "{path} gets a new inode or goes, so mounts of it must be made again"
+                ));
                 continue;
             }
-            losses.push(format!("subvolume {path} is deleted, with its quota; mounts of it become empty"));
+            losses.push(format!(
+                "subvolume {path} is deleted, with its quota; mounts of it become empty"
+            ));
             let loses = |name| format!("tenant {name} loses subvolume {path}");
             losses.extend(tenants_of(access, node.attr.label()).map(loses));
         }
@@ -272,10 +336,15 @@ impl Replaced {
         let mut losses = Vec::new();
         for (index, node) in self.nodes.iter().enumerate() {
             let is_ruled = cluster.rules.iter().any(|rule| rule.directory.ino == node.attr.ino);
-            let is_promised = registry.intent(node.attr.ino).is_some_and(|intent| !intent.policy.regions.is_empty());
+            let is_promised = registry
+                .intent(node.attr.ino)
+                .is_some_and(|intent| !intent.policy.regions.is_empty());
             let settings = [(is_promised, Setting::Intent), (is_ruled, Setting::Rule)];
-            let names =
-                Vec::from_iter(settings.into_iter().filter_map(|(is_set, setting)| is_set.then_some(setting.name())));
+            let names = Vec::from_iter(
+                settings
+                    .into_iter()
+                    .filter_map(|(is_set, setting)| is_set.then_some(setting.name())),
+            );
             if names.is_empty() || node.attr.kind != FileKind::Directory {
                 continue;
             }
@@ -284,13 +353,18 @@ impl Replaced {
             let mut successor = Some(source.node()).filter(|dir| dir.kind == FileKind::Directory);
             for at in way.into_iter().rev().skip(1) {
                 let Some(dir) = successor else { break };
-                successor = past.lookup(dir, &self.nodes[at].name).await?.filter(|dir| dir.kind == FileKind::Directory);
+                successor = past
+                    .lookup(dir, &self.nodes[at].name)
+                    .await?
+                    .filter(|dir| dir.kind == FileKind::Directory);
             }
-            losses.extend(
-                successor
-                    .is_none()
-                    .then(|| format!("{} goes, and this ends its {}", self.path_of(node), names.join(" and its "))),
-            );
+            losses.extend(successor.is_none().then(|| {
+                format!(
+                    "{} goes, and this ends its {}",
+                    self.path_of(node),
+                    names.join(" and its ")
+                )
+            }));
         }
         Ok(losses)
     }
@@ -298,9 +372,12 @@ impl Replaced {
     /// The tops of the trees of `place set --survive`, each with its group.
     pub(super) fn surviving(&self, cluster: &Cluster) -> Vec<(PathBuf, GroupId)> {
         let group = |node: &Node| surviving_group(cluster, &node.attr).map(|group| group.id);
-        let tops =
-            self.nodes.iter().filter(|node| node.parent.is_none_or(|parent| group(&self.nodes[parent]).is_none()));
-        tops.filter_map(|node| Some((OsString::from_vec(self.bytes_of_path(node)).into(), group(node)?))).collect()
+        let tops = self
+            .nodes
+            .iter()
+            .filter(|node| node.parent.is_none_or(|parent| group(&self.nodes[parent]).is_none()));
+        tops.filter_map(|node| Some((OsString::from_vec(self.bytes_of_path(node)).into(), group(node)?)))
+            .collect()
     }
 
     fn path_of(&self, node: &Node) -> String {
@@ -310,7 +387,13 @@ impl Replaced {
     fn bytes_of_path(&self, node: &Node) -> Vec<u8> {
         let way = std::iter::successors(Some(node), |node| node.parent.map(|parent| &self.nodes[parent]));
         let mut names: Vec<&[u8]> = way
-            .map(|node| if node.parent.is_some() { &node.name[..] } else { self.path.as_os_str().as_bytes() })
+            .map(|node| {
+                if node.parent.is_some() {
+                    &node.name[..]
+                } else {
+                    self.path.as_os_str().as_bytes()
+                }
+            })
             .collect();
         names.reverse();
         names.join(&b'/')

@@ -73,8 +73,15 @@ pub async fn create(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progres
     // Updates that begin after this command must not fall into the snapshot.
     client.advance_moment(moment.next());
     let time = plan.at.map(|second| TimeNs(i64::from(second) * 1_000_000_000));
-    let lifetime_s = plan.lifetime.map(|lifetime| u32::try_from(lifetime.as_secs()).unwrap_or(u32::MAX));
-    let named = CatalogChange::Snapshot { name: name.into(), moment, time, lifetime_s };
+    let lifetime_s = plan
+        .lifetime
+        .map(|lifetime| u32::try_from(lifetime.as_secs()).unwrap_or(u32::MAX));
+    let named = CatalogChange::Snapshot {
+        name: name.into(),
+        moment,
+        time,
+        lifetime_s,
+    };
     change(client, named).await?.map_err(|errno| match errno {
         Errno::Exists => Failure::new(
             ErrorKind::Conflict,
@@ -84,16 +91,31 @@ pub async fn create(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progres
             ErrorKind::Conflict,
             format!("there are {SNAPSHOTS_MAX} snapshots, which is the limit: delete some"),
         ),
-        Errno::StaleHandle => {
-            Failure::new(ErrorKind::Conflict, "that time has just left the window: choose a later one")
-        }
+        Errno::StaleHandle => Failure::new(
+            ErrorKind::Conflict,
+            "that time has just left the window: choose a later one",
+        ),
         errno => refused(errno),
     })?;
     // The snapshot exists now, so nothing below may fail the command.
-    let retention = briefly(of_group(client, GroupId::GLOBAL)).await.unwrap_or_default().retention;
-    let tell =
-        async |group: &Group| briefly(send(client, group, &retention)).await.is_none().then(|| group.name.clone());
-    let told = join_all(cluster.groups.iter().filter(|group| !silent.contains(&group.name)).map(tell)).await;
+    let retention = briefly(of_group(client, GroupId::GLOBAL))
+        .await
+        .unwrap_or_default()
+        .retention;
+    let tell = async |group: &Group| {
+        briefly(send(client, group, &retention))
+            .await
+            .is_none()
+            .then(|| group.name.clone())
+    };
+    let told = join_all(
+        cluster
+            .groups
+            .iter()
+            .filter(|group| !silent.contains(&group.name))
+            .map(tell),
+    )
+    .await;
     silent.extend(told.into_iter().flatten());
     Ok(silent)
 }
@@ -105,10 +127,18 @@ pub(super) async fn present(client: &Client, cluster: &Cluster, progress: &Progr
     let catch_up = async |group: &Group| {
         // A group whose creation was interrupted may not keep history yet.
         let is_recording = of_group(client, group.id).await?.recorder.since.is_some();
-        if is_recording { Ok(()) } else { send(client, group, &retention).await }
+        if is_recording {
+            Ok(())
+        } else {
+            send(client, group, &retention).await
+        }
     };
     let ask = async |group: &Group| briefly(catch_up(group)).await.is_none().then(|| group.name.clone());
-    let silent = join_all(cluster.groups.iter().map(ask)).await.into_iter().flatten().collect();
+    let silent = join_all(cluster.groups.iter().map(ask))
+        .await
+        .into_iter()
+        .flatten()
+        .collect();
     Ok((client.clock().moment().max(retention.horizon.next()), silent))
 }
 
@@ -126,7 +156,10 @@ pub(super) async fn resolve(client: &Client, second: u32) -> Result<Moment> {
 pub(super) async fn resolve_unless_older(client: &Client, second: u32) -> Result<Option<Moment>> {
     let is_on = of_group(client, GroupId::GLOBAL).await?.catalog.is_complete;
     let time = format_time(i64::from(second) * 1_000_000_000);
-    let problem = match client.query(GroupId::GLOBAL, ReadOp::Resolve(Bookmark::Second(second))).await {
+    let problem = match client
+        .query(GroupId::GLOBAL, ReadOp::Resolve(Bookmark::Second(second)))
+        .await
+    {
         Ok(Ok(ReadAnswer::Moment(moment))) => return Ok(Some(moment)),
         Err(error) => return Err(client_failure(error)),
         Ok(_) if !is_on => {
@@ -141,12 +174,20 @@ pub(super) async fn resolve_unless_older(client: &Client, second: u32) -> Result
 /// All snapshots, the oldest first.
 pub async fn list(client: &Client) -> Result<Vec<Listed>> {
     let beats = of_group(client, GroupId::GLOBAL).await?.catalog.beats;
-    let Ok(ReadAnswer::Snapshots(all)) =
-        client.query(GroupId::GLOBAL, ReadOp::Snapshots).await.map_err(client_failure)?
+    let Ok(ReadAnswer::Snapshots(all)) = client
+        .query(GroupId::GLOBAL, ReadOp::Snapshots)
+        .await
+        .map_err(client_failure)?
     else {
         return Err(refused(Errno::Malformed));
     };
-    let listed = |Snapshot { name, time, expires, period, .. }| Listed {
+    let listed = |Snapshot {
+                      name,
+                      time,
+                      expires,
+                      period,
+                      ..
+                  }| Listed {
         name,
         time: format_time(time.0),
         // Expiry is counted in *beats*, the log records that begin a new moment each second.
@@ -159,11 +200,16 @@ pub async fn list(client: &Client) -> Result<Vec<Listed>> {
 /// Deletes a snapshot. The groups free its space in the background.
 pub async fn delete(client: &Client, name: &str) -> Result {
     of_group(client, GroupId::GLOBAL).await?;
-    change(client, CatalogChange::DropSnapshot { name: name.into() }).await?.map_err(|_| missing(name))
+    change(client, CatalogChange::DropSnapshot { name: name.into() })
+        .await?
+        .map_err(|_| missing(name))
 }
 
 pub(super) fn missing(name: &str) -> Failure {
-    Failure::new(ErrorKind::InvalidInput, format!("there is no snapshot {name:?}: see `globalfs snapshot list`"))
+    Failure::new(
+        ErrorKind::InvalidInput,
+        format!("there is no snapshot {name:?}: see `globalfs snapshot list`"),
+    )
 }
 
 /// A change of the schedule.
@@ -177,11 +223,16 @@ pub struct ScheduleChange {
 
 impl ScheduleChange {
     /// Ends all periods.
-    pub const OFF: ScheduleChange = ScheduleChange { named: [Some(0); Period::ALL.len()], weeks_min: 0 };
+    pub const OFF: ScheduleChange = ScheduleChange {
+        named: [Some(0); Period::ALL.len()],
+        weeks_min: 0,
+    };
 
     /// The number of snapshots that `period` keeps after this change, if it kept `was` before.
     fn count(self, period: Period, was: u16) -> u16 {
-        self.named[period as usize].unwrap_or(was).max(if period == Period::Weekly { self.weeks_min } else { 0 })
+        self.named[period as usize]
+            .unwrap_or(was)
+            .max(if period == Period::Weekly { self.weeks_min } else { 0 })
     }
 }
 
@@ -215,14 +266,18 @@ pub async fn schedule(client: &Client, cluster: &Cluster, wanted: ScheduleChange
         let (name, was) = (period.name(), old[period as usize]);
         let count = wanted.count(period, was);
         new[period as usize] = count;
-        let news =
-            format!("the schedule of the whole volume {} goes from {was} to {count} {name} snapshots", cluster.name);
+        let news = format!(
+            "the schedule of the whole volume {} goes from {was} to {count} {name} snapshots",
+            cluster.name
+        );
         match count {
             0 if was > 0 => losses.push(format!("{news}: no more are taken")),
             _ if count < was => losses.push(format!("{news}: the older ones are deleted when the next is taken")),
             _ if count > was => progress.notice(news),
             1.. if wanted.named[period as usize].is_none() => {
-                progress.notice(format!("the {was} {name} snapshots stay in the schedule; {name}=0 ends them"));
+                progress.notice(format!(
+                    "the {was} {name} snapshots stay in the schedule; {name}=0 ends them"
+                ));
             }
             _ => {}
         }
@@ -244,8 +299,15 @@ mod tests {
     fn months_of_a_schedule_are_the_weeks_that_cover_them() {
         let counts = |text, was| Period::ALL.map(|period| parse_schedule(text).unwrap().count(period, was));
         assert_eq!(counts("Hourly=24, daily = 30, monthly=12", 0), [24, 30, 53]);
-        assert_eq!(["monthly=1,weekly=8", "weekly=2,monthly=1"].map(|text| counts(text, 9)), [[9, 9, 8], [9, 9, 5]]);
+        assert_eq!(
+            ["monthly=1,weekly=8", "weekly=2,monthly=1"].map(|text| counts(text, 9)),
+            [[9, 9, 8], [9, 9, 5]]
+        );
         assert_eq!(counts("monthly=3", 52), [52; 3], "months take no weekly snapshots away");
-        assert!(["monthly=217", "monthly", "yearly=1"].iter().all(|text| parse_schedule(text).is_err()));
+        assert!(
+            ["monthly=217", "monthly", "yearly=1"]
+                .iter()
+                .all(|text| parse_schedule(text).is_err())
+        );
     }
 }

@@ -42,18 +42,26 @@ pub(super) async fn delete(
     // which a dead one no longer does.
     for pause in [WRITER_TIME, cluster.timeouts.session] {
         if !strays.is_empty() && (pause == WRITER_TIME || !writers(operator, &strays).await.is_empty()) {
-            operator.progress.step(format!("waiting for the writers of {} blobs that no file names", strays.len()));
+            operator.progress.step(format!(
+                "waiting for the writers of {} blobs that no file names",
+                strays.len()
+            ));
             tokio::time::sleep(pause).await;
             strays = find(operator, options, began).await?;
         }
     }
 
     let unfinished = |why: String| {
-        Err(Failure::new(ErrorKind::Incomplete, format!("the buckets still have blobs that no file names: {why}")))
+        Err(Failure::new(
+            ErrorKind::Incomplete,
+            format!("the buckets still have blobs that no file names: {why}"),
+        ))
     };
     let writers = Vec::from_iter(writers(operator, &strays).await).join(", ");
     if !writers.is_empty() {
-        return unfinished(format!("let their writers finish or unmount them, and purge again: {writers}"));
+        return unfinished(format!(
+            "let their writers finish or unmount them, and purge again: {writers}"
+        ));
     }
 
     let is_young = |stored: &&SystemTime| stored.elapsed().unwrap_or_default() < cluster.timeouts.stray;
@@ -77,10 +85,16 @@ pub(super) async fn delete(
         .iter()
         .flat_map(|region| &region.history.replaced)
         .chain(cluster.removed_regions.iter().map(|region| &region.bucket));
-    for bucket in replaced.filter(|old| cluster.regions.iter().all(|region| !region.bucket.url.ends_with(&old.url))) {
-        operator
-            .progress
-            .warn(format!("the former bucket {} is not purged: delete it, if it still exists", bucket.url));
+    for bucket in replaced.filter(|old| {
+        cluster
+            .regions
+            .iter()
+            .all(|region| !region.bucket.url.ends_with(&old.url))
+    }) {
+        operator.progress.warn(format!(
+            "the former bucket {} is not purged: delete it, if it still exists",
+            bucket.url
+        ));
     }
     Ok(())
 }
@@ -88,15 +102,26 @@ pub(super) async fn delete(
 /// Returns the labels of the live sessions that have uploaded any of these blobs.
 async fn writers(operator: &Operator<'_>, blobs: &Strays) -> BTreeSet<String> {
     let ids = BTreeSet::from_iter(blobs.keys().map(|blob| SessionId(blob.writer).to_string()));
-    let sessions = operator.statuses().await.into_iter().flat_map(|(_, status)| status.sessions);
+    let sessions = operator
+        .statuses()
+        .await
+        .into_iter()
+        .flat_map(|(_, status)| status.sessions);
     let live =
         sessions.filter(|session| u128::from(session.silence_ms) < operator.cluster.timeouts.session.as_millis());
-    live.filter(|session| ids.contains(&session.session)).map(|session| plain(&session.label)).collect()
+    live.filter(|session| ids.contains(&session.session))
+        .map(|session| plain(&session.label))
+        .collect()
 }
 
 /// Lists the blobs that were stored before `began`, and that no group knows as used or as garbage.
 async fn find(operator: &Operator<'_>, options: &ClientOptions, began: SystemTime) -> Result<Strays> {
-    let Operator { cluster, client, progress, .. } = *operator;
+    let Operator {
+        cluster,
+        client,
+        progress,
+        ..
+    } = *operator;
     let store = connect::store_unchecked(cluster, options, None)?;
     let counter = progress.count("blobs");
     let old = async |object| match object {
@@ -106,16 +131,30 @@ async fn find(operator: &Operator<'_>, options: &ClientOptions, began: SystemTim
 
     let mut strays = Strays::new();
     // Several regions may share a bucket, which is listed only once.
-    for region in cluster.regions.iter().filter(|region| cluster.host_of_bucket(region).number == region.number) {
-        let unlisted =
-            || format!("the nodes are purged, but the bucket of {} cannot be searched from this machine", region.name);
-        let mut batches =
-            std::pin::pin!(store.list(Region(region.number), None).try_filter_map(old).try_chunks(BATCH_MAX));
+    for region in cluster
+        .regions
+        .iter()
+        .filter(|region| cluster.host_of_bucket(region).number == region.number)
+    {
+        let unlisted = || {
+            format!(
+                "the nodes are purged, but the bucket of {} cannot be searched from this machine",
+                region.name
+            )
+        };
+        let mut batches = std::pin::pin!(
+            store
+                .list(Region(region.number), None)
+                .try_filter_map(old)
+                .try_chunks(BATCH_MAX)
+        );
         while let Some(batch) = batches.try_next().await.or_kind_with(ErrorKind::Incomplete, unlisted)? {
             counter.advance(batch.len() as u64);
             let mut unknown = Strays::from_iter(batch);
             for group in &cluster.groups {
-                let op = ReadOp::BlobsInUse { blobs: unknown.keys().copied().collect() };
+                let op = ReadOp::BlobsInUse {
+                    blobs: unknown.keys().copied().collect(),
+                };
                 if let Ok(ReadAnswer::BlobsInUse { used, garbage, .. }) =
                     client.query(group.id, op).await.map_err(client_failure)?
                 {

@@ -119,7 +119,12 @@ struct Directory<'a> {
 /// Makes the directory in which a copy is built. Only root can enter it, and it passes on no ACL.
 pub(super) async fn make_staging_dir(client: &Client, parent: NodeRef, name: &Bytes) -> Result<NodeRef> {
     let staging_dir = create(client, parent, name, NewNode::Directory { placement: None }).await?;
-    match client.fs().attrs().remove_xattr(staging_dir, Bytes::from_static(acl::DEFAULT)).await {
+    match client
+        .fs()
+        .attrs()
+        .remove_xattr(staging_dir, Bytes::from_static(acl::DEFAULT))
+        .await
+    {
         Ok(()) | Err(Errno::ENODATA) => Ok(staging_dir),
         Err(errno) => Err(errno.into()),
     }
@@ -131,7 +136,13 @@ pub(super) async fn create(client: &Client, parent: NodeRef, name: &Bytes, node:
 }
 
 async fn create_with(client: &Client, parent: NodeRef, name: &Bytes, node: NewNode, bits: u16) -> Result<NodeRef> {
-    let entry = NewEntry { node, mode: 0o700 | bits, umask: 0, uid: 0, gid: 0 };
+    let entry = NewEntry {
+        node,
+        mode: 0o700 | bits,
+        umask: 0,
+        uid: 0,
+        gid: 0,
+    };
     match client.fs().names().create(parent, name, &entry).await? {
         CreateOutcome::New(attr) => Ok(attr.node()),
         CreateOutcome::Taken(_) => Err(Errno::EBUSY.into()),
@@ -141,7 +152,17 @@ async fn create_with(client: &Client, parent: NodeRef, name: &Bytes, node: NewNo
 impl<'a> TreeCopy<'a> {
     pub(super) fn new(past: Past<'a>, cluster: &'a Cluster, counter: Counter) -> Self {
         let (totals, linked, benches, quotas) = Default::default();
-        TreeCopy { client: past.client, cluster, past, counter, totals, linked, benches, quotas, way: &[] }
+        TreeCopy {
+            client: past.client,
+            cluster,
+            past,
+            counter,
+            totals,
+            linked,
+            benches,
+            quotas,
+            way: &[],
+        }
     }
 
     /// Restricts the copy to the entry that the names of `way` lead to from the source, with its ancestors and all
@@ -168,19 +189,34 @@ impl<'a> TreeCopy<'a> {
         spot: Spot<'a>,
     ) -> Result<()> {
         let label = self.client.fs().attrs().attr(staging_dir).await?.label();
-        let into = Destination { dir: staging_dir, placement: None, staging_dir, subvolumes, label };
-        let top = ListEntry { cookie: 0, name: COPY.clone(), dirent: source.node(), attr: None };
+        let into = Destination {
+            dir: staging_dir,
+            placement: None,
+            staging_dir,
+            subvolumes,
+            label,
+        };
+        let top = ListEntry {
+            cookie: 0,
+            name: COPY.clone(),
+            dirent: source.node(),
+            attr: None,
+        };
 
         // Walk the source page by page. `waiting` has directories, each with the cookie after which its listing
         // continues.
         let mut directories: Vec<Directory<'a>> = Vec::from_iter(self.copy_entry(into, top, spot).await?);
-        let (mut waiting, mut running) =
-            (Vec::from_iter(directories.first().map(|top| (top.clone(), 0))), FuturesUnordered::new());
+        let (mut waiting, mut running) = (
+            Vec::from_iter(directories.first().map(|top| (top.clone(), 0))),
+            FuturesUnordered::new(),
+        );
         loop {
             let room = PAGES_AT_ONCE - running.len();
             let next = waiting.split_off(waiting.len().saturating_sub(room));
             running.extend(next.into_iter().map(|(dir, after)| self.copy_page(dir, after)));
-            let Some((rest, below)) = running.try_next().await? else { break };
+            let Some((rest, below)) = running.try_next().await? else {
+                break;
+            };
             waiting.extend(rest.into_iter().chain(below.iter().map(|dir| (dir.clone(), 0))));
             directories.extend(below);
         }
@@ -197,18 +233,32 @@ impl<'a> TreeCopy<'a> {
             source: dir.source.ino,
             replaced: dir.spot.directory().map(|old| old.ino),
         };
-        self.totals.borrow_mut().successors.extend(directories.iter().filter(|dir| !dir.spot.stays()).map(successor));
+        self.totals
+            .borrow_mut()
+            .successors
+            .extend(directories.iter().filter(|dir| !dir.spot.stays()).map(successor));
         // Last, because new entries would change the times and inherit the ACLs.
         let finished =
             futures::stream::iter(&directories).map(|dir| self.copy_attributes(&dir.source, dir.copy.dir, dir.spot));
-        finished.buffer_unordered(ENTRIES_AT_ONCE * PAGES_AT_ONCE).try_collect::<()>().await
+        finished
+            .buffer_unordered(ENTRIES_AT_ONCE * PAGES_AT_ONCE)
+            .try_collect::<()>()
+            .await
     }
 
     /// Gives a directory that stays the attributes of its source, and no others.
     pub(super) async fn adopt_attributes(&self, site: &Site<'_>) -> Result<()> {
-        let (attrs, dir, wanted) =
-            (self.client.fs().attrs(), site.dir.node(), self.past.xattr_names(site.source).await?);
-        for name in attrs.xattr_names(dir).await?.split(|byte| *byte == 0).map(Bytes::copy_from_slice) {
+        let (attrs, dir, wanted) = (
+            self.client.fs().attrs(),
+            site.dir.node(),
+            self.past.xattr_names(site.source).await?,
+        );
+        for name in attrs
+            .xattr_names(dir)
+            .await?
+            .split(|byte| *byte == 0)
+            .map(Bytes::copy_from_slice)
+        {
             if !name.is_empty() && !wanted.contains(&name) {
                 attrs.remove_xattr(dir, name).await?;
             }
@@ -222,16 +272,33 @@ impl<'a> TreeCopy<'a> {
         dir: Directory<'a>,
         after: u64,
     ) -> Result<(Option<(Directory<'a>, u64)>, Vec<Directory<'a>>)> {
-        let deeper = |below: Directory<'a>| Directory { depth: dir.depth + 1, ..below };
+        let deeper = |below: Directory<'a>| Directory {
+            depth: dir.depth + 1,
+            ..below
+        };
         if let Some(name) = self.way.get(dir.depth) {
             let dirent = self.past.lookup(dir.source.node(), name).await?.ok_or(Errno::ENOENT)?;
-            let entry = ListEntry { cookie: 0, name: name.clone(), dirent, attr: None };
+            let entry = ListEntry {
+                cookie: 0,
+                name: name.clone(),
+                dirent,
+                attr: None,
+            };
             return Ok((
                 None,
-                Vec::from_iter(self.copy_entry(dir.copy, entry, dir.spot.below(name)).await?.map(deeper)),
+                Vec::from_iter(
+                    self.copy_entry(dir.copy, entry, dir.spot.below(name))
+                        .await?
+                        .map(deeper),
+                ),
             ));
         }
-        let op = ReadOp::ReadDir { dir: dir.source.ino, after, limit: ENTRIES_MAX as u32, plus: true };
+        let op = ReadOp::ReadDir {
+            dir: dir.source.ino,
+            after,
+            limit: ENTRIES_MAX as u32,
+            plus: true,
+        };
         let ReadAnswer::Entries { entries, end } = self.past.read(dir.source.home, op).await? else {
             return Err(Errno::EIO.into());
         };
@@ -260,13 +327,24 @@ impl<'a> TreeCopy<'a> {
         if source.kind == FileKind::Directory {
             self.totals.borrow_mut().directories += 1;
             let copy = self.copy_directory(&source, into, &name).await?;
-            return Ok(Some(Directory { source, copy, spot, depth: 0 }));
+            return Ok(Some(Directory {
+                source,
+                copy,
+                spot,
+                depth: 0,
+            }));
         }
         if source.label().is_encrypted() != into.label.is_encrypted() {
             return Err(Errno::EXDEV.into());
         }
         self.totals.borrow_mut().files += 1;
-        let Destination { dir: parent, placement, staging_dir, label, .. } = into;
+        let Destination {
+            dir: parent,
+            placement,
+            staging_dir,
+            label,
+            ..
+        } = into;
 
         // The usual case needs no bench: the file has one name, and its copy is born in the right group.
         if source.nlink == 1 && placement == Some(source.home) {
@@ -276,13 +354,29 @@ impl<'a> TreeCopy<'a> {
         // is.
         let linked = self.linked.borrow_mut().entry((source.ino, label)).or_default().clone();
         let make = async || {
-            let bench = self.benches.borrow_mut().entry((staging_dir, source.home)).or_default().clone();
-            let (group, placed) =
-                (bench_name(staging_dir, source.home), NewNode::Directory { placement: Some(source.home) });
-            let bench = *bench.get_or_try_init(|| create(self.client, staging_dir, &group, placed)).await?;
-            self.copy_inode(&source, bench, &source.ino.to_string().into(), spot).await
+            let bench = self
+                .benches
+                .borrow_mut()
+                .entry((staging_dir, source.home))
+                .or_default()
+                .clone();
+            let (group, placed) = (
+                bench_name(staging_dir, source.home),
+                NewNode::Directory {
+                    placement: Some(source.home),
+                },
+            );
+            let bench = *bench
+                .get_or_try_init(|| create(self.client, staging_dir, &group, placed))
+                .await?;
+            self.copy_inode(&source, bench, &source.ino.to_string().into(), spot)
+                .await
         };
-        self.client.fs().names().link(*linked.get_or_try_init(make).await?, parent, &name).await?;
+        self.client
+            .fs()
+            .names()
+            .link(*linked.get_or_try_init(make).await?, parent, &name)
+            .await?;
         Ok(None)
     }
 
@@ -300,9 +394,18 @@ impl<'a> TreeCopy<'a> {
         };
         let label = take_label(self.client, Quota::default(), source.label().is_encrypted()).await?;
         self.quotas.borrow_mut().push((label, limits));
-        self.totals.borrow_mut().subvolumes.extend(source.is_subvolume_root().then_some((source.label(), label)));
+        self.totals
+            .borrow_mut()
+            .subvolumes
+            .extend(source.is_subvolume_root().then_some((source.label(), label)));
         let dir = create(self.client, into.dir, name, NewNode::Subvolume { placement, label }).await?;
-        Ok(Destination { dir, placement, staging_dir: dir, subvolumes: Subvolumes::Never, label })
+        Ok(Destination {
+            dir,
+            placement,
+            staging_dir: dir,
+            subvolumes: Subvolumes::Never,
+            label,
+        })
     }
 
     async fn copy_inode(&self, source: &Attr, parent: NodeRef, name: &Bytes, spot: Spot<'_>) -> Result<NodeRef> {
@@ -312,7 +415,11 @@ impl<'a> TreeCopy<'a> {
             FileKind::Socket => NewNode::Socket,
             FileKind::CharDevice => NewNode::CharDevice { rdev: source.rdev },
             FileKind::BlockDevice => NewNode::BlockDevice { rdev: source.rdev },
-            FileKind::Symlink => match self.past.read(source.home, ReadOp::ReadLink { ino: source.ino }).await? {
+            FileKind::Symlink => match self
+                .past
+                .read(source.home, ReadOp::ReadLink { ino: source.ino })
+                .await?
+            {
                 ReadAnswer::Target(target) => NewNode::Symlink { target },
                 _ => return Err(Errno::EIO.into()),
             },
@@ -342,11 +449,15 @@ impl<'a> TreeCopy<'a> {
                 let (inline, shared) = changes.into_iter().partition(is_inline);
                 self.write(copy, shared, source.size).await?;
                 for change in inline {
-                    let Change::Inline { offset, bytes } = change else { continue };
+                    let Change::Inline { offset, bytes } = change else {
+                        continue;
+                    };
                     self.write_tails(copy, offset, bytes).await?;
                 }
             }
-            let Some(offset) = next else { return self.copy_attributes(source, copy, spot).await.map(|()| copy) };
+            let Some(offset) = next else {
+                return self.copy_attributes(source, copy, spot).await.map(|()| copy);
+            };
             (changes, next) = self.content(source, offset).await?;
         }
     }
@@ -363,7 +474,9 @@ impl<'a> TreeCopy<'a> {
         if let Some(origin) = origin
             && let Some(at) = changes.iter().position(is_inline)
             && let Change::Inline { offset, bytes } = changes[at].clone()
-            && self.write(copy, vec![Change::LogFirst { origin, offset, bytes }], 0).await?
+            && self
+                .write(copy, vec![Change::LogFirst { origin, offset, bytes }], 0)
+                .await?
         {
             changes.remove(at);
         }
@@ -375,8 +488,17 @@ impl<'a> TreeCopy<'a> {
         if offset >= size {
             return Ok((Vec::new(), None));
         }
-        let ReadAnswer::Content { content, .. } =
-            self.past.read(home, ReadOp::Content { ino, offset, len: size - offset }).await?
+        let ReadAnswer::Content { content, .. } = self
+            .past
+            .read(
+                home,
+                ReadOp::Content {
+                    ino,
+                    offset,
+                    len: size - offset,
+                },
+            )
+            .await?
         else {
             return Err(Errno::EIO.into());
         };
@@ -386,10 +508,20 @@ impl<'a> TreeCopy<'a> {
             Content::Mixed { extents, inline, more } => (extents, inline, more),
         };
         // Preallocated space may reach beyond the end.
-        let shared =
-            extents.iter().map(|extent| Extent { len: extent.len.min(size - extent.offset), ..extent.clone() }.into());
-        let changes: Vec<Change> =
-            shared.chain(inline.into_iter().map(|(offset, bytes)| Change::Inline { offset, bytes })).collect();
+        let shared = extents.iter().map(|extent| {
+            Extent {
+                len: extent.len.min(size - extent.offset),
+                ..extent.clone()
+            }
+            .into()
+        });
+        let changes: Vec<Change> = shared
+            .chain(
+                inline
+                    .into_iter()
+                    .map(|(offset, bytes)| Change::Inline { offset, bytes }),
+            )
+            .collect();
         let next = more.then(|| end_of(&changes));
         Ok((changes, next))
     }
@@ -405,11 +537,27 @@ impl<'a> TreeCopy<'a> {
     ) -> Result<Option<NodeRef>> {
         let is_written = |change: &Change| !matches!(change, Change::Allocate { .. });
         let has_size = end_of(&changes) == source.size && changes.iter().all(is_written);
-        let set = SetAttr { size: (!has_size).then_some(source.size), ..attributes(source) };
-        let content =
-            NewContent { changes, attributes: FinalAttributes { set, ..Default::default() }, ..Default::default() };
+        let set = SetAttr {
+            size: (!has_size).then_some(source.size),
+            ..attributes(source)
+        };
+        let content = NewContent {
+            changes,
+            attributes: FinalAttributes {
+                set,
+                ..Default::default()
+            },
+            ..Default::default()
+        };
         let file = Some(Published::New(Box::new(content)));
-        let done = self.update(FsOp::Publish(Publish { parent, name: name.clone(), replaced: None, file })).await?;
+        let done = self
+            .update(FsOp::Publish(Publish {
+                parent,
+                name: name.clone(),
+                replaced: None,
+                file,
+            }))
+            .await?;
         Ok(done.and_then(|done| done.inodes().next().map(Attr::node)))
     }
 
@@ -418,7 +566,17 @@ impl<'a> TreeCopy<'a> {
         let mut len = bytes.len();
         while !bytes.is_empty() {
             let piece = bytes.slice(..len.min(bytes.len()));
-            if self.write(node, vec![Change::Tail { offset, bytes: piece.clone() }], 0).await? {
+            if self
+                .write(
+                    node,
+                    vec![Change::Tail {
+                        offset,
+                        bytes: piece.clone(),
+                    }],
+                    0,
+                )
+                .await?
+            {
                 (offset, bytes) = (offset + piece.len() as u64, bytes.slice(piece.len()..));
             } else {
                 len = Some(piece.len() / 2).filter(|half| *half > 0).ok_or(Errno::ENOSPC)?;
@@ -429,14 +587,25 @@ impl<'a> TreeCopy<'a> {
 
     /// Writes `changes`, and extends the file to at least `size_min`. False if the update has too many inline bytes.
     async fn write(&self, node: NodeRef, changes: Vec<Change>, size_min: u64) -> Result<bool> {
-        let op = FsOp::Write { node, at: WriteAt::Offsets, changes, size_min, mtime: None, kill_privileges: false };
+        let op = FsOp::Write {
+            node,
+            at: WriteAt::Offsets,
+            changes,
+            size_min,
+            mtime: None,
+            kill_privileges: false,
+        };
         Ok(self.update(op).await?.is_some())
     }
 
     /// Copies owner, mode and times, and only then the extended attributes, because a change of owner drops
     /// capabilities.
     async fn copy_attributes(&self, source: &Attr, node: NodeRef, spot: Spot<'_>) -> Result<()> {
-        self.update(FsOp::SetAttr { node, set: attributes(source) }).await?;
+        self.update(FsOp::SetAttr {
+            node,
+            set: attributes(source),
+        })
+        .await?;
         self.copy_xattrs(source, node, spot).await
     }
 
@@ -450,7 +619,13 @@ impl<'a> TreeCopy<'a> {
         };
         for name in names {
             let value = self.past.xattr(source, name.clone()).await?;
-            self.update(FsOp::SetXattr { node, name, value, condition: XattrCondition::Any }).await?;
+            self.update(FsOp::SetXattr {
+                node,
+                name,
+                value,
+                condition: XattrCondition::Any,
+            })
+            .await?;
         }
         let policy = spot.policy_with(self.without_removed_regions(policy.map_err(|_| Errno::EIO)?));
         if !policy.regions.is_empty() && matches!(node.kind, FileKind::File | FileKind::Directory) {
@@ -464,7 +639,10 @@ impl<'a> TreeCopy<'a> {
     fn without_removed_regions(&self, mut policy: InodePolicy) -> InodePolicy {
         let removed = policy.regions.extract_if(.., |region| self.cluster.is_removed(*region));
         self.totals.borrow_mut().removed_regions.extend(removed);
-        InodePolicy { sync: policy.sync.min(u8::try_from(policy.regions.len()).unwrap_or(u8::MAX)), ..policy }
+        InodePolicy {
+            sync: policy.sync.min(u8::try_from(policy.regions.len()).unwrap_or(u8::MAX)),
+            ..policy
+        }
     }
 
     /// Executes an update. `None` if it has too many inline bytes.
@@ -483,14 +661,26 @@ fn is_inline(change: &Change) -> bool {
 }
 
 fn end_of(changes: &[Change]) -> u64 {
-    changes.iter().map(Change::range).map(|(offset, len)| offset + len).max().unwrap_or(0)
+    changes
+        .iter()
+        .map(Change::range)
+        .map(|(offset, len)| offset + len)
+        .max()
+        .unwrap_or(0)
 }
 
 /// Gives an inode the owner, mode and times of `source`.
 fn attributes(source: &Attr) -> SetAttr {
     let [atime, mtime] = [source.accessed_ns(), source.modified_ns()].map(|ns| Some(SetTime::from_ns(ns)));
     let (mode, uid, gid) = (Some(source.mode), Some(source.uid), Some(source.gid));
-    SetAttr { mode, uid, gid, atime, mtime, ..SetAttr::default() }
+    SetAttr {
+        mode,
+        uid,
+        gid,
+        atime,
+        mtime,
+        ..SetAttr::default()
+    }
 }
 
 /// The name of a group's bench. The staging directory is newer than the source, so no copied entry has this name.

@@ -31,7 +31,11 @@ pub(super) async fn keep(client: &Client, cluster: &Cluster, progress: &Progress
         return Ok(None);
     }
     let name = format!("{PREFIX}{:016x}", rand::random::<u64>());
-    let plan = snapshots::Plan { name: &name, at: None, lifetime: Some(LIFETIME) };
+    let plan = snapshots::Plan {
+        name: &name,
+        at: None,
+        lifetime: Some(LIFETIME),
+    };
     snapshots::create(client, cluster, &plan, progress).await?;
     Ok(Some(name))
 }

@@ -47,17 +47,26 @@ impl<'a> Directories<'a> {
         for name in &run.prepared.missing_names {
             target = child(run, target, name, began);
         }
-        Directories { run, target, open: Vec::new(), began }
+        Directories {
+            run,
+            target,
+            open: Vec::new(),
+            began,
+        }
     }
 
     /// The directory that holds a path. For a path with a slash at its end, that is the directory which it names.
     pub(super) fn parent_of(&mut self, path: &str) -> PendingDirectory<'a> {
-        let names = path.rsplit_once('/').into_iter().flat_map(|(above, _)| above.split('/'));
+        let names = path
+            .rsplit_once('/')
+            .into_iter()
+            .flat_map(|(above, _)| above.split('/'));
         let mut parent = self.target.clone();
         for (depth, name) in names.enumerate() {
             if self.open.get(depth).is_none_or(|(open, _)| open != name) {
                 self.open.truncate(depth);
-                self.open.push((name.to_owned(), child(self.run, parent, name, self.began)));
+                self.open
+                    .push((name.to_owned(), child(self.run, parent, name, self.began)));
             }
             parent = self.open[depth].1.clone();
         }
@@ -68,7 +77,13 @@ impl<'a> Directories<'a> {
 /// What comes from a bucket belongs to this process's user, as with `globalfs copy`.
 pub(super) fn new_entry(node: NewNode) -> NewEntry {
     let mode = if node == NewNode::File { 0o666 } else { 0o777 };
-    NewEntry { node, mode, umask: 0o022, uid: geteuid().as_raw(), gid: getegid().as_raw() }
+    NewEntry {
+        node,
+        mode,
+        umask: 0o022,
+        uid: geteuid().as_raw(),
+        gid: getegid().as_raw(),
+    }
 }
 
 /// Finds or creates the directory `name` in `parent`. A parent that this run has created needs no lookup first.
@@ -88,7 +103,10 @@ fn child<'a>(run: &'a Run<'a>, parent: PendingDirectory<'a>, name: &str, began: 
             return Ok(Directory::Missing);
         }
 
-        match names.create(parent.node(), &name, &new_entry(NewNode::Directory { placement: None })).await? {
+        match names
+            .create(parent.node(), &name, &new_entry(NewNode::Directory { placement: None }))
+            .await?
+        {
             CreateOutcome::New(attr) => Ok(Directory::New(attr)),
             // Another client has created the name meanwhile.
             CreateOutcome::Taken(_) => {

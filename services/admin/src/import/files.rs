@@ -49,7 +49,10 @@ pub(super) fn check(object: &ListedSourceObject, path: &str) -> Result<(), Strin
     }
 
     if object.key.len() > SourceObject::KEY_BYTES_MAX {
-        return Err(format!("an imported key may have {} bytes: use `globalfs copy`", SourceObject::KEY_BYTES_MAX));
+        return Err(format!(
+            "an imported key may have {} bytes: use `globalfs copy`",
+            SourceObject::KEY_BYTES_MAX
+        ));
     }
     let is_usable =
         |etag: &String| etag.len() <= SourceObject::ETAG_BYTES_MAX && etag.bytes().all(|byte| byte.is_ascii_graphic());
@@ -124,7 +127,9 @@ impl Run<'_> {
             Ok(present) if present.as_deref().unwrap_or_default() == file.object.etag => {}
             Ok(present) if present.is_some() && present == old_etag => return Ok(Outcome::Unchanged),
             Ok(_) => {
-                return Ok(Outcome::Failed("its object has changed since it was listed: repeat the import".into()));
+                return Ok(Outcome::Failed(
+                    "its object has changed since it was listed: repeat the import".into(),
+                ));
             }
             Err(reason) => return Ok(Outcome::Failed(reason)),
         }
@@ -133,7 +138,10 @@ impl Run<'_> {
         if self.has_own_policy(parent.node(), &old.attr).await? {
             return Ok(Outcome::OwnPolicy);
         }
-        match self.publish((parent, &old.name), Condition::unchanged(&old.attr), &file).await {
+        match self
+            .publish((parent, &old.name), Condition::unchanged(&old.attr), &file)
+            .await
+        {
             Err(Errno::ESTALE | Errno::EISDIR) => Ok(Outcome::Conflict),
             published => published.map(|()| Outcome::Changed(Action::Replace, file.object.size)),
         }
@@ -161,7 +169,11 @@ impl Run<'_> {
         if file.attr.size == 0 {
             let mark = file.xattr.as_ref().and_then(|value| unstamp(&file.attr, value));
             let is_imported = mark == Some((Stamp::Current, &self.empty_mark(key)[..]));
-            return Ok(if is_imported { Provenance::ImportedEmpty } else { Provenance::Local });
+            return Ok(if is_imported {
+                Provenance::ImportedEmpty
+            } else {
+                Provenance::Local
+            });
         }
 
         let object = self.client.fs().writes().imported_object(&file.attr).await?;
@@ -171,14 +183,29 @@ impl Run<'_> {
 
     /// Gives a replacement the owner, the mode and the extended attributes that were set in the volume.
     async fn keep_attributes(&self, old: &Attr, attributes: &mut FinalAttributes) -> FsResult<()> {
-        attributes.set = SetAttr { uid: Some(old.uid), gid: Some(old.gid), mode: Some(old.mode), ..attributes.set };
+        attributes.set = SetAttr {
+            uid: Some(old.uid),
+            gid: Some(old.gid),
+            mode: Some(old.mode),
+            ..attributes.set
+        };
 
         let attrs = self.client.fs().attrs();
-        let names = if old.xattrs > 0 { attrs.xattr_names(old.node()).await? } else { Vec::new() };
+        let names = if old.xattrs > 0 {
+            attrs.xattr_names(old.node()).await?
+        } else {
+            Vec::new()
+        };
         let describes_content = |name: &Bytes| [EMPTY_XATTR, OBJECT_XATTR].contains(name);
-        for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty()).map(Bytes::copy_from_slice) {
+        for name in names
+            .split(|byte| *byte == 0)
+            .filter(|name| !name.is_empty())
+            .map(Bytes::copy_from_slice)
+        {
             if !describes_content(&name) {
-                attributes.xattrs.push((name.clone(), attrs.xattr(old.node(), name).await?));
+                attributes
+                    .xattrs
+                    .push((name.clone(), attrs.xattr(old.node(), name).await?));
             }
         }
         Ok(())
@@ -186,18 +213,44 @@ impl Run<'_> {
 
     /// Creates the whole file at `place`, a directory and a name in it, if `condition` holds for that name.
     async fn publish(&self, place: (&Attr, &Bytes), condition: Condition, file: &ImportedFile) -> FsResult<()> {
-        if self.is_dry_run { Ok(()) } else { self.client.fs().writes().import(place, condition, file).await }
+        if self.is_dry_run {
+            Ok(())
+        } else {
+            self.client.fs().writes().import(place, condition, file).await
+        }
     }
 
-    fn file_for(&self, ListedSourceObject { key, size, modified, etag }: ListedSourceObject) -> ImportedFile {
-        let modified_ns = modified.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos().cast_signed());
-        let set = SetAttr { mtime: Some(SetTime::from_ns(modified_ns)), ..SetAttr::default() };
+    fn file_for(
+        &self,
+        ListedSourceObject {
+            key,
+            size,
+            modified,
+            etag,
+        }: ListedSourceObject,
+    ) -> ImportedFile {
+        let modified_ns = modified
+            .duration_since(UNIX_EPOCH)
+            .map_or(0, |since| since.as_nanos().cast_signed());
+        let set = SetAttr {
+            mtime: Some(SetTime::from_ns(modified_ns)),
+            ..SetAttr::default()
+        };
         let stamped = (size == 0).then(|| (EMPTY_XATTR, self.empty_mark(&key)));
         ImportedFile {
-            object: SourceObject { source: self.prepared.name.clone(), key, etag: etag.unwrap_or_default(), size },
+            object: SourceObject {
+                source: self.prepared.name.clone(),
+                key,
+                etag: etag.unwrap_or_default(),
+                size,
+            },
             origin: self.prepared.origin,
             entry: new_entry(NewNode::File),
-            attributes: FinalAttributes { set, xattrs: Vec::new(), stamped },
+            attributes: FinalAttributes {
+                set,
+                xattrs: Vec::new(),
+                stamped,
+            },
         }
     }
 

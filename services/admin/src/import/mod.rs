@@ -143,8 +143,17 @@ struct Run<'a> {
 pub async fn run(operator: &Operator<'_>, plan: &Plan, prepared: &Prepared) -> Result<Report> {
     let Operator { client, progress, .. } = *operator;
     let pass = |is_dry_run, observer| {
-        let report = RefCell::new(Report { source: prepared.name.clone(), ..Report::default() });
-        Run { client, prepared, is_dry_run, observer, report }
+        let report = RefCell::new(Report {
+            source: prepared.name.clone(),
+            ..Report::default()
+        });
+        Run {
+            client,
+            prepared,
+            is_dry_run,
+            observer,
+            report,
+        }
     };
 
     let copied_to = regions_that_get_copies(operator, prepared).await?;
@@ -182,9 +191,14 @@ pub async fn run(operator: &Operator<'_>, plan: &Plan, prepared: &Prepared) -> R
 /// bucket that has its region's stamp, which the region's first writer leaves there. The import may be that writer. The
 /// import needs no bucket itself, so it goes on after a failure.
 async fn stamp_origin(operator: &Operator<'_>, origin: u16) {
-    let Some(region) = operator.cluster.numbered_region(origin) else { return };
+    let Some(region) = operator.cluster.numbered_region(origin) else {
+        return;
+    };
     if let Err(failure) = fs_client::connect::open_bucket(operator.cluster, region).await {
-        operator.progress.warn(format!("a later `globalfs source adopt` may fail: {}", failure.message()));
+        operator.progress.warn(format!(
+            "a later `globalfs source adopt` may fail: {}",
+            failure.message()
+        ));
     }
 }
 
@@ -196,7 +210,12 @@ async fn regions_that_get_copies(operator: &Operator<'_>, prepared: &Prepared) -
     let of_group = operator.client.copies(top.placement).await.map_err(client_failure)?;
 
     let mut regions = BTreeSet::from_iter(own.regions);
-    regions.extend(of_group.and_then(|status| status.policy).into_iter().flat_map(|policy| policy.regions));
+    regions.extend(
+        of_group
+            .and_then(|status| status.policy)
+            .into_iter()
+            .flat_map(|policy| policy.regions),
+    );
     let state = operator.cluster.sources.get(&prepared.name).map(|source| source.state);
     // The origin gets the bytes too if writers wait for copies (`sync`), or if the source's adoption has begun.
     if own.sync > 0 || state.is_some_and(|state| state != SourceState::Open) {
@@ -207,7 +226,11 @@ async fn regions_that_get_copies(operator: &Operator<'_>, prepared: &Prepared) -
 
 fn describe_copies(cluster: &Cluster, regions: &BTreeSet<u16>, bytes: u64) -> String {
     let names = Vec::from_iter(regions.iter().map(|region| region_name(cluster, *region)));
-    format!("the nodes will copy {} from the source to each of the buckets of {}", ByteSize(bytes), names.join(", "))
+    format!(
+        "the nodes will copy {} from the source to each of the buckets of {}",
+        ByteSize(bytes),
+        names.join(", ")
+    )
 }
 
 impl Run<'_> {
@@ -215,7 +238,11 @@ impl Run<'_> {
     async fn import_objects(&self, progress: &Progress, mut listed: Option<&mut ListedPaths>) -> Result {
         let Prepared { listing, folder, .. } = self.prepared;
         let counter = progress.count("objects");
-        counter.set_subject(if self.observer.is_some() { "importing" } else { "adding up" });
+        counter.set_subject(if self.observer.is_some() {
+            "importing"
+        } else {
+            "adding up"
+        });
         let mut directories = Directories::new(self);
         let (mut listed_count, mut shown_at) = (0, Instant::now());
 
@@ -243,8 +270,14 @@ impl Run<'_> {
                 self.note(&path, outcome)
             })
         };
-        let objects = listing.objects(folder).map_err(|error| self.prepared.listing_failure(error))?;
-        objects.map(start).try_buffer_unordered(OBJECTS_AT_ONCE).try_collect().await
+        let objects = listing
+            .objects(folder)
+            .map_err(|error| self.prepared.listing_failure(error))?;
+        objects
+            .map(start)
+            .try_buffer_unordered(OBJECTS_AT_ONCE)
+            .try_collect()
+            .await
     }
 
     /// Adds an outcome to the report. Fails if the cluster does not answer, because all further objects would wait in
@@ -265,7 +298,10 @@ impl Run<'_> {
         let (reason, is_conflict) = match outcome {
             Outcome::Changed(action, bytes) => {
                 report.count(action, bytes);
-                self.observer.iter().flat_map(|(plan, _)| &plan.on_change).for_each(|call| call(action, path));
+                self.observer
+                    .iter()
+                    .flat_map(|(plan, _)| &plan.on_change)
+                    .for_each(|call| call(action, path));
                 return Ok(());
             }
             Outcome::Unchanged => {
@@ -281,10 +317,18 @@ impl Run<'_> {
             Outcome::Failed(reason) => (reason, false),
         };
 
-        *(if is_conflict { &mut report.conflicts } else { &mut report.failed }) += 1;
+        *(if is_conflict {
+            &mut report.conflicts
+        } else {
+            &mut report.failed
+        }) += 1;
         if let Some((_, progress)) = self.observer.filter(|_| report.problems.len() < PROBLEMS_MAX) {
             progress.warn(format!("{}: {reason}", plain(path)));
-            report.problems.push(Problem { path: path.to_owned(), reason, is_conflict });
+            report.problems.push(Problem {
+                path: path.to_owned(),
+                reason,
+                is_conflict,
+            });
         }
         Ok(())
     }

@@ -59,28 +59,45 @@ impl Prepared {
 
     /// The inverse of [`Prepared::path_of`].
     pub(super) fn key_of(&self, path: &str) -> String {
-        if self.folder.is_empty() { path.to_owned() } else { format!("{}/{path}", self.folder) }
+        if self.folder.is_empty() {
+            path.to_owned()
+        } else {
+            format!("{}/{path}", self.folder)
+        }
     }
 
     pub(super) fn listing_failure(&self, error: io::Error) -> Failure {
-        Failure::new(ErrorKind::Config, format!("cannot list {}, so nothing is deleted: {error}", self.url()))
+        Failure::new(
+            ErrorKind::Config,
+            format!("cannot list {}, so nothing is deleted: {error}", self.url()),
+        )
     }
 
     /// Fails unless the credentials may read, and a read would find the ETag of the listing. Otherwise the import would
     /// succeed, and none of its files could be read. An empty listing fails too, unless `may_be_empty`.
     async fn try_access(&self, may_be_empty: bool) -> Result {
-        let objects = self.listing.objects(&self.folder).map_err(|error| self.listing_failure(error))?;
+        let objects = self
+            .listing
+            .objects(&self.folder)
+            .map_err(|error| self.listing_failure(error))?;
         let first = objects.take(TRIED_OBJECTS_MAX).try_collect().await;
         let first: Vec<ListedSourceObject> = first.map_err(|error| self.listing_failure(error))?;
         if first.is_empty() && !may_be_empty {
-            return Err(invalid(format!("there are no objects below {}/: check the URL", self.url())));
+            return Err(invalid(format!(
+                "there are no objects below {}/: check the URL",
+                self.url()
+            )));
         }
 
         let is_importable = |object: &&ListedSourceObject| files::check(object, self.path_of(&object.key)).is_ok();
         let mut compared = None;
         for object in first.iter().filter(is_importable).filter(|object| object.size > 0) {
             let subject = || format!("cannot read {}/{}", self.bucket.url, plain(&object.key));
-            let present = self.listing.present_etag(&object.key).await.or_kind_with(ErrorKind::Config, subject)?;
+            let present = self
+                .listing
+                .present_etag(&object.key)
+                .await
+                .or_kind_with(ErrorKind::Config, subject)?;
             // A single mismatch may be an object that has just changed.
             if present == object.etag {
                 return Ok(());
@@ -100,9 +117,19 @@ impl Prepared {
 /// Checks the plan, and tries the source's credentials. `own_region` is that of the command's client.
 pub async fn prepare(operator: &Operator<'_>, plan: &Plan, own_region: &str) -> Result<Prepared> {
     let (bucket_url, bucket_name, folder) = split_url(&plan.url)?;
-    let name = plan.name.clone().unwrap_or_else(|| bucket_name.replace(['.', '_'], "-"));
+    let name = plan
+        .name
+        .clone()
+        .unwrap_or_else(|| bucket_name.replace(['.', '_'], "-"));
     check_name(&name)?;
-    let bucket = choose_access(operator.cluster, &name, BucketConfig { url: bucket_url, ..plan.access.clone() })?;
+    let bucket = choose_access(
+        operator.cluster,
+        &name,
+        BucketConfig {
+            url: bucket_url,
+            ..plan.access.clone()
+        },
+    )?;
     refuse_own_buckets(operator.cluster, &bucket, &folder)?;
     if plan.deletes {
         refuse_deletion_after_adoption(operator.cluster, &name)?;
@@ -113,16 +140,30 @@ pub async fn prepare(operator: &Operator<'_>, plan: &Plan, own_region: &str) -> 
     let (nearest_directory, missing_names) = find_target(operator, &plan.target).await?;
     let origin = choose_origin(operator, &nearest_directory, own_region).await?;
     let listing = SourceListing::open(&bucket).or_kind(ErrorKind::Config)?;
-    let prepared = Prepared { name, bucket, listing, folder, nearest_directory, missing_names, origin };
+    let prepared = Prepared {
+        name,
+        bucket,
+        listing,
+        folder,
+        nearest_directory,
+        missing_names,
+        origin,
+    };
 
     // An empty listing is accepted only with `--delete` and an existing target, where there may be files to delete.
-    prepared.try_access(plan.deletes && prepared.missing_names.is_empty()).await?;
+    prepared
+        .try_access(plan.deletes && prepared.missing_names.is_empty())
+        .await?;
     Ok(prepared)
 }
 
 /// Fails if a source's objects may have been deleted because the cluster has adopted them.
 pub(super) fn refuse_deletion_after_adoption(cluster: &Cluster, name: &str) -> Result {
-    if cluster.sources.get(name).is_none_or(|known| known.state == SourceState::Open) {
+    if cluster
+        .sources
+        .get(name)
+        .is_none_or(|known| known.state == SourceState::Open)
+    {
         return Ok(());
     }
     let problem = format!(
@@ -145,7 +186,11 @@ fn split_url(url: &str) -> Result<(String, &str, String)> {
         let problem = "the source must be s3://, gs:// or az:// with a bucket's name, such as s3://lake/images";
         return Err(invalid(format!("{problem}; for a directory, use `globalfs copy`")));
     }
-    Ok((format!("{scheme}://{bucket}"), bucket, folder.trim_matches('/').to_owned()))
+    Ok((
+        format!("{scheme}://{bucket}"),
+        bucket,
+        folder.trim_matches('/').to_owned(),
+    ))
 }
 
 fn check_name(name: &str) -> Result {
@@ -178,7 +223,11 @@ fn choose_access(cluster: &Cluster, name: &str, given: BucketConfig) -> Result<B
 /// their objects are of no use as files.
 fn refuse_own_buckets(cluster: &Cluster, bucket: &BucketConfig, folder: &str) -> Result {
     let imported = Path::new(&bucket.url).join(folder);
-    for region in cluster.regions.iter().filter(|region| region.bucket.may_share_server(bucket)) {
+    for region in cluster
+        .regions
+        .iter()
+        .filter(|region| region.bucket.may_share_server(bucket))
+    {
         let own = Path::new(&region.bucket.url);
         if own.starts_with(&imported) || imported.starts_with(own) {
             let (name, url) = (&region.name, &region.bucket.url);
@@ -209,10 +258,14 @@ async fn find_target(operator: &Operator<'_>, target: &str) -> Result<(Attr, Vec
         return Err(invalid(format!("{shown} cannot be a directory: choose another target")));
     }
     if fs_client::is_past(found.ino) {
-        return Err(invalid(format!("{shown} is in a snapshot, which cannot change: choose another target")));
+        return Err(invalid(format!(
+            "{shown} is in a snapshot, which cannot change: choose another target"
+        )));
     }
     if found.label().is_encrypted() {
-        return Err(invalid(format!("{shown} is encrypted, and the source is not: use `globalfs copy`")));
+        return Err(invalid(format!(
+            "{shown} is encrypted, and the source is not: use `globalfs copy`"
+        )));
     }
     Ok((found, missing_names))
 }
@@ -222,11 +275,18 @@ async fn find_target(operator: &Operator<'_>, target: &str) -> Result<(Attr, Vec
 async fn choose_origin(operator: &Operator<'_>, target: &Attr, own_region: &str) -> Result<u16> {
     let members = Members::ask(operator.client, operator.cluster).await;
     let voters = members.voters(target.placement);
-    let only_region = voters.first().filter(|first| voters.iter().all(|voter| voter.region == first.region));
+    let only_region = voters
+        .first()
+        .filter(|first| voters.iter().all(|voter| voter.region == first.region));
 
-    let region = operator.cluster.region(only_region.map_or(own_region, |voter| &voter.region))?;
+    let region = operator
+        .cluster
+        .region(only_region.map_or(own_region, |voter| &voter.region))?;
     if !region.is_in_use() || region.is_read_only() {
-        let problem = format!("region {} takes no writes: choose a target or a --region that does", region.name);
+        let problem = format!(
+            "region {} takes no writes: choose a target or a --region that does",
+            region.name
+        );
         return Err(Failure::new(ErrorKind::NotPermitted, problem));
     }
     Ok(region.number)

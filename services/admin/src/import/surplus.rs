@@ -83,8 +83,13 @@ impl Run<'_> {
             return Ok(());
         }
         // An empty listing is more often a wrong URL than what the user intends.
-        let warning = format!("{} has no objects, so --delete removes all its files", self.prepared.url());
-        progress.confirm((!listed.has_any && !self.is_dry_run).then_some(warning)).await?;
+        let warning = format!(
+            "{} has no objects, so --delete removes all its files",
+            self.prepared.url()
+        );
+        progress
+            .confirm((!listed.has_any && !self.is_dry_run).then_some(warning))
+            .await?;
 
         let entries = self.walk_target(progress).await?;
         let counter = progress.count("parts");
@@ -110,8 +115,11 @@ impl Run<'_> {
         }
         let mut directories = Vec::new();
         for part in 0..PARTS {
-            directories
-                .extend(unlisted(&listed, &entries, part)?.into_iter().filter(|one| touched.contains(&one.path)));
+            directories.extend(
+                unlisted(&listed, &entries, part)?
+                    .into_iter()
+                    .filter(|one| touched.contains(&one.path)),
+            );
         }
         self.remove_if_empty(directories).await
     }
@@ -172,8 +180,15 @@ impl Run<'_> {
 
     /// Reads a file that the listing lacks, and then asks the source for its object.
     async fn judge(&self, entry: &Entry) -> FsResult<Verdict> {
-        let named = self.client.fs().names().named(entry.parent, entry.name(), &EMPTY_XATTR).await?;
-        let Some(file) = named else { return Ok(Verdict::Keep(None)) };
+        let named = self
+            .client
+            .fs()
+            .names()
+            .named(entry.parent, entry.name(), &EMPTY_XATTR)
+            .await?;
+        let Some(file) = named else {
+            return Ok(Verdict::Keep(None));
+        };
         let key = self.prepared.key_of(&String::from_utf8_lossy(&entry.path));
         let own_etag = match self.provenance(&file, &key).await? {
             Provenance::Local => return Ok(Verdict::Keep(Some(Outcome::Conflict))),
@@ -195,8 +210,11 @@ impl Run<'_> {
         }
 
         let names = self.client.fs().names();
-        let removed =
-            if self.is_dry_run { Ok(()) } else { names.remove_unchanged(entry.parent, &file.name, &file.attr).await };
+        let removed = if self.is_dry_run {
+            Ok(())
+        } else {
+            names.remove_unchanged(entry.parent, &file.name, &file.attr).await
+        };
         match removed {
             Err(Errno::ESTALE | Errno::EISDIR) => Ok(Outcome::Conflict),
             removed => removed.map(|()| Outcome::Changed(Action::Delete, 0)),
@@ -210,7 +228,9 @@ impl Run<'_> {
         let parent = fs.attrs().attr(entry.parent).await?;
         let own = fs.names().lookup(entry.parent, &entry.name()).await?;
 
-        let NewEntry { mode, umask, uid, gid, .. } = new_entry(NewNode::Directory { placement: None });
+        let NewEntry {
+            mode, umask, uid, gid, ..
+        } = new_entry(NewNode::Directory { placement: None });
         Ok((own.mode, own.uid, own.gid) == (mode & !umask, uid, gid)
             && own.placement == parent.placement
             && fs.attrs().xattr_names(own.node()).await?.is_empty()
@@ -224,7 +244,13 @@ impl Run<'_> {
             let remove = async {
                 match self.is_plain(&directory).await? {
                     // The argument `true` makes this an rmdir, which fails unless the directory is empty.
-                    true => self.client.fs().names().remove(directory.parent, &directory.name(), true).await,
+                    true => {
+                        self.client
+                            .fs()
+                            .names()
+                            .remove(directory.parent, &directory.name(), true)
+                            .await
+                    }
                     false => Ok(()),
                 }
             };

@@ -86,7 +86,9 @@ pub(super) async fn sole_replicas(operator: &Operator<'_>, node: &Node) -> Vec<S
     }
 
     let reports = status::ask(operator.client, operator.cluster, STATUS_TIMEOUT).await;
-    let neighbours = reports.iter().filter(|report| report.region == node.region && report.name != node.name);
+    let neighbours = reports
+        .iter()
+        .filter(|report| report.region == node.region && report.name != node.name);
     let answering = Vec::from_iter(neighbours.filter_map(|report| report.answer.as_ref().ok()));
 
     let is_sole = |view: &GroupView<'_>| {
@@ -95,7 +97,11 @@ pub(super) async fn sole_replicas(operator: &Operator<'_>, node: &Node) -> Vec<S
         let mut replicas = neighbours.flat_map(|neighbour| &neighbour.groups);
         is_member(&node.name) && !replicas.any(|replica| replica.group == view.group.id.0 && replica.applied_index > 0)
     };
-    status::views(operator.cluster, &reports).into_iter().filter(is_sole).map(|view| view.group.name.clone()).collect()
+    status::views(operator.cluster, &reports)
+        .into_iter()
+        .filter(is_sole)
+        .map(|view| view.group.name.clone())
+        .collect()
 }
 
 /// Returns the member with the highest applied index among the other nodes of the region that answer.
@@ -106,7 +112,11 @@ async fn most_advanced_neighbour<'a>(
     members: &Membership,
 ) -> Option<&'a Node> {
     let neighbours = operator.statuses().await.into_iter().filter_map(|(id, status)| {
-        let other = operator.cluster.nodes.iter().find(|other| other.id == id && other.region == node.region)?;
+        let other = operator
+            .cluster
+            .nodes
+            .iter()
+            .find(|other| other.id == id && other.region == node.region)?;
         let replica = status.groups.iter().find(|replica| replica.group == group.id.0)?;
         (id != node.id && members.member(id).is_some()).then_some((other, replica.applied_index))
     });

@@ -49,28 +49,50 @@ pub async fn drain(operator: &Operator<'_>, node: &Node, to: &[String], shrink: 
     }
 
     let command = operator
-        .unfinished(CommandKind::Membership, &format!("drain {}", node.id), &["node", "drain", &node.name])
+        .unfinished(
+            CommandKind::Membership,
+            &format!("drain {}", node.id),
+            &["node", "drain", &node.name],
+        )
         .await
         .option(shrink, &["--shrink"]);
-    let command = to.iter().fold(command, |command, target| command.option(true, &["--to", target]));
-    crate::roster::note(operator.client, operator.cluster, |roster| _ = roster.drained.insert(node.name.clone()))
-        .await?;
+    let command = to
+        .iter()
+        .fold(command, |command, target| command.option(true, &["--to", target]));
+    crate::roster::note(operator.client, operator.cluster, |roster| {
+        _ = roster.drained.insert(node.name.clone())
+    })
+    .await?;
 
     // Keep the numbers of voters that an interrupted drain has recorded, and record the present ones for other groups.
     let before = command.record.borrow().voters.clone();
     let members = Members::ask(operator.client, operator.cluster).await;
     for group in &operator.cluster.groups {
-        command.record.borrow_mut().voters.entry(group.id).or_insert(members.voters(group.id).len() as u8);
+        command
+            .record
+            .borrow_mut()
+            .voters
+            .entry(group.id)
+            .or_insert(members.voters(group.id).len() as u8);
     }
 
-    let drained = command.run(drain_groups(operator, node, &targets, shrink, &before)).await;
-    if drained.as_ref().is_err_and(|failure| !matches!(failure.kind, ErrorKind::Incomplete | ErrorKind::TimedOut)) {
+    let drained = command
+        .run(drain_groups(operator, node, &targets, shrink, &before))
+        .await;
+    if drained
+        .as_ref()
+        .is_err_and(|failure| !matches!(failure.kind, ErrorKind::Incomplete | ErrorKind::TimedOut))
+    {
         // A refused drain must not keep the planner from using the server.
-        let cleared =
-            crate::roster::note(operator.client, operator.cluster, |roster| _ = roster.drained.remove(&node.name))
-                .await;
+        let cleared = crate::roster::note(operator.client, operator.cluster, |roster| {
+            _ = roster.drained.remove(&node.name)
+        })
+        .await;
         if cleared.is_err() {
-            operator.progress.warn(format!("{} gets no new replicas until you run `globalfs group auto`", node.name));
+            operator.progress.warn(format!(
+                "{} gets no new replicas until you run `globalfs group auto`",
+                node.name
+            ));
         }
     }
     drained
@@ -91,7 +113,10 @@ async fn drain_groups(
             Ok(Some(what)) => {
                 let what = with_learner(what, follow::hand_over(operator, group, node).await);
                 operator.progress.step(&what);
-                moved.push(Moved { group: group.name.clone(), done: what });
+                moved.push(Moved {
+                    group: group.name.clone(),
+                    done: what,
+                });
             }
             Ok(None) => {}
             Err(failure) if moved.is_empty() => return Err(failure),
@@ -127,7 +152,10 @@ async fn drain_group(
         return Ok(is_deleted.then(|| format!("{}: deleted", group.name)));
     };
     let leave = async |change: String| -> Result<Option<String>> {
-        Ok(Some(with_learner(change, departure::leave(operator, group, node).await?)))
+        Ok(Some(with_learner(
+            change,
+            departure::leave(operator, group, node).await?,
+        )))
     };
     if member.role == MemberRole::Learner {
         return leave(format!("{}: {} is no longer a learner", group.name, node.name)).await;
@@ -135,7 +163,11 @@ async fn drain_group(
 
     // An interrupted drain leaves one extra voter, current or joining. So does an operator who has added the successor
     // by hand, which makes their number even.
-    let voting_or_joining = members.members.iter().filter(|member| member.role != MemberRole::Learner).count();
+    let voting_or_joining = members
+        .members
+        .iter()
+        .filter(|member| member.role != MemberRole::Learner)
+        .count();
     let has_grown = voters_before.is_some_and(|before| voting_or_joining > usize::from(before));
     let has_extra_member = has_grown || voting_or_joining.is_multiple_of(2);
     let voters = members.voters().count();
@@ -143,7 +175,12 @@ async fn drain_group(
 
     // The others suffice if they are as many as before the drain, at least three, or as many as the group was founded
     // with. That keeps a group that is meant to have two voters from losing one.
-    let staying = Vec::from_iter(operator.voters_of(&members).into_iter().filter(|voter| voter.id != node.id));
+    let staying = Vec::from_iter(
+        operator
+            .voters_of(&members)
+            .into_iter()
+            .filter(|voter| voter.id != node.id),
+    );
     let is_spread = !group.survives.is_empty();
     let is_rest_enough =
         (has_grown || voters >= 4 || group.voters.len() == 1) && !(is_spread && vital_region(&staying).is_some());
@@ -159,14 +196,22 @@ async fn drain_group(
     let votes =
         |target: &&&Node| target.id != node.id && members.member(target.id).is_some_and(|member| member.is_voter());
     if let Some(successor) = targets.iter().find(votes).filter(|_| has_extra_voter) {
-        return leave(format!("{}: {} votes in place of {}", group.name, successor.name, node.name)).await;
+        return leave(format!(
+            "{}: {} votes in place of {}",
+            group.name, successor.name, node.name
+        ))
+        .await;
     }
 
     // With an odd number, a joining member is replacing its own lost disk and cannot replace another voter.
     let is_taken = |member: &&Member| member.is_voter() || (!has_extra_member && member.role == MemberRole::Joining);
     let taken = members.members.iter().filter(is_taken).map(|member| member.replica);
     let taken: BTreeSet<ReplicaId> = taken.chain([node.id]).collect();
-    let is_joining = |id| members.member(id).is_some_and(|member| member.role == MemberRole::Joining);
+    let is_joining = |id| {
+        members
+            .member(id)
+            .is_some_and(|member| member.role == MemberRole::Joining)
+    };
     let keeps_spread = |new| !is_spread || vital_region(&[&staying[..], &[new]].concat()).is_none();
     let Some(target) = target(operator, node, targets, &taken, (is_joining, keeps_spread)).await else {
         if shrink {
@@ -180,17 +225,28 @@ async fn drain_group(
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     };
 
-    let learner = if target.region == node.region { None } else { departure::prepare(operator, group, node).await?.1 };
+    let learner = if target.region == node.region {
+        None
+    } else {
+        departure::prepare(operator, group, node).await?.1
+    };
     operator.replace(group, node.id, target).await?;
     if is_spread {
         // A new voter comes last, so the group's leader would be in another region.
         let mut voters = operator.voters_of(&operator.members(group).await?);
         voters.sort_by_key(|voter| {
-            group.survives.iter().position(|region| *region == voter.region).unwrap_or(usize::MAX)
+            group
+                .survives
+                .iter()
+                .position(|region| *region == voter.region)
+                .unwrap_or(usize::MAX)
         });
         operator.order(group, &voters).await?;
     }
-    Ok(Some(with_learner(format!("{}: {} votes in place of {}", group.name, target.name, node.name), learner)))
+    Ok(Some(with_learner(
+        format!("{}: {} votes in place of {}", group.name, target.name, node.name),
+        learner,
+    )))
 }
 
 /// Picks a replacement that is up and not in `taken`: the first such node in `named`, if any are named. Otherwise
@@ -204,16 +260,32 @@ async fn target<'a>(
     (is_joining, keeps_spread): (impl Fn(ReplicaId) -> bool, impl Fn(&'a Node) -> bool),
 ) -> Option<&'a Node> {
     let up = operator.statuses().await;
-    let replicas = |id: ReplicaId| up.iter().find(|(found, _)| *found == id).map(|(_, status)| status.groups.len());
+    let replicas = |id: ReplicaId| {
+        up.iter()
+            .find(|(found, _)| *found == id)
+            .map(|(_, status)| status.groups.len())
+    };
     let is_free = |candidate: &&&Node| !taken.contains(&candidate.id) && replicas(candidate.id).is_some();
     if !named.is_empty() {
         return named.iter().find(is_free).copied();
     }
 
     let is_in_use = |node: &Node| operator.cluster.region(&node.region).is_ok_and(Region::is_in_use);
-    let all: Vec<&Node> = operator.cluster.nodes.iter().filter(|node| is_in_use(node) && keeps_spread(node)).collect();
+    let all: Vec<&Node> = operator
+        .cluster
+        .nodes
+        .iter()
+        .filter(|node| is_in_use(node) && keeps_spread(node))
+        .collect();
     let is_mirror = |free: &Node| operator.cluster.region(&free.region).is_ok_and(Region::is_read_only);
-    let order =
-        |free: &&&Node| (!is_joining(free.id), free.region != node.region, is_mirror(free), replicas(free.id), free.id);
+    let order = |free: &&&Node| {
+        (
+            !is_joining(free.id),
+            free.region != node.region,
+            is_mirror(free),
+            replicas(free.id),
+            free.id,
+        )
+    };
     all.iter().filter(is_free).min_by_key(order).copied()
 }

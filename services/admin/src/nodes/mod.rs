@@ -63,11 +63,17 @@ pub struct Added {
 /// Publishes the file's additions to the cluster. Only warns on failure, as `place apply` can do it later.
 pub fn publish_topology(file: &Cluster, node: &str, progress: &Progress) -> Result {
     let file = Cluster::load(&file.file)?;
-    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&file, None, PUBLISH_TIMEOUT)? };
+    let client_options = ClientOptions {
+        emulated: false,
+        ..ClientOptions::tool(&file, None, PUBLISH_TIMEOUT)?
+    };
     let known = topology::current(file.clone());
     let telling = connect::with_client(&known, &client_options, async |client| {
         if topology::is_supported(client).await? {
-            topology::change(client, &file, |next, _| roster::list_issued(next, &file, Role::Node, node)).await?;
+            topology::change(client, &file, |next, _| {
+                roster::list_issued(next, &file, Role::Node, node)
+            })
+            .await?;
         }
         Ok(())
     });
@@ -93,16 +99,26 @@ pub fn add(file: &Cluster, known: &Cluster, new: &NewNode<'_>) -> Result<Added> 
     // Read the file again under the lock: a concurrent command may have added a node.
     let _lock = lock(&file.file)?;
     let cluster = &check(file, &read(&file.file)?)?;
-    let all = || [cluster, known].into_iter().flat_map(|cluster| cluster.nodes.iter().chain(&cluster.removed));
+    let all = || {
+        [cluster, known]
+            .into_iter()
+            .flat_map(|cluster| cluster.nodes.iter().chain(&cluster.removed))
+    };
     // A cache node's certificate, even a removed one's, could vote under its name.
     let is_cache = known.caches.iter().any(|cache| cache.name == new.name) || denied::is_removed_cache(known, new.name);
     if all().any(|node| node.name == new.name) || is_cache {
-        let problem =
-            format!("{}: the node name {:?} is already in use or was used before", cluster.file.display(), new.name);
+        let problem = format!(
+            "{}: the node name {:?} is already in use or was used before",
+            cluster.file.display(),
+            new.name
+        );
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     let region = known.region(new.region).or_else(|_| cluster.region(new.region))?;
-    let number = all().map(|node| node.id.0).max().map_or(1, |most| most.saturating_add(1));
+    let number = all()
+        .map(|node| node.id.0)
+        .max()
+        .map_or(1, |most| most.saturating_add(1));
     let mut text = read(&cluster.file)?;
     if cluster.region(new.region).is_err() {
         // The file must name the region of each of its nodes.
@@ -112,8 +128,10 @@ pub fn add(file: &Cluster, known: &Cluster, new: &NewNode<'_>) -> Result<Added> 
     check(cluster, &text)?;
     let (ca_certificate, ca_key) = (cluster.tls.join("ca.crt"), cluster.tls.join("ca.key"));
     let ca = ClusterCa::load(&ca_certificate, &ca_key);
-    let ca =
-        ca.or_kind_with(ErrorKind::Config, || "cannot load the cluster's authority to sign the node's certificate")?;
+    let ca = ca.or_kind_with(
+        ErrorKind::Config,
+        || "cannot load the cluster's authority to sign the node's certificate",
+    )?;
     let identity = ca.issue(Role::Node, new.name).or_kind(ErrorKind::InvalidInput)?;
     let (certificate, key) = cluster.identity_files(Role::Node, new.name);
     // Keep the certificate of an earlier attempt: it may have been copied already.
@@ -121,7 +139,11 @@ pub fn add(file: &Cluster, known: &Cluster, new: &NewNode<'_>) -> Result<Added> 
         identity.save(&certificate, &key).or_kind(ErrorKind::Other)?;
     }
     replace(&cluster.file, &text)?;
-    Ok(Added { number, certificate, key })
+    Ok(Added {
+        number,
+        certificate,
+        key,
+    })
 }
 
 /// The text of a `[[region]]` table to append to the file. A file numbers its regions by position, so the table names
@@ -140,8 +162,13 @@ fn region_entry(file: &Cluster, region: &Region) -> String {
 }
 
 fn entry(new: &NewNode<'_>, number: u32) -> String {
-    let data = new.data.map_or_else(|| Path::new("nodes").join(new.name), Path::to_owned);
-    let mut text = format!("\n[[node]]\nnumber = {number}\nname = {:?}\nregion = {:?}\n", new.name, new.region);
+    let data = new
+        .data
+        .map_or_else(|| Path::new("nodes").join(new.name), Path::to_owned);
+    let mut text = format!(
+        "\n[[node]]\nnumber = {number}\nname = {:?}\nregion = {:?}\n",
+        new.name, new.region
+    );
     let _ = writeln!(text, "address = {:?}", new.address);
     if let Some(listen) = new.listen {
         let _ = writeln!(text, "listen = {listen:?}");
@@ -162,8 +189,16 @@ pub async fn set_address(
         cluster::config::check_address(given)
             .map_err(|problem| Failure::new(ErrorKind::InvalidInput, format!("{given:?}: {problem}")))?;
     }
-    if let Some(other) = operator.cluster.nodes.iter().find(|other| other.address == address && other.id != node.id) {
-        return Err(Failure::new(ErrorKind::Conflict, format!("{address} is the address of node {}", other.name)));
+    if let Some(other) = operator
+        .cluster
+        .nodes
+        .iter()
+        .find(|other| other.address == address && other.id != node.id)
+    {
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("{address} is the address of node {}", other.name),
+        ));
     }
 
     match publish_address(operator, file, node, address, listen).await {
@@ -174,8 +209,14 @@ pub async fn set_address(
                 write_address(file, node, address, listen)?;
             }
 
-            let remedy = format!("{} is already expected at {address}; start it there, and repeat this", node.name);
-            Err(Failure { error: failure.error.context(remedy), ..failure })
+            let remedy = format!(
+                "{} is already expected at {address}; start it there, and repeat this",
+                node.name
+            );
+            Err(Failure {
+                error: failure.error.context(remedy),
+                ..failure
+            })
         }
         published => published.and_then(|()| write_address(file, node, address, listen)),
     }
@@ -189,12 +230,18 @@ async fn publish_address(
     listen: Option<&str>,
 ) -> Result {
     operator
-        .require_level(multicast::ids::GroupId::GLOBAL, multicast::levels::REGISTRY_LEVEL, "a change of address")
+        .require_level(
+            multicast::ids::GroupId::GLOBAL,
+            multicast::levels::REGISTRY_LEVEL,
+            "a change of address",
+        )
         .await?;
 
     let publish = |next: &mut Topology, _| {
         for entry in next.nodes.iter_mut().filter(|entry| entry.name == node.name) {
-            entry.former_addresses.push(std::mem::replace(&mut entry.address, address.into()));
+            entry
+                .former_addresses
+                .push(std::mem::replace(&mut entry.address, address.into()));
             entry.former_addresses.retain(|former| former != address);
             entry.listen = listen.map(str::to_owned).or(entry.listen.take());
         }
@@ -217,7 +264,13 @@ pub fn write_address(file: &Cluster, node: &Node, address: &str, listen: Option<
 
 /// As [`write_address`], also for a server that has joined after the file was written.
 pub fn record_address(file: &Cluster, node: &Node, own_region: &Region) -> Result {
-    let Node { id, name, region, address, .. } = node;
+    let Node {
+        id,
+        name,
+        region,
+        address,
+        ..
+    } = node;
     if file.node(name).is_ok() {
         return write_address(file, node, address, None);
     }
@@ -228,7 +281,11 @@ pub fn record_address(file: &Cluster, node: &Node, own_region: &Region) -> Resul
     if file.region(region).is_err() {
         text += &region_entry(file, own_region);
     }
-    let _ = writeln!(text, "\n[[node]]\nnumber = {}\nname = {name:?}\nregion = {region:?}", id.0);
+    let _ = writeln!(
+        text,
+        "\n[[node]]\nnumber = {}\nname = {name:?}\nregion = {region:?}",
+        id.0
+    );
     let _ = writeln!(text, "address = {address:?}\ndata = {name:?}");
     check(file, &text)?;
     replace(&file.file, &text)
@@ -280,7 +337,10 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
     }
     match operator.node_status(node.id).await {
         Some(status) => {
-            let others = status.groups.iter().filter(|hosted| followed.iter().all(|group| group.id.0 != hosted.group));
+            let others = status
+                .groups
+                .iter()
+                .filter(|hosted| followed.iter().all(|group| group.id.0 != hosted.group));
             let names: Vec<&str> = others.map(|hosted| hosted.name.as_str()).collect();
             if !names.is_empty() {
                 let problem = format!("{} hosts replicas of {}: drain it first", node.name, names.join(", "));
@@ -299,7 +359,15 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
 
     let pending = pending?;
     for group in followed {
-        departure::leave(&Operator { timeout: follow::CATCH_UP_TIMEOUT, ..*operator }, group, node).await?;
+        departure::leave(
+            &Operator {
+                timeout: follow::CATCH_UP_TIMEOUT,
+                ..*operator
+            },
+            group,
+            node,
+        )
+        .await?;
         follow::hand_over(operator, group, node).await;
     }
     mark_removed(operator, file, node, pending, &roster::Quorums::default()).await
@@ -315,7 +383,11 @@ async fn mark_removed(
     quorums: &roster::Quorums,
 ) -> Result {
     // The node's region was given up in a failover. This is only a warning, because a stolen server must be locked out.
-    if operator.cluster.region(&node.region).is_ok_and(|region| region.lost.is_some()) {
+    if operator
+        .cluster
+        .region(&node.region)
+        .is_ok_and(|region| region.lost.is_some())
+    {
         operator.progress.warn(format!(
             "`globalfs region return {}` cannot save the updates that only {} has, once that node is removed",
             node.region, node.name
@@ -336,7 +408,11 @@ async fn mark_removed(
         let text = marked(&text, &node.name);
         let text = text.filter(|text| check(file, text).is_ok_and(|after| after.node(&node.name).is_err()));
         let Some(text) = text else {
-            let problem = format!("{}: add `removed = true` to node {:?} by hand", file.file.display(), node.name);
+            let problem = format!(
+                "{}: add `removed = true` to node {:?} by hand",
+                file.file.display(),
+                node.name
+            );
             return Err(Failure::new(ErrorKind::Config, problem));
         };
         replace(&file.file, &text)?;
@@ -367,14 +443,24 @@ mod tests {
     }
 
     fn in_eu(name: &str) -> NewNode<'_> {
-        NewNode { name, region: "eu", address: "127.0.0.1:19999", listen: None, data: None }
+        NewNode {
+            name,
+            region: "eu",
+            address: "127.0.0.1:19999",
+            listen: None,
+            data: None,
+        }
     }
 
     #[test]
     fn file_still_loads_with_the_address_of_a_server_in_a_later_region() {
         let (_folder, file) = cluster();
-        let region =
-            Region { name: "ap".into(), number: 2, bucket: BucketConfig::new("/ap"), ..file.regions[0].clone() };
+        let region = Region {
+            name: "ap".into(),
+            number: 2,
+            bucket: BucketConfig::new("/ap"),
+            ..file.regions[0].clone()
+        };
         let node = Node {
             id: multicast::ids::ReplicaId(9),
             name: "ap-1".into(),
@@ -383,7 +469,10 @@ mod tests {
             ..file.nodes[0].clone()
         };
         record_address(&file, &node, &region).unwrap();
-        assert_eq!(Cluster::load(&file.file).unwrap().node("ap-1").unwrap().address, node.address);
+        assert_eq!(
+            Cluster::load(&file.file).unwrap().node("ap-1").unwrap().address,
+            node.address
+        );
     }
 
     #[test]
@@ -394,14 +483,32 @@ mod tests {
         let node = after.node("eu-3").unwrap();
         assert_eq!((node.id.0, node.region.as_str()), (5, "eu"));
         after.identity(Role::Node, "eu-3").unwrap();
-        assert_eq!(add(&after, &after, &in_eu("eu-3")).unwrap_err().kind, ErrorKind::Conflict);
-        assert_eq!(add(&after, &after, &in_eu("EU")).unwrap_err().kind, ErrorKind::InvalidInput);
         assert_eq!(
-            add(&after, &after, &NewNode { region: "mars", ..in_eu("eu-4") }).unwrap_err().kind,
+            add(&after, &after, &in_eu("eu-3")).unwrap_err().kind,
+            ErrorKind::Conflict
+        );
+        assert_eq!(
+            add(&after, &after, &in_eu("EU")).unwrap_err().kind,
+            ErrorKind::InvalidInput
+        );
+        assert_eq!(
+            add(
+                &after,
+                &after,
+                &NewNode {
+                    region: "mars",
+                    ..in_eu("eu-4")
+                }
+            )
+            .unwrap_err()
+            .kind,
             ErrorKind::Config
         );
         // Another address than that of a node that there is.
-        assert_eq!(add(&after, &after, &in_eu("eu-4")).unwrap_err().kind, ErrorKind::InvalidInput);
+        assert_eq!(
+            add(&after, &after, &in_eu("eu-4")).unwrap_err().kind,
+            ErrorKind::InvalidInput
+        );
         assert_eq!(Cluster::load(&cluster.file).unwrap().nodes.len(), 5);
     }
 
@@ -412,7 +519,17 @@ mod tests {
             for number in 3..9 {
                 let cluster = &cluster;
                 let (node, address) = (format!("eu-{number}"), format!("127.0.0.1:2000{number}"));
-                scope.spawn(move || add(cluster, cluster, &NewNode { address: &address, ..in_eu(&node) }).unwrap());
+                scope.spawn(move || {
+                    add(
+                        cluster,
+                        cluster,
+                        &NewNode {
+                            address: &address,
+                            ..in_eu(&node)
+                        },
+                    )
+                    .unwrap()
+                });
             }
         });
         let after = Cluster::load(&cluster.file).unwrap();
@@ -442,7 +559,10 @@ mod tests {
         replace(&cluster.file, &text).unwrap();
         let after = Cluster::load(&cluster.file).unwrap();
         assert!(after.node("eu-2").is_err() && after.node("eu-1").is_ok());
-        assert_eq!(add(&after, &after, &in_eu("eu-2")).unwrap_err().kind, ErrorKind::Conflict);
+        assert_eq!(
+            add(&after, &after, &in_eu("eu-2")).unwrap_err().kind,
+            ErrorKind::Conflict
+        );
         add(&after, &after, &in_eu("eu-3")).unwrap();
         assert_eq!(Cluster::load(&cluster.file).unwrap().node("eu-3").unwrap().id.0, 5);
         assert_eq!(marked("[[region]]\nname = \"eu-2\"\n", "eu-2"), None);

@@ -14,8 +14,13 @@ impl Operator<'_> {
     /// if the node may have one but does not answer: the caller must then send it no request that would delete or
     /// overwrite the replica.
     pub(crate) async fn check_old_replica(&self, group: &Group, node: ReplicaId) -> Result<bool> {
-        let Some(node) = self.cluster.nodes.iter().find(|known| known.id == node) else { return Ok(true) };
-        let is_lost = self.cluster.region(&node.region).is_ok_and(|region| region.lost.is_some());
+        let Some(node) = self.cluster.nodes.iter().find(|known| known.id == node) else {
+            return Ok(true);
+        };
+        let is_lost = self
+            .cluster
+            .region(&node.region)
+            .is_ok_and(|region| region.lost.is_some());
         // Without the topology, any region may be a lost one.
         if !is_lost && !self.cluster.is_topology_unknown {
             return Ok(true);
@@ -27,13 +32,18 @@ impl Operator<'_> {
             return Ok(true);
         }
 
-        let Some(status) = self.node_status(node.id).await else { return Ok(false) };
+        let Some(status) = self.node_status(node.id).await else {
+            return Ok(false);
+        };
         if status.groups.iter().all(|hosted| hosted.group != group.id.0) {
             return Ok(true);
         }
 
         let remedy = match is_lost {
-            true => format!("save or discard them with `globalfs region return {}` first", node.region),
+            true => format!(
+                "save or discard them with `globalfs region return {}` first",
+                node.region
+            ),
             false => "repeat the command when group global answers".to_owned(),
         };
         let problem = format!(

@@ -12,8 +12,14 @@ impl<'a> Operator<'a> {
     /// a learner. Voters come before others go, so the group never tolerates fewer failures than at the start or the end.
     pub(crate) async fn set_voters(&self, group: &Group, wanted: &[&Node]) -> Result {
         let unwanted = |members: &Membership| {
-            let mut counted = members.members.iter().rev().filter(|member| member.role != MemberRole::Learner);
-            counted.find(|member| wanted.iter().all(|node| node.id != member.replica)).map(|member| member.replica)
+            let mut counted = members
+                .members
+                .iter()
+                .rev()
+                .filter(|member| member.role != MemberRole::Learner);
+            counted
+                .find(|member| wanted.iter().all(|node| node.id != member.replica))
+                .map(|member| member.replica)
         };
         for node in wanted {
             let members = self.members(group).await?;
@@ -41,22 +47,45 @@ impl<'a> Operator<'a> {
     pub(crate) async fn order(&self, group: &Group, first: &[&Node]) -> Result<Membership> {
         let mut members = self.members(group).await?;
         for node in first.iter().rev() {
-            if members.voters().map(|voter| voter.replica).take(first.len()).eq(first.iter().map(|node| node.id)) {
+            if members
+                .voters()
+                .map(|voter| voter.replica)
+                .take(first.len())
+                .eq(first.iter().map(|node| node.id))
+            {
                 break;
             }
             let is_first = |members: &Membership| members.members.first().is_some_and(|one| one.replica == node.id);
-            members = self.change(group, MemberChange::Prefer { replica: node.id }, is_first).await?;
+            members = self
+                .change(group, MemberChange::Prefer { replica: node.id }, is_first)
+                .await?;
         }
         Ok(members)
     }
 
     /// Takes a member's vote. It stays as a learner if it is its region's last member.
     async fn retire(&self, group: &Group, members: &Membership, old: ReplicaId) -> Result<Membership> {
-        let region = |id: ReplicaId| self.cluster.nodes.iter().find(|node| node.id == id).map(|node| &node.region);
-        if members.members.iter().any(|other| other.replica != old && region(other.replica) == region(old)) {
+        let region = |id: ReplicaId| {
+            self.cluster
+                .nodes
+                .iter()
+                .find(|node| node.id == id)
+                .map(|node| &node.region)
+        };
+        if members
+            .members
+            .iter()
+            .any(|other| other.replica != old && region(other.replica) == region(old))
+        {
             let is_gone = |members: &Membership| members.member(old).is_none();
-            let members =
-                self.change_from(group, Some(members.version), MemberChange::Remove { replica: old }, is_gone).await?;
+            let members = self
+                .change_from(
+                    group,
+                    Some(members.version),
+                    MemberChange::Remove { replica: old },
+                    is_gone,
+                )
+                .await?;
             if !is_gone(&members) {
                 // Another change came first, and may have removed that other member.
                 return Box::pin(self.retire(group, &members, old)).await;
@@ -66,7 +95,8 @@ impl<'a> Operator<'a> {
             return Ok(members);
         }
         let is_learner = |members: &Membership| members.member(old).is_some_and(|old| old.role == MemberRole::Learner);
-        self.change(group, MemberChange::Demote { replica: old }, is_learner).await
+        self.change(group, MemberChange::Demote { replica: old }, is_learner)
+            .await
     }
 
     /// The nodes of a region that answer, the best new voters of a group first: those that have its state, then those
@@ -76,10 +106,15 @@ impl<'a> Operator<'a> {
         for (id, status) in self.statuses().await {
             let place = members.and_then(|members| members.members.iter().zip(0..).find(|(one, _)| one.replica == id));
             // Voters rank first (0), then learners (1), each in their order of preference; then other nodes (2).
-            let rank =
-                place.map_or((2, status.groups.len()), |(one, at)| (u8::from(one.role == MemberRole::Learner), at));
+            let rank = place.map_or((2, status.groups.len()), |(one, at)| {
+                (u8::from(one.role == MemberRole::Learner), at)
+            });
             live.extend(
-                self.cluster.nodes.iter().find(|node| node.id == id && node.region == region).map(|node| (rank, node)),
+                self.cluster
+                    .nodes
+                    .iter()
+                    .find(|node| node.id == id && node.region == region)
+                    .map(|node| (rank, node)),
             );
         }
         live.sort_by_key(|(rank, _)| *rank);
@@ -88,6 +123,9 @@ impl<'a> Operator<'a> {
 
     /// The nodes of the voters, in the order of preference.
     pub(crate) fn voters_of(&self, members: &Membership) -> Vec<&'a Node> {
-        members.voters().filter_map(|voter| self.cluster.nodes.iter().find(|node| node.id == voter.replica)).collect()
+        members
+            .voters()
+            .filter_map(|voter| self.cluster.nodes.iter().find(|node| node.id == voter.replica))
+            .collect()
     }
 }

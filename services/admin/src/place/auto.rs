@@ -52,22 +52,54 @@ pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         let problem = format!("automatic placement needs level {RULES_LEVEL}: run `globalfs upgrade finish` first");
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
-    let chosen = if plan.depth.is_some() { choose_groups(client, cluster, plan.regions).await? } else { Vec::new() };
-    let groups: BTreeMap<_, _> =
-        chosen.iter().map(|(region, group)| (region.name.clone(), group.name.clone())).collect();
-    let Some(dir) = directory(client, plan).await? else { return Ok(Report { groups, kept_regions: Vec::new() }) };
-    if plan.depth.is_some() && cluster.groups.iter().any(|group| group.id == dir.home && !group.survives.is_empty()) {
+    let chosen = if plan.depth.is_some() {
+        choose_groups(client, cluster, plan.regions).await?
+    } else {
+        Vec::new()
+    };
+    let groups: BTreeMap<_, _> = chosen
+        .iter()
+        .map(|(region, group)| (region.name.clone(), group.name.clone()))
+        .collect();
+    let Some(dir) = directory(client, plan).await? else {
+        return Ok(Report {
+            groups,
+            kept_regions: Vec::new(),
+        });
+    };
+    if plan.depth.is_some()
+        && cluster
+            .groups
+            .iter()
+            .any(|group| group.id == dir.home && !group.survives.is_empty())
+    {
         progress.warn(format!(
             "{} is to outlive any region, so mounts ignore this rule for as long as it is in its group",
             cluster::text::plain(plan.path)
         ));
     }
-    let copied = if chosen.is_empty() { Vec::new() } else { data::group_regions(client, dir.placement).await? };
-    let report = Report { groups, kept_regions: region_names(cluster, &copied) };
+    let copied = if chosen.is_empty() {
+        Vec::new()
+    } else {
+        data::group_regions(client, dir.placement).await?
+    };
+    let report = Report {
+        groups,
+        kept_regions: region_names(cluster, &copied),
+    };
     for (_, group) in &chosen {
         // Directories that are yet to be made inherit from any level above the units.
         for level in 0..plan.depth.unwrap_or_default() {
-            check_replicas(client, cluster, (plan.path, &dir), group, Some(level), plan.is_dry_run, progress).await?;
+            check_replicas(
+                client,
+                cluster,
+                (plan.path, &dir),
+                group,
+                Some(level),
+                plan.is_dry_run,
+                progress,
+            )
+            .await?;
         }
     }
     if plan.is_dry_run {
@@ -75,10 +107,25 @@ pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     }
     // The regions that the directory's group copies to join the tree's own policy before the rule is set, so that no
     // unit is created without them.
-    data::set::add_to_tree(&Enforcer { client, cluster, progress }, dir.node(), plan.path, &copied).await?;
+    data::set::add_to_tree(
+        &Enforcer {
+            client,
+            cluster,
+            progress,
+        },
+        dir.node(),
+        plan.path,
+        &copied,
+    )
+    .await?;
     if surviving_group(cluster, &dir).is_none() {
         let of_units = chosen.iter().map(|(_, group)| group.id).collect();
-        client.fs().trees().note_groups(dir.node(), &of_units).await.map_err(connect::client_failure)?;
+        client
+            .fs()
+            .trees()
+            .note_groups(dir.node(), &of_units)
+            .await
+            .map_err(connect::client_failure)?;
     }
     for (_, group) in &chosen {
         data::inherit(client, cluster, group).await?;
@@ -94,14 +141,26 @@ pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     let mut drops_group = false;
     let replace = |next: &mut Topology, _| {
         let old = next.rules.iter().find(|rule| rule.directory == dir.ino.0);
-        drops_group = old.is_some_and(|old| old.groups.iter().any(|(of, group)| report.groups.get(of) != Some(group)));
+        drops_group = old.is_some_and(|old| {
+            old.groups
+                .iter()
+                .any(|(of, group)| report.groups.get(of) != Some(group))
+        });
         next.rules.retain(|rule| !obsolete.contains(&rule.directory));
-        let new = |depth| RuleEntry { directory: dir.ino.0, home: dir.home.0, depth, groups: report.groups.clone() };
+        let new = |depth| RuleEntry {
+            directory: dir.ino.0,
+            home: dir.home.0,
+            depth,
+            groups: report.groups.clone(),
+        };
         next.rules.extend(plan.depth.map(new));
         next.rules.sort_by_key(|rule| rule.directory);
         if next.rules.len() > RULES_MAX {
             let remedy = "`globalfs place list` shows them, and one with --depth can stand for many";
-            return Err(Failure::new(ErrorKind::Conflict, format!("a cluster can have {RULES_MAX} rules: {remedy}")));
+            return Err(Failure::new(
+                ErrorKind::Conflict,
+                format!("a cluster can have {RULES_MAX} rules: {remedy}"),
+            ));
         }
         Ok(())
     };
@@ -128,7 +187,11 @@ async fn directory(client: &Client, plan: &Plan<'_>) -> Result<Option<Attr>> {
 /// A group that has all its voters in a region: that of its name, or else the oldest.
 pub(super) fn own_group<'a>(cluster: &'a Cluster, members: &Members<'_>, region: &str) -> Option<&'a Group> {
     let is_there = |group: &&Group| !group.is_closing && members.regions(group.id) == [region];
-    cluster.groups.iter().filter(is_there).min_by_key(|group| (group.name != region, group.id == GroupId::GLOBAL))
+    cluster
+        .groups
+        .iter()
+        .filter(is_there)
+        .min_by_key(|group| (group.name != region, group.id == GroupId::GLOBAL))
 }
 
 /// The [`own_group`] of each region.
@@ -143,7 +206,11 @@ async fn choose_groups<'a>(
     let conflict = |problem: String| Failure::new(ErrorKind::Conflict, problem);
     let remedy = "`globalfs group create NAME --on NODE` makes one";
     if names.is_empty() {
-        let all = cluster.regions.iter().filter(writes).filter_map(|region| Some((region, group_of(region)?)));
+        let all = cluster
+            .regions
+            .iter()
+            .filter(writes)
+            .filter_map(|region| Some((region, group_of(region)?)));
         let all = Some(Vec::from_iter(all)).filter(|all| !all.is_empty());
         return all.ok_or_else(|| conflict(format!("no group has all its voters in one region: {remedy}")));
     }

@@ -37,13 +37,24 @@ pub async fn of_path(client: &Client, cluster: &Cluster, path: &str, group: Opti
     let dir = directory(client, path).await?;
     let nodes = status::ask(client, cluster, NODE_TIMEOUT).await;
     let distances = Distances::measured(cluster, status::members(cluster, &nodes), &nodes);
-    of_tree(client, &distances, &dir, group).await.map_err(|error| connect::path_failure(path, error))
+    of_tree(client, &distances, &dir, group)
+        .await
+        .map_err(|error| connect::path_failure(path, error))
 }
 
 pub(super) async fn directory(client: &Client, path: &str) -> Result<Attr> {
-    let is_directory =
-        |dir: Attr| if dir.kind == FileKind::Directory { Ok(dir) } else { Err(fs_client::Errno::ENOTDIR.into()) };
-    client.stat(path).await.and_then(is_directory).map_err(|error| connect::path_failure(path, error))
+    let is_directory = |dir: Attr| {
+        if dir.kind == FileKind::Directory {
+            Ok(dir)
+        } else {
+            Err(fs_client::Errno::ENOTDIR.into())
+        }
+    };
+    client
+        .stat(path)
+        .await
+        .and_then(is_directory)
+        .map_err(|error| connect::path_failure(path, error))
 }
 
 pub(super) async fn of_tree(
@@ -52,12 +63,24 @@ pub(super) async fn of_tree(
     dir: &Attr,
     group: Option<&Group>,
 ) -> fs_client::Result<Estimate> {
-    let size = client.tree_size(dir.node(), group.map(|group| group.id), ENTRIES_MAX).await?;
+    let size = client
+        .tree_size(dir.node(), group.map(|group| group.id), ENTRIES_MAX)
+        .await?;
     // One step is priced as an update of the tree's present group from the region of the new one, for which `global`
     // stands in if it does not exist yet.
-    let far = distances.members.regions(group.map_or(multicast::ids::GroupId::GLOBAL, |group| group.id));
-    let step_ms = far.first().and_then(|far| distances.update(&[dir.home], far)).map_or(0.0, |cost| cost.ms);
+    let far = distances
+        .members
+        .regions(group.map_or(multicast::ids::GroupId::GLOBAL, |group| group.id));
+    let step_ms = far
+        .first()
+        .and_then(|far| distances.update(&[dir.home], far))
+        .map_or(0.0, |cost| cost.ms);
     let steps = FIRST_STEPS + STEPS_PER_LEVEL * size.levels.saturating_sub(1);
     let seconds = size.inodes as f64 / INODES_PER_SECOND + f64::from(steps) * step_ms / 1e3;
-    Ok(Estimate { inodes: size.inodes, kept: size.kept, is_whole: size.is_whole, seconds })
+    Ok(Estimate {
+        inodes: size.inodes,
+        kept: size.kept,
+        is_whole: size.is_whole,
+        seconds,
+    })
 }

@@ -45,7 +45,10 @@ const DIRECTORY_MODE: u16 = 0o755;
 /// Fails if the directory cannot be placed on the group. Needs no connection.
 pub fn check(path: &str, group: &Group, moves: bool) -> Result {
     if group.is_closing {
-        return Err(Failure::new(ErrorKind::Conflict, format!("group {} is about to be deleted", group.name)));
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("group {} is about to be deleted", group.name),
+        ));
     }
     let is_root = path.split('/').all(|name| matches!(name, "" | "."));
     if is_root && moves {
@@ -72,19 +75,36 @@ pub async fn set(
     moves: bool,
     progress: &Progress,
 ) -> Result<Report> {
-    let enforcer = Enforcer { client, cluster, progress };
+    let enforcer = Enforcer {
+        client,
+        cluster,
+        progress,
+    };
     let change = enforcer.begin_change(path).await?;
     let dir = &change.top.attr;
     if dir.kind != FileKind::Directory {
         return Err(connect::path_failure(path, Errno::ENOTDIR.into()));
     }
     if !client.fs().trees().has_registry() && group.survives.is_empty() && surviving_group(cluster, dir).is_some() {
-        progress.warn(format!("{} outlives any region now, but on group {} it will not", plain(path), group.name));
+        progress.warn(format!(
+            "{} outlives any region now, but on group {} it will not",
+            plain(path),
+            group.name
+        ));
     }
     // Without a move, the group gets only the new entries of the directory itself, which is at depth 0.
     let new_entries_depth = (!moves).then_some(0);
     let is_dry_run = false;
-    check_replicas(client, cluster, (path, dir), group, new_entries_depth, is_dry_run, progress).await?;
+    check_replicas(
+        client,
+        cluster,
+        (path, dir),
+        group,
+        new_entries_depth,
+        is_dry_run,
+        progress,
+    )
+    .await?;
 
     // Record the command line in `global`, so that `status` can show what to repeat after an interruption.
     let command = Unfinished::new(
@@ -106,7 +126,9 @@ pub async fn set(
 /// Creates the directory of a group's name in the root, unless it exists. Any other missing path may be a mistake.
 pub async fn create_own_directory(client: &Client, path: &str, group: &Group) -> Result {
     if path.trim_matches('/') == group.name && matches!(client.stat(path).await, Err(Error::Posix(Errno::ENOENT))) {
-        make_directory(client, path, Some(group.id)).await.map_err(|error| connect::path_failure(path, error))?;
+        make_directory(client, path, Some(group.id))
+            .await
+            .map_err(|error| connect::path_failure(path, error))?;
     }
     Ok(())
 }
@@ -127,20 +149,35 @@ async fn make_directory(client: &Client, path: &str, placement: Option<GroupId>)
 
 /// Turns the copies that only a tree's old groups make into the tree's own, and returns their regions.
 async fn keep_copies(enforcer: &Enforcer<'_>, path: &str, group: &Group, moves: bool) -> Result<BTreeSet<u16>> {
-    let Enforcer { client, cluster, progress } = *enforcer;
+    let Enforcer {
+        client,
+        cluster,
+        progress,
+    } = *enforcer;
     let change = enforcer.begin_change(path).await?;
     let new_group_regions = data::group_regions(client, group.id).await?;
     let old_group_regions = data::group_regions(client, change.top.attr.placement).await?;
-    let old_group_policy = InodePolicy { regions: old_group_regions, sync: 0 };
+    let old_group_policy = InodePolicy {
+        regions: old_group_regions,
+        sync: 0,
+    };
 
     let old = change.intent();
     let lost_by_move = old_group_policy.filtered(|region| moves && !new_group_regions.contains(&region));
     let tree_policy = old.policy.union(&lost_by_move);
     if tree_policy != old.policy {
-        change.rewrite(&old, intents::with_policy(&old, tree_policy.clone())).await.map_err(connect::client_failure)?;
+        change
+            .rewrite(&old, intents::with_policy(&old, tree_policy.clone()))
+            .await
+            .map_err(connect::client_failure)?;
     }
 
-    if !moves && old_group_policy.regions.iter().any(|region| !new_group_regions.contains(region)) {
+    if !moves
+        && old_group_policy
+            .regions
+            .iter()
+            .any(|region| !new_group_regions.contains(region))
+    {
         // Record in the registry of `global` that the new group holds inodes below the old group's directories. If this
         // fails, the warning below is all that is left to do.
         let _ = client
@@ -151,10 +188,18 @@ async fn keep_copies(enforcer: &Enforcer<'_>, path: &str, group: &Group, moves: 
     }
 
     // Each inode's own policy gains the regions that its present group copies to and the new group does not.
-    let kept_regions =
-        client.keep_group_policies(path, group.id, moves).await.map_err(|error| connect::path_failure(path, error))?;
+    let kept_regions = client
+        .keep_group_policies(path, group.id, moves)
+        .await
+        .map_err(|error| connect::path_failure(path, error))?;
     // The new group's backup may miss a kept region that neither the registry nor the tree's intent names.
-    let registry_regions = client.fs().trees().registry().await.unwrap_or_default().regions_needing(group.id);
+    let registry_regions = client
+        .fs()
+        .trees()
+        .registry()
+        .await
+        .unwrap_or_default()
+        .regions_needing(group.id);
     let is_recorded = |region: &u16| registry_regions.contains(region) || tree_policy.regions.contains(region);
     let unrecorded = Vec::from_iter(kept_regions.iter().copied().filter(|region| !is_recorded(region)));
     if cluster.backup_key.is_some() && !unrecorded.is_empty() {
@@ -172,7 +217,11 @@ async fn move_tree(
     group: &Group,
     moves: bool,
 ) -> Result<(Report, BTreeSet<InodeId>)> {
-    let Enforcer { client, cluster, progress } = *enforcer;
+    let Enforcer {
+        client,
+        cluster,
+        progress,
+    } = *enforcer;
     // A group that has never had a data policy gets that of the root's group.
     data::inherit(client, cluster, group).await?;
     let kept = keep_copies(enforcer, path, group, moves).await?;
@@ -189,12 +238,17 @@ async fn move_tree(
     let done = change.place(group.id, moves, show).await;
     drop(counter);
     if done.is_err() && has_begun.into_inner() {
-        progress.warn(format!("{path} was partly moved and stays usable; repeat the command to move the rest"));
+        progress.warn(format!(
+            "{path} was partly moved and stays usable; repeat the command to move the rest"
+        ));
     }
     let done = done.map_err(|error| connect::path_failure(path, error))?;
     give_share(client, &change.top.attr, group, progress).await;
     if moves && let Err(failure) = quota::follow_moves(client, cluster, group).await {
-        let problem = format!("quotas have not followed the move yet ({}): repeat the command", failure.message());
+        let problem = format!(
+            "quotas have not followed the move yet ({}): repeat the command",
+            failure.message()
+        );
         // The new group is meant to outlive a region, but the tree's writers would still need the old group for their
         // quota. So this is an error, not a warning.
         if !group.survives.is_empty() {
@@ -202,7 +256,13 @@ async fn move_tree(
         }
         progress.warn(problem);
     }
-    Ok((Report { progress: done, kept_regions: region_names(cluster, &Vec::from_iter(kept)) }, change.rewritten()))
+    Ok((
+        Report {
+            progress: done,
+            kept_regions: region_names(cluster, &Vec::from_iter(kept)),
+        },
+        change.rewritten(),
+    ))
 }
 
 /// Refuses a group that has no replica in a region of the tree's `sync` policies, and warns if a move there leaves the
@@ -236,10 +296,20 @@ async fn check_replicas(
         .awaited_regions(dir.node(), new_entries_depth)
         .await
         .map_err(|error| connect::path_failure(path, error))?;
-    let needed = Vec::from_iter(lacking.iter().copied().filter(|region| awaited.contains(&region.number)));
+    let needed = Vec::from_iter(
+        lacking
+            .iter()
+            .copied()
+            .filter(|region| awaited.contains(&region.number)),
+    );
     data::set::require_replicas(cluster, &members, &needed, &[group.id])?;
     if !is_dry_run {
-        let operator = Operator { cluster, client, timeout: follow::CATCH_UP_TIMEOUT, progress };
+        let operator = Operator {
+            cluster,
+            client,
+            timeout: follow::CATCH_UP_TIMEOUT,
+            progress,
+        };
         follow::prepare_promise(&operator, &needed, &[group.id]).await?;
     }
 
@@ -263,7 +333,10 @@ async fn give_share(client: &Client, dir: &Attr, group: &Group, progress: &Progr
     if dir.label().is_subvolume()
         && let Err(error) = quota::divide(client, dir.label(), Some(group.id)).await
     {
-        progress.warn(format!("group {} has no share of the quota yet ({error}): repeat the command", group.name));
+        progress.warn(format!(
+            "group {} has no share of the quota yet ({error}): repeat the command",
+            group.name
+        ));
     }
 }
 
@@ -272,10 +345,17 @@ async fn give_share(client: &Client, dir: &Attr, group: &Group, progress: &Progr
 pub async fn apply(client: &Client, file: &Cluster, client_options: &ClientOptions, progress: &Progress) -> Result {
     // `topology::change` itself publishes what the file adds. Its closure is for further edits, and there are none.
     let cluster = &match topology::is_supported(client).await? {
-        true => file.clone().with_topology(&topology::change(client, file, |_, _| Ok(())).await?),
+        true => file
+            .clone()
+            .with_topology(&topology::change(client, file, |_, _| Ok(())).await?),
         false => file.clone(),
     };
-    let operator = Operator { cluster, client, timeout: client_options.deadline, progress };
+    let operator = Operator {
+        cluster,
+        client,
+        timeout: client_options.deadline,
+        progress,
+    };
     warn_of_local_addresses(client, cluster, progress).await;
     for placement in &cluster.placements {
         create(&operator, placement).await?;
@@ -287,14 +367,19 @@ pub async fn apply(client: &Client, file: &Cluster, client_options: &ClientOptio
         return Ok(());
     }
     // An emulated cut must not hide nodes from the operator.
-    let direct = ClientOptions { emulated: false, ..client_options.clone() };
+    let direct = ClientOptions {
+        emulated: false,
+        ..client_options.clone()
+    };
     connect::with_client(cluster, &direct, async |client| {
         // Add the learners that following regions lack; `true` waits for them.
         let completion = follow::complete(&Operator { client, ..operator }, true).await;
         for (group, node) in &completion.added {
             progress.output(format!("{} is a learner of group {}", node.name, group.name));
         }
-        completion.problem.map_or(Ok(()), |problem| Err(Failure::new(ErrorKind::Incomplete, problem)))
+        completion
+            .problem
+            .map_or(Ok(()), |problem| Err(Failure::new(ErrorKind::Incomplete, problem)))
     })
     .await
 }
@@ -303,7 +388,11 @@ pub async fn apply(client: &Client, file: &Cluster, client_options: &ClientOptio
 /// be this machine's own way to the node, so it is never published.
 async fn warn_of_local_addresses(client: &Client, cluster: &Cluster, progress: &Progress) {
     for entry in topology::fetch(client).await.unwrap_or_default().nodes {
-        if let Some(own) = cluster.node(&entry.name).ok().filter(|own| own.address != entry.address) {
+        if let Some(own) = cluster
+            .node(&entry.name)
+            .ok()
+            .filter(|own| own.address != entry.address)
+        {
             progress.warn(format!(
                 "other machines reach {0} at {1}; if it has moved, run `globalfs node set {0} --address {2}`",
                 own.name, entry.address, own.address
@@ -313,7 +402,12 @@ async fn warn_of_local_addresses(client: &Client, cluster: &Cluster, progress: &
 }
 
 async fn create(operator: &Operator<'_>, placement: &Placement) -> Result {
-    let Operator { cluster, client, progress, .. } = *operator;
+    let Operator {
+        cluster,
+        client,
+        progress,
+        ..
+    } = *operator;
     if client.stat(&placement.path).await.is_ok() {
         return Ok(());
     }
@@ -325,7 +419,11 @@ async fn create(operator: &Operator<'_>, placement: &Placement) -> Result {
     let created = make_directory(client, &placement.path, Some(placement.group)).await;
     match created {
         Ok(_) => {
-            progress.output(format!("{} created on group {}", placement.path, cluster.group_name(placement.group)));
+            progress.output(format!(
+                "{} created on group {}",
+                placement.path,
+                cluster.group_name(placement.group)
+            ));
             Ok(())
         }
         // Leave an existing directory alone: its placement may have been changed on purpose.

@@ -65,12 +65,25 @@ pub struct Report {
 
 /// Succeeds only if the tree is seen to outlive any region. Resumes if run again after an interruption.
 pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'_>) -> Result<Report> {
-    let Operator { cluster, client, progress, .. } = *operator;
+    let Operator {
+        cluster,
+        client,
+        progress,
+        ..
+    } = *operator;
     let regions = check_regions(cluster, plan.regions)?;
-    operator.require_level(GroupId::GLOBAL, SURVIVAL_LEVEL, "--survive").await?;
-    let marked = cluster.groups.iter().find(|group| group.survives == plan.regions && !group.is_closing);
-    let name =
-        plan.group.map(str::to_owned).or(marked.map(|group| group.name.clone())).unwrap_or(plan.regions.join("-"));
+    operator
+        .require_level(GroupId::GLOBAL, SURVIVAL_LEVEL, "--survive")
+        .await?;
+    let marked = cluster
+        .groups
+        .iter()
+        .find(|group| group.survives == plan.regions && !group.is_closing);
+    let name = plan
+        .group
+        .map(str::to_owned)
+        .or(marked.map(|group| group.name.clone()))
+        .unwrap_or(plan.regions.join("-"));
     let known = cluster.group(&name).ok();
     let nodes = status::ask(client, cluster, NODE_TIMEOUT).await;
     let members = status::members(cluster, &nodes);
@@ -85,15 +98,28 @@ pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'
     }
 
     // Price updates as if the chosen voters were a group already, under a reserved id.
-    let spread =
-        Membership { version: u64::MAX, ..Membership::genesis(&Vec::from_iter(voters.iter().map(|node| node.id))) };
+    let spread = Membership {
+        version: u64::MAX,
+        ..Membership::genesis(&Vec::from_iter(voters.iter().map(|node| node.id)))
+    };
     let distances = Distances::measured(cluster, members.with(GroupId::RESERVED, spread), &nodes);
     let price = |region: &String| Some((region.clone(), distances.update(&[GroupId::RESERVED], region)?.ms));
-    let (update_ms, voter_names) =
-        (plan.regions.iter().filter_map(price).collect(), voters.iter().map(|node| node.name.clone()));
-    let mut report = Report { group: name, voters: voter_names.collect(), moved: 0, update_ms, takes: None };
+    let (update_ms, voter_names) = (
+        plan.regions.iter().filter_map(price).collect(),
+        voters.iter().map(|node| node.name.clone()),
+    );
+    let mut report = Report {
+        group: name,
+        voters: voter_names.collect(),
+        moved: 0,
+        update_ms,
+        takes: None,
+    };
     if plan.is_dry_run {
-        return Ok(Report { takes: Some(estimate::of_path(client, cluster, plan.path, known).await?), ..report });
+        return Ok(Report {
+            takes: Some(estimate::of_path(client, cluster, plan.path, known).await?),
+            ..report
+        });
     }
     for region in &regions {
         // This also stamps a new bucket; replicators write to no other.
@@ -101,9 +127,15 @@ pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'
     }
     let top = estimate::directory(client, plan.path).await?.ino;
     let words = ["place", "set", plan.path, "--survive", &plan.regions.join(",")];
-    let command = Unfinished::new(client, progress, CommandKind::Membership, &format!("place {top}"), &words)
-        .await
-        .option(plan.group.is_some(), &["--group", &report.group]);
+    let command = Unfinished::new(
+        client,
+        progress,
+        CommandKind::Membership,
+        &format!("place {top}"),
+        &words,
+    )
+    .await
+    .option(plan.group.is_some(), &["--group", &report.group]);
     command.record.borrow_mut().is_protecting = true;
     command.record.borrow_mut().ends_with = Some(top);
 
@@ -112,7 +144,11 @@ pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'
         let is_new = command.is_resumed() || known.is_none_or(|group| group.survives.is_empty());
         let borders_known = Instant::now() + if is_new { rules::PROPAGATION } else { Default::default() };
         let group = cluster.group(&report.group)?;
-        let patient = Operator { cluster, timeout: follow::CATCH_UP_TIMEOUT, ..*operator };
+        let patient = Operator {
+            cluster,
+            timeout: follow::CATCH_UP_TIMEOUT,
+            ..*operator
+        };
         follow::prepare_promise(&patient, &regions, &[group.id]).await?;
 
         let survival = Survival {
@@ -120,7 +156,18 @@ pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'
             group: group.id,
             is_inherited: false,
         };
-        protect(&Enforcer { client, cluster, progress }, options, (plan.path, group), &survival, borders_known).await
+        protect(
+            &Enforcer {
+                client,
+                cluster,
+                progress,
+            },
+            options,
+            (plan.path, group),
+            &survival,
+            borders_known,
+        )
+        .await
     };
     report.moved = command.run(protecting).await?;
     Ok(report)
@@ -138,15 +185,23 @@ async fn protect(
     let failed = |error| connect::path_failure(path, error);
     let widen = |old: &InodePolicy| {
         intents::surviving_policy(
-            &InodePolicy { sync: old.sync, ..old.filtered(|region| enforcer.is_in_use(region)) },
+            &InodePolicy {
+                sync: old.sync,
+                ..old.filtered(|region| enforcer.is_in_use(region))
+            },
             &survival.regions,
         )
     };
-    let intent = declare(&enforcer.begin_change(path).await?, survival, widen).await.map_err(failed)?;
+    let intent = declare(&enforcer.begin_change(path).await?, survival, widen)
+        .await
+        .map_err(failed)?;
 
     let (report, _) = super::move_tree(enforcer, path, group, true).await?;
     let change = enforcer.begin_change(path).await?;
-    change.set_policies(&widen, shown(&progress.count("policies"))).await.map_err(failed)?;
+    change
+        .set_policies(&widen, shown(&progress.count("policies")))
+        .await
+        .map_err(failed)?;
 
     // Until mounts know the tree's border, they may rename files into the tree.
     if Instant::now() < borders_known {
@@ -186,7 +241,10 @@ async fn protect(
 }
 
 fn check_regions<'a>(cluster: &'a Cluster, names: &[String]) -> Result<Vec<&'a Region>> {
-    let regions = names.iter().map(|name| cluster.region(name)).collect::<Result<Vec<_>>>()?;
+    let regions = names
+        .iter()
+        .map(|name| cluster.region(name))
+        .collect::<Result<Vec<_>>>()?;
     if regions.len() != REGIONS || BTreeSet::from_iter(names).len() != REGIONS {
         let problem = "--survive needs three different regions: any two of them must form a majority";
         return Err(Failure::new(ErrorKind::InvalidInput, problem));
@@ -197,7 +255,10 @@ fn check_regions<'a>(cluster: &'a Cluster, names: &[String]) -> Result<Vec<&'a R
         if !region.is_in_use() || region.is_read_only() {
             return conflict(format!("region {name} is read-only, lost or being removed"));
         }
-        if let Some(other) = regions.iter().find(|other| other.name != *name && sharing.contains(&other.number)) {
+        if let Some(other) = regions
+            .iter()
+            .find(|other| other.name != *name && sharing.contains(&other.number))
+        {
             let remedy = "`globalfs region set --bucket` gives one of them its own";
             return conflict(format!(
                 "regions {name} and {} share a bucket, and would lose it together: {remedy}",
@@ -262,8 +323,16 @@ async fn choose_voters<'a>(
         }
         candidates.push(live);
     }
-    let counts = if candidates[..2].iter().all(|live| live.len() > 1) { [2, 2, 1] } else { [1; REGIONS] };
-    Ok(candidates.into_iter().zip(counts).flat_map(|(live, count)| live.into_iter().take(count)).collect())
+    let counts = if candidates[..2].iter().all(|live| live.len() > 1) {
+        [2, 2, 1]
+    } else {
+        [1; REGIONS]
+    };
+    Ok(candidates
+        .into_iter()
+        .zip(counts)
+        .flat_map(|(live, count)| live.into_iter().take(count))
+        .collect())
 }
 
 /// Founds the group if necessary, gives it the `voters`, and marks it in the topology as outliving `regions`. Returns
@@ -286,12 +355,19 @@ async fn spread_group(
         true => founding::found(operator, &file, name, &report.voters, true).await?,
         false => operator.cluster.clone(),
     };
-    Operator { cluster, ..*operator }.set_voters(cluster.group(name)?, voters).await?;
+    Operator { cluster, ..*operator }
+        .set_voters(cluster.group(name)?, voters)
+        .await?;
     let mark = |next: &mut Topology, _| {
-        next.groups.iter_mut().filter(|known| known.name == *name).for_each(|known| known.survives = regions.to_vec());
+        next.groups
+            .iter_mut()
+            .filter(|known| known.name == *name)
+            .for_each(|known| known.survives = regions.to_vec());
         Ok(())
     };
-    Ok(file.clone().with_topology(&topology::change(operator.client, &file, mark).await?))
+    Ok(file
+        .clone()
+        .with_topology(&topology::change(operator.client, &file, mark).await?))
 }
 
 /// Records the survival for the tree, and for the intents in it that have none of their own. Returns the tree's.
@@ -302,17 +378,24 @@ async fn declare(
 ) -> fs_client::Result<Intent> {
     let surviving = |old: &Intent, is_inherited| Intent {
         policy: widen(&old.policy),
-        survival: Some(Survival { is_inherited, ..survival.clone() }),
+        survival: Some(Survival {
+            is_inherited,
+            ..survival.clone()
+        }),
         state: IntentState::Applying,
         ..old.clone()
     };
     let own = change.intent();
     change.rewrite(&own, surviving(&own, false)).await?;
 
-    let (shielded, others): (Vec<_>, Vec<_>) =
-        change.nested().await?.into_iter().partition(|(intent, _)| intents::is_shielded(intent));
-    for (intent, _) in
-        others.iter().filter(|(_, found)| !shielded.iter().any(|(outer, _)| found.is_below(outer.top.ino)))
+    let (shielded, others): (Vec<_>, Vec<_>) = change
+        .nested()
+        .await?
+        .into_iter()
+        .partition(|(intent, _)| intents::is_shielded(intent));
+    for (intent, _) in others
+        .iter()
+        .filter(|(_, found)| !shielded.iter().any(|(outer, _)| found.is_below(outer.top.ino)))
     {
         change.rewrite(intent, surviving(intent, true)).await?;
     }

@@ -36,7 +36,15 @@ const ONE_STEP_BYTES: u64 = 64 << 10;
 
 /// Returns, for each blob of a file, the regions in which it is stored or requested.
 async fn places_of(client: &Client, file: &Attr) -> fs_client::Result<Vec<Option<Places>>> {
-    let blobs = Vec::from_iter(client.fs().reads().blobs_of(file.node()).await?.iter().map(|blob| blob.id));
+    let blobs = Vec::from_iter(
+        client
+            .fs()
+            .reads()
+            .blobs_of(file.node())
+            .await?
+            .iter()
+            .map(|blob| blob.id),
+    );
     client.places(file.home, &blobs).await
 }
 
@@ -45,15 +53,21 @@ pub(super) async fn lacks_requests(client: &Client, attr: &Attr, policy: &InodeP
     if attr.kind != FileKind::File || attr.size <= ONE_STEP_BYTES {
         return Ok(false);
     }
-    let is_requested =
-        |places: &Places| policy.regions.iter().all(|region| places.wanted().any(|wanted| wanted == *region));
+    let is_requested = |places: &Places| {
+        policy
+            .regions
+            .iter()
+            .all(|region| places.wanted().any(|wanted| wanted == *region))
+    };
     Ok(!places_of(client, attr).await?.iter().flatten().all(is_requested))
 }
 
 /// Whether a blob is in as many buckets as a writer under this policy would have waited for.
 fn is_synced(cluster: &Cluster, places: &Places, policy: &InodePolicy) -> bool {
     let buckets = |regions: &mut dyn Iterator<Item = u16>| {
-        let in_use = regions.filter_map(|number| cluster.numbered_region(number)).filter(|region| region.is_in_use());
+        let in_use = regions
+            .filter_map(|number| cluster.numbered_region(number))
+            .filter(|region| region.is_in_use());
         BTreeSet::from_iter(in_use.map(|region| cluster.host_of_bucket(region).number)).len()
     };
     buckets(&mut places.stored.iter().copied()) >= buckets(&mut places.wanted()).min(usize::from(policy.sync) + 1)
@@ -63,11 +77,17 @@ impl Enforcer<'_> {
     /// Waits until all files of a tree that have `sync` can outlive as many regions as if they had been written under
     /// their present policy.
     pub(crate) async fn await_synced(&self, top: &Located) -> Result {
-        let Enforcer { client, cluster, progress } = *self;
+        let Enforcer {
+            client,
+            cluster,
+            progress,
+        } = *self;
         // Per group, the union of its inodes' policies with `sync`. The group's log is awaited after the walk.
         let synced = &RefCell::new(BTreeMap::<GroupId, InodePolicy>::new());
         let wait = |Visit { node, .. }| async move {
-            let Some(policy) = client.fs().writes().sync_policy(node).await? else { return Ok(Some(())) };
+            let Some(policy) = client.fs().writes().sync_policy(node).await? else {
+                return Ok(Some(()));
+            };
             synced
                 .borrow_mut()
                 .entry(node.home)
@@ -79,7 +99,11 @@ impl Enforcer<'_> {
 
             loop {
                 let places = places_of(client, &*client.fs().attrs().attr(node).await?).await?;
-                if places.iter().flatten().all(|places| is_synced(cluster, places, &policy)) {
+                if places
+                    .iter()
+                    .flatten()
+                    .all(|places| is_synced(cluster, places, &policy))
+                {
                     break;
                 }
                 sleep(POLL_INTERVAL).await;
@@ -114,7 +138,11 @@ impl Enforcer<'_> {
     /// Names and small files are stored only in the logs, and nobody has waited for those that are older than the
     /// promise of `sync`.
     pub(super) async fn have_logs_spread(&self, intent: &Intent, groups: &BTreeSet<GroupId>) -> bool {
-        let policy = &self.cluster.suspensions().apply(&intent.policy).filtered(|region| self.is_in_use(region));
+        let policy = &self
+            .cluster
+            .suspensions()
+            .apply(&intent.policy)
+            .filtered(|region| self.is_in_use(region));
         if policy.sync == 0 || !Safeguard::SpreadLogs.is_on() {
             return true;
         }
@@ -123,7 +151,9 @@ impl Enforcer<'_> {
             self.client.catch_up_with(home).await.map_err(client_failure)?;
             self.await_replicas(home, policy).await
         };
-        let Err(failure) = try_join_all(groups.iter().map(spread)).await else { return true };
+        let Err(failure) = try_join_all(groups.iter().map(spread)).await else {
+            return true;
+        };
         self.progress.warn(format!(
             "the promise for {} is not kept until other regions have its earlier updates ({}): see `globalfs doctor`",
             plain(&intent.path),
@@ -156,7 +186,14 @@ impl Enforcer<'_> {
             sleep(4 * POLL_INTERVAL).await;
             let (groups, mut count) = state();
             for group in groups {
-                let backlogs = self.client.copies(group).await.ok().flatten().unwrap_or_default().backlogs;
+                let backlogs = self
+                    .client
+                    .copies(group)
+                    .await
+                    .ok()
+                    .flatten()
+                    .unwrap_or_default()
+                    .backlogs;
                 let working = backlogs
                     .iter()
                     .filter(|(_, backlog)| backlog.queue(Queue::Failed).count == 0 && backlog.pending() > 0);
@@ -177,7 +214,11 @@ impl Enforcer<'_> {
     /// Has the nodes sample the buckets, and waits until the judge calls the tree's promise kept. Fails if the copying
     /// in `group` stalls.
     pub(crate) async fn await_kept(&self, top: InodeId, group: GroupId) -> Result {
-        let Enforcer { client, cluster, progress } = *self;
+        let Enforcer {
+            client,
+            cluster,
+            progress,
+        } = *self;
         let last_report = RefCell::new(String::new());
         let judging = async {
             let mut nodes = probe_buckets(client, cluster, true).await;
@@ -185,13 +226,15 @@ impl Enforcer<'_> {
                 let mut assessment = Assessment::make(client, cluster, &nodes).await;
                 // Ignore writers of older releases: the command has warned of them, and cannot change them.
                 assessment.promises.iter_mut().for_each(|one| {
-                    one.findings.retain(|finding| *finding != maintenance_core::promise::Finding::OlderWriters)
+                    one.findings
+                        .retain(|finding| *finding != maintenance_core::promise::Finding::OlderWriters)
                 });
 
                 let judged = assessment.of_tree(top);
                 let verdict = judged.map_or(Verdict::Unknown, |judged| Verdict::of(&judged.findings));
-                let report = judged
-                    .map_or("the tree's promise cannot be read".into(), |judged| assessment.report(judged).to_string());
+                let report = judged.map_or("the tree's promise cannot be read".into(), |judged| {
+                    assessment.report(judged).to_string()
+                });
                 if verdict == Verdict::Kept {
                     return;
                 }

@@ -26,11 +26,18 @@ use super::{Enforcer, relocated, shown};
 /// group, and `outer` is the intent of the tree around it.
 fn infer(dir: &Attr, path: &str, policy: InodePolicy, marked: Vec<u16>, outer: Option<&Intent>) -> Option<Intent> {
     let inherited = intents::inherited(dir.node(), path, outer);
-    let is_inside = inherited.survival.as_ref().is_some_and(|survival| survival.group == dir.home);
+    let is_inside = inherited
+        .survival
+        .as_ref()
+        .is_some_and(|survival| survival.group == dir.home);
     if !marked.is_empty() && policy.sync > 0 && !is_inside {
         return Some(Intent {
             policy,
-            survival: Some(Survival { regions: marked, group: dir.home, is_inherited: false }),
+            survival: Some(Survival {
+                regions: marked,
+                group: dir.home,
+                is_inherited: false,
+            }),
             ..inherited
         });
     }
@@ -43,15 +50,25 @@ fn infer(dir: &Attr, path: &str, policy: InodePolicy, marked: Vec<u16>, outer: O
 
 /// Returns the numbers of the regions that `--survive` has named for the directory's group.
 fn marked_regions(cluster: &Cluster, dir: &Attr) -> Vec<u16> {
-    let names = cluster.groups.iter().filter(|group| group.id == dir.home).flat_map(|group| &group.survives);
+    let names = cluster
+        .groups
+        .iter()
+        .filter(|group| group.id == dir.home)
+        .flat_map(|group| &group.survives);
     let known = || cluster.regions.iter().chain(&cluster.removed_regions);
-    names.filter_map(|name| Some(known().find(|region| region.name == *name)?.number)).collect()
+    names
+        .filter_map(|name| Some(known().find(|region| region.name == *name)?.number))
+        .collect()
 }
 
 impl Enforcer<'_> {
     /// Walks all directories and records their intents, unless that was done before. It changes no file.
     pub(crate) async fn derive(&self) -> Result {
-        let Enforcer { client, cluster, progress } = *self;
+        let Enforcer {
+            client,
+            cluster,
+            progress,
+        } = *self;
         let trees = client.fs().trees();
         let registry = &client.registry().await.map_err(client_failure)?;
         if health::promises::is_derived(cluster, registry) {
@@ -74,11 +91,20 @@ impl Enforcer<'_> {
             let recorded = registry.intent(dir.ino).cloned();
             let inferred = infer(&dir, &path, policy, marked, outer.as_deref()).filter(|_| recorded.is_none());
             found.borrow_mut().extend(inferred.clone());
-            Ok(Some((path.into(), recorded.or(inferred).map(Arc::new).or(outer), is_marked)))
+            Ok(Some((
+                path.into(),
+                recorded.or(inferred).map(Arc::new).or(outer),
+                is_marked,
+            )))
         };
         let root = client.fs().table().directory(InodeId::ROOT);
         trees
-            .walk(Walk::DIRECTORIES, (root, ("/".into(), None, false)), look, shown(&progress.count("directories")))
+            .walk(
+                Walk::DIRECTORIES,
+                (root, ("/".into(), None, false)),
+                look,
+                shown(&progress.count("directories")),
+            )
             .await
             .map_err(client_failure)?;
 
@@ -87,27 +113,54 @@ impl Enforcer<'_> {
         let found = found.take();
         let mut future = (**registry).clone();
         for record in found.iter().cloned().map(Record::Tree) {
-            future.entries.insert(record.subject(), Entry { version: 0, changed: TimeNs(0), record });
+            future.entries.insert(
+                record.subject(),
+                Entry {
+                    version: 0,
+                    changed: TimeNs(0),
+                    record,
+                },
+            );
         }
         for intent in found {
-            let Some(top) = trees.find(intent.top, &intent.path).await.map_err(client_failure)? else { continue };
+            let Some(top) = trees.find(intent.top, &intent.path).await.map_err(client_failure)? else {
+                continue;
+            };
             // With `false`, the audit changes nothing. It lists the *strays*: the entries that do not follow the
             // intent.
             let audit = self.audit(&future, &top, &intent, false).await?;
-            let state = audit.strays.into_iter().next().map_or(IntentState::Applied, IntentState::Disputed);
+            let state = audit
+                .strays
+                .into_iter()
+                .next()
+                .map_or(IntentState::Applied, IntentState::Disputed);
             trees
-                .record(Record::Tree(Intent { state, groups: audit.groups, ..relocated(&intent, &top) }), Some(0))
+                .record(
+                    Record::Tree(Intent {
+                        state,
+                        groups: audit.groups,
+                        ..relocated(&intent, &top)
+                    }),
+                    Some(0),
+                )
                 .await
                 .map_err(client_failure)?;
         }
 
         for group in &cluster.groups {
             let regions = trees.group_policy(group.id).await.map_err(client_failure)?;
-            trees.note_group_policy(group.id, &regions, &[].into()).await.map_err(client_failure)?;
+            trees
+                .note_group_policy(group.id, &regions, &[].into())
+                .await
+                .map_err(client_failure)?;
         }
 
         // This marker comes last, so that an interrupted derivation is repeated.
-        trees.record(Record::Derivation, None).await.map(drop).map_err(client_failure)
+        trees
+            .record(Record::Derivation, None)
+            .await
+            .map(drop)
+            .map_err(client_failure)
     }
 }
 
@@ -119,8 +172,21 @@ mod tests {
     use super::*;
 
     fn below(outer: Option<&Intent>, regions: &[u16], sync: u8, marked: &[u16]) -> Option<Intent> {
-        let dir = Attr::blank(NodeRef { ino: InodeId(7), kind: FileKind::Directory, home: GroupId(3) });
-        infer(&dir, "/d", InodePolicy { regions: regions.to_vec(), sync }, marked.to_vec(), outer)
+        let dir = Attr::blank(NodeRef {
+            ino: InodeId(7),
+            kind: FileKind::Directory,
+            home: GroupId(3),
+        });
+        infer(
+            &dir,
+            "/d",
+            InodePolicy {
+                regions: regions.to_vec(),
+                sync,
+            },
+            marked.to_vec(),
+            outer,
+        )
     }
 
     #[test]

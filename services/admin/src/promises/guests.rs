@@ -33,7 +33,11 @@ impl Enforcer<'_> {
     /// been placed apart on purpose, so they are only named in a warning.
     pub(crate) async fn cover_guests(&self, path: &str, host: GroupId, old: &[u16], new: &[u16]) -> Result {
         let fs = self.client.fs();
-        let top = fs.trees().resolve(path.as_bytes()).await.map_err(|error| path_failure(path, error))?;
+        let top = fs
+            .trees()
+            .resolve(path.as_bytes())
+            .await
+            .map_err(|error| path_failure(path, error))?;
         let with_groups_above = |known: &GroupIntent| GroupIntent {
             groups_above: &known.groups_above | &top.groups_above(),
             ..known.clone()
@@ -42,7 +46,16 @@ impl Enforcer<'_> {
         let _ = fs.trees().note_group(host, with_groups_above).await;
 
         let ask = async |id| {
-            Some((id, timeout(TIMEOUT, self.client.copies(id)).await.ok()?.ok()??.policy.unwrap_or_default().regions))
+            Some((
+                id,
+                timeout(TIMEOUT, self.client.copies(id))
+                    .await
+                    .ok()?
+                    .ok()??
+                    .policy
+                    .unwrap_or_default()
+                    .regions,
+            ))
         };
         let policies = join_all(self.cluster.groups.iter().map(|group| ask(group.id))).await;
         let policies = &BTreeMap::from_iter(policies.into_iter().flatten());
@@ -74,7 +87,10 @@ impl Enforcer<'_> {
             Ok(None)
         };
         let counter = self.progress.count("entries checked");
-        let walked = fs.trees().walk(Walk::CONTENTS, (top.attr.node(), path.into()), cover, shown(&counter)).await;
+        let walked = fs
+            .trees()
+            .walk(Walk::CONTENTS, (top.attr.node(), path.into()), cover, shown(&counter))
+            .await;
         walked.map_err(|error| path_failure(path, error))?;
 
         if !uncovered.borrow().is_empty() {

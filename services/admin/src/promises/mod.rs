@@ -87,13 +87,18 @@ impl Watcher for Enforcer<'_> {
         // If the tree keeps `--survive`, it loses only additional regions, so the warning leaves survival out.
         let promise = |intent: &Intent| {
             Promise::of_tree(
-                &Intent { survival: intent.survival.clone().filter(|_| new.survival.is_none()), ..intent.clone() },
+                &Intent {
+                    survival: intent.survival.clone().filter(|_| new.survival.is_none()),
+                    ..intent.clone()
+                },
                 TimeNs(0),
             )
         };
         let [before, after] = [old, new].map(|intent| describe(self.cluster, &promise(intent)));
-        self.progress
-            .warn(format!("{} {before} now, but this ends that promise: afterwards it {after}", plain(&old.path)));
+        self.progress.warn(format!(
+            "{} {before} now, but this ends that promise: afterwards it {after}",
+            plain(&old.path)
+        ));
     }
 
     fn sparing(&self, intent: &Intent) {
@@ -119,7 +124,13 @@ impl Watcher for Enforcer<'_> {
 impl Enforcer<'_> {
     /// Begins a change of the tree at a path.
     pub async fn begin_change(&self, path: &str) -> Result<TreeChange<'_>> {
-        let top = self.client.fs().trees().resolve(path.as_bytes()).await.map_err(|error| path_failure(path, error))?;
+        let top = self
+            .client
+            .fs()
+            .trees()
+            .resolve(path.as_bytes())
+            .await
+            .map_err(|error| path_failure(path, error))?;
         self.client.change_tree(top, self).await.map_err(client_failure)
     }
 
@@ -157,12 +168,17 @@ impl Enforcer<'_> {
 
             let path = visit.path_in(&visit.above);
             // Rules of `place auto` place new directories in further groups.
-            let rules =
-                self.cluster.rules.iter().filter(|rule| rule.directory.ino == attr.ino && intent.survival.is_none());
+            let rules = self
+                .cluster
+                .rules
+                .iter()
+                .filter(|rule| rule.directory.ino == attr.ino && intent.survival.is_none());
             let mut audit = audit.borrow_mut();
-            audit
-                .groups
-                .extend(rules.flat_map(|rule| rule.groups.values().copied()).chain([attr.home, attr.placement]));
+            audit.groups.extend(
+                rules
+                    .flat_map(|rule| rule.groups.values().copied())
+                    .chain([attr.home, attr.placement]),
+            );
             if !is_followed_by(self.cluster, intent, &attr, &policy) && audit.strays.len() < STRAYS_MAX {
                 audit.strays.push(path.clone());
             }
@@ -171,8 +187,15 @@ impl Enforcer<'_> {
 
         if !wanted.regions.is_empty() {
             let counter = self.progress.count("entries checked");
-            let walked =
-                fs.trees().walk(Walk::ALL, (top.attr.node(), top.path.as_str().into()), check, shown(&counter)).await;
+            let walked = fs
+                .trees()
+                .walk(
+                    Walk::ALL,
+                    (top.attr.node(), top.path.as_str().into()),
+                    check,
+                    shown(&counter),
+                )
+                .await;
             walked.map_err(|error| path_failure(&top.path, error))?;
         }
         Ok(audit.take())
@@ -181,8 +204,14 @@ impl Enforcer<'_> {
     /// Makes a tree follow an intent, as far as that is possible. With `options`, a surviving tree is also checked on
     /// one consistent state of its group, where no concurrent rename can hide a stray.
     pub async fn enforce(&self, top: &Located, intent: &Intent, options: Option<&ClientOptions>) -> Result<Audit> {
-        let change = self.client.change_tree(top.clone(), self).await.map_err(client_failure)?;
-        let Some(survival) = &intent.survival else { return self.audit(&change.registry, top, intent, true).await };
+        let change = self
+            .client
+            .change_tree(top.clone(), self)
+            .await
+            .map_err(client_failure)?;
+        let Some(survival) = &intent.survival else {
+            return self.audit(&change.registry, top, intent, true).await;
+        };
         let group = self.cluster.group(&self.cluster.group_name(survival.group))?;
 
         let mut moved = 0;
@@ -200,8 +229,11 @@ impl Enforcer<'_> {
             }
 
             let counter = self.progress.count("entries");
-            let gathered =
-                change.gather(group.id, |MoveProgress { done, found, .. }| shown(&counter)(done, found)).await;
+            let gathered = change
+                .gather(group.id, |MoveProgress { done, found, .. }| {
+                    shown(&counter)(done, found)
+                })
+                .await;
             moved += gathered.map_err(|error| path_failure(&top.path, error))?.moved;
             passes += 1;
         }
@@ -210,9 +242,19 @@ impl Enforcer<'_> {
     /// Enforces the recorded intent of a tree, and records the result.
     pub async fn settle(&self, top: InodeId, options: Option<&ClientOptions>) -> Result<Audit> {
         let registry = self.client.registry().await.map_err(client_failure)?;
-        let Some(intent) = registry.intent(top) else { return Ok(Audit::default()) };
-        let found = self.client.fs().trees().find(intent.top, &intent.path).await.map_err(client_failure)?;
-        let Some(found) = found else { return Ok(Audit::default()) };
+        let Some(intent) = registry.intent(top) else {
+            return Ok(Audit::default());
+        };
+        let found = self
+            .client
+            .fs()
+            .trees()
+            .find(intent.top, &intent.path)
+            .await
+            .map_err(client_failure)?;
+        let Some(found) = found else {
+            return Ok(Audit::default());
+        };
         let found = self.search(found).await.map_err(client_failure)?;
 
         let mut audit = self.enforce(&found, intent, options).await?;
@@ -224,10 +266,20 @@ impl Enforcer<'_> {
         };
 
         // Find the top again, because enforcing may have moved it to another group.
-        let moved = self.client.fs().trees().find(intent.top, &found.path).await.map_err(client_failure)?;
+        let moved = self
+            .client
+            .fs()
+            .trees()
+            .find(intent.top, &found.path)
+            .await
+            .map_err(client_failure)?;
         self.revise(
             intent,
-            Intent { state, groups: audit.groups.clone(), ..relocated(intent, &moved.unwrap_or(found)) },
+            Intent {
+                state,
+                groups: audit.groups.clone(),
+                ..relocated(intent, &moved.unwrap_or(found))
+            },
         )
         .await?;
         Ok(audit)
@@ -251,12 +303,21 @@ impl Enforcer<'_> {
     pub async fn revise(&self, seen: &Intent, next: Intent) -> Result {
         loop {
             let registry = self.client.registry().await.map_err(client_failure)?;
-            let Some(next) = registry.intent(seen.top.ino).and_then(|present| merged(seen, present, next.clone()))
+            let Some(next) = registry
+                .intent(seen.top.ino)
+                .and_then(|present| merged(seen, present, next.clone()))
             else {
                 return Ok(());
             };
             let version = registry.version_of(Subject::Tree(seen.top.ino));
-            if self.client.fs().trees().record(Record::Tree(next), Some(version)).await.map_err(client_failure)? {
+            if self
+                .client
+                .fs()
+                .trees()
+                .record(Record::Tree(next), Some(version))
+                .await
+                .map_err(client_failure)?
+            {
                 return Ok(());
             }
         }
@@ -265,8 +326,17 @@ impl Enforcer<'_> {
 
 /// Returns the intent with the present home, path and ancestor groups of its top.
 pub(crate) fn relocated(intent: &Intent, found: &Located) -> Intent {
-    let groups_above = if found.is_misplaced() { intent.groups_above.clone() } else { found.groups_above() };
-    Intent { top: found.attr.node(), path: found.path.clone(), groups_above, ..intent.clone() }
+    let groups_above = if found.is_misplaced() {
+        intent.groups_above.clone()
+    } else {
+        found.groups_above()
+    };
+    Intent {
+        top: found.attr.node(),
+        path: found.path.clone(),
+        groups_above,
+        ..intent.clone()
+    }
 }
 
 /// Merges the change from `seen` to `next` with a concurrent change from `seen` to `present`. Returns `None` if nothing
@@ -292,16 +362,36 @@ mod tests {
 
     #[test]
     fn result_of_a_walk_never_overwrites_a_later_wish() {
-        let seen =
-            intents::inherited(NodeRef { ino: InodeId(5), kind: FileKind::Directory, home: GroupId(1) }, "/a", None);
-        let applied = Intent { state: IntentState::Applied, groups: [GroupId(2)].into(), ..seen.clone() };
+        let seen = intents::inherited(
+            NodeRef {
+                ino: InodeId(5),
+                kind: FileKind::Directory,
+                home: GroupId(1),
+            },
+            "/a",
+            None,
+        );
+        let applied = Intent {
+            state: IntentState::Applied,
+            groups: [GroupId(2)].into(),
+            ..seen.clone()
+        };
         assert_eq!(merged(&seen, &seen, applied.clone()), Some(applied.clone()));
 
-        let widened = intents::with_policy(&seen, InodePolicy { regions: vec![1], sync: 0 });
+        let widened = intents::with_policy(
+            &seen,
+            InodePolicy {
+                regions: vec![1],
+                sync: 0,
+            },
+        );
         assert_eq!(merged(&seen, &widened, applied.clone()), None);
         assert_eq!(merged(&applied, &seen, applied.clone()), None, "it was reopened");
 
         let joined = intents::placed_on(&seen, GroupId(3));
-        assert_eq!(merged(&seen, &joined, applied).map(|next| next.groups), Some([GroupId(2), GroupId(3)].into()));
+        assert_eq!(
+            merged(&seen, &joined, applied).map(|next| next.groups),
+            Some([GroupId(2), GroupId(3)].into())
+        );
     }
 }

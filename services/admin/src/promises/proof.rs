@@ -66,7 +66,11 @@ impl Rows {
                 let node = name.2;
                 let is_sound =
                     node.home == group && (covered.contains(&node.ino) || !(Walk::CONTENTS.wants)(node.kind));
-                if is_sound { Ok(()) } else { suspects.push(part_of(name.0), &name) }
+                if is_sound {
+                    Ok(())
+                } else {
+                    suspects.push(part_of(name.0), &name)
+                }
             })?;
         }
 
@@ -74,7 +78,12 @@ impl Rows {
         let mut gaps = Vec::new();
         for part in 0..PARTS {
             let covered = BTreeSet::<InodeId>::from_iter(self.covered.records(part)?);
-            gaps.extend(suspects.records::<Name>(part)?.into_iter().filter(|(dir, ..)| covered.contains(dir)));
+            gaps.extend(
+                suspects
+                    .records::<Name>(part)?
+                    .into_iter()
+                    .filter(|(dir, ..)| covered.contains(dir)),
+            );
         }
         Ok(gaps)
     }
@@ -90,13 +99,26 @@ impl Enforcer<'_> {
         tree: &TreeChange<'_>,
         intent: &Intent,
     ) -> Result<Vec<String>> {
-        let Enforcer { client, cluster, progress } = *self;
-        let operator = Operator { cluster, client, timeout: options.deadline, progress };
+        let Enforcer {
+            client,
+            cluster,
+            progress,
+        } = *self;
+        let operator = Operator {
+            cluster,
+            client,
+            timeout: options.deadline,
+            progress,
+        };
         let primary = cluster.node(&operator.name(operator.primary(group).await?.node))?;
 
         let mut rows = Rows::default();
         let (endpoint, _) = connect::endpoint(cluster, options)?;
-        let asked = Survey { names: true, blobs: true, changed_since: None };
+        let asked = Survey {
+            names: true,
+            blobs: true,
+            changed_since: None,
+        };
         maintenance::survey::ask(&endpoint, group, primary, asked, &progress.count("rows"), |fact| {
             rows.add(fact, &intent.policy.regions)
         })
@@ -106,10 +128,25 @@ impl Enforcer<'_> {
         // The group may hold other trees too. A gap counts only if the nearest intent above it is this one.
         let mut strays = Vec::new();
         let has_intent = |ino| ino == intent.top.ino || tree.registry.intent(ino).is_some();
-        for (dir, name, _) in rows.gaps(group.id)?.into_iter().filter(|(.., node)| !has_intent(node.ino)) {
-            let dir = NodeRef { ino: dir, kind: FileKind::Directory, home: group.id };
-            let Some(found) = client.fs().trees().find(dir, "/").await.map_err(client_failure)? else { continue };
-            let nearest = found.above.iter().chain([&found.attr]).map(|dir| dir.ino).rfind(|ino| has_intent(*ino));
+        for (dir, name, _) in rows
+            .gaps(group.id)?
+            .into_iter()
+            .filter(|(.., node)| !has_intent(node.ino))
+        {
+            let dir = NodeRef {
+                ino: dir,
+                kind: FileKind::Directory,
+                home: group.id,
+            };
+            let Some(found) = client.fs().trees().find(dir, "/").await.map_err(client_failure)? else {
+                continue;
+            };
+            let nearest = found
+                .above
+                .iter()
+                .chain([&found.attr])
+                .map(|dir| dir.ino)
+                .rfind(|ino| has_intent(*ino));
             strays.extend((nearest == Some(intent.top.ino)).then(|| format!("{}/{}", found.path, escaped(&name))));
             if strays.len() == STRAYS_MAX {
                 break;
@@ -127,7 +164,13 @@ mod tests {
     fn gaps_are_the_unprotected_entries_of_protected_directories() -> Stored<()> {
         let mut rows = Rows::default();
         for (ino, regions) in [(1, vec![0, 1]), (2, vec![0, 1, 2]), (3, vec![0])] {
-            rows.add(ScanFact::Policy { ino: InodeId(ino), regions }, &[0, 1])?;
+            rows.add(
+                ScanFact::Policy {
+                    ino: InodeId(ino),
+                    regions,
+                },
+                &[0, 1],
+            )?;
         }
         for (dir, name, ino, kind, home) in [
             (1, "sound", 2, FileKind::File, 7),
@@ -136,11 +179,25 @@ mod tests {
             (1, "link", 5, FileKind::Symlink, 7),
             (1, "far", 6, FileKind::Symlink, 8),
         ] {
-            let node = NodeRef { ino: InodeId(ino), kind, home: GroupId(home) };
-            rows.add(ScanFact::Name { dir: InodeId(dir), name: name.into(), node }, &[0, 1])?;
+            let node = NodeRef {
+                ino: InodeId(ino),
+                kind,
+                home: GroupId(home),
+            };
+            rows.add(
+                ScanFact::Name {
+                    dir: InodeId(dir),
+                    name: name.into(),
+                    node,
+                },
+                &[0, 1],
+            )?;
         }
 
-        assert_eq!(Vec::from_iter(rows.gaps(GroupId(7))?.into_iter().map(|(_, name, _)| name)), ["weak", "far"]);
+        assert_eq!(
+            Vec::from_iter(rows.gaps(GroupId(7))?.into_iter().map(|(_, name, _)| name)),
+            ["weak", "far"]
+        );
         Ok(())
     }
 }

@@ -39,14 +39,27 @@ impl Enforcer<'_> {
         // for those logs before they count as applied again.
         let gains_region = |intent: &&Intent| {
             let next = facts.suspensions.apply(&intent.policy);
-            facts.outdated_suspensions().any(|(_, old)| !old.regions.apply(&intent.policy).covers(&next))
+            facts
+                .outdated_suspensions()
+                .any(|(_, old)| !old.regions.apply(&intent.policy).covers(&next))
         };
-        let synced = registry.intents().filter(|intent| intent.policy.sync > 0 && intent.state == IntentState::Applied);
+        let synced = registry
+            .intents()
+            .filter(|intent| intent.policy.sync > 0 && intent.state == IntentState::Applied);
         for intent in synced.filter(gains_region) {
-            self.revise(intent, Intent { state: IntentState::Applying, ..intent.clone() }).await?;
+            self.revise(
+                intent,
+                Intent {
+                    state: IntentState::Applying,
+                    ..intent.clone()
+                },
+            )
+            .await?;
         }
 
-        let updates = facts.outdated_suspensions().map(|(group, old)| self.suspend_in(group, old, facts));
+        let updates = facts
+            .outdated_suspensions()
+            .map(|(group, old)| self.suspend_in(group, old, facts));
         join_all(updates).await.into_iter().collect()
     }
 
@@ -55,10 +68,20 @@ impl Enforcer<'_> {
         if self.client.level(home).await.map_err(client_failure)? < SUSPENSION_LEVEL {
             return Ok(());
         }
-        let change = PolicyChange::Suspend { expected: Box::new(old.clone()), regions: facts.suspensions.clone() };
-        let outcome = self.client.update(FsOp::Policy { home, change }).await.map_err(client_failure)?;
+        let change = PolicyChange::Suspend {
+            expected: Box::new(old.clone()),
+            regions: facts.suspensions.clone(),
+        };
+        let outcome = self
+            .client
+            .update(FsOp::Policy { home, change })
+            .await
+            .map_err(client_failure)?;
         outcome.map(drop).map_err(|error| {
-            Failure::new(ErrorKind::Other, format!("group {} answered {error:?}", self.cluster.group_name(home)))
+            Failure::new(
+                ErrorKind::Other,
+                format!("group {} answered {error:?}", self.cluster.group_name(home)),
+            )
         })
     }
 }

@@ -28,7 +28,13 @@ pub struct NewRegion<'a> {
 
 /// Adds the region to the topology. `cluster` is `file` with the current topology.
 pub async fn run(client: &Client, file: &Cluster, cluster: &Cluster, new: NewRegion<'_>) -> Result<Region> {
-    let NewRegion { name, bucket, follow, access, is_checked } = new;
+    let NewRegion {
+        name,
+        bucket,
+        follow,
+        access,
+        is_checked,
+    } = new;
     net::pki::check_name(name).or_kind(ErrorKind::InvalidInput)?;
     let known = cluster.regions.iter().chain(&cluster.removed_regions);
     let number = known.clone().map(|region| region.number + 1).max().unwrap_or(0);
@@ -41,7 +47,11 @@ pub async fn run(client: &Client, file: &Cluster, cluster: &Cluster, new: NewReg
         };
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
-    let of_others = cluster.regions.iter().filter(|region| region.is_in_use()).filter_map(|region| region.follow);
+    let of_others = cluster
+        .regions
+        .iter()
+        .filter(|region| region.is_in_use())
+        .filter_map(|region| region.follow);
     let usual = match of_others.max().unwrap_or(Follow::Nothing) {
         // In a cluster of `globalfs setup`, a region may follow everything only because writers wait for it. The new
         // region does not inherit that, and lets the planner choose its groups.
@@ -82,7 +92,10 @@ pub async fn run(client: &Client, file: &Cluster, cluster: &Cluster, new: NewReg
         // A region's number is its position in this list. The bucket may be stamped with `number` already, so the
         // region cannot take another.
         if next.regions.len() != usize::from(number) {
-            return Err(Failure::new(ErrorKind::Conflict, "other regions were added meanwhile: try again"));
+            return Err(Failure::new(
+                ErrorKind::Conflict,
+                "other regions were added meanwhile: try again",
+            ));
         }
         next.regions.push(entry.clone());
         Ok(())

@@ -103,7 +103,10 @@ pub async fn run(
 
     let changed = changed(operator, client_options, lost, &standings).await?;
     let store = connect::store_unchecked(cluster, client_options, None)?;
-    let folder = plan.save.map(|path| SaveDirectory::open(path, &store, cluster.key_file())).transpose()?;
+    let folder = plan
+        .save
+        .map(|path| SaveDirectory::open(path, &store, cluster.key_file()))
+        .transpose()?;
 
     // A saved file's parents get their attributes from the old replicas if they changed there, else from the cluster.
     let directories: BTreeMap<Vec<u8>, Attr> = changed
@@ -113,7 +116,12 @@ pub async fn run(
         .collect();
     let directory = async |path: &[u8]| match directories.get(path) {
         Some(old) => Some(old.clone()),
-        None => operator.client.stat_bytes(path).await.ok().filter(|now| now.kind == FileKind::Directory),
+        None => operator
+            .client
+            .stat_bytes(path)
+            .await
+            .ok()
+            .filter(|now| now.kind == FileKind::Directory),
     };
 
     // List each update, and save the regular files if `--save` was given.
@@ -126,10 +134,16 @@ pub async fn run(
             _ => "other",
         };
         let conflict = kind != "directory" && conflicts(operator, lost, &path, &inode.attr).await?;
-        let suffix = if conflict { format!(".conflict-{}", region.name) } else { String::new() };
+        let suffix = if conflict {
+            format!(".conflict-{}", region.name)
+        } else {
+            String::new()
+        };
         let saved = match folder.as_ref().filter(|_| kind == "file") {
             Some(folder) => {
-                let saved = folder.save(&[&path, suffix.as_bytes()].concat(), &inode, &directory).await;
+                let saved = folder
+                    .save(&[&path, suffix.as_bytes()].concat(), &inode, &directory)
+                    .await;
                 Some(saved.map_err(|error| format!("{error:#}")))
             }
             None if kind == "other" && plan.save.is_some() => {
@@ -141,19 +155,31 @@ pub async fn run(
             path: escaped(&path),
             kind,
             conflict,
-            saved: saved.clone().and_then(|saved| Some(escaped(saved.ok()?.as_os_str().as_bytes()))),
+            saved: saved
+                .clone()
+                .and_then(|saved| Some(escaped(saved.ok()?.as_os_str().as_bytes()))),
             problem: saved.and_then(|saved| saved.err()),
         });
     }
     drop(counter);
 
     // The region returns only if nothing is lost by that, or if `--discard` accepts the loss.
-    let unsaved = updates.iter().filter(|update| update.kind != "directory" && update.saved.is_none()).count();
+    let unsaved = updates
+        .iter()
+        .filter(|update| update.kind != "directory" && update.saved.is_none())
+        .count();
     let unread: Vec<String> = standings.iter().filter_map(|one| unread(one, lost)).collect();
     // Nobody could know beforehand that a save would fail, so `--discard` does not cover failed saves.
-    let failed = updates.iter().filter(|update| update.kind == "file" && update.problem.is_some()).count();
+    let failed = updates
+        .iter()
+        .filter(|update| update.kind == "file" && update.problem.is_some())
+        .count();
     let returns = plan.is_confirmed && failed == 0 && ((unsaved == 0 && unread.is_empty()) || plan.discards);
-    let unfinished = if returns { rejoin(operator, file, region, standings.iter().zip(members)).await? } else { None };
+    let unfinished = if returns {
+        rejoin(operator, file, region, standings.iter().zip(members)).await?
+    } else {
+        None
+    };
     let failure = if plan.is_confirmed && !returns {
         let problem = match (unsaved, plan.save) {
             _ if failed > 0 => format!(
@@ -178,14 +204,27 @@ pub async fn run(
     // Missing replicas need no `--discard`, because the return destroys nothing of their groups.
     let missing = standings.iter().filter_map(|one| missing_replica(one, region, lost));
     let problems = unread.into_iter().chain(missing).collect();
-    Ok(Report { updates, problems, has_returned: returns, failure })
+    Ok(Report {
+        updates,
+        problems,
+        has_returned: returns,
+        failure,
+    })
 }
 
 /// The groups that the failover has taken from a region. Those that must span regions are left out, because a move
 /// would put all their voters into one.
 pub fn displaced_groups<'a>(cluster: &'a Cluster, region: &Region) -> Vec<&'a str> {
-    let was_forced = |name: &&str| region.lost.as_ref().is_some_and(|lost| lost.known_until_ns.contains_key(*name));
-    let regional = cluster.groups.iter().filter(|group| group.id != GroupId::GLOBAL && group.survives.is_empty());
+    let was_forced = |name: &&str| {
+        region
+            .lost
+            .as_ref()
+            .is_some_and(|lost| lost.known_until_ns.contains_key(*name))
+    };
+    let regional = cluster
+        .groups
+        .iter()
+        .filter(|group| group.id != GroupId::GLOBAL && group.survives.is_empty());
     regional.map(|group| group.name.as_str()).filter(was_forced).collect()
 }
 
@@ -193,7 +232,9 @@ pub fn displaced_groups<'a>(cluster: &'a Cluster, region: &Region) -> Vec<&'a st
 fn most_applied<'a>(one: &Standing<'a>, lost: &Lost) -> Option<&'a Node> {
     let (node, replica) = one.inside.iter().max_by_key(|(_, replica)| replica.applied_index)?;
     let known = lost.known_logs.get(&one.group.name);
-    known.is_none_or(|known| replica.applied_index > known.committed).then_some(*node)
+    known
+        .is_none_or(|known| replica.applied_index > known.committed)
+        .then_some(*node)
 }
 
 /// Returns a warning if the failover has taken the group from the region, and none of its old replicas is left.
@@ -230,7 +271,11 @@ fn acknowledged_end<'a>(
 ) -> (u64, Option<u32>, u64) {
     let (round, owner, last) = log_end(longest);
     let mut authors = replicas.filter(|replica| replica.has_written_last && log_end(replica) == (round, owner, last));
-    let end = (round, owner, authors.next().map_or(last, |primary| primary.committed_index));
+    let end = (
+        round,
+        owner,
+        authors.next().map_or(last, |primary| primary.committed_index),
+    );
     longest.last_unapplied_command.map_or(end, |command| command.min(end))
 }
 
@@ -239,7 +284,9 @@ fn acknowledged_end<'a>(
 fn unread_entries(end: (u64, Option<u32>, u64), applied: u64, known: Option<&KnownLog>) -> u64 {
     match known {
         Some(known) if end <= known.end => 0,
-        known => end.2.saturating_sub(applied.max(known.map_or(0, |known| known.committed))),
+        known => end
+            .2
+            .saturating_sub(applied.max(known.map_or(0, |known| known.committed))),
     }
 }
 
@@ -310,25 +357,57 @@ async fn changed(
     let slack = u64::try_from((2 * operator.cluster.timeouts.deadline).as_nanos()).unwrap_or(u64::MAX);
     // The old replicas go first, so that their names count. The other groups are read outside the region, only for the
     // names that complete the paths.
-    let old = standings.iter().filter_map(|one| Some((one.group, most_applied(one, lost)?, true)));
+    let old = standings
+        .iter()
+        .filter_map(|one| Some((one.group, most_applied(one, lost)?, true)));
     let others = standings
         .iter()
         .filter(|one| most_applied(one, lost).is_none())
         .filter_map(|one| Some((one.group, one.outside.first()?.0, false)));
     for (group, node, is_old) in old.chain(others) {
-        let since = lost.known_until_ns.get(&group.name).map_or(0, |until| until.saturating_sub(slack));
+        let since = lost
+            .known_until_ns
+            .get(&group.name)
+            .map_or(0, |until| until.saturating_sub(slack));
         let changed_since = is_old.then_some(TimeNs(i64::try_from(since).unwrap_or(0)));
         let see = |fact| {
             match fact {
-                ScanFact::Changed(attr) => _ = found.insert(attr.ino, Changed { attr: *attr, pieces: Vec::new() }),
-                ScanFact::Piece { ino, offset, len, source } => {
-                    _ = found.entry(ino).and_modify(|file| file.pieces.push((offset, len, source)))
+                ScanFact::Changed(attr) => {
+                    _ = found.insert(
+                        attr.ino,
+                        Changed {
+                            attr: *attr,
+                            pieces: Vec::new(),
+                        },
+                    )
+                }
+                ScanFact::Piece {
+                    ino,
+                    offset,
+                    len,
+                    source,
+                } => {
+                    _ = found
+                        .entry(ino)
+                        .and_modify(|file| file.pieces.push((offset, len, source)))
                 }
                 fact => names.add(group.id, fact)?,
             }
             Ok(())
         };
-        survey::ask(&endpoint, group, node, Survey { names: true, blobs: false, changed_since }, &counter, see).await?;
+        survey::ask(
+            &endpoint,
+            group,
+            node,
+            Survey {
+                names: true,
+                blobs: false,
+                changed_since,
+            },
+            &counter,
+            see,
+        )
+        .await?;
     }
     endpoint.close().await;
     drop(counter);
@@ -336,7 +415,10 @@ async fn changed(
     // Leave out the inodes whose last update the cluster has too.
     let mut new = BTreeSet::new();
     for (ino, inode) in &found {
-        let fork = lost.known_until_ns.get(&operator.cluster.group_name(inode.attr.home)).copied();
+        let fork = lost
+            .known_until_ns
+            .get(&operator.cluster.group_name(inode.attr.home))
+            .copied();
         let is_known = had_reached_cluster(&inode.attr, present(operator, &inode.attr).await?.as_ref(), fork);
         new.extend((!is_known).then_some(*ino));
     }
@@ -346,7 +428,11 @@ async fn changed(
         let path = paths.remove(&ino).and_then(|all| all.into_iter().min());
         (path.unwrap_or_else(|| format!("/inode-{ino}").into()), inode)
     };
-    let mut changed: Vec<_> = found.into_iter().filter(|(ino, _)| new.contains(ino)).map(named).collect();
+    let mut changed: Vec<_> = found
+        .into_iter()
+        .filter(|(ino, _)| new.contains(ino))
+        .map(named)
+        .collect();
     changed.sort_by(|one, other| one.0.cmp(&other.0));
     Ok(changed)
 }
@@ -369,7 +455,13 @@ fn had_reached_cluster(old: &Attr, present: Option<&Attr>, fork_ns: Option<u64>)
 
 /// The inode as the cluster has it. Both sides may have given its number to different files.
 async fn present(operator: &Operator<'_>, old: &Attr) -> Result<Option<Attr>> {
-    let ask = async |home| operator.client.query(home, ReadOp::GetAttr { ino: old.ino }).await.map_err(client_failure);
+    let ask = async |home| {
+        operator
+            .client
+            .query(home, ReadOp::GetAttr { ino: old.ino })
+            .await
+            .map_err(client_failure)
+    };
     let answer = match ask(old.home).await? {
         Err(OpError::Moved { home, .. }) => ask(home).await?,
         answer => answer,
@@ -389,8 +481,13 @@ async fn conflicts(operator: &Operator<'_>, lost: &Lost, path: &[u8], old: &Attr
         Err(error) => return Err(connect::path_failure(&escaped(path), error)),
     };
     let known_until = lost.known_until_ns.get(&operator.cluster.group_name(old.home));
-    let since = known_until.map_or(old.ctime, |until| old.ctime.min(TimeNs(i64::try_from(*until).unwrap_or(i64::MAX))));
-    Ok(at_path.into_iter().chain(present(operator, old).await?).any(|now| now.ctime > since))
+    let since = known_until.map_or(old.ctime, |until| {
+        old.ctime.min(TimeNs(i64::try_from(*until).unwrap_or(i64::MAX)))
+    });
+    Ok(at_path
+        .into_iter()
+        .chain(present(operator, old).await?)
+        .any(|now| now.ctime > since))
 }
 
 /// Deletes the old replicas and takes the region back. Returns why the region still lacks learners, if it does.
@@ -402,7 +499,10 @@ async fn rejoin<'a>(
 ) -> Result<Option<String>> {
     for (Standing { group, inside, .. }, members) in groups {
         for (node, replica) in inside {
-            if !operator.discard(group, node.id, Level(replica.level), members.clone()).await? {
+            if !operator
+                .discard(group, node.id, Level(replica.level), members.clone())
+                .await?
+            {
                 return Err(Failure::new(
                     ErrorKind::Unavailable,
                     format!("{} does not answer: run the command again", node.name),
@@ -423,14 +523,18 @@ async fn rejoin<'a>(
     let mark = |next: &mut Topology, _| {
         if let Some(roster) = &mut next.roster {
             let displaced = displaced_groups(operator.cluster, region).into_iter();
-            roster.displaced.extend(displaced.map(|group| (group.to_owned(), region.name.clone())));
+            roster
+                .displaced
+                .extend(displaced.map(|group| (group.to_owned(), region.name.clone())));
         }
         for entry in next.regions.iter_mut().filter(|entry| entry.name == region.name) {
             entry.lost = None;
         }
         Ok(())
     };
-    let cluster = &file.clone().with_topology(&topology::change(operator.client, file, mark).await?);
+    let cluster = &file
+        .clone()
+        .with_topology(&topology::change(operator.client, file, mark).await?);
     let operator = &Operator { cluster, ..*operator };
     let completion = follow::complete(operator, false).await;
     super::suspension::tell_groups(operator).await;
@@ -442,7 +546,10 @@ async fn rejoin<'a>(
 async fn prepare_bucket(cluster: &Cluster, region: &Region) -> Result {
     let may_stamp = !region.bucket.is_folder() || region.bucket.create;
     if !may_stamp && Bucket::configure(&region.bucket)?.stamp().await?.is_none() {
-        let problem = format!("{} has no stamp: mount its disk, or see `globalfs doctor`", region.bucket.url);
+        let problem = format!(
+            "{} has no stamp: mount its disk, or see `globalfs doctor`",
+            region.bucket.url
+        );
         return Err(Failure::new(ErrorKind::Config, problem));
     }
     connect::open_bucket(cluster, region).await.map(drop)
@@ -454,30 +561,64 @@ mod tests {
 
     #[test]
     fn entries_in_flight_count_only_if_their_primary_has_restarted() {
-        let follower = GroupStatus { last_ballot_round: 2, last_index: 95, committed_index: 90, ..Default::default() };
-        let primary = GroupStatus { has_written_last: true, committed_index: 93, ..follower.clone() };
-        let earlier = GroupStatus { last_ballot_round: 1, ..primary.clone() };
+        let follower = GroupStatus {
+            last_ballot_round: 2,
+            last_index: 95,
+            committed_index: 90,
+            ..Default::default()
+        };
+        let primary = GroupStatus {
+            has_written_last: true,
+            committed_index: 93,
+            ..follower.clone()
+        };
+        let earlier = GroupStatus {
+            last_ballot_round: 1,
+            ..primary.clone()
+        };
         assert_eq!(acknowledged_end([&follower, &primary].into_iter(), &follower).2, 93);
         assert_eq!(acknowledged_end([&follower, &earlier].into_iter(), &follower).2, 95);
     }
 
     #[test]
     fn unapplied_entries_count_only_if_the_survivor_lacked_them() {
-        let known = KnownLog { committed: 89, end: (2, Some(1), 90) };
-        assert_eq!(unread_entries((2, Some(1), 90), 10, Some(&known)), 0, "the same log, replayed only in part");
-        assert_eq!(unread_entries((1, Some(1), 95), 10, Some(&known)), 0, "abandoned entries of an earlier ballot");
+        let known = KnownLog {
+            committed: 89,
+            end: (2, Some(1), 90),
+        };
+        assert_eq!(
+            unread_entries((2, Some(1), 90), 10, Some(&known)),
+            0,
+            "the same log, replayed only in part"
+        );
+        assert_eq!(
+            unread_entries((1, Some(1), 95), 10, Some(&known)),
+            0,
+            "abandoned entries of an earlier ballot"
+        );
         assert_eq!(unread_entries((2, Some(1), 95), 10, Some(&known)), 6);
         assert_eq!(unread_entries((2, Some(1), 95), 95, Some(&known)), 0);
-        assert_eq!(unread_entries((2, Some(1), 90), 10, None), 80, "after a failover by an earlier release");
+        assert_eq!(
+            unread_entries((2, Some(1), 90), 10, None),
+            80,
+            "after a failover by an earlier release"
+        );
     }
 
     #[test]
     fn election_after_a_reboot_leaves_no_unread_entry() {
-        let known = KnownLog { committed: 89, end: (2, Some(1), 90) };
+        let known = KnownLog {
+            committed: 89,
+            end: (2, Some(1), 90),
+        };
         let unread = |command| {
             let last_unapplied_command = Some((2, Some(1), command));
-            let old =
-                GroupStatus { last_ballot_round: 3, last_index: 92, last_unapplied_command, ..Default::default() };
+            let old = GroupStatus {
+                last_ballot_round: 3,
+                last_index: 92,
+                last_unapplied_command,
+                ..Default::default()
+            };
             unread_entries(acknowledged_end([&old].into_iter(), &old), 10, Some(&known))
         };
         assert_eq!([90, 91].map(unread), [0, 2]);

@@ -80,7 +80,11 @@ impl Reliances {
         counter.set_subject("confirming copies");
         counter.set_total(u64::from(u8::MAX) + 1);
         counter.set_done(0);
-        stream::iter(0..=u8::MAX).map(of_shard).buffer_unordered(SHARDS_AT_ONCE).try_collect::<()>().await?;
+        stream::iter(0..=u8::MAX)
+            .map(of_shard)
+            .buffer_unordered(SHARDS_AT_ONCE)
+            .try_collect::<()>()
+            .await?;
         Ok(doubts.into_inner())
     }
 }
@@ -91,5 +95,9 @@ pub(super) async fn list(store: &BlobStore, region: u16, shard: u8) -> datastore
         ListedObject::Blob { id, len_bytes, .. } => Ok(Some((id, len_bytes))),
         ListedObject::Foreign { .. } => Ok(None),
     };
-    store.list(datastore::Region(region), Some(shard)).try_filter_map(blob).try_collect().await
+    store
+        .list(datastore::Region(region), Some(shard))
+        .try_filter_map(blob)
+        .try_collect()
+        .await
 }

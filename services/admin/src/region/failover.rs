@@ -84,7 +84,10 @@ pub struct Outcome<'a> {
 impl<'a> Plan<'a> {
     /// The groups that must continue from a single replica.
     pub fn forced(&self) -> impl Iterator<Item = &Standing<'a>> {
-        self.risk.standings.iter().filter(|one| !one.has_quorum && !one.outside.is_empty())
+        self.risk
+            .standings
+            .iter()
+            .filter(|one| !one.has_quorum && !one.outside.is_empty())
     }
 
     /// The names of the [`forced`](Self::forced) groups.
@@ -108,8 +111,14 @@ pub async fn plan<'a>(
     region: &'a Region,
     choices: &Choices<'_>,
 ) -> Result<Plan<'a>> {
-    choices.given_up.iter().try_for_each(|name| operator.cluster.node(name).map(drop))?;
-    choices.rescue_region.iter().try_for_each(|name| rescue_region(operator.cluster, region, Some(name)).map(drop))?;
+    choices
+        .given_up
+        .iter()
+        .try_for_each(|name| operator.cluster.node(name).map(drop))?;
+    choices
+        .rescue_region
+        .iter()
+        .try_for_each(|name| rescue_region(operator.cluster, region, Some(name)).map(drop))?;
     if risk::standings(operator, region).await.iter().any(hears_lost_primary) {
         // The region may have failed a moment ago.
         tokio::time::sleep(Duration::from_millis(2 * recover::SILENCE_MIN_MS)).await;
@@ -128,10 +137,26 @@ pub async fn plan<'a>(
         );
     }
 
-    let suspension = Suspension::plan(operator.cluster, &assessment, &risk.standings, region, choices.substitute)?;
+    let suspension = Suspension::plan(
+        operator.cluster,
+        &assessment,
+        &risk.standings,
+        region,
+        choices.substitute,
+    )?;
     let rescue_region = rescue_region(operator.cluster, region, choices.rescue_region.or(choices.substitute))?;
-    let named_substitute = choices.substitute.and(suspension.substitute).map(|substitute| substitute.number);
-    Ok(Plan { region, rescue_region, risk, suspension, named_substitute, given_up: choices.given_up.into() })
+    let named_substitute = choices
+        .substitute
+        .and(suspension.substitute)
+        .map(|substitute| substitute.number);
+    Ok(Plan {
+        region,
+        rescue_region,
+        risk,
+        suspension,
+        named_substitute,
+        given_up: choices.given_up.into(),
+    })
 }
 
 /// Carries out the plan. Writes the plan to the file `list` before the first change, and the outcome after the last.
@@ -175,14 +200,19 @@ pub async fn run<'a>(
             lost.substitute = plan.named_substitute.or(lost.substitute);
             for one in plan.forced() {
                 let (group, survivor) = (&one.group.name, &one.outside[0].1);
-                let known = KnownLog { committed: survivor.committed_index, end: recover::log_end(survivor) };
+                let known = KnownLog {
+                    committed: survivor.committed_index,
+                    end: recover::log_end(survivor),
+                };
                 lost.known_until_ns.entry(group.clone()).or_insert(survivor.time_ns);
                 lost.known_logs.entry(group.clone()).or_insert(known);
             }
         }
         Ok(())
     };
-    let marked = file.clone().with_topology(&topology::change(operator.client, file, mark).await?);
+    let marked = file
+        .clone()
+        .with_topology(&topology::change(operator.client, file, mark).await?);
     let region = marked.region(&region.name)?;
     let known_to_mounts = Instant::now() + TOPOLOGY_INTERVAL + TOPOLOGY_READ_TIME;
     if !succession::mark_given_up(&marked, region).await {
@@ -199,18 +229,26 @@ pub async fn run<'a>(
         }
         let mark_forced = |next: &mut Topology, _| {
             let entries = next.regions.iter_mut().filter(|entry| entry.name == region.name);
-            entries.flat_map(|entry| &mut entry.lost).for_each(|lost| lost.are_groups_forced = true);
+            entries
+                .flat_map(|entry| &mut entry.lost)
+                .for_each(|lost| lost.are_groups_forced = true);
             Ok(())
         };
         topology::change(operator.client, file, mark_forced).await?;
 
         // The lost bucket may not answer for much longer, so no failure here may put off the rescue.
-        let marked_operator = Operator { cluster: &marked, ..*operator };
+        let marked_operator = Operator {
+            cluster: &marked,
+            ..*operator
+        };
         let suspended = plan.suspension.carry_out(&marked_operator).await;
         let tree = tree::reconcile(operator, client_options).await;
         // A forced replica has applied the rest of its log.
         let mut after = risk::assess(operator, client_options, region).await?;
-        let rescued = rescue(&store, &after.blobs, plan.rescue_region, operator.progress).await.0.len();
+        let rescued = rescue(&store, &after.blobs, plan.rescue_region, operator.progress)
+            .await
+            .0
+            .len();
         if rescued > 0 {
             after = risk::assess(operator, client_options, region).await?;
         }
@@ -238,7 +276,14 @@ pub async fn run<'a>(
         tokio::time::sleep_until(known_to_mounts).await;
     }
 
-    Ok(Outcome { region: region.clone(), risk: after, rescued, unfenced, tree, document: report })
+    Ok(Outcome {
+        region: region.clone(),
+        risk: after,
+        rescued,
+        unfenced,
+        tree,
+        document: report,
+    })
 }
 
 /// The plan rests on one replica's topology, which may be old. A group that it lacks would be left without a primary.
@@ -253,7 +298,13 @@ fn check_plan_is_complete(planned: &Cluster, current: &Topology) -> Result {
     let missed_group = groups.find(|entry| planned.group(&entry.name).is_err());
 
     let mut nodes = current.nodes.iter().filter(|entry| !entry.removed);
-    let is_known = |name: &str| planned.nodes.iter().chain(&planned.removed).any(|node| node.name == name);
+    let is_known = |name: &str| {
+        planned
+            .nodes
+            .iter()
+            .chain(&planned.removed)
+            .any(|node| node.name == name)
+    };
     let missed_node = nodes.find(|entry| !is_known(&entry.name));
 
     let missed = match (missed_group, missed_node) {
@@ -284,22 +335,38 @@ fn rescue_region<'a>(cluster: &'a Cluster, lost: &Region, named: Option<&str>) -
     found.ok_or_else(|| {
         Failure::new(
             ErrorKind::InvalidInput,
-            format!("--to must name a region other than {} that has its own bucket", lost.name),
+            format!(
+                "--to must name a region other than {} that has its own bucket",
+                lost.name
+            ),
         )
     })
 }
 
 /// True if a group that would be forced still seems to have its primary.
-fn hears_lost_primary(Standing { outside, has_quorum, .. }: &Standing<'_>) -> bool {
+fn hears_lost_primary(
+    Standing {
+        outside, has_quorum, ..
+    }: &Standing<'_>,
+) -> bool {
     !has_quorum
-        && outside.first().is_some_and(|(_, best)| best.primary.is_some() && best.silence_ms < recover::SILENCE_MIN_MS)
+        && outside
+            .first()
+            .is_some_and(|(_, best)| best.primary.is_some() && best.silence_ms < recover::SILENCE_MIN_MS)
 }
 
 /// Refuses the failover if `global` could not continue, if a replica outside does not report the length of its log, if
 /// a group's level is too low, or if a group that would be forced still hears its primary.
 fn check(standings: &[Standing<'_>], region: &Region) -> Result {
     let refuse = |kind, problem: String| Err(Failure::new(kind, format!("{problem}; nothing was changed")));
-    for standing @ Standing { group, outside, has_quorum, has_live_quorum, .. } in standings {
+    for standing @ Standing {
+        group,
+        outside,
+        has_quorum,
+        has_live_quorum,
+        ..
+    } in standings
+    {
         let name = &group.name;
         let Some((node, best)) = outside.first() else {
             if group.id == GroupId::GLOBAL {
@@ -313,12 +380,17 @@ fn check(standings: &[Standing<'_>], region: &Region) -> Result {
         if let Some((busy, _)) = outside.iter().find(|(_, replica)| replica.role == ReplicaRole::Late) {
             return refuse(
                 ErrorKind::Unavailable,
-                format!("{} does not report the length of its log of group {name}: try again", busy.name),
+                format!(
+                    "{} does not report the length of its log of group {name}: try again",
+                    busy.name
+                ),
             );
         }
         if group.id == GroupId::GLOBAL && *has_quorum && !has_live_quorum {
-            let remedy =
-                format!("start them, or run `globalfs group recover {name} --from {}` if they are lost too", node.name);
+            let remedy = format!(
+                "start them, or run `globalfs group recover {name} --from {}` if they are lost too",
+                node.name
+            );
             return refuse(
                 ErrorKind::Unavailable,
                 format!("group {name} needs voters elsewhere that are down: {remedy}"),
@@ -351,14 +423,21 @@ fn check(standings: &[Standing<'_>], region: &Region) -> Result {
 async fn fence(cluster: &Cluster, store: &BlobStore, epoch: u64) -> Result<Vec<String>> {
     let raise = |region: &Region| store.raise_epoch(datastore::Region(region.number), epoch);
     let raised = futures::future::join_all(cluster.regions.iter().map(raise)).await;
-    let failures = cluster.regions.iter().zip(raised).filter_map(|(region, raised)| Some((region, raised.err()?)));
+    let failures = cluster
+        .regions
+        .iter()
+        .zip(raised)
+        .filter_map(|(region, raised)| Some((region, raised.err()?)));
     let unfenced = Vec::from_iter(failures.map(|(region, error)| match error {
         datastore::Error::NoBucket { .. } => format!("the bucket of {} cannot be opened", region.name),
         error => format!("the bucket of {}: {error}", region.name),
     }));
 
     if unfenced.len() == cluster.regions.len() {
-        let problem = format!("no bucket can be written from here, so nothing was changed: {}", unfenced.join("; "));
+        let problem = format!(
+            "no bucket can be written from here, so nothing was changed: {}",
+            unfenced.join("; ")
+        );
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     }
     Ok(unfenced)
@@ -370,8 +449,10 @@ async fn fence(cluster: &Cluster, store: &BlobStore, epoch: u64) -> Result<Vec<S
 async fn force(operator: &Operator<'_>, plan: &Plan<'_>, one: &Standing<'_>) -> Result {
     let (from, survivor) = &one.outside[0];
     let stays = |node: &&Node| {
-        let is_learner =
-            survivor.members.iter().any(|member| member.node == node.id.0 && member.role == MembershipRole::Learner);
+        let is_learner = survivor
+            .members
+            .iter()
+            .any(|member| member.node == node.id.0 && member.role == MembershipRole::Learner);
         let is_in_use = operator.cluster.region(&node.region).is_ok_and(Region::is_in_use);
         is_learner && is_in_use && node.region != plan.region.name && !plan.given_up.contains(&node.name)
     };
@@ -401,7 +482,10 @@ mod tests {
     #[test]
     fn group_that_only_the_file_names_does_not_block_the_failover() {
         let (mut file, stored) = cluster_and_topology();
-        file.groups.push(Group { name: "unpublished".into(), ..file.groups[0].clone() });
+        file.groups.push(Group {
+            name: "unpublished".into(),
+            ..file.groups[0].clone()
+        });
         let current = stored.with_file(&file, COPIES_LEVEL).unwrap();
 
         let planned = file.with_topology(&stored);
@@ -412,10 +496,17 @@ mod tests {
     #[test]
     fn plan_without_a_new_group_is_refused() {
         let (planned, mut current) = cluster_and_topology();
-        current.groups.push(GroupEntry { name: "deleted".into(), removed: true, ..GroupEntry::default() });
+        current.groups.push(GroupEntry {
+            name: "deleted".into(),
+            removed: true,
+            ..GroupEntry::default()
+        });
         check_plan_is_complete(&planned, &current).unwrap();
 
-        current.groups.push(GroupEntry { name: "late".into(), ..GroupEntry::default() });
+        current.groups.push(GroupEntry {
+            name: "late".into(),
+            ..GroupEntry::default()
+        });
         let failure = check_plan_is_complete(&planned, &current).unwrap_err();
         assert_eq!(failure.kind, ErrorKind::Unavailable);
         assert!(failure.message().contains("group late"));
@@ -425,10 +516,19 @@ mod tests {
     fn plan_without_a_new_node_is_refused() {
         let (planned, mut current) = cluster_and_topology();
         let first = current.nodes[0].clone();
-        current.nodes.push(NodeEntry { number: 98, name: "gone".into(), removed: true, ..first.clone() });
+        current.nodes.push(NodeEntry {
+            number: 98,
+            name: "gone".into(),
+            removed: true,
+            ..first.clone()
+        });
         check_plan_is_complete(&planned, &current).unwrap();
 
-        current.nodes.push(NodeEntry { number: 99, name: "late".into(), ..first });
+        current.nodes.push(NodeEntry {
+            number: 99,
+            name: "late".into(),
+            ..first
+        });
         let failure = check_plan_is_complete(&planned, &current).unwrap_err();
         assert_eq!(failure.kind, ErrorKind::Unavailable);
         assert!(failure.message().contains("node late"));

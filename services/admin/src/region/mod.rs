@@ -55,11 +55,18 @@ fn fate_of<'a>(bucket: &BucketConfig, cluster: &'a Cluster, leaving: &[&Region])
         let (other_url, _) = config::place_of(&other.bucket);
         bucket.may_share_server(&other.bucket) && format!("{other_url}/").starts_with(&format!("{url}/"))
     };
-    let staying = cluster.regions.iter().filter(|other| leaving.iter().all(|region| region.number != other.number));
+    let staying = cluster
+        .regions
+        .iter()
+        .filter(|other| leaving.iter().all(|region| region.number != other.number));
     let users: Vec<&str> = staying.filter(is_inside).map(|other| other.name.as_str()).collect();
     let fate = match users[..] {
         [] => format!("no region uses the bucket {}", shown(bucket)),
-        _ => format!("do not delete the bucket {}: it is still used by {}", shown(bucket), users.join(", ")),
+        _ => format!(
+            "do not delete the bucket {}: it is still used by {}",
+            shown(bucket),
+            users.join(", ")
+        ),
     };
     (fate, users)
 }

@@ -37,21 +37,34 @@ pub async fn run<'a>(
     gives_up_history: bool,
 ) -> Result<Removed<'a>> {
     let name = region.name.as_str();
-    let nodes: Vec<&str> =
-        operator.cluster.nodes.iter().filter(|node| node.region == name).map(|node| &*node.name).collect();
+    let nodes: Vec<&str> = operator
+        .cluster
+        .nodes
+        .iter()
+        .filter(|node| node.region == name)
+        .map(|node| &*node.name)
+        .collect();
     if !nodes.is_empty() {
-        let problem = format!("region {name} has the nodes {}: drain and remove them first", nodes.join(", "));
+        let problem = format!(
+            "region {name} has the nodes {}: drain and remove them first",
+            nodes.join(", ")
+        );
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     if operator.cluster.regions.len() == 1 {
-        return Err(Failure::new(ErrorKind::Conflict, format!("{name} is the cluster's last region")));
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("{name} is the cluster's last region"),
+        ));
     }
     let host = operator.cluster.host_of_bucket(region);
     let loses_history = Cell::new(false);
 
     // Fails, with a remedy, if a group, a data policy or a file still needs the region.
     let is_needed = async || {
-        let groups = data::groups_kept_in(operator.client, operator.cluster, region).await?.join(", ");
+        let groups = data::groups_kept_in(operator.client, operator.cluster, region)
+            .await?
+            .join(", ");
         let leave_out = format!("drop it from the policy with `globalfs data set PATH --remove {name}`");
         if !groups.is_empty() {
             let problem = format!("region {name} keeps copies for the groups {groups}: {leave_out}");
@@ -59,20 +72,36 @@ pub async fn run<'a>(
         }
         let mut usage = usage::scan(operator, client_options, Location::Bucket(region.number)).await?;
         // With copies, other regions may have its blobs, and it may have the last copy of theirs.
-        let has_copies = operator.client.level(GroupId::GLOBAL).await.map_err(connect::client_failure)? >= COPIES_LEVEL;
+        let has_copies = operator
+            .client
+            .level(GroupId::GLOBAL)
+            .await
+            .map_err(connect::client_failure)?
+            >= COPIES_LEVEL;
         if has_copies {
             let risk = risk::assess_departure(operator, client_options, region, &[]).await?;
             if !risk.policies.is_empty() {
-                let named = Usage { count: risk.policies.len() as u64, paths: risk.policies, ..Usage::default() };
+                let named = Usage {
+                    count: risk.policies.len() as u64,
+                    paths: risk.policies,
+                    ..Usage::default()
+                };
                 let what = format!("region {name} is in the data policy of");
                 return Err(named.refuse(operator.progress, &what, &leave_out));
             }
             let count = risk.paths.len().max(usize::from(risk.blobs.len() > risk.past.blobs)) as u64;
             loses_history.set(risk.past.blobs > 0);
             if count == 0 && risk.past.blobs > 0 && !gives_up_history {
-                let copying =
-                    if host.lost.is_some() { "" } else { "copy them with `globalfs data set / --add REGION`, " };
-                let doubt = risk.problems.first().map(|problem| format!(", but {problem}")).unwrap_or_default();
+                let copying = if host.lost.is_some() {
+                    ""
+                } else {
+                    "copy them with `globalfs data set / --add REGION`, "
+                };
+                let doubt = risk
+                    .problems
+                    .first()
+                    .map(|problem| format!(", but {problem}"))
+                    .unwrap_or_default();
                 let problem = format!(
                     "region {name} has the only copy of {}{doubt}: {copying}delete any such snapshots and let \
                      history's window pass, or give them up with --force; nothing was removed",
@@ -81,11 +110,17 @@ pub async fn run<'a>(
                 return Err(Failure::new(ErrorKind::Conflict, problem));
             }
             if let Some(problem) = risk.problems.first().filter(|_| risk.unconfirmed > 0) {
-                let problem =
-                    format!("{} blobs may need region {name}: {problem}; nothing was removed", risk.unconfirmed);
+                let problem = format!(
+                    "{} blobs may need region {name}: {problem}; nothing was removed",
+                    risk.unconfirmed
+                );
                 return Err(Failure::new(ErrorKind::Conflict, problem));
             }
-            usage = Usage { count, paths: risk.paths, ..usage };
+            usage = Usage {
+                count,
+                paths: risk.paths,
+                ..usage
+            };
             // A bucket that could not be listed may have the copies, so nobody must be told to delete anything.
             if let Some(problem) = risk.problems.first().filter(|_| count > 0) {
                 let problem = format!("{count} files may need region {name}, but {problem}; nothing was removed");
@@ -101,14 +136,25 @@ pub async fn run<'a>(
             }
         };
         let what = format!("region {name} has the only copy of");
-        if usage.count > 0 { Err(usage.refuse(operator.progress, &what, remedy)) } else { Ok(()) }
+        if usage.count > 0 {
+            Err(usage.refuse(operator.progress, &what, remedy))
+        } else {
+            Ok(())
+        }
     };
 
     // Writes the region's marks `closing` and `removed`, in this order of arguments, to the topology.
     let mark = async |closing: bool, removed: bool| {
         let mark = |next: &mut Topology, _| {
-            if let Some(node) = next.nodes.iter().find(|node| removed && !node.removed && node.region == name) {
-                let problem = format!("{} has joined region {name} meanwhile: drain and remove it first", node.name);
+            if let Some(node) = next
+                .nodes
+                .iter()
+                .find(|node| removed && !node.removed && node.region == name)
+            {
+                let problem = format!(
+                    "{} has joined region {name} meanwhile: drain and remove it first",
+                    node.name
+                );
                 return Err(Failure::new(ErrorKind::Conflict, problem));
             }
 
@@ -125,9 +171,10 @@ pub async fn run<'a>(
     let remove_if_empty = async || {
         is_needed().await?;
         mark(true, false).await?;
-        operator
-            .progress
-            .step(format!("waiting {} s for the region's mounts to flush their writes and unmount", GRACE.as_secs()));
+        operator.progress.step(format!(
+            "waiting {} s for the region's mounts to flush their writes and unmount",
+            GRACE.as_secs()
+        ));
         tokio::time::sleep(GRACE).await;
         is_needed().await?;
         mark(false, true).await.map(drop)
@@ -141,7 +188,11 @@ pub async fn run<'a>(
         removed
     };
     let command = operator
-        .unfinished(CommandKind::Membership, &format!("region {}", region.number), &["region", "remove", name])
+        .unfinished(
+            CommandKind::Membership,
+            &format!("region {}", region.number),
+            &["region", "remove", name],
+        )
         .await;
     command.option(gives_up_history, &["--force"]).run(removing).await?;
     if loses_history.get() {

@@ -22,7 +22,12 @@ pub async fn rescue(
     counter.set_total(blobs.len() as u64);
     let copy = |blob: &BlobRef| {
         let (id, blob) = (blob.id, blob.clone());
-        async move { store.copy(&blob, datastore::Region(rescue_region.number), true).await.map(|()| id) }
+        async move {
+            store
+                .copy(&blob, datastore::Region(rescue_region.number), true)
+                .await
+                .map(|()| id)
+        }
     };
     let mut copies = futures::stream::iter(blobs).map(copy).buffer_unordered(COPIES_AT_ONCE);
     let (mut rescued, mut failures, mut first) = (Vec::new(), 0, None);

@@ -93,7 +93,10 @@ impl PastRisk {
             true => "the window of history".to_owned(),
             false => format!("the snapshots {}", self.snapshots.join(", ")),
         };
-        format!("{} of changed or removed files in {holders}", counted(self.blobs, "blob"))
+        format!(
+            "{} of changed or removed files in {holders}",
+            counted(self.blobs, "blob")
+        )
     }
 }
 
@@ -111,7 +114,13 @@ impl Standing<'_> {
     /// The number of log entries that only the region has; `None` if it does not answer, or no other region has the
     /// group.
     pub fn behind(&self) -> Option<u64> {
-        Some(self.inside.first()?.1.committed_index.saturating_sub(self.outside.first()?.1.applied_index))
+        Some(
+            self.inside
+                .first()?
+                .1
+                .committed_index
+                .saturating_sub(self.outside.first()?.1.applied_index),
+        )
     }
 }
 
@@ -130,25 +139,45 @@ pub struct Horizon<'a> {
 impl<'a> Horizon<'a> {
     fn of(one: &Standing<'a>, region: &Region) -> Option<Horizon<'a>> {
         let (group, survivor) = (one.group.name.as_str(), &one.outside.first()?.1);
-        let failed_over = region.lost.as_ref().and_then(|lost| Some((lost, *lost.known_until_ns.get(group)?)));
+        let failed_over = region
+            .lost
+            .as_ref()
+            .and_then(|lost| Some((lost, *lost.known_until_ns.get(group)?)));
         let (time_ns, silence_seconds, later_entries) = match failed_over {
             Some((lost, time_ns)) => {
-                let known_index = lost.known_logs.get(group).map(|KnownLog { end: (_, _, index), .. }| *index);
+                let known_index = lost
+                    .known_logs
+                    .get(group)
+                    .map(|KnownLog { end: (_, _, index), .. }| *index);
                 let old_index = one.inside.first().map(|(_, old)| old.last_index);
-                (time_ns, None, old_index.zip(known_index).map(|(old, known)| old.saturating_sub(known)))
+                (
+                    time_ns,
+                    None,
+                    old_index.zip(known_index).map(|(old, known)| old.saturating_sub(known)),
+                )
             }
             None if one.has_quorum => return None,
             None => (survivor.time_ns, Some(survivor.silence_ms / 1000), one.behind()),
         };
         let age = replicator::age(TimeNs(i64::try_from(time_ns).unwrap_or(i64::MAX))).unwrap_or_default();
-        Some(Horizon { group, last_entry_age_seconds: age.as_secs(), silence_seconds, later_entries })
+        Some(Horizon {
+            group,
+            last_entry_age_seconds: age.as_secs(),
+            silence_seconds,
+            later_entries,
+        })
     }
 
     /// One sentence about the updates that may be missing.
     pub fn describe(&self, region: &str) -> String {
-        let Horizon { group, last_entry_age_seconds: age, .. } = self;
-        let silence =
-            self.silence_seconds.map(|silence| format!(", and it has not heard from a primary for {silence} s"));
+        let Horizon {
+            group,
+            last_entry_age_seconds: age,
+            ..
+        } = self;
+        let silence = self
+            .silence_seconds
+            .map(|silence| format!(", and it has not heard from a primary for {silence} s"));
         let later = match self.later_entries {
             Some(0) => format!("{region} has no later one"),
             Some(count) => format!("{region} has {count} later log entries, whose files are not in the list"),
@@ -169,7 +198,14 @@ pub(super) async fn standings<'a>(operator: &Operator<'a>, region: &Region) -> V
         |node: &Node| node.region != region.name && cluster.region(&node.region).is_ok_and(|own| own.lost.is_none());
     let standing = |group: &'a Group| {
         let replicas = statuses.iter().filter_map(|(id, status)| {
-            Some((node(id.0)?, status.groups.iter().find(|replica| replica.group == group.id.0)?.clone()))
+            Some((
+                node(id.0)?,
+                status
+                    .groups
+                    .iter()
+                    .find(|replica| replica.group == group.id.0)?
+                    .clone(),
+            ))
         });
         let mut replicas: Vec<_> = replicas.filter(|(_, replica)| replica.quarantine.is_none()).collect();
         replicas.sort_by_key(|(_, replica)| std::cmp::Reverse((log_end(replica), replica.applied_index)));
@@ -188,11 +224,25 @@ pub(super) async fn standings<'a>(operator: &Operator<'a>, region: &Region) -> V
                 .iter()
                 .any(|(id, status)| *id == node.id && status.groups.iter().all(|replica| replica.group != group.id.0))
         };
-        let remaining = voters.iter().filter_map(|voter| node(*voter)).filter(|node| survives(node) && !has_left(node));
+        let remaining = voters
+            .iter()
+            .filter_map(|voter| node(*voter))
+            .filter(|node| survives(node) && !has_left(node));
         let has_quorum = remaining.count() > voters.len() / 2;
         let has_live_quorum = outside.iter().filter(|(node, _)| voters.contains(&node.id.0)).count() > voters.len() / 2;
-        let silent = cluster.nodes.iter().filter(|node| statuses.iter().all(|(id, _)| *id != node.id)).collect();
-        Standing { group, outside, inside, silent, has_quorum, has_live_quorum }
+        let silent = cluster
+            .nodes
+            .iter()
+            .filter(|node| statuses.iter().all(|(id, _)| *id != node.id))
+            .collect();
+        Standing {
+            group,
+            outside,
+            inside,
+            silent,
+            has_quorum,
+            has_live_quorum,
+        }
     };
     cluster.groups.iter().map(standing).collect()
 }
@@ -230,10 +280,20 @@ async fn assess_with<'a>(
     // A guest uses the bucket of another region, its host. That bucket stays when the guest leaves, so only the blobs
     // that are recorded for the guest are concerned.
     let is_guest = departs && cluster.host_of_bucket(region).number != region.number;
-    let is_concerned = |other: u16| if is_guest { other == region.number } else { gone.contains(&other) };
+    let is_concerned = |other: u16| {
+        if is_guest {
+            other == region.number
+        } else {
+            gone.contains(&other)
+        }
+    };
 
     // The groups of which no replica answers outside the region.
-    let doomed: Vec<GroupId> = standings.iter().filter(|one| one.outside.is_empty()).map(|one| one.group.id).collect();
+    let doomed: Vec<GroupId> = standings
+        .iter()
+        .filter(|one| one.outside.is_empty())
+        .map(|one| one.group.id)
+        .collect();
     let (endpoint, _) = connect::endpoint(cluster, client_options)?;
     let (mut names, counter) = (CrossCheck::<Spill>::default(), operator.progress.count("rows"));
     let mut blobs = Blobs::new();
@@ -242,14 +302,20 @@ async fn assess_with<'a>(
     // The files that depend on copies which are recorded elsewhere. Those copies are looked for after the survey.
     let mut reliances = Reliances::default();
     // For a departure, `Passes` yields a group again if files have moved into it during the surveys.
-    let mut passes = if departs { Passes::begin(operator).await } else { Passes::single(operator) };
+    let mut passes = if departs {
+        Passes::begin(operator).await
+    } else {
+        Passes::single(operator)
+    };
     while let Some(group) = passes.next().await {
         let Some(Standing { outside, inside, .. }) = standings.iter().find(|one| one.group.id == group.id) else {
             continue;
         };
         // A loss is judged by what the others know. A departure must not miss the files that a learner lacks.
         let primary = newest_primary(outside, inside).filter(|_| departs);
-        let Some((node, _)) = primary.or(outside.first()).or(inside.first()) else { continue };
+        let Some((node, _)) = primary.or(outside.first()).or(inside.first()) else {
+            continue;
+        };
 
         // The moments of a past version, which apply to the next `Held` fact.
         let mut past = None;
@@ -260,12 +326,22 @@ async fn assess_with<'a>(
             }
             ScanFact::Held { ino, blob, places } if places.is_only_in_source(&blob) => {
                 let may_have_it = !is_guest || blob.id.origin == region.number || places.wanted().any(is_concerned);
-                let slice = Reliance { blob, file: ino, span: past.take(), regions: Vec::new() };
+                let slice = Reliance {
+                    blob,
+                    file: ino,
+                    span: past.take(),
+                    regions: Vec::new(),
+                };
                 if may_have_it { slices.add(&slice) } else { Ok(()) }
             }
             ScanFact::Held { ino, blob, places } => {
                 let regions = Vec::from_iter(places.stored.iter().copied().filter(|region| !gone.contains(region)));
-                let reliance = Reliance { blob, file: ino, span: past.take(), regions };
+                let reliance = Reliance {
+                    blob,
+                    file: ino,
+                    span: past.take(),
+                    regions,
+                };
                 // A blob that was lost before does not concern this region.
                 match places.wanted().any(is_concerned) {
                     true if reliance.regions.is_empty() => mark_at_risk(&mut blobs, reliance),
@@ -284,23 +360,46 @@ async fn assess_with<'a>(
             }
             _ => Ok(()),
         };
-        survey::ask(&endpoint, group, node, Survey { names: true, blobs: true, changed_since: None }, &counter, see)
-            .await?;
+        survey::ask(
+            &endpoint,
+            group,
+            node,
+            Survey {
+                names: true,
+                blobs: true,
+                changed_since: None,
+            },
+            &counter,
+            see,
+        )
+        .await?;
     }
     endpoint.close().await;
 
     // A blob whose recorded copies are missing from the other buckets is at risk too.
     let store = connect::store_unchecked(cluster, client_options, None)?;
     let mut problems = Vec::new();
-    let Doubts { missing, unconfirmed, errors } = reliances.confirm(&store, &counter).await?;
-    missing.into_iter().for_each(|reliance| mark_at_risk(&mut blobs, reliance));
+    let Doubts {
+        missing,
+        unconfirmed,
+        errors,
+    } = reliances.confirm(&store, &counter).await?;
+    missing
+        .into_iter()
+        .for_each(|reliance| mark_at_risk(&mut blobs, reliance));
     let unlisted = errors.iter().filter(|_| unconfirmed > 0);
     problems.extend(unlisted.map(|(other, error)| {
-        format!("the copies in the bucket of {} cannot be confirmed: {error}", region_name(cluster, *other))
+        format!(
+            "the copies in the bucket of {} cannot be confirmed: {error}",
+            region_name(cluster, *other)
+        )
     }));
 
     let mut found = |slice| mark_at_risk(&mut blobs, slice);
-    if let Some(error) = slices.find_in(&store, datastore::Region(region.number), &mut found).await? {
+    if let Some(error) = slices
+        .find_in(&store, datastore::Region(region.number), &mut found)
+        .await?
+    {
         problems.push(format!(
             "the bucket of {} cannot be searched for unrecorded copies of imported files ({error}): `globalfs fsck \
              --online` names the files whose objects are gone",
@@ -315,11 +414,17 @@ async fn assess_with<'a>(
     // others go on using it: they scrub only the blobs that are recorded for themselves.
     let mut not_searched = gone;
     not_searched.extend(cluster.sharing_bucket(region).into_iter().filter(|_| departs));
-    for other in cluster.regions.iter().filter(|other| !not_searched.contains(&other.number)) {
+    for other in cluster
+        .regions
+        .iter()
+        .filter(|other| !not_searched.contains(&other.number))
+    {
         counter.set_subject(format!("bucket of {}", other.name));
         if let Err(error) = strike_found(&store, other, &mut blobs).await {
-            problems
-                .push(format!("the bucket of {} may hold more blobs than the metadata record: {error}", other.name));
+            problems.push(format!(
+                "the bucket of {} may hold more blobs than the metadata record: {error}",
+                other.name
+            ));
         }
     }
     problems.extend(passes.problem());
@@ -328,11 +433,19 @@ async fn assess_with<'a>(
     inodes.extend(blobs.values().flat_map(|(_, holders)| &holders.files));
     let past = past_risk(operator, blobs.values().map(|(_, holders)| holders)).await;
     let mut paths_of = |inodes| -> Result<BTreeSet<String>> {
-        Ok(names.all_paths(inodes).or_kind(ErrorKind::Other)?.values().flatten().map(|path| escaped(path)).collect())
+        Ok(names
+            .all_paths(inodes)
+            .or_kind(ErrorKind::Other)?
+            .values()
+            .flatten()
+            .map(|path| escaped(path))
+            .collect())
     };
     let (paths, policies) = (paths_of(&inodes)?, paths_of(&policies)?);
     let is_top = |path: &&String| {
-        let parent = path.rsplit_once('/').map(|(parent, _)| if parent.is_empty() { "/" } else { parent });
+        let parent = path
+            .rsplit_once('/')
+            .map(|(parent, _)| if parent.is_empty() { "/" } else { parent });
         *path == "/" || parent.is_none_or(|parent| !policies.contains(parent))
     };
     let policies = policies.iter().filter(is_top).cloned().collect();
@@ -363,11 +476,29 @@ async fn past_risk(operator: &Operator<'_>, all: impl Iterator<Item = &Holders>)
         return PastRisk::default();
     }
     // Any replica can name the snapshots, also while the global group has no quorum.
-    let asked = timeout(operator.timeout, operator.client.query(GroupId::GLOBAL, ReadOp::Snapshots)).await;
-    let all = if let Ok(Ok(Ok(ReadAnswer::Snapshots(all)))) = asked { all } else { Vec::new() };
-    let is_needed = |moment| past.iter().flat_map(|holders| &holders.spans).any(|span| span.contains(&moment));
-    let snapshots = all.into_iter().filter(|snapshot| is_needed(snapshot.moment)).map(|snapshot| snapshot.name);
-    PastRisk { blobs: past.len(), snapshots: snapshots.collect() }
+    let asked = timeout(
+        operator.timeout,
+        operator.client.query(GroupId::GLOBAL, ReadOp::Snapshots),
+    )
+    .await;
+    let all = if let Ok(Ok(Ok(ReadAnswer::Snapshots(all)))) = asked {
+        all
+    } else {
+        Vec::new()
+    };
+    let is_needed = |moment| {
+        past.iter()
+            .flat_map(|holders| &holders.spans)
+            .any(|span| span.contains(&moment))
+    };
+    let snapshots = all
+        .into_iter()
+        .filter(|snapshot| is_needed(snapshot.moment))
+        .map(|snapshot| snapshot.name);
+    PastRisk {
+        blobs: past.len(),
+        snapshots: snapshots.collect(),
+    }
 }
 
 /// The primary of the highest ballot, on either side of the border.
@@ -375,7 +506,10 @@ pub(super) fn newest_primary<'s, N>(
     outside: &'s [(N, GroupStatus)],
     inside: &'s [(N, GroupStatus)],
 ) -> Option<&'s (N, GroupStatus)> {
-    let primaries = outside.iter().chain(inside).filter(|(_, replica)| replica.role == ReplicaRole::Primary);
+    let primaries = outside
+        .iter()
+        .chain(inside)
+        .filter(|(_, replica)| replica.role == ReplicaRole::Primary);
     primaries.max_by_key(|(_, replica)| replica.ballot_round)
 }
 
@@ -404,8 +538,13 @@ async fn strike_found<T>(
 impl Risk<'_> {
     /// Adds the promises that are not kept now.
     pub async fn with_promises(mut self, operator: &Operator<'_>) -> Self {
-        self.promises =
-            operator.assess().await.reports().into_iter().filter(|report| !report.reasons.is_empty()).collect();
+        self.promises = operator
+            .assess()
+            .await
+            .reports()
+            .into_iter()
+            .filter(|report| !report.reasons.is_empty())
+            .collect();
         self
     }
 
@@ -419,19 +558,26 @@ impl Risk<'_> {
 
     /// Whether the region may have acknowledged updates that the others have not heard of, apart from those under way.
     pub fn may_be_ahead(&self, region: &Region) -> bool {
-        self.horizons(region).0.iter().any(|horizon| match (horizon.silence_seconds, horizon.later_entries) {
-            (Some(silence), Some(later)) => later > 0 && silence >= SILENCE_MIN_S,
-            // The region does not answer, so before a failover it may have anything.
-            (silence, None) => silence.is_some(),
-            // The failover has happened, and `region return` deals with the later entries.
-            (None, Some(_)) => false,
-        })
+        self.horizons(region)
+            .0
+            .iter()
+            .any(|horizon| match (horizon.silence_seconds, horizon.later_entries) {
+                (Some(silence), Some(later)) => later > 0 && silence >= SILENCE_MIN_S,
+                // The region does not answer, so before a failover it may have anything.
+                (silence, None) => silence.is_some(),
+                // The failover has happened, and `region return` deals with the later entries.
+                (None, Some(_)) => false,
+            })
     }
 
     /// The groups that cannot continue without the region. Also returns whether the list of paths is known to be
     /// complete.
     pub fn horizons(&self, region: &Region) -> (Vec<Horizon<'_>>, bool) {
-        let horizons: Vec<_> = self.standings.iter().filter_map(|one| Horizon::of(one, region)).collect();
+        let horizons: Vec<_> = self
+            .standings
+            .iter()
+            .filter_map(|one| Horizon::of(one, region))
+            .collect();
         let is_complete = horizons.iter().all(|horizon| horizon.later_entries == Some(0));
         (horizons, is_complete)
     }
@@ -466,12 +612,24 @@ mod tests {
 
     #[test]
     fn departure_is_surveyed_at_the_newest_primary() {
-        let replica = |name, role, ballot_round| (name, GroupStatus { role, ballot_round, ..GroupStatus::default() });
+        let replica = |name, role, ballot_round| {
+            (
+                name,
+                GroupStatus {
+                    role,
+                    ballot_round,
+                    ..GroupStatus::default()
+                },
+            )
+        };
         let surveyed = |outside, inside| newest_primary(&[outside], &[inside]).map(|(name, _)| *name);
         let learner = || replica("learner", ReplicaRole::Follower, 1);
         let own = || replica("own", ReplicaRole::Primary, 1);
         assert_eq!(surveyed(learner(), own()), Some("own"));
-        assert_eq!(surveyed(replica("forced", ReplicaRole::Primary, 9), own()), Some("forced"));
+        assert_eq!(
+            surveyed(replica("forced", ReplicaRole::Primary, 9), own()),
+            Some("forced")
+        );
         assert_eq!(surveyed(learner(), learner()), None);
     }
 }

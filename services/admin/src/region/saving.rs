@@ -66,16 +66,27 @@ impl<'a> SaveDirectory<'a> {
         self.fill(unfinished.as_file(), inode).await?;
         // The local file system may refuse the name, and an earlier attempt may have saved other contents under it. The
         // file is then saved as `inode-N`.
-        let own = self.create_parents(path, directory).await.ok().map(|()| self.place_of(path));
+        let own = self
+            .create_parents(path, directory)
+            .await
+            .ok()
+            .map(|()| self.place_of(path));
         let mut refusal = io::Error::from(io::ErrorKind::AlreadyExists);
-        for place in own.into_iter().chain([self.path.join(format!("inode-{}", inode.attr.ino))]) {
+        for place in own
+            .into_iter()
+            .chain([self.path.join(format!("inode-{}", inode.attr.ino))])
+        {
             if let Err(refused) = unfinished.persist_noclobber(&place) {
                 (unfinished, refusal) = (refused.file, refused.error);
                 if !is_same(&unfinished, &place).unwrap_or(false) {
                     continue;
                 }
             }
-            for above in place.ancestors().skip(1).take_while(|above| above.starts_with(self.path)) {
+            for above in place
+                .ancestors()
+                .skip(1)
+                .take_while(|above| above.starts_with(self.path))
+            {
                 File::open(above)?.sync_all()?;
             }
             return Ok(place);
@@ -135,7 +146,11 @@ impl<'a> SaveDirectory<'a> {
 
 /// Only root can give files away. For others the set-id bits go, as they would name the wrong user.
 fn set_owner_and_mode(file: &File, attr: &Attr, added_bits: u32) -> io::Result<()> {
-    let kept_bits = if fchown(file, Some(attr.uid), Some(attr.gid)).is_ok() { 0o7777 } else { 0o1777 };
+    let kept_bits = if fchown(file, Some(attr.uid), Some(attr.gid)).is_ok() {
+        0o7777
+    } else {
+        0o1777
+    };
     file.set_permissions(Permissions::from_mode(u32::from(attr.mode) & kept_bits | added_bits))
 }
 

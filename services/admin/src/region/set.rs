@@ -69,7 +69,9 @@ pub async fn follow(operator: &Operator<'_>, file: &Cluster, region: &Region, fo
     change(operator.client, file, region, ("follow", is_overridden), set).await?;
 
     if follow == Follow::All && file.enrolment.is_none() {
-        operator.progress.warn("`globalfs place apply` adds the missing learners");
+        operator
+            .progress
+            .warn("`globalfs place apply` adds the missing learners");
     }
     Ok(())
 }
@@ -78,7 +80,9 @@ pub async fn follow(operator: &Operator<'_>, file: &Cluster, region: &Region, fo
 async fn warn_of_waiting_writers(operator: &Operator<'_>, region: &Region) -> Result {
     let registry = operator.client.registry().await.map_err(connect::client_failure)?;
     let mut synced = registry.intents().filter(|intent| intent.policy.sync > 0);
-    let Some(intent) = synced.find(|intent| intent.policy.regions.contains(&region.number)) else { return Ok(()) };
+    let Some(intent) = synced.find(|intent| intent.policy.regions.contains(&region.number)) else {
+        return Ok(());
+    };
 
     operator.progress.warn(format!(
         "writers in {} wait for region {name}, and can fail once it lacks a replica of a group that they use; \
@@ -92,14 +96,22 @@ async fn warn_of_waiting_writers(operator: &Operator<'_>, region: &Region) -> Re
 /// Names a region's cloud. An empty name stands for none.
 pub async fn cloud(client: &Client, file: &Cluster, region: &Region, name: &str) -> Result {
     let cloud = Some(name.to_owned()).filter(|name| !name.is_empty());
-    cloud.as_deref().map(net::pki::check_name).transpose().or_kind(ErrorKind::InvalidInput)?;
+    cloud
+        .as_deref()
+        .map(net::pki::check_name)
+        .transpose()
+        .or_kind(ErrorKind::InvalidInput)?;
 
     let is_overridden = |own: &Region| own.cloud.is_some() && own.cloud != cloud;
     let set = |entry: &mut RegionEntry, level| {
         entry.cloud.clone_from(&cloud);
         // An older program would write the topology back without it.
         let problem = format!("clouds need level {REGISTRY_LEVEL}: run `globalfs upgrade finish` first");
-        if level < REGISTRY_LEVEL { Err(Failure::new(ErrorKind::Conflict, problem)) } else { Ok(()) }
+        if level < REGISTRY_LEVEL {
+            Err(Failure::new(ErrorKind::Conflict, problem))
+        } else {
+            Ok(())
+        }
     };
     change(client, file, region, ("cloud", is_overridden), set).await
 }
@@ -114,13 +126,18 @@ async fn change(
     set: impl Fn(&mut RegionEntry, Level) -> Result,
 ) -> Result {
     if file.region(name).is_ok_and(is_overridden) {
-        let problem =
-            format!("{} sets `{key}` of {name}: change it there, and run `globalfs place apply`", file.file.display());
+        let problem = format!(
+            "{} sets `{key}` of {name}: change it there, and run `globalfs place apply`",
+            file.file.display()
+        );
         return Err(Failure::new(ErrorKind::Config, problem));
     }
 
     let set = |next: &mut Topology, level| {
-        next.regions.iter_mut().filter(|known| known.name == *name).try_for_each(|entry| set(entry, level))
+        next.regions
+            .iter_mut()
+            .filter(|known| known.name == *name)
+            .try_for_each(|entry| set(entry, level))
     };
     topology::change(client, file, set).await.map(drop)
 }
@@ -158,19 +175,30 @@ pub async fn bucket(
     new: &NewBucket<'_>,
 ) -> Result<Switched> {
     let (cluster, client, name) = (operator.cluster, operator.client, &region.name);
-    operator.require_level(GroupId::GLOBAL, REPLACEMENT_LEVEL, "a change of bucket").await?;
+    operator
+        .require_level(GroupId::GLOBAL, REPLACEMENT_LEVEL, "a change of bucket")
+        .await?;
     if !region.is_in_use() {
-        return Err(Failure::new(ErrorKind::Conflict, format!("region {name} is given up or being removed")));
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("region {name} is given up or being removed"),
+        ));
     }
     let bucket = chosen_bucket(cluster, new.bucket, new.bucket_of)?;
     let moving = moving_with(cluster, region);
     let is_moving = |other: &str| moving.iter().any(|region| region.name == other);
     let is_borrowed = match place_of(&bucket) == place_of(&region.bucket) {
         true => region.history.is_borrowed,
-        false => cluster.regions.iter().any(|other| place_of(&other.bucket) == place_of(&bucket)),
+        false => cluster
+            .regions
+            .iter()
+            .any(|other| place_of(&other.bucket) == place_of(&bucket)),
     };
     if is_borrowed && new.bucket.is_some() && !region.history.is_borrowed {
-        let problem = format!("{} is another region's bucket: to share it, use --bucket-of", shown(&bucket));
+        let problem = format!(
+            "{} is another region's bucket: to share it, use --bucket-of",
+            shown(&bucket)
+        );
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     let mut planned = cluster.clone();
@@ -187,10 +215,16 @@ pub async fn bucket(
     // protection.
     let share = |facts: &mut Facts| {
         moving.iter().for_each(|moved| {
-            _ = facts.regions.entry(moved.number).and_modify(|known| known.bucket_host = host.unwrap_or(region.number))
+            _ = facts
+                .regions
+                .entry(moved.number)
+                .and_modify(|known| known.bucket_host = host.unwrap_or(region.number))
         })
     };
-    operator.progress.confirm(operator.assess().await.breaches(share)).await?;
+    operator
+        .progress
+        .confirm(operator.assess().await.breaches(share))
+        .await?;
 
     // This also stamps a new bucket with the region as its owner.
     connect::open_bucket(&planned, planned.region(name)?).await?;
@@ -205,8 +239,15 @@ pub async fn bucket(
     }
     let stored = portable(base(file), &bucket);
     let switch = |next: &mut Topology, _| {
-        for entry in next.regions.iter_mut().filter(|entry| is_moving(&entry.name) && entry.bucket != stored) {
-            entry.history.replaced.push(std::mem::replace(&mut entry.bucket, stored.clone()));
+        for entry in next
+            .regions
+            .iter_mut()
+            .filter(|entry| is_moving(&entry.name) && entry.bucket != stored)
+        {
+            entry
+                .history
+                .replaced
+                .push(std::mem::replace(&mut entry.bucket, stored.clone()));
             entry.history.is_borrowed = is_borrowed || entry.name != *name;
         }
         Ok(())
@@ -214,19 +255,32 @@ pub async fn bucket(
     let finish = async {
         void_claims(operator, &moving).await?;
         let left = copy_sole_blobs(operator, client_options, &store, region, &mut copied).await?;
-        let requested = request_copies(&Operator { cluster: &planned, ..*operator }, client_options, &moving).await?;
+        let requested = request_copies(
+            &Operator {
+                cluster: &planned,
+                ..*operator
+            },
+            client_options,
+            &moving,
+        )
+        .await?;
         backup::follow_move(client, file, &bucket, operator.progress).await?;
         if let Err(failure) = name_in_file(file, &moving, &bucket) {
             let (file, why) = (file.file.display(), failure.message());
-            operator.progress.warn(format!("name the new bucket in {file}, which a restore needs: {why}"));
+            operator
+                .progress
+                .warn(format!("name the new bucket in {file}, which a restore needs: {why}"));
         }
-        left.map_or(Ok(requested), |problem| Err(Failure::new(ErrorKind::Incomplete, problem)))
+        left.map_or(Ok(requested), |problem| {
+            Err(Failure::new(ErrorKind::Incomplete, problem))
+        })
     };
     let switching = async {
         topology::change(client, file, switch).await?;
-        operator
-            .progress
-            .step(format!("waiting {} s for nodes and mounts to switch to the new bucket", GRACE.as_secs()));
+        operator.progress.step(format!(
+            "waiting {} s for nodes and mounts to switch to the new bucket",
+            GRACE.as_secs()
+        ));
         tokio::time::sleep(GRACE).await;
         finish.await.map_err(|failure| {
             let problem = failure.message();
@@ -236,9 +290,18 @@ pub async fn bucket(
             )
         })
     };
-    let choice = new.bucket_of.map_or(["--bucket", new.bucket.unwrap_or_default()], |other| ["--bucket-of", other]);
-    let command =
-        operator.unfinished(CommandKind::Bucket, &format!("bucket {}", region.number), &["region", "set", name]).await;
+    let choice = new
+        .bucket_of
+        .map_or(["--bucket", new.bucket.unwrap_or_default()], |other| {
+            ["--bucket-of", other]
+        });
+    let command = operator
+        .unfinished(
+            CommandKind::Bucket,
+            &format!("bucket {}", region.number),
+            &["region", "set", name],
+        )
+        .await;
     let command = command.option(true, &choice).option(new.is_forced, &["--force"]);
     // What mounts write until they switch is only in the old bucket, so the record of this command says that data lack
     // protection until it has finished.
@@ -247,7 +310,13 @@ pub async fn bucket(
 
     let fate = (place_of(&bucket) != place_of(&region.bucket)).then(|| fate_of(&region.bucket, &planned, &[]).0);
     let regions = moving.iter().map(|region| region.name.clone()).collect();
-    Ok(Switched { regions, bucket, copied: copied.len(), requested, fate })
+    Ok(Switched {
+        regions,
+        bucket,
+        copied: copied.len(),
+        requested,
+        fate,
+    })
 }
 
 /// Tells all groups that the regions' bucket was replaced. A replicator reports its copies only when its whole *claim*,
@@ -256,12 +325,19 @@ pub async fn bucket(
 async fn void_claims(operator: &Operator<'_>, regions: &[&Region]) -> Result {
     let client = operator.client;
     for group in &operator.cluster.groups {
-        if !client.has_reached(group.id, ENFORCEMENT_LEVEL).await.map_err(connect::client_failure)? {
+        if !client
+            .has_reached(group.id, ENFORCEMENT_LEVEL)
+            .await
+            .map_err(connect::client_failure)?
+        {
             continue;
         }
 
         for region in regions {
-            let op = FsOp::Policy { home: group.id, change: PolicyChange::BucketReplaced(region.number) };
+            let op = FsOp::Policy {
+                home: group.id,
+                change: PolicyChange::BucketReplaced(region.number),
+            };
             if let Err(error) = client.update(op).await.map_err(connect::client_failure)? {
                 let problem = format!("group {} refuses the news of the new bucket: {error:?}", group.name);
                 return Err(Failure::new(ErrorKind::Other, problem));
@@ -275,13 +351,18 @@ async fn void_claims(operator: &Operator<'_>, regions: &[&Region]) -> Result {
 /// one.
 fn name_in_file(file: &Cluster, regions: &[&Region], bucket: &BucketConfig) -> Result {
     let is_outdated = |own: &Region| own.bucket.url != BucketConfig::UNCHOSEN && own.bucket != *bucket;
-    let outdated: Vec<_> = regions.iter().filter(|region| file.region(&region.name).is_ok_and(is_outdated)).collect();
+    let outdated: Vec<_> = regions
+        .iter()
+        .filter(|region| file.region(&region.name).is_ok_and(is_outdated))
+        .collect();
     if outdated.is_empty() {
         return Ok(());
     }
     let _lock = config_file::lock(&file.file)?;
     let text = config_file::edited(file, |document| {
-        outdated.iter().for_each(|region| config_file::set_bucket(document, file, &region.name, bucket));
+        outdated
+            .iter()
+            .for_each(|region| config_file::set_bucket(document, file, &region.name, bucket));
     });
     config_file::replace(&file.file, &text?)
 }
@@ -295,9 +376,16 @@ fn moving_with<'a>(cluster: &'a Cluster, region: &Region) -> Vec<&'a Region> {
 
 /// A store of the `planned` buckets that also reads from the region's earlier ones, under numbers that no region has.
 fn with_old_buckets(planned: &Cluster, client_options: &ClientOptions, region: &Region) -> Result<BlobStore> {
-    let client_options = ClientOptions { region: region.name.clone(), ..client_options.clone() };
+    let client_options = ClientOptions {
+        region: region.name.clone(),
+        ..client_options.clone()
+    };
     let store = connect::store_unchecked(planned, &client_options, None)?;
-    let earlier = region.history.replaced.iter().filter_map(|old| located(base(planned), old.clone()).ok());
+    let earlier = region
+        .history
+        .replaced
+        .iter()
+        .filter_map(|old| located(base(planned), old.clone()).ok());
     for (number, old) in old_bucket_numbers().zip(earlier.chain([region.bucket.clone()])) {
         // A bucket that is gone or mistyped matters only if a blob is missing, and that is reported.
         if let Ok(bucket) = Bucket::configure(&BucketConfig { create: false, ..old }) {
@@ -321,11 +409,21 @@ async fn copy_sole_blobs(
     region: &Region,
     copied: &mut BTreeSet<BlobId>,
 ) -> Result<Option<String>> {
-    let earlier =
-        Vec::from_iter(old_bucket_numbers().take(region.history.replaced.len()).map(|number| (store, number)));
+    let earlier = Vec::from_iter(
+        old_bucket_numbers()
+            .take(region.history.replaced.len())
+            .map(|number| (store, number)),
+    );
     let mut risk = risk::assess_departure(operator, client_options, region, &earlier).await?;
-    if let Some(silent) = risk.standings.iter().find(|one| risk::newest_primary(&one.outside, &one.inside).is_none()) {
-        let problem = format!("no primary of group {} answers, so its latest files are unknown", silent.group.name);
+    if let Some(silent) = risk
+        .standings
+        .iter()
+        .find(|one| risk::newest_primary(&one.outside, &one.inside).is_none())
+    {
+        let problem = format!(
+            "no primary of group {} answers, so its latest files are unknown",
+            silent.group.name
+        );
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     }
     for problem in &risk.problems {
@@ -336,20 +434,41 @@ async fn copy_sole_blobs(
     let (done, failure) = rescue(store, &risk.blobs, region, operator.progress).await;
     copied.extend(done);
     let Some(failure) = failure else { return Ok(None) };
-    let left = risk.blobs.iter().map(|blob| blob.id).filter(|blob| !copied.contains(blob)).collect();
+    let left = risk
+        .blobs
+        .iter()
+        .map(|blob| blob.id)
+        .filter(|blob| !copied.contains(blob))
+        .collect();
     let files = usage::scan(operator, client_options, Location::Blobs(&left)).await?;
     files.output_paths(operator.progress);
-    Ok(Some(format!("the contents of {} files cannot be copied to the new bucket: {failure}", files.count)))
+    Ok(Some(format!(
+        "the contents of {} files cannot be copied to the new bucket: {failure}",
+        files.count
+    )))
 }
 
 /// Scrubs the regions' new bucket, and returns the number of copies that it lacks.
 async fn request_copies(operator: &Operator<'_>, client_options: &ClientOptions, regions: &[&Region]) -> Result<u64> {
-    let Operator { cluster, client, progress, .. } = *operator;
+    let Operator {
+        cluster,
+        client,
+        progress,
+        ..
+    } = *operator;
     let (store, mut requested) = (&connect::store_unchecked(cluster, client_options, None)?, 0);
     for region in regions {
         let (region, counter) = (cluster.region(&region.name)?, progress.count("done"));
-        let scrub =
-            Scrub { cluster, client, client_options, store, region, reads_content: false, trims: false, counter };
+        let scrub = Scrub {
+            cluster,
+            client,
+            client_options,
+            store,
+            region,
+            reads_content: false,
+            trims: false,
+            counter,
+        };
         let mut findings = Findings::default();
         refill::scrub_and_record(client, cluster, region, scrub.run(&mut findings, |_| ())).await?;
         requested += findings.lost + findings.damaged;

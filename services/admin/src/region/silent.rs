@@ -26,14 +26,19 @@ pub(super) fn check(
     let may_return = |node: &&Node| {
         !given_up.contains(&node.name) && cluster.region(&node.region).is_ok_and(|region| region.lost.is_none())
     };
-    let stopped = standings.iter().filter(|standing| !standing.has_quorum && Safeguard::SilentMembers.is_on());
+    let stopped = standings
+        .iter()
+        .filter(|standing| !standing.has_quorum && Safeguard::SilentMembers.is_on());
     let mut doubtful = Vec::from_iter(stopped.map(|standing| (standing, silent_members(standing, lost))));
     doubtful.retain(|(_, silent)| silent.iter().any(may_return));
 
     for (standing, silent) in doubtful {
         let regions = BTreeSet::from_iter(silent.iter().map(|node| &node.region)).len();
         let is_at_risk = |Judged { promise, .. }: &&Judged| {
-            let in_effect = Promise { policy: assessment.facts.suspensions.apply(&promise.policy), ..promise.clone() };
+            let in_effect = Promise {
+                policy: assessment.facts.suspensions.apply(&promise.policy),
+                ..promise.clone()
+            };
             may_depend_on_silent(&in_effect, standing.group.id, regions)
                 && (promise.policy.sync > 0 || is_stale(cluster, standing))
         };
@@ -58,30 +63,44 @@ pub(super) fn check(
 /// Returns a warning for each group that seems lost because no replica outside `lost` answers, although a silent node
 /// may still have one.
 pub(super) fn warnings(cluster: &Cluster, standings: &[Standing<'_>], lost: &Region) -> impl Iterator<Item = String> {
-    standings.iter().filter(|standing| standing.outside.is_empty()).filter_map(|standing| {
-        let mut nodes = silent_members(standing, lost);
-        nodes.retain(|node| cluster.region(&node.region).is_ok_and(Region::is_in_use));
-        let names = Vec::from_iter(nodes.iter().map(|node| node.name.as_str())).join(", ");
-        (!names.is_empty()).then(|| {
-            format!(
-                "{names} may have a replica of group {}: start those nodes, and repeat the failover",
-                standing.group.name
-            )
+    standings
+        .iter()
+        .filter(|standing| standing.outside.is_empty())
+        .filter_map(|standing| {
+            let mut nodes = silent_members(standing, lost);
+            nodes.retain(|node| cluster.region(&node.region).is_ok_and(Region::is_in_use));
+            let names = Vec::from_iter(nodes.iter().map(|node| node.name.as_str())).join(", ");
+            (!names.is_empty()).then(|| {
+                format!(
+                    "{names} may have a replica of group {}: start those nodes, and repeat the failover",
+                    standing.group.name
+                )
+            })
         })
-    })
 }
 
 /// Returns the group's silent members outside `lost`. If no replica outside answers, the membership is unknown, and
 /// every silent node there counts.
 fn silent_members<'a>(standing: &Standing<'a>, lost: &Region) -> Vec<&'a Node> {
     let is_member = |node: &Node| {
-        standing.outside.first().is_none_or(|(_, best)| best.members.iter().any(|member| member.node == node.id.0))
+        standing
+            .outside
+            .first()
+            .is_none_or(|(_, best)| best.members.iter().any(|member| member.node == node.id.0))
     };
-    standing.silent.iter().copied().filter(|node| node.region != lost.name && is_member(node)).collect()
+    standing
+        .silent
+        .iter()
+        .copied()
+        .filter(|node| node.region != lost.name && is_member(node))
+        .collect()
 }
 
 /// Whether the best replica that answers may lag by more than `timeouts.lag`. Without `sync`, a promise covers only the
 /// updates that are older than that.
 fn is_stale(cluster: &Cluster, standing: &Standing<'_>) -> bool {
-    standing.outside.first().is_none_or(|(_, best)| u128::from(best.silence_ms) > cluster.timeouts.lag.as_millis())
+    standing
+        .outside
+        .first()
+        .is_none_or(|(_, best)| u128::from(best.silence_ms) > cluster.timeouts.lag.as_millis())
 }

@@ -65,7 +65,9 @@ impl fmt::Display for PlannedPromise {
             [only] => write!(f, "{subject} takes writes, with a copy only in {only}")?,
             regions => write!(f, "{subject} takes writes, with copies in {}", regions.join(", "))?,
         }
-        self.synced_copies.map_or(Ok(()), |count| write!(f, "; `fsync` waits for {}", counted(count, "bucket")))
+        self.synced_copies.map_or(Ok(()), |count| {
+            write!(f, "; `fsync` waits for {}", counted(count, "bucket"))
+        })
     }
 }
 
@@ -79,24 +81,41 @@ impl<'a> Suspension<'a> {
         lost: &Region,
         named: Option<&str>,
     ) -> Result<Suspension<'a>> {
-        let is_possible =
-            standings.iter().filter_map(|one| one.outside.first()).all(|(_, best)| best.level >= SUSPENSION_LEVEL.0);
+        let is_possible = standings
+            .iter()
+            .filter_map(|one| one.outside.first())
+            .all(|(_, best)| best.level >= SUSPENSION_LEVEL.0);
         let before = cluster.suspensions();
-        let earlier = before.0.get(&lost.number).and_then(|number| cluster.numbered_region((*number)?));
+        let earlier = before
+            .0
+            .get(&lost.number)
+            .and_then(|number| cluster.numbered_region((*number)?));
         let named = named.map(|name| cluster.region(name)).transpose()?;
         let substitute = named.or(earlier);
         let mut after = before.clone();
         after.0.insert(lost.number, substitute.map(|region| region.number));
 
-        let has_replica_left =
-            |group: &GroupId| standings.iter().any(|one| one.group.id == *group && !one.outside.is_empty());
+        let has_replica_left = |group: &GroupId| {
+            standings
+                .iter()
+                .any(|one| one.group.id == *group && !one.outside.is_empty())
+        };
         let is_silent = |region: &Region| {
             let mut nodes = cluster.nodes.iter().filter(|node| node.region == region.name);
-            nodes.all(|node| standings.iter().flat_map(|one| &one.silent).any(|silent| silent.id == node.id))
+            nodes.all(|node| {
+                standings
+                    .iter()
+                    .flat_map(|one| &one.silent)
+                    .any(|silent| silent.id == node.id)
+            })
         };
         let planned = |judged: &Judged| {
             let policy = &judged.promise.policy;
-            let regions = after.apply(policy).regions.into_iter().filter_map(|number| cluster.numbered_region(number));
+            let regions = after
+                .apply(policy)
+                .regions
+                .into_iter()
+                .filter_map(|number| cluster.numbered_region(number));
             let regions = Vec::from_iter(regions.filter(|region| region.is_in_use()));
             let buckets = BTreeSet::from_iter(regions.iter().map(|region| cluster.sharing_bucket(region))).len();
             let sync = usize::from(policy.sync);
@@ -124,8 +143,14 @@ impl<'a> Suspension<'a> {
         };
 
         let promises = assessment.promises.iter().filter(is_concerned).map(planned).collect();
-        let plan = Suspension { is_possible, substitute, promises };
-        named.map_or(Ok(()), |named| plan.check_substitute(cluster, lost, named)).map(|()| plan)
+        let plan = Suspension {
+            is_possible,
+            substitute,
+            promises,
+        };
+        named
+            .map_or(Ok(()), |named| plan.check_substitute(cluster, lost, named))
+            .map(|()| plan)
     }
 
     /// Fails if `substitute` cannot take the place of `lost`.
@@ -141,7 +166,10 @@ impl<'a> Suspension<'a> {
         if !substitute.is_in_use() || cluster.sharing_bucket(lost).contains(&substitute.number) {
             return refuse(
                 ErrorKind::InvalidInput,
-                format!("--substitute must name a region in use, with another bucket than {}", lost.name),
+                format!(
+                    "--substitute must name a region in use, with another bucket than {}",
+                    lost.name
+                ),
             );
         }
         let can_follow = substitute.gets_learners() && cluster.nodes.iter().any(|node| node.region == *name);
@@ -180,7 +208,10 @@ impl<'a> Suspension<'a> {
     /// Returns the promises as they have turned out, and warns of each that is worse than planned.
     pub(super) async fn complete_substitute(&self, operator: &Operator<'_>) -> Vec<PlannedPromise> {
         let mut promises = self.promises.clone();
-        let Some(substitute) = self.substitute.filter(|region| self.has_synced_trees() && region.follows()) else {
+        let Some(substitute) = self
+            .substitute
+            .filter(|region| self.has_synced_trees() && region.follows())
+        else {
             return promises;
         };
 
@@ -198,9 +229,21 @@ impl<'a> Suspension<'a> {
 /// Copies the topology's suspensions into the groups. A failure is only a warning, because the steward does the same a
 /// little later.
 pub(super) async fn tell_groups(operator: &Operator<'_>) {
-    let Operator { client, cluster, progress, .. } = *operator;
-    let spread =
-        async || Enforcer { client, cluster, progress }.spread_suspensions(&operator.assess().await.facts).await;
+    let Operator {
+        client,
+        cluster,
+        progress,
+        ..
+    } = *operator;
+    let spread = async || {
+        Enforcer {
+            client,
+            cluster,
+            progress,
+        }
+        .spread_suspensions(&operator.assess().await.facts)
+        .await
+    };
     if spread().await.is_ok() {
         return;
     }

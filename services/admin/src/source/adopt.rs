@@ -34,7 +34,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SILENCE_MAX: Duration = Duration::from_secs(150);
 /// The *claim* for the copies that this command makes itself: how many bytes of pending copies it takes on at once, and
 /// for how long no replicator gets them.
-const CLAIM: Claim = Claim { bytes_max: 64 << 20, lasts_ms: 60_000, is_in_target: false };
+const CLAIM: Claim = Claim {
+    bytes_max: 64 << 20,
+    lasts_ms: 60_000,
+    is_in_target: false,
+};
 const COPIES_AT_ONCE: usize = 8;
 
 /// What was adopted while the command ran.
@@ -61,7 +65,13 @@ pub async fn adopt(operator: &Operator<'_>, client_options: &ClientOptions, name
     let store = &connect::store_unchecked(operator.cluster, client_options, None)?;
     let first = ask_all(operator, operator.cluster).await?.of(operator.cluster, name);
     let cluster = &advance(operator, name, SourceState::Adopting).await?;
-    tell_groups(operator.client, cluster, name, find(cluster, name)?.state.min(SourceState::Closed)).await?;
+    tell_groups(
+        operator.client,
+        cluster,
+        name,
+        find(cluster, name)?.state.min(SourceState::Closed),
+    )
+    .await?;
 
     let counter = operator.progress.count("bytes");
     counter.set_total(first.bytes);
@@ -73,7 +83,11 @@ pub async fn adopt(operator: &Operator<'_>, client_options: &ClientOptions, name
             break;
         }
         counter.set_done(first.bytes.saturating_sub(left.bytes));
-        counter.set_subject(if left.slices > 0 { "copying" } else { "waiting for the collector" });
+        counter.set_subject(if left.slices > 0 {
+            "copying"
+        } else {
+            "waiting for the collector"
+        });
 
         let backlog = tend_copies(operator, cluster, store, name).await?;
         // *Departed* slices belong to files that have moved to another group. Their old group counts them until the
@@ -81,7 +95,9 @@ pub async fn adopt(operator: &Operator<'_>, client_options: &ClientOptions, name
         let counts = (left.slices, left.departed_slices);
         if left.slices == 0 && !std::mem::replace(&mut has_explained_wait, true) {
             let wait = TimeSpan(cluster.timeouts.collect);
-            operator.progress.step(format!("files have moved between groups; waiting about {wait} for the collector"));
+            operator.progress.step(format!(
+                "files have moved between groups; waiting about {wait} for the collector"
+            ));
         }
         if counts != last_change.0 || backlog.is_scanning {
             last_change = (counts, Instant::now());
@@ -91,7 +107,10 @@ pub async fn adopt(operator: &Operator<'_>, client_options: &ClientOptions, name
     }
     drop(counter);
 
-    let mut adopted = Adopted { slices: first.slices, bytes: first.bytes };
+    let mut adopted = Adopted {
+        slices: first.slices,
+        bytes: first.bytes,
+    };
     let copy_again = async |cluster: &Cluster, store: &BlobStore, missing: Vec<BlobRef>| {
         adopted.slices += missing.len() as u64;
         adopted.bytes += missing.iter().map(|blob| u64::from(blob.content_len())).sum::<u64>();
@@ -105,17 +124,26 @@ pub async fn adopt(operator: &Operator<'_>, client_options: &ClientOptions, name
 /// Copies a slice that was adopted, and that no bucket has any more.
 async fn replace_lost_copy(cluster: &Cluster, store: &BlobStore, name: &str, blob: &BlobRef) -> Result {
     let origin = blob.id.origin;
-    let target = if cluster.is_removed(origin) { store.local() } else { Region(origin) };
+    let target = if cluster.is_removed(origin) {
+        store.local()
+    } else {
+        Region(origin)
+    };
     refuse_lost_region(cluster, target.0, name)?;
 
     let doing = || format!("source {name} is still needed, because a copy was lost and cannot be made again");
     // `true`: the target may have the blob by now, so look there before fetching it.
-    store.copy(blob, target, true).await.or_kind_with(ErrorKind::Incomplete, doing)
+    store
+        .copy(blob, target, true)
+        .await
+        .or_kind_with(ErrorKind::Incomplete, doing)
 }
 
 /// Fails if the region whose bucket is to get slices was given up.
 fn refuse_lost_region(cluster: &Cluster, region: u16, name: &str) -> Result {
-    let Some(lost) = cluster.numbered_region(region).filter(|region| region.lost.is_some()) else { return Ok(()) };
+    let Some(lost) = cluster.numbered_region(region).filter(|region| region.lost.is_some()) else {
+        return Ok(());
+    };
     let problem = format!(
         "imported files belong in the bucket of region {0}, which was given up: keep source {name}, and repeat this \
          after `globalfs region return {0}` or `globalfs region remove {0}`",
@@ -138,7 +166,11 @@ fn check_progress(operator: &Operator<'_>, left: &SourceReport, backlog: Backlog
         }
         Some(_) | None => return Ok(()),
     };
-    let problem = format!("source {} is still needed for {}: {cause}", left.name, left.describe_need());
+    let problem = format!(
+        "source {} is still needed for {}: {cause}",
+        left.name,
+        left.describe_need()
+    );
     Err(Failure::new(ErrorKind::Incomplete, problem))
 }
 
@@ -147,7 +179,9 @@ fn check_progress(operator: &Operator<'_>, left: &SourceReport, backlog: Backlog
 async fn tend_copies(operator: &Operator<'_>, cluster: &Cluster, store: &BlobStore, name: &str) -> Result<Backlog> {
     let mut backlog = Backlog::default();
     for group in &cluster.groups {
-        let Some(status) = operator.client.copies(group.id).await.map_err(client_failure)? else { continue };
+        let Some(status) = operator.client.copies(group.id).await.map_err(client_failure)? else {
+            continue;
+        };
         backlog.is_scanning |= status.policy.is_some_and(|policy| policy.unscanned.is_some());
 
         // An adoption is a copy to the slice's own origin.
@@ -171,12 +205,20 @@ async fn first_failure(
     direction: Direction,
     name: &str,
 ) -> Result<Option<String>> {
-    let question = ReadOp::PendingCopies { direction, queue: Queue::Failed };
+    let question = ReadOp::PendingCopies {
+        direction,
+        queue: Queue::Failed,
+    };
     let answer = operator.client.query(home, question).await.map_err(client_failure)?;
-    let Ok(ReadAnswer::PendingCopies(failed)) = answer else { return Ok(None) };
+    let Ok(ReadAnswer::PendingCopies(failed)) = answer else {
+        return Ok(None);
+    };
 
     let is_of_source = |task: &CopyTask| task.blob.slice().is_some_and(|slice| slice.object.source == name);
-    Ok(failed.into_iter().find(|copy| is_of_source(&copy.task)).map(|copy| copy.reason))
+    Ok(failed
+        .into_iter()
+        .find(|copy| is_of_source(&copy.task))
+        .map(|copy| copy.reason))
 }
 
 /// Adopts some slices whose origin was removed. They go to this process's region, as the removal has done with that
@@ -188,20 +230,43 @@ async fn adopt_for_removed_region(
     direction: Direction,
 ) -> Result {
     let replicate = async |reports, claim| {
-        operator.client.update(FsOp::Replicate { home, direction, reports, claim }).await.map_err(client_failure)
+        operator
+            .client
+            .update(FsOp::Replicate {
+                home,
+                direction,
+                reports,
+                claim,
+            })
+            .await
+            .map_err(client_failure)
     };
     // An adoption may take days, in which the region may get another bucket.
     connect::learn_regions(&newest_cluster(operator).await?, store);
-    let Ok(Done::Claimed(tasks)) = replicate(Vec::new(), Some(CLAIM)).await? else { return Ok(()) };
+    let Ok(Done::Claimed(tasks)) = replicate(Vec::new(), Some(CLAIM)).await? else {
+        return Ok(());
+    };
 
     let copy = async |task: CopyTask| {
         // `true`: an earlier attempt may have made the copy, so look for it before fetching.
-        let mut failure = store.copy(&task.blob, store.local(), true).await.err().map(|error| error.to_string());
+        let mut failure = store
+            .copy(&task.blob, store.local(), true)
+            .await
+            .err()
+            .map(|error| error.to_string());
         if let Some(reason) = &mut failure {
             reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
         }
-        CopyReport { blob: task.blob.id, number: task.number, failure }
+        CopyReport {
+            blob: task.blob.id,
+            number: task.number,
+            failure,
+        }
     };
-    let reports = stream::iter(tasks).map(copy).buffer_unordered(COPIES_AT_ONCE).collect().await;
+    let reports = stream::iter(tasks)
+        .map(copy)
+        .buffer_unordered(COPIES_AT_ONCE)
+        .collect()
+        .await;
     replicate(reports, None).await.map(drop)
 }

@@ -64,7 +64,10 @@ struct Folders(BTreeMap<String, String>);
 
 impl Folders {
     fn include(&mut self, object: &SourceObject) {
-        let folder = self.0.entry(object.source.clone()).or_insert_with(|| object.key.clone());
+        let folder = self
+            .0
+            .entry(object.source.clone())
+            .or_insert_with(|| object.key.clone());
         while !(folder.is_empty() || folder.ends_with('/') && object.key.starts_with(folder.as_str())) {
             folder.pop();
         }
@@ -73,13 +76,22 @@ impl Folders {
 
 impl Needed {
     fn add(&mut self, group: GroupId, blob: &BlobRef) -> std::result::Result<(), metadata::Error> {
-        let Some(object) = blob.slice().map(|slice| &slice.object) else { return Ok(()) };
+        let Some(object) = blob.slice().map(|slice| &slice.object) else {
+            return Ok(());
+        };
         self.folders.include(object);
         self.slices.push(part_of(hash_of(object)), &(group, blob))
     }
 }
 
-fn hash_of(SourceObject { source, key, etag, size }: &SourceObject) -> u128 {
+fn hash_of(
+    SourceObject {
+        source,
+        key,
+        etag,
+        size,
+    }: &SourceObject,
+) -> u128 {
     // Neither a source's name nor an ETag has a space.
     xxh3_128(format!("{source} {etag} {size} {key}").as_bytes())
 }
@@ -102,7 +114,9 @@ pub async fn check(operator: &Operator<'_>, client_options: &ClientOptions, orig
     for (name, folder) in &needed.folders.0 {
         match list(operator, name, folder, |hash| Ok(listed.push(part_of(hash), &hash)?)).await {
             Ok(()) => _ = listed_sources.insert(name),
-            Err(failure) => checked.unchecked.push(format!("source {}: {}", plain(name), failure.message())),
+            Err(failure) => checked
+                .unchecked
+                .push(format!("source {}: {}", plain(name), failure.message())),
         }
     }
 
@@ -114,7 +128,9 @@ pub async fn check(operator: &Operator<'_>, client_options: &ClientOptions, orig
 
         let mut suspects: BTreeMap<GroupId, BTreeMap<BlobId, &BlobRef>> = BTreeMap::new();
         for (group, blob) in &slices {
-            let Some(object) = blob.slice().map(|slice| &slice.object) else { continue };
+            let Some(object) = blob.slice().map(|slice| &slice.object) else {
+                continue;
+            };
             if listed_sources.contains(&object.source) && is_missing(object) {
                 suspects.entry(*group).or_default().insert(blob.id, blob);
             }
@@ -136,9 +152,17 @@ async fn survey_groups(
     let Operator { cluster, client, .. } = *operator;
     // Ask each group how many slices it needs from each source. `false`: the answers may be slightly out of date.
     let dependence = Dependence::ask(client, cluster, operator.timeout, false).await;
-    unchecked.extend(dependence.silent_groups.iter().map(|group| format!("the imported files of group {group}")));
+    unchecked.extend(
+        dependence
+            .silent_groups
+            .iter()
+            .map(|group| format!("the imported files of group {group}")),
+    );
     let needs_source = |group: &&Group| {
-        dependence.by_group.get(&group.id).is_some_and(|sources| sources.values().any(|known| known.slices > 0))
+        dependence
+            .by_group
+            .get(&group.id)
+            .is_some_and(|sources| sources.values().any(|known| known.slices > 0))
     };
 
     let walk = Walk::begin(operator, client_options).await?;
@@ -146,10 +170,18 @@ async fn survey_groups(
     for group in cluster.groups.iter().filter(needs_source) {
         let see = |blob: BlobRef, places: Places| {
             let is_asked_for = origin.is_none_or(|origin| origin == blob.id.origin);
-            if is_asked_for && places.is_only_in_source(&blob) { needed.add(group.id, &blob) } else { Ok(()) }
+            if is_asked_for && places.is_only_in_source(&blob) {
+                needed.add(group.id, &blob)
+            } else {
+                Ok(())
+            }
         };
         if let Err(failure) = walk.blobs_of(group, see).await {
-            unchecked.push(format!("the imported files of group {}: {}", group.name, failure.message()));
+            unchecked.push(format!(
+                "the imported files of group {}: {}",
+                group.name,
+                failure.message()
+            ));
         }
     }
     walk.end().await;
@@ -162,10 +194,17 @@ async fn list(operator: &Operator<'_>, name: &str, folder: &str, mut see: impl F
     let counter = operator.progress.count("objects");
     counter.set_subject(format!("source {name}"));
 
-    let mut objects = listing.objects(folder.trim_end_matches('/')).or_kind(ErrorKind::Config)?;
+    let mut objects = listing
+        .objects(folder.trim_end_matches('/'))
+        .or_kind(ErrorKind::Config)?;
     while let Some(object) = objects.try_next().await.or_kind(ErrorKind::Unavailable)? {
         let etag = object.etag.unwrap_or_default();
-        let hash = hash_of(&SourceObject { source: name.to_owned(), key: object.key, etag, size: object.size });
+        let hash = hash_of(&SourceObject {
+            source: name.to_owned(),
+            key: object.key,
+            etag,
+            size: object.size,
+        });
         see(hash)?;
         counter.advance(1);
     }
@@ -182,8 +221,10 @@ async fn confirm(
 ) -> Result {
     for batch in Vec::from_iter(suspects.keys().copied()).chunks(TASKS_MAX) {
         let answers = operator.client.places(group, batch).await.map_err(client_failure)?;
-        let lost =
-            batch.iter().zip(answers).filter(|(_, places)| places.as_ref().is_some_and(|it| it.stored.is_empty()));
+        let lost = batch
+            .iter()
+            .zip(answers)
+            .filter(|(_, places)| places.as_ref().is_some_and(|it| it.stored.is_empty()));
         for (&blob, _) in lost {
             // A failover or a restore may have lost the report of a copy, so look in the buckets themselves.
             let descriptor = suspects[&blob];
@@ -195,7 +236,10 @@ async fn confirm(
 
             checked.lost += 1;
             if let Some(slice) = descriptor.slice().filter(|_| checked.named.len() < NAMED_MAX) {
-                checked.named.push(LostSlice { blob, object: slice.object.clone() });
+                checked.named.push(LostSlice {
+                    blob,
+                    object: slice.object.clone(),
+                });
             }
         }
     }

@@ -37,14 +37,19 @@ pub use check::{Checked, LostSlice, check};
 /// The source with this name, even if it was removed.
 pub fn find<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a SourceEntry> {
     let problem = || format!("there is no source {:?}: see `globalfs source list`", plain(name));
-    cluster.sources.get(name).ok_or_else(|| Failure::new(ErrorKind::Config, problem()))
+    cluster
+        .sources
+        .get(name)
+        .ok_or_else(|| Failure::new(ErrorKind::Config, problem()))
 }
 
 /// Adds a source, brings a removed one back, or gives one other settings. Returns the cluster with that change.
 pub async fn register(operator: &Operator<'_>, name: &str, bucket: &BucketConfig) -> Result<Cluster> {
     let cluster = operator.cluster;
     // A file may move to any group, so all groups must be at a level that supports slices.
-    operator.require_level(GroupId::GLOBAL, IMPORT_LEVEL, "an import").await?;
+    operator
+        .require_level(GroupId::GLOBAL, IMPORT_LEVEL, "an import")
+        .await?;
     if !cluster.sources.contains_key(name) {
         for group in &cluster.groups {
             operator.require_level(group.id, IMPORT_LEVEL, "an import").await?;
@@ -69,11 +74,23 @@ pub async fn register(operator: &Operator<'_>, name: &str, bucket: &BucketConfig
             }
             // The objects of its earlier files may have been deleted, so the source must never be `Open` again, in
             // which state it counts as holding them.
-            Some(SourceEntry { state: SourceState::Removed, .. }) => SourceState::Adopting,
-            Some(SourceEntry { state: SourceState::Closed, .. }) => return Err(being_removed(name)),
+            Some(SourceEntry {
+                state: SourceState::Removed,
+                ..
+            }) => SourceState::Adopting,
+            Some(SourceEntry {
+                state: SourceState::Closed,
+                ..
+            }) => return Err(being_removed(name)),
             Some(known) => known.state,
         };
-        next.sources.insert(name.to_owned(), SourceEntry { bucket: wanted.clone(), state });
+        next.sources.insert(
+            name.to_owned(),
+            SourceEntry {
+                bucket: wanted.clone(),
+                state,
+            },
+        );
         Ok(())
     };
     change(operator, register).await
@@ -113,7 +130,9 @@ async fn require_unneeded(operator: &Operator<'_>, cluster: &Cluster, name: &str
 /// Fails if an adopted slice is in no bucket any more.
 async fn require_copies(operator: &Operator<'_>, client_options: &ClientOptions, name: &str) -> Result {
     let refuse = async |_: &Cluster, _: &BlobStore, missing: Vec<BlobRef>| {
-        let Some(slice) = missing.iter().find_map(BlobRef::slice) else { return Ok(()) };
+        let Some(slice) = missing.iter().find_map(BlobRef::slice) else {
+            return Ok(());
+        };
         let problem = format!(
             "files still need source {name}, as no bucket has their copy of {}: run `globalfs source adopt {name}` first",
             plain(&slice.object.key)
@@ -126,14 +145,20 @@ async fn require_copies(operator: &Operator<'_>, client_options: &ClientOptions,
 /// The newest counts of all groups. Fails if one does not answer.
 async fn ask_all(operator: &Operator<'_>, cluster: &Cluster) -> Result<Dependence> {
     let dependence = Dependence::ask(operator.client, cluster, operator.timeout, true).await;
-    let Some(group) = dependence.silent_groups.first() else { return Ok(dependence) };
+    let Some(group) = dependence.silent_groups.first() else {
+        return Ok(dependence);
+    };
     let problem = format!("group {group} does not answer, and may have imported files: see `globalfs status`");
     Err(Failure::new(ErrorKind::Unavailable, problem))
 }
 
 /// The cluster with all changes of the topology that were acknowledged before this call.
 pub async fn newest_cluster(operator: &Operator<'_>) -> Result<Cluster> {
-    operator.client.catch_up_with(GroupId::GLOBAL).await.map_err(client_failure)?;
+    operator
+        .client
+        .catch_up_with(GroupId::GLOBAL)
+        .await
+        .map_err(client_failure)?;
     let file = Cluster::load(&operator.cluster.file)?;
     Ok(file.with_topology(&topology::fetch(operator.client).await?))
 }
@@ -141,7 +166,9 @@ pub async fn newest_cluster(operator: &Operator<'_>) -> Result<Cluster> {
 /// Moves a source on to `state` in the topology, unless it is further already.
 async fn advance(operator: &Operator<'_>, name: &str, state: SourceState) -> Result<Cluster> {
     let advance = |next: &mut Topology| {
-        next.sources.entry(name.to_owned()).and_modify(|source| source.state = source.state.max(state));
+        next.sources
+            .entry(name.to_owned())
+            .and_modify(|source| source.state = source.state.max(state));
         Ok(())
     };
     change(operator, advance).await
@@ -155,21 +182,35 @@ async fn change(operator: &Operator<'_>, edit: impl Fn(&mut Topology) -> Result)
 
 /// Gives all groups a source's state. Fails if one does not answer, or refuses.
 async fn tell_groups(client: &Client, cluster: &Cluster, name: &str, state: SourceState) -> Result {
-    let updates = cluster.groups.iter().map(|group| tell_group(client, cluster, group.id, (name, state)));
+    let updates = cluster
+        .groups
+        .iter()
+        .map(|group| tell_group(client, cluster, group.id, (name, state)));
     join_all(updates).await.into_iter().collect()
 }
 
 async fn tell_group(client: &Client, cluster: &Cluster, home: GroupId, (name, state): (&str, SourceState)) -> Result {
     // The epoch comes first in this version: it is raised by each failover.
     let topology = (cluster.epoch, cluster.topology_version);
-    let change = PolicyChange::Source(SourceChange { source: name.to_owned(), state, topology });
-    let refusal = match client.update(FsOp::Policy { home, change }).await.map_err(client_failure)? {
+    let change = PolicyChange::Source(SourceChange {
+        source: name.to_owned(),
+        state,
+        topology,
+    });
+    let refusal = match client
+        .update(FsOp::Policy { home, change })
+        .await
+        .map_err(client_failure)?
+    {
         Ok(_) => return Ok(()),
         Err(OpError::Errno(Errno::Exists)) => "has heard of a later change of".to_owned(),
         Err(OpError::Errno(Errno::Busy)) => "still needs".to_owned(),
         Err(other) => format!("answers {other:?} about"),
     };
-    let problem = format!("group {} {refusal} source {name}: repeat the command", cluster.group_name(home));
+    let problem = format!(
+        "group {} {refusal} source {name}: repeat the command",
+        cluster.group_name(home)
+    );
     Err(Failure::new(ErrorKind::Conflict, problem))
 }
 
@@ -185,7 +226,11 @@ pub(crate) async fn outdated(client: &Client, cluster: &Cluster) -> Vec<(GroupId
         for (name, entry) in &cluster.sources {
             let known = sources.get(name).copied().unwrap_or_default();
             // A new group may have got slices before it heard of their source's removal. Adoption finds their copies.
-            let state = if known.is_needed() { entry.state.min(SourceState::Closed) } else { entry.state };
+            let state = if known.is_needed() {
+                entry.state.min(SourceState::Closed)
+            } else {
+                entry.state
+            };
             if known.state != state && known.topology <= (cluster.epoch, cluster.topology_version) {
                 outdated.push((group, name.clone(), state));
             }
@@ -196,13 +241,22 @@ pub(crate) async fn outdated(client: &Client, cluster: &Cluster) -> Vec<(GroupId
 
 /// Tells the groups what [`outdated`] has found.
 pub(crate) async fn update(client: &Client, cluster: &Cluster, outdated: &[(GroupId, String, SourceState)]) -> Result {
-    let updates = outdated.iter().map(|(group, name, state)| tell_group(client, cluster, *group, (name, *state)));
+    let updates = outdated
+        .iter()
+        .map(|(group, name, state)| tell_group(client, cluster, *group, (name, *state)));
     join_all(updates).await.into_iter().collect()
 }
 
 pub(crate) fn name_taken(name: &str, known: &SourceEntry) -> Failure {
-    let server = known.bucket.server().map(|server| format!(" at {server}")).unwrap_or_default();
-    let problem = format!("source {name} is {}{server}: choose another name with --name", known.bucket.url);
+    let server = known
+        .bucket
+        .server()
+        .map(|server| format!(" at {server}"))
+        .unwrap_or_default();
+    let problem = format!(
+        "source {name} is {}{server}: choose another name with --name",
+        known.bucket.url
+    );
     Failure::new(ErrorKind::Conflict, problem)
 }
 

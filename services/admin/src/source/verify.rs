@@ -42,10 +42,15 @@ pub(super) async fn for_missing_slices(
 ) -> Result {
     let mut cluster = newest_cluster(operator).await?;
     loop {
-        let present = &Operator { cluster: &cluster, ..*operator };
+        let present = &Operator {
+            cluster: &cluster,
+            ..*operator
+        };
         let store = connect::store_unchecked(&cluster, client_options, None)?;
         let inventory = Inventory::take(present, client_options, &store, name).await?;
-        inventory.for_missing(present, async |missing| handle(&cluster, &store, missing).await).await?;
+        inventory
+            .for_missing(present, async |missing| handle(&cluster, &store, missing).await)
+            .await?;
 
         let newest = newest_cluster(operator).await?;
         if usable_buckets(&newest) == usable_buckets(&cluster) {
@@ -108,10 +113,17 @@ impl Inventory {
             .await?;
         }
         walk.end().await;
-        passes.problem().into_iter().for_each(|problem| operator.progress.warn(problem));
+        passes
+            .problem()
+            .into_iter()
+            .for_each(|problem| operator.progress.warn(problem));
 
         let mut listed = Spill::default();
-        for region in cluster.regions.iter().filter(|region| expected_in.contains(&region.number)) {
+        for region in cluster
+            .regions
+            .iter()
+            .filter(|region| expected_in.contains(&region.number))
+        {
             let counter = operator.progress.count("blobs");
             counter.set_subject(format!("bucket of {}", region.name));
 
@@ -137,14 +149,21 @@ impl Inventory {
             let present: HashSet<(BlobId, u64, u16)> = self.listed.records(part)?.into_iter().collect();
             let mut suspects = BTreeMap::new();
             for Expected { blob, regions } in self.slices.records(part)? {
-                if !regions.iter().any(|region| present.contains(&(blob.id, blob.len_bytes.into(), *region))) {
+                if !regions
+                    .iter()
+                    .any(|region| present.contains(&(blob.id, blob.len_bytes.into(), *region)))
+                {
                     suspects.insert(blob.id, blob);
                 }
             }
 
             // A file may have moved since its group was read, so all groups are asked.
             for batch in Vec::from_iter(suspects.keys().copied()).chunks(TASKS_MAX) {
-                let asking = operator.cluster.groups.iter().map(|group| operator.client.places(group.id, batch));
+                let asking = operator
+                    .cluster
+                    .groups
+                    .iter()
+                    .map(|group| operator.client.places(group.id, batch));
                 let answers = try_join_all(asking).await.map_err(client_failure)?;
                 let is_referenced = |at: usize| answers.iter().any(|places| matches!(places.get(at), Some(Some(_))));
 

@@ -28,7 +28,11 @@ impl<'a> Walk<'a> {
     pub(super) async fn begin(operator: &Operator<'a>, client_options: &ClientOptions) -> Result<Walk<'a>> {
         let (endpoint, _) = connect::endpoint(operator.cluster, client_options)?;
         let members = Members::ask(operator.client, operator.cluster).await;
-        Ok(Walk { endpoint, members, counter: operator.progress.count("rows") })
+        Ok(Walk {
+            endpoint,
+            members,
+            counter: operator.progress.count("rows"),
+        })
     }
 
     /// Asks one voter after the other until one has answered in full. So `see` may get a blob more than once.
@@ -37,13 +41,19 @@ impl<'a> Walk<'a> {
         group: &Group,
         mut see: impl FnMut(BlobRef, Places) -> std::result::Result<(), metadata::Error>,
     ) -> Result {
-        let mut surveyed = Err(Failure::new(ErrorKind::Unavailable, format!("group {} has no voter", group.name)));
+        let mut surveyed = Err(Failure::new(
+            ErrorKind::Unavailable,
+            format!("group {} has no voter", group.name),
+        ));
         for node in self.members.voters(group.id) {
             let see = |fact| match fact {
                 ScanFact::Held { blob, places, .. } => see(blob, places),
                 _ => Ok(()),
             };
-            let asked = Survey { blobs: true, ..Survey::default() };
+            let asked = Survey {
+                blobs: true,
+                ..Survey::default()
+            };
             surveyed = survey::ask(&self.endpoint, group, node, asked, &self.counter, see).await;
             if surveyed.is_ok() {
                 break;

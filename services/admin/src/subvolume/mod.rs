@@ -85,14 +85,27 @@ impl Listed {
 
 /// The directory of a path's last name, and that name.
 pub(crate) async fn split(client: &Client, path: impl AsRef<Path>) -> Result<(Attr, Bytes)> {
-    let mut names = path.as_ref().as_os_str().as_bytes().rsplit(|byte| *byte == b'/').filter(|name| !name.is_empty());
-    let (Some(dir), Some(name)) = (path.as_ref().parent(), names.next().filter(|name| !matches!(*name, b"." | b"..")))
-    else {
-        return Err(Failure::new(ErrorKind::InvalidInput, "the root cannot be replaced: name an entry below it"));
+    let mut names = path
+        .as_ref()
+        .as_os_str()
+        .as_bytes()
+        .rsplit(|byte| *byte == b'/')
+        .filter(|name| !name.is_empty());
+    let (Some(dir), Some(name)) = (
+        path.as_ref().parent(),
+        names.next().filter(|name| !matches!(*name, b"." | b"..")),
+    ) else {
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            "the root cannot be replaced: name an entry below it",
+        ));
     };
     let dir = dir.join("");
     let found = client.stat_bytes(dir.as_os_str().as_bytes()).await;
-    Ok((found.map_err(|error| path_failure(&plain_path(&dir), error))?, Bytes::copy_from_slice(name)))
+    Ok((
+        found.map_err(|error| path_failure(&plain_path(&dir), error))?,
+        Bytes::copy_from_slice(name),
+    ))
 }
 
 /// The root of the subvolume at `path`.
@@ -103,7 +116,10 @@ pub(crate) async fn find(client: &Client, path: &str) -> Result<Attr> {
         label if !label.is_subvolume() => "`globalfs clone --subvolume` makes one from a directory",
         _ => "it lies inside one, whose root `globalfs subvolume list` shows",
     };
-    Err(Failure::new(ErrorKind::InvalidInput, format!("{} is not a subvolume: {advice}", plain(path))))
+    Err(Failure::new(
+        ErrorKind::InvalidInput,
+        format!("{} is not a subvolume: {advice}", plain(path)),
+    ))
 }
 
 /// Why no subvolume can be made at `path`, if so.
@@ -111,8 +127,10 @@ pub async fn obstacle(client: &Client, path: impl AsRef<Path>) -> Result<Option<
     let path = path.as_ref();
     let (parent, _) = split(client, path).await?;
     if parent.label().is_subvolume() {
-        let problem =
-            format!("{} is inside a subvolume, and subvolumes do not nest: choose a path outside", plain_path(path));
+        let problem = format!(
+            "{} is inside a subvolume, and subvolumes do not nest: choose a path outside",
+            plain_path(path)
+        );
         return Ok(Some(Failure::new(ErrorKind::InvalidInput, problem)));
     }
     for group in [GroupId::GLOBAL, parent.home, parent.placement] {
@@ -138,7 +156,13 @@ pub async fn create(client: &Client, path: &str, quota: Quota, is_encrypted: boo
             label: take_label(client, quota, is_encrypted || parent.label().is_encrypted()).await?,
         };
         let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-        let entry = NewEntry { node, mode: 0o777, umask: 0o022, uid, gid };
+        let entry = NewEntry {
+            node,
+            mode: 0o777,
+            umask: 0o022,
+            uid,
+            gid,
+        };
         match client.fs().names().create(parent.node(), &name, &entry).await? {
             CreateOutcome::New(root) => Ok(root.label()),
             CreateOutcome::Taken(_) => Err(Errno::EEXIST.into()),
@@ -147,7 +171,10 @@ pub async fn create(client: &Client, path: &str, quota: Quota, is_encrypted: boo
     let label = made.await.map_err(|error| match error {
         fs_client::Error::Posix(Errno::EEXIST) => Failure::new(
             ErrorKind::Conflict,
-            format!("{} exists: choose another name, or convert it with `globalfs clone --subvolume`", plain(path)),
+            format!(
+                "{} exists: choose another name, or convert it with `globalfs clone --subvolume`",
+                plain(path)
+            ),
         ),
         error => path_failure(path, error),
     })?;
@@ -164,7 +191,13 @@ pub async fn create(client: &Client, path: &str, quota: Quota, is_encrypted: boo
 pub(crate) async fn take_label(client: &Client, quota: Quota, is_encrypted: bool) -> fs_client::Result<Label> {
     for draw in 0..DRAWS_MAX {
         let label = Label(1 + RandomState::new().hash_one(draw) as u32 % Label::MAX.0).with_encryption(is_encrypted);
-        match client.update(FsOp::Ledger { label, change: LedgerChange::Open(quota) }).await? {
+        match client
+            .update(FsOp::Ledger {
+                label,
+                change: LedgerChange::Open(quota),
+            })
+            .await?
+        {
             Ok(_) => return Ok(label),
             Err(OpError::Errno(outcome::Errno::Exists)) => {}
             Err(error) => return Err(Errno::from(&error).into()),
@@ -177,9 +210,16 @@ pub(crate) async fn take_label(client: &Client, quota: Quota, is_encrypted: bool
 pub async fn delete(client: &Client, path: &str, is_recursive: bool, progress: &Progress) -> Result {
     let root = find(client, path).await?;
     let (parent, name) = split(client, path).await?;
-    let entries = client.fs().names().list(root.node()).await.map_err(|errno| path_failure(path, errno.into()))?;
+    let entries = client
+        .fs()
+        .names()
+        .list(root.node())
+        .await
+        .map_err(|errno| path_failure(path, errno.into()))?;
     if is_recursive || entries.is_empty() {
-        progress.confirm(losses(client, path, root.label(), !entries.is_empty()).await).await?;
+        progress
+            .confirm(losses(client, path, root.label(), !entries.is_empty()).await)
+            .await?;
     }
     let removed = match is_recursive {
         true => remove_tree(client, parent.node(), &name, &progress.count("entries")).await,
@@ -192,7 +232,10 @@ pub async fn delete(client: &Client, path: &str, is_recursive: bool, progress: &
             } else {
                 "add --recursive to delete its files too"
             };
-            Failure::new(ErrorKind::Conflict, format!("subvolume {} is not empty: {advice}", plain(path)))
+            Failure::new(
+                ErrorKind::Conflict,
+                format!("subvolume {} is not empty: {advice}", plain(path)),
+            )
         }
         errno => path_failure(path, errno.into()),
     })
@@ -206,21 +249,37 @@ async fn losses(client: &Client, path: &str, label: Label, has_files: bool) -> V
         timeout(PATIENCE, client.history(GroupId::GLOBAL)),
         timeout(PATIENCE, access::read(client)),
     );
-    let amount = shares.ok().and_then(|shares| shares.ok()).map_or("all its files".into(), |shares| {
-        let (bytes, inodes) = Account::total(shares.accounts.values()).0.clamped();
-        format!("{inodes} files and directories of {}", ByteSize(bytes))
-    });
-    let undo = match history.ok().and_then(|history| history.ok()).map(|status| status?.catalog.window_s) {
+    let amount = shares
+        .ok()
+        .and_then(|shares| shares.ok())
+        .map_or("all its files".into(), |shares| {
+            let (bytes, inodes) = Account::total(shares.accounts.values()).0.clamped();
+            format!("{inodes} files and directories of {}", ByteSize(bytes))
+        });
+    let undo = match history
+        .ok()
+        .and_then(|history| history.ok())
+        .map(|status| status?.catalog.window_s)
+    {
         Some(Some(window)) => {
-            format!("; `globalfs restore --at` undoes that for {}", TimeSpan(Duration::from_secs(window.into())))
+            format!(
+                "; `globalfs restore --at` undoes that for {}",
+                TimeSpan(Duration::from_secs(window.into()))
+            )
         }
         Some(None) => "; history is off, so that cannot be undone".into(),
         None => String::new(),
     };
-    let (path, access) = (plain(path), access.ok().and_then(|access| access.ok()).unwrap_or_default());
+    let (path, access) = (
+        plain(path),
+        access.ok().and_then(|access| access.ok()).unwrap_or_default(),
+    );
     let files = has_files.then(|| format!("subvolume {path} is deleted with {amount}{undo}"));
     let loses = |name| format!("tenant {name} loses subvolume {path}, and its mounts of it become empty");
-    files.into_iter().chain(access::tenants_of(&access, label).map(loses)).collect()
+    files
+        .into_iter()
+        .chain(access::tenants_of(&access, label).map(loses))
+        .collect()
 }
 
 /// Removes a directory with all below it, subvolumes too, if it exists.
@@ -238,7 +297,9 @@ pub(crate) async fn remove_tree(
     let directories = &std::cell::RefCell::new(Vec::new());
     let remove = |visit: Visit<NodeRef>| async move {
         if visit.node.kind == FileKind::Directory {
-            directories.borrow_mut().push((visit.above, if visit.depth == 0 { name.clone() } else { visit.name }));
+            directories
+                .borrow_mut()
+                .push((visit.above, if visit.depth == 0 { name.clone() } else { visit.name }));
             return Ok(Some(visit.node));
         }
         // `false` makes this an unlink, not an rmdir.
@@ -246,7 +307,12 @@ pub(crate) async fn remove_tree(
         counter.advance(1);
         Ok(None)
     };
-    client.fs().trees().walk(Walk::ALL, (top, parent), remove, |_, _| {}).await.map_err(|error| Errno::from(&error))?;
+    client
+        .fs()
+        .trees()
+        .walk(Walk::ALL, (top, parent), remove, |_, _| {})
+        .await
+        .map_err(|error| Errno::from(&error))?;
 
     // A directory was recorded before those in it, so the reverse order removes each one when it is empty.
     for (parent, name) in directories.take().iter().rev() {
@@ -261,9 +327,16 @@ pub async fn list(client: &Client, cluster: &Cluster) -> Result<(Vec<Listed>, Ve
     let (all, silent) = in_use(client, cluster).await?;
     let (mut listed, mut names) = (Vec::new(), BTreeMap::new());
     for (label, accounts) in all {
-        let root =
-            |(&home, account): (_, &Account)| Some(NodeRef { ino: account.root?, kind: FileKind::Directory, home });
-        let Some(root) = accounts.iter().find_map(root) else { continue };
+        let root = |(&home, account): (_, &Account)| {
+            Some(NodeRef {
+                ino: account.root?,
+                kind: FileKind::Directory,
+                home,
+            })
+        };
+        let Some(root) = accounts.iter().find_map(root) else {
+            continue;
+        };
         match timeout(PATIENCE, directory_path(client, root, &mut names)).await {
             Ok(Err(Errno::ESTALE)) => {}
             path => listed.push(Listed::new(label, path.ok().and_then(|path| path.ok()), &accounts)),
@@ -288,7 +361,10 @@ async fn in_use(
         }
     }
     if silent.len() == cluster.groups.len() {
-        return Err(Failure::new(ErrorKind::Unavailable, "no group answers: see `globalfs status`"));
+        return Err(Failure::new(
+            ErrorKind::Unavailable,
+            "no group answers: see `globalfs status`",
+        ));
     }
     all.retain(|_, accounts| accounts.values().any(|account| account.used.inodes > 0));
     Ok((all, silent))

@@ -30,7 +30,11 @@ pub struct Limit(pub Option<u64>);
 impl Limit {
     /// Reads a size, or `none`.
     pub fn parse_bytes(text: &str) -> std::result::Result<Limit, String> {
-        Limit::parse(text, text.parse().ok().map(|size: ByteSize| size.0), "a size above zero, such as 500GiB")
+        Limit::parse(
+            text,
+            text.parse().ok().map(|size: ByteSize| size.0),
+            "a size above zero, such as 500GiB",
+        )
     }
 
     /// Reads a number, or `none`.
@@ -60,7 +64,10 @@ pub struct QuotaChange {
 impl QuotaChange {
     /// The quota after the change.
     pub fn apply(self, Quota { bytes, inodes }: Quota) -> Quota {
-        Quota { bytes: self.bytes.map_or(bytes, |new| new.0), inodes: self.inodes.map_or(inodes, |new| new.0) }
+        Quota {
+            bytes: self.bytes.map_or(bytes, |new| new.0),
+            inodes: self.inodes.map_or(inodes, |new| new.0),
+        }
     }
 }
 
@@ -72,7 +79,9 @@ pub async fn set(client: &Client, cluster: &Cluster, path: &str, change: QuotaCh
     let is_lower = |new: Option<u64>, old: Option<u64>| new.unwrap_or(u64::MAX) < old.unwrap_or(u64::MAX);
     let lowers = is_lower(new.bytes, old.bytes) || is_lower(new.inodes, old.inodes);
     let check = |shares: &Shares, kind, result| {
-        let Some(group) = shares.silent_holder().filter(|_| lowers) else { return Ok(()) };
+        let Some(group) = shares.silent_holder().filter(|_| lowers) else {
+            return Ok(());
+        };
         let (group, path) = (cluster.group_name(group), plain(path));
         let problem = format!(
             "group {group} holds a share of the quota of {path}, and does not answer; {result}: repeat the command when it is back"
@@ -108,7 +117,10 @@ pub(crate) async fn follow_moves(client: &Client, cluster: &Cluster, group: &Gro
     }
     let (mut all, silent) = in_use(client, cluster).await?;
     if silent.contains(&group.name) {
-        return Err(Failure::new(ErrorKind::Unavailable, format!("group {} does not answer", group.name)));
+        return Err(Failure::new(
+            ErrorKind::Unavailable,
+            format!("group {} does not answer", group.name),
+        ));
     }
     let is_left_behind = |account: &Account| account.used.inodes == 0 && !Amount::ZERO.covers(account.room());
     all.retain(|_, accounts| {
@@ -116,7 +128,12 @@ pub(crate) async fn follow_moves(client: &Client, cluster: &Cluster, group: &Gro
         own.is_some_and(|own| own.terms.version == 0 || accounts.values().any(is_left_behind))
     });
     let divisions = futures::stream::iter(all.into_keys()).map(|label| divide(client, label, None));
-    divisions.buffer_unordered(REPAIRS_AT_ONCE).map_ok(drop).try_collect().await.map_err(client_failure)
+    divisions
+        .buffer_unordered(REPAIRS_AT_ONCE)
+        .map_ok(drop)
+        .try_collect()
+        .await
+        .map_err(client_failure)
 }
 
 /// Makes the shares of all subvolumes valid again, after a group was deleted or restored, or has lost updates.
@@ -129,12 +146,19 @@ pub async fn repair(client: &Client, cluster: &Cluster, progress: &Progress) -> 
     counter.set_total(all.len() as u64);
     let repair = async |label| {
         let shares = correct(client, cluster, label).await?;
-        client.rebalance(label, &shares, None).await.inspect(|()| counter.advance(1))
+        client
+            .rebalance(label, &shares, None)
+            .await
+            .inspect(|()| counter.advance(1))
     };
-    let repairs = futures::stream::iter(all.into_keys()).map(repair).buffer_unordered(REPAIRS_AT_ONCE);
+    let repairs = futures::stream::iter(all.into_keys())
+        .map(repair)
+        .buffer_unordered(REPAIRS_AT_ONCE);
     repairs.try_collect::<()>().await.map_err(client_failure)?;
     for group in silent {
-        progress.warn(format!("group {group} does not answer: run `globalfs quota repair` when it is back"));
+        progress.warn(format!(
+            "group {group} does not answer: run `globalfs quota repair` when it is back"
+        ));
     }
     Ok(())
 }
@@ -142,7 +166,10 @@ pub async fn repair(client: &Client, cluster: &Cluster, progress: &Progress) -> 
 /// As [`repair`], at the end of a command that has succeeded without it.
 pub async fn repair_or_warn(client: &Client, cluster: &Cluster, progress: &Progress) {
     if let Err(failure) = repair(client, cluster, progress).await {
-        progress.warn(format!("quotas may be inexact until `globalfs quota repair` is run: {}", failure.message()));
+        progress.warn(format!(
+            "quotas may be inexact until `globalfs quota repair` is run: {}",
+            failure.message()
+        ));
     }
 }
 
@@ -172,5 +199,9 @@ async fn correct(client: &Client, cluster: &Cluster, label: Label) -> fs_client:
 }
 
 async fn change_ledger(client: &Client, label: Label, change: LedgerChange) -> fs_client::Result<()> {
-    client.update(FsOp::Ledger { label, change }).await?.map(drop).map_err(|error| Errno::from(&error).into())
+    client
+        .update(FsOp::Ledger { label, change })
+        .await?
+        .map(drop)
+        .map_err(|error| Errno::from(&error).into())
 }

@@ -43,13 +43,18 @@ pub async fn join(
     let file = directory.join(FILE_NAME);
     let new = Cluster::parse(&file, &token.config)?;
     if file.exists() && !Cluster::load(&file).is_ok_and(|old| (old.name, old.tenant) == (new.name, new.tenant)) {
-        let problem =
-            format!("{} belongs to another cluster or tenant: choose another directory with --dir", file.display());
+        let problem = format!(
+            "{} belongs to another cluster or tenant: choose another directory with --dir",
+            file.display()
+        );
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     let hash = token.secret.hash().0;
     // The name follows from the token, so a repeated command finds the same directory.
-    let pending = directory.join(format!(".joining-{:08x}", u32::from_be_bytes(std::array::from_fn(|at| hash[at]))));
+    let pending = directory.join(format!(
+        ".joining-{:08x}",
+        u32::from_be_bytes(std::array::from_fn(|at| hash[at]))
+    ));
     let secret =
         load_secret(&pending.join("tls").join(SECRET_FILE)).map_or_else(|_| rand::random(), |earlier| earlier.0);
     let verdict = register(token, machine, &write_files(token, &secret, &pending)?, deadline).await;
@@ -66,7 +71,8 @@ pub async fn join(
 fn write_files(token: &Invitation, secret: &[u8; 32], directory: &Path) -> Result<Cluster> {
     let (tls, name) = (directory.join("tls"), &token.tenant);
     let made = fs::create_dir_all(directory).and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(&tls));
-    made.and_then(|()| File::open(directory.join(".."))?.sync_all()).with_context(|| tls.display().to_string())?;
+    made.and_then(|()| File::open(directory.join(".."))?.sync_all())
+        .with_context(|| tls.display().to_string())?;
     write_secret(&tls.join(SECRET_FILE), secret)?;
     write_secret(&tls.join("ca.crt"), token.authority.as_bytes())?;
     write_secret(&tls.join(format!("tenant.{name}.key")), token.key.as_bytes())?;
@@ -79,26 +85,39 @@ fn write_files(token: &Invitation, secret: &[u8; 32], directory: &Path) -> Resul
 async fn register(token: &Invitation, name: &str, cluster: &Cluster, deadline: Duration) -> Result {
     let options = ClientOptions::tool(cluster, None, deadline)?;
     let (endpoint, _) = connect::endpoint(cluster, &options)?;
-    let config =
-        connect::tenant::admitted(cluster, connect::client_config(cluster, &options), &endpoint, Some(token.secret))
-            .await?;
+    let config = connect::tenant::admitted(
+        cluster,
+        connect::client_config(cluster, &options),
+        &endpoint,
+        Some(token.secret),
+    )
+    .await?;
     let client = Client::connect(config, endpoint, None).map_err(client_failure)?;
     let machine = load_secret(&cluster.tls.join(SECRET_FILE))?.hash();
-    let change =
-        AccessChange::Join { tenant: token.tenant.clone(), token: token.secret.hash(), name: name.into(), machine };
-    let sent = client.update(FsOp::Access(Box::new(change))).await.map_err(client_failure);
+    let change = AccessChange::Join {
+        tenant: token.tenant.clone(),
+        token: token.secret.hash(),
+        name: name.into(),
+        machine,
+    };
+    let sent = client
+        .update(FsOp::Access(Box::new(change)))
+        .await
+        .map_err(client_failure);
     let (kind, problem) = match connect::finish(&client, sent).await? {
         Ok(_) => return Ok(()),
         Err(OpError::Errno(Errno::Exists)) => (
             ErrorKind::Conflict,
             format!("a machine {name:?} has joined already: pass another --name, or have that one revoked"),
         ),
-        Err(OpError::Errno(Errno::TooBig)) => {
-            (ErrorKind::Conflict, "the cluster has too many machines; ask its operator".into())
-        }
-        Err(OpError::Errno(Errno::NoSpace)) => {
-            (ErrorKind::NotPermitted, "the token is used up; ask the cluster's operator for a new one".into())
-        }
+        Err(OpError::Errno(Errno::TooBig)) => (
+            ErrorKind::Conflict,
+            "the cluster has too many machines; ask its operator".into(),
+        ),
+        Err(OpError::Errno(Errno::NoSpace)) => (
+            ErrorKind::NotPermitted,
+            "the token is used up; ask the cluster's operator for a new one".into(),
+        ),
         Err(OpError::Errno(Errno::OutOfRange)) => (ErrorKind::NotPermitted, Denial::Expired.to_string()),
         Err(_) => (ErrorKind::NotPermitted, Denial::Revoked.to_string()),
     };

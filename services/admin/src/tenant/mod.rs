@@ -73,12 +73,23 @@ pub struct Listed {
 }
 
 fn now() -> TimeNs {
-    TimeNs(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos().try_into().unwrap_or(i64::MAX))
+    TimeNs(
+        SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_nanos()
+            .try_into()
+            .unwrap_or(i64::MAX),
+    )
 }
 
 fn find<'a>(access: &'a mut Access, name: &str) -> Result<&'a mut Tenant> {
-    let missing =
-        || Failure::new(ErrorKind::InvalidInput, format!("there is no tenant {name:?}: see `globalfs tenant list`"));
+    let missing = || {
+        Failure::new(
+            ErrorKind::InvalidInput,
+            format!("there is no tenant {name:?}: see `globalfs tenant list`"),
+        )
+    };
     access.tenants.get_mut(name).ok_or_else(missing)
 }
 
@@ -86,15 +97,28 @@ fn find<'a>(access: &'a mut Access, name: &str) -> Result<&'a mut Tenant> {
 async fn paths(client: &Client, cluster: &Cluster) -> Result<(BTreeMap<Label, String>, bool)> {
     let (all, silent) = subvolume::list(client, cluster).await?;
     let is_complete = silent.is_empty() && all.iter().all(|one| one.path.is_some());
-    Ok((all.into_iter().filter_map(|one| Some((Label(one.id), one.path?))).collect(), is_complete))
+    Ok((
+        all.into_iter()
+            .filter_map(|one| Some((Label(one.id), one.path?)))
+            .collect(),
+        is_complete,
+    ))
 }
 
 async fn steps_to(client: &Client, path: &str) -> Result<Vec<PathStep>> {
     let (mut steps, mut parent, mut walked) = (Vec::new(), InodeId::ROOT, String::new());
     for name in path.split('/').filter(|name| !name.is_empty()) {
         walked = format!("{walked}/{name}");
-        let child = client.stat(&walked).await.map_err(|error| path_failure(&walked, error))?.ino;
-        steps.push(PathStep { parent, name: Bytes::copy_from_slice(name.as_bytes()), child });
+        let child = client
+            .stat(&walked)
+            .await
+            .map_err(|error| path_failure(&walked, error))?
+            .ino;
+        steps.push(PathStep {
+            parent,
+            name: Bytes::copy_from_slice(name.as_bytes()),
+            child,
+        });
         parent = child;
     }
     Ok(steps)
@@ -113,11 +137,18 @@ async fn changed_grant(client: &Client, cluster: &Cluster, mut grant: Grant, cha
             _ if !named.insert(label) => return invalid(format!("{} is named twice: give it one right", plain(path))),
             Some(right) => _ = grant.rights.insert(label, *right),
             None if grant.rights.remove(&label).is_some() => {}
-            None => return invalid(format!("the tenant has no right in {}: see `globalfs tenant list`", plain(path))),
+            None => {
+                return invalid(format!(
+                    "the tenant has no right in {}: see `globalfs tenant list`",
+                    plain(path)
+                ));
+            }
         }
     }
     if grant.rights.len() > SUBVOLUMES_MAX {
-        return invalid(format!("a tenant can have {SUBVOLUMES_MAX} subvolumes: use --remove, or another tenant"));
+        return invalid(format!(
+            "a tenant can have {SUBVOLUMES_MAX} subvolumes: use --remove, or another tenant"
+        ));
     }
     // The old steps stay if some subvolume's path is unknown, because the tenant may need them to reach it.
     if is_complete {
@@ -136,7 +167,9 @@ async fn changed_grant(client: &Client, cluster: &Cluster, mut grant: Grant, cha
 pub async fn warnings(client: &Client, change: &GrantChange) -> Vec<String> {
     let mut all = Vec::new();
     for (path, _) in change.rights.iter().filter(|(_, right)| *right == Some(Right::Write)) {
-        let Ok(root) = subvolume::find(client, path).await else { continue };
+        let Ok(root) = subvolume::find(client, path).await else {
+            continue;
+        };
         let quota = client.shares(root.label()).await.map(|shares| shares.ledger.quota);
         if quota.is_ok_and(|quota| quota.bytes.is_some() && quota.inodes.is_none()) {
             all.push(format!(
@@ -168,7 +201,10 @@ pub async fn create(client: &Client, cluster: &Cluster, name: &str, change: &Gra
         None => Ok(()),
     };
     let summary = format!("create tenant {name}: {}", serde_json::to_string(change)?);
-    Ok(Changed { ends_clients: false, unconfirmed: access::change(client, cluster, &summary, &mut add).await? })
+    Ok(Changed {
+        ends_clients: false,
+        unconfirmed: access::change(client, cluster, &summary, &mut add).await?,
+    })
 }
 
 /// Changes a tenant's grant.
@@ -189,22 +225,29 @@ pub async fn set(client: &Client, cluster: &Cluster, name: &str, change: &GrantC
         Ok(())
     };
     let summary = format!("change tenant {name}: {}", serde_json::to_string(change)?);
-    Ok(Changed { ends_clients, unconfirmed: access::change(client, cluster, &summary, &mut replace).await? })
+    Ok(Changed {
+        ends_clients,
+        unconfirmed: access::change(client, cluster, &summary, &mut replace).await?,
+    })
 }
 
 /// Locks out these machines, or with `None` all. The tenant's tokens go too, or a machine could join again.
 pub async fn revoke(client: &Client, cluster: &Cluster, name: &str, machines: Option<&[String]>) -> Result<Changed> {
     let mut remove = |access: &mut Access| {
         let tenant = find(access, name)?;
-        if let Some(unknown) =
-            machines.into_iter().flatten().find(|name| tenant.machines.values().all(|known| known != *name))
+        if let Some(unknown) = machines
+            .into_iter()
+            .flatten()
+            .find(|name| tenant.machines.values().all(|known| known != *name))
         {
             let problem = format!(
                 "tenant {name} has no machine {unknown:?}, and nothing was changed: see `globalfs tenant list`"
             );
             return Err(Failure::new(ErrorKind::InvalidInput, problem));
         }
-        tenant.machines.retain(|_, known| machines.is_some_and(|revoked| !revoked.contains(known)));
+        tenant
+            .machines
+            .retain(|_, known| machines.is_some_and(|revoked| !revoked.contains(known)));
         tenant.tokens.clear();
         Ok(())
     };
@@ -212,7 +255,10 @@ pub async fn revoke(client: &Client, cluster: &Cluster, name: &str, machines: Op
         "revoke the tokens of tenant {name}, and {}",
         machines.map_or("all machines".into(), |names| format!("the machines {names:?}"))
     );
-    Ok(Changed { ends_clients: true, unconfirmed: access::change(client, cluster, &summary, &mut remove).await? })
+    Ok(Changed {
+        ends_clients: true,
+        unconfirmed: access::change(client, cluster, &summary, &mut remove).await?,
+    })
 }
 
 /// Deletes a tenant. Its subvolumes stay.
@@ -231,11 +277,20 @@ pub async fn delete(client: &Client, cluster: &Cluster, name: &str) -> Result<Ch
 /// All tenants, by name.
 pub async fn list(client: &Client, cluster: &Cluster) -> Result<Vec<Listed>> {
     let (access, (paths, _)) = (access::read(client).await?, paths(client, cluster).await?);
-    let listed = |(name, Tenant { grant, machines, tokens, .. })| {
+    let listed = |(
+        name,
+        Tenant {
+            grant,
+            machines,
+            tokens,
+            ..
+        },
+    )| {
         let with = |wanted: Right| {
             let labels = grant.rights.iter().filter(|(_, right)| **right == wanted);
-            let names: BTreeSet<_> =
-                labels.map(|(label, _)| paths.get(label).cloned().unwrap_or_else(|| label.to_string())).collect();
+            let names: BTreeSet<_> = labels
+                .map(|(label, _)| paths.get(label).cloned().unwrap_or_else(|| label.to_string()))
+                .collect();
             Vec::from_iter(names)
         };
         Listed {

@@ -22,13 +22,19 @@ pub(crate) async fn pass_rights(
     progress: &Progress,
 ) -> Result {
     let before = access::read(client).await?;
-    let mut successors = successors.iter().filter(|(old, _)| tenants_of(&before, *old).next().is_some()).peekable();
+    let mut successors = successors
+        .iter()
+        .filter(|(old, _)| tenants_of(&before, *old).next().is_some())
+        .peekable();
     if successors.peek().is_none() {
         return Ok(());
     }
     let (paths, is_complete) = paths(client, cluster).await?;
     if !is_complete {
-        return Err(Failure::new(ErrorKind::Unavailable, "a group does not answer, and may have the old subvolume"));
+        return Err(Failure::new(
+            ErrorKind::Unavailable,
+            "a group does not answer, and may have the old subvolume",
+        ));
     }
     for (old, new) in successors.filter(|(old, _)| !paths.contains_key(old)) {
         let Some(path) = paths.get(new) else { continue };
@@ -37,13 +43,21 @@ pub(crate) async fn pass_rights(
         // leads to nothing but history.
         let mut pass = |access: &mut Access| {
             for grant in access.tenants.values_mut().map(|tenant| &mut tenant.grant) {
-                let Some(right) = grant.rights.remove(old) else { continue };
+                let Some(right) = grant.rights.remove(old) else {
+                    continue;
+                };
                 grant.rights.insert(*new, right);
                 grant.paths.extend(steps.iter().cloned());
             }
             Ok(())
         };
-        access::change(client, cluster, &format!("pass the rights in subvolume {old} on to {new}"), &mut pass).await?;
+        access::change(
+            client,
+            cluster,
+            &format!("pass the rights in subvolume {old} on to {new}"),
+            &mut pass,
+        )
+        .await?;
         for name in tenants_of(&before, *old) {
             let path = plain(path);
             progress.notice(format!(

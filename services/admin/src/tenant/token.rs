@@ -68,19 +68,36 @@ json!({ "number": id.0, "name": name, "region": region, "address": address, "dat
 /// Makes a token with which `uses` machines can join.
 pub async fn issue(client: &Client, cluster: &Cluster, tenant: &str, valid: Duration, uses: u32) -> Result<String> {
     if valid.is_zero() || valid > VALID_MAX {
-        return Err(Failure::new(ErrorKind::InvalidInput, "--valid must be more than zero, and at most 30d"));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            "--valid must be more than zero, and at most 30d",
+        ));
     }
     find(&mut access::read(client).await?, tenant)?;
     let identity = identity::authority(cluster)?.issue(Role::Tenant, tenant)?;
     let ((certificate, key), secret) = (identity.pem(), Secret(rand::random()));
-    let (config, authority) = (config_for(cluster, tenant)?, fs::read_to_string(cluster.authority_file())?);
-    access::change(client, cluster, &format!("issue a token of tenant {tenant} for {uses} machines"), &mut |access| {
-        let tokens = &mut find(access, tenant)?.tokens;
-        // An expired token is forgotten only a day (in ns) later, so that its holder hears that it has expired.
-        tokens.retain(|_, token| now().0.saturating_sub(token.expires.0) < 86_400_000_000_000);
-        tokens.insert(secret.hash(), Token { expires: TimeNs(now().0.saturating_add(valid.as_nanos() as i64)), uses });
-        Ok(())
-    })
+    let (config, authority) = (
+        config_for(cluster, tenant)?,
+        fs::read_to_string(cluster.authority_file())?,
+    );
+    access::change(
+        client,
+        cluster,
+        &format!("issue a token of tenant {tenant} for {uses} machines"),
+        &mut |access| {
+            let tokens = &mut find(access, tenant)?.tokens;
+            // An expired token is forgotten only a day (in ns) later, so that its holder hears that it has expired.
+            tokens.retain(|_, token| now().0.saturating_sub(token.expires.0) < 86_400_000_000_000);
+            tokens.insert(
+                secret.hash(),
+                Token {
+                    expires: TimeNs(now().0.saturating_add(valid.as_nanos() as i64)),
+                    uses,
+                },
+            );
+            Ok(())
+        },
+    )
     .await?;
     let invitation = Invitation {
         tenant: tenant.into(),

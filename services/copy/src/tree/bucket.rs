@@ -48,7 +48,10 @@ pub struct VersionCheck {
 
 impl VersionCheck {
     pub fn new(progress: &Progress) -> Arc<VersionCheck> {
-        Arc::new(VersionCheck { progress: progress.clone(), warned: Once::new() })
+        Arc::new(VersionCheck {
+            progress: progress.clone(),
+            warned: Once::new(),
+        })
     }
 
     fn warn_once(&self, key: &str, error: &Error) {
@@ -67,7 +70,11 @@ impl VersionCheck {
 }
 
 pub fn directory(bucket: ForeignBucket, names: &[Bytes], check: Option<Arc<VersionCheck>>) -> Dir {
-    Arc::new(Prefix { bucket, check, text: names.iter().map(|name| String::from_utf8_lossy(name) + "/").collect() })
+    Arc::new(Prefix {
+        bucket,
+        check,
+        text: names.iter().map(|name| String::from_utf8_lossy(name) + "/").collect(),
+    })
 }
 
 impl Prefix {
@@ -79,16 +86,30 @@ impl Prefix {
 
 fn file(object: ForeignObject) -> Entry {
     // In whole seconds, because only listings have fractions.
-    let modified =
-        object.modified.duration_since(UNIX_EPOCH).map_or(0, |time| i128::from(time.as_secs()) * NS_PER_SECOND);
+    let modified = object
+        .modified
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |time| i128::from(time.as_secs()) * NS_PER_SECOND);
     let is_new = !object.modified.elapsed().is_ok_and(|age| age > CLOCK_ERROR_MAX);
     let settles = is_new.then(|| Instant::now() + Duration::from_secs(1));
     let (name, etag) = (object.name.into(), object.etag.map(Into::into));
-    Entry { name, kind: Kind::File, size: object.size, modified, changed: modified, etag, settles, ..Entry::default() }
+    Entry {
+        name,
+        kind: Kind::File,
+        size: object.size,
+        modified,
+        changed: modified,
+        etag,
+        settles,
+        ..Entry::default()
+    }
 }
 
 fn folder(name: impl Into<Bytes>) -> Entry {
-    Entry { name: name.into(), ..Entry::default() }
+    Entry {
+        name: name.into(),
+        ..Entry::default()
+    }
 }
 
 /// The value for `TIME`: seconds since 1970, with nine decimals.
@@ -101,7 +122,12 @@ fn time_of(original: &Entry) -> String {
 /// The value for `VERSION`: the source's change time, and its ETag if it has one. Unlike the modification time, no
 /// program can set this. It is the same in all snapshots that have the file unchanged.
 fn version_of(original: &Entry) -> String {
-    let etag = original.etag.as_deref().unwrap_or_default().chars().filter(char::is_ascii_alphanumeric);
+    let etag = original
+        .etag
+        .as_deref()
+        .unwrap_or_default()
+        .chars()
+        .filter(char::is_ascii_alphanumeric);
     original.changed.to_string() + &String::from_iter(etag)
 }
 
@@ -109,7 +135,11 @@ fn version_of(original: &Entry) -> String {
 impl Directory for Prefix {
     async fn list(&self) -> Result<Vec<Entry>> {
         let (objects, prefixes) = self.bucket.list(&self.text).await?;
-        Ok(objects.into_iter().map(file).chain(prefixes.into_iter().map(folder)).collect())
+        Ok(objects
+            .into_iter()
+            .map(file)
+            .chain(prefixes.into_iter().map(folder))
+            .collect())
     }
 
     async fn lookup(&self, name: &Bytes) -> Result<Option<Entry>> {
@@ -118,7 +148,14 @@ impl Directory for Prefix {
             Ok(true) => Ok(Some(folder(name.clone()))),
             Ok(false) => Ok(self.bucket.head(&key).await?.map(file)),
             // Public objects can often be read but not listed.
-            Err(error) => self.bucket.head(&key).await.ok().flatten().map(|object| Some(file(object))).ok_or(error),
+            Err(error) => self
+                .bucket
+                .head(&key)
+                .await
+                .ok()
+                .flatten()
+                .map(|object| Some(file(object)))
+                .ok_or(error),
         }
     }
 
@@ -137,8 +174,14 @@ impl Directory for Prefix {
             sleep_until(settles).await;
         }
         let (key, etag) = (self.key(&entry.name)?, entry.etag.clone());
-        let ForeignPiece { bytes: start, mut description, object } =
-            self.bucket.read(&key, etag.clone().map(Into::into), 0..entry.size.min(PIECE_BYTES)).await?;
+        let ForeignPiece {
+            bytes: start,
+            mut description,
+            object,
+        } = self
+            .bucket
+            .read(&key, etag.clone().map(Into::into), 0..entry.size.min(PIECE_BYTES))
+            .await?;
         if object.size != entry.size {
             return Err(ErrorKind::StaleNetworkFileHandle.into());
         }
@@ -146,8 +189,19 @@ impl Directory for Prefix {
         // Some listings have no ETags.
         let etag = etag.or(object.etag.map(Into::into));
         description.metadata.remove(VERSION);
-        let reader = Box::new(Object { bucket: self.bucket.clone(), key, etag, start });
-        Ok(Opened { entry: entry.clone(), xattrs: Xattrs::new(), description, data: dense(entry.size), reader })
+        let reader = Box::new(Object {
+            bucket: self.bucket.clone(),
+            key,
+            etag,
+            start,
+        });
+        Ok(Opened {
+            entry: entry.clone(),
+            xattrs: Xattrs::new(),
+            description,
+            data: dense(entry.size),
+            reader,
+        })
     }
 
     async fn make_directory(&self, name: &Bytes, _: Option<Owner>) -> Result<Entry> {
@@ -166,12 +220,20 @@ impl Directory for Prefix {
         }
         metadata.insert(VERSION.into(), version_of(original));
         let upload = self.bucket.upload(&self.key(name)?, original.size, description)?;
-        Ok(Box::new(NewObject { upload, len: 0, size: original.size }))
+        Ok(Box::new(NewObject {
+            upload,
+            len: 0,
+            size: original.size,
+        }))
     }
 
     async fn remove(&self, entry: &Entry) -> Result<()> {
         let key = self.key(&entry.name)?;
-        if entry.is_directory() { self.bucket.delete_marker(&key).await } else { self.bucket.delete(&key).await }
+        if entry.is_directory() {
+            self.bucket.delete_marker(&key).await
+        } else {
+            self.bucket.delete(&key).await
+        }
     }
 
     /// An object has the time of its upload, which must be later than the source's last change.
@@ -184,14 +246,20 @@ impl Directory for Prefix {
     async fn is_of_version(&self, copy: &Entry, original: &Entry) -> bool {
         let Some(check) = &self.check else { return true };
         let Ok(key) = self.key(&copy.name) else { return false };
-        let described = self.bucket.describe(&key).await.inspect_err(|error| check.warn_once(&key, error));
-        let Ok(Description { metadata, .. }) = described else { return false };
+        let described = self
+            .bucket
+            .describe(&key)
+            .await
+            .inspect_err(|error| check.warn_once(&key, error));
+        let Ok(Description { metadata, .. }) = described else {
+            return false;
+        };
 
         let has_time = metadata.get(TIME) == Some(&time_of(original));
         // Earlier releases recorded only the time.
-        metadata
-            .get(VERSION)
-            .map_or(has_time, |version| *version == version_of(original) && (has_time || original.etag.is_some()))
+        metadata.get(VERSION).map_or(has_time, |version| {
+            *version == version_of(original) && (has_time || original.etag.is_some())
+        })
     }
 }
 
@@ -208,7 +276,12 @@ impl Reader for Object {
     async fn read(&self, range: Range<u64>) -> Result<Bytes> {
         let bytes = match range == (0..self.start.len() as u64) {
             true => self.start.clone(),
-            false => self.bucket.read(&self.key, self.etag.clone().map(Into::into), range.clone()).await?.bytes,
+            false => {
+                self.bucket
+                    .read(&self.key, self.etag.clone().map(Into::into), range.clone())
+                    .await?
+                    .bytes
+            }
         };
         if bytes.len() as u64 == range.end - range.start {
             Ok(bytes)
@@ -232,7 +305,9 @@ struct NewObject {
 impl Writer for NewObject {
     async fn write(&mut self, offset: u64, bytes: Bytes) -> Result<()> {
         for start in (self.len..offset).step_by(ZEROS_BYTES as usize) {
-            self.upload.write(vec![0; ZEROS_BYTES.min(offset - start) as usize].into()).await?;
+            self.upload
+                .write(vec![0; ZEROS_BYTES.min(offset - start) as usize].into())
+                .await?;
         }
         self.len = offset + bytes.len() as u64;
         self.upload.write(bytes).await
@@ -255,7 +330,12 @@ mod tests {
 
     #[test]
     fn time_before_1970_keeps_its_sign() {
-        let written = |modified| time_of(&Entry { modified, ..Entry::default() });
+        let written = |modified| {
+            time_of(&Entry {
+                modified,
+                ..Entry::default()
+            })
+        };
         assert_eq!(written(1_500_000_000), "1.500000000");
         assert_eq!(written(-1_500_000_000), "-1.500000000");
         assert_eq!(written(-500_000_000), "-0.500000000");

@@ -36,7 +36,9 @@ const TIME_STEPS: [i128; 5] = [NS_PER_SECOND, 10_000_000, 1_000_000, 1_000, 100]
 struct Local(Arc<OwnedFd>);
 
 pub fn root() -> Result<Dir> {
-    Ok(Arc::new(Local(fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?.into())))
+    Ok(Arc::new(Local(
+        fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?.into(),
+    )))
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
@@ -56,17 +58,30 @@ fn entry(name: Bytes, stat: &Stat) -> Entry {
         size: stat.st_size as u64,
         modified: i128::from(stat.st_mtime) * NS_PER_SECOND + i128::from(stat.st_mtime_nsec),
         changed: i128::from(stat.st_ctime) * NS_PER_SECOND + i128::from(stat.st_ctime_nsec),
-        owner: Some(Owner { uid: stat.st_uid, gid: stat.st_gid, mode: (stat.st_mode & 0o7777) as u16 }),
+        owner: Some(Owner {
+            uid: stat.st_uid,
+            gid: stat.st_gid,
+            mode: (stat.st_mode & 0o7777) as u16,
+        }),
         shared: (kind == Kind::File && stat.st_nlink > 1).then_some((stat.st_dev, stat.st_ino)),
         ..Entry::default()
     }
 }
 
 fn times(original: &Entry) -> Timestamps {
-    let (seconds, ns) = (original.modified.div_euclid(NS_PER_SECOND), original.modified.rem_euclid(NS_PER_SECOND));
+    let (seconds, ns) = (
+        original.modified.div_euclid(NS_PER_SECOND),
+        original.modified.rem_euclid(NS_PER_SECOND),
+    );
     Timestamps {
-        last_access: Timespec { tv_sec: 0, tv_nsec: fs::UTIME_OMIT },
-        last_modification: Timespec { tv_sec: seconds as _, tv_nsec: ns as _ },
+        last_access: Timespec {
+            tv_sec: 0,
+            tv_nsec: fs::UTIME_OMIT,
+        },
+        last_modification: Timespec {
+            tv_sec: seconds as _,
+            tv_nsec: ns as _,
+        },
     }
 }
 
@@ -81,7 +96,10 @@ fn ids(owner: Option<Owner>) -> Option<(Option<Uid>, Option<Gid>)> {
     let Owner { uid, gid, .. } = owner.filter(|owner| can_give_to(owner.gid))?;
     // To chown(2), the id -1 means "leave unchanged".
     let known = |id| Some(id).filter(|id| *id != u32::MAX);
-    Some((known(uid).filter(|_| geteuid().is_root()).map(Uid::from_raw), known(gid).map(Gid::from_raw)))
+    Some((
+        known(uid).filter(|_| geteuid().is_root()).map(Uid::from_raw),
+        known(gid).map(Gid::from_raw),
+    ))
 }
 
 /// Turns the result of a change into false if the file system or the user's rights do not allow it. As in cp(1), that
@@ -104,10 +122,16 @@ fn apply(file: &File, original: &Entry, xattrs: &Xattrs) -> Result<()> {
         }
 
         // Even a new file can have xattrs to remove, if its directory has a default ACL.
-        let surplus: Vec<_> = xattr_names(file)?.into_iter().filter(|name| value_of(xattrs, name).is_none()).collect();
+        let surplus: Vec<_> = xattr_names(file)?
+            .into_iter()
+            .filter(|name| value_of(xattrs, name).is_none())
+            .collect();
         // Changing `user.*` needs write permission.
         if !(geteuid().is_root() || (surplus.is_empty() && xattrs.is_empty())) {
-            where_allowed(fs::fchmod(file, Mode::from_raw_mode(fs::fstat(file)?.st_mode) | Mode::WUSR))?;
+            where_allowed(fs::fchmod(
+                file,
+                Mode::from_raw_mode(fs::fstat(file)?.st_mode) | Mode::WUSR,
+            ))?;
         }
         for name in surplus {
             where_allowed(fs::fremovexattr(file, &name[..]))?;
@@ -193,7 +217,10 @@ impl Local {
     }
 
     fn temporary(&self) -> Temporary {
-        Temporary { dir: self.clone(), name: temporary_name() }
+        Temporary {
+            dir: self.clone(),
+            name: temporary_name(),
+        }
     }
 }
 
@@ -236,8 +263,11 @@ impl Directory for Local {
     }
 
     async fn enter(&self, entry: &Entry) -> Result<Dir> {
-        let opened =
-            self.with(&entry.name, |dir, name| dir.open_at(&name, OFlags::PATH | OFlags::DIRECTORY, 0)).await?;
+        let opened = self
+            .with(&entry.name, |dir, name| {
+                dir.open_at(&name, OFlags::PATH | OFlags::DIRECTORY, 0)
+            })
+            .await?;
         Ok(Arc::new(Local(Arc::new(opened.into()))))
     }
 
@@ -245,14 +275,28 @@ impl Directory for Local {
         let open = |dir: &Local, name: Bytes| {
             let file = dir.open_at(&name, OFlags::RDONLY, 0)?;
             let stat = fs::fstat(&file)?;
-            let entry = Some(entry(name, &stat)).filter(|entry| entry.kind == Kind::File).ok_or(Errno::STALE)?;
-            let (xattrs, data, source) =
-                (xattrs_of(&file)?, data_of(&file, &stat)?, Source { file, entry: entry.clone() });
+            let entry = Some(entry(name, &stat))
+                .filter(|entry| entry.kind == Kind::File)
+                .ok_or(Errno::STALE)?;
+            let (xattrs, data, source) = (
+                xattrs_of(&file)?,
+                data_of(&file, &stat)?,
+                Source {
+                    file,
+                    entry: entry.clone(),
+                },
+            );
             let reader: Box<dyn Reader> = match entry.size <= SMALL_BYTES {
                 true => Box::new(source.read_now(0..entry.size)?),
                 false => Box::new(Arc::new(source)),
             };
-            Ok(Opened { entry, xattrs, description: Default::default(), data, reader })
+            Ok(Opened {
+                entry,
+                xattrs,
+                description: Default::default(),
+                data,
+                reader,
+            })
         };
         self.with(&listed.name, open).await
     }
@@ -278,20 +322,35 @@ impl Directory for Local {
         let create = move |dir: &Local, name| {
             let (temporary, mode) = (dir.temporary(), if original.owner.is_some() { 0o600 } else { 0o666 });
             let file = dir.open_at(&temporary.name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, mode)?;
-            Ok(Arc::new(NewFile { file, temporary, name, original, xattrs }))
+            Ok(Arc::new(NewFile {
+                file,
+                temporary,
+                name,
+                original,
+                xattrs,
+            }))
         };
         Ok(Box::new(self.with(name, create).await?))
     }
 
     async fn remove(&self, entry: &Entry) -> Result<()> {
-        let flags = if entry.is_directory() { AtFlags::REMOVEDIR } else { AtFlags::empty() };
-        self.with(&entry.name, move |dir, name| Ok(fs::unlinkat(&dir.0, &name[..], flags)?)).await
+        let flags = if entry.is_directory() {
+            AtFlags::REMOVEDIR
+        } else {
+            AtFlags::empty()
+        };
+        self.with(&entry.name, move |dir, name| {
+            Ok(fs::unlinkat(&dir.0, &name[..], flags)?)
+        })
+        .await
     }
 
     /// Allows for a file system that rounds times. Its resolution is inferred from the copy's times: no program can set
     /// a change time, so that shows the true resolution, and a dry run need not write a file to learn it.
     fn is_as_new(&self, copy: &Entry, original: &Entry) -> bool {
-        let step = TIME_STEPS.into_iter().find(|step| copy.modified % step == 0 && copy.changed % step == 0);
+        let step = TIME_STEPS
+            .into_iter()
+            .find(|step| copy.modified % step == 0 && copy.changed % step == 0);
         let is_rounded = step.is_some_and(|step| (copy.modified - original.modified).abs() < step);
 
         // A rounded time also fits a later version of the source from the same interval. So it counts only if the copy
@@ -305,8 +364,16 @@ impl Directory for Local {
         }
         Owner {
             uid: present.uid,
-            gid: if can_give_to(original.gid) { original.gid } else { present.gid },
-            mode: if kind == Kind::Directory { original.mode } else { original.mode & !SET_ID_BITS },
+            gid: if can_give_to(original.gid) {
+                original.gid
+            } else {
+                present.gid
+            },
+            mode: if kind == Kind::Directory {
+                original.mode
+            } else {
+                original.mode & !SET_ID_BITS
+            },
         }
     }
 
@@ -325,16 +392,25 @@ impl Directory for Local {
     }
 
     async fn xattrs(&self, entry: &Entry) -> Result<Xattrs> {
-        self.with(&entry.name, |dir, name| xattrs_of(&dir.open_at(&name, OFlags::RDONLY, 0)?)).await
+        self.with(&entry.name, |dir, name| {
+            xattrs_of(&dir.open_at(&name, OFlags::RDONLY, 0)?)
+        })
+        .await
     }
 
     async fn set_attributes(&self, copy: &Entry, original: &Entry, xattrs: Xattrs) -> Result<()> {
         let original = original.clone();
-        self.with(&copy.name, move |dir, name| apply(&dir.open_at(&name, OFlags::RDONLY, 0)?, &original, &xattrs)).await
+        self.with(&copy.name, move |dir, name| {
+            apply(&dir.open_at(&name, OFlags::RDONLY, 0)?, &original, &xattrs)
+        })
+        .await
     }
 
     async fn read_link(&self, entry: &Entry) -> Result<Bytes> {
-        self.with(&entry.name, |dir, name| Ok(fs::readlinkat(&dir.0, &name[..], [])?.into_bytes().into())).await
+        self.with(&entry.name, |dir, name| {
+            Ok(fs::readlinkat(&dir.0, &name[..], [])?.into_bytes().into())
+        })
+        .await
     }
 
     async fn symlink(&self, name: &Bytes, target: Bytes, original: &Entry) -> Result<()> {
@@ -350,8 +426,10 @@ impl Directory for Local {
     }
 
     async fn link(&self, name: &Bytes, dir: &dyn Directory, existing: &Bytes) -> Result<()> {
-        let (other, existing) =
-            ((dir as &dyn Any).downcast_ref::<Local>().ok_or(Errno::XDEV)?.clone(), existing.clone());
+        let (other, existing) = (
+            (dir as &dyn Any).downcast_ref::<Local>().ok_or(Errno::XDEV)?.clone(),
+            existing.clone(),
+        );
         let make = move |dir: &Local, name: Bytes| {
             let link = dir.temporary();
             fs::linkat(&other.0, &existing[..], &dir.0, &link.name[..], AtFlags::empty())?;
@@ -361,7 +439,10 @@ impl Directory for Local {
     }
 
     async fn sync(&self) -> Result<()> {
-        self.with(&".".into(), |dir, itself| Ok(fs::syncfs(dir.open_at(&itself, OFlags::DIRECTORY, 0)?)?)).await
+        self.with(&".".into(), |dir, itself| {
+            Ok(fs::syncfs(dir.open_at(&itself, OFlags::DIRECTORY, 0)?)?)
+        })
+        .await
     }
 }
 
@@ -443,7 +524,11 @@ mod tests {
 
     #[test]
     fn rounded_time_counts_only_on_a_coarse_disk_and_for_a_later_copy() {
-        let file = |modified, changed| Entry { modified, changed, ..Entry::default() };
+        let file = |modified, changed| Entry {
+            modified,
+            changed,
+            ..Entry::default()
+        };
         let original = file(5_123_456_789, 5_123_456_789);
         let disk = root().expect("the root");
 
@@ -454,7 +539,11 @@ mod tests {
             (5_000_000_000, 5_000_000_000, false),
             (4_000_000_000, 7_000_000_000, false),
         ] {
-            assert_eq!(disk.is_as_new(&file(modified, changed), &original), is_current, "{modified} {changed}");
+            assert_eq!(
+                disk.is_as_new(&file(modified, changed), &original),
+                is_current,
+                "{modified} {changed}"
+            );
         }
     }
 }

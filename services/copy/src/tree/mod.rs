@@ -209,7 +209,13 @@ pub trait Writer: Send {
 pub async fn descend(top: &Dir, path: &[u8]) -> Result<Dir> {
     let mut dir = top.clone();
     for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
-        dir = dir.enter(&dir.lookup(&Bytes::copy_from_slice(name)).await?.ok_or(ErrorKind::NotFound)?).await?;
+        dir = dir
+            .enter(
+                &dir.lookup(&Bytes::copy_from_slice(name))
+                    .await?
+                    .ok_or(ErrorKind::NotFound)?,
+            )
+            .await?;
     }
     Ok(dir)
 }
@@ -234,8 +240,11 @@ fn dense(size: u64) -> Vec<Range<u64>> {
 
 /// The portable names in the result of listxattr(2), sorted.
 fn portable_names(list: &[u8]) -> Vec<Bytes> {
-    let mut names: Vec<_> =
-        list.split(|byte| *byte == 0).filter(|name| is_portable(name)).map(Bytes::copy_from_slice).collect();
+    let mut names: Vec<_> = list
+        .split(|byte| *byte == 0)
+        .filter(|name| is_portable(name))
+        .map(Bytes::copy_from_slice)
+        .collect();
     names.sort();
     names
 }

@@ -38,7 +38,11 @@ struct Volume {
 
 /// The volume's root directory.
 pub async fn root(client: &Client) -> fs_client::Result<Dir> {
-    Ok(Arc::new(Volume { client: client.clone(), dir: client.stat("/").await?, began: Instant::now() }))
+    Ok(Arc::new(Volume {
+        client: client.clone(),
+        dir: client.stat("/").await?,
+        began: Instant::now(),
+    }))
 }
 
 fn entry(name: Bytes, attr: Attr) -> Entry {
@@ -54,7 +58,11 @@ fn entry(name: Bytes, attr: Attr) -> Entry {
         size: attr.size,
         modified: attr.modified_ns(),
         changed: attr.ctime.0.into(),
-        owner: Some(Owner { uid: attr.uid, gid: attr.gid, mode: attr.mode }),
+        owner: Some(Owner {
+            uid: attr.uid,
+            gid: attr.gid,
+            mode: attr.mode,
+        }),
         shared: (kind == Kind::File && attr.nlink > 1).then_some((0, attr.ino.0)),
         attr: Some(Box::new(attr)),
         etag: None,
@@ -63,23 +71,48 @@ fn entry(name: Bytes, attr: Attr) -> Entry {
 }
 
 fn attr_of(entry: &Entry) -> Result<&Attr> {
-    entry.attr.as_deref().ok_or_else(|| Error::other("an entry from another tree was used; please report this bug"))
+    entry
+        .attr
+        .as_deref()
+        .ok_or_else(|| Error::other("an entry from another tree was used; please report this bug"))
 }
 
 /// What comes from a bucket belongs to this process's user.
 fn new_entry(node: NewNode, owner: Option<Owner>) -> NewEntry {
     match owner {
-        Some(Owner { uid, gid, mode }) => NewEntry { node, mode, umask: 0, uid, gid },
+        Some(Owner { uid, gid, mode }) => NewEntry {
+            node,
+            mode,
+            umask: 0,
+            uid,
+            gid,
+        },
         None => {
             let mode = if node == NewNode::File { 0o666 } else { 0o777 };
-            NewEntry { node, mode, umask: 0o022, uid: geteuid().as_raw(), gid: getegid().as_raw() }
+            NewEntry {
+                node,
+                mode,
+                umask: 0o022,
+                uid: geteuid().as_raw(),
+                gid: getegid().as_raw(),
+            }
         }
     }
 }
 
 fn attributes(Entry { owner, modified, .. }: &Entry) -> SetAttr {
-    let (uid, gid, mode) = (owner.map(|owner| owner.uid), owner.map(|owner| owner.gid), owner.map(|owner| owner.mode));
-    SetAttr { uid, gid, mode, mtime: Some(SetTime::from_ns(*modified)), ..SetAttr::default() }
+    let (uid, gid, mode) = (
+        owner.map(|owner| owner.uid),
+        owner.map(|owner| owner.gid),
+        owner.map(|owner| owner.mode),
+    );
+    SetAttr {
+        uid,
+        gid,
+        mode,
+        mtime: Some(SetTime::from_ns(*modified)),
+        ..SetAttr::default()
+    }
 }
 
 impl Volume {
@@ -113,7 +146,10 @@ impl Volume {
     }
 
     async fn rename(&self, from: &Bytes, to: &Bytes) -> Result<()> {
-        Ok(self.names().rename((self.dir.node(), from), (self.dir.node(), to), RenameMode::Replace).await?)
+        Ok(self
+            .names()
+            .rename((self.dir.node(), from), (self.dir.node(), to), RenameMode::Replace)
+            .await?)
     }
 
     /// The ranges of a file that are not holes.
@@ -124,7 +160,10 @@ impl Volume {
         // The flag of `seek` is false for `SEEK_DATA`, and true for `SEEK_HOLE`.
         let (mut data, writes) = (Vec::<Range<u64>>::new(), self.client.fs().writes());
         loop {
-            match writes.seek(file.node(), data.last().map_or(0, |last| last.end), false).await {
+            match writes
+                .seek(file.node(), data.last().map_or(0, |last| last.end), false)
+                .await
+            {
                 Ok(start) => data.push(start..writes.seek(file.node(), start, true).await?),
                 Err(Errno::ENXIO) => return Ok(self.client.fs().reads().check_unchanged(file).await.map(|()| data)?),
                 Err(errno) => return Err(errno.into()),
@@ -140,8 +179,12 @@ impl Directory for Volume {
         // `far` gets the files whose inodes are in other groups, which must be caught up with separately.
         let (mut entries, mut far) = (Vec::new(), Vec::new());
         for Named { name, attr, .. } in self.names().all_sorted(self.dir.node(), PageRequest::default()).await? {
-            if attr.kind == FileKind::File && attr.home != self.dir.home { &mut far } else { &mut entries }
-                .push(entry(name, attr));
+            if attr.kind == FileKind::File && attr.home != self.dir.home {
+                &mut far
+            } else {
+                &mut entries
+            }
+            .push(entry(name, attr));
         }
         for stale in far {
             entries.extend(self.refresh(stale).await?);
@@ -156,7 +199,9 @@ impl Directory for Volume {
             return Ok(Some(dir));
         }
         self.catch_up(&self.dir).await?;
-        let Some(found) = self.find(name).await? else { return Ok(None) };
+        let Some(found) = self.find(name).await? else {
+            return Ok(None);
+        };
         self.refresh(found).await
     }
 
@@ -164,7 +209,10 @@ impl Directory for Volume {
         if !entry.is_directory() {
             return Err(ErrorKind::NotADirectory.into());
         }
-        Ok(Arc::new(Volume { dir: attr_of(entry)?.clone(), ..self.clone() }))
+        Ok(Arc::new(Volume {
+            dir: attr_of(entry)?.clone(),
+            ..self.clone()
+        }))
     }
 
     async fn open(&self, entry: &Entry) -> Result<Opened> {
@@ -173,21 +221,40 @@ impl Directory for Volume {
 
         // The S3 gateway's record of the file has its headers and metadata. Its stamp names the inode by the number in
         // its group, which differs from the client's below `.snapshots`. A write since then outdates the record.
-        let stored = Attr { ino: self.client.stored_number(attr.ino), ..attr.clone() };
+        let stored = Attr {
+            ino: self.client.stored_number(attr.ino),
+            ..attr.clone()
+        };
         let record = value_of(&xattrs, &OBJECT_XATTR).and_then(|value| unstamp(&stored, value));
         let record = record.filter(|(stamp, _)| *stamp != Stamp::Outdated);
-        let description = record.and_then(|(_, json)| serde_json::from_slice(json).ok()).unwrap_or_default();
-        Ok(Opened { entry: entry.clone(), xattrs, description, data: self.data_of(attr).await?, reader })
+        let description = record
+            .and_then(|(_, json)| serde_json::from_slice(json).ok())
+            .unwrap_or_default();
+        Ok(Opened {
+            entry: entry.clone(),
+            xattrs,
+            description,
+            data: self.data_of(attr).await?,
+            reader,
+        })
     }
 
     async fn make_directory(&self, name: &Bytes, owner: Option<Owner>) -> Result<Entry> {
         match self
             .names()
-            .create(self.dir.node(), name, &new_entry(NewNode::Directory { placement: None }, owner))
+            .create(
+                self.dir.node(),
+                name,
+                &new_entry(NewNode::Directory { placement: None }, owner),
+            )
             .await?
         {
             CreateOutcome::New(attr) => Ok(entry(name.clone(), attr)),
-            CreateOutcome::Taken(_) => Ok(self.find(name).await?.filter(Entry::is_directory).ok_or(Errno::EEXIST)?),
+            CreateOutcome::Taken(_) => Ok(self
+                .find(name)
+                .await?
+                .filter(Entry::is_directory)
+                .ok_or(Errno::EEXIST)?),
         }
     }
 
@@ -195,26 +262,49 @@ impl Directory for Volume {
         let (original, mut xattrs) = (&source.entry, source.xattrs.clone());
         // If the directory may have a default ACL, set an ACL that equals the mode. Otherwise the copy of a file
         // without an ACL would keep the one that it inherits.
-        if let Some(owner) = original.owner.filter(|_| self.dir.xattrs > 0 && value_of(&xattrs, acl::ACCESS).is_none())
+        if let Some(owner) = original
+            .owner
+            .filter(|_| self.dir.xattrs > 0 && value_of(&xattrs, acl::ACCESS).is_none())
         {
             xattrs.push((Bytes::from_static(acl::ACCESS), access_list::of_mode(owner.mode)));
         }
-        let file = self.client.fs().writes().unpublished(self.dir.node(), new_entry(NewNode::File, original.owner))?;
-        let set = SetAttr { size: Some(original.size), ..attributes(original) };
+        let file = self
+            .client
+            .fs()
+            .writes()
+            .unpublished(self.dir.node(), new_entry(NewNode::File, original.owner))?;
+        let set = SetAttr {
+            size: Some(original.size),
+            ..attributes(original)
+        };
 
         // A content type that the name implies is not stored, so most objects need no xattr.
         let is_implied = |given: &str| type_by_name(name).map_or(NO_TYPE.contains(&given), |known| known == given);
         let mut description = source.description.clone();
-        description.headers.retain(|header, value| header != TYPE || !is_implied(value));
+        description
+            .headers
+            .retain(|header, value| header != TYPE || !is_implied(value));
         // A file of the volume already has its description among its xattrs.
         let is_described = original.attr.is_none() && description != Description::default();
         let record = is_described.then(|| serde_json::to_vec(&description)).transpose()?;
-        let attributes = FinalAttributes { set, xattrs, stamped: record.map(|json| (OBJECT_XATTR, json.into())) };
-        Ok(Box::new(NewFile { file, dir: self.dir.clone(), name: name.clone(), attributes }))
+        let attributes = FinalAttributes {
+            set,
+            xattrs,
+            stamped: record.map(|json| (OBJECT_XATTR, json.into())),
+        };
+        Ok(Box::new(NewFile {
+            file,
+            dir: self.dir.clone(),
+            name: name.clone(),
+            attributes,
+        }))
     }
 
     async fn remove(&self, entry: &Entry) -> Result<()> {
-        Ok(self.names().remove(self.dir.node(), &entry.name, entry.is_directory()).await?)
+        Ok(self
+            .names()
+            .remove(self.dir.node(), &entry.name, entry.is_directory())
+            .await?)
     }
 
     fn is_encrypted(&self) -> bool {
@@ -223,7 +313,11 @@ impl Directory for Volume {
 
     async fn xattrs(&self, entry: &Entry) -> Result<Xattrs> {
         let (attrs, attr, mut all) = (self.client.fs().attrs(), attr_of(entry)?, Xattrs::new());
-        let names = if attr.xattrs > 0 { attrs.xattr_names(attr.node()).await? } else { Vec::new() };
+        let names = if attr.xattrs > 0 {
+            attrs.xattr_names(attr.node()).await?
+        } else {
+            Vec::new()
+        };
         for name in portable_names(&names) {
             all.push((name.clone(), attrs.xattr(attr.node(), name).await?));
         }
@@ -236,7 +330,10 @@ impl Directory for Volume {
         if present == xattrs && value_of(&xattrs, CAPABILITIES).is_none() {
             return Ok(attrs.set_attr(node, set).await.map(drop)?);
         }
-        for (name, _) in present.into_iter().filter(|(name, _)| value_of(&xattrs, name).is_none()) {
+        for (name, _) in present
+            .into_iter()
+            .filter(|(name, _)| value_of(&xattrs, name).is_none())
+        {
             attrs.remove_xattr(node, name).await?;
         }
 
@@ -246,7 +343,16 @@ impl Directory for Volume {
         for (name, value) in xattrs {
             attrs.set_xattr(node, name, value, XattrCondition::Any).await?;
         }
-        Ok(attrs.set_attr(node, SetAttr { mtime: set.mtime, ..SetAttr::default() }).await.map(drop)?)
+        Ok(attrs
+            .set_attr(
+                node,
+                SetAttr {
+                    mtime: set.mtime,
+                    ..SetAttr::default()
+                },
+            )
+            .await
+            .map(drop)?)
     }
 
     async fn read_link(&self, entry: &Entry) -> Result<Bytes> {
@@ -258,8 +364,16 @@ impl Directory for Volume {
         // If the name is taken, the link is made under a temporary name, and renamed over it.
         for tried in [name, &temporary_name()] {
             if let CreateOutcome::New(link) = self.names().create(self.dir.node(), tried, &new).await? {
-                self.client.fs().attrs().set_attr(link.node(), attributes(original)).await?;
-                return if tried == name { Ok(()) } else { self.rename(tried, name).await };
+                self.client
+                    .fs()
+                    .attrs()
+                    .set_attr(link.node(), attributes(original))
+                    .await?;
+                return if tried == name {
+                    Ok(())
+                } else {
+                    self.rename(tried, name).await
+                };
             }
         }
         Err(Errno::EEXIST.into())
@@ -289,7 +403,11 @@ impl Reader for fs_client::Reader {
             offset += piece.len() as u64;
             pieces.push(piece);
         }
-        Ok(if pieces.len() == 1 { pieces.remove(0) } else { pieces.concat().into() })
+        Ok(if pieces.len() == 1 {
+            pieces.remove(0)
+        } else {
+            pieces.concat().into()
+        })
     }
 }
 
@@ -305,22 +423,35 @@ struct NewFile {
 impl Writer for NewFile {
     async fn write(&mut self, offset: u64, bytes: Bytes) -> Result<()> {
         // Only a file that ends in a hole needs its size set.
-        self.attributes.set.size.take_if(|size| *size == offset + bytes.len() as u64);
+        self.attributes
+            .set
+            .size
+            .take_if(|size| *size == offset + bytes.len() as u64);
         Ok(self.file.write_at(offset, &bytes).await?)
     }
 
     async fn finish(&mut self) -> Result<()> {
-        Ok(self.file.publish((&self.dir, &self.name), Condition::Always, &self.attributes).await.map(drop)?)
+        Ok(self
+            .file
+            .publish((&self.dir, &self.name), Condition::Always, &self.attributes)
+            .await
+            .map(drop)?)
     }
 
     async fn share(&mut self, source: &Opened) -> Result<bool> {
         // Blobs can be shared only within one group and one subvolume, which the label identifies.
         let is_beside = |file: &&Attr| file.home == self.dir.home && file.label() == self.dir.label();
-        let Some(file) = source.entry.attr.as_deref().filter(is_beside) else { return Ok(false) };
+        let Some(file) = source.entry.attr.as_deref().filter(is_beside) else {
+            return Ok(false);
+        };
         let ranges: Vec<_> = source
             .data
             .iter()
-            .map(|range| SharedRange { file: file.clone(), range: range.clone(), to: range.start })
+            .map(|range| SharedRange {
+                file: file.clone(),
+                range: range.clone(),
+                to: range.start,
+            })
             .collect();
         Ok(self.file.share(&ranges).await.map(|()| true)?)
     }

@@ -65,7 +65,11 @@ pub async fn add(client: &Client, file: &Cluster, cluster: &Cluster, entry: &Cac
             next.caches.retain(|cache| cache.name != *name);
         }
         // A certificate with the name of a node could be used to vote.
-        let mut names = next.nodes.iter().map(|node| &node.name).chain(next.caches.iter().map(|cache| &cache.name));
+        let mut names = next
+            .nodes
+            .iter()
+            .map(|node| &node.name)
+            .chain(next.caches.iter().map(|cache| &cache.name));
         if names.any(|known| known == name) {
             return Err(Failure::new(
                 ErrorKind::Conflict,
@@ -100,9 +104,10 @@ pub async fn add(client: &Client, file: &Cluster, cluster: &Cluster, entry: &Cac
 /// Removes a cache node from the topology.
 pub async fn remove(client: &Client, file: &Cluster, name: &str) -> Result {
     let remove = |next: &mut Topology, _| match next.caches.extract_if(.., |cache| cache.name == name).count() {
-        0 => {
-            Err(Failure::new(ErrorKind::Config, format!("there is no cache node {name:?}: see `globalfs cache list`")))
-        }
+        0 => Err(Failure::new(
+            ErrorKind::Config,
+            format!("there is no cache node {name:?}: see `globalfs cache list`"),
+        )),
         _ => Ok(()),
     };
     topology::change(client, file, remove).await?;
@@ -153,19 +158,35 @@ async fn ask_usage(member: Arc<Member>, deadline: Duration) -> Answer {
 pub async fn survey(cluster: &Cluster, client_options: &ClientOptions) -> Result<Survey> {
     let (endpoint, _) = connect::endpoint(cluster, client_options)?;
     let ask_mounts = async |region: &config::Region| {
-        let peers = listed_peers(cluster, region, &endpoint).await.ok_or_else(|| region.name.clone())?;
+        let peers = listed_peers(cluster, region, &endpoint)
+            .await
+            .ok_or_else(|| region.name.clone())?;
         let ask_mount = async |peer: Peer| {
             let answer = ask_usage(Member::of_peer(&peer, &endpoint), client_options.deadline).await;
-            SharingMount { region: region.name.clone(), peer, answer }
+            SharingMount {
+                region: region.name.clone(),
+                peer,
+                answer,
+            }
         };
         Ok(join_all(peers.into_iter().map(ask_mount)).await)
     };
 
-    let regions = join_all(cluster.regions.iter().filter(|region| region.is_in_use()).map(ask_mounts));
+    let regions = join_all(
+        cluster
+            .regions
+            .iter()
+            .filter(|region| region.is_in_use())
+            .map(ask_mounts),
+    );
     let (nodes, regions) = tokio::join!(usage(cluster, client_options), regions);
     endpoint.close().await;
 
-    let mut survey = Survey { nodes: nodes?, mounts: Vec::new(), unlisted_regions: Vec::new() };
+    let mut survey = Survey {
+        nodes: nodes?,
+        mounts: Vec::new(),
+        unlisted_regions: Vec::new(),
+    };
     for region in regions {
         match region {
             Ok(mounts) => survey.mounts.extend(mounts),
@@ -178,9 +199,19 @@ pub async fn survey(cluster: &Cluster, client_options: &ClientOptions) -> Result
 /// The mounts that share their caches in a region, by address. `None` if no node lists them.
 async fn listed_peers(cluster: &Cluster, region: &config::Region, endpoint: &Endpoint) -> Option<Vec<Peer>> {
     // Without an offer of a cache, this process reads the list but is not added to it.
-    let subscription = Subscription { region: datastore::Region(region.number), offer: None };
+    let subscription = Subscription {
+        region: datastore::Region(region.number),
+        offer: None,
+    };
     let ask = async |node: &config::Node| {
-        let first_list = async { Subscribed::at(node, endpoint, subscription).await.ok()?.next().await.ok()? };
+        let first_list = async {
+            Subscribed::at(node, endpoint, subscription)
+                .await
+                .ok()?
+                .next()
+                .await
+                .ok()?
+        };
         timeout(LIST_TIMEOUT, first_list).await.ok()?
     };
 

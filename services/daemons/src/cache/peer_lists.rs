@@ -35,8 +35,11 @@ pub(super) fn listing_nodes(cluster: &Cluster, region: &str) -> Vec<Node> {
     let mut nodes = Vec::from_iter(cluster.nodes.iter().filter(|node| node.region == region));
     if nodes.is_empty() {
         // A node of a read-only region must not be able to choose where other regions get their data.
-        let is_trusted =
-            |name: &str| cluster.region(name).is_ok_and(|other| other.is_in_use() && !other.is_read_only());
+        let is_trusted = |name: &str| {
+            cluster
+                .region(name)
+                .is_ok_and(|other| other.is_in_use() && !other.is_read_only())
+        };
         nodes.extend(cluster.nodes.iter().filter(|node| is_trusted(&node.region)));
     }
 
@@ -47,7 +50,11 @@ pub(super) fn listing_nodes(cluster: &Cluster, region: &str) -> Vec<Node> {
 /// Whether a certificate may put data into the caches of a region's mounts. A read-only certificate may do so only in
 /// its own region, because checksums detect damage, but not forgery.
 pub(super) fn may_share(cluster: &Cluster, peer: &PeerName, region: Region) -> bool {
-    peer.role == Role::Client && cluster.read_only_certificates().get(peer).is_none_or(|own| *own == region.0)
+    peer.role == Role::Client
+        && cluster
+            .read_only_certificates()
+            .get(peer)
+            .is_none_or(|own| *own == region.0)
 }
 
 /// A subscriber's end of the channel. Dropping it ends the subscription.
@@ -60,19 +67,26 @@ impl Subscribed {
     pub(super) async fn at(node: &Node, endpoint: &Endpoint, subscription: Subscription) -> net::Result<Subscribed> {
         let connection = endpoint.dial(&node.address, &node.name).await?;
         if connection.dialect() < DIALECT_OF_PEERS {
-            return Err(net::Error::Refused("the node's release is too old to list mounts".into()));
+            return Err(net::Error::Refused(
+                "the node's release is too old to list mounts".into(),
+            ));
         }
 
         let (sender, mut receiver) = connection.open(PEERS_CHANNEL).await?;
         receiver.limit_frames(LIST_BYTES_MAX);
         sender.send(codec::encode(VERSION, &subscription)?).await?;
-        Ok(Subscribed { _sender: sender, receiver })
+        Ok(Subscribed {
+            _sender: sender,
+            receiver,
+        })
     }
 
     /// The next list. `None` follows the first one if the node has no room for another subscription.
     pub(super) async fn next(&mut self) -> net::Result<Option<Vec<Peer>>> {
         let frame = self.receiver.recv().await?;
-        frame.map(|frame| codec::decode(VERSION, &frame, LIST_BYTES_MAX)).transpose()
+        frame
+            .map(|frame| codec::decode(VERSION, &frame, LIST_BYTES_MAX))
+            .transpose()
     }
 }
 
@@ -86,7 +100,11 @@ struct Lists {
 
 /// Serves the subscriptions that arrive at a node.
 pub async fn serve(cluster: watch::Receiver<Cluster>, mut channels: mpsc::Receiver<Incoming>) {
-    let lists = Arc::new(Lists { cluster, regions: Default::default(), room: Semaphore::new(SUBSCRIPTIONS_MAX) });
+    let lists = Arc::new(Lists {
+        cluster,
+        regions: Default::default(),
+        room: Semaphore::new(SUBSCRIPTIONS_MAX),
+    });
     for sequence in 0.. {
         let Some(incoming) = channels.recv().await else { return };
         tokio::spawn(lists.clone().serve(sequence, incoming));
@@ -94,9 +112,21 @@ pub async fn serve(cluster: watch::Receiver<Cluster>, mut channels: mpsc::Receiv
 }
 
 impl Lists {
-    async fn serve(self: Arc<Self>, sequence: u64, Incoming { peer, sender, mut receiver, connection, .. }: Incoming) {
+    async fn serve(
+        self: Arc<Self>,
+        sequence: u64,
+        Incoming {
+            peer,
+            sender,
+            mut receiver,
+            connection,
+            ..
+        }: Incoming,
+    ) {
         receiver.limit_frames(REQUEST_BYTES_MAX);
-        let Ok(Ok(Some(frame))) = timeout(PEER_TIMEOUT, receiver.recv()).await else { return };
+        let Ok(Ok(Some(frame))) = timeout(PEER_TIMEOUT, receiver.recv()).await else {
+            return;
+        };
         let Ok(subscription) = codec::decode::<Subscription>(VERSION, &frame, REQUEST_BYTES_MAX) else {
             return connection.close("malformed request");
         };
@@ -114,7 +144,15 @@ impl Lists {
 
         // Only a subscriber that offers its own cache is listed.
         if let Some(offer) = subscription.offer {
-            listed.send_modify(|peers| _ = peers.insert(sequence, Peer { client: peer.name, offer }));
+            listed.send_modify(|peers| {
+                _ = peers.insert(
+                    sequence,
+                    Peer {
+                        client: peer.name,
+                        offer,
+                    },
+                )
+            });
         }
         // The subscription ends when a list cannot be sent, or the subscriber closes the channel or sends anything
         // more.

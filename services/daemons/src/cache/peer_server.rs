@@ -66,12 +66,23 @@ impl PeerServer {
     }
 
     /// Answers one request.
-    pub async fn serve(self: Arc<Self>, Incoming { peer, kind, sender, mut receiver, connection }: Incoming) {
+    pub async fn serve(
+        self: Arc<Self>,
+        Incoming {
+            peer,
+            kind,
+            sender,
+            mut receiver,
+            connection,
+        }: Incoming,
+    ) {
         if kind != CACHE_CHANNEL || !matches!(peer.role, Role::Client | Role::Node) {
             return connection.close("this is a mount, which serves only other mounts");
         }
         receiver.limit_frames(REQUEST_BYTES_MAX);
-        let Ok(Ok(Some(frame))) = timeout(PEER_TIMEOUT, receiver.recv()).await else { return };
+        let Ok(Ok(Some(frame))) = timeout(PEER_TIMEOUT, receiver.recv()).await else {
+            return;
+        };
         let Ok(request) = codec::decode(VERSION, &frame, REQUEST_BYTES_MAX) else {
             return connection.close("malformed request");
         };
@@ -103,14 +114,19 @@ impl PeerServer {
         let load = self.within_budget(&blob, blob.len_bytes, self.store.get(&blob, 0..blob.len_bytes));
         let loaded = shared.get_or_init(|| load).await;
 
-        let reply = loaded.as_ref().map(|(data, _)| Reply::Blob(data.clone())).map_err(String::clone);
+        let reply = loaded
+            .as_ref()
+            .map(|(data, _)| Reply::Blob(data.clone()))
+            .map_err(String::clone);
         Ok((self.counted.count(is_hit, reply)?, Held::Blob { _shared: shared }))
     }
 
     async fn get_blocks(&self, blob: &BlobRef, blocks: Range<u32>) -> Result<(Reply, Held), String> {
         // `blocks` is a range of bytes. They count twice, because encoding the reply copies them.
         let bytes = blocks.end.saturating_sub(blocks.start).saturating_mul(2);
-        let (reply, permit) = self.within_budget(blob, bytes, self.counted.get_blocks(blob, blocks)).await?;
+        let (reply, permit) = self
+            .within_budget(blob, bytes, self.counted.get_blocks(blob, blocks))
+            .await?;
         Ok((reply, Held::Blocks { _permit: permit }))
     }
 
@@ -135,14 +151,20 @@ impl PeerServer {
         read: impl Future<Output = datastore::Result<T>>,
     ) -> Result<(T, OwnedSemaphorePermit), String> {
         let work = async {
-            let permit = self.budget.clone().acquire_many_owned(bytes.min(BLOB_LEN_BYTES_MAX)).await;
+            let permit = self
+                .budget
+                .clone()
+                .acquire_many_owned(bytes.min(BLOB_LEN_BYTES_MAX))
+                .await;
             let permit = permit.map_err(|error| error.to_string())?;
             let found = self.progress.record(read).await.map_err(|error| error.to_string())?;
             Ok((found, permit))
         };
 
         if self.peers.would_ask(blob.id) {
-            timeout(FORWARD_TIMEOUT, work).await.map_err(|_| "the mount that supplies the blob is slow")?
+            timeout(FORWARD_TIMEOUT, work)
+                .await
+                .map_err(|_| "the mount that supplies the blob is slow")?
         } else {
             work.await
         }

@@ -24,12 +24,19 @@ pub struct CountedStore {
 
 impl CountedStore {
     pub fn new(store: BlobStore) -> CountedStore {
-        CountedStore { store, usage: Mutex::default() }
+        CountedStore {
+            store,
+            usage: Mutex::default(),
+        }
     }
 
     pub fn usage(&self) -> Usage {
         let status = self.store.cache().map(Cache::status).unwrap_or_default();
-        Usage { blobs: status.blobs as u64, bytes: status.bytes, ..*self.usage.lock() }
+        Usage {
+            blobs: status.blobs as u64,
+            bytes: status.bytes,
+            ..*self.usage.lock()
+        }
     }
 
     /// True if a request for the whole blob is a hit.

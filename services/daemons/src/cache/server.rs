@@ -74,7 +74,14 @@ struct Server {
 
 /// Serves until a signal arrives.
 pub fn run(plan: Plan<'_>, program: &Program) -> Result {
-    let Plan { file, name, directory, size, listen, accepts_tcp } = plan;
+    let Plan {
+        file,
+        name,
+        directory,
+        size,
+        listen,
+        accepts_tcp,
+    } = plan;
     let folder = directory.as_path();
     // Loads the list of revoked peers from this directory, and saves it there from now on.
     denied::keep_in(&file, folder);
@@ -88,26 +95,40 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
         ..tool
     };
     // A cache is needed most while the rest of the cluster is unreachable, so it must start without an answer.
-    let starting = ClientOptions { deadline: START_TIMEOUT, ..asking.clone() };
+    let starting = ClientOptions {
+        deadline: START_TIMEOUT,
+        ..asking.clone()
+    };
     let known = topology::fetch_blocking(&file, &starting).unwrap_or_else(|_| Topology::load(folder));
     let cluster = file.clone().with_topology(&known);
     let Some(entry) = cluster.caches.iter().find(|entry| entry.name == name) else {
         let problem = format!("the cluster is unreachable or has no cache node {name:?}: see `globalfs cache list`");
         return Err(Failure::new(ErrorKind::Config, problem));
     };
-    let listen = listen.map_or_else(|| config::resolve(&entry.address), Ok).or_kind(ErrorKind::Config)?;
+    let listen = listen
+        .map_or_else(|| config::resolve(&entry.address), Ok)
+        .or_kind(ErrorKind::Config)?;
     let region = entry.region.clone();
     let cache = Some((folder.to_owned(), Some(size)));
     let memory = ByteSize(cluster.limits.client_memory.0.max(1 << 30));
-    let client_options = ClientOptions { region: region.clone(), cache, memory, emulated: true, ..asking };
+    let client_options = ClientOptions {
+        region: region.clone(),
+        cache,
+        memory,
+        emulated: true,
+        ..asking
+    };
     process::runtime()?.block_on(async {
         let mut signals = process::signals()?;
         let (dialling, wan) = connect::endpoint(&cluster, &client_options)?;
         let store = connect::store_unchecked(&cluster, &client_options, wan)?;
         // With a threshold of zero clients, the workers' runtime serves every connection.
         let overflow = workers::handle().map(|workers| (0, workers.clone()));
-        let endpoint = Endpoint::bind(EndpointConfig { overflow, ..EndpointConfig::node(listen, identity) })
-            .or_kind(ErrorKind::Conflict)?;
+        let endpoint = Endpoint::bind(EndpointConfig {
+            overflow,
+            ..EndpointConfig::node(listen, identity)
+        })
+        .or_kind(ErrorKind::Conflict)?;
         if accepts_tcp || cluster.roster.is_some() {
             endpoint.listen_tcp().or_kind(ErrorKind::Conflict)?;
         }
@@ -122,10 +143,18 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
         let learn = |live: &LiveConfig| {
             latest.lock().clone_from(live.topology());
             ring.follow(&live.cluster(), &region);
-            let is_writable = live.cluster().region(&region).is_ok_and(|own| own.is_in_use() && !own.is_read_only());
+            let is_writable = live
+                .cluster()
+                .region(&region)
+                .is_ok_and(|own| own.is_in_use() && !own.is_read_only());
             *tenants.writable.lock() = is_writable.then(|| store.local());
-            *tenants.in_use.lock() =
-                live.cluster().regions.iter().filter(|one| one.is_in_use()).map(|one| Region(one.number)).collect();
+            *tenants.in_use.lock() = live
+                .cluster()
+                .regions
+                .iter()
+                .filter(|one| one.is_in_use())
+                .map(|one| Region(one.number))
+                .collect();
             connect::learn_regions(&live.cluster(), &store);
             if let Err(error) = live.topology().save(folder) {
                 tracing::warn!(%error, folder = %folder.display(), "cannot save the topology; check the disk");
@@ -154,12 +183,20 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
         ));
         let accept = async {
             while let Some(incoming) = endpoint.accept().await {
-                incoming.connection.runtime().clone().spawn(server.clone().serve(incoming));
+                incoming
+                    .connection
+                    .runtime()
+                    .clone()
+                    .spawn(server.clone().serve(incoming));
             }
         };
         program.announce(&json!({ "cache": name, "listen": listen, "pid": std::process::id() }));
-        let stopped =
-            || Failure::new(ErrorKind::Other, "the cache node stopped following the topology; please report this bug");
+        let stopped = || {
+            Failure::new(
+                ErrorKind::Other,
+                "the cache node stopped following the topology; please report this bug",
+            )
+        };
         let ended = tokio::select! {
             () = accept => Err(Failure::new(ErrorKind::Other, "the cache node's socket was closed")),
             () = topology::follow(live, client, TOPOLOGY_INTERVAL, learn) => Err(stopped()),
@@ -203,12 +240,23 @@ async fn receive_blob(blob: BlobRef, sender: &FrameSender, receiver: &mut FrameR
 impl Server {
     /// Answers one request. A tenant's request first waits for a `turn`, one of that tenant's own permits. Every
     /// admitted request then waits for a `room`, a permit of its peer's role, which bounds the replies in memory.
-    async fn serve(self: Arc<Self>, Incoming { peer, kind, sender, mut receiver, connection }: Incoming) {
+    async fn serve(
+        self: Arc<Self>,
+        Incoming {
+            peer,
+            kind,
+            sender,
+            mut receiver,
+            connection,
+        }: Incoming,
+    ) {
         if kind != CACHE_CHANNEL {
             return connection.close("this is a cache node");
         }
         receiver.limit_frames(REQUEST_BYTES_MAX);
-        let Ok(Ok(Some(frame))) = timeout(PEER_TIMEOUT, receiver.recv()).await else { return };
+        let Ok(Ok(Some(frame))) = timeout(PEER_TIMEOUT, receiver.recv()).await else {
+            return;
+        };
         let (request, turn) = match peer.role {
             Role::Tenant => match codec::decode::<TenantRequest>(VERSION, &frame, REQUEST_BYTES_MAX) {
                 Ok(asked) => {
@@ -221,28 +269,39 @@ impl Server {
             Role::Joiner => return connection.close("this is a cache node"),
             Role::Node | Role::Client => (codec::decode(VERSION, &frame, REQUEST_BYTES_MAX), Ok(None)),
         };
-        let Ok(request) = request else { return connection.close("malformed request") };
+        let Ok(request) = request else {
+            return connection.close("malformed request");
+        };
         let rooms = match peer.role {
             Role::Node => &self.for_nodes,
             Role::Client => &self.for_mounts,
             Role::Tenant | Role::Joiner => &self.for_tenants,
         };
         let room = self.progress.follow(rooms.acquire());
-        let _room = if turn.is_ok() { Some(report_progress(&connection, &sender, room).await) } else { None };
+        let _room = if turn.is_ok() {
+            Some(report_progress(&connection, &sender, room).await)
+        } else {
+            None
+        };
         let answer = async {
             match (&turn, request, peer.role) {
                 (Err(refusal), ..) => Reply::Refused(refusal.clone()),
-                (_, Request::Put(blob), Role::Tenant) => {
-                    self.put(blob, &sender, &mut receiver).await.unwrap_or_else(Reply::Refused)
-                }
+                (_, Request::Put(blob), Role::Tenant) => self
+                    .put(blob, &sender, &mut receiver)
+                    .await
+                    .unwrap_or_else(Reply::Refused),
                 (_, Request::Copy { blob, target, is_sent }, Role::Tenant) => self
                     .copy(blob, target, is_sent.then_some(&sender), &mut receiver)
                     .await
                     .unwrap_or_else(Reply::Refused),
-                (_, request, Role::Tenant) => {
-                    self.answer(request).await.unwrap_or_else(|error| Reply::Refused(error.into()))
-                }
-                (_, request, _) => self.answer(request).await.unwrap_or_else(|error| Reply::Failed(error.to_string())),
+                (_, request, Role::Tenant) => self
+                    .answer(request)
+                    .await
+                    .unwrap_or_else(|error| Reply::Refused(error.into())),
+                (_, request, _) => self
+                    .answer(request)
+                    .await
+                    .unwrap_or_else(|error| Reply::Failed(error.to_string())),
             }
         };
         let reply = report_progress(&connection, &sender, self.progress.record(answer)).await;
@@ -251,7 +310,9 @@ impl Server {
 
     /// Never replaces an object, and succeeds again for the same bytes.
     async fn put(&self, blob: BlobRef, sender: &FrameSender, receiver: &mut FrameReceiver) -> Relayed<Reply> {
-        self.store.put(blob.id, receive_blob(blob, sender, receiver).await?).await?;
+        self.store
+            .put(blob.id, receive_blob(blob, sender, receiver).await?)
+            .await?;
         Ok(Reply::Stored)
     }
 
@@ -264,7 +325,9 @@ impl Server {
         receiver: &mut FrameReceiver,
     ) -> Relayed<Reply> {
         if !self.tenants.in_use.lock().contains(&target) {
-            return Err(RelayError::Unavailable(format!("{target} is unknown, lost or being removed")));
+            return Err(RelayError::Unavailable(format!(
+                "{target} is unknown, lost or being removed"
+            )));
         }
         let data = match sender {
             Some(sender) => Some(receive_blob(blob.clone(), sender, receiver).await?),
@@ -281,12 +344,15 @@ impl Server {
         Ok(match request {
             Request::Get(blob) => {
                 let is_hit = self.blobs.has(&blob);
-                self.blobs.count(is_hit, self.store.get(&blob, 0..blob.len_bytes).await.map(Reply::Blob))?
+                self.blobs
+                    .count(is_hit, self.store.get(&blob, 0..blob.len_bytes).await.map(Reply::Blob))?
             }
             Request::GetBlocks { blob, start, end } => self.blobs.get_blocks(&blob, start..end).await?,
-            Request::Warm(blob, action) => {
-                self.store.warm_here(&blob, action).await.map_or_else(Reply::Failed, Reply::Warmed)
-            }
+            Request::Warm(blob, action) => self
+                .store
+                .warm_here(&blob, action)
+                .await
+                .map_or_else(Reply::Failed, Reply::Warmed),
             Request::Status => Reply::Status(self.blobs.usage()),
             Request::AccessVersion => Reply::AccessVersion(self.tenants.access.read().version),
             Request::Put(_) | Request::Copy { .. } => Reply::Failed("only tenants write through cache nodes".into()),

@@ -70,7 +70,10 @@ impl FromStr for ShareCache {
             ("off", ..) => Ok(ShareCache::Off),
             ("on", ..) => Ok(ShareCache::On { ip: None, port: 0 }),
             (_, Ok(port), _) => Ok(ShareCache::On { ip: None, port }),
-            (_, _, Ok(address)) => Ok(ShareCache::On { ip: specified(address.ip()), port: address.port() }),
+            (_, _, Ok(address)) => Ok(ShareCache::On {
+                ip: specified(address.ip()),
+                port: address.port(),
+            }),
             _ => Err("must be on, off, a UDP port, or an address such as 10.0.3.7:4600".into()),
         }
     }
@@ -90,11 +93,16 @@ impl fmt::Display for ShareCache {
 impl ShareCache {
     /// The default for the mounts of this machine.
     pub fn of_machine(cluster: &Cluster) -> Result<ShareCache> {
-        let saved: Option<String> = if cluster.enrolment.is_some() { cluster.home().read(MACHINE_FILE)? } else { None };
+        let saved: Option<String> = if cluster.enrolment.is_some() {
+            cluster.home().read(MACHINE_FILE)?
+        } else {
+            None
+        };
         let Some(text) = saved else { return Ok(ShareCache::Off) };
 
         let file = cluster.home().0.join(MACHINE_FILE);
-        text.parse().map_err(|problem| Failure::new(ErrorKind::Config, format!("{}: {problem}", file.display())))
+        text.parse()
+            .map_err(|problem| Failure::new(ErrorKind::Config, format!("{}: {problem}", file.display())))
     }
 
     /// What remains of a mount's memory for its client, beside the replies to other mounts.
@@ -107,7 +115,9 @@ impl ShareCache {
 
     /// Makes this the default for the mounts of a machine that has joined.
     pub fn save(self, cluster: &Cluster) -> Result {
-        cluster.home().write(MACHINE_FILE, serde_json::to_vec(&self.to_string())?)
+        cluster
+            .home()
+            .write(MACHINE_FILE, serde_json::to_vec(&self.to_string())?)
     }
 }
 
@@ -143,7 +153,9 @@ impl Sharing {
         options: &ClientOptions,
         folder: Option<&Path>,
     ) -> Option<Sharing> {
-        let ShareCache::On { ip, port } = setting else { return None };
+        let ShareCache::On { ip, port } = setting else {
+            return None;
+        };
         Some(Sharing {
             ip,
             port,
@@ -167,7 +179,13 @@ impl Sharing {
         runtime.spawn(accept(endpoint.clone(), Arc::new(server)));
 
         let lists = watch::Sender::default();
-        let participant = Arc::new(Participant { sharing: self, endpoint, offer, lists, problem: Default::default() });
+        let participant = Arc::new(Participant {
+            sharing: self,
+            endpoint,
+            offer,
+            lists,
+            problem: Default::default(),
+        });
         runtime.spawn(participant.clone().follow_nodes());
         runtime.spawn(disconnect_idle(participant.sharing.peers.clone()));
         Ok(participant)
@@ -194,7 +212,9 @@ impl Sharing {
 
     fn bind(&self) -> Result<(Endpoint, Option<Offer>)> {
         let cluster = self.cluster.borrow().clone();
-        let ClientOptions { role, identity, region, .. } = &self.options;
+        let ClientOptions {
+            role, identity, region, ..
+        } = &self.options;
         let ip = self.ip.or_else(|| own_address(&listing_nodes(&cluster, region))).ok_or_else(|| {
             let problem = "share_cache: this machine has no route to the nodes, so its address is unknown; give it, \
                            as in share_cache=10.0.3.7:4600";
@@ -205,12 +225,17 @@ impl Sharing {
         let mut config = EndpointConfig::node(SocketAddr::new(ip, self.port), cluster.identity(*role, identity)?);
         config.accepts = self.folder.is_some();
         config.tuning.idle_timeout = IDLE_TIMEOUT;
-        let endpoint = Endpoint::bind(config)
-            .or_kind_with(ErrorKind::Conflict, || "share_cache needs an address of this machine and a free UDP port")?;
+        let endpoint = Endpoint::bind(config).or_kind_with(
+            ErrorKind::Conflict,
+            || "share_cache needs an address of this machine and a free UDP port",
+        )?;
         certificates.follow(endpoint.clone())?;
 
         let address = endpoint.local_addr();
-        let offer = self.folder.as_ref().map(|folder| Offer { id: id_of(ip, folder), address });
+        let offer = self.folder.as_ref().map(|folder| Offer {
+            id: id_of(ip, folder),
+            address,
+        });
         Ok((endpoint, offer))
     }
 }
@@ -227,7 +252,11 @@ fn id_of(ip: IpAddr, folder: &Path) -> u64 {
 /// server may know its own name by it.
 fn own_address(nodes: &[Node]) -> Option<IpAddr> {
     let source_for = |node: SocketAddr| {
-        let any: IpAddr = if node.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let any: IpAddr = if node.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
         // This only looks up the route, and sends nothing.
         let socket = UdpSocket::bind((any, 0)).ok()?;
         socket.connect(node).ok()?;
@@ -235,7 +264,9 @@ fn own_address(nodes: &[Node]) -> Option<IpAddr> {
     };
 
     let addresses = nodes.iter().flat_map(|node| node.resolve().unwrap_or_default());
-    addresses.filter_map(source_for).min_by_key(|ip| (ip.is_loopback(), ip.is_ipv6()))
+    addresses
+        .filter_map(source_for)
+        .min_by_key(|ip| (ip.is_loopback(), ip.is_ipv6()))
 }
 
 async fn accept(endpoint: Endpoint, server: Arc<PeerServer>) {
@@ -260,12 +291,17 @@ impl Participant {
     /// Waits a moment for the first list of peers. Returns a warning for the user if none arrives.
     pub async fn await_first_list(&self) -> Option<String> {
         let mut lists = self.lists.subscribe();
-        if timeout(FIRST_LIST_TIMEOUT, lists.wait_for(|lists| !lists.is_empty())).await.is_ok() {
+        if timeout(FIRST_LIST_TIMEOUT, lists.wait_for(|lists| !lists.is_empty()))
+            .await
+            .is_ok()
+        {
             return None;
         }
 
         let problem = self.problem.lock().clone().unwrap_or_else(|| "no answer".into());
-        Some(format!("this mount shares no cache until a node lists the region's mounts: {problem}"))
+        Some(format!(
+            "this mount shares no cache until a node lists the region's mounts: {problem}"
+        ))
     }
 
     /// Tells the nodes and the other mounts that this one is gone, which spares them their timeouts.
@@ -315,7 +351,10 @@ impl Participant {
 
     /// Adopts a node's lists until the subscription ends. It ends with `Ok` only if the node has no room for it.
     async fn subscribe(&self, node: &Node) -> net::Result<()> {
-        let subscription = Subscription { region: self.sharing.store.local(), offer: self.offer };
+        let subscription = Subscription {
+            region: self.sharing.store.local(),
+            offer: self.offer,
+        };
         let mut subscribed = Subscribed::at(node, &self.endpoint, subscription).await?;
         while let Some(list) = subscribed.next().await? {
             self.update(|lists| _ = lists.insert(node.name.clone(), list));
@@ -329,7 +368,9 @@ impl Participant {
             change(lists);
             if !lists.is_empty() {
                 let listed = latest_of_each(lists.values().flatten());
-                self.sharing.peers.set(&listed, self.offer.map(|offer| offer.id), &self.endpoint);
+                self.sharing
+                    .peers
+                    .set(&listed, self.offer.map(|offer| offer.id), &self.endpoint);
             }
         });
     }
@@ -342,9 +383,16 @@ mod tests {
     #[test]
     fn settings_are_read_back_as_they_were_given() {
         for text in ["on", "off", "4600", "10.0.3.7:4600", "[fd00::7]:0"] {
-            assert_eq!(text.parse::<ShareCache>().map(|setting| setting.to_string()).as_deref(), Ok(text));
+            assert_eq!(
+                text.parse::<ShareCache>().map(|setting| setting.to_string()).as_deref(),
+                Ok(text)
+            );
         }
         assert_eq!("0.0.0.0:4600".parse(), Ok(ShareCache::On { ip: None, port: 4600 }));
-        assert!(["", "yes", "65536", "gpu-1:4600"].iter().all(|text| text.parse::<ShareCache>().is_err()));
+        assert!(
+            ["", "yes", "65536", "gpu-1:4600"]
+                .iter()
+                .all(|text| text.parse::<ShareCache>().is_err())
+        );
     }
 }

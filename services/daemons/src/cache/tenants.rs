@@ -35,8 +35,12 @@ impl Tenants {
     ) -> Result<Option<OwnedSemaphorePermit>, RelayError> {
         let check = || request.check(&self.access.read(), tenant, *self.writable.lock());
         check()?;
-        let turns =
-            self.turns.lock().entry(tenant.into()).or_insert_with(|| Arc::new(Semaphore::new(REQUESTS_MAX))).clone();
+        let turns = self
+            .turns
+            .lock()
+            .entry(tenant.into())
+            .or_insert_with(|| Arc::new(Semaphore::new(REQUESTS_MAX)))
+            .clone();
         let turn = turns.acquire_owned().await.ok();
         // The machine may have been revoked meanwhile.
         check().map(|()| turn)

@@ -37,9 +37,21 @@ const COSTS_MAX: usize = 100;
 const FILES: [(&str, &str, &str); 6] = [
     ("/", "text/html; charset=utf-8", include_str!("index.html")),
     ("/console.css", "text/css; charset=utf-8", include_str!("console.css")),
-    ("/console.js", "text/javascript; charset=utf-8", include_str!("console.js")),
-    ("/elements.js", "text/javascript; charset=utf-8", include_str!("elements.js")),
-    ("/pictures.js", "text/javascript; charset=utf-8", include_str!("pictures.js")),
+    (
+        "/console.js",
+        "text/javascript; charset=utf-8",
+        include_str!("console.js"),
+    ),
+    (
+        "/elements.js",
+        "text/javascript; charset=utf-8",
+        include_str!("elements.js"),
+    ),
+    (
+        "/pictures.js",
+        "text/javascript; charset=utf-8",
+        include_str!("pictures.js"),
+    ),
     ("/views.js", "text/javascript; charset=utf-8", include_str!("views.js")),
 ];
 
@@ -75,7 +87,12 @@ pub fn serve(server: Server, node: Node, cluster: watch::Receiver<Cluster>) -> R
     // Read for each connection, so that renewals and revocations count at once.
     let identities: Identities = Box::new(move || present.borrow().identity(net::Role::Node, &name));
     server.serve((!is_local).then_some(identities), move || {
-        let console = Rc::new(Console { node, cluster, client: Mutex::default(), documents: Documents::default() });
+        let console = Rc::new(Console {
+            node,
+            cluster,
+            client: Mutex::default(),
+            documents: Documents::default(),
+        });
         tokio::task::spawn_local(console.clone().sample());
         async move |path: &str| console.page(path).await
     })?;
@@ -87,7 +104,10 @@ impl Console {
         let kept = &self.documents;
         let document = match path {
             "/status.json" => {
-                self.kept(&kept.status, STATUS_LASTS, async |client, cluster| self.status(client, cluster).await).await
+                self.kept(&kept.status, STATUS_LASTS, async |client, cluster| {
+                    self.status(client, cluster).await
+                })
+                .await
             }
             "/doctor.json" => self.kept(&kept.doctor, STATUS_LASTS, doctor).await,
             "/placements.json" => self.kept(&kept.placements, SEARCH_LASTS, placements).await,
@@ -95,7 +115,10 @@ impl Console {
             "/subvolumes.json" => self.kept(&kept.subvolumes, SEARCH_LASTS, subvolumes).await,
             "/snapshots.json" => self.kept(&kept.snapshots, SEARCH_LASTS, snapshots).await,
             "/caches.json" => {
-                self.kept(&kept.caches, SEARCH_LASTS, async |_, cluster| self.caches(cluster).await).await
+                self.kept(&kept.caches, SEARCH_LASTS, async |_, cluster| {
+                    self.caches(cluster).await
+                })
+                .await
             }
             "/timeline.json" => serde_json::to_vec(&kept.timeline).ok()?.into(),
             _ => {
@@ -114,10 +137,15 @@ impl Console {
             let (next, cluster) = (Instant::now() + timeline::INTERVAL, self.cluster.borrow().clone());
             if let Ok(client) = self.client(&cluster).await {
                 let nodes = status::ask(&client, &cluster, NODE_TIMEOUT * 2).await;
-                let totals =
-                    nodes.iter().flat_map(|node| &node.answer).map(|status| (status.name.clone(), Totals::of(status)));
+                let totals = nodes
+                    .iter()
+                    .flat_map(|node| &node.answer)
+                    .map(|status| (status.name.clone(), Totals::of(status)));
                 let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-                self.documents.timeline.borrow_mut().add(now.as_secs(), totals.collect());
+                self.documents
+                    .timeline
+                    .borrow_mut()
+                    .add(now.as_secs(), totals.collect());
             }
             tokio::time::sleep_until(next).await;
         }
@@ -136,19 +164,30 @@ impl Console {
             return document.clone();
         }
         let cluster = self.cluster.borrow().clone();
-        let document =
-            match timeout(SEARCH_TIMEOUT, async { make(&self.client(&cluster).await?, &cluster).await }).await {
-                Ok(made) => made.unwrap_or_else(|failure| json!({ "problem": failure.message() })),
-                Err(_) => json!({ "problem": format!("the cluster has not answered within {SEARCH_TIMEOUT:?}") }),
-            };
+        let document = match timeout(SEARCH_TIMEOUT, async {
+            make(&self.client(&cluster).await?, &cluster).await
+        })
+        .await
+        {
+            Ok(made) => made.unwrap_or_else(|failure| json!({ "problem": failure.message() })),
+            Err(_) => json!({ "problem": format!("the cluster has not answered within {SEARCH_TIMEOUT:?}") }),
+        };
         kept.insert((Instant::now(), document.to_string().into())).1.clone()
     }
 
     /// The console's client. It is replaced when the nodes, the groups or the certificates have changed.
     async fn client(&self, cluster: &Cluster) -> Result<Client> {
-        let nodes = cluster.nodes.iter().map(|node| format!("{} {}", node.name, node.address));
-        let names: Vec<String> = nodes.chain(cluster.groups.iter().map(|group| group.name.clone())).collect();
-        let made_for = (names, CertificateWatcher::watch(cluster, net::Role::Node, &self.node.name).stamps());
+        let nodes = cluster
+            .nodes
+            .iter()
+            .map(|node| format!("{} {}", node.name, node.address));
+        let names: Vec<String> = nodes
+            .chain(cluster.groups.iter().map(|group| group.name.clone()))
+            .collect();
+        let made_for = (
+            names,
+            CertificateWatcher::watch(cluster, net::Role::Node, &self.node.name).stamps(),
+        );
         let mut kept = self.client.lock().await;
         if let Some((_, outdated)) = kept.take_if(|(known, _)| *known != made_for) {
             let _ = outdated.close().await;
@@ -156,18 +195,29 @@ impl Console {
         if let Some((_, client)) = &*kept {
             return Ok(client.clone());
         }
-        Ok(kept.insert((made_for, connect::connect(cluster, &self.options())?)).1.clone())
+        Ok(kept
+            .insert((made_for, connect::connect(cluster, &self.options())?))
+            .1
+            .clone())
     }
 
     fn options(&self) -> ClientOptions {
         // An emulated cut must not hide nodes from the operator.
-        ClientOptions { emulated: false, ..ClientOptions::of_node(&self.node, "console", NODE_TIMEOUT * 2) }
+        ClientOptions {
+            emulated: false,
+            ..ClientOptions::of_node(&self.node, "console", NODE_TIMEOUT * 2)
+        }
     }
 
     async fn status(&self, client: &Client, cluster: &Cluster) -> Result<Value> {
         let mut status = health::promises::status_document(client, cluster, NODE_TIMEOUT).await;
-        let bucket = |Region { name, number, bucket, .. }: &Region| {
-            let (url, endpoint) = (without_secrets(&bucket.url), bucket.endpoint.as_deref().map(without_secrets));
+        let bucket = |Region {
+                          name, number, bucket, ..
+                      }: &Region| {
+            let (url, endpoint) = (
+                without_secrets(&bucket.url),
+                bucket.endpoint.as_deref().map(without_secrets),
+            );
             json!({ "region": name, "number": number, "url": url, "endpoint": endpoint })
         };
         status["buckets"] = cluster.regions.iter().map(bucket).collect();
@@ -202,7 +252,11 @@ async fn snapshots(client: &Client, cluster: &Cluster) -> Result<Value> {
 
 async fn traffic(client: &Client, cluster: &Cluster) -> Result<Value> {
     // Counting a tree's inodes for every open page would be a load of its own.
-    let plan = advise::Plan { period: Duration::from_secs(3600), saving_min: Duration::from_secs(1), estimates: false };
+    let plan = advise::Plan {
+        period: Duration::from_secs(3600),
+        saving_min: Duration::from_secs(1),
+        estimates: false,
+    };
     let mut document = json!(advise::report(client, cluster, plan).await?);
     document["notable_seconds"] = advise::NOTABLE_SAVING.as_secs().into();
     Ok(document)
@@ -210,10 +264,18 @@ async fn traffic(client: &Client, cluster: &Cluster) -> Result<Value> {
 
 async fn placements(client: &Client, cluster: &Cluster) -> Result<Value> {
     let (members, mut rows) = (Members::ask(client, cluster).await, Vec::new());
-    for placed in client.placements(PLACEMENTS_DEPTH).await.map_err(connect::client_failure)? {
+    for placed in client
+        .placements(PLACEMENTS_DEPTH)
+        .await
+        .map_err(connect::client_failure)?
+    {
         // The costs are those of a file inside.
         let inside = format!("{}/.console", placed.path.trim_end_matches('/'));
-        let facts = if rows.len() < COSTS_MAX { client.explain(&inside).await.ok() } else { None };
+        let facts = if rows.len() < COSTS_MAX {
+            client.explain(&inside).await.ok()
+        } else {
+            None
+        };
         let costs = facts.map(|facts| explain::document(cluster, &inside, facts, members.clone()));
         rows.push(json!({ "path": placed.path, "group": cluster.group_name(placed.placement), "costs": costs }));
     }

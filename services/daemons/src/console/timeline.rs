@@ -50,8 +50,19 @@ impl Totals {
         let [reads, updates]: [Reading; 2] =
             ["read", "update"].map(|kind| status.requests.get(kind).cloned().unwrap_or_default());
         let (read, written) = (status.traffic.read_bytes as f64, status.traffic.written_bytes as f64);
-        let counters = [read, written, reads.count as f64, reads.seconds, updates.count as f64, updates.seconds];
-        Totals { region: status.region.clone(), uptime: Duration::from_millis(status.uptime_ms), counters }
+        let counters = [
+            read,
+            written,
+            reads.count as f64,
+            reads.seconds,
+            updates.count as f64,
+            updates.seconds,
+        ];
+        Totals {
+            region: status.region.clone(),
+            uptime: Duration::from_millis(status.uptime_ms),
+            counters,
+        }
     }
 }
 
@@ -61,11 +72,20 @@ impl Timeline {
         let mut regions = BTreeMap::<String, Rates>::new();
         for (name, now) in &nodes {
             // A restart sets the counters back.
-            let Some(before) = self.previous.get(name).filter(|before| before.uptime < now.uptime) else { continue };
-            let Rates { read_bytes, written_bytes, reads, read_time, updates, update_time } =
-                regions.entry(now.region.clone()).or_default();
-            for (at, rate) in
-                [read_bytes, written_bytes, reads, read_time, updates, update_time].into_iter().enumerate()
+            let Some(before) = self.previous.get(name).filter(|before| before.uptime < now.uptime) else {
+                continue;
+            };
+            let Rates {
+                read_bytes,
+                written_bytes,
+                reads,
+                read_time,
+                updates,
+                update_time,
+            } = regions.entry(now.region.clone()).or_default();
+            for (at, rate) in [read_bytes, written_bytes, reads, read_time, updates, update_time]
+                .into_iter()
+                .enumerate()
             {
                 *rate += ((now.counters[at] - before.counters[at]).max(0.0)
                     / (now.uptime - before.uptime).as_secs_f64()) as f32;
@@ -91,7 +111,11 @@ mod tests {
             let totals = |&(name, uptime, count): &(&str, u64, f64)| {
                 (
                     name.to_owned(),
-                    Totals { region: "eu".into(), uptime: Duration::from_secs(uptime), counters: [count; 6] },
+                    Totals {
+                        region: "eu".into(),
+                        uptime: Duration::from_secs(uptime),
+                        counters: [count; 6],
+                    },
                 )
             };
             timeline.add(0, nodes.iter().map(totals).collect());

@@ -55,9 +55,15 @@ fn limit(capacity: i64) -> Option<u64> {
 }
 
 fn size_in(range: CapacityRange) -> Result<i64> {
-    let size = if range.required_bytes == 0 { range.limit_bytes } else { range.required_bytes };
+    let size = if range.required_bytes == 0 {
+        range.limit_bytes
+    } else {
+        range.required_bytes
+    };
     let problem = || Status::invalid_argument("the capacity must not be negative or above its limit");
-    Some(size).filter(|size| *size >= 0 && range.contains(*size)).ok_or_else(problem)
+    Some(size)
+        .filter(|size| *size >= 0 && range.contains(*size))
+        .ok_or_else(problem)
 }
 
 fn status(failure: Failure) -> Status {
@@ -95,7 +101,9 @@ impl Volumes {
 
     /// True if the driver cannot manage subvolumes and snapshots through its mount.
     fn is_restricted(&self) -> cluster::error::Result<bool> {
-        let top = mounts::holding(&self.mount)?.map(|entry| mounts::volume_path(&entry, &self.mount)).transpose()?;
+        let top = mounts::holding(&self.mount)?
+            .map(|entry| mounts::volume_path(&entry, &self.mount))
+            .transpose()?;
         Ok(self.is_tenant() || top.is_some_and(|top| top != "/"))
     }
 
@@ -107,7 +115,10 @@ impl Volumes {
         let name = self.capacity_name();
         let mut value = [0; 32];
         match rustix::fs::fgetxattr(directory, name, &mut value[..]) {
-            Ok(len) => String::from_utf8_lossy(&value[..len]).parse().map(Some).map_err(failed(name)),
+            Ok(len) => String::from_utf8_lossy(&value[..len])
+                .parse()
+                .map(Some)
+                .map_err(failed(name)),
             Err(Errno::NODATA) => Ok(None),
             Err(errno) => Err(failed(name)(errno)),
         }
@@ -135,11 +146,20 @@ impl Volumes {
         let options = ClientOptions::read_only(&cluster, Some(&region), DEADLINE)?;
         cluster::process::runtime()?.block_on(connect::with_client(&cluster, &options, async |client| {
             // These reads are linearizable, so the client then sees all that any mount has committed.
-            join_all(cluster.groups.iter().map(|group| tokio::time::timeout(PATIENCE, client.history(group.id)))).await;
+            join_all(
+                cluster
+                    .groups
+                    .iter()
+                    .map(|group| tokio::time::timeout(PATIENCE, client.history(group.id))),
+            )
+            .await;
             let done = work(client, &cluster).await?;
             // The mount waits until it shows all that this client has done. A failure is ignored: a mount of an older
             // release takes no token, and catches up when it misses a name.
-            let _ = client.clock_token().await.map(|token| sync::await_token(&self.mount, &token));
+            let _ = client
+                .clock_token()
+                .await
+                .map(|token| sync::await_token(&self.mount, &token));
             Ok(done)
         }))
     }
@@ -172,7 +192,9 @@ impl Volumes {
             None if asked.volume_content_source.is_some()
                 || !mounts::is_empty(&path_of(&directory)).map_err(failed(&id))? =>
             {
-                return Err(Status::already_exists(format!("{id} exists, and was not created by this driver")));
+                return Err(Status::already_exists(format!(
+                    "{id} exists, and was not created by this driver"
+                )));
             }
             None => {
                 // Pods run as any user.
@@ -191,7 +213,13 @@ impl Volumes {
             return Err(refusal);
         }
         let content_source = asked.volume_content_source.clone();
-        Ok(Created { volume: Some(Volume { capacity_bytes, volume_id: id, content_source }) })
+        Ok(Created {
+            volume: Some(Volume {
+                capacity_bytes,
+                volume_id: id,
+                content_source,
+            }),
+        })
     }
 
     /// Makes a subvolume or, where there can be none, a directory.
@@ -199,13 +227,29 @@ impl Volumes {
         let made = self.with_client(async |client, _| match subvolume::obstacle(client, id).await? {
             None => {
                 // `false`: not encrypted.
-                subvolume::create(client, id, Quota { bytes: limit(size), inodes: None }, false).await.map(|_| None)
+                subvolume::create(
+                    client,
+                    id,
+                    Quota {
+                        bytes: limit(size),
+                        inodes: None,
+                    },
+                    false,
+                )
+                .await
+                .map(|_| None)
             }
             obstacle => Ok(obstacle),
         });
         match made {
             Ok(None) => Ok(()),
-            Ok(Some(obstacle)) | Err(obstacle @ Failure { kind: ErrorKind::Config, .. }) => {
+            Ok(Some(obstacle))
+            | Err(
+                obstacle @ Failure {
+                    kind: ErrorKind::Config,
+                    ..
+                },
+            ) => {
                 tracing::warn!(
                     id,
                     why = obstacle.message(),
@@ -222,25 +266,39 @@ impl Volumes {
         let (source, state) = match (&source.snapshot, &source.volume) {
             (Some(Id { id }), _) => {
                 let all = self.snapshots()?;
-                let found = id.rsplit_once('@').filter(|(_, name)| all.iter().any(|known| known.name == *name));
+                let found = id
+                    .rsplit_once('@')
+                    .filter(|(_, name)| all.iter().any(|known| known.name == *name));
                 let (path, name) = found.ok_or_else(|| Status::not_found(format!("GlobalFS has no snapshot {id}")))?;
                 (absolute(path), Some(Bookmark::Snapshot(name.into())))
             }
             (None, Some(Id { id })) if !id.is_empty() => self.commit_writes(id).map(|_| (absolute(id), None))?,
-            _ => return Err(Status::invalid_argument("the content source names no snapshot and no volume")),
+            _ => {
+                return Err(Status::invalid_argument(
+                    "the content source names no snapshot and no volume",
+                ));
+            }
         };
         let target = &format!("{id}.globalfs-new");
         let copied = self.with_client(async |client, cluster| {
             let as_subvolume = subvolume::obstacle(client, target).await?.is_none();
             let existing = clone::Existing::Discard;
-            let plan = clone::Plan { source: source.as_ref(), state, target: target.as_ref(), existing, as_subvolume };
+            let plan = clone::Plan {
+                source: source.as_ref(),
+                state,
+                target: target.as_ref(),
+                existing,
+                as_subvolume,
+            };
             clone::run(client, cluster, &plan, &Progress::default()).await?;
             set_quota(client, cluster, target, size).await
         });
         let (fits, directory) = (copied.map_err(status)?, self.find(target)?);
         if !fits {
             self.remove(target)?;
-            return Err(Status::out_of_range(format!("{source} does not fit into {size} bytes: request more")));
+            return Err(Status::out_of_range(format!(
+                "{source} does not fit into {size} bytes: request more"
+            )));
         }
         self.set_capacity(&directory, size)?;
         let parent = self.find(split(id).0)?;
@@ -256,7 +314,9 @@ impl Volumes {
 
     fn place(&self, id: &str, group: &str) -> Result<()> {
         let mut command = Command::new("/proc/self/exe");
-        command.args(["place", "set", &format!("--group={group}")]).arg(self.mount.join(&id[1..]));
+        command
+            .args(["place", "set", &format!("--group={group}")])
+            .arg(self.mount.join(&id[1..]));
         let output = command.output().map_err(failed("globalfs place set"))?;
         let problem = format!("parameter group: {}", String::from_utf8_lossy(&output.stderr).trim());
         match output.status.code() {
@@ -266,7 +326,13 @@ impl Volumes {
         }
     }
 
-    pub fn expand(&self, Expand { volume_id: id, capacity_range }: &Expand) -> Result<Expanded> {
+    pub fn expand(
+        &self,
+        Expand {
+            volume_id: id,
+            capacity_range,
+        }: &Expand,
+    ) -> Result<Expanded> {
         require(!id.is_empty(), "the volume ID")?;
         require(capacity_range.is_some(), "the capacity")?;
         let (_turn, directory, ()) = (self.turn(id)?, self.find(id)?, self.check_writable()?);
@@ -278,13 +344,16 @@ impl Volumes {
             self.with_client(async |client, cluster| set_quota(client, cluster, &absolute(id), capacity_bytes).await)
                 .map_err(status)?;
         }
-        self.set_capacity(&directory, capacity_bytes).map(|()| Expanded { capacity_bytes })
+        self.set_capacity(&directory, capacity_bytes)
+            .map(|()| Expanded { capacity_bytes })
     }
 
     pub fn delete(&self, Id { id }: &Id) -> Result<Empty> {
         require(!id.is_empty(), "the volume ID")?;
         let _turn = self.turn(id)?;
-        let Some(directory) = self.open(id)? else { return Ok(Empty {}) };
+        let Some(directory) = self.open(id)? else {
+            return Ok(Empty {});
+        };
         self.check_writable()?;
         if self.capacity(&directory)?.is_none() || ["", "."].contains(&split(id).1) {
             return Err(Status::failed_precondition(format!(
@@ -305,19 +374,25 @@ impl Volumes {
                     subvolume::delete(client, &absolute(id), true, &Progress::default()).await
                 })
                 .map_err(status),
-            removed => removed.and_then(|()| Ok(rustix::fs::fsync(parent)?)).map_err(failed(id)),
+            removed => removed
+                .and_then(|()| Ok(rustix::fs::fsync(parent)?))
+                .map_err(failed(id)),
         }
     }
 
     fn snapshots(&self) -> Result<Vec<snapshots::Listed>> {
-        self.with_client(async |client, _| snapshots::list(client).await).map_err(status)
+        self.with_client(async |client, _| snapshots::list(client).await)
+            .map_err(status)
     }
 
     /// A snapshot's ID is `VOLUME@NAME`. The name has hashes of the caller's name and of the volume, so a repeated call
     /// finds it without any state.
     pub fn create_snapshot(
         &self,
-        CreateSnapshot { source_volume_id: id, name: asked }: &CreateSnapshot,
+        CreateSnapshot {
+            source_volume_id: id,
+            name: asked,
+        }: &CreateSnapshot,
     ) -> Result<SnapshotCreated> {
         require(!id.is_empty(), "the volume ID")?;
         require(!asked.is_empty(), "the snapshot name")?;
@@ -326,10 +401,16 @@ impl Volumes {
         let (_turn, (), directory) = (self.turn(&stem)?, self.check_writable()?, self.commit_writes(id)?);
         let taken = self.with_client(async |client, cluster| {
             let find = async || {
-                snapshots::list(client).await.map(|all| all.into_iter().find(|known| known.name.starts_with(&stem)))
+                snapshots::list(client)
+                    .await
+                    .map(|all| all.into_iter().find(|known| known.name.starts_with(&stem)))
             };
             if find().await?.is_none() {
-                let plan = snapshots::Plan { name, at: None, lifetime: None };
+                let plan = snapshots::Plan {
+                    name,
+                    at: None,
+                    lifetime: None,
+                };
                 snapshots::create(client, cluster, &plan, &Progress::default()).await?;
             }
             find().await
@@ -340,15 +421,21 @@ impl Volumes {
             size_bytes: self.capacity(&directory)?.unwrap_or(0),
             snapshot_id: format!("{id}@{name}"),
             source_volume_id: id.clone(),
-            creation_time: Some(Timestamp { seconds: parse_time(&taken.time).map_err(failed(name))?.into() }),
+            creation_time: Some(Timestamp {
+                seconds: parse_time(&taken.time).map_err(failed(name))?.into(),
+            }),
             ready_to_use: true,
         };
-        Ok(SnapshotCreated { snapshot: Some(snapshot) })
+        Ok(SnapshotCreated {
+            snapshot: Some(snapshot),
+        })
     }
 
     pub fn delete_snapshot(&self, Id { id }: &Id) -> Result<Empty> {
         require(!id.is_empty(), "the snapshot ID")?;
-        let Some((_, name)) = id.rsplit_once('@') else { return Ok(Empty {}) };
+        let Some((_, name)) = id.rsplit_once('@') else {
+            return Ok(Empty {});
+        };
         if !name.starts_with(SNAPSHOT_PREFIX) {
             return Err(Status::failed_precondition(format!(
                 "this driver did not take snapshot {name} and will not delete it: use the deletion policy Retain"
@@ -356,7 +443,8 @@ impl Volumes {
         }
         self.check_writable()?;
         if self.snapshots()?.iter().any(|known| known.name == name) {
-            self.with_client(async |client, _| snapshots::delete(client, name).await).map_err(status)?;
+            self.with_client(async |client, _| snapshots::delete(client, name).await)
+                .map_err(status)?;
         }
         Ok(Empty {})
     }
@@ -364,10 +452,24 @@ impl Volumes {
 
 /// Sets the volume's quota to `size` bytes, if it is a subvolume. False if it already holds more than that.
 async fn set_quota(client: &Client, cluster: &Cluster, path: &str, size: i64) -> cluster::error::Result<bool> {
-    if !client.stat(path).await.map_err(|error| connect::path_failure(path, error))?.is_subvolume_root() {
+    if !client
+        .stat(path)
+        .await
+        .map_err(|error| connect::path_failure(path, error))?
+        .is_subvolume_root()
+    {
         return Ok(true);
     }
-    let set = quota::set(client, cluster, path, QuotaChange { bytes: Some(Limit(limit(size))), inodes: None }).await?;
+    let set = quota::set(
+        client,
+        cluster,
+        path,
+        QuotaChange {
+            bytes: Some(Limit(limit(size))),
+            inodes: None,
+        },
+    )
+    .await?;
     Ok(limit(size).is_none_or(|limit| set.bytes <= limit))
 }
 
@@ -381,9 +483,16 @@ fn id_for(CreateVolume { name, parameters, .. }: &CreateVolume) -> Result<String
     }
     let is_plain =
         name.len() <= NAME_BYTES_MAX && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    let name = if is_plain { name.clone() } else { format!("volume_{:032x}", xxh3_128(name.as_bytes())) };
-    let parent =
-        parameters.get("parent").map_or(PARENT_DEFAULT, String::as_str).split('/').filter(|name| !name.is_empty());
+    let name = if is_plain {
+        name.clone()
+    } else {
+        format!("volume_{:032x}", xxh3_128(name.as_bytes()))
+    };
+    let parent = parameters
+        .get("parent")
+        .map_or(PARENT_DEFAULT, String::as_str)
+        .split('/')
+        .filter(|name| !name.is_empty());
     let id: String = parent.chain([name.as_str()]).flat_map(|name| ["/", name]).collect();
     if id.len() > ID_BYTES_MAX {
         return Err(Status::invalid_argument(format!(

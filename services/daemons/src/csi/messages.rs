@@ -63,7 +63,9 @@ pub struct VolumeCapability {
 impl VolumeCapability {
     /// True for the access modes `SINGLE_NODE_READER_ONLY` (2) and `MULTI_NODE_READER_ONLY` (3).
     pub fn only_reads(&self) -> bool {
-        self.access_mode.as_ref().is_some_and(|mode| matches!(mode.value, 2 | 3))
+        self.access_mode
+            .as_ref()
+            .is_some_and(|mode| matches!(mode.value, 2 | 3))
     }
 }
 

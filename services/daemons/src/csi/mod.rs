@@ -54,16 +54,29 @@ pub fn check(mount: &Path, program: &Program) -> Result {
 pub fn run(plan: &Plan, program: &Program) -> Result {
     let socket = Path::new(plan.endpoint.strip_prefix("unix://").unwrap_or(&plan.endpoint));
     if !socket.is_absolute() {
-        return Err(Failure::new(ErrorKind::InvalidInput, "--endpoint must be a socket, such as unix:///csi/csi.sock"));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            "--endpoint must be a socket, such as unix:///csi/csi.sock",
+        ));
     }
-    let node_id =
-        plan.node_id.clone().unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
-    let (driver, runtime) =
-        (Arc::new(Driver { node_id, volumes: Volumes::new(&plan.mount, program.error_kind) }), process::runtime()?);
+    let node_id = plan
+        .node_id
+        .clone()
+        .unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
+    let (driver, runtime) = (
+        Arc::new(Driver {
+            node_id,
+            volumes: Volumes::new(&plan.mount, program.error_kind),
+        }),
+        process::runtime()?,
+    );
     let served = runtime.block_on(async {
         let mut signals = process::signals()?;
         // An earlier driver may have left its socket behind.
-        if socket.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
+        if socket
+            .symlink_metadata()
+            .is_ok_and(|found| found.file_type().is_socket())
+        {
             let _ = std::fs::remove_file(socket);
         }
         let listener = UnixListener::bind(socket)
@@ -88,11 +101,19 @@ pub fn run(plan: &Plan, program: &Program) -> Result {
 }
 
 async fn route(driver: Arc<Driver>, request: Request<Incoming>) -> std::result::Result<Response<Body>, Infallible> {
-    let method = request.uri().path().strip_prefix("/csi.v1.").unwrap_or_default().to_owned();
+    let method = request
+        .uri()
+        .path()
+        .strip_prefix("/csi.v1.")
+        .unwrap_or_default()
+        .to_owned();
     Ok(match method.as_str() {
         "Identity/GetPluginInfo" => {
             unary(driver, request, |_, _: Empty| {
-                Ok(PluginInfo { name: DRIVER.into(), vendor_version: env!("CARGO_PKG_VERSION").into() })
+                Ok(PluginInfo {
+                    name: DRIVER.into(),
+                    vendor_version: env!("CARGO_PKG_VERSION").into(),
+                })
             })
             .await
         }
@@ -115,7 +136,12 @@ async fn route(driver: Arc<Driver>, request: Request<Incoming>) -> std::result::
             .await
         }
         "Node/NodeGetInfo" => {
-            unary(driver, request, |driver, _: Empty| Ok(NodeInfo { node_id: driver.node_id.clone() })).await
+            unary(driver, request, |driver, _: Empty| {
+                Ok(NodeInfo {
+                    node_id: driver.node_id.clone(),
+                })
+            })
+            .await
         }
         "Controller/CreateVolume" => unary(driver, request, |driver, asked| driver.volumes.create(&asked)).await,
         "Controller/DeleteVolume" => unary(driver, request, |driver, asked| driver.volumes.delete(&asked)).await,
@@ -140,10 +166,17 @@ async fn route(driver: Arc<Driver>, request: Request<Incoming>) -> std::result::
 
 /// Builds a list of capabilities from the numbers of the specification's enumerations, which the callers name.
 fn capabilities(services: &[i32], expansion: Option<i32>) -> Capabilities {
-    let services =
-        services.iter().map(|&value| Capability { service: Some(Enumerated { value }), volume_expansion: None });
-    let expansion = expansion.map(|value| Capability { service: None, volume_expansion: Some(Enumerated { value }) });
-    Capabilities { capabilities: services.chain(expansion).collect() }
+    let services = services.iter().map(|&value| Capability {
+        service: Some(Enumerated { value }),
+        volume_expansion: None,
+    });
+    let expansion = expansion.map(|value| Capability {
+        service: None,
+        volume_expansion: Some(Enumerated { value }),
+    });
+    Capabilities {
+        capabilities: services.chain(expansion).collect(),
+    }
 }
 
 /// Decodes a call, and runs `work`, which may block.
@@ -167,5 +200,7 @@ where
                 .inspect_err(|status| tracing::warn!(method, problem = status.message(), "a CSI call failed"))
         }
     });
-    tonic::server::Grpc::new(tonic_prost::ProstCodec::<Answer, Asked>::default()).unary(service, request).await
+    tonic::server::Grpc::new(tonic_prost::ProstCodec::<Answer, Asked>::default())
+        .unary(service, request)
+        .await
 }

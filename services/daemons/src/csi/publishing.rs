@@ -18,14 +18,23 @@ use super::volumes::{
 impl Volumes {
     pub fn publish(
         &self,
-        Publish { volume_id: id, target_path: target, volume_capability, readonly }: &Publish,
+        Publish {
+            volume_id: id,
+            target_path: target,
+            volume_capability,
+            readonly,
+        }: &Publish,
     ) -> Result<Empty> {
         require(!id.is_empty(), "the volume ID")?;
         require(!target.is_empty(), "the target path")?;
         require(volume_capability.is_some(), "the volume capability")?;
         check_capabilities(volume_capability.iter())?;
-        let mut flags =
-            mount_flags(volume_capability.iter().flat_map(|one| &one.mount).flat_map(|mount| &mount.mount_flags))?;
+        let mut flags = mount_flags(
+            volume_capability
+                .iter()
+                .flat_map(|one| &one.mount)
+                .flat_map(|mount| &mount.mount_flags),
+        )?;
         if *readonly || volume_capability.iter().any(VolumeCapability::only_reads) {
             flags |= MountFlags::RDONLY;
         }
@@ -33,13 +42,24 @@ impl Volumes {
             self.check_writable()?;
         }
         // `turn` locks the target against concurrent calls. `live_mount` is the driver's own mount of GlobalFS.
-        let (_turn, mount, is_read_only) = (self.turn(target)?, self.live_mount()?, flags.contains(MountFlags::RDONLY));
+        let (_turn, mount, is_read_only) = (
+            self.turn(target)?,
+            self.live_mount()?,
+            flags.contains(MountFlags::RDONLY),
+        );
         let present = mounts::mounted_at(target.as_ref()).map_err(failed(target))?;
         // If a live mount is at the target already, this call is a repetition, and only compares volume and options.
         // `is_served` asks the mount's process. stat(2) would not do: the kernel answers that from its cache for a dead
         // mount, and asks a group for a live one.
-        if let Some(present) = present.as_ref().filter(|present| present.is_same_mount(&mount) || is_served(present)) {
-            let identity = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).map_err(failed(id));
+        if let Some(present) = present
+            .as_ref()
+            .filter(|present| present.is_same_mount(&mount) || is_served(present))
+        {
+            let identity = |path: &Path| {
+                fs::metadata(path)
+                    .map(|found| (found.dev(), found.ino()))
+                    .map_err(failed(id))
+            };
             let has_path = present.is_same_mount(&mount)
                 && mount.point == self.mount
                 && present.root == mount.root.join(id.trim_start_matches('/'));
@@ -49,7 +69,9 @@ impl Volumes {
             if (present.is_read_only, present.flags.contains("noexec"))
                 != (is_read_only, flags.contains(MountFlags::NOEXEC))
             {
-                return Err(Status::already_exists(format!("{id} is mounted at {target} with other options")));
+                return Err(Status::already_exists(format!(
+                    "{id} is mounted at {target} with other options"
+                )));
             }
             return Ok(Empty {});
         }
@@ -65,15 +87,25 @@ impl Volumes {
         }
         mounts::detach_bound(target.as_ref()).map_err(failed(target))?;
         fs::create_dir_all(target).map_err(failed(target))?;
-        bind(&path_of(&directory), target, flags).map(|()| Empty {}).map_err(failed(target))
+        bind(&path_of(&directory), target, flags)
+            .map(|()| Empty {})
+            .map_err(failed(target))
     }
 
-    pub fn unpublish(&self, Unpublish { volume_id, target_path: target }: &Unpublish) -> Result<Empty> {
+    pub fn unpublish(
+        &self,
+        Unpublish {
+            volume_id,
+            target_path: target,
+        }: &Unpublish,
+    ) -> Result<Empty> {
         require(!volume_id.is_empty(), "the volume ID")?;
         require(!target.is_empty(), "the target path")?;
         let _turn = self.turn(target)?;
         // The pod's successor may start on another machine, so the mount must commit the pod's writes first.
-        if let Some(present) = mounts::ours_at(target.as_ref()).ok().filter(|present| !present.is_read_only)
+        if let Some(present) = mounts::ours_at(target.as_ref())
+            .ok()
+            .filter(|present| !present.is_read_only)
             && let Err(errno @ (Errno::TIMEDOUT | Errno::HOSTUNREACH | Errno::NOSPC | Errno::DQUOT)) =
                 present.ask(Control::Flush, ANSWER_TIMEOUT)
         {
@@ -93,7 +125,10 @@ impl Volumes {
 /// mount elsewhere, which is then bound to the target.
 fn bind(source: &Path, target: &str, flags: MountFlags) -> std::io::Result<()> {
     // Never removed recursively: the volume might still be mounted in it.
-    let private = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o700)).tempdir()?.keep();
+    let private = tempfile::Builder::new()
+        .permissions(fs::Permissions::from_mode(0o700))
+        .tempdir()?
+        .keep();
     let stage = private.join("volume");
     let bound = fs::create_dir(&stage).and_then(|()| {
         rustix::mount::mount_bind(source, &stage)?;
@@ -111,12 +146,14 @@ fn bind(source: &Path, target: &str, flags: MountFlags) -> std::io::Result<()> {
 
 /// Any machine with a client key can make devices and set-id files, so volumes honour neither.
 fn mount_flags<'a>(mut options: impl Iterator<Item = &'a String>) -> Result<MountFlags> {
-    options.try_fold(MountFlags::NODEV | MountFlags::NOSUID, |flags, option| match option.as_str() {
-        "ro" => Ok(flags | MountFlags::RDONLY),
-        "noexec" => Ok(flags | MountFlags::NOEXEC),
-        "rw" | "nodev" | "nosuid" => Ok(flags),
-        _ => Err(Status::invalid_argument(format!(
-            "mount option {option:?} is not supported on a volume, unlike ro and noexec: set it on the mount's pod"
-        ))),
+    options.try_fold(MountFlags::NODEV | MountFlags::NOSUID, |flags, option| {
+        match option.as_str() {
+            "ro" => Ok(flags | MountFlags::RDONLY),
+            "noexec" => Ok(flags | MountFlags::NOEXEC),
+            "rw" | "nodev" | "nosuid" => Ok(flags),
+            _ => Err(Status::invalid_argument(format!(
+                "mount option {option:?} is not supported on a volume, unlike ro and noexec: set it on the mount's pod"
+            ))),
+        }
     })
 }

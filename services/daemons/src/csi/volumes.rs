@@ -47,10 +47,14 @@ impl Drop for Turn<'_> {
 pub(super) fn failed<E: Display + Any>(what: &str) -> impl Fn(E) -> Status {
     move |error| {
         let any: &dyn Any = &error;
-        match any.downcast_ref().copied().or_else(|| Errno::from_io_error(any.downcast_ref()?)) {
-            Some(Errno::TIMEDOUT | Errno::HOSTUNREACH) => {
-                Status::unavailable(format!("{what}: its group does not answer ({error}); see `globalfs status`"))
-            }
+        match any
+            .downcast_ref()
+            .copied()
+            .or_else(|| Errno::from_io_error(any.downcast_ref()?))
+        {
+            Some(Errno::TIMEDOUT | Errno::HOSTUNREACH) => Status::unavailable(format!(
+                "{what}: its group does not answer ({error}); see `globalfs status`"
+            )),
             _ => Status::internal(format!("{what}: {error}")),
         }
     }
@@ -67,13 +71,19 @@ pub(super) fn catch_up(directory: &OwnedFd) -> rustix::io::Result<()> {
 }
 
 pub(super) fn require(is_given: bool, what: &str) -> Result<()> {
-    if is_given { Ok(()) } else { Err(Status::invalid_argument(format!("{what} is missing"))) }
+    if is_given {
+        Ok(())
+    } else {
+        Err(Status::invalid_argument(format!("{what} is missing")))
+    }
 }
 
 pub(super) fn check_capabilities<'a>(mut all: impl Iterator<Item = &'a VolumeCapability>) -> Result<()> {
     match all.all(|one| one.mount.is_some()) {
         true => Ok(()),
-        false => Err(Status::invalid_argument("GlobalFS has no block devices: use volumeMode Filesystem")),
+        false => Err(Status::invalid_argument(
+            "GlobalFS has no block devices: use volumeMode Filesystem",
+        )),
     }
 }
 
@@ -84,12 +94,19 @@ pub(super) fn path_of(directory: &OwnedFd) -> PathBuf {
 
 /// True if the mount's process answers. An older release refuses the request, which is an answer too.
 pub(super) fn is_served(entry: &MountEntry) -> bool {
-    !matches!(entry.ask(Control::Process, ANSWER_TIMEOUT), Err(Errno::NOTCONN | Errno::CONNABORTED | Errno::TIMEDOUT))
+    !matches!(
+        entry.ask(Control::Process, ANSWER_TIMEOUT),
+        Err(Errno::NOTCONN | Errno::CONNABORTED | Errno::TIMEDOUT)
+    )
 }
 
 impl Volumes {
     pub fn new(mount: &Path, error_kind: fn(i32) -> Option<ErrorKind>) -> Volumes {
-        Volumes { mount: cluster::paths::absolute(mount), error_kind, busy: Mutex::default() }
+        Volumes {
+            mount: cluster::paths::absolute(mount),
+            error_kind,
+            busy: Mutex::default(),
+        }
     }
 
     pub(super) fn turn(&self, key: &str) -> Result<Turn<'_>> {
@@ -103,12 +120,16 @@ impl Volumes {
     /// disk.
     pub(super) fn live_mount(&self) -> Result<MountEntry> {
         let resolved = fs::canonicalize(&self.mount).unwrap_or_else(|_| self.mount.clone());
-        mounts::holding(&resolved).ok().flatten().filter(is_served).ok_or_else(|| {
-            Status::unavailable(format!(
-                "GlobalFS is not mounted at {}: see the log of the mount's pod",
-                self.mount.display()
-            ))
-        })
+        mounts::holding(&resolved)
+            .ok()
+            .flatten()
+            .filter(is_served)
+            .ok_or_else(|| {
+                Status::unavailable(format!(
+                    "GlobalFS is not mounted at {}: see the log of the mount's pod",
+                    self.mount.display()
+                ))
+            })
     }
 
     fn root(&self) -> Result<OwnedFd> {
@@ -128,7 +149,9 @@ impl Volumes {
 
     pub(super) fn open(&self, id: &str) -> Result<Option<OwnedFd>> {
         if id.split('/').any(|name| name == "..") {
-            return Err(Status::invalid_argument(format!("the volume ID {id:?} must not contain `..`")));
+            return Err(Status::invalid_argument(format!(
+                "the volume ID {id:?} must not contain `..`"
+            )));
         }
         let step = |parent: OwnedFd, name: &str| {
             let flags = OFlags::DIRECTORY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
@@ -140,18 +163,23 @@ impl Volumes {
                 opened => opened,
             }
         };
-        match id.split('/').filter(|name| !name.is_empty()).try_fold(self.root()?, step) {
+        match id
+            .split('/')
+            .filter(|name| !name.is_empty())
+            .try_fold(self.root()?, step)
+        {
             Ok(directory) => Ok(Some(directory)),
             Err(Errno::NOENT) => Ok(None),
-            Err(Errno::LOOP | Errno::NOTDIR) => {
-                Err(Status::invalid_argument(format!("{id} is not a directory, or its path contains a symbolic link")))
-            }
+            Err(Errno::LOOP | Errno::NOTDIR) => Err(Status::invalid_argument(format!(
+                "{id} is not a directory, or its path contains a symbolic link"
+            ))),
             Err(errno) => Err(failed(id)(errno)),
         }
     }
 
     pub(super) fn find(&self, id: &str) -> Result<OwnedFd> {
-        self.open(id)?.ok_or_else(|| Status::not_found(format!("GlobalFS has no directory {id}")))
+        self.open(id)?
+            .ok_or_else(|| Status::not_found(format!("GlobalFS has no directory {id}")))
     }
 
     /// Opens a directory, after creating it and its parents if they are missing.
@@ -166,7 +194,13 @@ impl Volumes {
         }
     }
 
-    pub fn stats(&self, GetStats { volume_id: id, volume_path: path }: &GetStats) -> Result<Stats> {
+    pub fn stats(
+        &self,
+        GetStats {
+            volume_id: id,
+            volume_path: path,
+        }: &GetStats,
+    ) -> Result<Stats> {
         require(!id.is_empty(), "the volume ID")?;
         require(!path.is_empty(), "the volume path")?;
         let directory = self.find(id)?;
@@ -176,13 +210,26 @@ impl Volumes {
         let found = rustix::fs::fstatvfs(directory).map_err(failed(id))?;
         let usage = |unit, each: u64, counts: [u64; 2]| {
             let [total, available] = counts.map(|count| i64::try_from(count.saturating_mul(each)).unwrap_or(i64::MAX));
-            Usage { available, total, used: total - available, unit }
+            Usage {
+                available,
+                total,
+                used: total - available,
+                unit,
+            }
         };
         let bytes = usage(Usage::BYTES, found.f_frsize, [found.f_blocks, found.f_bavail]);
-        Ok(Stats { usage: vec![bytes, usage(Usage::INODES, 1, [found.f_files, found.f_ffree])] })
+        Ok(Stats {
+            usage: vec![bytes, usage(Usage::INODES, 1, [found.f_files, found.f_ffree])],
+        })
     }
 
-    pub fn validate(&self, Validate { volume_id, volume_capabilities }: Validate) -> Result<Validated> {
+    pub fn validate(
+        &self,
+        Validate {
+            volume_id,
+            volume_capabilities,
+        }: Validate,
+    ) -> Result<Validated> {
         require(!volume_id.is_empty(), "the volume ID")?;
         require(!volume_capabilities.is_empty(), "the volume capability")?;
         self.find(&volume_id)?;
@@ -191,8 +238,14 @@ impl Volumes {
             match check_capabilities(volume_capabilities.iter())
                 .and_then(|()| if only_reads { Ok(()) } else { self.check_writable() })
             {
-                Ok(()) => Validated { confirmed: Some(Confirmed { volume_capabilities }), message: String::new() },
-                Err(refusal) => Validated { confirmed: None, message: refusal.message().into() },
+                Ok(()) => Validated {
+                    confirmed: Some(Confirmed { volume_capabilities }),
+                    message: String::new(),
+                },
+                Err(refusal) => Validated {
+                    confirmed: None,
+                    message: refusal.message().into(),
+                },
             },
         )
     }

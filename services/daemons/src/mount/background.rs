@@ -44,7 +44,10 @@ pub fn start(mut command: Command, deadline: Duration, program: &Program) -> Res
         Err(_) => {
             let _ = child.kill();
             let _ = child.wait();
-            Err(Failure::new(ErrorKind::TimedOut, format!("no answer from the mount's process within {timeout:?}")))
+            Err(Failure::new(
+                ErrorKind::TimedOut,
+                format!("no answer from the mount's process within {timeout:?}"),
+            ))
         }
         Ok(_) => {
             let mut last_error = String::new();
@@ -69,7 +72,9 @@ fn warnings(ready: &str) -> Vec<String> {
     let details = ready.trim_start_matches(READY).trim();
     let details: serde_json::Value = serde_json::from_str(details).unwrap_or_default();
     let warnings = details["warnings"].as_array().into_iter().flatten();
-    warnings.filter_map(|warning| warning.as_str().map(str::to_owned)).collect()
+    warnings
+        .filter_map(|warning| warning.as_str().map(str::to_owned))
+        .collect()
 }
 
 #[cfg(test)]

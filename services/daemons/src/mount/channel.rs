@@ -81,12 +81,16 @@ impl Channel {
     /// Returns the next message, and the descriptor that came with it. Skips messages that only later releases know.
     /// Fails when the other process has ended.
     pub fn receive(&self, flags: RecvFlags) -> io::Result<(Message, Option<OwnedFd>)> {
-        let (mut text, mut space) =
-            (vec![0; MESSAGE_BYTES_MAX], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+        let (mut text, mut space) = (
+            vec![0; MESSAGE_BYTES_MAX],
+            [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))],
+        );
         loop {
             let (mut control, flags) = (RecvAncillaryBuffer::new(&mut space), flags | RecvFlags::CMSG_CLOEXEC);
             let receive = || rustix::net::recvmsg(&self.0, &mut [IoSliceMut::new(&mut text)], &mut control, flags);
-            let len = Some(retry_on_intr(receive)?.bytes).filter(|len| *len > 0).ok_or(io::ErrorKind::UnexpectedEof)?;
+            let len = Some(retry_on_intr(receive)?.bytes)
+                .filter(|len| *len > 0)
+                .ok_or(io::ErrorKind::UnexpectedEof)?;
             let descriptor = control.drain().find_map(|part| match part {
                 RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
                 _ => None,

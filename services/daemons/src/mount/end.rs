@@ -51,9 +51,11 @@ pub fn ask_commit(entry: &MountEntry, how_long: Wait, progress: &Progress) -> An
         Err(_) => Answer::Unable,
     };
     match ask(BRIEF) {
-        Answer::Report(CommitReport { uncommitted: Some(left), patience, .. })
-            if left.cause == Cause::Waiting && how_long == Wait::Fully =>
-        {
+        Answer::Report(CommitReport {
+            uncommitted: Some(left),
+            patience,
+            ..
+        }) if left.cause == Cause::Waiting && how_long == Wait::Fully => {
             progress.notice(format!(
                 "waiting up to {patience:.0?} for {} to commit {}",
                 entry.point.display(),
@@ -73,7 +75,10 @@ pub async fn commit(mount: &Mount, give_up: impl Future<Output = ()>) -> Option<
     let mut left = mount.commit(BRIEF).await;
     if let Some(left) = left.as_ref().filter(is_kept) {
         // The process may be killed before it can say more.
-        tracing::warn!("{}. These changes are lost if this process exits first", describe(left).1);
+        tracing::warn!(
+            "{}. These changes are lost if this process exits first",
+            describe(left).1
+        );
     }
     tokio::pin!(give_up);
     while left.as_ref().filter(is_kept).is_some() {
@@ -93,7 +98,13 @@ pub async fn commit(mount: &Mount, give_up: impl Future<Output = ()>) -> Option<
 pub fn last_words(point: &Path, left: &Uncommitted) -> Failure {
     let (exit, what) = match describe(left) {
         lost if left.cause == Cause::Lost => lost,
-        (exit, _) => (exit, format!("{} may be lost: check them, and repeat the work that made them", changes(left))),
+        (exit, _) => (
+            exit,
+            format!(
+                "{} may be lost: check them, and repeat the work that made them",
+                changes(left)
+            ),
+        ),
     };
     Failure::new(exit, format!("{} is unmounted, but {what}", point.display()))
 }
@@ -111,7 +122,10 @@ pub fn describe(left: &Uncommitted) -> (ErrorKind, String) {
             "nodes or the bucket are unreachable. Restore them (`globalfs status` shows which)"
         }
     };
-    (ErrorKind::Unavailable, format!("{changes} are not committed, because {why}"))
+    (
+        ErrorKind::Unavailable,
+        format!("{changes} are not committed, because {why}"),
+    )
 }
 
 fn changes(Uncommitted { count, paths, .. }: &Uncommitted) -> String {

@@ -17,8 +17,10 @@ pub fn default_log(region: &str) -> Option<PathBuf> {
         return Some(PathBuf::from(format!("/var/log/globalfs-{region}.log")));
     }
     let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".local/state"));
-    let state =
-        std::env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|path| path.is_absolute()).or_else(home)?;
+    let state = std::env::var_os("XDG_STATE_HOME")
+        .map(PathBuf::from)
+        .filter(|path| path.is_absolute())
+        .or_else(home)?;
     Some(state.join(format!("globalfs/mount-{region}.log")))
 }
 
@@ -27,7 +29,11 @@ pub(super) fn open_log(log: &Path) -> std::io::Result<std::fs::File> {
     if let Some(folder) = log.parent() {
         std::fs::create_dir_all(folder)?;
     }
-    std::fs::OpenOptions::new().create(true).append(true).mode(0o640).open(log)
+    std::fs::OpenOptions::new()
+        .create(true)
+        .append(true)
+        .mode(0o640)
+        .open(log)
 }
 
 /// A mount's entry in libmount's own table, `/run/mount/utab`. Without one, a plain `umount DIR` by root takes the type
@@ -56,7 +62,11 @@ impl Drop for UtabEntry {
 /// the program succeeded.
 fn update_utab(program: &str, arguments: &[&str], point: &Path) -> bool {
     let mut command = Command::new(program);
-    let output = command.args(["--fake", "--internal-only", "--no-canonicalize"]).args(arguments).arg(point).output();
+    let output = command
+        .args(["--fake", "--internal-only", "--no-canonicalize"])
+        .args(arguments)
+        .arg(point)
+        .output();
     tracing::debug!(program, ?output, "updating /run/mount/utab");
     output.is_ok_and(|output| output.status.success())
 }
@@ -80,12 +90,21 @@ pub(super) fn private_warning() -> String {
 
 /// Warnings about this machine's setup.
 pub(super) fn warnings() -> Vec<String> {
-    std::fs::read_to_string(UPDATEDB_CONF).ok().and_then(|conf| updatedb_warning(&conf)).into_iter().collect()
+    std::fs::read_to_string(UPDATEDB_CONF)
+        .ok()
+        .and_then(|conf| updatedb_warning(&conf))
+        .into_iter()
+        .collect()
 }
 
 /// updatedb(8), which indexes for locate(1), skips only the file system types in `PRUNEFS`.
 fn updatedb_warning(conf: &str) -> Option<String> {
-    let list = conf.lines().find_map(|line| line.trim_start().strip_prefix("PRUNEFS")?.trim_start().strip_prefix('='));
+    let list = conf.lines().find_map(|line| {
+        line.trim_start()
+            .strip_prefix("PRUNEFS")?
+            .trim_start()
+            .strip_prefix('=')
+    });
     let mut types = list.unwrap_or_default().split(|c: char| c.is_whitespace() || c == '"');
     let is_known = types.any(|fs_type| fs_type.eq_ignore_ascii_case(FS_TYPE));
     (!is_known).then(|| {

@@ -45,16 +45,33 @@ struct Keeper<'a> {
 
 /// Runs workers until the mount ends, and returns the last one's exit code. `detached` is set in a background process.
 pub fn run(detached: bool, program: &Program) -> Result<i32> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("starting the runtime")?;
     let has_watchdog = sd_notify::watchdog_enabled().is_some();
     // The channel carries only text.
     let installed = program::installed_path().to_string_lossy().into_owned().into();
-    let start = Start { generation: 0, installed, has_watchdog, is_fallback: false };
+    let start = Start {
+        generation: 0,
+        installed,
+        has_watchdog,
+        is_fallback: false,
+    };
     runtime.block_on(async {
         let (signals, descriptors) = (cluster::process::signals()?, BTreeMap::new());
-        Keeper { program, detached, signals, descriptors, start, is_ready: false, is_ending: false, stop: None }
-            .run()
-            .await
+        Keeper {
+            program,
+            detached,
+            signals,
+            descriptors,
+            start,
+            is_ready: false,
+            is_ending: false,
+            stop: None,
+        }
+        .run()
+        .await
     })
 }
 
@@ -88,8 +105,11 @@ impl Keeper<'_> {
                 self.start.generation > 0 && (next.is_some() || has_time)
             };
             if !goes_on {
-                let kind =
-                    if self.stop.is_some() && !self.is_ready { ErrorKind::Interrupted } else { ErrorKind::Other };
+                let kind = if self.stop.is_some() && !self.is_ready {
+                    ErrorKind::Interrupted
+                } else {
+                    ErrorKind::Other
+                };
                 return code
                     .ok_or_else(|| Failure::new(kind, format!("the mount's worker process has died ({status})")));
             }
@@ -113,17 +133,23 @@ impl Keeper<'_> {
         }
         channel.send(&Message::Start(self.start.clone()))?;
         let program = next.or(self.descriptors.get(PROGRAM));
-        let mut command =
-            Command::new(program.map_or("/proc/self/exe".into(), |file| format!("/proc/self/fd/{}", file.as_raw_fd())));
+        let mut command = Command::new(program.map_or("/proc/self/exe".into(), |file| {
+            format!("/proc/self/fd/{}", file.as_raw_fd())
+        }));
         command.arg0("globalfs-worker").args(std::env::args_os().skip(1));
-        let child = command.env(KEEPER_VARIABLE, std::process::id().to_string()).stdin(theirs).spawn();
+        let child = command
+            .env(KEEPER_VARIABLE, std::process::id().to_string())
+            .stdin(theirs)
+            .spawn();
         Ok((child.context("starting the mount's worker process")?, channel))
     }
 
     /// Returns when the worker has died.
     async fn watch(&mut self, mut child: Child, channel: &Channel) -> Result<ExitStatus> {
-        let pid =
-            child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)).context("the worker has no process id")?;
+        let pid = child
+            .id()
+            .and_then(|id| Pid::from_raw(id.try_into().ok()?))
+            .context("the worker has no process id")?;
         let socket = watchable(channel).context("watching the mount's worker process")?;
         // Counted in ticks, because both processes may be stopped for a while.
         let (mut silence, mut is_open, mut ticks) = (Duration::ZERO, true, tokio::time::interval(TICK));
@@ -230,5 +256,7 @@ fn zombie_status(pid: Pid) -> Option<ExitStatus> {
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     // In a container, `/proc` may be that of another namespace.
     let is_our_zombie = fields.get(..2)? == ["Z", &std::process::id().to_string()];
-    Some(ExitStatus::from_raw(fields.get(49).filter(|_| is_our_zombie)?.parse().ok()?))
+    Some(ExitStatus::from_raw(
+        fields.get(49).filter(|_| is_our_zombie)?.parse().ok()?,
+    ))
 }

@@ -22,15 +22,24 @@ impl Log {
         if let Some(path) = named.filter(|_| detached) {
             open_log(path).with_context(|| path.display().to_string())?;
         }
-        let path = named.map(Path::to_owned).or_else(|| default_log(region)).filter(|_| detached);
-        Ok(Log { path, is_used: Cell::new(false) })
+        let path = named
+            .map(Path::to_owned)
+            .or_else(|| default_log(region))
+            .filter(|_| detached);
+        Ok(Log {
+            path,
+            is_used: Cell::new(false),
+        })
     }
 
     /// A warning for the user if the log cannot be opened.
     pub fn warning(&self) -> Option<String> {
         let path = self.path.as_deref()?;
         let error = open_log(path).err()?;
-        Some(format!("this mount has no log: {}: {error}; choose another file with log=FILE", path.display()))
+        Some(format!(
+            "this mount has no log: {}: {error}; choose another file with log=FILE",
+            path.display()
+        ))
     }
 
     /// Whether stderr is redirected to the file.

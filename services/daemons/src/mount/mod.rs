@@ -85,7 +85,10 @@ pub struct Plan {
 impl Plan {
     /// Identifies the cluster. A restore changes it; replacing the authority does not.
     fn fingerprint(&self) -> Result<net::Fingerprint> {
-        Ok(self.cluster.identity(self.client_options.role, &self.client_options.identity)?.fingerprint())
+        Ok(self
+            .cluster
+            .identity(self.client_options.role, &self.client_options.identity)?
+            .fingerprint())
     }
 }
 
@@ -111,7 +114,9 @@ pub fn only_region(file: &Cluster) -> Option<String> {
 /// the background process.
 pub fn locate(file: &Cluster, region: &str, will_serve: bool) -> Result<Location> {
     // The region may have been added after this file was written, or from another machine.
-    let is_in_file = file.region(region).is_ok_and(|found| found.bucket.url != BucketConfig::UNCHOSEN);
+    let is_in_file = file
+        .region(region)
+        .is_ok_and(|found| found.bucket.url != BucketConfig::UNCHOSEN);
     // `present` is the newest description that this process needs. If no node answers, `topology::required` fails,
     // whereas `topology::current` falls back to a saved topology or the file. The process that serves always asks,
     // because it must also know whether the region is a mirror.
@@ -121,14 +126,21 @@ pub fn locate(file: &Cluster, region: &str, will_serve: bool) -> Result<Location
         _ if file.tenant.is_some() => topology::required(file)?,
         // The file names the region without a bucket, so only the topology can supply one.
         Ok(_) if !is_in_file => topology::required(file).map_err(|failure| {
-            Failure::new(failure.kind, format!("no bucket is configured for region {region}: {}", failure.message()))
+            Failure::new(
+                failure.kind,
+                format!("no bucket is configured for region {region}: {}", failure.message()),
+            )
         })?,
         Ok(_) if !will_serve => file.clone(),
         _ => topology::current(file.clone()),
     };
 
     // The file is used if it describes a region that the topology lacks.
-    let cluster = if is_in_file && present.region(region).is_err() { file.clone() } else { present.clone() };
+    let cluster = if is_in_file && present.region(region).is_err() {
+        file.clone()
+    } else {
+        present.clone()
+    };
     let own = present.region(region).or_else(|_| cluster.region(region))?;
     if own.lost.is_some() {
         return Err(Failure::new(
@@ -158,7 +170,10 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
     // A successor inherits the listening socket from the keeper.
     let metrics = match worker.take("metrics") {
         Some(listener) => Some(Server::new(listener.into()).context("taking over the port of the metrics")?),
-        None => plan.metrics.map(|address| Server::bind(address, "metrics")).transpose()?,
+        None => plan
+            .metrics
+            .map(|address| Server::bind(address, "metrics"))
+            .transpose()?,
     };
     plan.access_log.as_deref().map(AccessFile::check).transpose()?;
     let runtime = process::runtime()?;
@@ -196,9 +211,18 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
             let client_options = ClientOptions {
                 identity: plan.client_options.identity.clone(),
                 label: format!("replicator of {}", plan.client_options.label),
-                ..ClientOptions::tool(&plan.cluster, Some(&plan.client_options.region), plan.cluster.timeouts.deadline)?
+                ..ClientOptions::tool(
+                    &plan.cluster,
+                    Some(&plan.client_options.region),
+                    plan.cluster.timeouts.deadline,
+                )?
             };
-            tokio::spawn(replicate::start(plan.file.clone(), plan.cluster.clone(), client_options, rate)?);
+            tokio::spawn(replicate::start(
+                plan.file.clone(),
+                plan.cluster.clone(),
+                client_options,
+                rate,
+            )?);
         }
         let participant = Arc::new(OnceLock::new());
         let (mount, attachment, mut warnings) = tokio::select! {
@@ -224,11 +248,16 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
             ));
         }
         warnings.extend(plan.is_private_by_default.then(host::private_warning));
-        if let (None, None, Some((place, _))) =
-            (attachment.store.cache(), &plan.client_options.cache, &plan.client_options.default_cache)
-        {
+        if let (None, None, Some((place, _))) = (
+            attachment.store.cache(),
+            &plan.client_options.cache,
+            &plan.client_options.default_cache,
+        ) {
             let remedy = "choose a directory on a local disk with cache_dir=, or set cache_size=0";
-            warnings.push(format!("this mount has no disk cache, as {} cannot hold one: {remedy}", place.display()));
+            warnings.push(format!(
+                "this mount has no disk cache, as {} cannot hold one: {remedy}",
+                place.display()
+            ));
         }
         let region = &plan.client_options.region;
         let mut details = json!({ "mount": point, "region": region });
@@ -244,7 +273,11 @@ pub fn serve(mut plan: Plan, worker: &Worker, detached: bool, program: &Program)
             let observer = mount.observer();
             server.serve_metrics(move || observe::metrics(&observer.report()))?;
         }
-        let access_log = plan.access_log.clone().map(|path| AccessFile::start(path, mount.observer())).transpose()?;
+        let access_log = plan
+            .access_log
+            .clone()
+            .map(|path| AccessFile::start(path, mount.observer()))
+            .transpose()?;
         worker.announce(details);
         if detached {
             program::detach_stdio()?;

@@ -33,27 +33,68 @@ pub(super) fn metrics(report: &MountReport) -> String {
         "Latency of FUSE requests, from arrival to reply",
         &report.operations,
     );
-    let moved = report.operations.iter().filter(|(op, _)| ["read", "write"].contains(&op.as_str()));
+    let moved = report
+        .operations
+        .iter()
+        .filter(|(op, _)| ["read", "write"].contains(&op.as_str()));
     let moved = moved.map(|(op, reading)| Sample::new(&[("op", op)], reading.bytes as f64));
-    put(text, "mount_bytes_total", "Bytes read and written through the mount", moved);
-    put(text, "mount_open_files", "Files open on the mount", [plain(report.open_files)]);
+    put(
+        text,
+        "mount_bytes_total",
+        "Bytes read and written through the mount",
+        moved,
+    );
+    put(
+        text,
+        "mount_open_files",
+        "Files open on the mount",
+        [plain(report.open_files)],
+    );
     put(
         text,
         "mount_restarts_total",
         "Replacements of the mount's process, by a reload or after a crash",
         [plain(report.restarts)],
     );
-    let answers = report.answers.iter().map(|(kind, count)| Sample::new(&[("kind", kind)], *count as f64));
-    put(text, "mount_answers_total", "Replies received from nodes; each cost one round trip", answers);
+    let answers = report
+        .answers
+        .iter()
+        .map(|(kind, count)| Sample::new(&[("kind", kind)], *count as f64));
+    put(
+        text,
+        "mount_answers_total",
+        "Replies received from nodes; each cost one round trip",
+        answers,
+    );
     let rtt = report
         .nodes
         .iter()
         .map(|node| Sample::new(&[("node", &node.name), ("region", &node.region)], node.rtt_seconds));
-    put(text, "mount_rtt_seconds", "Round-trip time from the mount to a node", rtt);
+    put(
+        text,
+        "mount_rtt_seconds",
+        "Round-trip time from the mount to a node",
+        rtt,
+    );
     let cache = || report.cache.iter();
-    put(text, "mount_cache_bytes", "Bytes in the mount's disk cache", cache().map(|cache| plain(cache.bytes)));
-    put(text, "mount_cache_hits_total", "Reads served from the disk cache", cache().map(|cache| plain(cache.hits)));
-    put(text, "mount_cache_misses_total", "Reads that missed the disk cache", cache().map(|cache| plain(cache.misses)));
+    put(
+        text,
+        "mount_cache_bytes",
+        "Bytes in the mount's disk cache",
+        cache().map(|cache| plain(cache.bytes)),
+    );
+    put(
+        text,
+        "mount_cache_hits_total",
+        "Reads served from the disk cache",
+        cache().map(|cache| plain(cache.hits)),
+    );
+    put(
+        text,
+        "mount_cache_misses_total",
+        "Reads that missed the disk cache",
+        cache().map(|cache| plain(cache.misses)),
+    );
     put(
         text,
         "mount_uploading_bytes",
@@ -61,29 +102,57 @@ pub(super) fn metrics(report: &MountReport) -> String {
         [plain(report.uploading_bytes)],
     );
     let cross_region = [plain(report.cross_region_bytes)];
-    put(text, "mount_cross_region_bytes_total", "Bytes exchanged with buckets in other regions", cross_region);
-    put(text, "mount_unread_bytes", "Bytes that were fetched and not read", [plain(report.unread_bytes)]);
+    put(
+        text,
+        "mount_cross_region_bytes_total",
+        "Bytes exchanged with buckets in other regions",
+        cross_region,
+    );
+    put(
+        text,
+        "mount_unread_bytes",
+        "Bytes that were fetched and not read",
+        [plain(report.unread_bytes)],
+    );
     let mut of_buckets = |name, help, value: fn(&BucketReport) -> f64| {
-        put(text, name, help, report.buckets.iter().map(|one| Sample::new(&[("region", &one.region)], value(one))));
+        put(
+            text,
+            name,
+            help,
+            report
+                .buckets
+                .iter()
+                .map(|one| Sample::new(&[("region", &one.region)], value(one))),
+        );
     };
     of_buckets(
         "mount_bucket_up",
         "1 if the bucket is in use, 0 while requests to it are paused after failures",
         |one| u8::from(one.is_up).into(),
     );
-    of_buckets("mount_bucket_requests_total", "Requests sent to the bucket", |one| one.traffic.requests as f64);
-    of_buckets("mount_bucket_failures_total", "Bucket requests that failed or found no object", |one| {
-        one.traffic.failures as f64
+    of_buckets("mount_bucket_requests_total", "Requests sent to the bucket", |one| {
+        one.traffic.requests as f64
     });
-    of_buckets("mount_bucket_seconds_total", "Total duration of bucket requests", |one| {
-        one.traffic.microseconds as f64 / 1e6
-    });
-    of_buckets("mount_bucket_read_bytes_total", "Bytes downloaded from the bucket", |one| {
-        one.traffic.read_bytes as f64
-    });
-    of_buckets("mount_bucket_written_bytes_total", "Bytes uploaded to the bucket", |one| {
-        one.traffic.written_bytes as f64
-    });
+    of_buckets(
+        "mount_bucket_failures_total",
+        "Bucket requests that failed or found no object",
+        |one| one.traffic.failures as f64,
+    );
+    of_buckets(
+        "mount_bucket_seconds_total",
+        "Total duration of bucket requests",
+        |one| one.traffic.microseconds as f64 / 1e6,
+    );
+    of_buckets(
+        "mount_bucket_read_bytes_total",
+        "Bytes downloaded from the bucket",
+        |one| one.traffic.read_bytes as f64,
+    );
+    of_buckets(
+        "mount_bucket_written_bytes_total",
+        "Bytes uploaded to the bucket",
+        |one| one.traffic.written_bytes as f64,
+    );
     all
 }
 
@@ -100,7 +169,9 @@ fn append_to(path: &Path) -> std::io::Result<File> {
 impl AccessFile {
     /// Fails if the file cannot be written.
     pub fn check(path: &Path) -> Result {
-        append_to(path).map(drop).or_kind_with(ErrorKind::InvalidInput, || format!("access_log={}", path.display()))
+        append_to(path)
+            .map(drop)
+            .or_kind_with(ErrorKind::InvalidInput, || format!("access_log={}", path.display()))
     }
 
     /// The file is opened for each batch, so it can be rotated by a rename.
@@ -129,9 +200,14 @@ impl AccessFile {
                 }
             }
         };
-        let thread =
-            std::thread::Builder::new().name("access-log".into()).spawn(write).context("starting the access log")?;
-        Ok(AccessFile { stop, thread: Some(thread) })
+        let thread = std::thread::Builder::new()
+            .name("access-log".into())
+            .spawn(write)
+            .context("starting the access log")?;
+        Ok(AccessFile {
+            stop,
+            thread: Some(thread),
+        })
     }
 }
 
@@ -152,9 +228,9 @@ pub fn attribute(point: &Path, name: &str) -> anyhow::Result<Vec<u8>> {
     });
     match answered.recv_timeout(ANSWER_TIMEOUT) {
         Ok(Ok(value)) => Ok(value),
-        Ok(Err(Errno::NODATA)) => {
-            Err(anyhow!("the mount runs an older version of globalfs: unmount it and mount it again"))
-        }
+        Ok(Err(Errno::NODATA)) => Err(anyhow!(
+            "the mount runs an older version of globalfs: unmount it and mount it again"
+        )),
         Ok(Err(Errno::ACCESS)) => Err(anyhow!("only root and the mount's owner may inspect the mount")),
         Ok(Err(errno)) => Err(errno.into()),
         Err(_) => Err(anyhow!("the mount's process does not answer")),
@@ -167,7 +243,10 @@ pub fn local_mounts(config: &Path) -> anyhow::Result<Vec<(MountEntry, anyhow::Re
     let mut seen = std::collections::BTreeSet::new();
     // Bind mounts of one mount have the same minor device number.
     all.retain(|entry| {
-        entry.origin().is_some_and(|(_, own)| std::fs::canonicalize(own).ok() == config) && seen.insert(entry.minor)
+        entry
+            .origin()
+            .is_some_and(|(_, own)| std::fs::canonicalize(own).ok() == config)
+            && seen.insert(entry.minor)
     });
     let report = |entry: &MountEntry| Ok(serde_json::from_slice(&attribute(&entry.point, REPORT_ATTRIBUTE)?)?);
     Ok(all.into_iter().map(|entry| (entry.clone(), report(&entry))).collect())

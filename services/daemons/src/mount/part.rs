@@ -33,7 +33,10 @@ impl Part {
             top = match client.fs().find_directory(&path).await {
                 Ok(dir) if option == "subdir" || dir.is_subvolume_root() => Some(dir),
                 Ok(_) => {
-                    return refuse(ErrorKind::InvalidInput, "is not a subvolume: use subdir= for other directories");
+                    return refuse(
+                        ErrorKind::InvalidInput,
+                        "is not a subvolume: use subdir= for other directories",
+                    );
                 }
                 Err(Errno::ENOENT | Errno::ENOTDIR | Errno::EINVAL) => {
                     return refuse(

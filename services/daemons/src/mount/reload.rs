@@ -43,18 +43,27 @@ pub fn process(entry: &MountEntry) -> Option<ProcessReport> {
 
 /// Reloads a mount, and returns its new process.
 pub fn run(entry: &MountEntry) -> Result<ProcessReport> {
-    let refuse =
-        |kind, why: &str| Failure::new(kind, format!("{} was not reloaded: {}", entry.point.display(), plain(why)));
+    let refuse = |kind, why: &str| {
+        Failure::new(
+            kind,
+            format!("{} was not reloaded: {}", entry.point.display(), plain(why)),
+        )
+    };
     let ask = |control| -> Result<ProcessReport> {
         let answer = entry.ask(control, ANSWER_TIMEOUT).map_err(|errno| match errno {
-            Errno::NODATA | Errno::OPNOTSUPP => {
-                refuse(ErrorKind::Conflict, "its release cannot do that; unmount and mount it instead")
-            }
-            Errno::PERM | Errno::ACCESS => {
-                refuse(ErrorKind::NotPermitted, "only root and its owner may do that, at its mount point")
-            }
+            Errno::NODATA | Errno::OPNOTSUPP => refuse(
+                ErrorKind::Conflict,
+                "its release cannot do that; unmount and mount it instead",
+            ),
+            Errno::PERM | Errno::ACCESS => refuse(
+                ErrorKind::NotPermitted,
+                "only root and its owner may do that, at its mount point",
+            ),
             Errno::TIMEDOUT => refuse(ErrorKind::TimedOut, "its process does not answer; see its log"),
-            errno => refuse(ErrorKind::Other, &format!("{errno}; see its log, and mount it again if it has ended")),
+            errno => refuse(
+                ErrorKind::Other,
+                &format!("{errno}; see its log, and mount it again if it has ended"),
+            ),
         })?;
         Ok(serde_json::from_slice(&answer).context("reading the mount's answer")?)
     };
@@ -79,7 +88,10 @@ pub fn run(entry: &MountEntry) -> Result<ProcessReport> {
 /// Fails if this program could not continue a mount whose records have this format.
 pub fn check(plan: &Plan, format: u32) -> Result {
     if format > FORMAT {
-        return Err(Failure::new(ErrorKind::Conflict, "it is an older release; unmount and mount again instead"));
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            "it is an older release; unmount and mount again instead",
+        ));
     }
     // Earlier releases have ignored `GLOBALFS_SNAPSHOT`, which sets `root`. The new worker would inherit the variable,
     // and so turn a live mount into one of a snapshot.

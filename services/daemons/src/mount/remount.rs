@@ -51,7 +51,13 @@ pub fn run(entry: &MountEntry, wanted: Flags, progress: &Progress) -> Result {
         return Err(failure);
     }
     // The kernel does not tell the mount's process of a remount, so this request does.
-    if entry.ask(Control::Remounted { is_read_only: wanted.read_only }, Wait::Fully.grace()) == Err(Errno::ROFS) {
+    if entry.ask(
+        Control::Remounted {
+            is_read_only: wanted.read_only,
+        },
+        Wait::Fully.grace(),
+    ) == Err(Errno::ROFS)
+    {
         set_flags(entry, Flags::of(entry))?;
         let problem = format!("{shown} cannot be made writable: its region is read-only; see `globalfs region set`");
         return Err(Failure::new(ErrorKind::NotPermitted, problem));
@@ -61,10 +67,14 @@ pub fn run(entry: &MountEntry, wanted: Flags, progress: &Progress) -> Result {
     }
     let (exit, what) = match end::ask_commit(entry, Wait::Fully, progress) {
         Answer::Report(CommitReport { uncommitted: None, .. }) => return Ok(()),
-        Answer::Report(CommitReport { uncommitted: Some(left), .. }) => end::describe(&left),
-        Answer::Unable | Answer::Silence => {
-            (ErrorKind::Other, "its process has not confirmed that everything is committed: run `globalfs sync`".into())
-        }
+        Answer::Report(CommitReport {
+            uncommitted: Some(left),
+            ..
+        }) => end::describe(&left),
+        Answer::Unable | Answer::Silence => (
+            ErrorKind::Other,
+            "its process has not confirmed that everything is committed: run `globalfs sync`".into(),
+        ),
     };
     Err(Failure::new(exit, format!("{shown} is read-only, but {what}")))
 }
@@ -79,9 +89,10 @@ fn set_flags(entry: &MountEntry, wanted: Flags) -> Result {
     flags.set(MountFlags::NOSYMFOLLOW, wanted.no_symlinks);
     let shown = entry.point.display();
     mount_remount(&entry.point, flags, "").map_err(|error| match error {
-        Errno::BUSY => {
-            Failure::new(ErrorKind::Conflict, format!("{shown} has files open for writing: close them first"))
-        }
+        Errno::BUSY => Failure::new(
+            ErrorKind::Conflict,
+            format!("{shown} has files open for writing: close them first"),
+        ),
         Errno::PERM => Failure::new(ErrorKind::NotPermitted, format!("only root can remount {shown}")),
         _ => anyhow::Error::from(error).context(format!("remount {shown}")).into(),
     })

@@ -23,21 +23,29 @@ pub fn run(path: &Path) -> Result {
 /// Commits the mount's writes, and returns a token for all that it has seen.
 pub fn clock_token(path: &Path) -> Result<ClockToken> {
     let silent = "the mount cannot commit its writes; `globalfs status` shows which groups have no quorum";
-    String::from_utf8_lossy(&ask(path, CLOCK_ATTRIBUTE, silent)?).parse().or_kind(ErrorKind::Other)
+    String::from_utf8_lossy(&ask(path, CLOCK_ATTRIBUTE, silent)?)
+        .parse()
+        .or_kind(ErrorKind::Other)
 }
 
 /// Waits until the mount shows all changes that the token covers.
 pub fn await_token(path: &Path, token: &ClockToken) -> Result {
     let silent = "the changes in the token have not reached this mount in time; `globalfs status` shows which groups lag or are unreachable";
     // The token travels in the attribute's name, whose length is limited, so it is sent in one part per group.
-    token.parts().iter().try_for_each(|part| ask(path, &format!("{CLOCK_ATTRIBUTE}.{part}"), silent).map(drop))
+    token
+        .parts()
+        .iter()
+        .try_for_each(|part| ask(path, &format!("{CLOCK_ATTRIBUTE}.{part}"), silent).map(drop))
 }
 
 /// Reads `attribute` of `path`, and explains the errors. `silent` is the message for groups that do not answer.
 fn ask(path: &Path, attribute: &str, silent: &str) -> Result<Vec<u8>> {
     let shown = path.display();
     if mounts::holding(path)?.is_none() {
-        return Err(Failure::new(ErrorKind::Other, format!("{shown} is not inside a GlobalFS mount")));
+        return Err(Failure::new(
+            ErrorKind::Other,
+            format!("{shown} is not inside a GlobalFS mount"),
+        ));
     }
     let mut value = vec![0; XATTR_VALUE_BYTES_MAX];
     match rustix::fs::getxattr(path, attribute, &mut value[..]) {

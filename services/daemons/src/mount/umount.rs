@@ -32,8 +32,15 @@ pub enum Mode {
 /// Commits and unmounts. Messages call the mount `name`. Fails with [`ErrorKind::Conflict`] if the mount is in use.
 pub fn run(entry: &MountEntry, name: &Path, mode: Mode, progress: &Progress) -> Result {
     let shown = name.display();
-    let report = match end::ask_commit(entry, if mode == Mode::Orderly { Wait::Fully } else { Wait::Briefly }, progress)
-    {
+    let report = match end::ask_commit(
+        entry,
+        if mode == Mode::Orderly {
+            Wait::Fully
+        } else {
+            Wait::Briefly
+        },
+        progress,
+    ) {
         Answer::Report(report) => Some(report),
         Answer::Silence if mode == Mode::Orderly => {
             let problem = format!(
@@ -45,7 +52,12 @@ pub fn run(entry: &MountEntry, name: &Path, mode: Mode, progress: &Progress) -> 
         Answer::Silence | Answer::Unable => None,
     };
     let answered = Instant::now();
-    if let Some(CommitReport { uncommitted: Some(left), pid, .. }) = &report {
+    if let Some(CommitReport {
+        uncommitted: Some(left),
+        pid,
+        ..
+    }) = &report
+    {
         let (exit, what) = end::describe(left);
         let problem = if left.cause != Cause::Lost && mode == Mode::Orderly {
             format!("{shown} stays mounted: {what}, then unmount again; `globalfs umount --force` does not wait")
@@ -70,7 +82,11 @@ pub fn run(entry: &MountEntry, name: &Path, mode: Mode, progress: &Progress) -> 
     // For `UNMOUNT_WINDOW` after its commit, the mount acknowledges no change before it has committed that too, even
     // with `durability=fsync`. Within that time the report is thus still true.
     let is_committed = report.is_some() && answered.elapsed() < UNMOUNT_WINDOW;
-    let timeout = if is_committed || mode == Mode::Forced { CLOSE_TIMEOUT } else { FINISH_TIMEOUT };
+    let timeout = if is_committed || mode == Mode::Forced {
+        CLOSE_TIMEOUT
+    } else {
+        FINISH_TIMEOUT
+    };
     if mounts::wait_finished(&entry.point, timeout) || is_committed {
         return Ok(());
     }

@@ -43,8 +43,12 @@ pub struct Worker {
 impl Worker {
     /// `None` unless a keeper has started this process.
     pub fn of_this_process() -> Result<Option<Worker>> {
-        let Ok(keeper) = std::env::var(KEEPER_VARIABLE) else { return Ok(None) };
-        Ok(Some(Worker::connect(&keeper).context("starting the mount's worker process")?))
+        let Ok(keeper) = std::env::var(KEEPER_VARIABLE) else {
+            return Ok(None);
+        };
+        Ok(Some(
+            Worker::connect(&keeper).context("starting the mount's worker process")?,
+        ))
     }
 
     fn connect(keeper: &str) -> anyhow::Result<Worker> {
@@ -57,7 +61,10 @@ impl Worker {
         let report = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             report(panic);
-            if std::thread::current().name().is_some_and(|name| name == "main" || name.starts_with("fuse")) {
+            if std::thread::current()
+                .name()
+                .is_some_and(|name| name == "main" || name.starts_with("fuse"))
+            {
                 std::process::abort();
             }
         }));
@@ -72,13 +79,23 @@ impl Worker {
             }
         };
         let handover = Handover::create(start.generation, inherited.remove(RECORDS))?;
-        Ok(Worker { handover, channel: Arc::new(channel), start, began, inherited: Mutex::new(inherited) })
+        Ok(Worker {
+            handover,
+            channel: Arc::new(channel),
+            start,
+            began,
+            inherited: Mutex::new(inherited),
+        })
     }
 
     /// A mount of a mirror has no sessions, so it stays what it was at first. Call this once.
     pub(super) fn is_mirror(&self, is_mirror_now: bool) -> bool {
         let was_mirror = self.handover.inherited().any(|record| record == Record::Mirror);
-        let is_mirror = if self.handover.is_successor() { was_mirror } else { is_mirror_now };
+        let is_mirror = if self.handover.is_successor() {
+            was_mirror
+        } else {
+            is_mirror_now
+        };
         if is_mirror {
             self.handover.record_permanently(Record::Mirror);
         }
@@ -88,7 +105,9 @@ impl Worker {
     /// Ends a mount that began with another cluster, whose inode numbers would name other files here. Call this once.
     pub(super) fn bind_to_cluster(&self, Fingerprint(now): Fingerprint, mut restore: Option<u64>) -> Result {
         for record in self.handover.inherited() {
-            let Record::Cluster { fingerprint, restored } = record else { continue };
+            let Record::Cluster { fingerprint, restored } = record else {
+                continue;
+            };
             // Only the topology and the operator's file are sure to have the restore's number, so it is compared only
             // if both sides know it.
             if fingerprint != now || restored.zip(restore).is_some_and(|(then, now)| then != now) {
@@ -98,7 +117,10 @@ impl Worker {
             }
             restore = restore.or(restored);
         }
-        self.handover.record_permanently(Record::Cluster { fingerprint: now, restored: restore });
+        self.handover.record_permanently(Record::Cluster {
+            fingerprint: now,
+            restored: restore,
+        });
         Ok(())
     }
 
@@ -117,7 +139,10 @@ impl Worker {
     }
 
     pub(super) fn inherited_mount(&self) -> Option<Inherited> {
-        self.take(DEVICE).map(|device| Inherited { device, ended: self.began })
+        self.take(DEVICE).map(|device| Inherited {
+            device,
+            ended: self.began,
+        })
     }
 
     /// For [`Mount::start`]. The program goes with the records, because an older one may not be able to read them.
@@ -149,13 +174,18 @@ impl Worker {
     /// Returns when a reload was requested and all is ready for it. The process must then exit without cleaning up.
     pub(super) async fn await_reload(&self, mount: &Mount) -> Paused {
         let installed = self.start.installed.display();
-        let failure =
-            self.start.is_fallback.then(|| format!("{installed} has failed to take over; see the mount's log"));
+        let failure = self
+            .start
+            .is_fallback
+            .then(|| format!("{installed} has failed to take over; see the mount's log"));
         mount.reloads().conclude(failure);
         loop {
             mount.reloads().requested().await;
             let prepared = async {
-                let next = self.check_installed().await.with_context(|| format!("{installed} cannot take over"))?;
+                let next = self
+                    .check_installed()
+                    .await
+                    .with_context(|| format!("{installed} cannot take over"))?;
                 let paused = mount.pause().await?;
                 ensure!(
                     self.handover.descriptor().is_some(),
@@ -175,7 +205,10 @@ impl Worker {
     async fn check_installed(&self) -> anyhow::Result<OwnedFd> {
         let program = open_program(&self.start.installed)?;
         let mut arguments = Vec::from_iter(std::env::args_os().skip(1));
-        let end_of_options = arguments.iter().position(|argument| argument == "--").unwrap_or(arguments.len());
+        let end_of_options = arguments
+            .iter()
+            .position(|argument| argument == "--")
+            .unwrap_or(arguments.len());
         arguments.insert(end_of_options, format!("--check-handover={FORMAT}").into());
         let mut command = tokio::process::Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()));
         command
@@ -184,15 +217,27 @@ impl Worker {
             .env("RUST_LOG", "off")
             .stdin(Stdio::null())
             .kill_on_drop(true);
-        let output = tokio::time::timeout(CHECK_TIMEOUT, command.output()).await.context("it does not start")??;
+        let output = tokio::time::timeout(CHECK_TIMEOUT, command.output())
+            .await
+            .context("it does not start")??;
         let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(!said.contains("--check-handover"), "it is an older release; unmount and mount again instead");
-        let said = said.lines().next().map_or(output.status.to_string(), |line| line.replacen("globalfs: ", "", 1));
+        ensure!(
+            !said.contains("--check-handover"),
+            "it is an older release; unmount and mount again instead"
+        );
+        let said = said
+            .lines()
+            .next()
+            .map_or(output.status.to_string(), |line| line.replacen("globalfs: ", "", 1));
         ensure!(output.status.success(), said);
         Ok(program)
     }
 }
 
 fn open_program(path: &std::path::Path) -> io::Result<OwnedFd> {
-    Ok(rustix::fs::open(path, rustix::fs::OFlags::PATH | rustix::fs::OFlags::CLOEXEC, rustix::fs::Mode::empty())?)
+    Ok(rustix::fs::open(
+        path,
+        rustix::fs::OFlags::PATH | rustix::fs::OFlags::CLOEXEC,
+        rustix::fs::Mode::empty(),
+    )?)
 }

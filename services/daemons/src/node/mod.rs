@@ -82,7 +82,10 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     let (live, seed) = configuration(file, plan, &runtime)?;
     let cluster = live.cluster();
     let me = cluster.node(name)?;
-    let mut config = NodeConfig { seed, ..node_config(&cluster, plan)? };
+    let mut config = NodeConfig {
+        seed,
+        ..node_config(&cluster, plan)?
+    };
 
     // A restore or a failover may have continued without this node, which must then accept no updates.
     let mut succession = Succession::load(me, &config.data_dir)?;
@@ -90,8 +93,10 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     config.superseded = succession.refusal(&cluster);
     config.fenced_groups = succession.forced_groups(&cluster);
     // Another restore has overtaken the one that this node was to complete.
-    if let Some(refusal) =
-        config.superseded.as_ref().filter(|_| config.seed.is_some() && succession.is_restored_elsewhere())
+    if let Some(refusal) = config
+        .superseded
+        .as_ref()
+        .filter(|_| config.seed.is_some() && succession.is_restored_elsewhere())
     {
         return Err(Failure::new(ErrorKind::Conflict, refusal));
     }
@@ -100,8 +105,14 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     denied::keep_in(&cluster, &config.data_dir);
     denied::learn(&cluster, live.topology());
     let listen = config.listen;
-    let metrics = plan.metrics.map(|address| Server::bind(address, "--metrics")).transpose()?;
-    let console = plan.console.map(|address| Server::bind(address, "--console")).transpose()?;
+    let metrics = plan
+        .metrics
+        .map(|address| Server::bind(address, "--metrics"))
+        .transpose()?;
+    let console = plan
+        .console
+        .map(|address| Server::bind(address, "--console"))
+        .transpose()?;
     let (data, is_seeded) = (config.data_dir.clone(), config.seed.is_some());
     let RunningNode { mut node, rejoin } = rebuild::start(&cluster, me, config, &runtime, &program.progress)?;
     if plan.accepts_tcp || cluster.is_server() {
@@ -109,10 +120,13 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     }
     if is_seeded || (cluster.is_server() && cluster.topology_version > 0) {
         // The topology is saved only now, because a start without a saved one loads the groups that are still missing.
-        live.topology().save(&data).with_context(|| format!("saving the topology in {}", data.display()))?;
+        live.topology()
+            .save(&data)
+            .with_context(|| format!("saving the topology in {}", data.display()))?;
     }
     // The node may have stopped before it had removed the replicas of deleted groups.
-    node.learn_groups(Vec::new(), &cluster.deleted_groups).map_err(rebuild::start_failure)?;
+    node.learn_groups(Vec::new(), &cluster.deleted_groups)
+        .map_err(rebuild::start_failure)?;
     node.set_read_only(cluster.read_only_certificates());
     // Install handlers only now: a start can take long, and a signal may safely abort it.
     let mut signals = runtime.block_on(async { process::signals() })?;
@@ -123,7 +137,9 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
         details["metrics"] = format!("http://{}/metrics", server.address).into();
         let (cluster, report) = (present.subscribe(), node.reporter());
         server.serve_metrics(move || {
-            report().map(|own| status::node_metrics(&cluster.borrow(), &own)).unwrap_or_default()
+            report()
+                .map(|own| status::node_metrics(&cluster.borrow(), &own))
+                .unwrap_or_default()
         })?;
     }
     if let Some(server) = console {
@@ -131,7 +147,13 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     }
     program.announce(&details);
     tracing::info!(node = name, %listen, "ready");
-    let setup = Setup { cluster: &cluster, me, data: &data, present: &present, runtime: &runtime };
+    let setup = Setup {
+        cluster: &cluster,
+        me,
+        data: &data,
+        present: &present,
+        runtime: &runtime,
+    };
     let mut tasks = tasks::start(&setup, &node, live, rejoin, &program.progress)?;
     tasks.extend(report_sweep);
     tasks.push(tasks::watch_for_successor(&setup, &node, succession)?);
@@ -154,7 +176,10 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     // Other threads wait on the runtime's timers until the process ends, and would panic without them.
     std::mem::forget(runtime);
     match failure {
-        Some(failure) => Err(Failure::new(ErrorKind::Other, format!("node {name} has stopped: {failure}"))),
+        Some(failure) => Err(Failure::new(
+            ErrorKind::Other,
+            format!("node {name} has stopped: {failure}"),
+        )),
         None => Ok(()),
     }
 }
@@ -228,11 +253,17 @@ fn collect(
 ) -> Result<Option<tasks::Task>> {
     let deleter = Deleter::new(cluster, me, data, runtime.handle().clone());
     runtime.spawn(deleter.clone().watch_for_clone());
-    node.collect(deleter.clone(), collect::times(cluster)).map_err(rebuild::start_failure)?;
-    let Some(sweep) = Sweep::of(cluster, me, &deleter, data) else { return Ok(None) };
+    node.collect(deleter.clone(), collect::times(cluster))
+        .map_err(rebuild::start_failure)?;
+    let Some(sweep) = Sweep::of(cluster, me, &deleter, data) else {
+        return Ok(None);
+    };
     let (swept, handle) = (sweep.reporter(), runtime.handle().clone());
     let run = move || handle.block_on(sweep.run());
-    std::thread::Builder::new().name("sweep".into()).spawn(run).context("starting the sweep")?;
+    std::thread::Builder::new()
+        .name("sweep".into())
+        .spawn(run)
+        .context("starting the sweep")?;
     Ok(Some(Box::new(move |node| {
         node.note_swept(swept());
         Ok(())
@@ -249,7 +280,10 @@ fn node_config(cluster: &Cluster, plan: &Plan) -> Result<NodeConfig> {
         data_dir: plan.data.clone().unwrap_or(config.data_dir),
         first_start: plan.first_start,
         audit: plan.audit.clone(),
-        limits: Limits { log_bytes_max: cluster.limits.node_log.0, ..limits(memory, cluster.groups.len()) },
+        limits: Limits {
+            log_bytes_max: cluster.limits.node_log.0,
+            ..limits(memory, cluster.groups.len())
+        },
         ..config
     })
 }

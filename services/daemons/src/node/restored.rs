@@ -35,7 +35,13 @@ pub fn fetch(file: &Cluster, region: &str, number: u64, runtime: &Handle) -> Res
     let (groups, runtime) = (cluster.groups.iter().map(|group| group.id).collect(), runtime.clone());
     let archives: Vec<Archive> = archives(&cluster, region)?.into_iter().flatten().collect();
     let load = move |group, import: &mut Import| runtime.block_on(load(&archives, group, number, import));
-    Ok((topology, Seed { groups, load: Arc::new(load) }))
+    Ok((
+        topology,
+        Seed {
+            groups,
+            load: Arc::new(load),
+        },
+    ))
 }
 
 /// The backup in each region's bucket, with that of the node's own region first.
@@ -43,8 +49,12 @@ fn archives(cluster: &Cluster, own: &str) -> Result<Vec<Result<Archive>>> {
     let keys = config::load_keys(&cluster.key_file())?;
     let mut regions: Vec<&Region> = cluster.regions.iter().collect();
     regions.sort_by_key(|region| region.name != own);
-    let open =
-        |region: &Region| Ok(Archive::new(Bucket::configure(&region.bucket).map_err(bucket_failure)?, keys.clone()));
+    let open = |region: &Region| {
+        Ok(Archive::new(
+            Bucket::configure(&region.bucket).map_err(bucket_failure)?,
+            keys.clone(),
+        ))
+    };
     Ok(regions.into_iter().map(open).collect())
 }
 
@@ -58,7 +68,14 @@ async fn load(
     // Every restored group begins at the same log index, whatever its level and moment. That index and the restore's
     // number name the *manifest*, the object that leads to the checkpoint (all rows of the group).
     let index = OrderState::restored(group, Level::NEWEST, Moment::ZERO).applied().0;
-    let manifest = Name { group, lineage: Lineage { restore, times_forced: 0 }, content: Content::Manifest { index } };
+    let manifest = Name {
+        group,
+        lineage: Lineage {
+            restore,
+            times_forced: 0,
+        },
+        content: Content::Manifest { index },
+    };
     let mut failures = Vec::new();
     for archive in archives {
         match archive.checkpoint(manifest).await {
@@ -73,5 +90,8 @@ async fn load(
             Err(failure) => failures.push(failure.message()),
         }
     }
-    Err(format!("{}; if the group runs already, empty the data directory and use --initialise", failures.join("; ")))
+    Err(format!(
+        "{}; if the group runs already, empty the data directory and use --initialise",
+        failures.join("; ")
+    ))
 }

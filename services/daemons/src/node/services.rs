@@ -29,12 +29,18 @@ impl NodeServices for Services {
     /// Derives a subvolume's key. The key file is read each time, so that a restored one counts at once.
     fn key(&self, label: Label, KeyVersion { master, generation }: KeyVersion) -> Result<Secret, String> {
         let key = subvolume_key(&self.key_file, label, KeyId(master), generation);
-        key.map(Secret).map_err(|failure| format!("{}; restore it from its saved copy", failure.message()))
+        key.map(Secret)
+            .map_err(|failure| format!("{}; restore it from its saved copy", failure.message()))
     }
 
     /// Moves unused quota to a group. `wanting` is that group and the amount that its update adds.
     fn make_room(&self, label: Label, wanting: (GroupId, Amount)) -> BoxFuture<'static, Result<Room, String>> {
         let client = self.client.clone();
-        Box::pin(async move { client.make_room(label, wanting).await.map_err(|error| error.to_string()) })
+        Box::pin(async move {
+            client
+                .make_room(label, wanting)
+                .await
+                .map_err(|error| error.to_string())
+        })
     }
 }

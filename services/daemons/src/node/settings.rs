@@ -29,7 +29,10 @@ pub fn config_of(cluster: &Cluster, node: &cluster::config::Node) -> Result<Node
         founding_level: cluster.volume.level,
         identity: cluster.identity(Role::Node, &node.name)?,
         wan: cluster.watch_wan()?,
-        limits: Limits { log_bytes_max: cluster.limits.node_log.0, ..limits(memory, cluster.groups.len()) },
+        limits: Limits {
+            log_bytes_max: cluster.limits.node_log.0,
+            ..limits(memory, cluster.groups.len())
+        },
         timeouts: Timeouts {
             election: cluster.timeouts.election,
             heartbeat: cluster.timeouts.election / 5,

@@ -81,7 +81,10 @@ pub fn start(
         let _inside = setup.runtime.enter();
         let (endpoint, _) = connect::endpoint(setup.cluster, &client_options)?;
         let config = connect::client_config(setup.cluster, &client_options);
-        (endpoint.clone(), Client::connect(config, endpoint, None).map_err(connect::client_failure)?)
+        (
+            endpoint.clone(),
+            Client::connect(config, endpoint, None).map_err(connect::client_failure)?,
+        )
     };
     control_access(setup, node, client.clone())?;
     let (feed, registry) = watch::channel(None);
@@ -98,10 +101,16 @@ pub fn start(
         Some(tell_lost_regions(setup)),
         Some(feed_watchdog()),
         Some(report_tunnels()),
-        setup.cluster.is_server().then(|| run_cluster(setup, node)).transpose()?,
+        setup
+            .cluster
+            .is_server()
+            .then(|| run_cluster(setup, node))
+            .transpose()?,
         Some(hold_orphans(setup, node, endpoint.clone())),
         (setup.cluster.limits.replicate.0 > 0).then(|| replicate(setup)),
-        (setup.cluster.limits.compact.0 > 0).then(|| compact(setup)).transpose()?,
+        (setup.cluster.limits.compact.0 > 0)
+            .then(|| compact(setup))
+            .transpose()?,
         Some(renew_certificate(setup, node, endpoint)),
         rejoin.map(|rejoin| rejoin_groups(setup, rejoin, progress.clone())),
     ];
@@ -112,7 +121,9 @@ pub fn start(
 fn list_cache_peers(setup: &Setup<'_>, node: &Node) {
     let (service, channels) = tokio::sync::mpsc::channel(SUBSCRIPTIONS_QUEUE_LEN);
     node.delegate(connect::cache_protocol::PEERS_CHANNEL, service);
-    setup.runtime.spawn(crate::cache::peer_lists::serve(setup.present.subscribe(), channels));
+    setup
+        .runtime
+        .spawn(crate::cache::peer_lists::serve(setup.present.subscribe(), channels));
 }
 
 /// Stops the node's updates when a bucket shows that others have continued without it.
@@ -124,14 +135,21 @@ pub fn watch_for_successor(setup: &Setup<'_>, node: &Node, mut succession: Succe
     let run = move || loop {
         std::thread::sleep(SUCCESSOR_INTERVAL);
         let Some(status) = own_status() else { return };
-        let has_failing_bucket = status.observations.buckets.iter().any(|report| report.problem.is_some());
+        let has_failing_bucket = status
+            .observations
+            .buckets
+            .iter()
+            .any(|report| report.problem.is_some());
         if has_failing_bucket || status.peers.values().any(|link| !link.connected) {
             let cluster = present.borrow().clone();
             handle.block_on(succession.check_own_and_random(&cluster));
             sender.send_replace(succession.clone());
         }
     };
-    std::thread::Builder::new().name("successor".into()).spawn(run).context("watching for a successor")?;
+    std::thread::Builder::new()
+        .name("successor".into())
+        .spawn(run)
+        .context("watching for a successor")?;
 
     let present = setup.present.subscribe();
     Ok(Box::new(move |node| {
@@ -155,11 +173,21 @@ fn tell_lost_regions(setup: &Setup<'_>) -> Task {
 
 /// Gives the node its tenants and keys.
 fn control_access(setup: &Setup<'_>, node: &Node, client: Client) -> Result {
-    let (control, key_file, founding_key) = (node.access_control(), setup.cluster.key_file(), setup.cluster.volume.key);
+    let (control, key_file, founding_key) = (
+        node.access_control(),
+        setup.cluster.key_file(),
+        setup.cluster.volume.key,
+    );
     let follower = Follower::load(setup.cluster, setup.data)?;
-    control.set_services(Arc::new(Services { key_file, founding_key, client: client.clone() }));
+    control.set_services(Arc::new(Services {
+        key_file,
+        founding_key,
+        client: client.clone(),
+    }));
     // `true` lets the follower restore changes of access that a failover has lost.
-    setup.runtime.spawn(follower.follow(client, true, Box::new(move |access| control.enforce(access))));
+    setup
+        .runtime
+        .spawn(follower.follow(client, true, Box::new(move |access| control.enforce(access))));
     Ok(())
 }
 
@@ -167,7 +195,9 @@ fn control_access(setup: &Setup<'_>, node: &Node, client: Client) -> Result {
 fn follow_topology(setup: &Setup<'_>, live: LiveConfig, client: Client) -> Task {
     let (sender, changes) = channel();
     let changed = move |live: &LiveConfig| _ = sender.send((live.cluster(), live.topology().clone()));
-    setup.runtime.spawn(topology::follow(live, client, TOPOLOGY_INTERVAL, changed));
+    setup
+        .runtime
+        .spawn(topology::follow(live, client, TOPOLOGY_INTERVAL, changed));
     let (data, present) = (setup.data.to_owned(), setup.present.clone());
     Box::new(move |node| {
         if let Ok((cluster, topology)) = changes.try_recv() {
@@ -210,7 +240,13 @@ fn feed_watchdog() -> Task {
 fn hold_orphans(setup: &Setup<'_>, node: &Node, endpoint: Endpoint) -> Task {
     let hosted = watch::Sender::new(node.groups());
     let (cluster, groups) = (setup.present.subscribe(), hosted.subscribe());
-    setup.runtime.spawn(mirror::hold_orphans(setup.me.clone(), endpoint, cluster, groups, node.open_files()));
+    setup.runtime.spawn(mirror::hold_orphans(
+        setup.me.clone(),
+        endpoint,
+        cluster,
+        groups,
+        node.open_files(),
+    ));
     Box::new(move |node| {
         hosted.send_replace(node.groups());
         Ok(())
@@ -222,7 +258,10 @@ fn scrub(setup: &Setup<'_>, registry: Feed, reports: watch::Receiver<Reports>) -
     let (schedule, scrubs) = Schedule::new(setup.me, setup.data, setup.present.subscribe());
     let handle = setup.runtime.handle().clone();
     let run = move || handle.block_on(schedule.run(registry, reports));
-    std::thread::Builder::new().name("scrub".into()).spawn(run).context("starting the scrub")?;
+    std::thread::Builder::new()
+        .name("scrub".into())
+        .spawn(run)
+        .context("starting the scrub")?;
     Ok(Box::new(move |node| {
         node.note_scrubs(scrubs.borrow().clone());
         Ok(())
@@ -249,7 +288,10 @@ fn compact(setup: &Setup<'_>) -> Result<Task> {
     let compactor = Compactor::new(setup.me, setup.data, setup.present.subscribe(), groups);
     let (status, handle) = (compactor.status(), setup.runtime.handle().clone());
     let run = move || handle.block_on(compactor.run());
-    std::thread::Builder::new().name("compactor".into()).spawn(run).context("starting the compactor")?;
+    std::thread::Builder::new()
+        .name("compactor".into())
+        .spawn(run)
+        .context("starting the compactor")?;
     Ok(Box::new(move |node| {
         led.send_replace(node.led_groups());
         node.note_compactor(status.borrow().clone());
@@ -260,7 +302,9 @@ fn compact(setup: &Setup<'_>) -> Result<Task> {
 /// Passes the retention of history on to the other groups, while this node leads the global one.
 fn distribute_retention(setup: &Setup<'_>, client: Client) -> Task {
     let (led, groups) = watch::channel(Vec::new());
-    setup.runtime.spawn(retention::distribute(client, setup.present.subscribe(), groups));
+    setup
+        .runtime
+        .spawn(retention::distribute(client, setup.present.subscribe(), groups));
     Box::new(move |node| {
         led.send_replace(node.led_groups());
         Ok(())
@@ -271,7 +315,12 @@ fn distribute_retention(setup: &Setup<'_>, client: Client) -> Task {
 fn claim_buckets(setup: &Setup<'_>, client: Client) -> Task {
     let (led, groups) = watch::channel(Vec::new());
     let client_options = ClientOptions::of_node(setup.me, "claimer", QUESTION_TIMEOUT);
-    setup.runtime.spawn(ownership::claimer::run(client, client_options, setup.present.subscribe(), groups));
+    setup.runtime.spawn(ownership::claimer::run(
+        client,
+        client_options,
+        setup.present.subscribe(),
+        groups,
+    ));
     Box::new(move |node| {
         led.send_replace(node.led_groups());
         Ok(())
@@ -281,7 +330,9 @@ fn claim_buckets(setup: &Setup<'_>, client: Client) -> Task {
 /// Backs up the groups that the node leads, while the backup is on.
 fn back_up(setup: &Setup<'_>, client: Client, registry: Feed) -> Task {
     let ((led, groups), (sender, status)) = (watch::channel(Vec::new()), watch::channel(Default::default()));
-    setup.runtime.spawn(backup::run(client, setup.present.subscribe(), groups, registry, sender));
+    setup
+        .runtime
+        .spawn(backup::run(client, setup.present.subscribe(), groups, registry, sender));
     Box::new(move |node| {
         led.send_replace(node.led_groups());
         node.note_backup(status.borrow().clone());
@@ -315,7 +366,9 @@ fn probe_buckets(
         .context("watching the buckets")?;
 
     node.observe(|seen| {
-        seen.machine = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok().map(|id| id.trim().into())
+        seen.machine = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
+            .ok()
+            .map(|id| id.trim().into())
     });
     Ok(Box::new(move |node| {
         requests.send_replace(node.probe_requests());
@@ -337,11 +390,19 @@ fn keep_promises(setup: &Setup<'_>, client: Client, registry: Feed) -> Result<Ta
         verdicts,
     };
     let handle = setup.runtime.handle().clone();
-    let thread = std::thread::Builder::new().name("steward".into()).stack_size(STEWARD_STACK_BYTES);
-    thread.spawn(move || handle.block_on(steward.run())).context("starting the steward")?;
+    let thread = std::thread::Builder::new()
+        .name("steward".into())
+        .stack_size(STEWARD_STACK_BYTES);
+    thread
+        .spawn(move || handle.block_on(steward.run()))
+        .context("starting the steward")?;
 
     Ok(Box::new(move |node| {
-        leads.send_replace(node.led_groups().iter().any(|group| group.id == fs_client::GroupId::GLOBAL));
+        leads.send_replace(
+            node.led_groups()
+                .iter()
+                .any(|group| group.id == fs_client::GroupId::GLOBAL),
+        );
         node.observe(|seen| seen.promises = counts.borrow().clone());
         Ok(())
     }))
@@ -355,10 +416,17 @@ fn run_cluster(setup: &Setup<'_>, node: &Node) -> Result<Task> {
     let leads = watch::Sender::default();
     let (report, reports) = watch::channel(None);
     let present = setup.present.subscribe();
-    let autopilot = Autopilot { present: present.clone(), leads: leads.subscribe(), report };
+    let autopilot = Autopilot {
+        present: present.clone(),
+        leads: leads.subscribe(),
+        report,
+    };
     let handle = setup.runtime.handle().clone();
     let run = move || {
-        handle.block_on(futures::future::join(Box::pin(autopilot.run()), Box::pin(Reception::run(present, channels))))
+        handle.block_on(futures::future::join(
+            Box::pin(autopilot.run()),
+            Box::pin(Reception::run(present, channels)),
+        ))
     };
     std::thread::Builder::new()
         .name("autopilot".into())
@@ -367,7 +435,11 @@ fn run_cluster(setup: &Setup<'_>, node: &Node) -> Result<Task> {
         .context("starting the autopilot")?;
 
     Ok(Box::new(move |node| {
-        leads.send_replace(node.led_groups().iter().any(|group| group.id == fs_client::GroupId::GLOBAL));
+        leads.send_replace(
+            node.led_groups()
+                .iter()
+                .any(|group| group.id == fs_client::GroupId::GLOBAL),
+        );
         node.observe(|seen| seen.layout = reports.borrow().clone());
         Ok(())
     }))
@@ -378,7 +450,11 @@ fn renew_certificate(setup: &Setup<'_>, node: &Node, endpoint: Endpoint) -> Task
     let note_expiry = |node: &Node, identity: &net::Identity| {
         node.observe(|seen| seen.certificate_expires_unix_s = identity.facts().ok().map(|facts| facts.expires_unix_s));
     };
-    setup.cluster.identity(Role::Node, &setup.me.name).iter().for_each(|identity| note_expiry(node, identity));
+    setup
+        .cluster
+        .identity(Role::Node, &setup.me.name)
+        .iter()
+        .for_each(|identity| note_expiry(node, identity));
     let mut certificates = CertificateWatcher::watch(setup.cluster, Role::Node, &setup.me.name);
     Box::new(move |node| {
         if let Some(identity) = certificates.changed() {

@@ -127,10 +127,17 @@ pub(crate) async fn keep(
                 // The child runs already, so it is supervised in any case.
                 if let Err(error) = fs::write(&spec.pid_file, format!("{pid}\n")) {
                     let file = spec.pid_file.display();
-                    program.progress.warn(format!("cannot write the pid file {file} ({error}); continuing without it"));
+                    program.progress.warn(format!(
+                        "cannot write the pid file {file} ({error}); continuing without it"
+                    ));
                 }
 
-                let _ = events.send(Event { child, kind: EventKind::Started { pid } }).await;
+                let _ = events
+                    .send(Event {
+                        child,
+                        kind: EventKind::Started { pid },
+                    })
+                    .await;
                 watch_over(child, process, &events, &mut stop).await
             }
             Err(error) => Err(error),
@@ -140,7 +147,11 @@ pub(crate) async fn keep(
             return ended.is_ok_and(|status| !status.success()).then_some(spec.log);
         }
         again = true;
-        pause = if born.elapsed() >= LIFE_LONG { PAUSE_FIRST } else { pause };
+        pause = if born.elapsed() >= LIFE_LONG {
+            PAUSE_FIRST
+        } else {
+            pause
+        };
         let kind = exit_report(&spec, ended, pause, &program);
         let _ = events.send(Event { child, kind }).await;
         tokio::select! {
@@ -162,7 +173,10 @@ pub(crate) fn this_program() -> Command {
 fn spawn(spec: &Spec) -> io::Result<Child> {
     let mut command = this_program();
     command.args(&spec.args).args(program::child_options());
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(open_log(&spec.log)?);
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(open_log(&spec.log)?);
     // In a process group of its own, the child gets no Ctrl-C from the terminal. Only the supervisor does, and it ends
     // the children in order.
     command.process_group(0);
@@ -236,8 +250,17 @@ fn exit_report(spec: &Spec, ended: io::Result<ExitStatus>, retry_in: Duration, p
         },
     };
     // A killed process has printed no error; one in the log would be stale.
-    let last_error = if failure.is_some() { stderr_tail(&spec.log).unwrap_or_default() } else { String::new() };
-    EventKind::Ended { how, failure, last_error, retry_in }
+    let last_error = if failure.is_some() {
+        stderr_tail(&spec.log).unwrap_or_default()
+    } else {
+        String::new()
+    };
+    EventKind::Ended {
+        how,
+        failure,
+        last_error,
+        retry_in,
+    }
 }
 
 /// The last message with [`MESSAGE_PREFIX`] near the end of the log.

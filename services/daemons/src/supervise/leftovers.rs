@@ -32,19 +32,31 @@ pub fn clear(run: &Path, points: &[PathBuf], config: &Path, progress: &Progress)
             if !is_pid_file || path.file_stem().is_some_and(|stem| stem == "up") {
                 return None;
             }
-            let pid = fs::read_to_string(&path).ok()?.trim().parse().ok().and_then(Pid::from_raw);
+            let pid = fs::read_to_string(&path)
+                .ok()?
+                .trim()
+                .parse()
+                .ok()
+                .and_then(Pid::from_raw);
             let _ = fs::remove_file(&path);
             pid.filter(|pid| is_ours(*pid, config))
         })
         .collect();
     if !left.is_empty() {
-        progress.warn(format!("stopping {} processes left over from an earlier `globalfs up`", left.len()));
+        progress.warn(format!(
+            "stopping {} processes left over from an earlier `globalfs up`",
+            left.len()
+        ));
         end(&left, config);
     }
     let stale = mounts::table().unwrap_or_default();
     let is_ours = |entry: &&MountEntry| entry.origin().is_some_and(|(_, file)| file == config);
     // Spare live mounts that `globalfs mount` made elsewhere: they resume when the nodes are back.
-    for entry in stale.iter().filter(is_ours).filter(|entry| points.contains(&entry.point) || is_dead(&entry.point)) {
+    for entry in stale
+        .iter()
+        .filter(is_ours)
+        .filter(|entry| points.contains(&entry.point) || is_dead(&entry.point))
+    {
         progress.warn(format!("unmounting the leftover mount {}", entry.point.display()));
         detach(&entry.point, progress);
     }
@@ -89,7 +101,9 @@ fn end(left: &[Pid], config: &Path) {
 
 /// Pids are reused, so check that the process is this program with this configuration.
 fn is_ours(pid: Pid, config: &Path) -> bool {
-    let Ok(command) = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())) else { return false };
+    let Ok(command) = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())) else {
+        return false;
+    };
     let mut words = command.split(|&byte| byte == 0);
     let program = words.next().unwrap_or_default();
     let config = config.as_os_str().as_encoded_bytes();

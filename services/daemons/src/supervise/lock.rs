@@ -30,7 +30,11 @@ impl DataLock {
                 let mut holder = String::new();
                 let _ = (&file).take(32).read_to_string(&mut holder);
                 let holder = holder.trim();
-                let who = if holder.is_empty() { String::new() } else { format!(" (pid {holder})") };
+                let who = if holder.is_empty() {
+                    String::new()
+                } else {
+                    format!(" (pid {holder})")
+                };
                 let problem = format!("another `globalfs up` is running on {}{who}", data.display());
                 return Err(Failure::new(ErrorKind::Conflict, problem));
             }

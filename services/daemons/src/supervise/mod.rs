@@ -75,13 +75,25 @@ impl Supervisor {
     /// Starts a child and keeps it running from now on.
     pub fn start(&mut self, spec: Spec) {
         let number = self.children.len();
-        self.children.push(ChildState { spec: spec.clone(), pid: None, ready: false, was_ready: false, ended: None });
+        self.children.push(ChildState {
+            spec: spec.clone(),
+            pid: None,
+            ready: false,
+            was_ready: false,
+            ended: None,
+        });
         let (stop, tasks) = match spec.kind {
             Kind::Node => (self.stop_nodes.subscribe(), &mut self.nodes),
             Kind::Mount { .. } | Kind::Gateway => (self.stop_mounts.subscribe(), &mut self.mounts),
         };
         // The runtime has one thread, so the main thread starts every child.
-        tasks.spawn(child::keep(number, spec, self.sender.clone(), stop, self.program.clone()));
+        tasks.spawn(child::keep(
+            number,
+            spec,
+            self.sender.clone(),
+            stop,
+            self.program.clone(),
+        ));
     }
 
     /// The children, in the order in which they were started.
@@ -91,28 +103,46 @@ impl Supervisor {
 
     /// Whether all children of a kind are ready.
     pub fn all_ready(&self, wanted: impl Fn(&Kind) -> bool) -> bool {
-        self.children.iter().filter(|child| wanted(&child.spec.kind)).all(|child| child.ready)
+        self.children
+            .iter()
+            .filter(|child| wanted(&child.spec.kind))
+            .all(|child| child.ready)
     }
 
     /// Processes the next event and reports it to the user. Fails if restarting a child cannot help.
     pub async fn next(&mut self) -> Result {
-        let Some(Event { child, kind }) = self.events.recv().await else { return Ok(()) };
-        let Some(state) = self.children.get_mut(child) else { return Ok(()) };
+        let Some(Event { child, kind }) = self.events.recv().await else {
+            return Ok(());
+        };
+        let Some(state) = self.children.get_mut(child) else {
+            return Ok(());
+        };
         let name = state.spec.name.clone();
         match kind {
             EventKind::Started { pid } => state.pid = Some(pid),
             EventKind::Ready => {
                 (state.ready, state.was_ready) = (true, true);
                 if state.ended.take().is_some() {
-                    self.program.progress.warn(format!("{name} is ready again, pid {}", state.pid.unwrap_or_default()));
+                    self.program
+                        .progress
+                        .warn(format!("{name} is ready again, pid {}", state.pid.unwrap_or_default()));
                 }
             }
-            EventKind::Ended { how, failure, last_error, retry_in } => {
+            EventKind::Ended {
+                how,
+                failure,
+                last_error,
+                retry_in,
+            } => {
                 (state.pid, state.ready) = (None, false);
                 if let Some(kind) = failure.filter(|kind| !state.was_ready && is_permanent(*kind)) {
                     return Err(Failure::new(kind, format!("{name}: {last_error}")));
                 }
-                let words = if last_error.is_empty() { String::new() } else { format!(": {last_error}") };
+                let words = if last_error.is_empty() {
+                    String::new()
+                } else {
+                    format!(": {last_error}")
+                };
                 let ended = format!("{how}{words}");
                 // Repeated failures for the same reason are reported once.
                 if state.ended.as_ref() != Some(&ended) {
@@ -146,9 +176,25 @@ impl Supervisor {
                 leftovers::detach(point, progress);
             }
         };
-        let failed = end(&self.stop_mounts, &mut self.mounts, MOUNTS_TIMEOUT, &mut hurry, detach, progress).await;
+        let failed = end(
+            &self.stop_mounts,
+            &mut self.mounts,
+            MOUNTS_TIMEOUT,
+            &mut hurry,
+            detach,
+            progress,
+        )
+        .await;
         detach();
-        end(&self.stop_nodes, &mut self.nodes, NODES_TIMEOUT, &mut hurry, || {}, progress).await;
+        end(
+            &self.stop_nodes,
+            &mut self.nodes,
+            NODES_TIMEOUT,
+            &mut hurry,
+            || {},
+            progress,
+        )
+        .await;
         failed
     }
 }
@@ -174,7 +220,10 @@ async fn end(
     }
     before_kill();
     stop.send_replace(Stop::Kill);
-    if timeout_at(Instant::now() + KILLED_TIMEOUT, drain(tasks, &mut failed)).await.is_err() {
+    if timeout_at(Instant::now() + KILLED_TIMEOUT, drain(tasks, &mut failed))
+        .await
+        .is_err()
+    {
         progress.warn("some child processes did not exit after SIGKILL; check the disks");
     }
     failed
@@ -188,5 +237,8 @@ async fn drain(tasks: &mut JoinSet<Option<PathBuf>>, failed: &mut Vec<PathBuf>) 
 
 /// True for failures that a restart cannot cure.
 fn is_permanent(kind: ErrorKind) -> bool {
-    matches!(kind, ErrorKind::InvalidInput | ErrorKind::Config | ErrorKind::NotPermitted)
+    matches!(
+        kind,
+        ErrorKind::InvalidInput | ErrorKind::Config | ErrorKind::NotPermitted
+    )
 }

@@ -109,15 +109,22 @@ pub fn run(plan: &UpPlan, program: &Program, on_stage: OnStage<'_>) -> Result {
     if let Some(given) = plan.ignored_config.as_ref().filter(|given| is_other(given)) {
         // Not an error: `GLOBALFS_CONFIG` may be set for other commands.
         let (given, own) = (given.display(), cluster.file.display());
-        program
-            .progress
-            .warn(format!("{given} is not used: `up` uses the configuration in its data directory, {own}; see --data"));
+        program.progress.warn(format!(
+            "{given} is not used: `up` uses the configuration in its data directory, {own}; see --data"
+        ));
     }
-    let points: Vec<PathBuf> = cluster.region_names().iter().map(|region| layout.mount_point(region)).collect();
+    let points: Vec<PathBuf> = cluster
+        .region_names()
+        .iter()
+        .map(|region| layout.mount_point(region))
+        .collect();
     leftovers::clear(&layout.run(), &points, &cluster.file, &program.progress);
     prepare::emulate(&cluster, plan.wan.as_deref(), &program.progress)?;
     // One thread: children live as long as the thread that started them.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("starting the runtime")?;
     let checked = runtime.block_on(prepare::check(&layout, &cluster));
     let ended = match checked {
         Ok(()) => runtime.block_on(supervise(plan, program, &layout, &cluster, on_stage)),
@@ -149,7 +156,11 @@ async fn supervise(
     // `failed` has the logs of the mounts that did not end cleanly. Without journals (`durability=fsync`) they have
     // lost no closed file, because `close` commits.
     if plan.has_journals && !failed.is_empty() {
-        let logs = failed.iter().map(|log| log.display().to_string()).collect::<Vec<_>>().join(" and ");
+        let logs = failed
+            .iter()
+            .map(|log| log.display().to_string())
+            .collect::<Vec<_>>()
+            .join(" and ");
         let problem = format!("some mounts did not commit their changes: repeat the changes that are listed in {logs}");
         return Err(Failure::new(ErrorKind::Other, problem));
     }
@@ -166,7 +177,10 @@ async fn bring_up_and_keep(
 ) -> Result {
     let config = cluster.file.clone();
     // A node deletes this marker at its first start.
-    let is_new = cluster.nodes.iter().all(|node| node.data.join(partition_replica::INITIALISE_MARKER).exists());
+    let is_new = cluster
+        .nodes
+        .iter()
+        .all(|node| node.data.join(partition_replica::INITIALISE_MARKER).exists());
     for node in &cluster.nodes {
         let mut spec = node_spec(plan, layout, &config, &node.name, &node.region);
         if let Some(port) = plan.console.filter(|_| node.id == cluster.nodes[0].id) {
@@ -195,9 +209,17 @@ async fn bring_up_and_keep(
         pump_until(supervisor, place_all(cluster, program)).await?;
     }
     pump_until(supervisor, await_placements(layout, cluster)).await?;
-    let gateway = plan.gateway.map(|port| start_gateway(supervisor, plan, layout, cluster, port)).transpose()?;
+    let gateway = plan
+        .gateway
+        .map(|port| start_gateway(supervisor, plan, layout, cluster, port))
+        .transpose()?;
     wait_ready(supervisor, |kind| *kind == Kind::Gateway, None, program).await?;
-    on_stage(Stage::Ready(Running { children: supervisor.children(), layout, cluster, gateway: gateway.as_ref() }))?;
+    on_stage(Stage::Ready(Running {
+        children: supervisor.children(),
+        layout,
+        cluster,
+        gateway: gateway.as_ref(),
+    }))?;
     loop {
         supervisor.next().await?;
     }
@@ -270,16 +292,33 @@ async fn place_all(cluster: &Cluster, program: &Program) -> Result {
 }
 
 async fn place_auto(cluster: &Cluster, path: &str) -> Result {
-    let output = place(cluster, &["auto", "--create", &format!("/{}", path.trim_start_matches('/'))]).await?;
+    let output = place(
+        cluster,
+        &["auto", "--create", &format!("/{}", path.trim_start_matches('/'))],
+    )
+    .await?;
     let said = String::from_utf8_lossy(&output.stderr);
     let problem = format!("--place-auto: {}", said.trim().trim_start_matches("globalfs: "));
-    if output.status.success() { Ok(()) } else { Err(Failure::new(ErrorKind::Other, problem)) }
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(Failure::new(ErrorKind::Other, problem))
+    }
 }
 
 async fn place(cluster: &Cluster, arguments: &[&str]) -> Result<Output> {
     let mut command = child::this_program();
-    command.arg("place").args(arguments).arg("--config").arg(&cluster.file).args(program::child_options());
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
+    command
+        .arg("place")
+        .args(arguments)
+        .arg("--config")
+        .arg(&cluster.file)
+        .args(program::child_options());
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
     Ok(command.output().await.context("placing the regions' directories")?)
 }
 
@@ -302,7 +341,9 @@ async fn await_placements(layout: &Layout, cluster: &Cluster) -> Result {
 
 /// A mount that does not answer must not hold the supervisor's thread.
 async fn is_dir(path: PathBuf) -> bool {
-    tokio::task::spawn_blocking(move || path.is_dir()).await.unwrap_or(false)
+    tokio::task::spawn_blocking(move || path.is_dir())
+        .await
+        .unwrap_or(false)
 }
 
 fn node_spec(plan: &UpPlan, layout: &Layout, config: &Path, name: &str, region: &str) -> Spec {
@@ -321,8 +362,9 @@ fn node_spec(plan: &UpPlan, layout: &Layout, config: &Path, name: &str, region: 
 
 fn mount_spec(plan: &UpPlan, layout: &Layout, cluster: &Cluster, region: &str) -> Spec {
     let point = layout.mount_point(region);
-    let mut args: Vec<OsString> =
-        ["mount", "--foreground", "--region", region, "--config"].map(OsString::from).to_vec();
+    let mut args: Vec<OsString> = ["mount", "--foreground", "--region", region, "--config"]
+        .map(OsString::from)
+        .to_vec();
     args.push(cluster.file.clone().into());
     args.push("--cache-dir".into());
     args.push(layout.cache(region).into());
@@ -330,7 +372,12 @@ fn mount_spec(plan: &UpPlan, layout: &Layout, cluster: &Cluster, region: &str) -
         // The buckets are on the same disk, so a large cache would gain nothing.
         args.extend(["--cache-size".into(), cluster::config::SMALL_CACHE.to_string().into()]);
     }
-    args.extend(plan.mount_options.iter().flat_map(|options| ["-o", options]).map(OsString::from));
+    args.extend(
+        plan.mount_options
+            .iter()
+            .flat_map(|options| ["-o", options])
+            .map(OsString::from),
+    );
     log_format(plan, &mut args);
     args.push(point.clone().into());
     let name = format!("mount-{region}");
@@ -351,20 +398,52 @@ fn start_gateway(
     cluster: &Cluster,
     port: u16,
 ) -> Result<Gateway> {
-    let (file, region, name) = (layout.data.join("gateway.keys"), cluster.regions[0].name.clone(), "gateway");
-    let known = if file.exists() { keys::load(&file)?.into_iter().next() } else { None };
+    let (file, region, name) = (
+        layout.data.join("gateway.keys"),
+        cluster.regions[0].name.clone(),
+        "gateway",
+    );
+    let known = if file.exists() {
+        keys::load(&file)?.into_iter().next()
+    } else {
+        None
+    };
     let key = known.clone().unwrap_or_else(|| Key::generate("admin"));
     if known.is_none() {
         keys::add(&file, &key)?;
     }
     let buckets_in = format!("/{region}");
-    let options = [name, "--region", &region, "--listen", &port.to_string(), "--buckets-in", &buckets_in];
+    let options = [
+        name,
+        "--region",
+        &region,
+        "--listen",
+        &port.to_string(),
+        "--buckets-in",
+        &buckets_in,
+    ];
     let mut args = options.map(OsString::from).to_vec();
-    args.extend(["--keys".into(), file.into(), "--config".into(), cluster.file.clone().into()]);
+    args.extend([
+        "--keys".into(),
+        file.into(),
+        "--config".into(),
+        cluster.file.clone().into(),
+    ]);
     log_format(plan, &mut args);
     let (log, pid_file) = (layout.log(name), layout.pid_file(name));
-    supervisor.start(Spec { name: name.into(), kind: Kind::Gateway, region, args, log, pid_file });
-    Ok(Gateway { endpoint: format!("http://127.0.0.1:{port}"), buckets_in, key })
+    supervisor.start(Spec {
+        name: name.into(),
+        kind: Kind::Gateway,
+        region,
+        args,
+        log,
+        pid_file,
+    });
+    Ok(Gateway {
+        endpoint: format!("http://127.0.0.1:{port}"),
+        buckets_in,
+        key,
+    })
 }
 
 fn log_format(plan: &UpPlan, args: &mut Vec<OsString>) {

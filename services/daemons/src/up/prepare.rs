@@ -23,39 +23,63 @@ pub fn cluster(layout: &Layout, plan: &UpPlan) -> Result<Cluster> {
     let file = layout.config();
     init::finish(&layout.data)?;
     if !file.exists() {
-        let regions = plan.regions.clone().unwrap_or_else(|| REGIONS_DEFAULT.split(',').map(str::to_owned).collect());
+        let regions = plan
+            .regions
+            .clone()
+            .unwrap_or_else(|| REGIONS_DEFAULT.split(',').map(str::to_owned).collect());
         if let Some(wanted) = plan.wan.as_deref() {
             matrix(wanted, &regions)?;
         }
         let template = init::plan_of_one_machine(&regions, plan.nodes_per_region.unwrap_or(1))?;
         // `true` marks the nodes for their first start. Otherwise their empty disks would count as lost ones.
-        return init::create(&layout.data, &Plan { follow: !plan.no_follow, ..template }, true);
+        return init::create(
+            &layout.data,
+            &Plan {
+                follow: !plan.no_follow,
+                ..template
+            },
+            true,
+        );
     }
     let mut cluster = Cluster::load(&file)?;
     // The bucket of a region that `region add` has made is only in the topology.
     let added = cluster.clone().with_saved_topology();
-    for region in cluster.regions.iter_mut().filter(|region| region.bucket.url == BucketConfig::UNCHOSEN) {
+    for region in cluster
+        .regions
+        .iter_mut()
+        .filter(|region| region.bucket.url == BucketConfig::UNCHOSEN)
+    {
         if let Ok(added) = added.region(&region.name) {
             *region = added.clone();
         }
     }
     let known = cluster.region_names();
     let conflict = |option: &str, has: String| {
-        let problem = format!("{} has {has}; {option} is for new clusters: choose another --data", file.display());
+        let problem = format!(
+            "{} has {has}; {option} is for new clusters: choose another --data",
+            file.display()
+        );
         Err(Failure::new(ErrorKind::Conflict, problem))
     };
     if plan.regions.as_ref().is_some_and(|regions| *regions != known) {
         return conflict("--regions", format!("the regions {}", known.join(",")));
     }
     let per_region = |name: &String| cluster.nodes.iter().filter(|node| node.region == *name).count();
-    if plan.nodes_per_region.is_some_and(|wanted| known.iter().any(|name| per_region(name) != usize::from(wanted))) {
+    if plan
+        .nodes_per_region
+        .is_some_and(|wanted| known.iter().any(|name| per_region(name) != usize::from(wanted)))
+    {
         return conflict("--nodes-per-region", format!("{} nodes", cluster.nodes.len()));
     }
     if plan.no_follow && cluster.regions.iter().any(Region::follows) {
         return conflict("--no-follow", "regions with `follow = true`".into());
     }
     // `globalfs init` wrote the configuration, and no node has run yet.
-    if cluster.nodes.iter().all(|node| !node.data.exists() && !layout.log(&node.name).exists()) {
+    if cluster
+        .nodes
+        .iter()
+        .all(|node| !node.data.exists() && !layout.log(&node.name).exists())
+    {
         init::begin(cluster.nodes.iter().map(|node| node.data.clone()))?;
     }
     Ok(cluster)
@@ -75,9 +99,10 @@ pub fn emulate(cluster: &Cluster, wanted: Option<&str>, progress: &Progress) -> 
     let Some(file) = &cluster.wan else {
         return match wanted {
             None | Some("none") => Ok(()),
-            Some(_) => {
-                Err(Failure::new(ErrorKind::Config, format!("{}: --wan needs a [wan] section", cluster.file.display())))
-            }
+            Some(_) => Err(Failure::new(
+                ErrorKind::Config,
+                format!("{}: --wan needs a [wan] section", cluster.file.display()),
+            )),
         };
     };
     let regions = cluster.region_names();
@@ -109,12 +134,19 @@ pub async fn check(layout: &Layout, cluster: &Cluster) -> Result {
         cluster.identity(net::Role::Client, &region.name)?;
         let point = layout.mount_point(&region.name);
         if let Some(entry) = mounts::mounted_at(&point)? {
-            let problem = format!("mount point {}: {} is mounted there already", point.display(), entry.fs_type);
+            let problem = format!(
+                "mount point {}: {} is mounted there already",
+                point.display(),
+                entry.fs_type
+            );
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
         fs::create_dir_all(&point).with_context(|| format!("mount point {}", point.display()))?;
         if !mounts::is_empty(&point).with_context(|| format!("mount point {}", point.display()))? {
-            return Err(Failure::new(ErrorKind::Conflict, format!("mount point {} is not empty", point.display())));
+            return Err(Failure::new(
+                ErrorKind::Conflict,
+                format!("mount point {} is not empty", point.display()),
+            ));
         }
     }
     for node in &cluster.nodes {

@@ -30,17 +30,27 @@ pub struct Trace {
 pub struct Verified(pub String);
 
 pub fn unsigned() -> S3Error {
-    s3_error!(AccessDenied, "the request is not signed: give the client an access key and its secret")
+    s3_error!(
+        AccessDenied,
+        "the request is not signed: give the client an access key and its secret"
+    )
 }
 
 impl Keys {
     pub fn replace(&self, keys: Vec<Key>) {
-        *self.0.write() = keys.into_iter().map(|key| (key.access_key.clone(), Arc::new(key))).collect();
+        *self.0.write() = keys
+            .into_iter()
+            .map(|key| (key.access_key.clone(), Arc::new(key)))
+            .collect();
     }
 
     fn get(&self, access_key: &str) -> S3Result<Arc<Key>> {
-        let unknown =
-            || s3_error!(InvalidAccessKeyId, "the gateway has no such access key: see `globalfs gateway key list`");
+        let unknown = || {
+            s3_error!(
+                InvalidAccessKeyId,
+                "the gateway has no such access key: see `globalfs gateway key list`"
+            )
+        };
         self.0.read().get(access_key).cloned().ok_or_else(unknown)
     }
 }

@@ -49,7 +49,9 @@ pub struct Hosts;
 impl S3Host for Hosts {
     fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
         let hosted = HOSTED.try_with(Clone::clone).ok().flatten();
-        Ok(hosted.into_iter().fold(VirtualHost::new(host), VirtualHost::with_bucket))
+        Ok(hosted
+            .into_iter()
+            .fold(VirtualHost::new(host), VirtualHost::with_bucket))
     }
 }
 
@@ -74,20 +76,37 @@ impl Address {
         let path = percent_encoding::percent_decode_str(head.uri.path()).decode_utf8_lossy();
         let path = path.strip_prefix('/').unwrap_or_default();
         let (first, key) = path.split_once('/').unwrap_or((path, ""));
-        let in_path = Address { bucket: first.into(), is_in_host: false, has_key: !key.is_empty() };
+        let in_path = Address {
+            bucket: first.into(),
+            is_in_host: false,
+            has_key: !key.is_empty(),
+        };
         let hosted = match host_name(head) {
             None => None,
             Some(host) if domains.is_empty() => infer(head, &host, &in_path, buckets).await?,
             Some(host) if domains.contains(&host) => None,
-            Some(host) => splits(&host).find(|(_, rest)| domains.iter().any(|own| own == rest)).map(|at| at.0.into()),
+            Some(host) => splits(&host)
+                .find(|(_, rest)| domains.iter().any(|own| own == rest))
+                .map(|at| at.0.into()),
         };
-        Ok(hosted.map_or(in_path, |bucket| Address { bucket, is_in_host: true, has_key: !path.is_empty() }))
+        Ok(hosted.map_or(in_path, |bucket| Address {
+            bucket,
+            is_in_host: true,
+            has_key: !path.is_empty(),
+        }))
     }
 }
 
 /// The request's host name, in lower case and without a port. `None` for an IP address.
 fn host_name(head: &Parts) -> Option<String> {
-    let name = head.headers.get(HOST)?.to_str().ok()?.split(':').next()?.trim_end_matches('.');
+    let name = head
+        .headers
+        .get(HOST)?
+        .to_str()
+        .ok()?
+        .split(':')
+        .next()?
+        .trim_end_matches('.');
     (name.parse::<Ipv4Addr>().is_err() && !name.starts_with('[')).then(|| name.to_ascii_lowercase())
 }
 
@@ -128,9 +147,14 @@ async fn infer(head: &Parts, host: &str, in_path: &Address, buckets: &impl Bucke
 
     // The ways to read the host as a bucket and a domain. `likeliest` is used if the request needs a bucket in its
     // host, but none of these exists.
-    let readings: Vec<_> =
-        splits(host).filter(|(bucket, domain)| is_bucket_name(bucket) && !is_of_services(domain)).collect();
-    let Some(likeliest) = readings.iter().find(|(_, domain)| begins_with_s3(domain)).or(readings.first()).copied()
+    let readings: Vec<_> = splits(host)
+        .filter(|(bucket, domain)| is_bucket_name(bucket) && !is_of_services(domain))
+        .collect();
+    let Some(likeliest) = readings
+        .iter()
+        .find(|(_, domain)| begins_with_s3(domain))
+        .or(readings.first())
+        .copied()
     else {
         return Ok(None);
     };
@@ -201,14 +225,18 @@ async fn infer(head: &Parts, host: &str, in_path: &Address, buckets: &impl Bucke
 fn may_create_bucket(head: &Parts, in_path: &Address) -> bool {
     const CONFIGURATION_BYTES: std::ops::Range<u64> = 64..512;
     let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok());
-    let len = header(CONTENT_LENGTH.as_str()).and_then(|len| len.parse().ok()).unwrap_or(0);
+    let len = header(CONTENT_LENGTH.as_str())
+        .and_then(|len| len.parse().ok())
+        .unwrap_or(0);
     let is_configuration =
         CONFIGURATION_BYTES.contains(&len) && header("content-type").is_none_or(|kind| kind.contains("xml"));
     head.method == Method::PUT
         && !in_path.has_key
         && is_bucket_name(&in_path.bucket)
         && head.uri.query().is_none()
-        && !["x-amz-copy-source", "x-amz-decoded-content-length"].iter().any(|name| head.headers.contains_key(*name))
+        && !["x-amz-copy-source", "x-amz-decoded-content-length"]
+            .iter()
+            .any(|name| head.headers.contains_key(*name))
         && (len == 0 || is_configuration)
 }
 
@@ -229,9 +257,19 @@ mod tests {
     fn reading(request: &str, domains: &[&str]) -> String {
         let (method, url) = request.split_once(' ').expect("a method");
         let (host, target) = url.split_at(url.find('/').expect("a path"));
-        let request = hyper::Request::builder().method(method).uri(target).header(HOST, host).body(());
-        let (head, domains) = (request.expect("a request").into_parts().0, domains.iter().map(|one| one.to_string()));
-        match Address::of(&head, &domains.collect::<Vec<_>>(), &Known).now_or_never().expect("no wait") {
+        let request = hyper::Request::builder()
+            .method(method)
+            .uri(target)
+            .header(HOST, host)
+            .body(());
+        let (head, domains) = (
+            request.expect("a request").into_parts().0,
+            domains.iter().map(|one| one.to_string()),
+        );
+        match Address::of(&head, &domains.collect::<Vec<_>>(), &Known)
+            .now_or_never()
+            .expect("no wait")
+        {
             Ok(Address { bucket, is_in_host, .. }) => format!("{} {bucket}", if is_in_host { "host" } else { "path" }),
             Err(_) => "refused".into(),
         }
@@ -285,7 +323,11 @@ mod tests {
             ("GET two.ways.example.com/logs/x", "host two.ways"),
             ("GET shop.s3.localhost/logs/x", "path logs"),
         ] {
-            assert_eq!(reading(request, &["example.com", "shop.example.com"]), expected, "{request}");
+            assert_eq!(
+                reading(request, &["example.com", "shop.example.com"]),
+                expected,
+                "{request}"
+            );
         }
     }
 }

@@ -88,28 +88,43 @@ impl BoundedBody {
 
     /// Polls the next frame, and applies the limits to it.
     fn poll_checked(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>>> {
-        let Some(incoming) = &mut self.incoming else { return Poll::Ready(Ok(None)) };
+        let Some(incoming) = &mut self.incoming else {
+            return Poll::Ready(Ok(None));
+        };
         self.awaits_continue = false;
         let Poll::Ready(frame) = Pin::new(incoming).poll_frame(context) else {
             let timeout = self.stall_timeout;
-            ready!(self.stall.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout))).as_mut().poll(context));
-            return Poll::Ready(Err(
-                s3_error!(RequestTimeout, "the body has stalled for {timeout:?}: send it again").into()
-            ));
+            ready!(
+                self.stall
+                    .get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)))
+                    .as_mut()
+                    .poll(context)
+            );
+            return Poll::Ready(Err(s3_error!(
+                RequestTimeout,
+                "the body has stalled for {timeout:?}: send it again"
+            )
+            .into()));
         };
         self.stall = None;
 
-        let frame =
-            frame.transpose().map_err(|_| s3_error!(IncompleteBody, "the connection has ended within the body"))?;
+        let frame = frame
+            .transpose()
+            .map_err(|_| s3_error!(IncompleteBody, "the connection has ended within the body"))?;
         if let Some(bytes) = frame.as_ref().and_then(Frame::data_ref) {
-            self.meters.received_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+            self.meters
+                .received_bytes
+                .fetch_add(bytes.len() as u64, Ordering::Relaxed);
             self.backlog.add(bytes.len())?;
             self.xml.iter_mut().try_for_each(|xml| xml.scan(bytes))?;
             self.verifier.iter_mut().for_each(|verifier| verifier.update(bytes));
         }
         if frame.is_none() {
             self.incoming = None;
-            self.verifier.take().map(|verifier| verifier.finish(&HeaderMap::new())).transpose()?;
+            self.verifier
+                .take()
+                .map(|verifier| verifier.finish(&HeaderMap::new()))
+                .transpose()?;
         }
         Poll::Ready(Ok(frame))
     }
@@ -135,7 +150,10 @@ impl Body for BoundedBody {
 impl Drop for BoundedBody {
     /// Drains the unread rest of the body in the background.
     fn drop(&mut self) {
-        if let Some(rest) = self.incoming.take().filter(|rest| !rest.is_end_stream() && !self.awaits_continue)
+        if let Some(rest) = self
+            .incoming
+            .take()
+            .filter(|rest| !rest.is_end_stream() && !self.awaits_continue)
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let mut rest = Limited::new(rest, DRAINED_BYTES_MAX);
@@ -172,7 +190,11 @@ impl XmlBounds {
 
 fn check_xml_size(len: u64) -> Result {
     if len > XML_BYTES_MAX as u64 {
-        refuse!(MaxMessageLengthExceeded, "an XML body may have at most {} MiB", XML_BYTES_MAX >> 20);
+        refuse!(
+            MaxMessageLengthExceeded,
+            "an XML body may have at most {} MiB",
+            XML_BYTES_MAX >> 20
+        );
     }
     Ok(())
 }

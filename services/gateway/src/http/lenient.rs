@@ -36,13 +36,29 @@ impl S3Route for Lenient {
     }
 
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
-        let S3Request { input, method, uri, mut headers, extensions, trailing_headers, .. } = request;
+        let S3Request {
+            input,
+            method,
+            uri,
+            mut headers,
+            extensions,
+            trailing_headers,
+            ..
+        } = request;
         let mut mended = Request::new(input);
         *mended.uri_mut() = move_to_headers(&uri, &mut headers)?;
         headers.remove(AUTHORIZATION);
-        let mut withheld = Withheld { uri, headers: HeaderMap::new(), trailers: trailing_headers };
+        let mut withheld = Withheld {
+            uri,
+            headers: HeaderMap::new(),
+            trailers: trailing_headers,
+        };
         for (name, value) in &headers {
-            let into = if is_odd(name, value) { &mut withheld.headers } else { mended.headers_mut() };
+            let into = if is_odd(name, value) {
+                &mut withheld.headers
+            } else {
+                mended.headers_mut()
+            };
             into.append(name, value.clone());
         }
         *mended.method_mut() = method;
@@ -50,8 +66,9 @@ impl S3Route for Lenient {
         mended.extensions_mut().insert(withheld);
 
         let answered = self.0.call(mended).await;
-        let (head, body) =
-            answered.map_err(|error| s3_error!(InternalError, "cannot encode the response: {error:?}"))?.into_parts();
+        let (head, body) = answered
+            .map_err(|error| s3_error!(InternalError, "cannot encode the response: {error:?}"))?
+            .into_parts();
         let mut response = S3Response::with_headers(body, head.headers);
         response.status = Some(head.status);
         Ok(response)
@@ -84,7 +101,10 @@ fn is_odd(name: &HeaderName, value: &HeaderValue) -> bool {
 
 /// Like `is_odd`, for a `response-*` parameter, which sets a header of the response, such as a download's name.
 fn is_odd_override(parameter: &str, value: &str) -> bool {
-    let Some(name) = parameter.strip_prefix("response-").filter(|name| CONTENT_HEADERS.contains(name)) else {
+    let Some(name) = parameter
+        .strip_prefix("response-")
+        .filter(|name| CONTENT_HEADERS.contains(name))
+    else {
         return false;
     };
     matches!((name.parse(), HeaderValue::from_bytes(value.as_bytes())), (Ok(name), Ok(value)) if is_odd(&name, &value))
@@ -102,14 +122,25 @@ fn move_to_headers(uri: &Uri, headers: &mut HeaderMap) -> S3Result<Uri> {
             continue;
         }
         let (Ok(header), Ok(value)) = (HeaderName::try_from(&*name), HeaderValue::from_bytes(value.as_bytes())) else {
-            return Err(s3_error!(InvalidArgument, "the parameter {name:?} has characters that no header may have"));
+            return Err(s3_error!(
+                InvalidArgument,
+                "the parameter {name:?} has characters that no header may have"
+            ));
         };
-        if headers.insert(header, value.clone()).is_some_and(|other| other != value) {
-            return Err(s3_error!(InvalidArgument, "the request has two values for {name:?}: send only one"));
+        if headers
+            .insert(header, value.clone())
+            .is_some_and(|other| other != value)
+        {
+            return Err(s3_error!(
+                InvalidArgument,
+                "the request has two values for {name:?}: send only one"
+            ));
         }
     }
     let query = rest.finish();
-    format!("{}{}{query}", uri.path(), if query.is_empty() { "" } else { "?" }).parse().map_err(S3Error::internal_error)
+    format!("{}{}{query}", uri.path(), if query.is_empty() { "" } else { "?" })
+        .parse()
+        .map_err(S3Error::internal_error)
 }
 
 #[cfg(test)]
@@ -122,9 +153,16 @@ mod tests {
         let uri = Uri::from_static(
             "/b/a%20b?X-Amz-Meta-By=a%2Bb&X-Amz-Signature=1&uploadId=%26&x-amz-checksum-crc32=AAAAAA%3D%3D",
         );
-        assert_eq!(move_to_headers(&uri, &mut headers).expect("a URI"), "/b/a%20b?uploadId=%26");
+        assert_eq!(
+            move_to_headers(&uri, &mut headers).expect("a URI"),
+            "/b/a%20b?uploadId=%26"
+        );
         assert_eq!((headers.len(), headers["x-amz-meta-by"].as_bytes()), (1, &b"a+b"[..]));
-        for bad in ["/b/k?x-amz-meta-by=other", "/b/k?x-amz-meta-a=%0A", "/b/k?x-amz-meta-%20=a"] {
+        for bad in [
+            "/b/k?x-amz-meta-by=other",
+            "/b/k?x-amz-meta-a=%0A",
+            "/b/k?x-amz-meta-%20=a",
+        ] {
             assert!(move_to_headers(&Uri::from_static(bad), &mut headers).is_err(), "{bad}");
         }
     }

@@ -48,11 +48,16 @@ impl Meters {
     /// Reads all counters.
     pub fn report(&self) -> Report {
         let operations = self.operations.lock();
-        let responses = operations
-            .iter()
-            .flat_map(|(name, one)| one.statuses.iter().map(|(status, count)| (name.clone(), *status, *count)));
+        let responses = operations.iter().flat_map(|(name, one)| {
+            one.statuses
+                .iter()
+                .map(|(status, count)| (name.clone(), *status, *count))
+        });
         Report {
-            latencies: operations.iter().map(|(name, operation)| (name.clone(), operation.latency.read())).collect(),
+            latencies: operations
+                .iter()
+                .map(|(name, operation)| (name.clone(), operation.latency.read()))
+                .collect(),
             responses: responses.collect(),
             connections: self.connections.load(Ordering::Relaxed),
             received_bytes: self.received_bytes.load(Ordering::Relaxed),

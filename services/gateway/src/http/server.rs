@@ -106,16 +106,28 @@ impl Server {
     pub async fn bind(client: Client, settings: Settings) -> Result<Server> {
         let tls = RwLock::new(settings.tls.as_ref().map(TlsFiles::load).transpose()?);
         let address = settings.address;
-        let listener = listen(address)
-            .or_kind_with(ErrorKind::Config, || format!("cannot listen on {address}; choose another address"))?;
+        let listener = listen(address).or_kind_with(ErrorKind::Config, || {
+            format!("cannot listen on {address}; choose another address")
+        })?;
         let store = Arc::new(Store::open(client, settings.exports.clone(), settings.is_causal).await?);
         let stores = Arc::new(Stores::new(store, settings.tenant_clients.clone(), settings.memory));
         let keys = Keys::default();
         let service = service(&stores, &keys);
-        let shared =
-            Arc::new(Shared { settings, service, stores, keys, tls, backlogs: Arc::default(), meters: Arc::default() });
+        let shared = Arc::new(Shared {
+            settings,
+            service,
+            stores,
+            keys,
+            tls,
+            backlogs: Arc::default(),
+            meters: Arc::default(),
+        });
         shared.reload_keys()?;
-        Ok(Server { address: listener.local_addr()?, listener, shared })
+        Ok(Server {
+            address: listener.local_addr()?,
+            listener,
+            shared,
+        })
     }
 
     /// Its counters.
@@ -147,7 +159,11 @@ impl Server {
 }
 
 fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    }?;
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     // The default listen backlog would drop connections when all workers of a job start at once.
@@ -159,7 +175,10 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 fn service(stores: &Arc<Stores>, keys: &Keys) -> S3Service {
     let mut config = S3Config::default();
     config.xml_max_body_size = XML_BYTES_MAX;
-    let (api, config) = (Api::new(stores.clone()), Arc::new(StaticConfigProvider::new(Arc::new(config))));
+    let (api, config) = (
+        Api::new(stores.clone()),
+        Arc::new(StaticConfigProvider::new(Arc::new(config))),
+    );
     let builder = || {
         let mut builder = S3ServiceBuilder::new(api.clone());
         builder.set_config(config.clone());
@@ -211,7 +230,9 @@ impl Shared {
     }
 
     fn reload_certificate(&self) -> Result {
-        let Some(new) = self.settings.tls.as_ref().map(TlsFiles::load).transpose()? else { return Ok(()) };
+        let Some(new) = self.settings.tls.as_ref().map(TlsFiles::load).transpose()? else {
+            return Ok(());
+        };
         // An unchanged certificate keeps its acceptor, because that has the TLS sessions that clients resume.
         if let Some(old) = self.tls.write().as_mut().filter(|old| old.chain != new.chain) {
             *old = new;
@@ -264,18 +285,30 @@ impl Shared {
             let (caller, meters) = (Arc::new(()), self.meters.clone());
             let answer = tokio::spawn(CALLER.scope(Arc::downgrade(&caller), self.clone().answer(request, has_room)));
             let count = move |frame: hyper::body::Frame<Bytes>| {
-                meters.sent_bytes.fetch_add(frame.data_ref().map_or(0, |bytes| bytes.len() as u64), Ordering::Relaxed);
+                meters.sent_bytes.fetch_add(
+                    frame.data_ref().map_or(0, |bytes| bytes.len() as u64),
+                    Ordering::Relaxed,
+                );
                 frame
             };
             async {
                 // `hyper` drops this future when the connection ends.
                 let _caller = caller;
-                Ok::<_, S3Error>(answer.await.map_err(S3Error::internal_error)??.map(|body| body.map_frame(count)))
+                Ok::<_, S3Error>(
+                    answer
+                        .await
+                        .map_err(S3Error::internal_error)??
+                        .map(|body| body.map_frame(count)),
+                )
             }
         });
 
         let mut builder = http1::Builder::new();
-        builder.timer(TokioTimer::new()).header_read_timeout(patience).max_buf_size(BUFFER_BYTES).keep_alive(has_room);
+        builder
+            .timer(TokioTimer::new())
+            .header_read_timeout(patience)
+            .max_buf_size(BUFFER_BYTES)
+            .keep_alive(has_room);
         let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(transport), service));
         tokio::select! {
             ended = &mut connection => return ended.ok(),
@@ -295,12 +328,15 @@ impl Shared {
 
         response.headers_mut().extend(findings.cors_headers);
         let request_id = format!("{:016X}", rand::random::<u64>());
-        response
-            .headers_mut()
-            .insert("x-amz-request-id", HeaderValue::from_str(&request_id).map_err(S3Error::internal_error)?);
+        response.headers_mut().insert(
+            "x-amz-request-id",
+            HeaderValue::from_str(&request_id).map_err(S3Error::internal_error)?,
+        );
         if response.status() == StatusCode::NOT_FOUND && matches!(operation, "GetObject" | "HeadObject") {
             // Without versions, no missing object is hidden behind a marker.
-            response.headers_mut().insert("x-amz-delete-marker", HeaderValue::from_static("false"));
+            response
+                .headers_mut()
+                .insert("x-amz-delete-marker", HeaderValue::from_static("false"));
         }
         // A read of a range sets only the header, and not the status.
         if response.status() == StatusCode::OK && response.headers().contains_key(CONTENT_RANGE) {
@@ -308,8 +344,17 @@ impl Shared {
         }
 
         // The content of an object is always a stream, so a body that is in memory is XML.
-        if let Some(xml) = response.body().bytes().filter(|xml| !xml.is_empty()).map(escape_controls) {
-            let xml = if operation == "GetObjectAttributes" { unquote_etag(xml) } else { xml };
+        if let Some(xml) = response
+            .body()
+            .bytes()
+            .filter(|xml| !xml.is_empty())
+            .map(escape_controls)
+        {
+            let xml = if operation == "GetObjectAttributes" {
+                unquote_etag(xml)
+            } else {
+                xml
+            };
             let xml = identify_error(xml, &request_id);
             response.headers_mut().insert(CONTENT_LENGTH, xml.len().into());
             *response.body_mut() = xml.into();
@@ -328,7 +373,16 @@ impl Shared {
                 "a request has failed; see the messages before this one"
             ),
             _ => {
-                tracing::debug!(request_id, operation, bucket, path, access_key, status, ?took, "answered a request")
+                tracing::debug!(
+                    request_id,
+                    operation,
+                    bucket,
+                    path,
+                    access_key,
+                    status,
+                    ?took,
+                    "answered a request"
+                )
             }
         }
         self.meters.record(operation, status, took);
@@ -344,7 +398,13 @@ impl Shared {
         findings: &mut Findings,
     ) -> crate::error::Result<HttpResponse> {
         let ((mut head, body), backlog) = (request.into_parts(), Backlog::new(self.backlogs.clone()));
-        let mut body = BoundedBody::new(&head, body, self.settings.stall_timeout, backlog.clone(), self.meters.clone());
+        let mut body = BoundedBody::new(
+            &head,
+            body,
+            self.settings.stall_timeout,
+            backlog.clone(),
+            self.meters.clone(),
+        );
         if !has_room {
             refuse!(
                 SlowDown,
@@ -380,7 +440,10 @@ impl Shared {
 /// Answers a CORS preflight. Browsers send it without a signature, so it does not go through `s3s`.
 fn preflight(sent: &HeaderMap, Findings { bucket, cors_headers }: &Findings) -> crate::error::Result<HttpResponse> {
     if !sent.contains_key(ORIGIN) || !sent.contains_key(ACCESS_CONTROL_REQUEST_METHOD) {
-        refuse!(InvalidRequest, "OPTIONS needs the headers Origin and Access-Control-Request-Method");
+        refuse!(
+            InvalidRequest,
+            "OPTIONS needs the headers Origin and Access-Control-Request-Method"
+        );
     }
     if cors_headers.is_empty() {
         let message = format!(
@@ -393,14 +456,21 @@ fn preflight(sent: &HeaderMap, Findings { bucket, cors_headers }: &Findings) -> 
 
 /// Adds the request id to the XML of an error. This edits the text, because `s3s` encodes most errors itself.
 fn identify_error(xml: Bytes, request_id: &str) -> Bytes {
-    let Some(start) = xml.strip_suffix(b"</Error>") else { return xml };
-    [start, b"<RequestId>", request_id.as_bytes(), b"</RequestId></Error>"].concat().into()
+    let Some(start) = xml.strip_suffix(b"</Error>") else {
+        return xml;
+    };
+    [start, b"<RequestId>", request_id.as_bytes(), b"</RequestId></Error>"]
+        .concat()
+        .into()
 }
 
 /// Removes the quotes around the ETag. S3 has none in the response to `GetObjectAttributes`, but `s3s` always adds
 /// them.
 fn unquote_etag(xml: Bytes) -> Bytes {
-    String::from_utf8_lossy(&xml).replace("<ETag>\"", "<ETag>").replace("\"</ETag>", "</ETag>").into()
+    String::from_utf8_lossy(&xml)
+        .replace("<ETag>\"", "<ETag>")
+        .replace("\"</ETag>", "</ETag>")
+        .into()
 }
 
 /// Writes control characters as references, as S3 does. A parser would turn a bare carriage return into a line feed.
@@ -410,6 +480,12 @@ fn escape_controls(xml: Bytes) -> Bytes {
         return xml;
     }
     xml.iter()
-        .flat_map(|byte| if is_control(byte) { format!("&#x{byte:x};").into_bytes() } else { vec![*byte] })
+        .flat_map(|byte| {
+            if is_control(byte) {
+                format!("&#x{byte:x};").into_bytes()
+            } else {
+                vec![*byte]
+            }
+        })
         .collect()
 }

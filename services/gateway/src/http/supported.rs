@@ -55,10 +55,16 @@ pub fn is_of_signature(parameter: &str) -> bool {
 /// looks at the request.
 pub fn check_authentication(method: &Method, uri: &Uri, headers: &HeaderMap) -> Result {
     let has = |name, start: &str| {
-        headers.get_all(name).iter().any(|value| value.as_bytes().to_ascii_lowercase().starts_with(start.as_bytes()))
+        headers
+            .get_all(name)
+            .iter()
+            .any(|value| value.as_bytes().to_ascii_lowercase().starts_with(start.as_bytes()))
     };
     if method == Method::POST && has(CONTENT_TYPE, "multipart/form-data") {
-        refuse!(NotImplemented, "uploads by HTML forms are not supported: use a presigned PUT");
+        refuse!(
+            NotImplemented,
+            "uploads by HTML forms are not supported: use a presigned PUT"
+        );
     }
     if has(AUTHORIZATION, "aws ") || parameter(uri, "Signature").is_some() {
         refuse!(
@@ -68,7 +74,10 @@ pub fn check_authentication(method: &Method, uri: &Uri, headers: &HeaderMap) -> 
     }
     if parameter(uri, "X-Amz-Expires").is_some_and(|seconds| !matches!(seconds.parse(), Ok(1..=PRESIGNED_SECONDS_MAX)))
     {
-        refuse!(AccessDenied, "a presigned URL must expire after 1 to {PRESIGNED_SECONDS_MAX} seconds");
+        refuse!(
+            AccessDenied,
+            "a presigned URL must expire after 1 to {PRESIGNED_SECONDS_MAX} seconds"
+        );
     }
     Ok(())
 }
@@ -79,10 +88,24 @@ pub fn check_signed_headers(uri: &Uri, headers: &HeaderMap) -> Result {
     let signed = match parameter(uri, "X-Amz-Signature") {
         Some(_) => parameter(uri, "X-Amz-SignedHeaders"),
         None => headers.get(AUTHORIZATION).and_then(|value| {
-            Some(value.to_str().ok()?.rsplit_once("SignedHeaders=")?.1.split(',').next()?.trim().into())
+            Some(
+                value
+                    .to_str()
+                    .ok()?
+                    .rsplit_once("SignedHeaders=")?
+                    .1
+                    .split(',')
+                    .next()?
+                    .trim()
+                    .into(),
+            )
         }),
     };
-    let is_signed = |name: &str| signed.as_deref().is_some_and(|list| list.split(';').any(|signed| signed == name));
+    let is_signed = |name: &str| {
+        signed
+            .as_deref()
+            .is_some_and(|list| list.split(';').any(|signed| signed == name))
+    };
     let mut names = headers.keys().map(|name| name.as_str());
     match names.find(|name| name.starts_with("x-amz-") && *name != "x-amz-content-sha256" && !is_signed(name)) {
         Some(name) => refuse!(AccessDenied, "the header {name} must be among the signed ones"),
@@ -94,8 +117,14 @@ pub fn check_signed_headers(uri: &Uri, headers: &HeaderMap) -> Result {
 pub fn check_features(operation: &str, uri: &Uri, headers: &HeaderMap) -> Result {
     for (name, value) in headers {
         let is_given = |harmless: &&str| value.as_bytes().eq_ignore_ascii_case(harmless.as_bytes());
-        if FEATURES.iter().any(|(start, harmless)| name.as_str().starts_with(start) && !harmless.iter().any(is_given)) {
-            refuse!(NotImplemented, "the gateway lacks the feature that the header {name} asks for: leave it out");
+        if FEATURES
+            .iter()
+            .any(|(start, harmless)| name.as_str().starts_with(start) && !harmless.iter().any(is_given))
+        {
+            refuse!(
+                NotImplemented,
+                "the gateway lacks the feature that the header {name} asks for: leave it out"
+            );
         }
         if let Some(rest) = name.as_str().strip_prefix(checksum::HEADER_PREFIX)
             && !matches!(rest, "algorithm" | "mode" | "type")
@@ -120,7 +149,10 @@ pub fn check_features(operation: &str, uri: &Uri, headers: &HeaderMap) -> Result
             );
         }
         if known.is_some_and(|known| !known.contains(&&*name)) && !is_of_signature(&name) {
-            refuse!(NotImplemented, "the gateway lacks the feature that the parameter {name:?} asks for");
+            refuse!(
+                NotImplemented,
+                "the gateway lacks the feature that the parameter {name:?} asks for"
+            );
         }
         if name == "versionId" {
             crate::s3::check_version(Some(&value))?;

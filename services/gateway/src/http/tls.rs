@@ -30,7 +30,9 @@ impl TlsFiles {
         let (certificate_file, key_file) = (self.certificate.display(), self.key.display());
         let chain: Vec<_> = CertificateDer::pem_file_iter(&self.certificate)
             .and_then(Iterator::collect)
-            .or_kind_with(ErrorKind::Config, || format!("{certificate_file} must have a certificate in PEM format"))?;
+            .or_kind_with(ErrorKind::Config, || {
+                format!("{certificate_file} must have a certificate in PEM format")
+            })?;
         let key = PrivateKeyDer::from_pem_file(&self.key).or_kind_with(ErrorKind::Config, || {
             format!("{key_file} must have a private key in PEM format, without a passphrase")
         })?;
@@ -42,6 +44,9 @@ impl TlsFiles {
             .or_kind_with(ErrorKind::Config, || {
                 format!("{certificate_file} must have the PEM certificate for the key in {key_file}")
             })?;
-        Ok(Tls { chain: chain.into(), acceptor: Arc::new(config).into() })
+        Ok(Tls {
+            chain: chain.into(),
+            acceptor: Arc::new(config).into(),
+        })
     }
 }

@@ -19,7 +19,9 @@ const TAGS_MAX: usize = 50;
 /// reports, and `s3s` refuses signatures with a name of any other form.
 fn is_other_region(name: &str) -> bool {
     (1..=63).contains(&name.len())
-        && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+        && name
+            .bytes()
+            .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
         && name != REGION
 }
 
@@ -29,13 +31,18 @@ async fn location(view: &View, bucket: &str) -> Result<Option<String>> {
 }
 
 pub async fn create_bucket(view: View, request: S3Request<CreateBucketInput>) -> Answer<CreateBucketOutput> {
-    let wanted = request.input.create_bucket_configuration.and_then(|wanted| wanted.location_constraint);
+    let wanted = request
+        .input
+        .create_bucket_configuration
+        .and_then(|wanted| wanted.location_constraint);
     if let Some(bucket) = view.create_bucket(&request.input.bucket).await?
         && let Some(name) = wanted.filter(|name| is_other_region(name.as_str()))
     {
         LOCATION.set(&bucket, &name.as_str().into()).await?;
     }
-    answer(CreateBucketOutput { location: Some(format!("/{}", request.input.bucket)) })
+    answer(CreateBucketOutput {
+        location: Some(format!("/{}", request.input.bucket)),
+    })
 }
 
 pub async fn delete_bucket(view: View, request: S3Request<DeleteBucketInput>) -> Answer<DeleteBucketOutput> {
@@ -44,8 +51,13 @@ pub async fn delete_bucket(view: View, request: S3Request<DeleteBucketInput>) ->
 }
 
 pub async fn head_bucket(view: View, request: S3Request<HeadBucketInput>) -> Answer<HeadBucketOutput> {
-    let region = location(&view, &request.input.bucket).await?.unwrap_or_else(|| REGION.into());
-    answer(HeadBucketOutput { bucket_region: Some(region), ..Default::default() })
+    let region = location(&view, &request.input.bucket)
+        .await?
+        .unwrap_or_else(|| REGION.into());
+    answer(HeadBucketOutput {
+        bucket_region: Some(region),
+        ..Default::default()
+    })
 }
 
 pub async fn get_bucket_location(
@@ -66,7 +78,10 @@ pub async fn get_bucket_versioning(
 
 pub async fn get_bucket_acl(view: View, request: S3Request<GetBucketAclInput>) -> Answer<GetBucketAclOutput> {
     view.bucket(&request.input.bucket).await?;
-    answer(GetBucketAclOutput { grants: private_grants(&view), owner: owner(&view) })
+    answer(GetBucketAclOutput {
+        grants: private_grants(&view),
+        owner: owner(&view),
+    })
 }
 
 pub async fn put_bucket_acl(view: View, request: S3Request<PutBucketAclInput>) -> Answer<PutBucketAclOutput> {
@@ -78,7 +93,11 @@ pub async fn put_bucket_acl(view: View, request: S3Request<PutBucketAclInput>) -
 pub async fn get_bucket_cors(view: View, request: S3Request<GetBucketCorsInput>) -> Answer<GetBucketCorsOutput> {
     let rules = CORS.get(&view.bucket(&request.input.bucket).await?).await?;
     if rules.is_empty() {
-        refuse!(NoSuchCORSConfiguration, "the bucket {:?} has no CORS rules", request.input.bucket);
+        refuse!(
+            NoSuchCORSConfiguration,
+            "the bucket {:?} has no CORS rules",
+            request.input.bucket
+        );
     }
     let rules = rules.into_iter().map(|rule| CORSRule {
         id: rule.id,
@@ -88,7 +107,9 @@ pub async fn get_bucket_cors(view: View, request: S3Request<GetBucketCorsInput>)
         expose_headers: Some(rule.exposed),
         max_age_seconds: rule.max_age_seconds,
     });
-    answer(GetBucketCorsOutput { cors_rules: Some(rules.collect()) })
+    answer(GetBucketCorsOutput {
+        cors_rules: Some(rules.collect()),
+    })
 }
 
 pub async fn put_bucket_cors(view: View, request: S3Request<PutBucketCorsInput>) -> Answer<PutBucketCorsOutput> {
@@ -101,7 +122,13 @@ pub async fn put_bucket_cors(view: View, request: S3Request<PutBucketCorsInput>)
         exposed: rule.expose_headers.unwrap_or_default(),
         max_age_seconds: rule.max_age_seconds,
     };
-    let rules: Vec<_> = request.input.cors_configuration.cors_rules.into_iter().map(convert).collect();
+    let rules: Vec<_> = request
+        .input
+        .cors_configuration
+        .cors_rules
+        .into_iter()
+        .map(convert)
+        .collect();
     cors::check(&rules)?;
     CORS.set(&bucket, &rules).await?;
     answer(PutBucketCorsOutput::default())
@@ -144,7 +171,12 @@ pub async fn delete_bucket_tagging(
 }
 
 pub async fn list_buckets(view: View, request: S3Request<ListBucketsInput>) -> Answer<ListBucketsOutput> {
-    let ListBucketsInput { continuation_token: after, max_buckets, prefix, .. } = request.input;
+    let ListBucketsInput {
+        continuation_token: after,
+        max_buckets,
+        prefix,
+        ..
+    } = request.input;
     let limit = max_buckets.map_or(usize::MAX, |limit| limit.max(1) as usize);
     let mut all = view.buckets().await?;
     all.retain(|bucket| {
@@ -156,5 +188,10 @@ pub async fn list_buckets(view: View, request: S3Request<ListBucketsInput>) -> A
         creation_date: Some(timestamp(bucket.root.btime.0)),
         bucket_region: None,
     });
-    answer(ListBucketsOutput { buckets: Some(buckets.collect()), continuation_token, owner: owner(&view), prefix })
+    answer(ListBucketsOutput {
+        buckets: Some(buckets.collect()),
+        continuation_token,
+        owner: owner(&view),
+        prefix,
+    })
 }

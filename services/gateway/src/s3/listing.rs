@@ -18,7 +18,12 @@ use crate::store::object::timestamp;
 const PAGE_MAX: i32 = 1000;
 const STORAGE_CLASS: &str = "STANDARD";
 /// The bytes that are percent-encoded with `encoding-type=url`.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'/')
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 
 /// What all listings by key have in common.
 struct Query {
@@ -51,17 +56,29 @@ impl Query {
         asked: Option<i32>,
         encoding: Option<EncodingType>,
     ) -> Result<Query> {
-        if encoding.as_ref().is_some_and(|encoding| encoding.as_str() != EncodingType::URL) {
+        if encoding
+            .as_ref()
+            .is_some_and(|encoding| encoding.as_str() != EncodingType::URL)
+        {
             refuse!(InvalidArgument, "the only encoding-type is url");
         }
         let delimiter = delimiter.filter(|delimiter| !delimiter.is_empty());
-        Ok(Query { prefix: prefix.unwrap_or_default(), delimiter, limit: limit(asked)?, encoding })
+        Ok(Query {
+            prefix: prefix.unwrap_or_default(),
+            delimiter,
+            limit: limit(asked)?,
+            encoding,
+        })
     }
 
     /// Percent-encodes a key or prefix, if the client has asked for that.
     fn encode<'a>(&self, text: impl Into<Option<&'a String>>) -> Option<String> {
         text.into().map(|text| {
-            if self.encoding.is_some() { utf8_percent_encode(text, ESCAPED).to_string() } else { text.clone() }
+            if self.encoding.is_some() {
+                utf8_percent_encode(text, ESCAPED).to_string()
+            } else {
+                text.clone()
+            }
         })
     }
 
@@ -75,7 +92,10 @@ impl Query {
     /// The lower bound for what is listed after `key`: it excludes the key and, if it is in a group, all keys of that.
     /// Appending the byte 255 does the latter, because UTF-8 never contains it.
     fn successor(&self, key: &str) -> Vec<u8> {
-        self.group_of(key).map_or_else(|| [key.as_bytes(), &[0]].concat(), |group| [group.as_bytes(), &[255]].concat())
+        self.group_of(key).map_or_else(
+            || [key.as_bytes(), &[0]].concat(),
+            |group| [group.as_bytes(), &[255]].concat(),
+        )
     }
 
     /// Lists the page that follows the key or common prefix `after`.
@@ -83,7 +103,9 @@ impl Query {
         // With the delimiter `/`, the groups are the subdirectories, so the walk need not enter them.
         let (bucket, is_recursive) = (view.bucket(bucket).await?, self.delimiter.as_deref() != Some("/"));
         // One key more than the limit shows whether another page follows.
-        let mut walk = bucket.walk(&self.prefix, self.successor(after), is_recursive, self.limit as u32 + 1).await?;
+        let mut walk = bucket
+            .walk(&self.prefix, self.successor(after), is_recursive, self.limit as u32 + 1)
+            .await?;
         let (mut page, mut last) = (Page::default(), None);
         while let Some((key, object)) = walk.next().await? {
             let group = self.group_of(&key);
@@ -94,10 +116,15 @@ impl Query {
                 continue;
             }
             if page.objects.len() + page.prefixes.len() == self.limit as usize {
-                return Ok(Page { resume_after: last, ..page });
+                return Ok(Page {
+                    resume_after: last,
+                    ..page
+                });
             }
             match &group {
-                Some(group) => page.prefixes.push(CommonPrefix { prefix: self.encode(group) }),
+                Some(group) => page.prefixes.push(CommonPrefix {
+                    prefix: self.encode(group),
+                }),
                 None => page.objects.push(Object {
                     key: self.encode(&key),
                     size: Some(object.size() as i64),
@@ -145,11 +172,24 @@ pub async fn list_objects_v2(
     // The token is the last key or common prefix, so any gateway can continue the listing.
     let token = BASE64_URL_SAFE_NO_PAD.decode(input.continuation_token.as_deref().unwrap_or_default());
     let Some(last) = token.ok().and_then(|bytes| String::from_utf8(bytes).ok()) else {
-        refuse!(InvalidArgument, "the continuation token is not from a listing of this gateway");
+        refuse!(
+            InvalidArgument,
+            "the continuation token is not from a listing of this gateway"
+        );
     };
-    let after = if last.is_empty() { input.start_after.as_deref().unwrap_or_default() } else { &last };
-    let page =
-        query.page(&view, &input.bucket, after, owner(&view).filter(|_| input.fetch_owner == Some(true))).await?;
+    let after = if last.is_empty() {
+        input.start_after.as_deref().unwrap_or_default()
+    } else {
+        &last
+    };
+    let page = query
+        .page(
+            &view,
+            &input.bucket,
+            after,
+            owner(&view).filter(|_| input.fetch_owner == Some(true)),
+        )
+        .await?;
     answer(ListObjectsV2Output {
         name: Some(input.bucket),
         prefix: query.encode(&query.prefix),
@@ -174,7 +214,14 @@ pub async fn list_object_versions(
     let query = Query::new(input.prefix, input.delimiter, input.max_keys, input.encoding_type)?;
     let marker = input.key_marker.unwrap_or_default();
     let page = query.page(&view, &input.bucket, &marker, owner(&view)).await?;
-    let version = |Object { key, size, e_tag, last_modified, owner, .. }| ObjectVersion {
+    let version = |Object {
+                       key,
+                       size,
+                       e_tag,
+                       last_modified,
+                       owner,
+                       ..
+                   }| ObjectVersion {
         key,
         size,
         e_tag,
@@ -206,8 +253,10 @@ pub async fn list_multipart_uploads(
     S3Request { input, .. }: S3Request<ListMultipartUploadsInput>,
 ) -> Answer<ListMultipartUploadsOutput> {
     let query = Query::new(input.prefix, input.delimiter, input.max_uploads, input.encoding_type)?;
-    let (key_marker, id_marker) =
-        (input.key_marker.unwrap_or_default(), input.upload_id_marker.filter(|id| !id.is_empty()));
+    let (key_marker, id_marker) = (
+        input.key_marker.unwrap_or_default(),
+        input.upload_id_marker.filter(|id| !id.is_empty()),
+    );
 
     // In the order of the listing: `(key, Some((upload id, creation time)))`, or `(common prefix, None)`.
     let mut all = std::collections::BTreeSet::new();
@@ -217,7 +266,9 @@ pub async fn list_multipart_uploads(
             || (key == key_marker && id_marker.as_ref().is_some_and(|id| upload.id > *id));
         if is_later && key.starts_with(&query.prefix) {
             all.insert(
-                query.group_of(&key).map_or((key, Some((upload.id, upload.dir.btime.0))), |group| (group, None)),
+                query
+                    .group_of(&key)
+                    .map_or((key, Some((upload.id, upload.dir.btime.0))), |group| (group, None)),
             );
         }
     }
@@ -236,7 +287,9 @@ pub async fn list_multipart_uploads(
     for (key, upload) in all.into_iter().take(query.limit as usize) {
         (output.next_key_marker, output.next_upload_id_marker) = (query.encode(&key), upload.clone().map(|(id, _)| id));
         match upload {
-            None => output.common_prefixes.get_or_insert_default().push(CommonPrefix { prefix: query.encode(&key) }),
+            None => output.common_prefixes.get_or_insert_default().push(CommonPrefix {
+                prefix: query.encode(&key),
+            }),
             Some((id, began)) => output.uploads.get_or_insert_default().push(MultipartUpload {
                 key: query.encode(&key),
                 upload_id: Some(id),
@@ -253,12 +306,25 @@ pub async fn list_multipart_uploads(
 pub async fn list_parts(view: View, S3Request { input, .. }: S3Request<ListPartsInput>) -> Answer<ListPartsOutput> {
     let (bucket, limit) = (view.bucket(&input.bucket).await?, limit(input.max_parts)?);
     let upload = bucket.upload(&input.key, &input.upload_id).await?;
-    let later = bucket.parts(&upload).await?.split_off(&input.part_number_marker.unwrap_or(0).saturating_add(1));
+    let later = bucket
+        .parts(&upload)
+        .await?
+        .split_off(&input.part_number_marker.unwrap_or(0).saturating_add(1));
     let parts = later.iter().take(limit as usize).map(|(number, part)| {
-        let (e_tag, size, last_modified) = (Some(part.strong_etag()), Some(part.size() as i64), Some(part.modified()));
+        let (e_tag, size, last_modified) = (
+            Some(part.strong_etag()),
+            Some(part.size() as i64),
+            Some(part.modified()),
+        );
         with_checksum!(
             part.record.checksum,
-            Part { part_number: Some(*number), e_tag, size, last_modified, ..Default::default() }
+            Part {
+                part_number: Some(*number),
+                e_tag,
+                size,
+                last_modified,
+                ..Default::default()
+            }
         )
     });
     let parts: Vec<Part> = parts.collect();
@@ -297,11 +363,26 @@ mod tests {
 
     #[test]
     fn next_page_begins_after_a_key_and_its_group_and_skips_nothing_else() {
-        let keys = ["a", "a\u{1}", "a-b", "a/", "a/b", "a/b/c", "a/\u{10ffff}", "a0", "ü", "ü/a"];
+        let keys = [
+            "a",
+            "a\u{1}",
+            "a-b",
+            "a/",
+            "a/b",
+            "a/b/c",
+            "a/\u{10ffff}",
+            "a0",
+            "ü",
+            "ü/a",
+        ];
         for query in [query("", ""), query("", "/"), query("a/", "/"), query("a", "b")] {
             let listed = |key: &str| query.group_of(key).unwrap_or_else(|| key.into());
             for (last, key) in keys.iter().flat_map(|last| keys.map(|key| (*last, key))) {
-                assert_eq!(*key.as_bytes() >= *query.successor(last), listed(key) > listed(last), "{last} {key}");
+                assert_eq!(
+                    *key.as_bytes() >= *query.successor(last),
+                    listed(key) > listed(last),
+                    "{last} {key}"
+                );
             }
         }
     }

@@ -69,7 +69,10 @@ fn answer<T>(output: T) -> Answer<T> {
 
 impl Api {
     pub fn new(stores: Arc<Stores>) -> Api {
-        Api { stores, downloads: Arc::new(Semaphore::new(read::DOWNLOADS_MAX)) }
+        Api {
+            stores,
+            downloads: Arc::new(Semaphore::new(read::DOWNLOADS_MAX)),
+        }
     }
 
     /// The file system as the request's access key may use it. `is_read`: the request changes nothing.
@@ -161,12 +164,18 @@ const VERSION: &str = "null";
 
 pub fn check_version(version: Option<&str>) -> Result {
     if version.is_some_and(|version| version != VERSION) {
-        refuse!(NotImplemented, "objects have no versions: export a snapshot as a bucket to read an older state");
+        refuse!(
+            NotImplemented,
+            "objects have no versions: export a snapshot as a bucket to read an older state"
+        );
     }
     Ok(())
 }
 
 /// Every key sees itself as the owner of all that it can reach.
 fn owner(view: &View) -> Option<Owner> {
-    Some(Owner { id: Some(view.key.name.clone()), display_name: Some(view.key.name.clone()) })
+    Some(Owner {
+        id: Some(view.key.name.clone()),
+        display_name: Some(view.key.name.clone()),
+    })
 }

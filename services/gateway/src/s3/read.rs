@@ -45,7 +45,11 @@ enum Verdict {
 /// Evaluates the conditional headers in the order of RFC 9110. `prefix` precedes their names: it is empty for a read,
 /// and `x-amz-copy-source-` for the source of a copy.
 fn judge(headers: &HeaderMap, prefix: &str, object: &Object) -> Verdict {
-    let header = |name| headers.get(format!("{prefix}{name}")).map(|value| value.to_str().unwrap_or_default());
+    let header = |name| {
+        headers
+            .get(format!("{prefix}{name}"))
+            .map(|value| value.to_str().unwrap_or_default())
+    };
     let is_own = |etag: &str| etag == "*" || etag.trim_start_matches("W/").trim_matches('"') == object.etag;
     let matches = |name| header(name).map(|list| list.split(',').map(str::trim).any(is_own));
     let is_as_old = |name| Some(object.modified() <= Timestamp::parse(TimestampFormat::HttpDate, header(name)?).ok()?);
@@ -67,12 +71,19 @@ fn prepare<T>(
     part: Option<i32>,
 ) -> Result<(Range<u64>, HeaderMap)> {
     let (mut headers, mut modified) = (HeaderMap::new(), Vec::new());
-    object.modified().format(TimestampFormat::HttpDate, &mut modified).map_err(|_| Errno::EIO)?;
+    object
+        .modified()
+        .format(TimestampFormat::HttpDate, &mut modified)
+        .map_err(|_| Errno::EIO)?;
     put(&mut headers, "last-modified", String::from_utf8_lossy(&modified));
     put(&mut headers, "etag", format_args!("\"{}\"", object.etag));
     match judge(&request.headers, "", object) {
         Verdict::Proceed => {}
-        Verdict::Failed => refuse!(PreconditionFailed, "the object has changed: its ETag is {}", object.etag),
+        Verdict::Failed => refuse!(
+            PreconditionFailed,
+            "the object has changed: its ETag is {}",
+            object.etag
+        ),
         Verdict::NotModified => {
             let mut error = s3_error!(NotModified);
             error.set_headers(headers);
@@ -82,10 +93,16 @@ fn prepare<T>(
 
     // A download that is resumed must not get the rest of another object. `If-Range` must equal the ETag or the
     // modification time, which are the only headers so far; otherwise the whole object is sent.
-    let is_same = request.headers.get("if-range").is_none_or(|known| headers.values().any(|own| own == known));
+    let is_same = request
+        .headers
+        .get("if-range")
+        .is_none_or(|known| headers.values().any(|own| own == known));
     let (size, record) = (object.size(), &object.record);
     let chosen = match (range.filter(|_| is_same), part) {
-        (Some(_), Some(_)) => refuse!(InvalidRequest, "a request may have a range or a part number, but not both"),
+        (Some(_), Some(_)) => refuse!(
+            InvalidRequest,
+            "a request may have a range or a part number, but not both"
+        ),
         (Some(range), None) => match range.check(size) {
             Ok(range) if !range.is_empty() => Some(range),
             _ => refuse!(InvalidRange, "the range is outside the object, which has {size} bytes"),
@@ -94,7 +111,11 @@ fn prepare<T>(
         (None, None) => None,
     };
     if let Some(Range { start, end }) = chosen.as_ref().filter(|range| !range.is_empty()) {
-        put(&mut headers, "content-range", format_args!("bytes {start}-{}/{size}", end - 1));
+        put(
+            &mut headers,
+            "content-range",
+            format_args!("bytes {start}-{}/{size}", end - 1),
+        );
     }
 
     let range = chosen.unwrap_or(0..size);
@@ -139,13 +160,19 @@ fn range_of_part(object: &Object, number: i32, headers: &mut HeaderMap) -> Resul
     if runs.is_empty() {
         runs.push((1, size));
     } else {
-        put(headers, "x-amz-mp-parts-count", runs.iter().map(|(count, _)| u64::from(*count)).sum::<u64>());
+        put(
+            headers,
+            "x-amz-mp-parts-count",
+            runs.iter().map(|(count, _)| u64::from(*count)).sum::<u64>(),
+        );
     }
 
     // `before` is the number of parts still to skip. For a number below 1 it exceeds any count of parts.
     let (mut start, mut before) = (0_u64, u64::try_from(i64::from(number) - 1).unwrap_or(u64::MAX));
     for (count, len) in runs {
-        start = start.saturating_add(len.saturating_mul(before.min(count.into()))).min(size);
+        start = start
+            .saturating_add(len.saturating_mul(before.min(count.into())))
+            .min(size);
         match before.checked_sub(count.into()) {
             Some(left) => before = left,
             None => return Ok(start..start.saturating_add(len).min(size)),
@@ -155,14 +182,33 @@ fn range_of_part(object: &Object, number: i32, headers: &mut HeaderMap) -> Resul
 }
 
 fn user_metadata(object: Object) -> Option<dto::Metadata> {
-    Some(object.record.metadata.into_iter().filter(|(name, _)| HeaderName::try_from(name).is_ok()).collect())
+    Some(
+        object
+            .record
+            .metadata
+            .into_iter()
+            .filter(|(name, _)| HeaderName::try_from(name).is_ok())
+            .collect(),
+    )
 }
 
 pub async fn head_object(view: View, request: S3Request<HeadObjectInput>) -> Answer<HeadObjectOutput> {
-    let HeadObjectInput { bucket, key, range, part_number, .. } = &request.input;
+    let HeadObjectInput {
+        bucket,
+        key,
+        range,
+        part_number,
+        ..
+    } = &request.input;
     let object = view.bucket(bucket).await?.object(&ObjectKey::parse(key)?).await?;
     let (_, headers) = prepare(&request, key, &object, *range, *part_number)?;
-    Ok(S3Response::with_headers(HeadObjectOutput { metadata: user_metadata(object), ..Default::default() }, headers))
+    Ok(S3Response::with_headers(
+        HeadObjectOutput {
+            metadata: user_metadata(object),
+            ..Default::default()
+        },
+        headers,
+    ))
 }
 
 pub async fn get_object(
@@ -170,11 +216,19 @@ pub async fn get_object(
     request: S3Request<GetObjectInput>,
     downloads: &Arc<Semaphore>,
 ) -> Answer<GetObjectOutput> {
-    let (bucket, key) = (view.bucket(&request.input.bucket).await?, ObjectKey::parse(&request.input.key)?);
+    let (bucket, key) = (
+        view.bucket(&request.input.bucket).await?,
+        ObjectKey::parse(&request.input.key)?,
+    );
     for _ in 0..ATTEMPTS_MAX {
         let Source { object, reader } = Source::open(&bucket, &key).await?;
-        let (range, headers) =
-            prepare(&request, &request.input.key, &object, request.input.range, request.input.part_number)?;
+        let (range, headers) = prepare(
+            &request,
+            &request.input.key,
+            &object,
+            request.input.range,
+            request.input.part_number,
+        )?;
         let body = match reader {
             None => None,
             Some(reader) => match download(reader, range, downloads).await {
@@ -183,7 +237,11 @@ pub async fn get_object(
             },
         };
         return Ok(S3Response::with_headers(
-            GetObjectOutput { body, metadata: user_metadata(object), ..Default::default() },
+            GetObjectOutput {
+                body,
+                metadata: user_metadata(object),
+                ..Default::default()
+            },
             headers,
         ));
     }
@@ -194,17 +252,28 @@ pub async fn get_object(
 /// later failure can only end the connection.
 async fn download(reader: Reader, Range { start, end }: Range<u64>, downloads: &Arc<Semaphore>) -> Result<s3s::Body> {
     // A large download takes one permit, and a small one none.
-    let Ok(turn) = downloads.clone().try_acquire_many_owned((end - start > LARGE_BYTES).into()) else {
-        refuse!(SlowDown, "the gateway has {DOWNLOADS_MAX} large downloads: try again, or start further gateways");
+    let Ok(turn) = downloads
+        .clone()
+        .try_acquire_many_owned((end - start > LARGE_BYTES).into())
+    else {
+        refuse!(
+            SlowDown,
+            "the gateway has {DOWNLOADS_MAX} large downloads: try again, or start further gateways"
+        );
     };
     let first = reader.read(start..end).await?;
-    let rest =
-        stream::try_unfold((reader, start + first.len() as u64, turn), move |(reader, offset, turn)| async move {
+    let rest = stream::try_unfold(
+        (reader, start + first.len() as u64, turn),
+        move |(reader, offset, turn)| async move {
             let piece = reader.read(offset..end).await?;
             let next = offset + piece.len() as u64;
             Ok::<_, fs_client::Error>((!piece.is_empty()).then_some((piece, (reader, next, turn))))
-        });
-    let frames = stream::iter([Ok(first)]).chain(rest).map_ok(Frame::<Bytes>::data).boxed();
+        },
+    );
+    let frames = stream::iter([Ok(first)])
+        .chain(rest)
+        .map_ok(Frame::<Bytes>::data)
+        .boxed();
     Ok(s3s::Body::http_body_unsync(http_body_util::StreamBody::new(frames)))
 }
 
@@ -225,7 +294,12 @@ impl Source {
             }
             match bucket.view.client().reader_of(&object.attr).await {
                 Err(fs_client::Error::Posix(Errno::ESTALE)) => {}
-                opened => return Ok(Source { object, reader: Some(opened?) }),
+                opened => {
+                    return Ok(Source {
+                        object,
+                        reader: Some(opened?),
+                    });
+                }
             }
         }
         Err(Errno::ESTALE.into())
@@ -233,13 +307,25 @@ impl Source {
 
     /// Opens the source of a copy, and checks the conditions on it.
     pub async fn of_copy(view: &View, source: &CopySource, headers: &HeaderMap) -> Result<Source> {
-        let CopySource::Bucket { bucket, key, version_id } = source else {
-            refuse!(NotImplemented, "access points are not supported: name the source as BUCKET/KEY");
+        let CopySource::Bucket {
+            bucket,
+            key,
+            version_id,
+        } = source
+        else {
+            refuse!(
+                NotImplemented,
+                "access points are not supported: name the source as BUCKET/KEY"
+            );
         };
         check_version(version_id.as_deref())?;
         let source = Source::open(&view.bucket(bucket).await?, &ObjectKey::parse(key)?).await?;
         if judge(headers, "x-amz-copy-source-", &source.object) != Verdict::Proceed {
-            refuse!(PreconditionFailed, "the source does not meet the conditions: its ETag is {}", source.object.etag);
+            refuse!(
+                PreconditionFailed,
+                "the source does not meet the conditions: its ETag is {}",
+                source.object.etag
+            );
         }
         Ok(source)
     }
@@ -248,7 +334,12 @@ impl Source {
     /// `wanted`. Otherwise the bytes are read and hashed, or the result is `None` if no algorithm is wanted.
     pub async fn checksum(&self, mut range: Range<u64>, wanted: Option<Algorithm>) -> Result<Option<Checksum>> {
         let is_whole = range == (0..self.object.size());
-        let known = self.object.record.checksum.clone().filter(|known| is_whole && !known.1.contains('-'));
+        let known = self
+            .object
+            .record
+            .checksum
+            .clone()
+            .filter(|known| is_whole && !known.1.contains('-'));
         let Some(algorithm) = wanted.filter(|wanted| known.as_ref().is_none_or(|known| known.0 != *wanted)) else {
             return Ok(known);
         };

@@ -31,7 +31,10 @@ pub struct Backlog {
 
 impl Backlog {
     pub fn new(all: Arc<AtomicUsize>) -> Arc<Backlog> {
-        Arc::new(Backlog { own: AtomicUsize::new(0), all })
+        Arc::new(Backlog {
+            own: AtomicUsize::new(0),
+            all,
+        })
     }
 
     pub fn add(&self, len: usize) -> Result {
@@ -70,7 +73,9 @@ pub async fn receive<T: Sync>(
     draft: &mut Draft<'_>,
 ) -> Result<Record> {
     let header = |name| request.headers.get(name).and_then(|value| value.to_str().ok());
-    let length = header("x-amz-decoded-content-length").or(header("content-length")).and_then(|text| text.parse().ok());
+    let length = header("x-amz-decoded-content-length")
+        .or(header("content-length"))
+        .and_then(|text| text.parse().ok());
     let check_size = |len: u64| match len <= BODY_BYTES_MAX {
         true => Ok(()),
         false => Err(s3_error!(
@@ -94,11 +99,19 @@ pub async fn receive<T: Sync>(
     }
 
     if let Some(length) = length.filter(|length| *length != draft.len) {
-        refuse!(IncompleteBody, "the body has {} bytes instead of {length}, so nothing was stored", draft.len);
+        refuse!(
+            IncompleteBody,
+            "the body has {} bytes instead of {length}, so nothing was stored",
+            draft.len
+        );
     }
     let trailers = request.trailing_headers.as_ref().and_then(|trailers| trailers.take());
     let (etag, checksum) = verifier.finish(&trailers.unwrap_or_default())?;
-    Ok(Record { etag: Some(etag), checksum, ..Record::default() })
+    Ok(Record {
+        etag: Some(etag),
+        checksum,
+        ..Record::default()
+    })
 }
 
 /// Translates an error of the body's stream. It goes by the text, because `s3s` does not export the errors' types.
@@ -107,8 +120,14 @@ fn classify(error: &str) -> S3Error {
         let message = "the body does not match x-amz-content-sha256, so nothing was stored: send it again";
         custom(StatusCode::BAD_REQUEST, "XAmzContentSHA256Mismatch", message)
     } else if error.contains("SignatureMismatch") {
-        s3_error!(SignatureDoesNotMatch, "a chunk of the body has a wrong signature, so nothing was stored")
+        s3_error!(
+            SignatureDoesNotMatch,
+            "a chunk of the body has a wrong signature, so nothing was stored"
+        )
     } else {
-        s3_error!(IncompleteBody, "the body is cut short or malformed, so nothing was stored: {error}")
+        s3_error!(
+            IncompleteBody,
+            "the body is cut short or malformed, so nothing was stored: {error}"
+        )
     }
 }

@@ -35,7 +35,12 @@ pub struct Exports {
 
 impl Exports {
     fn path_of(&self, name: &str) -> Option<String> {
-        let below = || self.parent.as_ref().filter(|_| is_bucket_name(name)).map(|parent| format!("{parent}/{name}"));
+        let below = || {
+            self.parent
+                .as_ref()
+                .filter(|_| is_bucket_name(name))
+                .map(|parent| format!("{parent}/{name}"))
+        };
         self.named.get(name).cloned().or_else(below)
     }
 }
@@ -102,28 +107,45 @@ impl Store {
                 }
             }
         }
-        Ok(Store { client, exports, is_causal })
+        Ok(Store {
+            client,
+            exports,
+            is_causal,
+        })
     }
 
     pub fn with_client(&self, client: Client) -> Store {
-        Store { client, exports: self.exports.clone(), is_causal: self.is_causal }
+        Store {
+            client,
+            exports: self.exports.clone(),
+            is_causal: self.is_causal,
+        }
     }
 
     /// The view for a request that begins now. `is_read`: the request changes nothing. All other requests catch up,
     /// even with `is_causal`.
     pub fn view(self: &Arc<Self>, key: Arc<Key>, is_read: bool) -> View {
-        View { store: self.clone(), key, since: self.lookup(is_read).since }
+        View {
+            store: self.clone(),
+            key,
+            since: self.lookup(is_read).since,
+        }
     }
 
     pub fn lookup(&self, is_read: bool) -> Lookup<'_> {
-        Lookup { store: self, since: (!(self.is_causal && is_read)).then(Instant::now) }
+        Lookup {
+            store: self,
+            since: (!(self.is_causal && is_read)).then(Instant::now),
+        }
     }
 }
 
 impl Lookup<'_> {
     /// The directory of a bucket. Without `is_fresh`, this may miss a bucket that has just been made elsewhere.
     pub async fn root(&self, name: &str, is_fresh: bool) -> Result<Option<Attr>> {
-        let Some(path) = self.store.exports.path_of(name) else { return Ok(None) };
+        let Some(path) = self.store.exports.path_of(name) else {
+            return Ok(None);
+        };
         match directory_at(&self.store.client, &path, self.since.filter(|_| is_fresh)).await {
             // The request's key may act as a tenant that has more rights than the gateway.
             Err(Errno::EACCES) => Ok(None),
@@ -137,7 +159,9 @@ impl Lookup<'_> {
             self.store.client.fs().names().catch_up_with(root.node(), since).await?;
         }
         // After catching up, the name may be that of another directory.
-        let Some(root) = self.root(name, true).await? else { return Ok(Vec::new()) };
+        let Some(root) = self.root(name, true).await? else {
+            return Ok(Vec::new());
+        };
         settings::CORS.read(&self.store.client, &root).await
     }
 }
@@ -145,15 +169,25 @@ impl Lookup<'_> {
 /// Resolves an absolute path to a directory. It catches up only where a name seems to be missing, because catching up
 /// with the groups at the start of a path may need a quorum of regions.
 async fn directory_at(client: &Client, path: &str, since: Option<Instant>) -> std::result::Result<Option<Attr>, Errno> {
-    let (names, mut dir) = (client.fs().names(), client.stat("/").await.map_err(|error| Errno::from(&error))?);
-    for name in path.strip_prefix('/').ok_or(Errno::EINVAL)?.split('/').filter(|name| !name.is_empty()) {
+    let (names, mut dir) = (
+        client.fs().names(),
+        client.stat("/").await.map_err(|error| Errno::from(&error))?,
+    );
+    for name in path
+        .strip_prefix('/')
+        .ok_or(Errno::EINVAL)?
+        .split('/')
+        .filter(|name| !name.is_empty())
+    {
         let (name, no_xattr) = (Bytes::copy_from_slice(name.as_bytes()), Bytes::new());
         let mut found = names.named(dir.node(), name.clone(), &no_xattr).await?;
         if let (None, Some(since)) = (&found, since) {
             names.catch_up_with(dir.node(), since).await?;
             found = names.named(dir.node(), name, &no_xattr).await?;
         }
-        let Some(found) = found.filter(|found| found.attr.kind == FileKind::Directory) else { return Ok(None) };
+        let Some(found) = found.filter(|found| found.attr.kind == FileKind::Directory) else {
+            return Ok(None);
+        };
         dir = found.attr;
     }
     Ok(Some(dir))
@@ -171,7 +205,13 @@ impl View {
     /// Files get the mode 0644 and directories 0755, unless there is a default ACL.
     pub fn new_entry(&self, node: NewNode) -> NewEntry {
         let mode = if node == NewNode::File { 0o666 } else { 0o777 };
-        NewEntry { node, mode, umask: 0o022, uid: self.key.uid, gid: self.key.gid }
+        NewEntry {
+            node,
+            mode,
+            umask: 0o022,
+            uid: self.key.uid,
+            gid: self.key.gid,
+        }
     }
 
     /// Makes later reads include all that the inode's group had acknowledged at `since`.
@@ -185,39 +225,69 @@ impl View {
         self.catch_up(dir).await?;
         let found = self.names().named(dir.node(), name.clone(), xattr).await?;
         // An inode in another group than its directory needs catching up with that group too.
-        let Some(far) = found.as_ref().filter(|found| found.attr.home != dir.home) else { return Ok(found) };
+        let Some(far) = found.as_ref().filter(|found| found.attr.home != dir.home) else {
+            return Ok(found);
+        };
         self.catch_up(&far.attr).await?;
         Ok(self.names().named(dir.node(), name.clone(), xattr).await?)
     }
 
     /// Whatever has the name, with its record, even if S3 does not show it as an object.
     pub async fn inode(&self, dir: &Attr, name: &Bytes) -> Result<Option<Object>> {
-        Ok(self.lookup(dir, name, &XATTR).await?.map(|named| Object::new(self.client(), named)))
+        Ok(self
+            .lookup(dir, name, &XATTR)
+            .await?
+            .map(|named| Object::new(self.client(), named)))
     }
 
     /// All entries of a directory that is known to be small. Empty if the directory is gone.
     pub async fn entries(&self, dir: &Attr) -> Result<Vec<(Bytes, Object)>> {
         self.catch_up(dir).await?;
-        match self.names().all_sorted(dir.node(), PageRequest { xattr: XATTR, ..PageRequest::default() }).await {
+        match self
+            .names()
+            .all_sorted(
+                dir.node(),
+                PageRequest {
+                    xattr: XATTR,
+                    ..PageRequest::default()
+                },
+            )
+            .await
+        {
             Err(Errno::ENOENT) => Ok(Vec::new()),
-            all => Ok(all?.into_iter().map(|named| (named.name.clone(), Object::new(self.client(), named))).collect()),
+            all => Ok(all?
+                .into_iter()
+                .map(|named| (named.name.clone(), Object::new(self.client(), named)))
+                .collect()),
         }
     }
 
     /// The directory of a bucket. Fails if the access key may not use the bucket.
     async fn root_of(&self, name: &str) -> Result<Option<Attr>> {
         if !self.key.may_use(name) {
-            refuse!(AccessDenied, "the key {:?} may not use the bucket {name:?}", self.key.name);
+            refuse!(
+                AccessDenied,
+                "the key {:?} may not use the bucket {name:?}",
+                self.key.name
+            );
         }
-        let Some(path) = self.store.exports.path_of(name) else { return Ok(None) };
+        let Some(path) = self.store.exports.path_of(name) else {
+            return Ok(None);
+        };
         Ok(directory_at(self.client(), &path, self.since).await?)
     }
 
     /// Opens a bucket without catching up with its group, so it may have just been deleted. That is enough for a write,
     /// which the group then refuses.
     pub async fn cached_bucket(&self, name: &str) -> Result<Bucket> {
-        let Some(root) = self.root_of(name).await? else { refuse!(NoSuchBucket, "the gateway has no bucket {name:?}") };
-        Ok(Bucket { view: self.clone(), name: name.into(), root })
+        let Some(root) = self.root_of(name).await? else {
+            refuse!(NoSuchBucket, "the gateway has no bucket {name:?}")
+        };
+        Ok(Bucket {
+            view: self.clone(),
+            name: name.into(),
+            root,
+        })
     }
 
     /// Opens a bucket. It is looked up again after catching up, because it may have been deleted or replaced.
@@ -229,17 +299,29 @@ impl View {
     }
 
     async fn parent_of_buckets(&self) -> Result<Option<Attr>> {
-        let Some(path) = &self.store.exports.parent else { return Ok(None) };
+        let Some(path) = &self.store.exports.parent else {
+            return Ok(None);
+        };
         Ok(directory_at(self.client(), path, self.since).await?)
     }
 
     /// The buckets that the key may use, in the order of their names.
     pub async fn buckets(&self) -> Result<Vec<Bucket>> {
         // A tenant's key does not see the buckets that the tenant may not access.
-        let granted = |found| if matches!(found, Err(Error::File(Errno::EACCES))) { Ok(None) } else { found };
+        let granted = |found| {
+            if matches!(found, Err(Error::File(Errno::EACCES))) {
+                Ok(None)
+            } else {
+                found
+            }
+        };
         let mut roots = BTreeMap::new();
         if let Some(parent) = granted(self.parent_of_buckets().await)? {
-            let directories = self.entries(&parent).await?.into_iter().filter(|(_, entry)| entry.is_directory());
+            let directories = self
+                .entries(&parent)
+                .await?
+                .into_iter()
+                .filter(|(_, entry)| entry.is_directory());
             roots.extend(directories.map(|(name, dir)| (String::from_utf8_lossy(&name).into_owned(), Some(dir.attr))));
         }
         for name in self.store.exports.named.keys().filter(|name| self.key.may_use(name)) {
@@ -248,7 +330,13 @@ impl View {
         roots.retain(|name, _| is_bucket_name(name) && self.key.may_use(name));
         Ok(roots
             .into_iter()
-            .filter_map(|(name, root)| Some(Bucket { view: self.clone(), name, root: root? }))
+            .filter_map(|(name, root)| {
+                Some(Bucket {
+                    view: self.clone(),
+                    name,
+                    root: root?,
+                })
+            })
             .collect())
     }
 
@@ -256,7 +344,10 @@ impl View {
     async fn parent_to_change(&self, name: &str) -> Result<Attr> {
         match self.parent_of_buckets().await? {
             Some(parent) if !self.store.exports.named.contains_key(name) => Ok(parent),
-            _ => refuse!(AccessDenied, "only buckets in the gateway's --buckets-in can be created and deleted"),
+            _ => refuse!(
+                AccessDenied,
+                "only buckets in the gateway's --buckets-in can be created and deleted"
+            ),
         }
     }
 
@@ -267,8 +358,14 @@ impl View {
             found => return found.map(|_| None),
         }
         let parent = self.parent_to_change(name).await?;
-        let root = self.make_directory(&parent, &Bytes::copy_from_slice(name.as_bytes()), None).await?;
-        Ok(Some(Bucket { view: self.clone(), name: name.into(), root }))
+        let root = self
+            .make_directory(&parent, &Bytes::copy_from_slice(name.as_bytes()), None)
+            .await?;
+        Ok(Some(Bucket {
+            view: self.clone(),
+            name: name.into(),
+            root,
+        }))
     }
 }
 
@@ -294,19 +391,31 @@ impl Bucket {
 
     /// The deepest directory above a key that exists.
     pub async fn nearest(&self, key: &ObjectKey) -> Result<Attr> {
-        Ok(self.descend(key.parents()).await?.pop().unwrap_or_else(|| self.root.clone()))
+        Ok(self
+            .descend(key.parents())
+            .await?
+            .pop()
+            .unwrap_or_else(|| self.root.clone()))
     }
 
     /// The inode at a key, visible or not, with the directories above it.
     pub async fn locate(&self, key: &ObjectKey) -> Result<Option<(Vec<Attr>, Object)>> {
         let chain = self.descend(key.parents()).await?;
-        let Some(parent) = chain.get(key.parents().len()) else { return Ok(None) };
+        let Some(parent) = chain.get(key.parents().len()) else {
+            return Ok(None);
+        };
         let found = self.view.inode(parent, key.name()).await?;
-        Ok(found.filter(|found| found.is_directory() == key.is_directory()).map(|found| (chain, found)))
+        Ok(found
+            .filter(|found| found.is_directory() == key.is_directory())
+            .map(|found| (chain, found)))
     }
 
     pub async fn find(&self, key: &ObjectKey) -> Result<Option<Object>> {
-        Ok(self.locate(key).await?.map(|(_, object)| object).filter(Object::is_visible))
+        Ok(self
+            .locate(key)
+            .await?
+            .map(|(_, object)| object)
+            .filter(Object::is_visible))
     }
 
     pub async fn object(&self, key: &ObjectKey) -> Result<Object> {
@@ -319,17 +428,29 @@ impl Bucket {
     /// Deletes the bucket. If it has no objects, its implicit directories (which exist only for keys below them) and
     /// its unfinished uploads are removed first.
     pub async fn delete_itself(&self) -> Result {
-        let (parent, name) = (self.view.parent_to_change(&self.name).await?, Bytes::from(self.name.clone()));
+        let (parent, name) = (
+            self.view.parent_to_change(&self.name).await?,
+            Bytes::from(self.name.clone()),
+        );
         if self.walk("", Vec::new(), true, 1).await?.next().await?.is_none() {
             self.view.remove_needless_below(&self.root).await?;
             // A deletion that is going to be refused must leave the uploads.
-            if self.view.entries(&self.root).await?.iter().all(|(name, _)| *name == uploads::DIRECTORY) {
+            if self
+                .view
+                .entries(&self.root)
+                .await?
+                .iter()
+                .all(|(name, _)| *name == uploads::DIRECTORY)
+            {
                 self.remove_uploads(|_| true).await?;
             }
         }
         match self.view.names().remove(parent.node(), &name, true).await {
             Err(Errno::ENOTEMPTY) => {
-                refuse!(BucketNotEmpty, "the bucket has objects, or files that only a mount shows")
+                refuse!(
+                    BucketNotEmpty,
+                    "the bucket has objects, or files that only a mount shows"
+                )
             }
             Ok(()) | Err(Errno::ENOENT) => Ok(()),
             Err(errno) => Err(errno.into()),

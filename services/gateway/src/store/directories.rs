@@ -17,7 +17,12 @@ use crate::error::{Result, obstacle};
 impl View {
     /// Stores an inode's record. With `XattrCondition::Create`, an existing record stays, and that is no error.
     pub async fn set_record(&self, inode: &Attr, record: &Record, condition: XattrCondition) -> Result {
-        match self.client().fs().attrs().set_xattr(inode.node(), XATTR, stamp(inode, &record.encode()), condition).await
+        match self
+            .client()
+            .fs()
+            .attrs()
+            .set_xattr(inode.node(), XATTR, stamp(inode, &record.encode()), condition)
+            .await
         {
             Ok(()) | Err(Errno::EEXIST) => Ok(()),
             Err(errno) => Err(errno.into()),
@@ -27,7 +32,15 @@ impl View {
     /// Creates a directory, or returns the existing one as it is. A new one gets `record`, unless another request sets
     /// one first.
     pub(super) async fn make_directory(&self, parent: &Attr, name: &Bytes, record: Option<&Record>) -> Result<Attr> {
-        match self.names().create(parent.node(), name, &self.new_entry(NewNode::Directory { placement: None })).await? {
+        match self
+            .names()
+            .create(
+                parent.node(),
+                name,
+                &self.new_entry(NewNode::Directory { placement: None }),
+            )
+            .await?
+        {
             CreateOutcome::New(dir) => {
                 if let Some(record) = record {
                     self.set_record(&dir, record, XattrCondition::Create).await?;
@@ -39,7 +52,11 @@ impl View {
             }
             CreateOutcome::Taken(node) => Err(obstacle(
                 &String::from_utf8_lossy(name),
-                if node.kind == FileKind::Symlink { "a symbolic link" } else { "a file" },
+                if node.kind == FileKind::Symlink {
+                    "a symbolic link"
+                } else {
+                    "a file"
+                },
             )),
         }
     }
@@ -90,7 +107,13 @@ impl Bucket {
     /// `ESTALE` if another request removes one meanwhile.
     pub(super) async fn make_directories(&self, names: &[Bytes]) -> Result<Attr> {
         let mut chain = self.descend(names).await?;
-        let (mut dir, record) = (chain.swap_remove(chain.len() - 1), Record { implicit: true, ..Record::default() });
+        let (mut dir, record) = (
+            chain.swap_remove(chain.len() - 1),
+            Record {
+                implicit: true,
+                ..Record::default()
+            },
+        );
         for name in &names[chain.len()..] {
             dir = self.view.make_directory(&dir, name, Some(&record)).await?;
         }
@@ -105,7 +128,9 @@ impl Bucket {
             return Ok(());
         }
         for (parent, name) in chain.iter().zip(&names[..chain.len() - 1]).rev() {
-            let Some(dir) = self.view.inode(parent, name).await? else { continue };
+            let Some(dir) = self.view.inode(parent, name).await? else {
+                continue;
+            };
             if !dir.is_needless()
                 || self.view.has_settings(&dir.attr, parent).await?
                 || !self.view.remove_if_empty(parent, name).await?

@@ -37,7 +37,10 @@ impl ObjectKey {
                  bytes and no NUL, is not `.`, `..` or `.snapshots`, and does not begin with `.globalfs-`"
             );
         }
-        Ok(ObjectKey { text: text.into(), names: names.map(|name| Bytes::copy_from_slice(name.as_bytes())).collect() })
+        Ok(ObjectKey {
+            text: text.into(),
+            names: names.map(|name| Bytes::copy_from_slice(name.as_bytes())).collect(),
+        })
     }
 
     pub fn is_directory(&self) -> bool {
@@ -81,8 +84,19 @@ mod tests {
 
     #[test]
     fn no_key_leaves_its_bucket_or_reaches_hidden_files() {
-        for text in ["", "/", "/a", "a//b", "a//", ".", "a/../b", "../", "a/.snapshots/b", ".globalfs-uploads/x", "a\0"]
-        {
+        for text in [
+            "",
+            "/",
+            "/a",
+            "a//b",
+            "a//",
+            ".",
+            "a/../b",
+            "../",
+            "a/.snapshots/b",
+            ".globalfs-uploads/x",
+            "a\0",
+        ] {
             assert!(ObjectKey::parse(text).is_err(), "{text:?}");
         }
         for text in ["...", "..a", ".snapshots2", ".globalfs", "a\\b", " "] {

@@ -23,7 +23,10 @@ impl Memory {
     /// Gives the gateway's own client the same share as each tenant of `keys`, the keys that the gateway starts with.
     #[must_use]
     pub fn divide(total: u64, keys: &[Key]) -> Memory {
-        Memory { total, own: (total / (tenants_of(keys).len() as u64 + 1)).max(SHARE_BYTES_MIN) }
+        Memory {
+            total,
+            own: (total / (tenants_of(keys).len() as u64 + 1)).max(SHARE_BYTES_MIN),
+        }
     }
 
     /// The bytes for each tenant's client, if there are this many tenants.
@@ -33,7 +36,9 @@ impl Memory {
 
     pub(super) fn warn_if_short(self, tenants: usize) {
         if self.own + self.share(tenants) * tenants as u64 > self.total {
-            let least = (SHARE_BYTES_MIN * (tenants as u64 + 1)).max(self.total).div_ceil(1 << 20);
+            let least = (SHARE_BYTES_MIN * (tenants as u64 + 1))
+                .max(self.total)
+                .div_ceil(1 << 20);
             tracing::warn!(
                 tenants,
                 "the keys' tenants take more memory than is left for them; restart the gateway with --memory {least}MiB or more"

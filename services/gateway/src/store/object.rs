@@ -81,7 +81,10 @@ impl Record {
 
     /// The attributes that store this record when a new file is published.
     pub fn attributes(&self) -> FinalAttributes {
-        FinalAttributes { stamped: Some((XATTR, self.encode())), ..FinalAttributes::default() }
+        FinalAttributes {
+            stamped: Some((XATTR, self.encode())),
+            ..FinalAttributes::default()
+        }
     }
 
     /// Parts count from 1.
@@ -92,7 +95,12 @@ impl Record {
 
     /// Keeps the headers, metadata and tags, and drops all else, such as ETag and checksums.
     pub fn description(self) -> Record {
-        Record { headers: self.headers, metadata: self.metadata, tags: self.tags, ..Record::default() }
+        Record {
+            headers: self.headers,
+            metadata: self.metadata,
+            tags: self.tags,
+            ..Record::default()
+        }
     }
 }
 
@@ -109,8 +117,13 @@ impl Object {
     /// Builds the object from an entry that was read together with its `XATTR`.
     pub fn new(client: &Client, Named { attr, xattr, .. }: Named) -> Object {
         // A stamp has the inode's number in its group, which differs from the client's number below `.snapshots`.
-        let (stored, is_directory) =
-            (Attr { ino: client.stored_number(attr.ino), ..attr.clone() }, attr.kind == FileKind::Directory);
+        let (stored, is_directory) = (
+            Attr {
+                ino: client.stored_number(attr.ino),
+                ..attr.clone()
+            },
+            attr.kind == FileKind::Directory,
+        );
         let record = xattr.and_then(|value| {
             let (stamp, json) = unstamp(&stored, &value)?;
             let record: Record = serde_json::from_slice(json).ok()?;
@@ -131,8 +144,13 @@ impl Object {
             // The suffix `-1` tells clients that this is no MD5. The times are included because a restored cluster may
             // repeat inode numbers and versions.
             _ => {
-                let identity =
-                    [stored.ino.0, attr.data_version, attr.btime.0 as u64, attr.mtime.0 as u64].map(u64::to_le_bytes);
+                let identity = [
+                    stored.ino.0,
+                    attr.data_version,
+                    attr.btime.0 as u64,
+                    attr.mtime.0 as u64,
+                ]
+                .map(u64::to_le_bytes);
                 format!("{:032x}-1", xxhash_rust::xxh3::xxh3_128(identity.as_flattened()))
             }
         };
@@ -162,7 +180,10 @@ impl Object {
     /// Identifies an offset in this version of this file. A completion compares these to recognize parts that were
     /// copied from the object that they would replace.
     pub fn origin(&self, offset: u64) -> String {
-        format!("{} {} {} {offset}", self.attr.ino.0, self.attr.btime.0, self.attr.data_version)
+        format!(
+            "{} {} {} {offset}",
+            self.attr.ino.0, self.attr.btime.0, self.attr.data_version
+        )
     }
 
     pub fn size(&self) -> u64 {

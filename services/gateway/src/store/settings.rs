@@ -27,7 +27,11 @@ pub struct Setting<T> {
 
 impl<T: Default + Serialize + DeserializeOwned> Setting<T> {
     const fn new(xattr: &'static str, name: &'static str) -> Self {
-        Setting { xattr, name, value: PhantomData }
+        Setting {
+            xattr,
+            name,
+            value: PhantomData,
+        }
     }
 
     /// Users of mounts can write anything into the attribute. What does not parse counts as absent.
@@ -46,14 +50,28 @@ impl<T: Default + Serialize + DeserializeOwned> Setting<T> {
     pub async fn set(&self, bucket: &Bucket, value: &T) -> Result {
         let json = serde_json::to_vec(value).map_err(s3s::S3Error::internal_error)?;
         if json.len() > BYTES_MAX {
-            refuse!(InvalidRequest, "a bucket's {} may have {} KiB together", self.name, BYTES_MAX >> 10);
+            refuse!(
+                InvalidRequest,
+                "a bucket's {} may have {} KiB together",
+                self.name,
+                BYTES_MAX >> 10
+            );
         }
         let attrs = bucket.view.client().fs().attrs();
-        Ok(attrs.set_xattr(bucket.root.node(), self.xattr.into(), json.into(), XattrCondition::Any).await?)
+        Ok(attrs
+            .set_xattr(bucket.root.node(), self.xattr.into(), json.into(), XattrCondition::Any)
+            .await?)
     }
 
     pub async fn remove(&self, bucket: &Bucket) -> Result {
-        match bucket.view.client().fs().attrs().remove_xattr(bucket.root.node(), self.xattr.into()).await {
+        match bucket
+            .view
+            .client()
+            .fs()
+            .attrs()
+            .remove_xattr(bucket.root.node(), self.xattr.into())
+            .await
+        {
             Ok(()) | Err(Errno::ENODATA) => Ok(()),
             Err(errno) => Err(errno.into()),
         }

@@ -39,7 +39,12 @@ struct Tenants {
 
 impl Stores {
     pub fn new(own: Arc<Store>, options: ConnectOptions, memory: Memory) -> Stores {
-        Stores { own, options, memory, tenants: Mutex::default() }
+        Stores {
+            own,
+            options,
+            memory,
+            tenants: Mutex::default(),
+        }
     }
 
     /// Updates the set of tenants to those that `keys` name. A client that is dropped here ends with its last request.
@@ -54,18 +59,25 @@ impl Stores {
         if share < old.share {
             old.latest.clear();
         }
-        let latest = names.into_iter().map(|name| (name.into(), old.latest.remove(name).unwrap_or_default())).collect();
+        let latest = names
+            .into_iter()
+            .map(|name| (name.into(), old.latest.remove(name).unwrap_or_default()))
+            .collect();
         *tenants = Tenants { share, latest };
     }
 
     /// The store for a key's requests. Connects at a tenant's first request, and again after it has lost a right.
     pub async fn of(&self, key: &Key) -> Result<Arc<Store>> {
-        let Some(tenant) = &key.tenant else { return Ok(self.own.clone()) };
+        let Some(tenant) = &key.tenant else {
+            return Ok(self.own.clone());
+        };
         let (latest, share) = {
             let tenants = self.tenants.lock();
             (tenants.latest.get(tenant).cloned(), tenants.share)
         };
-        let Some(latest) = latest else { refuse!(AccessDenied, "the key {:?} has just been removed", key.name) };
+        let Some(latest) = latest else {
+            refuse!(AccessDenied, "the key {:?} has just been removed", key.name)
+        };
 
         let mut latest = latest.lock().await;
         let attempt = match latest.take() {
@@ -76,7 +88,10 @@ impl Stores {
         match latest.insert(attempt) {
             Ok((_, store)) => Ok(store.clone()),
             Err((error, _)) if error.class() == ErrorClass::Retry => refuse!(ServiceUnavailable, "{error}"),
-            Err(_) => refuse!(AccessDenied, "the gateway cannot act as tenant {tenant}; its log says why"),
+            Err(_) => refuse!(
+                AccessDenied,
+                "the gateway cannot act as tenant {tenant}; its log says why"
+            ),
         }
     }
 

@@ -69,7 +69,11 @@ impl Upload {
     }
 
     fn name(&self) -> Bytes {
-        if self.is_pointer { pointer_name(&self.id) } else { self.id.clone().into() }
+        if self.is_pointer {
+            pointer_name(&self.id)
+        } else {
+            self.id.clone().into()
+        }
     }
 
     fn is_idle(&self) -> bool {
@@ -90,13 +94,19 @@ fn now() -> Duration {
 }
 
 pub fn no_such_upload() -> Error {
-    s3_error!(NoSuchUpload, "this key has no such upload: it was completed, aborted, or idle for seven days").into()
+    s3_error!(
+        NoSuchUpload,
+        "this key has no such upload: it was completed, aborted, or idle for seven days"
+    )
+    .into()
 }
 
 impl View {
     async fn uploads_directory(&self, top: &Attr) -> Result<Option<Attr>> {
         let found = self.lookup(top, &DIRECTORY, &Bytes::new()).await?;
-        Ok(found.map(|found| found.attr).filter(|attr| attr.kind == FileKind::Directory))
+        Ok(found
+            .map(|found| found.attr)
+            .filter(|attr| attr.kind == FileKind::Directory))
     }
 
     /// Makes an upload's directory, in the group of `near`, the deepest existing directory above the object. Without
@@ -104,11 +114,17 @@ impl View {
     async fn make_upload(&self, top: &Attr, name: &Bytes, near: Option<&Attr>, record: &Record) -> Result {
         let parent = self.make_directory(top, &DIRECTORY, None).await?;
         if parent.size >= UPLOADS_MAX {
-            refuse!(SlowDown, "the bucket has {UPLOADS_MAX} unfinished uploads: complete or abort some");
+            refuse!(
+                SlowDown,
+                "the bucket has {UPLOADS_MAX} unfinished uploads: complete or abort some"
+            );
         }
 
         // The mode is 0700, because the object's directory may be more private than the top.
-        let entry = |placement| NewEntry { mode: 0o700, ..self.new_entry(NewNode::Directory { placement }) };
+        let entry = |placement| NewEntry {
+            mode: 0o700,
+            ..self.new_entry(NewNode::Directory { placement })
+        };
         let placement = near.map(|near| near.home).filter(|home| *home != parent.placement);
         let mut created = self.names().create(parent.node(), name, &entry(placement)).await;
         if placement.is_some() && matches!(created, Err(Errno::EPERM)) {
@@ -138,7 +154,9 @@ impl View {
 
     /// The upload with this id below `top`, if it is for `key`, which is relative to `top`.
     async fn upload_at(&self, top: &Attr, key: &str, id: &str) -> Result<Option<Upload>> {
-        let Some(parent) = self.uploads_directory(top).await? else { return Ok(None) };
+        let Some(parent) = self.uploads_directory(top).await? else {
+            return Ok(None);
+        };
         let found = self.inode(&parent, &Bytes::copy_from_slice(id.as_bytes())).await?;
         let upload = found.and_then(|dir| Upload::new(top, &parent, id.as_bytes(), dir));
         Ok(upload.filter(|upload| upload.pending.key == key))
@@ -146,9 +164,13 @@ impl View {
 
     /// All uploads and pointers below `top`.
     async fn uploads_at(&self, top: &Attr) -> Result<Vec<Upload>> {
-        let Some(parent) = self.uploads_directory(top).await? else { return Ok(Vec::new()) };
+        let Some(parent) = self.uploads_directory(top).await? else {
+            return Ok(Vec::new());
+        };
         let entries = self.entries(&parent).await?.into_iter();
-        Ok(entries.filter_map(|(name, dir)| Upload::new(top, &parent, &name, dir)).collect())
+        Ok(entries
+            .filter_map(|(name, dir)| Upload::new(top, &parent, &name, dir))
+            .collect())
     }
 
     async fn remove_with_parts(&self, upload: &Upload) -> Result {
@@ -172,14 +194,26 @@ impl View {
     /// Removes the idle ones among a subvolume's oldest uploads. The periodic removal finds such uploads only through
     /// pointers, and there may be none that leads here, for example after the subvolume was renamed.
     async fn remove_forgotten_uploads(&self, top: &Attr) -> Result {
-        let Some(parent) = self.uploads_directory(top).await? else { return Ok(()) };
-        let oldest = PageRequest { limit: OLDEST_CHECKED, xattr: XATTR, ..PageRequest::default() };
+        let Some(parent) = self.uploads_directory(top).await? else {
+            return Ok(());
+        };
+        let oldest = PageRequest {
+            limit: OLDEST_CHECKED,
+            xattr: XATTR,
+            ..PageRequest::default()
+        };
         for named in self.names().sorted(parent.node(), oldest).await?.0 {
             let upload = Upload::new(top, &parent, &named.name.clone(), Object::new(self.client(), named));
             // A pointer's age says nothing about its upload.
-            let Some(upload) = upload.filter(|upload| upload.is_idle() && !upload.is_pointer) else { continue };
+            let Some(upload) = upload.filter(|upload| upload.is_idle() && !upload.is_pointer) else {
+                continue;
+            };
             // Check again after catching up with the upload's own group: another gateway may have added a part.
-            if self.upload_at(top, &upload.pending.key, &upload.id).await?.is_some_and(|upload| upload.is_idle()) {
+            if self
+                .upload_at(top, &upload.pending.key, &upload.id)
+                .await?
+                .is_some_and(|upload| upload.is_idle())
+            {
                 self.remove_with_parts(&upload).await?;
             }
         }
@@ -190,14 +224,20 @@ impl View {
 /// Turns `EACCES` into the default value. A tenant may have rights in a subvolume, but none in the bucket's root above
 /// it. Its uploads then have no pointers.
 fn unless_denied<T: Default>(result: Result<T>) -> Result<T> {
-    if matches!(result, Err(Error::File(Errno::EACCES))) { Ok(T::default()) } else { result }
+    if matches!(result, Err(Error::File(Errno::EACCES))) {
+        Ok(T::default())
+    } else {
+        result
+    }
 }
 
 impl Bucket {
     /// The root of the subvolume inside the bucket that a key leads into, and the rest of the key.
     async fn subvolume_of<'a>(&self, key: &'a ObjectKey) -> Result<Option<(Attr, &'a str)>> {
         let mut below_root = self.descend(key.parents()).await?.into_iter().enumerate().skip(1);
-        Ok(below_root.find(|(_, dir)| dir.is_subvolume_root()).map(|(depth, dir)| (dir, key.below(depth))))
+        Ok(below_root
+            .find(|(_, dir)| dir.is_subvolume_root())
+            .map(|(depth, dir)| (dir, key.below(depth))))
     }
 
     /// Begins an upload, and returns its id. An id starts with the time, so that ids sort in the order that listings
@@ -223,18 +263,40 @@ impl Bucket {
         if let Some((subvolume, rest)) = self.subvolume_of(key).await? {
             // The new upload does not depend on this cleanup, and the next upload tries it again.
             if let Err(error) = self.view.remove_forgotten_uploads(&subvolume).await {
-                tracing::debug!(bucket = self.name, key = key.text, ?error, "cannot remove a subvolume's idle uploads");
+                tracing::debug!(
+                    bucket = self.name,
+                    key = key.text,
+                    ?error,
+                    "cannot remove a subvolume's idle uploads"
+                );
             }
-            let pointer = Record { pending: Some(pending.clone()), ..Record::default() };
-            unless_denied(self.view.make_upload(&self.root, &pointer_name(id), None, &pointer).await)?;
+            let pointer = Record {
+                pending: Some(pending.clone()),
+                ..Record::default()
+            };
+            unless_denied(
+                self.view
+                    .make_upload(&self.root, &pointer_name(id), None, &pointer)
+                    .await,
+            )?;
             (top, pending.key) = (subvolume, rest.into());
         }
-        let (record, near) = (Record { pending: Some(pending), ..description.clone() }, self.nearest(key).await?);
-        self.view.make_upload(&top, &Bytes::copy_from_slice(id.as_bytes()), Some(&near), &record).await
+        let (record, near) = (
+            Record {
+                pending: Some(pending),
+                ..description.clone()
+            },
+            self.nearest(key).await?,
+        );
+        self.view
+            .make_upload(&top, &Bytes::copy_from_slice(id.as_bytes()), Some(&near), &record)
+            .await
     }
 
     async fn find_upload(&self, key: &str, id: &str) -> Result<Option<Upload>> {
-        let Some(parsed) = ObjectKey::parse(key).ok().filter(|_| is_id(id)) else { return Ok(None) };
+        let Some(parsed) = ObjectKey::parse(key).ok().filter(|_| is_id(id)) else {
+            return Ok(None);
+        };
         if let Some((top, rest)) = self.subvolume_of(&parsed).await?
             && let Some(mut upload) = self.view.upload_at(&top, rest, id).await?
         {
@@ -252,7 +314,11 @@ impl Bucket {
 
     /// Resolves a pointer to its upload, or to `None` if that is gone. Returns an upload as it is.
     async fn follow(&self, entry: Upload) -> Result<Option<Upload>> {
-        if entry.is_pointer { self.find_upload(&entry.pending.key, &entry.id).await } else { Ok(Some(entry)) }
+        if entry.is_pointer {
+            self.find_upload(&entry.pending.key, &entry.id).await
+        } else {
+            Ok(Some(entry))
+        }
     }
 
     pub async fn uploads(&self) -> Result<Vec<Upload>> {
@@ -267,7 +333,11 @@ impl Bucket {
 
     pub async fn put_part(&self, upload: &Upload, number: i32, mut draft: Draft<'_>, record: &Record) -> Result<Attr> {
         let name = Bytes::from(format!("{number:05}"));
-        match draft.file.publish((&upload.dir, &name), Condition::Always, &record.attributes()).await {
+        match draft
+            .file
+            .publish((&upload.dir, &name), Condition::Always, &record.attributes())
+            .await
+        {
             Err(Errno::ENOENT) => Err(no_such_upload()),
             published => Ok(published?),
         }
@@ -277,17 +347,30 @@ impl Bucket {
     pub async fn parts(&self, upload: &Upload) -> Result<BTreeMap<i32, Object>> {
         // What `Draft::take` has emptied is no part any more.
         let is_part = |part: &Object| !part.is_directory() && (part.size() > 0 || part.record.etag.is_some());
-        let files = self.view.entries(&upload.dir).await?.into_iter().filter(|(_, part)| is_part(part));
-        Ok(files.filter_map(|(name, part)| Some((str::from_utf8(&name).ok()?.parse().ok()?, part))).collect())
+        let files = self
+            .view
+            .entries(&upload.dir)
+            .await?
+            .into_iter()
+            .filter(|(_, part)| is_part(part));
+        Ok(files
+            .filter_map(|(name, part)| Some((str::from_utf8(&name).ok()?.parse().ok()?, part)))
+            .collect())
     }
 
     pub async fn remove_upload(&self, upload: &Upload) -> Result {
         self.view.remove_with_parts(upload).await?;
-        if upload.top.ino == self.root.ino { Ok(()) } else { unless_denied(self.remove_pointer(&upload.id).await) }
+        if upload.top.ino == self.root.ino {
+            Ok(())
+        } else {
+            unless_denied(self.remove_pointer(&upload.id).await)
+        }
     }
 
     async fn remove_pointer(&self, id: &str) -> Result {
-        let Some(parent) = self.view.uploads_directory(&self.root).await? else { return Ok(()) };
+        let Some(parent) = self.view.uploads_directory(&self.root).await? else {
+            return Ok(());
+        };
         self.view.remove_if_empty(&parent, &pointer_name(id)).await?;
         self.view.remove_if_empty(&self.root, &DIRECTORY).await.map(drop)
     }
@@ -314,11 +397,20 @@ impl Store {
     pub async fn keep_removing_idle_uploads(self: &Arc<Self>) {
         loop {
             // An unreachable cluster is reported elsewhere, and the next round tries again.
-            for bucket in self.view(Arc::new(Key::generate("sweep")), true).buckets().await.unwrap_or_default() {
+            for bucket in self
+                .view(Arc::new(Key::generate("sweep")), true)
+                .buckets()
+                .await
+                .unwrap_or_default()
+            {
                 match bucket.remove_uploads(Upload::is_idle).await {
                     Ok(()) | Err(Error::File(Errno::EROFS)) => {}
                     Err(error) => {
-                        tracing::warn!(bucket.name, ?error, "cannot remove idle uploads; trying again in an hour")
+                        tracing::warn!(
+                            bucket.name,
+                            ?error,
+                            "cannot remove idle uploads; trying again in an hour"
+                        )
                     }
                 }
             }

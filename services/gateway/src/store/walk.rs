@@ -58,12 +58,26 @@ impl Bucket {
     pub async fn walk(&self, prefix: &str, from: Vec<u8>, is_recursive: bool, wanted: u32) -> Result<Walk<'_>> {
         // `path` is the prefix's directory, and `start` is what the names in that must begin with.
         let (path, start) = prefix.split_at(prefix.rfind('/').map_or(0, |slash| slash + 1));
-        let scope = Scope { view: &self.view, from, wanted };
-        let mut walk = Walk { scope, is_recursive, top: None, stack: Vec::new(), ahead: HashMap::new() };
+        let scope = Scope {
+            view: &self.view,
+            from,
+            wanted,
+        };
+        let mut walk = Walk {
+            scope,
+            is_recursive,
+            top: None,
+            stack: Vec::new(),
+            ahead: HashMap::new(),
+        };
         let mut dir = self.root.clone();
         if !path.is_empty() {
-            let Ok(key) = ObjectKey::parse(path) else { return Ok(walk) };
-            let Some((_, found)) = self.locate(&key).await? else { return Ok(walk) };
+            let Ok(key) = ObjectKey::parse(path) else {
+                return Ok(walk);
+            };
+            let Some((_, found)) = self.locate(&key).await? else {
+                return Ok(walk);
+            };
             dir = found.attr.clone();
             let is_listed = start.is_empty() && found.is_visible() && *path.as_bytes() >= *walk.scope.from;
             walk.top = is_listed.then_some((key.text, found));
@@ -109,7 +123,12 @@ impl Walk<'_> {
                 }
                 opening.extend(has_entries(sibling).then(|| self.scope.open(key.clone(), sibling.attr.clone(), "")));
             }
-            self.ahead.extend(try_join_all(opening).await?.into_iter().map(|cursor| (cursor.key.clone(), cursor)));
+            self.ahead.extend(
+                try_join_all(opening)
+                    .await?
+                    .into_iter()
+                    .map(|cursor| (cursor.key.clone(), cursor)),
+            );
         }
         self.stack.extend(self.ahead.remove(key));
         Ok(())
@@ -133,7 +152,12 @@ fn earlier_names(from: &Bytes, prefix: &str) -> Vec<Bytes> {
 impl Scope<'_> {
     /// Opens a cursor on the directory with this key, and reads the first page of the names that begin with `prefix`.
     async fn open(&self, key: String, dir: Attr, prefix: &str) -> Result<Cursor> {
-        let mut cursor = Cursor { dir, key, waiting: BTreeMap::new(), next: None };
+        let mut cursor = Cursor {
+            dir,
+            key,
+            waiting: BTreeMap::new(),
+            next: None,
+        };
         // The part of the lower bound that lies inside this directory. If the bound is before the directory, all its
         // entries count; if it is after it, none does.
         let rest = match self.from.strip_prefix(cursor.key.as_bytes()) {
@@ -146,10 +170,26 @@ impl Scope<'_> {
         let earlier = earlier_names(&from, prefix);
         let xattr = XATTR;
         let found = try_join_all(earlier.iter().map(|name| self.view.lookup(&cursor.dir, name, &xattr))).await?;
-        cursor.add(self.view, found.into_iter().flatten().filter(|named| named.attr.kind == FileKind::Directory));
+        cursor.add(
+            self.view,
+            found
+                .into_iter()
+                .flatten()
+                .filter(|named| named.attr.kind == FileKind::Directory),
+        );
 
         let prefix = Bytes::copy_from_slice(prefix.as_bytes());
-        cursor.read(self.view, PageRequest { prefix, from, limit: self.wanted, xattr }).await?;
+        cursor
+            .read(
+                self.view,
+                PageRequest {
+                    prefix,
+                    from,
+                    limit: self.wanted,
+                    xattr,
+                },
+            )
+            .await?;
         Ok(cursor)
     }
 }
@@ -158,8 +198,19 @@ impl Cursor {
     /// Adds entries to `waiting`, except those whose paths are no valid keys.
     fn add(&mut self, view: &View, entries: impl IntoIterator<Item = Named>) {
         for named in entries {
-            let Some(name) = str::from_utf8(&named.name).ok().filter(|name| is_component(name)) else { continue };
-            let key = [self.key.as_str(), name, if named.attr.kind == FileKind::Directory { "/" } else { "" }].concat();
+            let Some(name) = str::from_utf8(&named.name).ok().filter(|name| is_component(name)) else {
+                continue;
+            };
+            let key = [
+                self.key.as_str(),
+                name,
+                if named.attr.kind == FileKind::Directory {
+                    "/"
+                } else {
+                    ""
+                },
+            ]
+            .concat();
             if key.len() <= KEY_BYTES_MAX {
                 self.waiting.insert(key, Object::new(view.client(), named));
             }
@@ -184,7 +235,10 @@ impl Cursor {
             lagging = page.iter().map(|named| &named.attr).find(matters).cloned();
             if lagging.is_none() {
                 self.add(view, page);
-                self.next = next.map(|next| PageRequest { limit: next.limit.saturating_mul(8), ..next });
+                self.next = next.map(|next| PageRequest {
+                    limit: next.limit.saturating_mul(8),
+                    ..next
+                });
             }
         }
         Ok(())
@@ -218,8 +272,16 @@ mod tests {
             for prefix in ["", "a-"] {
                 let is_missed =
                     |name: &&String| name.starts_with(prefix) && **name < from && format!("{name}/") >= from;
-                let missed: Vec<_> = names.iter().filter(is_missed).map(|name| Bytes::from(name.clone())).collect();
-                assert_eq!(earlier_names(&Bytes::from(from.clone()), prefix), missed, "{from} {prefix}");
+                let missed: Vec<_> = names
+                    .iter()
+                    .filter(is_missed)
+                    .map(|name| Bytes::from(name.clone()))
+                    .collect();
+                assert_eq!(
+                    earlier_names(&Bytes::from(from.clone()), prefix),
+                    missed,
+                    "{from} {prefix}"
+                );
             }
         }
     }

@@ -32,7 +32,12 @@ impl Preconditions {
     fn check(&self, key: &ObjectKey, object: &Object) -> Result {
         let matches = |condition: &ETagCondition| condition.as_etag().is_none_or(|etag| etag.value() == object.etag);
         if !self.if_match.iter().all(matches) || self.if_none_match.iter().any(matches) {
-            refuse!(PreconditionFailed, "the object {:?} has the ETag {}", key.text, object.etag);
+            refuse!(
+                PreconditionFailed,
+                "the object {:?} has the ETag {}",
+                key.text,
+                object.etag
+            );
         }
         Ok(())
     }
@@ -51,13 +56,24 @@ pub struct Draft<'a> {
 impl Draft<'_> {
     /// A draft that inherits from `dir`, and fails if that is removed.
     pub(super) fn new(bucket: &Bucket, dir: &Attr) -> Result<Self> {
-        let file = bucket.view.client().fs().writes().unpublished(dir.node(), bucket.view.new_entry(NewNode::File))?;
-        Ok(Draft { place: None, file, len: 0 })
+        let file = bucket
+            .view
+            .client()
+            .fs()
+            .writes()
+            .unpublished(dir.node(), bucket.view.new_entry(NewNode::File))?;
+        Ok(Draft {
+            place: None,
+            file,
+            len: 0,
+        })
     }
 
     pub async fn write(&mut self, bytes: &[u8]) -> Result {
         for attempt in 1.. {
-            let Err(errno) = self.file.write_at(self.len, bytes).await else { break };
+            let Err(errno) = self.file.write_at(self.len, bytes).await else {
+                break;
+            };
             self.recover(errno, attempt).await?;
         }
         self.len += bytes.len() as u64;
@@ -67,7 +83,9 @@ impl Draft<'_> {
     /// Adds ranges of existing files. Their blobs are shared where possible, and otherwise their bytes are copied.
     pub async fn share(&mut self, sources: &[SharedRange]) -> Result {
         for attempt in 1.. {
-            let Err(errno) = self.file.share(sources).await else { break };
+            let Err(errno) = self.file.share(sources).await else {
+                break;
+            };
             self.recover(errno, attempt).await?;
         }
         Ok(())
@@ -80,7 +98,10 @@ impl Draft<'_> {
         for source in &sources {
             self.share(std::slice::from_ref(source)).await?;
             // The file is truncated, because a removed one would count against the quota for some more seconds.
-            let empty = SetAttr { size: Some(0), ..SetAttr::default() };
+            let empty = SetAttr {
+                size: Some(0),
+                ..SetAttr::default()
+            };
             view.client().fs().attrs().set_attr(source.file.node(), empty).await?;
         }
         Ok(())
@@ -89,7 +110,10 @@ impl Draft<'_> {
     /// Prepares another attempt after `ENOENT`, and returns any other error. The directory from which the draft
     /// inherits may have been removed with its last object, so the nearest existing one takes its place.
     async fn recover(&mut self, errno: Errno, attempt: u32) -> Result {
-        let place = self.place.as_mut().filter(|_| errno == Errno::ENOENT && attempt < ATTEMPTS_MAX);
+        let place = self
+            .place
+            .as_mut()
+            .filter(|_| errno == Errno::ENOENT && attempt < ATTEMPTS_MAX);
         let (bucket, key) = place.ok_or(errno)?;
         bucket.refresh().await?;
         self.file.set_near(bucket.nearest(key).await?.node());
@@ -105,7 +129,10 @@ fn has_lost_race<T>(result: &Result<T>) -> bool {
 impl Bucket {
     /// An empty draft for an object. It inherits from the deepest existing directory above the key.
     pub async fn draft<'a>(&self, key: &'a ObjectKey) -> Result<Draft<'a>> {
-        Ok(Draft { place: Some((self.clone(), key)), ..Draft::new(self, &self.nearest(key).await?)? })
+        Ok(Draft {
+            place: Some((self.clone(), key)),
+            ..Draft::new(self, &self.nearest(key).await?)?
+        })
     }
 
     /// A draft with the content of the parts. They stay as they are, unless the quota has no room for the object beside
@@ -142,12 +169,16 @@ impl Bucket {
     /// True if there are several parts, and their quota has no room for them a second time. This is checked beforehand,
     /// because a failed attempt to share them would itself use up quota for a while.
     async fn is_too_tight_for(&self, parts: &[SharedRange]) -> Result<bool> {
-        let [SharedRange { file: first, .. }, _, ..] = parts else { return Ok(false) };
+        let [SharedRange { file: first, .. }, _, ..] = parts else {
+            return Ok(false);
+        };
         if !first.label().is_subvolume() {
             return Ok(false);
         }
         let usage = self.view.client().fs().attrs().usage(first.node()).await?;
-        let wanted = parts.iter().fold(usage.bytes, |sum, part| sum.saturating_add(part.file.allocated));
+        let wanted = parts
+            .iter()
+            .fold(usage.bytes, |sum, part| sum.saturating_add(part.file.allocated));
         Ok(usage.quota.bytes.is_some_and(|limit| wanted > limit))
     }
 
@@ -195,7 +226,10 @@ impl Bucket {
     ) -> Result<Attr> {
         let must_be_new = required.if_none_match.as_ref().is_some_and(ETagCondition::is_any);
         let condition = match required {
-            Preconditions { if_match: None, if_none_match: None } => Condition::Always,
+            Preconditions {
+                if_match: None,
+                if_none_match: None,
+            } => Condition::Always,
             Preconditions { if_match: None, .. } if must_be_new && !key.is_directory() => Condition::Absent,
             _ => self.evaluate(key, required).await?,
         };
@@ -203,10 +237,18 @@ impl Bucket {
         let parent = self.make_directories(key.parents()).await?;
         if key.is_directory() {
             let dir = self.view.make_directory(&parent, key.name(), None).await?;
-            return self.view.set_record(&dir, record, XattrCondition::Any).await.map(|()| dir);
+            return self
+                .view
+                .set_record(&dir, record, XattrCondition::Any)
+                .await
+                .map(|()| dir);
         }
 
-        match draft.file.publish((&parent, key.name()), condition, &record.attributes()).await {
+        match draft
+            .file
+            .publish((&parent, key.name()), condition, &record.attributes())
+            .await
+        {
             Err(Errno::EEXIST) if must_be_new => {
                 refuse!(PreconditionFailed, "the object {:?} exists already", key.text)
             }
@@ -227,8 +269,14 @@ impl Bucket {
     /// Checks the conditions against the present object. Returns the condition with which the group can verify that the
     /// object is still the same, or still absent.
     async fn evaluate(&self, key: &ObjectKey, required: &Preconditions) -> Result<Condition> {
-        let found = if required.if_match.is_some() { Some(self.object(key).await?) } else { self.find(key).await? };
-        let Some(object) = found else { return Ok(Condition::Absent) };
+        let found = if required.if_match.is_some() {
+            Some(self.object(key).await?)
+        } else {
+            self.find(key).await?
+        };
+        let Some(object) = found else {
+            return Ok(Condition::Absent);
+        };
         required.check(key, &object)?;
         Ok(Condition::unchanged(&object.attr))
     }
@@ -240,12 +288,18 @@ impl Bucket {
                 return Ok(());
             };
             if !is_meant(&object) {
-                refuse!(PreconditionFailed, "the object {:?} has another ETag, size or time", key.text);
+                refuse!(
+                    PreconditionFailed,
+                    "the object {:?} has another ETag, size or time",
+                    key.text
+                );
             }
             let removed = self.remove(&chain[chain.len() - 1], key, &object).await;
             if !has_lost_race(&removed) {
                 removed?;
-                return self.prune(if key.is_directory() { &key.names } else { key.parents() }).await;
+                return self
+                    .prune(if key.is_directory() { &key.names } else { key.parents() })
+                    .await;
             }
             self.refresh().await?;
         }
@@ -254,7 +308,12 @@ impl Bucket {
 
     async fn remove(&self, parent: &Attr, key: &ObjectKey, object: &Object) -> Result {
         if !object.is_directory() {
-            return match self.view.names().remove_unchanged(parent.node(), key.name(), &object.attr).await {
+            return match self
+                .view
+                .names()
+                .remove_unchanged(parent.node(), key.name(), &object.attr)
+                .await
+            {
                 Err(Errno::EISDIR) => Err(Errno::ESTALE.into()),
                 removed => Ok(removed?),
             };
@@ -263,7 +322,14 @@ impl Bucket {
         if self.view.has_settings(&object.attr, parent).await? || !self.view.remove_if_empty(parent, key.name()).await?
         {
             self.view
-                .set_record(&object.attr, &Record { implicit: true, ..Record::default() }, XattrCondition::Any)
+                .set_record(
+                    &object.attr,
+                    &Record {
+                        implicit: true,
+                        ..Record::default()
+                    },
+                    XattrCondition::Any,
+                )
                 .await?;
         }
         Ok(())

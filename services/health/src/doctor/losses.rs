@@ -38,10 +38,20 @@ impl Losses<'_> {
     /// The report's lines on all kinds of failure, in the order in which they are shown.
     pub(super) fn points(&self) -> Vec<Point> {
         // Fates are ordered from the best to the worst, so `max` is the worst outcome of losing any one.
-        let by_node =
-            self.fates(|group| group.members.iter().map(|lost| group.fate(|member| member.node == lost.node)).max());
-        let by_region = self
-            .fates(|group| group.members.iter().map(|lost| group.fate(|member| member.region == lost.region)).max());
+        let by_node = self.fates(|group| {
+            group
+                .members
+                .iter()
+                .map(|lost| group.fate(|member| member.node == lost.node))
+                .max()
+        });
+        let by_region = self.fates(|group| {
+            group
+                .members
+                .iter()
+                .map(|lost| group.fate(|member| member.region == lost.region))
+                .max()
+        });
 
         let buckets = self.of_buckets();
         let regions = self.of_regions(&by_region, buckets.severity != super::Severity::Good);
@@ -63,8 +73,16 @@ impl Losses<'_> {
                 members.any(|member| member.region == region && member.is_up)
             };
             // Every path lookup begins in the global group, so other groups are of no use without a replica of it.
-            let near = self.facts.groups.keys().copied().filter(|id| is_here(id) && is_here(&GroupId::GLOBAL));
-            readers.entry(near.collect()).or_default().push(region_name(self.cluster, region));
+            let near = self
+                .facts
+                .groups
+                .keys()
+                .copied()
+                .filter(|id| is_here(id) && is_here(&GroupId::GLOBAL));
+            readers
+                .entry(near.collect())
+                .or_default()
+                .push(region_name(self.cluster, region));
         }
 
         let point = |(near, regions): (Vec<GroupId>, Vec<String>)| {
@@ -79,7 +97,10 @@ impl Losses<'_> {
             };
             Point::good(
                 TOPIC,
-                format!("{} can read {names}, with the contents that are stored there", some_of(regions)),
+                format!(
+                    "{} can read {names}, with the contents that are stored there",
+                    some_of(regions)
+                ),
             )
         };
         readers.into_iter().map(point).collect()
@@ -88,7 +109,10 @@ impl Losses<'_> {
     /// Reports contents that are lost already, because a scrub has found no copy of them.
     fn of_lost_blobs(&self) -> Option<Point> {
         let has_lost = |id: &&GroupId| {
-            self.samples[id].iter().flat_map(|(_, sample)| &sample.blobs).any(|(_, places)| places.stored.is_empty())
+            self.samples[id]
+                .iter()
+                .flat_map(|(_, sample)| &sample.blobs)
+                .any(|(_, places)| places.stored.is_empty())
         };
         let places = self.name(self.samples.keys().filter(has_lost));
         let what = format!("some contents in {places} are in no bucket");
@@ -99,21 +123,32 @@ impl Losses<'_> {
 
     /// The groups that would not continue, each with its worst fate.
     fn fates(&self, worst: impl Fn(&GroupFacts) -> Option<Fate>) -> BTreeMap<GroupId, Fate> {
-        let all = self.facts.groups.iter().map(|(id, group)| (*id, worst(group).unwrap_or(Fate::Lost)));
+        let all = self
+            .facts
+            .groups
+            .iter()
+            .map(|(id, group)| (*id, worst(group).unwrap_or(Fate::Lost)));
         all.filter(|(_, fate)| *fate != Fate::Continues).collect()
     }
 
     /// Lists groups for the user: by their top directories if those are known, or else by their names.
     pub(super) fn name<'g>(&self, groups: impl IntoIterator<Item = &'g GroupId>) -> String {
         let of_group = |id: &GroupId| {
-            self.places.get(id).cloned().unwrap_or_else(|| vec![format!("group {}", self.cluster.group_name(*id))])
+            self.places
+                .get(id)
+                .cloned()
+                .unwrap_or_else(|| vec![format!("group {}", self.cluster.group_name(*id))])
         };
         some_of(groups.into_iter().flat_map(of_group))
     }
 
     /// The command that adds a region.
     fn new_region(&self) -> &'static str {
-        if self.cluster.roster.is_some() { "globalfs join --region NAME --bucket URL" } else { "globalfs region add" }
+        if self.cluster.roster.is_some() {
+            "globalfs join --region NAME --bucket URL"
+        } else {
+            "globalfs region add"
+        }
     }
 
     /// One clause for each kind of permanent loss among these fates.
@@ -127,10 +162,13 @@ impl Losses<'_> {
         } else {
             "all files can be lost in"
         };
-        [(Fate::Lost, all), (Fate::LosesNewest, "the newest changes without --sync can be lost in")]
-            .into_iter()
-            .filter_map(clause)
-            .collect()
+        [
+            (Fate::Lost, all),
+            (Fate::LosesNewest, "the newest changes without --sync can be lost in"),
+        ]
+        .into_iter()
+        .filter_map(clause)
+        .collect()
     }
 
     /// A server is down for a while. `fates` has the groups that the loss of one node could stop.
@@ -151,7 +189,11 @@ impl Losses<'_> {
                 Err(advice) => remedy.advice = advice.into(),
             }
         }
-        Point::warning(TOPIC, format!("work can stop in {} until it is back", self.name(fates.keys())), remedy)
+        Point::warning(
+            TOPIC,
+            format!("work can stop in {} until it is back", self.name(fates.keys())),
+            remedy,
+        )
     }
 
     /// The nodes in a group's own regions that would bring it to three voters, or else advice for the operator.
@@ -166,10 +208,17 @@ impl Losses<'_> {
             return Err(crate::status::voters::action(self.cluster));
         }
 
-        let is_near =
-            |node: &&Node| voters.iter().any(|voter| voter.region == self.cluster.region_number(&node.region));
-        let free =
-            self.live.iter().copied().filter(is_near).filter(|node| voters.iter().all(|voter| voter.node != node.id));
+        let is_near = |node: &&Node| {
+            voters
+                .iter()
+                .any(|voter| voter.region == self.cluster.region_number(&node.region))
+        };
+        let free = self
+            .live
+            .iter()
+            .copied()
+            .filter(is_near)
+            .filter(|node| voters.iter().all(|voter| voter.node != node.id));
         let new = Vec::from_iter(free.take(REDUNDANT.saturating_sub(voters.len())));
         if voters.len() + new.len() < REDUNDANT {
             Err("Give each region three servers with `globalfs node add`.")
@@ -190,8 +239,10 @@ impl Losses<'_> {
     /// Whether a group may have contents whose only sound copy is in the bucket of `host`.
     fn depends_on_bucket(&self, id: GroupId, host: u16) -> bool {
         // A region of the group's policy has all contents if a promise of copies in that region alone would be kept.
-        let policy =
-            self.facts.groups[&id].obligations.iter().flat_map(|obligations| obligations.policy.iter().copied());
+        let policy = self.facts.groups[&id]
+            .obligations
+            .iter()
+            .flat_map(|obligations| obligations.policy.iter().copied());
         let would_be_kept = |promise: Promise| judge(&promise, self.facts).is_empty();
         let complete = Vec::from_iter(policy.filter(|region| would_be_kept(Promise::of_group(id, &[*region]))));
         if self.facts.outlives_bucket(&complete, host) {
@@ -199,20 +250,31 @@ impl Losses<'_> {
         }
 
         // Otherwise the sample decides. A blob that an incomplete sample omits may exist only at its origin.
-        let is_there = |region: &u16| self.facts.regions.get(region).is_some_and(|region| region.bucket_host == host);
+        let is_there = |region: &u16| {
+            self.facts
+                .regions
+                .get(region)
+                .is_some_and(|region| region.bucket_host == host)
+        };
         let is_at_risk = |(origin, sample): &(u16, BlobSample)| {
             let mut stored = sample.blobs.iter().map(|(_, places)| &places.stored);
             (is_there(origin) && !sample.is_complete)
                 || stored.any(|stored| stored.iter().any(is_there) && !self.facts.outlives_bucket(stored, host))
         };
-        self.samples.get(&id).is_none_or(|samples| samples.iter().any(is_at_risk))
+        self.samples
+            .get(&id)
+            .is_none_or(|samples| samples.iter().any(is_at_risk))
     }
 
     /// A bucket is lost with all its blobs.
     fn of_buckets(&self) -> Point {
         const TOPIC: &str = "If a bucket dies";
         let hosts = BTreeSet::from_iter(self.facts.regions.values().map(|region| region.bucket_host));
-        let pairs = self.facts.groups.keys().flat_map(|id| hosts.iter().map(|host| (*id, *host)));
+        let pairs = self
+            .facts
+            .groups
+            .keys()
+            .flat_map(|id| hosts.iter().map(|host| (*id, *host)));
         let at_risk = pairs.filter(|(id, host)| self.depends_on_bucket(*id, *host));
         let (sampled, unsampled): (Vec<_>, Vec<_>) = at_risk.partition(|(id, _)| self.samples.contains_key(id));
         let (groups, sole_copy_hosts): (BTreeSet<GroupId>, BTreeSet<u16>) = sampled.into_iter().unzip();
@@ -231,10 +293,12 @@ impl Losses<'_> {
             BTreeSet::from_iter(policy.filter_map(|region| Some(self.facts.regions.get(region)?.bucket_host))).len() > 1
         };
         let are_all_copied = self.facts.groups.values().all(is_copied);
-        let usable = hosts
-            .iter()
-            .copied()
-            .filter(|host| self.facts.regions.get(host).is_some_and(|region| region.bucket != BucketHealth::Failing));
+        let usable = hosts.iter().copied().filter(|host| {
+            self.facts
+                .regions
+                .get(host)
+                .is_some_and(|region| region.bucket != BucketHealth::Failing)
+        });
         let remedy = match region_names(self.cluster, &Vec::from_iter(usable.take(2))) {
             _ if are_all_copied => Remedy::default(),
             names if names.len() == 2 => {
@@ -251,12 +315,19 @@ impl Losses<'_> {
                 remedy,
             ),
             (false, _) => {
-                let which = if self.has_promises { "contents that no kept promise covers" } else { "contents" };
+                let which = if self.has_promises {
+                    "contents that no kept promise covers"
+                } else {
+                    "contents"
+                };
                 let buckets = some_of(sole_copy_hosts.iter().map(|host| region_name(self.cluster, *host)));
                 let caveat = caveat.map(|caveat| format!("; {caveat}")).unwrap_or_default();
                 Point::warning(
                     TOPIC,
-                    format!("{which} can be lost in {}: their only copy is in {buckets}{caveat}", self.name(&groups)),
+                    format!(
+                        "{which} can be lost in {}: their only copy is in {buckets}{caveat}",
+                        self.name(&groups)
+                    ),
                     remedy,
                 )
             }
@@ -285,10 +356,9 @@ impl Losses<'_> {
             // The risk may come from the nodes that are down, which another point reports.
             _ if self.live.len() < self.cluster.nodes.len() => Remedy::default(),
             // Two regions that follow every group leave a replica after the loss of either.
-            (2.., true) => regions
-                .iter()
-                .take(2)
-                .fold(Remedy::default(), |remedy, region| remedy.then(&["region", "follow", region])),
+            (2.., true) => regions.iter().take(2).fold(Remedy::default(), |remedy, region| {
+                remedy.then(&["region", "follow", region])
+            }),
             (REDUNDANT.., _) => {
                 Remedy::advice("Protect the directories that must go on with `globalfs place set --survive`.")
             }

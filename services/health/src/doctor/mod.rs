@@ -66,17 +66,30 @@ pub struct Point {
 
 impl Point {
     fn good(topic: &str, what: impl Into<String>) -> Point {
-        Point { topic: topic.into(), severity: Severity::Good, what: what.into(), remedy: Remedy::default() }
+        Point {
+            topic: topic.into(),
+            severity: Severity::Good,
+            what: what.into(),
+            remedy: Remedy::default(),
+        }
     }
 
     fn warning(topic: &str, what: impl Into<String>, remedy: Remedy) -> Point {
-        Point { severity: Severity::Warning, remedy, ..Point::good(topic, what) }
+        Point {
+            severity: Severity::Warning,
+            remedy,
+            ..Point::good(topic, what)
+        }
     }
 
     /// A problem or a warning, depending on `is_problem`.
     fn concern(topic: &str, (is_problem, what, remedy): (bool, String, Remedy)) -> Point {
         Point {
-            severity: if is_problem { Severity::Problem } else { Severity::Warning },
+            severity: if is_problem {
+                Severity::Problem
+            } else {
+                Severity::Warning
+            },
             ..Point::warning(topic, what, remedy)
         }
     }
@@ -105,12 +118,22 @@ pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result
         }
     };
     let drawing = join_all(
-        cluster.groups.iter().map(async |group| Some((group.id, sample::draw(client, cluster, group.id).await?))),
+        cluster
+            .groups
+            .iter()
+            .map(async |group| Some((group.id, sample::draw(client, cluster, group.id).await?))),
     );
     let listing = async {
         let progress = timeout(READ_TIMEOUT, maintenance::backup::progress(client));
-        let progress = if probes && cluster.backup_key.is_some() { progress.await.ok()?.ok()? } else { None };
-        backup::lost_checkpoints(cluster, progress.as_ref()).await.into_iter().next()
+        let progress = if probes && cluster.backup_key.is_some() {
+            progress.await.ok()?.ok()?
+        } else {
+            None
+        };
+        backup::lost_checkpoints(cluster, progress.as_ref())
+            .await
+            .into_iter()
+            .next()
     };
 
     // Which groups still need which sources. `false` accepts answers from replicas that lag.
@@ -126,7 +149,12 @@ pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result
     let assessment = Assessment::make(client, cluster, &nodes).await;
     let groups = status::views(cluster, &nodes);
     let live = Vec::from_iter(
-        cluster.nodes.iter().zip(&nodes).filter(|(_, report)| report.answer.is_ok()).map(|(node, _)| node),
+        cluster
+            .nodes
+            .iter()
+            .zip(&nodes)
+            .filter(|(_, report)| report.answer.is_ok())
+            .map(|(node, _)| node),
     );
     let losses = Losses {
         cluster,
@@ -139,7 +167,12 @@ pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result
 
     let mut points = of_promises(cluster, &assessment);
     points.extend(losses.points());
-    points.extend(dependence.reports(cluster).iter().map(|source| of_source(source, &dependence, &losses)));
+    points.extend(
+        dependence
+            .reports(cluster)
+            .iter()
+            .map(|source| of_source(source, &dependence, &losses)),
+    );
     points.extend([of_backup(cluster, &groups, gap), history]);
     points.extend(of_machines(cluster, &nodes, &groups, &assessment));
     Ok(Report {
@@ -154,7 +187,12 @@ pub async fn examine(client: &Client, cluster: &Cluster, probes: bool) -> Result
 /// The paths of each group's top directories. Users know a group by these rather than by its name.
 async fn places(client: &Client) -> BTreeMap<GroupId, Vec<String>> {
     let mut places: BTreeMap<GroupId, Vec<String>> = BTreeMap::new();
-    for placed in timeout(READ_TIMEOUT, client.placements(1)).await.into_iter().flatten().flatten() {
+    for placed in timeout(READ_TIMEOUT, client.placements(1))
+        .await
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
         places.entry(placed.home).or_default().push(plain(&placed.path));
     }
     places
@@ -163,7 +201,12 @@ async fn places(client: &Client) -> BTreeMap<GroupId, Vec<String>> {
 /// A point for each concern about a promise, and then the kept promises, merged by their wording.
 fn of_promises(cluster: &Cluster, assessment: &Assessment<'_>) -> Vec<Point> {
     const TOPIC: &str = "Promises";
-    let mut points = Vec::from_iter(assessment.concerns().into_iter().map(|concern| Point::concern(TOPIC, concern)));
+    let mut points = Vec::from_iter(
+        assessment
+            .concerns()
+            .into_iter()
+            .map(|concern| Point::concern(TOPIC, concern)),
+    );
     match &assessment.registry {
         None => points.push(Point::warning(
             TOPIC,
@@ -180,10 +223,19 @@ fn of_promises(cluster: &Cluster, assessment: &Assessment<'_>) -> Vec<Point> {
         Some(_) => {}
     }
 
-    points.extend(assessment.reminders().into_iter().map(|what| Point::warning(TOPIC, what, Remedy::default())));
+    points.extend(
+        assessment
+            .reminders()
+            .into_iter()
+            .map(|what| Point::warning(TOPIC, what, Remedy::default())),
+    );
 
     let mut kept: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for report in assessment.reports().into_iter().filter(|report| report.verdict == Verdict::Kept.name()) {
+    for report in assessment
+        .reports()
+        .into_iter()
+        .filter(|report| report.verdict == Verdict::Kept.name())
+    {
         kept.entry(report.promise).or_default().push(report.subject);
     }
     points.extend(
@@ -191,7 +243,10 @@ fn of_promises(cluster: &Cluster, assessment: &Assessment<'_>) -> Vec<Point> {
             .map(|(promise, subjects)| Point::good(TOPIC, format!("kept for {}: {promise}", some_of(subjects)))),
     );
     if points.is_empty() {
-        points.push(Point::good(TOPIC, "none were made with `data set` or `place set --survive`"));
+        points.push(Point::good(
+            TOPIC,
+            "none were made with `data set` or `place set --survive`",
+        ));
     }
     points
 }
@@ -201,7 +256,10 @@ fn of_source(source: &SourceReport, dependence: &Dependence, losses: &Losses<'_>
     const TOPIC: &str = "If a source changes";
     let name = plain(&source.name);
     let Some(url) = source.url.as_deref().map(plain) else {
-        let what = format!("{} cannot be read, because the cluster has lost source {name}", source.describe_need());
+        let what = format!(
+            "{} cannot be read, because the cluster has lost source {name}",
+            source.describe_need()
+        );
         return Point::concern(TOPIC, (true, what, Remedy::advice("Repeat its `globalfs import`.")));
     };
 
@@ -210,11 +268,17 @@ fn of_source(source: &SourceReport, dependence: &Dependence, losses: &Losses<'_>
             |known: &BTreeMap<String, SourceUse>| known.get(&source.name).is_some_and(SourceUse::is_needed);
         let groups = dependence.by_group.iter().filter(|(_, known)| needs_source(known));
         let places = losses.name(groups.map(|(group, _)| group));
-        let what = format!("imported files in {places} and their snapshots need {url}: {}", source.describe_need());
+        let what = format!(
+            "imported files in {places} and their snapshots need {url}: {}",
+            source.describe_need()
+        );
         return Point::warning(TOPIC, what, Remedy::command(&["source", "adopt", &source.name]));
     }
     if !dependence.silent_groups.is_empty() {
-        let what = format!("it is unknown whether group {} needs {url}", some_of(dependence.silent_groups.clone()));
+        let what = format!(
+            "it is unknown whether group {} needs {url}",
+            some_of(dependence.silent_groups.clone())
+        );
         return Point::warning(TOPIC, what, Remedy::advice("Start the nodes that are down."));
     }
     Point::good(TOPIC, format!("nothing needs {url}"))
@@ -228,9 +292,18 @@ fn of_backup(cluster: &Cluster, groups: &[GroupView<'_>], gap: Option<String>) -
         return Point::concern(TOPIC, (true, gap, Remedy::default()));
     }
 
-    let saved = if cluster.roster.is_some() { "the recovery file" } else { "content.keys" };
+    let saved = if cluster.roster.is_some() {
+        "the recovery file"
+    } else {
+        "content.keys"
+    };
     match backup::age(groups) {
-        Some(_) if cluster.roster.as_ref().is_some_and(|roster| roster.verified != cluster.recovery_edition()) => {
+        Some(_)
+            if cluster
+                .roster
+                .as_ref()
+                .is_some_and(|roster| roster.verified != cluster.recovery_edition()) =>
+        {
             Point::warning(
                 TOPIC,
                 "all files are lost unless the current recovery file is saved",
@@ -241,7 +314,10 @@ fn of_backup(cluster: &Cluster, groups: &[GroupView<'_>], gap: Option<String>) -
         }
         Some(age) if age.is_restorable && backup::delay(cluster, groups).is_none() => Point::good(
             TOPIC,
-            format!("the buckets and your copy of {saved} restore the files; {}", backup::describe(age)),
+            format!(
+                "the buckets and your copy of {saved} restore the files; {}",
+                backup::describe(age)
+            ),
         ),
         None if cluster.backup_key.is_none() && !cluster.is_topology_unknown => {
             let remedy = Remedy::advice("Keep a copy of content.keys away from the servers and buckets, then run");
@@ -253,7 +329,11 @@ fn of_backup(cluster: &Cluster, groups: &[GroupView<'_>], gap: Option<String>) -
         }
         age => {
             let what = age.map_or("the age of the backup is unknown".into(), backup::describe);
-            Point::warning(TOPIC, what, Remedy::advice("`globalfs backup status` says what holds it up."))
+            Point::warning(
+                TOPIC,
+                what,
+                Remedy::advice("`globalfs backup status` says what holds it up."),
+            )
         }
     }
 }
@@ -270,18 +350,25 @@ async fn of_history(client: &Client) -> Point {
         client.query(GroupId::GLOBAL, ReadOp::History).await.ok()?.ok()
     };
     let Ok(Some(ReadAnswer::History(history))) = timeout(READ_TIMEOUT, asking).await else {
-        return Point::warning(TOPIC, "unknown, because group global does not report on history", Remedy::default());
+        return Point::warning(
+            TOPIC,
+            "unknown, because group global does not report on history",
+            Remedy::default(),
+        );
     };
 
     let remedy = Remedy::command(&["history", "on", "--window", "1d"]);
     let span = |seconds: u32| TimeSpan(Duration::from_secs(seconds.into()));
     match history.catalog.window_s {
-        Some(window @ WINDOW_MIN_S..) => {
-            Point::good(TOPIC, format!("`globalfs restore` brings the files back for {}", span(window)))
-        }
-        Some(window) => {
-            Point::warning(TOPIC, format!("files that no snapshot has are lost after {}", span(window)), remedy)
-        }
+        Some(window @ WINDOW_MIN_S..) => Point::good(
+            TOPIC,
+            format!("`globalfs restore` brings the files back for {}", span(window)),
+        ),
+        Some(window) => Point::warning(
+            TOPIC,
+            format!("files that no snapshot has are lost after {}", span(window)),
+            remedy,
+        ),
         None => Point::warning(TOPIC, "the files are lost, because history is off", remedy),
     }
 }
@@ -311,34 +398,61 @@ fn of_machines(
             .filter(|(_, line)| line.loss > LOSS_MAX)
             .map(|((from, to), _)| format!("{from} to {to}")),
     );
-    let tunnelled = some_of(
-        nodes
+    let tunnelled = some_of(nodes.iter().flat_map(|node| &node.answer).flat_map(|status| {
+        status
+            .observations
+            .tunnelled
             .iter()
-            .flat_map(|node| &node.answer)
-            .flat_map(|status| status.observations.tunnelled.iter().map(|to| format!("{} to {to}", status.name))),
-    );
-    let layouts = nodes.iter().flat_map(|node| &node.answer).flat_map(|status| &status.observations.layout);
+            .map(|to| format!("{} to {to}", status.name))
+    }));
+    let layouts = nodes
+        .iter()
+        .flat_map(|node| &node.answer)
+        .flat_map(|status| &status.observations.layout);
     let obstacle = some_of(layouts.filter_map(|layout| layout.problem.clone()));
-    let chores = some_of(cluster.roster.iter().flat_map(|roster| roster.all_chores()).map(|chore| chore.to_string()));
+    let chores = some_of(
+        cluster
+            .roster
+            .iter()
+            .flat_map(|roster| roster.all_chores())
+            .map(|chore| chore.to_string()),
+    );
     let pinned = some_of(
-        cluster.roster.iter().flat_map(|roster| &roster.pinned).filter(|name| cluster.group(name).is_ok()).cloned(),
+        cluster
+            .roster
+            .iter()
+            .flat_map(|roster| &roster.pinned)
+            .filter(|name| cluster.group(name).is_ok())
+            .cloned(),
     );
 
     for (subjects, what, advice) in [
         (&obstacle, "the servers cannot change their layout", "They keep trying."),
-        (&chores, "the servers have not finished", "Start or join that region's servers."),
+        (
+            &chores,
+            "the servers have not finished",
+            "Start or join that region's servers.",
+        ),
         (
             &pinned,
             "dead servers are not replaced in these groups, whose members were chosen by hand",
             "`globalfs group auto` ends that.",
         ),
-        (&tunnelled, "these links use TCP, where votes wait behind bulk data", "Let UDP pass between those servers."),
+        (
+            &tunnelled,
+            "these links use TCP, where votes wait behind bulk data",
+            "Let UDP pass between those servers.",
+        ),
         (
             &damaged,
             "these regions' buckets are new or have lost contents",
             "`globalfs data status --wait` names the files that cannot be refilled.",
         ),
-        (&lossy, "these links lose more than 5 % of their packets", "Check the network between those regions."),
+        (
+            &lossy,
+            "these links lose more than 5 % of their packets",
+            "Check the network between those regions.",
+        ),
         (
             &sharing_machines(nodes),
             "these nodes share a machine, and would die together",
@@ -351,7 +465,10 @@ fn of_machines(
         );
     }
 
-    let probes = nodes.iter().flat_map(|node| &node.answer).map(|status| &status.observations.buckets);
+    let probes = nodes
+        .iter()
+        .flat_map(|node| &node.answer)
+        .map(|status| &status.observations.buckets);
     let are_buckets_usable = probes.into_iter().all(|reports| {
         reports.iter().filter(|report| report.problem.is_none()).count() >= assessment.facts.regions.len()
     });
@@ -363,7 +480,10 @@ fn of_machines(
                 && lossy.is_empty()
                 && tunnelled.is_empty(),
         ),
-        ("clocks", clocks::problems(nodes).is_empty() && clocks::warnings(nodes, groups).is_empty()),
+        (
+            "clocks",
+            clocks::problems(nodes).is_empty() && clocks::warnings(nodes, groups).is_empty(),
+        ),
         (
             "buckets and their keys",
             are_buckets_usable && damaged.is_empty() && nodes.iter().all(|node| node.answer.is_ok()),
@@ -371,7 +491,11 @@ fn of_machines(
         ("master keys", alarms::missing_keys(nodes).is_empty()),
         ("certificates", certificates::alarms(cluster, nodes).is_empty()),
     ];
-    let sound = Vec::from_iter(checks.into_iter().filter_map(|(name, is_sound)| is_sound.then_some(name)));
+    let sound = Vec::from_iter(
+        checks
+            .into_iter()
+            .filter_map(|(name, is_sound)| is_sound.then_some(name)),
+    );
     points.extend((!sound.is_empty()).then(|| Point::good("Sound", sound.join(", "))));
     points
 }

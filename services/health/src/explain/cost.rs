@@ -50,8 +50,15 @@ impl<'a> Distances<'a> {
 
         let mut shortest = BTreeMap::new();
         for (one, other) in nodes.iter().flat_map(|one| nodes.iter().map(move |other| (one, other))) {
-            if let Some(us) = one.answer.as_ref().ok().and_then(|status| status.peers.get(other.name)?.rtt_us) {
-                let known = shortest.entry((one.region.min(other.region), one.region.max(other.region))).or_insert(us);
+            if let Some(us) = one
+                .answer
+                .as_ref()
+                .ok()
+                .and_then(|status| status.peers.get(other.name)?.rtt_us)
+            {
+                let known = shortest
+                    .entry((one.region.min(other.region), one.region.max(other.region)))
+                    .or_insert(us);
                 *known = us.min(*known);
             }
         }
@@ -68,11 +75,16 @@ impl<'a> Distances<'a> {
 
     /// A read that asks these groups one after the other, each at the nearest replica. `None` if one is cut off.
     pub fn read(&self, groups: &[GroupId], from: &str) -> Option<Cost> {
-        let mut cost = Cost { round_trips: 0, ms: 0.0 };
+        let mut cost = Cost {
+            round_trips: 0,
+            ms: 0.0,
+        };
         for group in groups {
             let replicas = self.members.readable(*group);
-            let round_trip =
-                replicas.iter().filter_map(|replica| self.round_trip(from, &replica.region)).min_by(shorter)?;
+            let round_trip = replicas
+                .iter()
+                .filter_map(|replica| self.round_trip(from, &replica.region))
+                .min_by(shorter)?;
             cost = cost.and(round_trip);
         }
         Some(cost)
@@ -81,9 +93,22 @@ impl<'a> Distances<'a> {
     /// Fetching the parts of a file's contents in parallel, each from the nearest region that has it. `None` if a part
     /// cannot be reached.
     pub fn fetch(&self, parts: &[Vec<&str>], from: &str) -> Option<Cost> {
-        parts.iter().try_fold(Cost { round_trips: 0, ms: 0.0 }, |most, regions| {
-            Some(most.worse(regions.iter().filter_map(|region| self.round_trip(from, region)).min_by(shorter)?))
-        })
+        parts.iter().try_fold(
+            Cost {
+                round_trips: 0,
+                ms: 0.0,
+            },
+            |most, regions| {
+                Some(
+                    most.worse(
+                        regions
+                            .iter()
+                            .filter_map(|region| self.round_trip(from, region))
+                            .min_by(shorter)?,
+                    ),
+                )
+            },
+        )
     }
 
     /// An update of these groups by a client in region `from`. Each preferred primary is assumed to lead its group.
@@ -102,8 +127,14 @@ impl<'a> Distances<'a> {
         let to_primary = self.round_trip(from, &asked)?;
 
         // The slowest commit in any group, and the longest round trip from the asked primary to another.
-        let mut quorum = Cost { round_trips: 0, ms: 0.0 };
-        let mut across = Cost { round_trips: 0, ms: 0.0 };
+        let mut quorum = Cost {
+            round_trips: 0,
+            ms: 0.0,
+        };
+        let mut across = Cost {
+            round_trips: 0,
+            ms: 0.0,
+        };
         for group in groups {
             let region = primary(group)?;
             quorum = quorum.worse(self.quorum(*group, &region)?);
@@ -113,7 +144,10 @@ impl<'a> Distances<'a> {
         if groups.len() < 2 {
             return Some(to_primary.and(quorum));
         }
-        let entries = Cost { round_trips: quorum.round_trips * ENTRIES as u32, ms: quorum.ms * ENTRIES };
+        let entries = Cost {
+            round_trips: quorum.round_trips * ENTRIES as u32,
+            ms: quorum.ms * ENTRIES,
+        };
         Some(to_primary.and(across).and(entries))
     }
 
@@ -126,12 +160,18 @@ impl<'a> Distances<'a> {
     /// nearest quorum.
     fn quorum(&self, group: GroupId, primary: &str) -> Option<Cost> {
         let voters = self.members.voters(group);
-        let mut ways: Vec<Cost> =
-            voters.iter().skip(1).filter_map(|voter| self.round_trip(primary, &voter.region)).collect();
+        let mut ways: Vec<Cost> = voters
+            .iter()
+            .skip(1)
+            .filter_map(|voter| self.round_trip(primary, &voter.region))
+            .collect();
         ways.sort_by(shorter);
         // The primary has one vote itself, so it waits for the nearest `quorum - 1` of the other voters.
         match self.quorum_size(group) {
-            0 | 1 => Some(Cost { round_trips: 0, ms: 0.0 }),
+            0 | 1 => Some(Cost {
+                round_trips: 0,
+                ms: 0.0,
+            }),
             quorum => ways.get(quorum - 2).copied(),
         }
     }
@@ -149,24 +189,35 @@ impl<'a> Distances<'a> {
             Some(matrix) => (matrix.one_way(from, to)? + matrix.one_way(to, from)?).as_secs_f64() * 1e3,
             None => 0.0,
         };
-        Some(Cost { round_trips: u32::from(from != to), ms })
+        Some(Cost {
+            round_trips: u32::from(from != to),
+            ms,
+        })
     }
 }
 
 impl Cost {
     /// The cost of two steps in sequence.
     pub fn and(self, then: Cost) -> Cost {
-        Cost { round_trips: self.round_trips + then.round_trips, ms: self.ms + then.ms }
+        Cost {
+            round_trips: self.round_trips + then.round_trips,
+            ms: self.ms + then.ms,
+        }
     }
 
     /// The cost of two steps in parallel.
     fn worse(self, other: Cost) -> Cost {
-        Cost { round_trips: self.round_trips.max(other.round_trips), ms: self.ms.max(other.ms) }
+        Cost {
+            round_trips: self.round_trips.max(other.round_trips),
+            ms: self.ms.max(other.ms),
+        }
     }
 }
 
 fn shorter(a: &Cost, b: &Cost) -> std::cmp::Ordering {
-    (a.round_trips, a.ms).partial_cmp(&(b.round_trips, b.ms)).unwrap_or(std::cmp::Ordering::Equal)
+    (a.round_trips, a.ms)
+        .partial_cmp(&(b.round_trips, b.ms))
+        .unwrap_or(std::cmp::Ordering::Equal)
 }
 
 #[cfg(test)]
@@ -179,8 +230,9 @@ mod tests {
 
     fn cluster() -> Cluster {
         let regions = ["us", "eu", "ap"].iter().enumerate();
-        let regions =
-            regions.map(|(at, name)| ((*name).to_owned(), vec![format!("127.0.0.1:{}", 4400 + at)])).collect();
+        let regions = regions
+            .map(|(at, name)| ((*name).to_owned(), vec![format!("127.0.0.1:{}", 4400 + at)]))
+            .collect();
         let plan = Plan {
             cluster: "demo".into(),
             regions,
@@ -194,7 +246,10 @@ mod tests {
     }
 
     fn geo3(cluster: &Cluster) -> Distances<'_> {
-        Distances::new(Members::founding(cluster), Some(Matrix::preset("geo3", &cluster.region_names()).unwrap()))
+        Distances::new(
+            Members::founding(cluster),
+            Some(Matrix::preset("geo3", &cluster.region_names()).unwrap()),
+        )
     }
 
     const GLOBAL: GroupId = GroupId(0);
@@ -242,9 +297,18 @@ mod tests {
     fn costs_follow_the_current_membership() {
         let cluster = cluster();
         let moved = Membership::genesis(&[cluster.node("ap-1").unwrap().id]);
-        let learner = Member { role: MemberRole::Learner, ..moved.members[0] };
-        let us = Member { replica: cluster.node("us-1").unwrap().id, ..learner };
-        let moved = Membership { members: [moved.members, vec![us]].concat(), ..moved };
+        let learner = Member {
+            role: MemberRole::Learner,
+            ..moved.members[0]
+        };
+        let us = Member {
+            replica: cluster.node("us-1").unwrap().id,
+            ..learner
+        };
+        let moved = Membership {
+            members: [moved.members, vec![us]].concat(),
+            ..moved
+        };
         let members = Members::founding(&cluster).with(EU, moved);
         assert_eq!(members.regions(EU), ["ap"]);
         let distances = Distances::new(members, Some(Matrix::preset("geo3", &cluster.region_names()).unwrap()));

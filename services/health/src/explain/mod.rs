@@ -63,7 +63,14 @@ impl<'a> Report<'a> {
     pub fn new(cluster: &'a Cluster, path: &'a str, facts: Explanation, members: Members<'a>) -> Report<'a> {
         let matrix = cluster.wan.as_deref().and_then(|file| wan::read_file(file).ok());
         let emulated = matrix.is_some();
-        Report { cluster, path, facts, distances: Distances::new(members, matrix), emulated, promises: Vec::new() }
+        Report {
+            cluster,
+            path,
+            facts,
+            distances: Distances::new(members, matrix),
+            emulated,
+            promises: Vec::new(),
+        }
     }
 
     /// Adds the verdicts on the promises that cover the path. Copies in a bucket that is new or has lost contents no
@@ -72,10 +79,20 @@ impl<'a> Report<'a> {
         let nodes = status::ask(client, self.cluster, Duration::from_secs(1)).await;
         let assessment = Assessment::make(client, self.cluster, &nodes).await;
 
-        let Explanation { attr, parent, content, pending, .. } = &mut self.facts;
+        let Explanation {
+            attr,
+            parent,
+            content,
+            pending,
+            ..
+        } = &mut self.facts;
         let above = client.fs().trees().ancestors(parent).await.unwrap_or_default();
         let way = Vec::from_iter(
-            above.iter().map(|dir| dir.ino).chain([parent.ino]).chain(attr.as_ref().map(|attr| attr.ino)),
+            above
+                .iter()
+                .map(|dir| dir.ino)
+                .chain([parent.ino])
+                .chain(attr.as_ref().map(|attr| attr.ino)),
         );
         self.promises = assessment.covering(&way, attr.as_ref().unwrap_or(parent).placement);
 
@@ -87,16 +104,30 @@ impl<'a> Report<'a> {
                 .is_some_and(|region| matches!(region.bucket, BucketHealth::Suspect | BucketHealth::Unstamped))
         };
         pending.extend(content.iter().flatten().copied().filter(is_void));
-        *content =
-            content.iter().map(|regions| regions.iter().copied().filter(|number| !is_void(number)).collect()).collect();
+        *content = content
+            .iter()
+            .map(|regions| regions.iter().copied().filter(|number| !is_void(number)).collect())
+            .collect();
         self
     }
 
     /// The rows of the cost table. A lookup and a read share one row unless the file has contents in buckets.
     pub fn actions(&self) -> Vec<Action<'_>> {
         let facts = &self.facts;
-        let read = |what, key, buckets| Action { what, key, groups: &facts.lookup_groups, reads: true, buckets };
-        let update = |what, key, groups| Action { what, key, groups, reads: false, buckets: Vec::new() };
+        let read = |what, key, buckets| Action {
+            what,
+            key,
+            groups: &facts.lookup_groups,
+            reads: true,
+            buckets,
+        };
+        let update = |what, key, groups| Action {
+            what,
+            key,
+            groups,
+            reads: false,
+            buckets: Vec::new(),
+        };
         let buckets = self.buckets();
         let mut actions = match buckets.is_empty() {
             true => vec![read("look up, read", "read", buckets)],
@@ -105,7 +136,11 @@ impl<'a> Report<'a> {
         if facts.attr.is_some() {
             actions.push(update("write, chmod, truncate", "change", &facts.write_groups));
         }
-        let what = if facts.attr.is_some() { "unlink, rename in place" } else { "create" };
+        let what = if facts.attr.is_some() {
+            "unlink, rename in place"
+        } else {
+            "create"
+        };
         actions.push(update(what, "name", &facts.name_groups));
         actions
     }
@@ -114,17 +149,28 @@ impl<'a> Report<'a> {
     /// are left out.
     fn buckets(&self) -> Vec<Vec<&'a str>> {
         let usable = |number: &u16| {
-            let region =
-                self.cluster.regions.iter().find(|region| region.number == *number && region.lost.is_none())?;
+            let region = self
+                .cluster
+                .regions
+                .iter()
+                .find(|region| region.number == *number && region.lost.is_none())?;
             let host = self.cluster.host_of_bucket(region);
             host.lost.is_none().then_some(host.name.as_str())
         };
-        self.facts.content.iter().map(|regions| regions.iter().filter_map(usable).collect()).collect()
+        self.facts
+            .content
+            .iter()
+            .map(|regions| regions.iter().filter_map(usable).collect())
+            .collect()
     }
 
     /// The names of the regions that are still to get a copy of some of the content.
     fn pending(&self) -> Vec<String> {
-        let present = self.facts.pending.iter().filter(|number| !self.cluster.is_removed(**number));
+        let present = self
+            .facts
+            .pending
+            .iter()
+            .filter(|number| !self.cluster.is_removed(**number));
         present.map(|number| region_name(self.cluster, *number)).collect()
     }
 
@@ -143,7 +189,11 @@ impl<'a> Report<'a> {
                     .into();
             }
             [whole] => place(whole),
-            _ => parts.iter().map(|part| format!("partly {}", place(part))).collect::<Vec<_>>().join(", "),
+            _ => parts
+                .iter()
+                .map(|part| format!("partly {}", place(part)))
+                .collect::<Vec<_>>()
+                .join(", "),
         };
         let pending = match self.pending().join(", ") {
             regions if regions.is_empty() => regions,
@@ -157,22 +207,37 @@ impl<'a> Report<'a> {
         if !action.reads {
             return self.distances.update(action.groups, from);
         }
-        Some(self.distances.read(action.groups, from)?.and(self.distances.fetch(&action.buckets, from)?))
+        Some(
+            self.distances
+                .read(action.groups, from)?
+                .and(self.distances.fetch(&action.buckets, from)?),
+        )
     }
 
     /// Whether the other regions can still perform the action when `lost` is down.
     pub fn works_without(&self, action: &Action<'_>, lost: &str) -> bool {
         let possible = |group: &GroupId| {
             let fate = self.distances.fate(*group, lost);
-            if action.reads { fate != Fate::Lost } else { fate == Fate::Continues }
+            if action.reads {
+                fate != Fate::Lost
+            } else {
+                fate == Fate::Continues
+            }
         };
         action.groups.iter().all(possible)
-            && action.buckets.iter().all(|part| part.iter().any(|region| *region != lost))
+            && action
+                .buckets
+                .iter()
+                .all(|part| part.iter().any(|region| *region != lost))
     }
 
     /// The names of groups, separated by commas.
     pub fn names(&self, groups: &[GroupId]) -> String {
-        groups.iter().map(|group| self.cluster.group_name(*group)).collect::<Vec<_>>().join(", ")
+        groups
+            .iter()
+            .map(|group| self.cluster.group_name(*group))
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 
     /// Where the path lives, in words.
@@ -184,17 +249,31 @@ impl<'a> Report<'a> {
         };
         match &facts.attr {
             Some(attr) if attr.placement != attr.home => {
-                format!("lives on {}; new entries in it live on {}", describe(attr.home), describe(attr.placement))
+                format!(
+                    "lives on {}; new entries in it live on {}",
+                    describe(attr.home),
+                    describe(attr.placement)
+                )
             }
             Some(attr) => format!("lives on {}", describe(attr.home)),
-            None => format!("does not exist; if created, it would live on {}", describe(facts.parent.placement)),
+            None => format!(
+                "does not exist; if created, it would live on {}",
+                describe(facts.parent.placement)
+            ),
         }
     }
 
     /// The regions with a learner, and no voter, of the group in which the path lives or would live.
     pub fn followers(&self) -> Vec<String> {
-        let group = self.facts.attr.as_ref().map_or(self.facts.parent.placement, |attr| attr.home);
-        let (replicas, voting) = (self.distances.members.readable(group), self.distances.members.regions(group));
+        let group = self
+            .facts
+            .attr
+            .as_ref()
+            .map_or(self.facts.parent.placement, |attr| attr.home);
+        let (replicas, voting) = (
+            self.distances.members.readable(group),
+            self.distances.members.regions(group),
+        );
         let follows = |region: &String| !voting.contains(region) && replicas.iter().any(|node| node.region == *region);
         self.cluster.region_names().into_iter().filter(follows).collect()
     }
@@ -211,7 +290,12 @@ impl<'a> Report<'a> {
     /// The document that `explain --json` prints.
     pub fn as_json(&self) -> Value {
         let regions = self.cluster.region_names();
-        let names = |groups: &[GroupId]| groups.iter().map(|group| self.cluster.group_name(*group)).collect::<Vec<_>>();
+        let names = |groups: &[GroupId]| {
+            groups
+                .iter()
+                .map(|group| self.cluster.group_name(*group))
+                .collect::<Vec<_>>()
+        };
         let actions: Vec<Value> = self
             .actions()
             .iter()

@@ -36,38 +36,69 @@ pub(super) fn observe(cluster: &Cluster, nodes: &[NodeReport<'_>], registry: Opt
     let nanoseconds = |span: Duration| i64::try_from(span.as_nanos()).unwrap_or(i64::MAX);
     let region = |region: &Region| {
         let bucket = registry.map_or(BucketHealth::Unseen, |registry| of_bucket(region, nodes, registry));
-        (region.number, RegionFacts { bucket_host: cluster.host_of_bucket(region).number, bucket })
+        (
+            region.number,
+            RegionFacts {
+                bucket_host: cluster.host_of_bucket(region).number,
+                bucket,
+            },
+        )
     };
-    let is_silent = |region: &&Region| nodes.iter().all(|node| node.region != region.name || node.answer.is_err());
+    let is_silent = |region: &&Region| {
+        nodes
+            .iter()
+            .all(|node| node.region != region.name || node.answer.is_err())
+    };
 
     Facts {
         now: TimeNs(nanoseconds(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())),
         lag_max_ns: nanoseconds(cluster.timeouts.lag),
-        regions: cluster.regions.iter().filter(|region| region.is_in_use()).map(region).collect(),
+        regions: cluster
+            .regions
+            .iter()
+            .filter(|region| region.is_in_use())
+            .map(region)
+            .collect(),
         groups: status::views(cluster, nodes)
             .iter()
             .map(|view| (view.group.id, of_group(cluster, nodes, view)))
             .collect(),
         suspensions: cluster.suspensions(),
         has_older_writers: !status::older_clients(cluster, nodes).is_empty(),
-        silent_regions: cluster.regions.iter().filter(is_silent).map(|region| region.number).collect(),
+        silent_regions: cluster
+            .regions
+            .iter()
+            .filter(is_silent)
+            .map(|region| region.number)
+            .collect(),
     }
 }
 
 /// Judges a region's present bucket by a warden's report, preferring a warden in that region.
 fn of_bucket(region: &Region, nodes: &[NodeReport<'_>], registry: &Registry) -> BucketHealth {
-    let reports = nodes.iter().flat_map(|node| &node.answer).flat_map(|status| &status.observations.buckets);
+    let reports = nodes
+        .iter()
+        .flat_map(|node| &node.answer)
+        .flat_map(|status| &status.observations.buckets);
     let current = reports
         .filter(|report| report.region == region.name && report.generation as usize == region.history.replaced.len());
-    let report = current.filter(|report| report.is_warden).max_by_key(|report| report.is_own);
+    let report = current
+        .filter(|report| report.is_warden)
+        .max_by_key(|report| report.is_own);
     bucket::health(registry.bucket(region.number), report.map(probe_of).as_ref())
 }
 
 /// Takes the members from the group's best report, and checks each against the status of its own node.
 fn of_group(cluster: &Cluster, nodes: &[NodeReport<'_>], view: &GroupView<'_>) -> GroupFacts {
-    let Some(best) = view.best else { return GroupFacts::default() };
+    let Some(best) = view.best else {
+        return GroupFacts::default();
+    };
     let member = |member: &MemberStatus| {
-        let node = cluster.nodes.iter().chain(&cluster.removed).find(|node| node.id.0 == member.node);
+        let node = cluster
+            .nodes
+            .iter()
+            .chain(&cluster.removed)
+            .find(|node| node.id.0 == member.node);
         let hosted = nodes
             .iter()
             .flat_map(|node| &node.answer)
@@ -76,26 +107,43 @@ fn of_group(cluster: &Cluster, nodes: &[NodeReport<'_>], view: &GroupView<'_>) -
         let mut sound = hosted
             .filter(|replica| replica.quarantine.is_none() && replica.halt.is_none() && replica.applied_index > 0);
         // A member is up if its node reports a working replica of the same incarnation, and that does not lag too far.
-        let is_current =
-            best.lag_ms.get(&member.node).is_none_or(|lag| u128::from(*lag) <= cluster.timeouts.lag.as_millis());
+        let is_current = best
+            .lag_ms
+            .get(&member.node)
+            .is_none_or(|lag| u128::from(*lag) <= cluster.timeouts.lag.as_millis());
         let is_up = sound.any(|replica| {
             replica.group == best.group
                 && replica.incarnation == member.incarnation
                 && (is_current || replica.applied_index >= best.committed_index)
         });
         let region = node.map_or(u16::MAX, |node| cluster.region_number(&node.region));
-        Member { node: ReplicaId(member.node), region, is_voter: member.role == MembershipRole::Voter, is_up }
+        Member {
+            node: ReplicaId(member.node),
+            region,
+            is_voter: member.role == MembershipRole::Voter,
+            is_up,
+        }
     };
     let members = Vec::from_iter(best.members.iter().map(member));
 
     // A region is trailing if it has a replica that answers but lags, and no replica that is up to date.
-    let answers =
-        |member: &&Member| nodes.iter().flat_map(|node| &node.answer).any(|status| status.node == member.node.0);
+    let answers = |member: &&Member| {
+        nodes
+            .iter()
+            .flat_map(|node| &node.answer)
+            .any(|status| status.node == member.node.0)
+    };
     let is_late = |member: &&Member| {
-        best.lag_ms.get(&member.node.0).is_some_and(|lag| u128::from(*lag) > cluster.timeouts.lag.as_millis())
+        best.lag_ms
+            .get(&member.node.0)
+            .is_some_and(|lag| u128::from(*lag) > cluster.timeouts.lag.as_millis())
     };
     let has_current = |region: &u16| members.iter().any(|member| member.region == *region && member.is_up);
-    let late = members.iter().filter(answers).filter(is_late).map(|member| member.region);
+    let late = members
+        .iter()
+        .filter(answers)
+        .filter(is_late)
+        .map(|member| member.region);
     GroupFacts {
         trailing: late.filter(|region| !has_current(region)).collect(),
         members,
@@ -113,8 +161,11 @@ pub fn fate_without(members: &Members<'_>, group: GroupId, lost: &str) -> Fate {
         is_voter: voters.iter().any(|voter| voter.id == node.id),
         is_up: node.region != lost,
     };
-    GroupFacts { members: members.readable(group).into_iter().map(member).collect(), ..GroupFacts::default() }
-        .fate(|_| false)
+    GroupFacts {
+        members: members.readable(group).into_iter().map(member).collect(),
+        ..GroupFacts::default()
+    }
+    .fate(|_| false)
 }
 
 /// The promises of the groups' own data policies.
@@ -134,7 +185,9 @@ pub(super) fn group_promises(
         let id = view.group.id;
         let recorded = registry.group(id);
         // The registry repeats a group's policy for the time when the group is down.
-        let policy = policy_of(view).or_else(|| Some(recorded?.regions.clone())).unwrap_or_default();
+        let policy = policy_of(view)
+            .or_else(|| Some(recorded?.regions.clone()))
+            .unwrap_or_default();
         let mut promise = Promise::of_group(id, &policy);
         // *Guests* are other groups that have had inodes below this group's directories, as after a rename.
         promise.groups.extend(recorded.iter().flat_map(|intent| &intent.guests));
@@ -142,8 +195,11 @@ pub(super) fn group_promises(
 
         if !super::is_derived(cluster, registry) {
             let survives = Vec::from_iter(view.group.survives.iter().map(|name| cluster.region_number(name)));
-            let mut promise =
-                Promise { state: None, groups_above: [GroupId::GLOBAL].into(), ..Promise::of_group(id, &survives) };
+            let mut promise = Promise {
+                state: None,
+                groups_above: [GroupId::GLOBAL].into(),
+                ..Promise::of_group(id, &survives)
+            };
             promise.policy.sync = 1;
             all.push((Holder::Group(id), Promise { survives, ..promise }));
         }
@@ -160,13 +216,23 @@ pub async fn probe_buckets<'a>(client: &Client, cluster: &'a Cluster, samples: b
         let mut round = u64::MAX;
         let asking = async {
             let answer = client.operate(node, Operation::ProbeBuckets { samples }).await;
-            let Ok(Reply::Operated(Operated::Probing(asked))) = answer else { return None };
+            let Ok(Reply::Operated(Operated::Probing(asked))) = answer else {
+                return None;
+            };
             round = asked;
 
             let is_probed = |status: &NodeStatus, region: &Region| {
-                status.observations.buckets.iter().any(|report| report.region == region.name && report.round >= asked)
+                status
+                    .observations
+                    .buckets
+                    .iter()
+                    .any(|report| report.region == region.name && report.round >= asked)
             };
-            while cluster.regions.iter().any(|region| region.is_in_use() && !is_probed(status, region)) {
+            while cluster
+                .regions
+                .iter()
+                .any(|region| region.is_in_use() && !is_probed(status, region))
+            {
                 sleep(PROBE_PAUSE).await;
                 *status = serde_json::from_slice(&client.node_status(node).await.ok()?).ok()?;
             }
@@ -174,12 +240,17 @@ pub async fn probe_buckets<'a>(client: &Client, cluster: &'a Cluster, samples: b
         };
         let _ = timeout(PROBE_TIMEOUT, asking).await;
         // An older report is kept only if it shows a problem: an old success proves nothing about the present.
-        status.observations.buckets.retain(|report| report.round >= round || report.problem.is_some());
+        status
+            .observations
+            .buckets
+            .retain(|report| report.round >= round || report.problem.is_some());
     };
 
     let mut nodes = status::ask(client, cluster, NODE_TIMEOUT).await;
-    let capable =
-        nodes.iter_mut().flat_map(|node| &mut node.answer).filter(|status| status.newest_level >= REGISTRY_LEVEL.0);
+    let capable = nodes
+        .iter_mut()
+        .flat_map(|node| &mut node.answer)
+        .filter(|status| status.newest_level >= REGISTRY_LEVEL.0);
     join_all(capable.map(refresh)).await;
     nodes
 }

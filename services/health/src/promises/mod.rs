@@ -103,7 +103,9 @@ pub struct Assessment<'a> {
 
 /// Whether all trees with a protection have their intents: older releases recorded none.
 pub fn is_derived(cluster: &Cluster, registry: &Registry) -> bool {
-    let level = cluster.groups[0].founded.map_or(cluster.volume.level, |founded| founded.level);
+    let level = cluster.groups[0]
+        .founded
+        .map_or(cluster.volume.level, |founded| founded.level);
     level >= REGISTRY_LEVEL || registry.entries.contains_key(&Subject::Derivation)
 }
 
@@ -119,28 +121,53 @@ impl<'a> Assessment<'a> {
         let judged = |(holder, mut promise): (Holder, Promise)| {
             // Removed regions and deleted groups are no longer required, except for a region that the tree is to
             // outlive.
-            promise.policy =
-                promise.policy.filtered(|region| !cluster.is_removed(region) || promise.survives.contains(&region));
+            promise.policy = promise
+                .policy
+                .filtered(|region| !cluster.is_removed(region) || promise.survives.contains(&region));
             promise.groups.retain(|group| !cluster.deleted_groups.contains(group));
-            promise.groups_above.retain(|group| !cluster.deleted_groups.contains(group));
-            (!promise.policy.regions.is_empty()).then(|| Judged { findings: judge(&promise, &facts), holder, promise })
+            promise
+                .groups_above
+                .retain(|group| !cluster.deleted_groups.contains(group));
+            (!promise.policy.regions.is_empty()).then(|| Judged {
+                findings: judge(&promise, &facts),
+                holder,
+                promise,
+            })
         };
         let of_groups = facts::group_promises(cluster, nodes, &known);
         let promises = trees.promises.drain(..).chain(of_groups).filter_map(judged).collect();
-        Assessment { cluster, facts, registry, promises, trees }
+        Assessment {
+            cluster,
+            facts,
+            registry,
+            promises,
+            trees,
+        }
     }
 
     /// The promise of the tree whose top inode is `top`.
     pub fn of_tree(&self, top: InodeId) -> Option<&Judged> {
-        self.promises.iter().find(|one| matches!(&one.holder, Holder::Tree(intent) if intent.top.ino == top))
+        self.promises
+            .iter()
+            .find(|one| matches!(&one.holder, Holder::Tree(intent) if intent.top.ino == top))
     }
 
     /// The promises that cover an inode: that of the nearest promised tree, and that of the inode's group. `way` has
     /// the inodes on its path, from the root down.
     pub fn covering(&self, way: &[InodeId], group: GroupId) -> Vec<Report> {
-        let top = self.registry.as_ref().and_then(|registry| way.iter().rfind(|ino| registry.intent(**ino).is_some()));
-        let of_group = self.promises.iter().filter(|one| matches!(one.holder, Holder::Group(id) if id == group));
-        top.and_then(|top| self.of_tree(*top)).into_iter().chain(of_group).map(|one| self.report(one)).collect()
+        let top = self
+            .registry
+            .as_ref()
+            .and_then(|registry| way.iter().rfind(|ino| registry.intent(**ino).is_some()));
+        let of_group = self
+            .promises
+            .iter()
+            .filter(|one| matches!(one.holder, Holder::Group(id) if id == group));
+        top.and_then(|top| self.of_tree(*top))
+            .into_iter()
+            .chain(of_group)
+            .map(|one| self.report(one))
+            .collect()
     }
 
     /// The worst verdict. A protection that a command has yet to give is not kept.
@@ -152,28 +179,50 @@ impl<'a> Assessment<'a> {
     /// promises may be incomplete.
     fn verdicts(&self) -> impl Iterator<Item = Verdict> {
         let protecting = self.commands().into_iter().filter(|command| command.is_protecting);
-        let of_commands =
-            protecting.map(|command| if command.is_running { Verdict::Repairing } else { Verdict::Broken });
-        let is_complete = self.registry.as_ref().is_some_and(|registry| is_derived(self.cluster, registry));
+        let of_commands = protecting.map(|command| {
+            if command.is_running {
+                Verdict::Repairing
+            } else {
+                Verdict::Broken
+            }
+        });
+        let is_complete = self
+            .registry
+            .as_ref()
+            .is_some_and(|registry| is_derived(self.cluster, registry));
         let of_promises = self.promises.iter().map(|one| Verdict::of(&one.findings));
-        of_promises.chain(of_commands).chain((!is_complete).then_some(Verdict::Unknown))
+        of_promises
+            .chain(of_commands)
+            .chain((!is_complete).then_some(Verdict::Unknown))
     }
 
     /// The number of promises with each verdict.
     pub fn counts(&self) -> BTreeMap<String, u64> {
         Verdict::ALL
-            .map(|verdict| (verdict.name().to_owned(), self.verdicts().filter(|one| *one == verdict).count() as u64))
+            .map(|verdict| {
+                (
+                    verdict.name().to_owned(),
+                    self.verdicts().filter(|one| *one == verdict).count() as u64,
+                )
+            })
             .into()
     }
 
     /// One promise in words.
     pub fn report(&self, judged: &Judged) -> Report {
-        let Judged { holder, promise, findings } = judged;
+        let Judged {
+            holder,
+            promise,
+            findings,
+        } = judged;
         Report {
             subject: wording::subject(self.cluster, holder),
             promise: describe(self.cluster, promise) + &wording::suspensions(self.cluster, promise),
             verdict: Verdict::of(findings).name(),
-            reasons: findings.iter().map(|finding| wording::reason(self.cluster, finding)).collect(),
+            reasons: findings
+                .iter()
+                .map(|finding| wording::reason(self.cluster, finding))
+                .collect(),
             remedy: remedies::remedy(self.cluster, &self.facts, holder, findings),
         }
     }
@@ -221,35 +270,54 @@ impl<'a> Assessment<'a> {
             (&one.promise, &one.reasons[0]) == (&other.promise, &other.reasons[0])
                 && one.remedy.begins_like(&other.remedy)
         }) {
-            let merged =
-                Report { subject: some_of(alike.iter().map(|report| report.subject.clone())), ..alike[0].clone() };
+            let merged = Report {
+                subject: some_of(alike.iter().map(|report| report.subject.clone())),
+                ..alike[0].clone()
+            };
             let remedy = Remedy::merged(&Vec::from_iter(alike.iter().map(|report| report.remedy.clone())));
             all.push((merged.verdict == Verdict::Broken.name(), merged.to_string(), remedy));
         }
 
-        all.extend(self.commands().into_iter().map(|command| remedies::of_command(&command)));
-        all.extend(self.trees.replaced.iter().map(|intent| remedies::of_replaced(self.cluster, intent)));
+        all.extend(
+            self.commands()
+                .into_iter()
+                .map(|command| remedies::of_command(&command)),
+        );
+        all.extend(
+            self.trees
+                .replaced
+                .iter()
+                .map(|intent| remedies::of_replaced(self.cluster, intent)),
+        );
         all
     }
 
     /// The concerns, as alarms for `status`.
     pub fn alarms(&self) -> Vec<Alarm> {
-        let alarm =
-            |(is_problem, what, remedy): (bool, String, Remedy)| Alarm { is_problem, what, action: remedy.to_string() };
+        let alarm = |(is_problem, what, remedy): (bool, String, Remedy)| Alarm {
+            is_problem,
+            what,
+            action: remedy.to_string(),
+        };
         self.concerns().into_iter().map(alarm).collect()
     }
 
     /// Sentences on where a promise has ended or does not reach. The user may well have intended that.
     pub(crate) fn reminders(&self) -> Vec<String> {
         let lists = [
-            ("these parts of protected trees were given less than the rest", &self.trees.exempt),
+            (
+                "these parts of protected trees were given less than the rest",
+                &self.trees.exempt,
+            ),
             (
                 "these were removed, which has ended their promises, also for a copy that `mv` has made",
                 &self.trees.removed,
             ),
         ];
         let filled = lists.into_iter().filter(|(_, paths)| !paths.is_empty());
-        filled.map(|(what, paths)| format!("{what}: {}", some_of(paths.iter().map(|path| plain(path))))).collect()
+        filled
+            .map(|(what, paths)| format!("{what}: {}", some_of(paths.iter().map(|path| plain(path)))))
+            .collect()
     }
 
     /// The document that `status --json` prints.
@@ -270,14 +338,27 @@ pub async fn status_document(client: &Client, cluster: &Cluster, timeout: Durati
 /// Reads the registry from the primary of `global`, or else from its most advanced replica.
 async fn read_registry(client: &Client, nodes: &[NodeReport<'_>]) -> Option<Arc<Registry>> {
     let replicas = nodes.iter().flat_map(|node| &node.answer).filter_map(|status| {
-        Some((status.node, status.groups.iter().find(|replica| replica.group == GroupId::GLOBAL.0)?))
+        Some((
+            status.node,
+            status
+                .groups
+                .iter()
+                .find(|replica| replica.group == GroupId::GLOBAL.0)?,
+        ))
     });
     let (node, best) = replicas.max_by_key(|(_, replica)| {
-        (replica.role == ReplicaRole::Primary, replica.ballot_round, replica.applied_index)
+        (
+            replica.role == ReplicaRole::Primary,
+            replica.ballot_round,
+            replica.applied_index,
+        )
     })?;
     // Below this level there is no registry, which is the same as an empty one.
     if best.level < REGISTRY_LEVEL.0 {
         return Some(Arc::default());
     }
-    timeout(REGISTRY_TIMEOUT, client.registry_at(ReplicaId(node))).await.ok()?.ok()
+    timeout(REGISTRY_TIMEOUT, client.registry_at(ReplicaId(node)))
+        .await
+        .ok()?
+        .ok()
 }

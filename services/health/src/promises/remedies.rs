@@ -45,7 +45,10 @@ pub struct Remedy {
 
 impl Remedy {
     pub(crate) fn advice(advice: impl Into<String>) -> Remedy {
-        Remedy { advice: advice.into(), ..Remedy::default() }
+        Remedy {
+            advice: advice.into(),
+            ..Remedy::default()
+        }
     }
 
     pub(crate) fn command(words: &[&str]) -> Remedy {
@@ -66,14 +69,22 @@ impl Remedy {
     /// One remedy for several that [begin alike](Remedy::begins_like).
     pub(super) fn merged(alike: &[Remedy]) -> Remedy {
         let mut seen = BTreeSet::new();
-        let distinct = alike.iter().flat_map(|remedy| &remedy.also).filter(|further| seen.insert(*further));
+        let distinct = alike
+            .iter()
+            .flat_map(|remedy| &remedy.also)
+            .filter(|further| seen.insert(*further));
         let mut also = Vec::from_iter(distinct.cloned());
 
         if also.len() > ALSO_MAX {
             let omitted = also.split_off(ALSO_MAX).len();
-            also.push(format!("`globalfs doctor --json` lists {omitted} more under `promises`."));
+            also.push(format!(
+                "`globalfs doctor --json` lists {omitted} more under `promises`."
+            ));
         }
-        Remedy { also, ..alike.first().cloned().unwrap_or_default() }
+        Remedy {
+            also,
+            ..alike.first().cloned().unwrap_or_default()
+        }
     }
 }
 
@@ -90,17 +101,25 @@ impl fmt::Display for Remedy {
 
 /// The line that runs the program with these arguments.
 pub fn command_line(words: &[impl AsRef<str>]) -> String {
-    words.iter().fold("globalfs".into(), |line, word| format!("{line} {}", shell_word(word.as_ref())))
+    words.iter().fold("globalfs".into(), |line, word| {
+        format!("{line} {}", shell_word(word.as_ref()))
+    })
 }
 
 /// The remedy for the first of the findings, which is the worst, and for all others that need an operator.
 pub(super) fn remedy(cluster: &Cluster, facts: &Facts, holder: &Holder, findings: &[Finding]) -> Remedy {
-    let Some((worst, others)) = findings.split_first() else { return Remedy::default() };
+    let Some((worst, others)) = findings.split_first() else {
+        return Remedy::default();
+    };
     let mut whole = remedy_for_one(cluster, facts, holder, worst, findings);
     let mut included = vec![whole.clone()];
 
     let needs_operator = |finding: &&Finding| finding.verdict() == Verdict::Broken;
-    for finding in others.iter().filter(needs_operator).filter(|finding| !is_consequence(cluster, finding, findings)) {
+    for finding in others
+        .iter()
+        .filter(needs_operator)
+        .filter(|finding| !is_consequence(cluster, finding, findings))
+    {
         let part = remedy_for_one(cluster, facts, holder, finding, findings);
         if included.contains(&part) {
             continue;
@@ -187,9 +206,16 @@ fn remedy_for_one(
         }
         (Finding::NoReplica(id, of), _) => {
             // `|_| false` assumes no further loss, so this asks whether the running members have a quorum.
-            let lacks_quorum = facts.groups.get(id).is_some_and(|group| group.fate(|_| false) != Fate::Continues);
+            let lacks_quorum = facts
+                .groups
+                .get(id)
+                .is_some_and(|group| group.fate(|_| false) != Fate::Continues);
             let needs_nodes = lacks_quorum || facts.silent_regions.contains(of);
-            let advice = if needs_nodes { "Start the nodes that are down, and run" } else { "" };
+            let advice = if needs_nodes {
+                "Start the nodes that are down, and run"
+            } else {
+                ""
+            };
             Remedy::advice(advice).then(&["region", "follow", &region(of)])
         }
         (Finding::Uncovered(_), Holder::Tree(intent)) if intent.survival.is_some() => {
@@ -240,7 +266,9 @@ fn remedy_for_unusable(cluster: &Cluster, facts: &Facts, holder: &Holder, findin
         // Only advice, because the operator must choose: one command needs the name of a substitute, and another gives
         // up a part of the promise.
         let returns = Vec::from_iter(suspended.iter().map(|name| command_line(&["region", "return", name])));
-        let for_good = without_regions(cluster, facts, holder, findings, Remedy::default()).commands.join(" && ");
+        let for_good = without_regions(cluster, facts, holder, findings, Remedy::default())
+            .commands
+            .join(" && ");
         let subject = if suspended.len() > 1 { "they are" } else { "it is" };
         return Remedy::advice(format!(
             "`{}` restores the promise. Until then, `globalfs region failover {first} --substitute REGION --yes` makes \
@@ -258,20 +286,36 @@ fn remedy_for_unusable(cluster: &Cluster, facts: &Facts, holder: &Holder, findin
 }
 
 fn has_nodes(cluster: &Cluster, region: u16) -> bool {
-    cluster.nodes.iter().any(|node| cluster.region_number(&node.region) == region)
+    cluster
+        .nodes
+        .iter()
+        .any(|node| cluster.region_number(&node.region) == region)
 }
 
 /// Adds the command that takes all unusable regions out of a policy, because `data set` would refuse to leave one of
 /// them in. In a tree's policy, other regions take their places where possible.
 fn without_regions(cluster: &Cluster, facts: &Facts, holder: &Holder, findings: &[Finding], remedy: Remedy) -> Remedy {
     let names = |regions: &[u16]| region_names(cluster, regions).join(",");
-    let gone = |finding: &Finding| if let Finding::RegionGone(region) = finding { Some(*region) } else { None };
+    let gone = |finding: &Finding| {
+        if let Finding::RegionGone(region) = finding {
+            Some(*region)
+        } else {
+            None
+        }
+    };
     let mut gone = Vec::from_iter(findings.iter().filter_map(gone));
     // A safeguard is always on, except when the simulator turns it off to prove that it finds the resulting bug.
     if !Safeguard::WholeRemedies.is_on() {
         gone.truncate(1);
     }
-    let Holder::Tree(Intent { path, policy, top, groups, .. }) = holder else {
+    let Holder::Tree(Intent {
+        path,
+        policy,
+        top,
+        groups,
+        ..
+    }) = holder
+    else {
         return remedy.then(&["data", "set", "/", "--remove", &names(&gone)]);
     };
 
@@ -309,7 +353,10 @@ fn substitutes(cluster: &Cluster, regions: &[u16]) -> impl Iterator<Item = u16> 
     let take = move |region: &Region| {
         let is_fit = region.is_in_use()
             && has_nodes(cluster, region.number)
-            && cluster.sharing_bucket(region).iter().all(|number| !taken.contains(number));
+            && cluster
+                .sharing_bucket(region)
+                .iter()
+                .all(|number| !taken.contains(number));
         is_fit.then_some(region.number).inspect(|number| taken.push(*number))
     };
     cluster.regions.iter().filter_map(take)
@@ -345,11 +392,14 @@ fn renewal(cluster: &Cluster, intent: &Intent, remedy: Remedy) -> Remedy {
 pub(super) fn of_command(command: &UnfinishedCommand) -> (bool, String, Remedy) {
     let UnfinishedCommand { id, line, .. } = command;
     let (state, advice) = match &command.failure {
-        None if command.is_running => {
-            ("was at work a moment ago".to_owned(), "If it has been interrupted, repeat".to_owned())
-        }
+        None if command.is_running => (
+            "was at work a moment ago".to_owned(),
+            "If it has been interrupted, repeat".to_owned(),
+        ),
         failure => (
-            failure.as_ref().map_or("was interrupted".into(), |why| format!("has stopped: {}", plain(why))),
+            failure
+                .as_ref()
+                .map_or("was interrupted".into(), |why| format!("has stopped: {}", plain(why))),
             format!("Give it up with `globalfs doctor --forget {id}`, or repeat"),
         ),
     };
@@ -357,7 +407,10 @@ pub(super) fn of_command(command: &UnfinishedCommand) -> (bool, String, Remedy) 
     (
         command.is_protecting && !command.is_running,
         what,
-        Remedy { commands: vec![line.clone()], ..Remedy::advice(advice) },
+        Remedy {
+            commands: vec![line.clone()],
+            ..Remedy::advice(advice)
+        },
     )
 }
 
@@ -369,7 +422,15 @@ pub(super) fn of_replaced(cluster: &Cluster, intent: &Intent) -> (bool, String, 
         plain(&intent.path)
     );
     let forget = command_line(&["doctor", "--forget", &intent.path]);
-    (false, what, renewal(cluster, intent, Remedy::advice(format!("Accept that with `{forget}`, or run"))))
+    (
+        false,
+        what,
+        renewal(
+            cluster,
+            intent,
+            Remedy::advice(format!("Accept that with `{forget}`, or run")),
+        ),
+    )
 }
 
 #[cfg(test)]
@@ -400,9 +461,16 @@ mod tests {
     /// A tree with copies in all three regions and `--sync 1`.
     fn synced_tree() -> Intent {
         Intent {
-            top: NodeRef { ino: InodeId(7), kind: FileKind::Directory, home: HOME },
+            top: NodeRef {
+                ino: InodeId(7),
+                kind: FileKind::Directory,
+                home: HOME,
+            },
             path: "/us/data".into(),
-            policy: InodePolicy { regions: vec![US, EU, AP], sync: 1 },
+            policy: InodePolicy {
+                regions: vec![US, EU, AP],
+                sync: 1,
+            },
             survival: None,
             groups: [HOME].into(),
             groups_above: BTreeSet::from([GroupId::GLOBAL]),
@@ -412,15 +480,25 @@ mod tests {
 
     #[test]
     fn one_line_adds_all_missing_replicas() {
-        let findings =
-            [Finding::NoReplica(GroupId::GLOBAL, EU), Finding::NoReplica(HOME, EU), Finding::NoReplica(HOME, AP)];
-        assert_eq!(remedy_for(&findings).to_string(), "Run `globalfs region follow eu && globalfs region follow ap`.");
+        let findings = [
+            Finding::NoReplica(GroupId::GLOBAL, EU),
+            Finding::NoReplica(HOME, EU),
+            Finding::NoReplica(HOME, AP),
+        ];
+        assert_eq!(
+            remedy_for(&findings).to_string(),
+            "Run `globalfs region follow eu && globalfs region follow ap`."
+        );
     }
 
     #[test]
     fn findings_with_other_advice_get_their_own_sentences() {
-        let findings =
-            [Finding::BucketFails(US), Finding::BucketFails(EU), Finding::NoReplica(HOME, AP), Finding::CopiesOwed(EU)];
+        let findings = [
+            Finding::BucketFails(US),
+            Finding::BucketFails(EU),
+            Finding::NoReplica(HOME, AP),
+            Finding::CopiesOwed(EU),
+        ];
         let remedy = remedy_for(&findings);
         assert!(remedy.commands.is_empty());
         assert_eq!(
@@ -442,38 +520,83 @@ mod tests {
     fn suspended_regions_share_one_piece_of_advice() {
         let mut cluster = cluster(1);
         for region in &mut cluster.regions[1..] {
-            region.lost = Some(Lost { is_suspended: true, ..Lost::default() });
+            region.lost = Some(Lost {
+                is_suspended: true,
+                ..Lost::default()
+            });
         }
 
-        let remedy = remedy_in(&cluster, &Facts::default(), &[Finding::RegionGone(EU), Finding::RegionGone(AP)]);
-        assert!(remedy.advice.contains("`globalfs region return eu && globalfs region return ap`"), "{remedy}");
+        let remedy = remedy_in(
+            &cluster,
+            &Facts::default(),
+            &[Finding::RegionGone(EU), Finding::RegionGone(AP)],
+        );
+        assert!(
+            remedy
+                .advice
+                .contains("`globalfs region return eu && globalfs region return ap`"),
+            "{remedy}"
+        );
         assert!(remedy.also.is_empty(), "{remedy}");
     }
 
     #[test]
     fn group_without_a_quorum_gets_no_replica_before_its_nodes_are_started() {
-        let voter = Member { node: ReplicaId(1), region: US, is_voter: true, is_up: false };
-        let learner = Member { node: ReplicaId(2), region: EU, is_voter: false, is_up: true };
-        let group = GroupFacts { members: vec![voter, learner], ..GroupFacts::default() };
-        let facts = Facts { groups: [(HOME, group)].into(), ..Facts::default() };
+        let voter = Member {
+            node: ReplicaId(1),
+            region: US,
+            is_voter: true,
+            is_up: false,
+        };
+        let learner = Member {
+            node: ReplicaId(2),
+            region: EU,
+            is_voter: false,
+            is_up: true,
+        };
+        let group = GroupFacts {
+            members: vec![voter, learner],
+            ..GroupFacts::default()
+        };
+        let facts = Facts {
+            groups: [(HOME, group)].into(),
+            ..Facts::default()
+        };
 
         let remedy = remedy_in(&cluster(1), &facts, &[Finding::NoReplica(HOME, AP)]);
-        assert_eq!(remedy.to_string(), "Start the nodes that are down, and run `globalfs region follow ap`.");
+        assert_eq!(
+            remedy.to_string(),
+            "Start the nodes that are down, and run `globalfs region follow ap`."
+        );
     }
 
     #[test]
     fn silent_region_gets_no_replica_before_its_nodes_are_started() {
-        let facts = Facts { silent_regions: [AP].into(), ..Facts::default() };
+        let facts = Facts {
+            silent_regions: [AP].into(),
+            ..Facts::default()
+        };
 
         let remedy = remedy_in(&cluster(1), &facts, &[Finding::NoReplica(HOME, AP)]);
-        assert_eq!(remedy.to_string(), "Start the nodes that are down, and run `globalfs region follow ap`.");
+        assert_eq!(
+            remedy.to_string(),
+            "Start the nodes that are down, and run `globalfs region follow ap`."
+        );
     }
 
     #[test]
     fn surviving_tree_with_entries_in_another_group_names_what_holds_them() {
         let other = GroupId(2);
-        let survival = Survival { regions: vec![US, EU, AP], group: HOME, is_inherited: false };
-        let intent = Intent { survival: Some(survival), groups: [HOME, other].into(), ..synced_tree() };
+        let survival = Survival {
+            regions: vec![US, EU, AP],
+            group: HOME,
+            is_inherited: false,
+        };
+        let intent = Intent {
+            survival: Some(survival),
+            groups: [HOME, other].into(),
+            ..synced_tree()
+        };
         let holder = Holder::Tree(intent);
 
         for vital in [HOME, other] {
@@ -493,7 +616,13 @@ mod tests {
         assert!(remedies.iter().all(|remedy| remedy.begins_like(&remedies[0])));
 
         let merged = Remedy::merged(&remedies);
-        assert_eq!(merged.also[..ALSO_MAX], remedies[..ALSO_MAX].iter().map(|one| &*one.also[0]).collect::<Vec<_>>());
-        assert_eq!(merged.also[ALSO_MAX..], ["`globalfs doctor --json` lists 47 more under `promises`."]);
+        assert_eq!(
+            merged.also[..ALSO_MAX],
+            remedies[..ALSO_MAX].iter().map(|one| &*one.also[0]).collect::<Vec<_>>()
+        );
+        assert_eq!(
+            merged.also[ALSO_MAX..],
+            ["`globalfs doctor --json` lists 47 more under `promises`."]
+        );
     }
 }

@@ -29,7 +29,10 @@ const REMOVAL_AGE_MAX: Duration = Duration::from_hours(24);
 
 /// Whether an inode with this policy has what an intent asks for. Removed regions do not count.
 pub fn is_followed_by(cluster: &Cluster, intent: &Intent, attr: &Attr, policy: &InodePolicy) -> bool {
-    let is_placed = intent.survival.as_ref().is_none_or(|survival| [attr.home, attr.placement] == [survival.group; 2]);
+    let is_placed = intent
+        .survival
+        .as_ref()
+        .is_none_or(|survival| [attr.home, attr.placement] == [survival.group; 2]);
     is_placed && policy.covers(&intent.policy.filtered(|region| !cluster.is_removed(region)))
 }
 
@@ -40,7 +43,9 @@ pub async fn successor_of(
     registry: &Registry,
     intent: &Intent,
 ) -> Result<Option<Located>> {
-    let Tree::Inherited(successor) = look(client, cluster, registry, intent).await? else { return Ok(None) };
+    let Tree::Inherited(successor) = look(client, cluster, registry, intent).await? else {
+        return Ok(None);
+    };
     Ok(Some(successor))
 }
 
@@ -82,7 +87,11 @@ pub(super) async fn observe(client: &Client, cluster: &Cluster, registry: &Regis
     let promised = registry
         .all_intents()
         .filter(|intent| !intent.policy.regions.is_empty() || intent.state != IntentState::Removed);
-    let mut states: Vec<_> = stream::iter(promised).map(look).buffer_unordered(TREES_AT_ONCE).collect().await;
+    let mut states: Vec<_> = stream::iter(promised)
+        .map(look)
+        .buffer_unordered(TREES_AT_ONCE)
+        .collect()
+        .await;
     states.sort_by(|one, other| one.0.path.cmp(&other.0.path));
 
     let mut seen = ObservedTrees::default();
@@ -104,14 +113,18 @@ pub(super) async fn observe(client: &Client, cluster: &Cluster, registry: &Regis
                 intent.path = found.path;
                 seen.promises.push((Holder::Tree(intent), promise));
             }
-            Some(Tree::Inherited(_)) => {
-                seen.promises.push((Holder::Tree(intent), Promise { state: Some(IntentState::Applying), ..promise }))
-            }
+            Some(Tree::Inherited(_)) => seen.promises.push((
+                Holder::Tree(intent),
+                Promise {
+                    state: Some(IntentState::Applying),
+                    ..promise
+                },
+            )),
             Some(Tree::Replaced) => seen.replaced.push(intent),
             Some(Tree::Removed) if is_notable(&intent, promise.since) => _ = seen.removed.insert(intent.path),
-            None if intent.state != IntentState::Removed => {
-                seen.promises.push((Holder::Tree(intent), Promise { state: None, ..promise }))
-            }
+            None if intent.state != IntentState::Removed => seen
+                .promises
+                .push((Holder::Tree(intent), Promise { state: None, ..promise })),
             Some(Tree::Removed | Tree::Superseded) | None => {}
         }
     }
@@ -150,15 +163,26 @@ async fn look_twice(
 async fn look(client: &Client, cluster: &Cluster, registry: &Registry, intent: &Intent) -> Result<Tree> {
     let trees = client.fs().trees();
     let follows = async |attr: &Attr| {
-        Result::<_>::Ok(is_followed_by(cluster, intent, attr, &client.fs().writes().inode_policy(attr.node()).await?))
+        Result::<_>::Ok(is_followed_by(
+            cluster,
+            intent,
+            attr,
+            &client.fs().writes().inode_policy(attr.node()).await?,
+        ))
     };
     if let Some(found) = trees.find(intent.top, &intent.path).await? {
         let is_followed = follows(&found.attr).await? && !found.is_misplaced();
         return Ok(Tree::Found(found, is_followed));
     }
 
-    let successor = trees.resolve(intent.path.as_bytes()).await.ok().filter(|found| found.attr.kind == intent.top.kind);
-    let Some(successor) = successor else { return Ok(Tree::Removed) };
+    let successor = trees
+        .resolve(intent.path.as_bytes())
+        .await
+        .ok()
+        .filter(|found| found.attr.kind == intent.top.kind);
+    let Some(successor) = successor else {
+        return Ok(Tree::Removed);
+    };
     if registry.intent(successor.attr.ino).is_some() || intent.policy.regions.is_empty() {
         return Ok(Tree::Superseded);
     }
@@ -168,5 +192,9 @@ async fn look(client: &Client, cluster: &Cluster, registry: &Registry, intent: &
 
     let gives_all =
         |outer: &Intent| outer.policy.covers(&intent.policy) && (outer.survival.is_some() || intent.survival.is_none());
-    Ok(if successor.outer(registry).is_some_and(gives_all) { Tree::Superseded } else { Tree::Inherited(successor) })
+    Ok(if successor.outer(registry).is_some_and(gives_all) {
+        Tree::Superseded
+    } else {
+        Tree::Inherited(successor)
+    })
 }

@@ -55,11 +55,21 @@ pub(super) fn suspensions(cluster: &Cluster, promise: &Promise) -> String {
     let suspensions = cluster.suspensions();
     let clause = |&lost: &u16| match suspensions.stand_in(lost) {
         Some(other) => {
-            format!(", for now with {} in place of {}", region_name(cluster, other), region_name(cluster, lost))
+            format!(
+                ", for now with {} in place of {}",
+                region_name(cluster, other),
+                region_name(cluster, lost)
+            )
         }
         None => format!(", for now without {}", region_name(cluster, lost)),
     };
-    promise.policy.regions.iter().filter(|region| suspensions.0.contains_key(region)).map(clause).collect()
+    promise
+        .policy
+        .regions
+        .iter()
+        .filter(|region| suspensions.0.contains_key(region))
+        .map(clause)
+        .collect()
 }
 
 /// The holder of a promise, as the subject of a sentence.
@@ -80,24 +90,41 @@ pub(super) fn reason(cluster: &Cluster, finding: &Finding) -> String {
         Finding::BucketUnstamped(of) => format!("the bucket of {} was emptied or replaced", region(of)),
         Finding::BucketsShared => "its regions have too few buckets of their own".into(),
         Finding::VitalRegion(id, vital) => {
-            format!("it needs group {}, which would stop without {}", group(id), region(vital))
+            format!(
+                "it needs group {}, which would stop without {}",
+                group(id),
+                region(vital)
+            )
         }
         Finding::VotersDown(id) => {
-            format!("too few voters of group {} answer for it to outlive a further loss", group(id))
+            format!(
+                "too few voters of group {} answer for it to outlive a further loss",
+                group(id)
+            )
         }
         Finding::NoReplica(id, of) => format!("{} has no replica of group {}", region(of), group(id)),
         Finding::ReplicaDown(id, of) => {
-            format!("the replica of group {} in {} is down or far behind", group(id), region(of))
+            format!(
+                "the replica of group {} in {} is down or far behind",
+                group(id),
+                region(of)
+            )
         }
         Finding::Uncovered(path) => format!("entries such as {} lack the protection", plain(path)),
-        Finding::CopiesFail(to) => format!("copies to {} fail in its group, perhaps only of other files", region(to)),
+        Finding::CopiesFail(to) => format!(
+            "copies to {} fail in its group, perhaps only of other files",
+            region(to)
+        ),
         Finding::GroupUnseen(id) => format!("no primary of group {} reports on its copies", group(id)),
         Finding::BucketUnseen(of) => format!("no node has confirmed the bucket of {}", region(of)),
         Finding::TreeUnseen => "its directory could not be examined".into(),
         Finding::OlderWriters => "what older clients write may not outlive their region".into(),
         Finding::Applying => "the protection has not reached all files or regions".into(),
         Finding::BucketSuspect(of) => {
-            format!("the bucket of {} is new or has lost contents, and a scrub is finding out which", region(of))
+            format!(
+                "the bucket of {} is new or has lost contents, and a scrub is finding out which",
+                region(of)
+            )
         }
         Finding::LogOwed(id, of) => format!("the replica of group {} in {} is far behind", group(id), region(of)),
         Finding::CopiesOwed(to) => format!("copies to {} are still being made", region(to)),

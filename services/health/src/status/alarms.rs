@@ -57,8 +57,10 @@ pub fn all(
 
 /// The nodes that refuse updates, because a restore or a failover has continued without them.
 fn superseded(nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
-    let reasons =
-        nodes.iter().flat_map(|node| &node.answer).filter_map(|status| status.observations.superseded.clone());
+    let reasons = nodes
+        .iter()
+        .flat_map(|node| &node.answer)
+        .filter_map(|status| status.observations.superseded.clone());
     reasons
         .map(|what| Alarm {
             is_problem: true,
@@ -76,7 +78,9 @@ pub(crate) fn of_machines(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &
 /// The findings that are not about promises, as `status` prints them. Unlike `all`, it names every group that has only
 /// one or two voters.
 pub fn for_terminal(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<Alarm> {
-    let of_voters = voters::summary(cluster, groups).into_iter().chain(voters::pairs(cluster, groups));
+    let of_voters = voters::summary(cluster, groups)
+        .into_iter()
+        .chain(voters::pairs(cluster, groups));
     let mut alarms = list(cluster, nodes, groups, of_voters.collect());
     alarms.sort_by_key(|alarm| !alarm.is_problem);
     alarms
@@ -84,10 +88,20 @@ pub fn for_terminal(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[Group
 
 /// The findings that are not about promises. The caller supplies those about groups with too few voters.
 fn list(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>], of_voters: Vec<Alarm>) -> Vec<Alarm> {
-    let alarm = |is_problem| move |(what, action): (String, &str)| Alarm { is_problem, what, action: action.into() };
+    let alarm = |is_problem| {
+        move |(what, action): (String, &str)| Alarm {
+            is_problem,
+            what,
+            action: action.into(),
+        }
+    };
     let outage = Outage::of(cluster, nodes, groups);
     let problems = problems(cluster, nodes, groups, &outage).into_iter().map(alarm(true));
-    let halts = halts::findings(nodes).into_iter().map(|(what, action)| Alarm { is_problem: true, what, action });
+    let halts = halts::findings(nodes).into_iter().map(|(what, action)| Alarm {
+        is_problem: true,
+        what,
+        action,
+    });
     let warnings = warnings(nodes, groups, &outage).into_iter().map(alarm(false));
     outage
         .alarms(cluster)
@@ -108,7 +122,12 @@ fn list(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>], o
 fn unusable_buckets(nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
     let mut failures: BTreeMap<&str, Vec<(&str, &BucketReport)>> = BTreeMap::new();
     for status in nodes.iter().flat_map(|node| &node.answer) {
-        for report in status.observations.buckets.iter().filter(|report| report.problem.is_some()) {
+        for report in status
+            .observations
+            .buckets
+            .iter()
+            .filter(|report| report.problem.is_some())
+        {
             failures.entry(&report.region).or_default().push((&status.name, report));
         }
     }
@@ -130,7 +149,11 @@ fn unusable_buckets(nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
 pub fn missing_keys(nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
     let statuses = || nodes.iter().flat_map(|node| &node.answer);
     let alarm = |status: &NodeStatus| {
-        let key = status.access.keys_in_use.iter().find(|key| !status.backup.keys.contains(key))?;
+        let key = status
+            .access
+            .keys_in_use
+            .iter()
+            .find(|key| !status.backup.keys.contains(key))?;
         Some(Alarm {
             is_problem: statuses().all(|other| !other.backup.keys.contains(key)),
             what: format!("{} lacks the master key {key}, which encrypted files need", status.name),
@@ -152,8 +175,10 @@ fn problems(
         let name = node.name;
         match node.answer.as_ref().map(|status| &status.failure) {
             Err(down) => found.push((format!("node {name} is down: {}", down.brief), down_action(cluster))),
-            Ok(Some(failure)) => found
-                .push((format!("node {name} has failed: {failure}"), "Check the node's disk, and restart the node.")),
+            Ok(Some(failure)) => found.push((
+                format!("node {name} has failed: {failure}"),
+                "Check the node's disk, and restart the node.",
+            )),
             Ok(None) => {}
         }
         for (group, why) in quarantined(node) {
@@ -171,19 +196,31 @@ fn problems(
                 "Start the group's voters. If their disks are gone, see `globalfs group recover` or `globalfs region \
                  failover`."
             };
-            found.push((format!("group {name} has no primary; {up} of {voters} voters answer"), action));
+            found.push((
+                format!("group {name} has no primary; {up} of {voters} voters answer"),
+                action,
+            ));
         }
         if !view.digests_agree {
-            found.push((format!("the replicas of group {name} differ"), "Run `globalfs fsck --online`."));
+            found.push((
+                format!("the replicas of group {name} differ"),
+                "Run `globalfs fsck --online`.",
+            ));
         }
     }
 
     found.extend(clocks::problems(nodes));
     let broken = links::describe(&links::broken(nodes), nodes);
-    found.extend(broken.into_iter().map(|what| (what, "Open the nodes' UDP ports in both directions.")));
+    found.extend(
+        broken
+            .into_iter()
+            .map(|what| (what, "Open the nodes' UDP ports in both directions.")),
+    );
     for (region, problem) in broken_buckets(nodes) {
-        found
-            .push((format!("the bucket of {region} does not work: {problem}"), "Check the store and its credentials."));
+        found.push((
+            format!("the bucket of {region} does not work: {problem}"),
+            "Check the store and its credentials.",
+        ));
     }
 
     for (group, missing) in copies::missing(cluster, groups).filter(|(_, one)| one.failed > 0 || one.failure.is_some())
@@ -196,17 +233,27 @@ fn problems(
         found.push((what, "`globalfs data status` names the files and the reasons."));
     }
 
-    for lag in lag::all(cluster, nodes, groups).iter().filter(|lag| lag.time > cluster.timeouts.lag) {
+    for lag in lag::all(cluster, nodes, groups)
+        .iter()
+        .filter(|lag| lag.time > cluster.timeouts.lag)
+    {
         if outage.has_region(lag.region) || outage.has_stopped(lag.group) {
             continue;
         }
         let what = format!("{} is {} s behind group {}", lag.region, lag.time.as_secs(), lag.group);
-        found.push((what, "Check the link between the regions, and the disks of the nodes there."));
+        found.push((
+            what,
+            "Check the link between the regions, and the disks of the nodes there.",
+        ));
     }
 
     let action =
         "The backup needs all groups and their buckets, and history grows meanwhile. See `globalfs backup status`.";
-    found.extend(backup::delay(cluster, groups).filter(|_| !outage.has_stopped_any()).map(|what| (what, action)));
+    found.extend(
+        backup::delay(cluster, groups)
+            .filter(|_| !outage.has_stopped_any())
+            .map(|what| (what, action)),
+    );
 
     for region in cluster.regions.iter().filter(|region| region.lost.is_some()) {
         let what = format!("{} was given up, so no blob is deleted", region.name);
@@ -227,7 +274,10 @@ fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>], outage: &Outage<
     for status in nodes.iter().flat_map(|node| &node.answer) {
         let name = &status.name;
         if let Some(problem) = &status.access.audit_problem {
-            found.push((format!("{name} cannot write its audit trail: {problem}"), "Check that file's disk."));
+            found.push((
+                format!("{name} cannot write its audit trail: {problem}"),
+                "Check that file's disk.",
+            ));
         }
         if status.storage.state_stalled {
             found.push((
@@ -236,12 +286,21 @@ fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>], outage: &Outage<
             ));
         }
         if let Some(problem) = &status.storage.log_problem {
-            found.push((format!("{name}: {problem}"), "Start or remove the member that the log is kept for."));
+            found.push((
+                format!("{name}: {problem}"),
+                "Start or remove the member that the log is kept for.",
+            ));
         }
-        if let Some(problem) = status.collector.as_ref().and_then(|collector| collector.problem.as_ref())
+        if let Some(problem) = status
+            .collector
+            .as_ref()
+            .and_then(|collector| collector.problem.as_ref())
             && !outage.has_stopped_any()
         {
-            found.push((format!("{name} cannot delete blobs: {problem}"), "Collection needs every group and bucket."));
+            found.push((
+                format!("{name} cannot delete blobs: {problem}"),
+                "Collection needs every group and bucket.",
+            ));
         }
     }
 

@@ -19,20 +19,36 @@ const AUTHORITY: &str = "the cluster's authority";
 pub fn alarms(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
     let mut expiries = on_this_machine(cluster).unwrap_or_default();
     for status in nodes.iter().flat_map(|node| &node.answer) {
-        expiries.extend(status.observations.certificate_expires_unix_s.map(|at| (format!("node {}", status.name), at)));
+        expiries.extend(
+            status
+                .observations
+                .certificate_expires_unix_s
+                .map(|at| (format!("node {}", status.name), at)),
+        );
     }
 
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    expiries.into_iter().filter_map(|(holder, at)| alarm(&holder, at.checked_sub(now))).collect()
+    expiries
+        .into_iter()
+        .filter_map(|(holder, at)| alarm(&holder, at.checked_sub(now)))
+        .collect()
 }
 
 /// When the certificates on this machine expire, in Unix seconds, by holder. Removed nodes are left out, and of several
 /// authorities only the one that lasts longest counts.
 fn on_this_machine(cluster: &Cluster) -> Option<BTreeMap<String, u64>> {
     let trust = Trust::load(&cluster.authority_file()).ok()?;
-    let authority = trust.authorities().ok()?.into_iter().map(|(_, info)| info.expires_unix_s).max()?;
+    let authority = trust
+        .authorities()
+        .ok()?
+        .into_iter()
+        .map(|(_, info)| info.expires_unix_s)
+        .max()?;
 
-    let files = std::fs::read_dir(&cluster.tls).ok()?.flatten().map(|entry| entry.path());
+    let files = std::fs::read_dir(&cluster.tls)
+        .ok()?
+        .flatten()
+        .map(|entry| entry.path());
     let certificates = files.filter(|path| path.extension().is_some_and(|ending| ending == "crt"));
     let described = certificates.filter_map(|path| net::pki::describe(&path, &trust).ok());
     let present = described.filter(|(holder, ..)| cluster.removed.iter().all(|node| node.name != holder.name));
@@ -51,7 +67,11 @@ fn alarm(holder: &str, seconds_left: Option<u64>) -> Option<Alarm> {
         AUTHORITY => "Replace the authority: see `globalfs identity --help`.",
         _ => "Run `globalfs identity renew` where ca.key is, and copy the new files to that machine.",
     };
-    Some(Alarm { is_problem: false, what, action: action.into() })
+    Some(Alarm {
+        is_problem: false,
+        what,
+        action: action.into(),
+    })
 }
 
 #[cfg(test)]

@@ -23,15 +23,26 @@ pub fn alarms(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
 
     // Several nodes may have refused the same clone. Only the most recent refusal is reported.
     let mut latest = BTreeMap::new();
-    for clone in statuses().flat_map(|status| &status.refused_clones).filter(|clone| clone.elapsed_ms < WARNING_MS) {
+    for clone in statuses()
+        .flat_map(|status| &status.refused_clones)
+        .filter(|clone| clone.elapsed_ms < WARNING_MS)
+    {
         let known = latest.entry(&clone.node).or_insert(clone);
         *known = std::cmp::min_by_key(*known, clone, |clone| clone.elapsed_ms);
     }
     let clones = latest.into_values().map(|clone| {
-        let place = clone.address.as_ref().map(|address| format!(" at {address}")).unwrap_or_default();
+        let place = clone
+            .address
+            .as_ref()
+            .map(|address| format!(" at {address}"))
+            .unwrap_or_default();
         Alarm {
             is_problem: clone.elapsed_ms < PROBLEM_MS,
-            what: format!("a clone of node {}{place} was refused {} s ago", clone.node, clone.elapsed_ms / 1000),
+            what: format!(
+                "a clone of node {}{place} was refused {} s ago",
+                clone.node,
+                clone.elapsed_ms / 1000
+            ),
             action: "Switch it off. If it is to replace a lost node, start it on an empty disk with --initialise."
                 .into(),
         }

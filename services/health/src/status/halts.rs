@@ -24,7 +24,10 @@ pub(super) fn has_any(nodes: &[NodeReport<'_>], group: u16) -> bool {
 pub fn findings(nodes: &[NodeReport<'_>]) -> Vec<(String, String)> {
     let finding = |(node, replica): (&NodeStatus, &GroupStatus)| {
         let halt = replica.halt.as_ref()?;
-        let what = format!("the replica of group {} on {} is halted: {halt}", replica.name, node.name);
+        let what = format!(
+            "the replica of group {} on {} is halted: {halt}",
+            replica.name, node.name
+        );
         Some((what, action(nodes, replica, halt)))
     };
     replicas(nodes).filter_map(finding).collect()
@@ -50,19 +53,34 @@ fn action(nodes: &[NodeReport<'_>], halted: &GroupStatus, halt: &HaltStatus) -> 
 
 /// The halted replicas of a group, for `--json`.
 pub(super) fn as_json(nodes: &[NodeReport<'_>], group: u16) -> Vec<Value> {
-    let halted = replicas(nodes).filter(|(_, replica)| replica.group == group).filter_map(|(node, replica)| {
-        let halt = replica.halt.as_ref()?;
-        Some(json!({ "node": node.name, "index": halt.index, "operation": halt.operation, "problem": halt.problem }))
-    });
+    let halted = replicas(nodes)
+        .filter(|(_, replica)| replica.group == group)
+        .filter_map(|(node, replica)| {
+            let halt = replica.halt.as_ref()?;
+            Some(
+                json!({ "node": node.name, "index": halt.index, "operation": halt.operation, "problem": halt.problem }),
+            )
+        });
     halted.collect()
 }
 
 pub(super) fn put_metrics(text: &mut String, nodes: &[NodeReport<'_>]) {
     let samples = replicas(nodes).map(|(node, replica)| {
-        let (index, operation) = replica.halt.as_ref().map_or((0, ""), |halt| (halt.index, &halt.operation));
-        Sample::new(&[("group", &replica.name), ("node", &node.name), ("operation", operation)], index as f64)
+        let (index, operation) = replica
+            .halt
+            .as_ref()
+            .map_or((0, ""), |halt| (halt.index, &halt.operation));
+        Sample::new(
+            &[("group", &replica.name), ("node", &node.name), ("operation", operation)],
+            index as f64,
+        )
     });
-    put(text, "replica_halted_index", "The log entry that a replica cannot execute; 0 if there is none", samples);
+    put(
+        text,
+        "replica_halted_index",
+        "The log entry that a replica cannot execute; 0 if there is none",
+        samples,
+    );
 }
 
 #[cfg(test)]
@@ -71,14 +89,49 @@ mod tests {
 
     /// The advice for node 1, which is halted at entry 8, while node 2 has applied the log up to `applied_index`.
     fn advice(voters: &[u32], applied_index: u64) -> String {
-        let replica = GroupStatus { name: "eu".into(), voters: voters.into(), ..GroupStatus::default() };
-        let halt = Some(HaltStatus { index: 8, ..HaltStatus::default() });
-        let report = |node, replica| {
-            let status = NodeStatus { node, name: format!("n{node}"), groups: vec![replica], ..NodeStatus::default() };
-            NodeReport { name: "", region: "", address: "", answer: Ok(status) }
+        let replica = GroupStatus {
+            name: "eu".into(),
+            voters: voters.into(),
+            ..GroupStatus::default()
         };
-        let halted = report(1, GroupStatus { halt, applied_index: 7, ..replica.clone() });
-        findings(&[halted, report(2, GroupStatus { applied_index, ..replica })]).remove(0).1
+        let halt = Some(HaltStatus {
+            index: 8,
+            ..HaltStatus::default()
+        });
+        let report = |node, replica| {
+            let status = NodeStatus {
+                node,
+                name: format!("n{node}"),
+                groups: vec![replica],
+                ..NodeStatus::default()
+            };
+            NodeReport {
+                name: "",
+                region: "",
+                address: "",
+                answer: Ok(status),
+            }
+        };
+        let halted = report(
+            1,
+            GroupStatus {
+                halt,
+                applied_index: 7,
+                ..replica.clone()
+            },
+        );
+        findings(&[
+            halted,
+            report(
+                2,
+                GroupStatus {
+                    applied_index,
+                    ..replica
+                },
+            ),
+        ])
+        .remove(0)
+        .1
     }
 
     #[test]

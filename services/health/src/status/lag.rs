@@ -24,9 +24,15 @@ pub fn all<'a>(cluster: &'a Cluster, nodes: &[NodeReport<'_>], groups: &'a [Grou
     let mut lags = Vec::new();
     for (view, best) in groups.iter().filter_map(|view| Some((view, view.best?))) {
         let mut regions: BTreeMap<&str, u64> = BTreeMap::new();
-        for node in cluster.nodes.iter().filter(|node| best.members.iter().any(|member| member.node == node.id.0)) {
-            let status =
-                nodes.iter().find(|report| report.name == node.name).and_then(|report| report.answer.as_ref().ok());
+        for node in cluster
+            .nodes
+            .iter()
+            .filter(|node| best.members.iter().any(|member| member.node == node.id.0))
+        {
+            let status = nodes
+                .iter()
+                .find(|report| report.name == node.name)
+                .and_then(|report| report.answer.as_ref().ok());
             let own = status.and_then(|status| status.groups.iter().find(|replica| replica.group == best.group));
             let ms = match own {
                 // A replica that has applied all committed entries has no lag, even if a new primary does not know that
@@ -36,7 +42,10 @@ pub fn all<'a>(cluster: &'a Cluster, nodes: &[NodeReport<'_>], groups: &'a [Grou
                 own => own.map(|own| own.silence_ms),
             };
             if let Some(ms) = ms {
-                regions.entry(&node.region).and_modify(|least| *least = ms.min(*least)).or_insert(ms);
+                regions
+                    .entry(&node.region)
+                    .and_modify(|least| *least = ms.min(*least))
+                    .or_insert(ms);
             }
         }
         lags.extend(regions.into_iter().map(|(region, ms)| Lag {

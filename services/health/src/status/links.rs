@@ -39,7 +39,9 @@ pub fn lines<'a>(nodes: &'a [NodeReport<'a>]) -> BTreeMap<(&'a str, &'a str), Li
     let mut all = BTreeMap::<_, Line>::new();
     for (one, other) in nodes.iter().flat_map(|one| nodes.iter().map(move |other| (one, other))) {
         let link = one.answer.as_ref().ok().and_then(|status| status.peers.get(other.name));
-        let Some((link, sent)) = link.and_then(|link| Some((link, link.sent_bytes_per_second?))) else { continue };
+        let Some((link, sent)) = link.and_then(|link| Some((link, link.sent_bytes_per_second?))) else {
+            continue;
+        };
         let line = all.entry((one.region, other.region)).or_default();
         line.rtt_us = line.rtt_us.into_iter().chain(link.rtt_us).min();
         line.sent_bytes_per_second += sent;
@@ -53,7 +55,9 @@ pub fn broken<'a>(nodes: &'a [NodeReport<'a>]) -> Vec<BrokenLink<'a>> {
     let mut broken = Vec::new();
     for (at, one) in nodes.iter().enumerate() {
         for other in &nodes[at + 1..] {
-            let (Some(mine), Some(theirs)) = (settled(one), settled(other)) else { continue };
+            let (Some(mine), Some(theirs)) = (settled(one), settled(other)) else {
+                continue;
+            };
             let links = [mine.peers.get(other.name), theirs.peers.get(one.name)];
             let links: Vec<_> = links.into_iter().flatten().collect();
             // Both directions share one connection, so it counts as up if either node says so. The other may not have
@@ -62,7 +66,11 @@ pub fn broken<'a>(nodes: &'a [NodeReport<'a>]) -> Vec<BrokenLink<'a>> {
                 continue;
             }
             let problem = links.iter().find_map(|link| link.problem.clone());
-            broken.push(BrokenLink { nodes: (one.name, other.name), regions: (one.region, other.region), problem });
+            broken.push(BrokenLink {
+                nodes: (one.name, other.name),
+                regions: (one.region, other.region),
+                problem,
+            });
         }
     }
     broken
@@ -70,7 +78,10 @@ pub fn broken<'a>(nodes: &'a [NodeReport<'a>]) -> Vec<BrokenLink<'a>> {
 
 /// The node's status, if it answers and has run long enough to have connected.
 fn settled<'a>(node: &'a NodeReport<'_>) -> Option<&'a NodeStatus> {
-    node.answer.as_ref().ok().filter(|status| status.uptime_ms >= UPTIME_MIN_MS)
+    node.answer
+        .as_ref()
+        .ok()
+        .filter(|status| status.uptime_ms >= UPTIME_MIN_MS)
 }
 
 /// A sentence for each pair of regions that cannot reach each other at all, and for each other pair of nodes.
@@ -80,16 +91,30 @@ pub fn describe(broken: &[BrokenLink<'_>], nodes: &[NodeReport<'_>]) -> Vec<Stri
         by_regions.entry(link.regions).or_default().push(link);
     }
 
-    let count = |region: &str| nodes.iter().filter(|node| node.region == region && settled(node).is_some()).count();
+    let count = |region: &str| {
+        nodes
+            .iter()
+            .filter(|node| node.region == region && settled(node).is_some())
+            .count()
+    };
     let mut sentences = Vec::new();
     for ((one, other), broken) in by_regions {
-        let why =
-            broken.iter().find_map(|link| link.problem.as_deref()).map(|why| format!(": {why}")).unwrap_or_default();
+        let why = broken
+            .iter()
+            .find_map(|link| link.problem.as_deref())
+            .map(|why| format!(": {why}"))
+            .unwrap_or_default();
         if one != other && broken.len() == count(one) * count(other) {
             sentences.push(format!("regions {one} and {other} cannot reach each other{why}"));
         } else {
-            let pairs: Vec<_> = broken.iter().map(|link| format!("{} and {}", link.nodes.0, link.nodes.1)).collect();
-            sentences.push(format!("these nodes cannot reach each other: {}{why}", pairs.join(", ")));
+            let pairs: Vec<_> = broken
+                .iter()
+                .map(|link| format!("{} and {}", link.nodes.0, link.nodes.1))
+                .collect();
+            sentences.push(format!(
+                "these nodes cannot reach each other: {}{why}",
+                pairs.join(", ")
+            ));
         }
     }
     sentences
@@ -115,10 +140,26 @@ mod tests {
     fn node<'a>(name: &'a str, region: &'a str, links: &[(&str, bool)]) -> NodeReport<'a> {
         let link = |(peer, connected): &(&str, bool)| {
             let problem = (!connected).then(|| format!("no way to {peer}"));
-            ((*peer).to_owned(), PeerStatus { connected: *connected, problem, ..PeerStatus::default() })
+            (
+                (*peer).to_owned(),
+                PeerStatus {
+                    connected: *connected,
+                    problem,
+                    ..PeerStatus::default()
+                },
+            )
         };
-        let status = NodeStatus { uptime_ms: 60_000, peers: links.iter().map(link).collect(), ..NodeStatus::default() };
-        NodeReport { name, region, address: "localhost:1", answer: Ok(status) }
+        let status = NodeStatus {
+            uptime_ms: 60_000,
+            peers: links.iter().map(link).collect(),
+            ..NodeStatus::default()
+        };
+        NodeReport {
+            name,
+            region,
+            address: "localhost:1",
+            answer: Ok(status),
+        }
     }
 
     #[test]
@@ -143,7 +184,10 @@ mod tests {
 
     #[test]
     fn link_is_up_if_either_side_is_connected() {
-        let nodes = [node("us-1", "us", &[("eu-1", false)]), node("eu-1", "eu", &[("us-1", true)])];
+        let nodes = [
+            node("us-1", "us", &[("eu-1", false)]),
+            node("eu-1", "eu", &[("us-1", true)]),
+        ];
         assert!(broken(&nodes).is_empty());
     }
 }

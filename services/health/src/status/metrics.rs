@@ -15,18 +15,39 @@ pub fn render(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'
     let mut text = String::new();
     let up = nodes.iter().map(|node| {
         let labels = labels(&[("node", node.name), ("region", node.region)]);
-        Sample { labels, value: f64::from(u8::from(node.answer.is_ok())) }
+        Sample {
+            labels,
+            value: f64::from(u8::from(node.answer.is_ok())),
+        }
     });
     put(&mut text, "node_up", "1 if the node answers", up);
     let of_group = |value: fn(&GroupView<'_>) -> f64| {
-        groups.iter().map(move |view| Sample { labels: labels(&[("group", &view.group.name)]), value: value(view) })
+        groups.iter().map(move |view| Sample {
+            labels: labels(&[("group", &view.group.name)]),
+            value: value(view),
+        })
     };
     let has_primary = of_group(|view| f64::from(u8::from(view.has_primary)));
-    put(&mut text, "group_has_primary", "1 if a primary of the group answers", has_primary);
+    put(
+        &mut text,
+        "group_has_primary",
+        "1 if a primary of the group answers",
+        has_primary,
+    );
     let voters_up = of_group(|view| view.voters_up as f64);
-    put(&mut text, "group_voters_up", "Voters that answer and still have their original replica", voters_up);
+    put(
+        &mut text,
+        "group_voters_up",
+        "Voters that answer and still have their original replica",
+        voters_up,
+    );
     let agree = of_group(|view| f64::from(u8::from(view.digests_agree)));
-    put(&mut text, "group_digests_agree", "0 if the voters' states differ", agree);
+    put(
+        &mut text,
+        "group_digests_agree",
+        "0 if the voters' states differ",
+        agree,
+    );
     text + &details(cluster, nodes, groups)
 }
 
@@ -39,18 +60,38 @@ pub(super) fn of_node(status: &NodeStatus) -> String {
         "Duration of client requests, from arrival to reply",
         &status.requests,
     );
-    let bytes = status.requests.iter().map(|(op, reading)| Sample::new(&[("op", op)], reading.bytes as f64));
-    put(&mut text, "node_request_bytes_total", "Payload bytes of client requests", bytes);
+    let bytes = status
+        .requests
+        .iter()
+        .map(|(op, reading)| Sample::new(&[("op", op)], reading.bytes as f64));
+    put(
+        &mut text,
+        "node_request_bytes_total",
+        "Payload bytes of client requests",
+        bytes,
+    );
     for (name, help, value) in [
-        ("node_uptime_seconds", "Time since the node started", status.uptime_ms / 1000),
+        (
+            "node_uptime_seconds",
+            "Time since the node started",
+            status.uptime_ms / 1000,
+        ),
         ("node_clients", "Connected clients", status.clients as u64),
-        ("node_client_read_bytes_total", "Bytes of files that the node's clients have read", status.traffic.read_bytes),
+        (
+            "node_client_read_bytes_total",
+            "Bytes of files that the node's clients have read",
+            status.traffic.read_bytes,
+        ),
         (
             "node_client_written_bytes_total",
             "Bytes of files that the node's clients have written",
             status.traffic.written_bytes,
         ),
-        ("node_resident_bytes", "Resident memory of the node's process", storage.resident_bytes),
+        (
+            "node_resident_bytes",
+            "Resident memory of the node's process",
+            storage.resident_bytes,
+        ),
         ("node_log_bytes", "Size of the node's log on disk", storage.log_bytes),
         ("node_log_flushes_total", "Flushes of the log", storage.log_flushes),
         (
@@ -58,9 +99,21 @@ pub(super) fn of_node(status: &NodeStatus) -> String {
             "Bytes that the node has rewritten to compact files",
             status.compactor.rewritten_bytes,
         ),
-        ("node_compaction_postponed_files", "Files that the node could not compact", status.compactor.postponed),
-        ("node_state_bytes", "Size of the node's state store on disk", storage.state_bytes),
-        ("node_state_cache_bytes", "Size of the state store's block cache", storage.state_cache_bytes),
+        (
+            "node_compaction_postponed_files",
+            "Files that the node could not compact",
+            status.compactor.postponed,
+        ),
+        (
+            "node_state_bytes",
+            "Size of the node's state store on disk",
+            storage.state_bytes,
+        ),
+        (
+            "node_state_cache_bytes",
+            "Size of the state store's block cache",
+            storage.state_cache_bytes,
+        ),
         (
             "node_state_stalled",
             "1 while the state store stalls writes because the disk is too slow",
@@ -72,17 +125,29 @@ pub(super) fn of_node(status: &NodeStatus) -> String {
     put_promises(&mut text, &status.observations.promises);
 
     let mut of_replicas = |name, help, value: fn(&GroupStatus) -> f64| {
-        put(&mut text, name, help, status.groups.iter().map(|one| Sample::new(&[("group", &one.name)], value(one))));
+        put(
+            &mut text,
+            name,
+            help,
+            status
+                .groups
+                .iter()
+                .map(|one| Sample::new(&[("group", &one.name)], value(one))),
+        );
     };
     of_replicas("replica_is_primary", "1 if this node leads the group", |one| {
         u8::from(one.role == ReplicaRole::Primary).into()
     });
-    of_replicas("replica_is_quarantined", "1 if the replica's state has diverged from its group's", |one| {
-        u8::from(one.role == ReplicaRole::Quarantined).into()
-    });
-    of_replicas("replica_applied_entries_total", "Index of the last log entry that the replica has applied", |one| {
-        one.applied_index as f64
-    });
+    of_replicas(
+        "replica_is_quarantined",
+        "1 if the replica's state has diverged from its group's",
+        |one| u8::from(one.role == ReplicaRole::Quarantined).into(),
+    );
+    of_replicas(
+        "replica_applied_entries_total",
+        "Index of the last log entry that the replica has applied",
+        |one| one.applied_index as f64,
+    );
     text
 }
 
@@ -94,17 +159,30 @@ pub(super) fn details(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[Gro
         let behind = entries_behind(cluster, view).into_iter();
         behind.map(|(node, lag)| {
             let labels = labels(&[("group", &view.group.name), ("node", &node)]);
-            Sample { labels, value: lag as f64 }
+            Sample {
+                labels,
+                value: lag as f64,
+            }
         })
     });
-    put(&mut text, "group_lag_entries", "Log entries by which a member is behind its primary; absent if none", lags);
+    put(
+        &mut text,
+        "group_lag_entries",
+        "Log entries by which a member is behind its primary; absent if none",
+        lags,
+    );
     waiting(&mut text, cluster, groups);
 
     let expiries = nodes.iter().filter_map(|node| {
         let expiry = node.answer.as_ref().ok()?.observations.certificate_expires_unix_s?;
         Some(Sample::new(&[("node", node.name)], expiry as f64))
     });
-    put(&mut text, "node_certificate_expiry_unix_seconds", "When a node's certificate expires", expiries);
+    put(
+        &mut text,
+        "node_certificate_expiry_unix_seconds",
+        "When a node's certificate expires",
+        expiries,
+    );
     space::put_metrics(&mut text, nodes, groups);
     super::backup::put_metrics(&mut text, groups);
     connectivity(&mut text, nodes);
@@ -115,39 +193,75 @@ pub(super) fn details(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[Gro
         labels: labels(&[("group", lag.group), ("region", lag.region)]),
         value: lag.time.as_secs_f64(),
     });
-    put(&mut text, "region_lag_seconds", "Age of the first entry of a group that a region lacks", lags);
+    put(
+        &mut text,
+        "region_lag_seconds",
+        "Age of the first entry of a group that a region lacks",
+        lags,
+    );
 
     let mut of_copies = |name, help, value: fn(&MissingCopies) -> f64| {
         let samples = copies::missing(cluster, groups).map(|(group, missing)| {
             let labels = labels(&[("group", group), ("region", &region_name(cluster, missing.region))]);
-            Sample { labels, value: value(missing) }
+            Sample {
+                labels,
+                value: value(missing),
+            }
         });
         put(&mut text, name, help, samples);
     };
-    of_copies("copies_missing", "Blobs of a group that a region lacks", |missing| missing.blobs as f64);
-    of_copies("copies_missing_bytes", "Bytes of a group's blobs that a region lacks", |missing| missing.bytes as f64);
-    of_copies("copies_missing_seconds", "Age of the oldest pending copy of a group's blobs to a region", |missing| {
-        copies::age(missing).as_secs_f64()
+    of_copies("copies_missing", "Blobs of a group that a region lacks", |missing| {
+        missing.blobs as f64
     });
-    of_copies("copies_failed", "Pending blob copies whose last attempt failed", |missing| missing.failed as f64);
+    of_copies(
+        "copies_missing_bytes",
+        "Bytes of a group's blobs that a region lacks",
+        |missing| missing.bytes as f64,
+    );
+    of_copies(
+        "copies_missing_seconds",
+        "Age of the oldest pending copy of a group's blobs to a region",
+        |missing| copies::age(missing).as_secs_f64(),
+    );
+    of_copies(
+        "copies_failed",
+        "Pending blob copies whose last attempt failed",
+        |missing| missing.failed as f64,
+    );
     // The gauges without `_total` are the released names of the same figures.
-    for (blobs, bytes) in [("copies_made_total", "copies_made_bytes_total"), ("copies_made", "copies_made_bytes")] {
-        of_copies(blobs, "Blobs of a group that were ever copied to a region", |missing| missing.copied as f64);
-        of_copies(bytes, "Bytes of a group's blobs that were ever copied to a region", |missing| {
-            missing.copied_bytes as f64
+    for (blobs, bytes) in [
+        ("copies_made_total", "copies_made_bytes_total"),
+        ("copies_made", "copies_made_bytes"),
+    ] {
+        of_copies(blobs, "Blobs of a group that were ever copied to a region", |missing| {
+            missing.copied as f64
         });
+        of_copies(
+            bytes,
+            "Bytes of a group's blobs that were ever copied to a region",
+            |missing| missing.copied_bytes as f64,
+        );
     }
 
     let mut of_scrubs = |name, help, value: fn(&ScrubStatus) -> Option<u64>| {
         let sample = |scrub: &ScrubStatus| {
-            Some(Sample { labels: labels(&[("region", &scrub.region)]), value: value(scrub)? as f64 })
+            Some(Sample {
+                labels: labels(&[("region", &scrub.region)]),
+                value: value(scrub)? as f64,
+            })
         };
         put(&mut text, name, help, copies::scrubs(nodes).filter_map(sample));
     };
-    of_scrubs("scrub_finished_unix_seconds", "When the last scrub of a bucket ended", |scrub| scrub.finished_unix_s);
-    of_scrubs("scrub_repairs", "Lost and damaged blobs that the last scrub of a bucket found", |scrub| {
-        Some(scrub.repairs)
-    });
+    of_scrubs(
+        "scrub_finished_unix_seconds",
+        "When the last scrub of a bucket ended",
+        |scrub| scrub.finished_unix_s,
+    );
+    of_scrubs(
+        "scrub_repairs",
+        "Lost and damaged blobs that the last scrub of a bucket found",
+        |scrub| Some(scrub.repairs),
+    );
     text
 }
 
@@ -171,15 +285,34 @@ fn waiting(text: &mut String, cluster: &Cluster, groups: &[GroupView<'_>]) {
         }
         silent.extend(best.silent_groups.iter().map(|silent| {
             let other = cluster.group_name(GroupId(silent.group));
-            Sample { labels: labels(&[("group", name), ("silent", &other)]), value: seconds(silent.elapsed_ms) }
+            Sample {
+                labels: labels(&[("group", name), ("silent", &other)]),
+                value: seconds(silent.elapsed_ms),
+            }
         }));
     }
 
-    let count = waiting.iter().map(|(labels, (count, _))| Sample { labels: labels.clone(), value: *count as f64 });
+    let count = waiting.iter().map(|(labels, (count, _))| Sample {
+        labels: labels.clone(),
+        value: *count as f64,
+    });
     put(text, "commands_waiting", "Commands that wait for another group", count);
-    let oldest = waiting.iter().map(|(labels, (_, ms))| Sample { labels: labels.clone(), value: seconds(*ms) });
-    put(text, "commands_waiting_seconds_max", "Longest time that a command has waited for another group", oldest);
-    put(text, "group_silent_seconds", "Time since a group stopped answering another group", silent);
+    let oldest = waiting.iter().map(|(labels, (_, ms))| Sample {
+        labels: labels.clone(),
+        value: seconds(*ms),
+    });
+    put(
+        text,
+        "commands_waiting_seconds_max",
+        "Longest time that a command has waited for another group",
+        oldest,
+    );
+    put(
+        text,
+        "group_silent_seconds",
+        "Time since a group stopped answering another group",
+        silent,
+    );
 }
 
 /// Metrics of the links between nodes, and of buckets.
@@ -188,24 +321,41 @@ fn connectivity(text: &mut String, nodes: &[NodeReport<'_>]) {
     let links = || up().flat_map(|(node, status)| status.peers.iter().map(|(peer, link)| (node.name, peer, link)));
     let connected = links().map(|(node, peer, link)| {
         let labels = labels(&[("node", node), ("peer", peer)]);
-        Sample { labels, value: f64::from(u8::from(link.connected)) }
+        Sample {
+            labels,
+            value: f64::from(u8::from(link.connected)),
+        }
     });
     put(text, "link_up", "1 if a node is connected to another one", connected);
     let rtt = links().filter_map(|(node, peer, link)| {
         let labels = labels(&[("node", node), ("peer", peer)]);
-        Some(Sample { labels, value: link.rtt_us? as f64 / 1e6 })
+        Some(Sample {
+            labels,
+            value: link.rtt_us? as f64 / 1e6,
+        })
     });
     put(text, "link_rtt_seconds", "Round-trip time between two nodes", rtt);
     let rates = links().filter_map(|(node, peer, link)| {
-        Some(Sample::new(&[("node", node), ("peer", peer)], link.sent_bytes_per_second? as f64))
+        Some(Sample::new(
+            &[("node", node), ("peer", peer)],
+            link.sent_bytes_per_second? as f64,
+        ))
     });
-    put(text, "link_sent_bytes_per_second", "What a node has sent to another in the last 10 s", rates);
+    put(
+        text,
+        "link_sent_bytes_per_second",
+        "What a node has sent to another in the last 10 s",
+        rates,
+    );
     let losses =
         links().filter_map(|(node, peer, link)| Some(Sample::new(&[("node", node), ("peer", peer)], link.loss?)));
     put(text, "link_loss_ratio", "Share of those packets that were lost", losses);
     let buckets = up().filter_map(|(_, status)| status.bucket.as_ref()).map(|bucket| {
         let value = f64::from(u8::from(bucket.problem.is_none()));
-        Sample { labels: labels(&[("region", &bucket.region)]), value }
+        Sample {
+            labels: labels(&[("region", &bucket.region)]),
+            value,
+        }
     });
     put(text, "bucket_up", "1 if a region's bucket works", buckets);
 }
@@ -216,6 +366,13 @@ fn seconds(ms: u64) -> f64 {
 
 /// Appends the number of promises with each verdict.
 pub fn put_promises(text: &mut String, counts: &BTreeMap<String, u64>) {
-    let samples = counts.iter().map(|(verdict, count)| Sample::new(&[("verdict", verdict)], *count as f64));
-    put(text, "promises", "Promises that are kept, being repaired, unknown or broken", samples);
+    let samples = counts
+        .iter()
+        .map(|(verdict, count)| Sample::new(&[("verdict", verdict)], *count as f64));
+    put(
+        text,
+        "promises",
+        "Promises that are kept, being repaired, unknown or broken",
+        samples,
+    );
 }

@@ -67,7 +67,10 @@ impl StatusError {
             Error::Timeout { .. } => "no answer",
             _ => "request failed",
         };
-        StatusError { brief, problem: error.to_string() }
+        StatusError {
+            brief,
+            problem: error.to_string(),
+        }
     }
 }
 
@@ -97,7 +100,11 @@ pub fn node_metrics(cluster: &Cluster, status: &NodeStatus) -> String {
         address: &status.listen,
         answer: Ok(status.clone()),
     }];
-    let led = cluster.groups.iter().map(|group| view(cluster, group, &nodes)).filter(|view| view.has_primary);
+    let led = cluster
+        .groups
+        .iter()
+        .map(|group| view(cluster, group, &nodes))
+        .filter(|view| view.has_primary);
     metrics::of_node(status) + &metrics::details(cluster, &nodes, &led.collect::<Vec<_>>())
 }
 
@@ -108,21 +115,32 @@ pub async fn ask<'a>(client: &Client, cluster: &'a Cluster, timeout: Duration) -
         let (client, id) = (client.clone(), node.id);
         asked.push(tokio::spawn(async move {
             let answer = tokio::time::timeout(timeout, client.node_status(id)).await;
-            let silent =
-                |_| StatusError { brief: "no answer", problem: format!("no answer within {}", TimeSpan(timeout)) };
+            let silent = |_| StatusError {
+                brief: "no answer",
+                problem: format!("no answer within {}", TimeSpan(timeout)),
+            };
             let document = answer.map_err(silent)?.map_err(|error| StatusError::new(&error))?;
-            let unreadable =
-                |error| StatusError { brief: "incompatible version", problem: format!("unreadable answer: {error}") };
+            let unreadable = |error| StatusError {
+                brief: "incompatible version",
+                problem: format!("unreadable answer: {error}"),
+            };
             serde_json::from_slice::<NodeStatus>(&document).map_err(unreadable)
         }));
     }
 
     let mut seen = Vec::new();
     for (node, asked) in cluster.nodes.iter().zip(asked) {
-        let unasked =
-            |error: tokio::task::JoinError| StatusError { brief: "request failed", problem: error.to_string() };
+        let unasked = |error: tokio::task::JoinError| StatusError {
+            brief: "request failed",
+            problem: error.to_string(),
+        };
         let answer = asked.await.unwrap_or_else(|error| Err(unasked(error)));
-        seen.push(NodeReport { name: &node.name, region: &node.region, address: &node.address, answer });
+        seen.push(NodeReport {
+            name: &node.name,
+            region: &node.region,
+            address: &node.address,
+            answer,
+        });
     }
     seen
 }
@@ -135,14 +153,28 @@ pub fn views<'a>(cluster: &'a Cluster, nodes: &'a [NodeReport<'a>]) -> Vec<Group
 /// The groups' members as the nodes' answers show them, which saves waiting once more for a node that is down.
 pub fn members<'a>(cluster: &'a Cluster, nodes: &[NodeReport<'_>]) -> Members<'a> {
     let member = |member: &MemberStatus| {
-        let role = if member.role == MembershipRole::Voter { MemberRole::Voter } else { MemberRole::Learner };
-        Member { replica: ReplicaId(member.node), incarnation: Incarnation::GENESIS, role }
-    };
-    cluster.groups.iter().fold(Members::founding(cluster), |known, group| match view(cluster, group, nodes).best {
-        Some(best) => {
-            known.with(group.id, Membership { version: 0, members: best.members.iter().map(member).collect() })
+        let role = if member.role == MembershipRole::Voter {
+            MemberRole::Voter
+        } else {
+            MemberRole::Learner
+        };
+        Member {
+            replica: ReplicaId(member.node),
+            incarnation: Incarnation::GENESIS,
+            role,
         }
-        None => known,
+    };
+    cluster.groups.iter().fold(Members::founding(cluster), |known, group| {
+        match view(cluster, group, nodes).best {
+            Some(best) => known.with(
+                group.id,
+                Membership {
+                    version: 0,
+                    members: best.members.iter().map(member).collect(),
+                },
+            ),
+            None => known,
+        }
     })
 }
 
@@ -159,11 +191,15 @@ fn view<'a>(cluster: &Cluster, group: &'a Group, nodes: &'a [NodeReport<'a>]) ->
         .iter()
         .filter(|replica| replica.role == ReplicaRole::Primary)
         .max_by_key(|replica| replica.ballot_round);
-    let best = primary.or_else(|| replicas.iter().max_by_key(|replica| replica.applied_index)).copied();
+    let best = primary
+        .or_else(|| replicas.iter().max_by_key(|replica| replica.applied_index))
+        .copied();
 
     let members = best.map(|best| best.members.as_slice()).unwrap_or_default();
     let names = |is_voter: bool| {
-        let found = members.iter().filter(|member| (member.role == MembershipRole::Voter) == is_voter);
+        let found = members
+            .iter()
+            .filter(|member| (member.role == MembershipRole::Voter) == is_voter);
         found.map(|member| node_name(cluster, member.node)).collect::<Vec<_>>()
     };
     // A member is up only if its node has the same incarnation of the replica. After the loss of a disk it has not.
@@ -173,9 +209,17 @@ fn view<'a>(cluster: &Cluster, group: &'a Group, nodes: &'a [NodeReport<'a>]) ->
     };
     GroupView {
         group,
-        voters: if members.is_empty() { group.voters.clone() } else { names(true) },
+        voters: if members.is_empty() {
+            group.voters.clone()
+        } else {
+            names(true)
+        },
         learners: names(false),
-        voters_up: members.iter().filter(|member| member.role == MembershipRole::Voter).filter(is_up).count(),
+        voters_up: members
+            .iter()
+            .filter(|member| member.role == MembershipRole::Voter)
+            .filter(is_up)
+            .count(),
         best,
         has_primary: primary.is_some(),
         digests_agree: digests_agree(&replicas),
@@ -199,9 +243,14 @@ pub(crate) fn as_json(
     of_promises: Vec<alarms::Alarm>,
 ) -> serde_json::Value {
     let backup = backup::age(groups);
-    let (unreachable, alarms) =
-        (links::as_json(&links::broken(nodes)), alarms::all(cluster, nodes, groups, of_promises));
-    let (regions, lags) = (following::as_json(cluster, groups), lag::as_json(&lag::all(cluster, nodes, groups)));
+    let (unreachable, alarms) = (
+        links::as_json(&links::broken(nodes)),
+        alarms::all(cluster, nodes, groups, of_promises),
+    );
+    let (regions, lags) = (
+        following::as_json(cluster, groups),
+        lag::as_json(&lag::all(cluster, nodes, groups)),
+    );
 
     let reports: Vec<_> = nodes
         .iter()
@@ -242,21 +291,34 @@ pub(crate) fn as_json(
 
 /// Regions whose buckets do not work, and why.
 pub fn broken_buckets<'a>(nodes: &'a [NodeReport<'_>]) -> impl Iterator<Item = (&'a str, &'a str)> {
-    let buckets = nodes.iter().filter_map(|node| node.answer.as_ref().ok()?.bucket.as_ref());
+    let buckets = nodes
+        .iter()
+        .filter_map(|node| node.answer.as_ref().ok()?.bucket.as_ref());
     buckets.filter_map(|bucket| Some((bucket.region.as_str(), bucket.problem.as_deref()?)))
 }
 
 /// The node's quarantined replicas, as group name and reason.
 pub fn quarantined<'a>(node: &'a NodeReport<'_>) -> Vec<(&'a str, &'a str)> {
-    let groups = node.answer.iter().flat_map(|status| &status.groups).filter(|group| group.halt.is_none());
-    groups.filter_map(|group| Some((group.name.as_str(), group.quarantine.as_deref()?))).collect()
+    let groups = node
+        .answer
+        .iter()
+        .flat_map(|status| &status.groups)
+        .filter(|group| group.halt.is_none());
+    groups
+        .filter_map(|group| Some((group.name.as_str(), group.quarantine.as_deref()?)))
+        .collect()
 }
 
 /// The labels of the live sessions whose version is older than `place set --survive`.
 pub fn older_clients(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> Vec<String> {
-    let sessions = nodes.iter().flat_map(|node| &node.answer).flat_map(|status| &status.sessions);
+    let sessions = nodes
+        .iter()
+        .flat_map(|node| &node.answer)
+        .flat_map(|status| &status.sessions);
     let alive = sessions.filter(|session| u128::from(session.silence_ms) < cluster.timeouts.session.as_millis());
-    let labels = alive.filter(|session| session.is_older).map(|session| cluster::text::plain(&session.label));
+    let labels = alive
+        .filter(|session| session.is_older)
+        .map(|session| cluster::text::plain(&session.label));
     Vec::from_iter(BTreeSet::from_iter(labels))
 }
 
@@ -269,7 +331,9 @@ pub fn primary_name(cluster: &Cluster, view: &GroupView<'_>) -> Option<String> {
 /// Entries behind the primary, by voter; those that are not behind are left out.
 pub fn entries_behind(cluster: &Cluster, view: &GroupView<'_>) -> BTreeMap<String, u64> {
     let lags = view.best.map(|best| &best.lag).into_iter().flatten();
-    lags.filter(|(_, lag)| **lag > 0).map(|(node, lag)| (node_name(cluster, *node), *lag)).collect()
+    lags.filter(|(_, lag)| **lag > 0)
+        .map(|(node, lag)| (node_name(cluster, *node), *lag))
+        .collect()
 }
 
 #[cfg(test)]
@@ -277,13 +341,22 @@ mod tests {
     use super::*;
 
     fn replica(digests: &[(u64, &str)]) -> GroupStatus {
-        let digests = digests.iter().map(|(index, digest)| (*index, (*digest).to_owned())).collect();
-        GroupStatus { digests, ..GroupStatus::default() }
+        let digests = digests
+            .iter()
+            .map(|(index, digest)| (*index, (*digest).to_owned()))
+            .collect();
+        GroupStatus {
+            digests,
+            ..GroupStatus::default()
+        }
     }
 
     #[test]
     fn digests_are_compared_at_common_indexes_only() {
-        let (a, b) = (replica(&[(1000, "aa"), (2000, "bb")]), replica(&[(2000, "bb"), (3000, "cc")]));
+        let (a, b) = (
+            replica(&[(1000, "aa"), (2000, "bb")]),
+            replica(&[(2000, "bb"), (3000, "cc")]),
+        );
         assert!(digests_agree(&[&a, &b]));
         let c = replica(&[(1000, "ab")]);
         assert!(!digests_agree(&[&a, &b, &c]));

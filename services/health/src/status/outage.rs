@@ -22,7 +22,12 @@ impl<'a> Outage<'a> {
             let mut own = nodes.iter().filter(|node| node.region == *region).peekable();
             own.peek().is_some() && own.all(|node| node.answer.is_err())
         };
-        let down: Vec<&str> = cluster.regions.iter().map(|region| region.name.as_str()).filter(is_down).collect();
+        let down: Vec<&str> = cluster
+            .regions
+            .iter()
+            .map(|region| region.name.as_str())
+            .filter(is_down)
+            .collect();
 
         let voters_in = |view: &GroupView<'_>, regions: &[&str]| {
             nodes
@@ -60,17 +65,27 @@ impl<'a> Outage<'a> {
     /// One alarm for each region that is down. A region that a failover has given up has another alarm already, so it
     /// is reported here only if it still stops a group.
     pub fn alarms(&self, cluster: &Cluster) -> Vec<Alarm> {
-        let delay = self.backup_delay.as_ref().map(|delay| format!("; {delay}")).unwrap_or_default();
+        let delay = self
+            .backup_delay
+            .as_ref()
+            .map(|delay| format!("; {delay}"))
+            .unwrap_or_default();
         let waiting = format!("Backups and the deletion of blobs wait until then{delay}. ");
         let is_news = |name: &str| cluster.region(name).is_ok_and(|region| region.lost.is_none());
         let alarm = |(name, stopped): &(&str, Vec<&str>)| {
             let (effect, others) = match stopped.as_slice() {
                 [] => ("no group has stopped because of it".to_owned(), ""),
                 [group] => (format!("group {group} has no primary"), waiting.as_str()),
-                groups => (format!("groups {} have no primary", groups.join(", ")), waiting.as_str()),
+                groups => (
+                    format!("groups {} have no primary", groups.join(", ")),
+                    waiting.as_str(),
+                ),
             };
-            let command =
-                if cluster.region(name).is_ok_and(|region| region.is_read_only()) { "remove" } else { "failover" };
+            let command = if cluster.region(name).is_ok_and(|region| region.is_read_only()) {
+                "remove"
+            } else {
+                "failover"
+            };
             Alarm {
                 is_problem: true,
                 what: format!("region {name} is down: none of its nodes answers, and {effect}"),
@@ -80,6 +95,10 @@ impl<'a> Outage<'a> {
                 ),
             }
         };
-        self.regions.iter().filter(|(name, stopped)| is_news(name) || !stopped.is_empty()).map(alarm).collect()
+        self.regions
+            .iter()
+            .filter(|(name, stopped)| is_news(name) || !stopped.is_empty())
+            .map(alarm)
+            .collect()
     }
 }

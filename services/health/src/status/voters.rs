@@ -27,15 +27,30 @@ pub(super) fn alarms(cluster: &Cluster, groups: &[GroupView<'_>]) -> Vec<Alarm> 
 pub fn summary(cluster: &Cluster, groups: &[GroupView<'_>]) -> Option<Alarm> {
     let single = single(groups);
     let is_problem = alarms_of(cluster, &single).iter().any(|alarm| alarm.is_problem);
-    (!single.is_empty()).then(|| Alarm { is_problem, what: sentence(&single), action: action(cluster).into() })
+    (!single.is_empty()).then(|| Alarm {
+        is_problem,
+        what: sentence(&single),
+        action: action(cluster).into(),
+    })
 }
 
 /// A warning about the groups with two voters, which need both.
 pub fn pairs(cluster: &Cluster, groups: &[GroupView<'_>]) -> Option<Alarm> {
-    let names =
-        Vec::from_iter(groups.iter().filter(|view| view.voters.len() == 2).map(|view| view.group.name.as_str()));
-    let what = format!("these groups have two voters, and stop if either fails: {}", names.join(", "));
-    (!names.is_empty()).then(|| Alarm { is_problem: false, what, action: action(cluster).into() })
+    let names = Vec::from_iter(
+        groups
+            .iter()
+            .filter(|view| view.voters.len() == 2)
+            .map(|view| view.group.name.as_str()),
+    );
+    let what = format!(
+        "these groups have two voters, and stop if either fails: {}",
+        names.join(", ")
+    );
+    (!names.is_empty()).then(|| Alarm {
+        is_problem: false,
+        what,
+        action: action(cluster).into(),
+    })
 }
 
 pub(crate) fn action(cluster: &Cluster) -> &'static str {
@@ -46,19 +61,33 @@ pub(crate) fn action(cluster: &Cluster) -> &'static str {
 }
 
 fn single<'a>(groups: &[GroupView<'a>]) -> Vec<&'a Group> {
-    groups.iter().filter(|view| view.best.is_some() && view.voters.len() == 1).map(|view| view.group).collect()
+    groups
+        .iter()
+        .filter(|view| view.best.is_some() && view.voters.len() == 1)
+        .map(|view| view.group)
+        .collect()
 }
 
 fn sentence(groups: &[&Group]) -> String {
     let names: Vec<&str> = groups.iter().map(|group| group.name.as_str()).collect();
-    format!("these groups have a single voter, and stop if its node fails: {}", names.join(", "))
+    format!(
+        "these groups have a single voter, and stop if its node fails: {}",
+        names.join(", ")
+    )
 }
 
 fn alarms_of(cluster: &Cluster, single: &[&Group]) -> Vec<Alarm> {
-    let usable = cluster.nodes.iter().filter(|node| cluster.region(&node.region).is_ok_and(Region::is_in_use));
+    let usable = cluster
+        .nodes
+        .iter()
+        .filter(|node| cluster.region(&node.region).is_ok_and(Region::is_in_use));
     let has_nodes = usable.count() >= REDUNDANT;
     let was_forced = |group: &Group| {
-        let mut losses = cluster.regions.iter().chain(&cluster.removed_regions).flat_map(|region| &region.lost);
+        let mut losses = cluster
+            .regions
+            .iter()
+            .chain(&cluster.removed_regions)
+            .flat_map(|region| &region.lost);
         losses.any(|lost| lost.known_until_ns.contains_key(&group.name))
     };
 
@@ -67,9 +96,15 @@ fn alarms_of(cluster: &Cluster, single: &[&Group]) -> Vec<Alarm> {
         single.iter().partition(|group| was_forced(group) && has_nodes);
     // `group.voters` has the founding voters.
     warnings.retain(|group| was_forced(group) || group.voters.len() > 1 || (group.id == GroupId::GLOBAL && has_nodes));
-    let found = [(true, problems), (false, warnings)].into_iter().filter(|(_, groups)| !groups.is_empty());
+    let found = [(true, problems), (false, warnings)]
+        .into_iter()
+        .filter(|(_, groups)| !groups.is_empty());
     found
-        .map(|(is_problem, groups)| Alarm { is_problem, what: sentence(&groups), action: action(cluster).into() })
+        .map(|(is_problem, groups)| Alarm {
+            is_problem,
+            what: sentence(&groups),
+            action: action(cluster).into(),
+        })
         .collect()
 }
 
@@ -84,13 +119,25 @@ mod tests {
 
     /// Whether each alarm about a single voter in the group `us` is a problem.
     fn verdicts(cluster: &Cluster) -> Vec<bool> {
-        alarms_of(cluster, &[&cluster.groups[1]]).iter().map(|alarm| alarm.is_problem).collect()
+        alarms_of(cluster, &[&cluster.groups[1]])
+            .iter()
+            .map(|alarm| alarm.is_problem)
+            .collect()
     }
 
     fn without_us(mut cluster: Cluster) -> Cluster {
-        let lost = Lost { known_until_ns: [("us".into(), 1)].into(), ..Lost::default() };
-        let removed = Region { lost: Some(lost), ..cluster.regions.remove(0) };
-        Cluster { removed_regions: vec![removed], ..cluster }
+        let lost = Lost {
+            known_until_ns: [("us".into(), 1)].into(),
+            ..Lost::default()
+        };
+        let removed = Region {
+            lost: Some(lost),
+            ..cluster.regions.remove(0)
+        };
+        Cluster {
+            removed_regions: vec![removed],
+            ..cluster
+        }
     }
 
     #[test]

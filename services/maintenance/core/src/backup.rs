@@ -94,12 +94,22 @@ pub fn is_of_backup(name: &str) -> bool {
 /// The inverse of [`restore_name`].
 #[must_use]
 pub fn restore_number(name: &str) -> Option<u64> {
-    name.rsplit_once('-')?.1.parse().ok().filter(|number| restore_name(*number) == name)
+    name.rsplit_once('-')?
+        .1
+        .parse()
+        .ok()
+        .filter(|number| restore_name(*number) == name)
 }
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}-{}/", folder_of(self.group), self.lineage.restore, self.lineage.times_forced)?;
+        write!(
+            f,
+            "{}/{}-{}/",
+            folder_of(self.group),
+            self.lineage.restore,
+            self.lineage.times_forced
+        )?;
         match self.content {
             Content::Manifest { index } => write!(f, "{index:020}.checkpoint"),
             Content::Part { index, attempt, number } => write!(f, "{index:020}-{attempt}-{number}.rows"),
@@ -114,7 +124,10 @@ impl Name {
     #[must_use]
     pub fn parse(text: &str) -> Option<Name> {
         let (stem, suffix) = text.strip_prefix(FOLDER)?.strip_prefix('/')?.split_once('.')?;
-        let numbers: Vec<u64> = stem.split(['/', '-']).map(|number| number.parse().ok()).collect::<Option<_>>()?;
+        let numbers: Vec<u64> = stem
+            .split(['/', '-'])
+            .map(|number| number.parse().ok())
+            .collect::<Option<_>>()?;
         let (&[group, restore, times_forced], rest) = numbers.split_first_chunk()?;
         let content = match (suffix, rest) {
             ("checkpoint", &[index]) => Content::Manifest { index },
@@ -123,14 +136,22 @@ impl Name {
             ("fork", &[index]) => Content::Fork { index },
             _ => return None,
         };
-        let name = Name { group: GroupId(group.try_into().ok()?), lineage: Lineage { restore, times_forced }, content };
+        let name = Name {
+            group: GroupId(group.try_into().ok()?),
+            lineage: Lineage { restore, times_forced },
+            content,
+        };
         (name.to_string() == text).then_some(name)
     }
 
     /// The index of a checkpoint, if this is its manifest.
     #[must_use]
     pub fn checkpoint(&self) -> Option<u64> {
-        if let Content::Manifest { index } = self.content { Some(index) } else { None }
+        if let Content::Manifest { index } = self.content {
+            Some(index)
+        } else {
+            None
+        }
     }
 
     /// Whether this marks a fork.
@@ -142,7 +163,11 @@ impl Name {
     /// The first and last index of a segment.
     #[must_use]
     pub fn entries(&self) -> Option<(u64, u64)> {
-        if let Content::Segment { first, last } = self.content { Some((first, last)) } else { None }
+        if let Content::Segment { first, last } = self.content {
+            Some((first, last))
+        } else {
+            None
+        }
     }
 }
 
@@ -150,7 +175,10 @@ impl Name {
 /// because a deposed primary writes the same entries as its successor. `T` is any data that the caller keeps with a
 /// name.
 pub fn cover<T: Copy>(objects: impl IntoIterator<Item = (Name, T)>, mut after: u64) -> Vec<(Name, T)> {
-    let mut segments: Vec<_> = objects.into_iter().filter_map(|object| Some((object.0.entries()?, object))).collect();
+    let mut segments: Vec<_> = objects
+        .into_iter()
+        .filter_map(|object| Some((object.0.entries()?, object)))
+        .collect();
     // Among equal segments `max_by_key` chooses the last. After the reversal, that is the first in `objects`.
     segments.reverse();
     segments.sort_by_key(|(entries, _)| *entries);
@@ -184,8 +212,16 @@ impl Chain {
     pub fn find(listing: &[(Name, u64)]) -> Option<Chain> {
         let newest = listing.iter().filter_map(|(name, _)| name.checkpoint()).max()?;
         let is_part = |name: &Name| matches!(name.content, Content::Part { index, .. } if index == newest);
-        let bytes = listing.iter().filter(|(name, _)| is_part(name)).map(|(_, bytes)| bytes).sum();
-        let mut chain = Chain { end: newest, checkpoint_bytes: Some(bytes), log_cost: 0 };
+        let bytes = listing
+            .iter()
+            .filter(|(name, _)| is_part(name))
+            .map(|(_, bytes)| bytes)
+            .sum();
+        let mut chain = Chain {
+            end: newest,
+            checkpoint_bytes: Some(bytes),
+            log_cost: 0,
+        };
         for (name, bytes) in cover(listing.iter().copied(), newest) {
             chain.extend(name.entries()?.1, bytes);
         }
@@ -195,7 +231,10 @@ impl Chain {
     /// A chain whose segments begin after an entry, and that still needs a checkpoint from there on.
     #[must_use]
     pub fn after(end: u64) -> Chain {
-        Chain { end, ..Chain::default() }
+        Chain {
+            end,
+            ..Chain::default()
+        }
     }
 
     /// Notes a segment that ends with the entry `last`.
@@ -206,7 +245,8 @@ impl Chain {
     /// True once a restore would spend more on the log than on the checkpoint.
     #[must_use]
     pub fn needs_checkpoint(&self) -> bool {
-        self.checkpoint_bytes.is_none_or(|bytes| self.log_cost > bytes.max(LOG_COST_MIN))
+        self.checkpoint_bytes
+            .is_none_or(|bytes| self.log_cost > bytes.max(LOG_COST_MIN))
     }
 
     /// Notes a complete checkpoint, which began when the chain was `then`.
@@ -223,7 +263,9 @@ pub fn obsolete(names: &[Name], own: Lineage) -> Vec<Name> {
     let mut checkpoints: Vec<_> = checkpoints.filter(|(lineage, _)| *lineage <= own).collect();
     checkpoints.sort_unstable();
     // The second newest checkpoint, as (lineage, index).
-    let Some(&oldest_kept) = checkpoints.iter().nth_back(1) else { return Vec::new() };
+    let Some(&oldest_kept) = checkpoints.iter().nth_back(1) else {
+        return Vec::new();
+    };
     let is_obsolete = |name: &Name| match name.content {
         Content::Manifest { index } | Content::Part { index, .. } => (name.lineage, index) < oldest_kept,
         Content::Segment { last, .. } => (name.lineage, last) <= oldest_kept,
@@ -242,17 +284,31 @@ mod tests {
 
     use super::*;
 
-    const FIRST: Lineage = Lineage { restore: 0, times_forced: 0 };
+    const FIRST: Lineage = Lineage {
+        restore: 0,
+        times_forced: 0,
+    };
 
     fn name(times_forced: u64, content: Content) -> Name {
-        Name { group: GroupId(7), lineage: Lineage { times_forced, ..FIRST }, content }
+        Name {
+            group: GroupId(7),
+            lineage: Lineage { times_forced, ..FIRST },
+            content,
+        }
     }
 
     fn any_name() -> impl Strategy<Value = Name> {
         let content = prop_oneof![
             (0..30_u64).prop_map(|index| Content::Manifest { index }),
-            (0..30_u64).prop_map(|index| Content::Part { index, attempt: u64::MAX, number: 3 }),
-            (1..30_u64, 0..8_u64).prop_map(|(first, more)| Content::Segment { first, last: first + more }),
+            (0..30_u64).prop_map(|index| Content::Part {
+                index,
+                attempt: u64::MAX,
+                number: 3
+            }),
+            (1..30_u64, 0..8_u64).prop_map(|(first, more)| Content::Segment {
+                first,
+                last: first + more
+            }),
         ];
         (0..3_u64, content).prop_map(|(times_forced, content)| name(times_forced, content))
     }
@@ -260,11 +316,23 @@ mod tests {
     #[test]
     fn names_keep_their_form_and_foreign_ones_are_not_understood() {
         let segment = name(1, Content::Segment { first: 3, last: 20 });
-        assert_eq!(segment.to_string(), "meta/7/0-1/00000000000000000003-00000000000000000020.log");
-        for foreign in ["meta/7/0-1/3-20.log", "meta/restore-1", "meta/notes.txt", "meta/7/0-1/.log", "meta"] {
+        assert_eq!(
+            segment.to_string(),
+            "meta/7/0-1/00000000000000000003-00000000000000000020.log"
+        );
+        for foreign in [
+            "meta/7/0-1/3-20.log",
+            "meta/restore-1",
+            "meta/notes.txt",
+            "meta/7/0-1/.log",
+            "meta",
+        ] {
             assert_eq!(Name::parse(foreign), None, "{foreign}");
         }
-        assert_eq!(["meta/restore-12", "meta/restore-012"].map(restore_number), [Some(12), None]);
+        assert_eq!(
+            ["meta/restore-12", "meta/restore-012"].map(restore_number),
+            [Some(12), None]
+        );
     }
 
     #[test]

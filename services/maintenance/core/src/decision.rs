@@ -212,7 +212,9 @@ impl<'a> Decision<'a> {
 
     /// Merges the answer to the first queued request. Returns a verdict only if the decision must be given up.
     fn record(&mut self, answer: Answer) -> Option<Verdict> {
-        let ClusterView { groups, deleted_groups, .. } = &mut self.cluster;
+        let ClusterView {
+            groups, deleted_groups, ..
+        } = &mut self.cluster;
         match (self.requests.pop_front(), answer) {
             (Some(Request::Groups), Answer::Groups(reported)) => {
                 groups.extend(reported);
@@ -252,7 +254,11 @@ impl<'a> Decision<'a> {
             Stage::Filter => {
                 // Of several groups that list a blob as garbage, the one with the lowest number deletes it.
                 let is_below = |blob: &BlobId| {
-                    answers.garbage.get(blob).zip(self.garbage_of).is_some_and(|(other, own)| *other < own)
+                    answers
+                        .garbage
+                        .get(blob)
+                        .zip(self.garbage_of)
+                        .is_some_and(|(other, own)| *other < own)
                 };
                 self.handed_over = self.free.iter().copied().filter(is_below).collect();
                 self.free.retain(|blob| answers.is_free(blob));
@@ -269,7 +275,9 @@ impl<'a> Decision<'a> {
                 self.read_moves();
                 // A move into a group that is not queried would look like one that is lost.
                 self.requests.push_back(Request::Clock);
-                Stage::Confirm { arrived: answers.moves.arrived }
+                Stage::Confirm {
+                    arrived: answers.moves.arrived,
+                }
             }
             Stage::Confirm { arrived } => {
                 let difference = answers.moves.departed.wrapping_sub(arrived);
@@ -278,7 +286,10 @@ impl<'a> Decision<'a> {
                 }
                 self.log_in_all_but(None, &[]);
                 self.requests.push_back(Request::Quiet);
-                Stage::AwaitQuiet { before: answers.moves, difference }
+                Stage::AwaitQuiet {
+                    before: answers.moves,
+                    difference,
+                }
             }
             Stage::AwaitQuiet { before, difference } => {
                 if !self.cluster.groups.is_subset(&answers.quiet) {
@@ -290,7 +301,8 @@ impl<'a> Decision<'a> {
             Stage::Remeasure { before, difference } => {
                 // All groups were quiet and the sums have not changed, so their difference is permanent.
                 if answers.moves == before {
-                    self.imbalance.store(before.departed.wrapping_sub(before.arrived), Ordering::Relaxed);
+                    self.imbalance
+                        .store(before.departed.wrapping_sub(before.arrived), Ordering::Relaxed);
                 }
                 return Some(self.conclude(difference));
             }
@@ -300,12 +312,20 @@ impl<'a> Decision<'a> {
 
     /// Permits the deletion only if the measured `difference` of the sums is the permanent one, so that no file moved.
     fn conclude(&mut self, difference: u64) -> Verdict {
-        if difference == self.imbalance.load(Ordering::Relaxed) { self.delete() } else { Verdict::FilesMoved }
+        if difference == self.imbalance.load(Ordering::Relaxed) {
+            self.delete()
+        } else {
+            Verdict::FilesMoved
+        }
     }
 
     fn delete(&mut self) -> Verdict {
         let (free, handed_over) = (take(&mut self.free), take(&mut self.handed_over));
-        Verdict::Delete { free, handed_over, epoch: self.cluster.epoch }
+        Verdict::Delete {
+            free,
+            handed_over,
+            epoch: self.cluster.epoch,
+        }
     }
 
     /// Reads the sums of all groups. An empty update in each group comes first, so that no read is answered from an
@@ -316,13 +336,20 @@ impl<'a> Decision<'a> {
     }
 
     fn read_all(&mut self, blobs: &[BlobId]) {
-        self.requests.extend(self.cluster.groups.iter().map(|&group| Request::Usage { group, blobs: blobs.to_vec() }));
+        self.requests
+            .extend(self.cluster.groups.iter().map(|&group| Request::Usage {
+                group,
+                blobs: blobs.to_vec(),
+            }));
     }
 
     /// Queues an update that retires `blobs` in every group other than `except`.
     fn log_in_all_but(&mut self, except: Option<GroupId>, blobs: &[BlobId]) {
         let groups = self.cluster.groups.iter().filter(|group| Some(**group) != except);
-        self.requests.extend(groups.map(|&group| Request::Log { group, blobs: blobs.to_vec() }));
+        self.requests.extend(groups.map(|&group| Request::Log {
+            group,
+            blobs: blobs.to_vec(),
+        }));
     }
 }
 

@@ -37,7 +37,10 @@ impl Listing {
     /// Reads the names of one group in one bucket.
     #[must_use]
     pub fn of(names: &[Name], own: Lineage) -> Listing {
-        if names.iter().any(|name| name.lineage > own || (name.lineage == own && name.is_fork())) {
+        if names
+            .iter()
+            .any(|name| name.lineage > own || (name.lineage == own && name.is_fork()))
+        {
             return Listing::Contradicts;
         }
         let end = |name: &Name| match name.entries() {
@@ -89,29 +92,65 @@ mod tests {
     use super::*;
     use crate::backup::Content;
 
-    const OWN: Lineage = Lineage { restore: 1, times_forced: 1 };
+    const OWN: Lineage = Lineage {
+        restore: 1,
+        times_forced: 1,
+    };
 
     fn name(restore: u64, times_forced: u64, content: Content) -> Name {
-        Name { group: GroupId(1), lineage: Lineage { restore, times_forced }, content }
+        Name {
+            group: GroupId(1),
+            lineage: Lineage { restore, times_forced },
+            content,
+        }
     }
 
     #[test]
     fn listing_ends_at_the_last_entry_even_behind_a_gap() {
-        let (first, late) = (Content::Segment { first: 6, last: 9 }, Content::Segment { first: 20, last: 25 });
-        let mut names =
-            vec![name(1, 0, Content::Segment { first: 1, last: 99 }), name(1, 0, Content::Fork { index: 99 })];
-        assert_eq!(Listing::of(&names, OWN), Listing::Empty, "an earlier lineage was given up on purpose");
+        let (first, late) = (
+            Content::Segment { first: 6, last: 9 },
+            Content::Segment { first: 20, last: 25 },
+        );
+        let mut names = vec![
+            name(1, 0, Content::Segment { first: 1, last: 99 }),
+            name(1, 0, Content::Fork { index: 99 }),
+        ];
+        assert_eq!(
+            Listing::of(&names, OWN),
+            Listing::Empty,
+            "an earlier lineage was given up on purpose"
+        );
         names.push(name(1, 1, Content::Manifest { index: 5 }));
-        assert_eq!(Listing::of(&names, OWN), Listing::EndsAt { index: 5, segment: None });
+        assert_eq!(
+            Listing::of(&names, OWN),
+            Listing::EndsAt {
+                index: 5,
+                segment: None
+            }
+        );
         names.extend([late, first, Content::Manifest { index: 25 }].map(|content| name(1, 1, content)));
-        assert_eq!(Listing::of(&names, OWN), Listing::EndsAt { index: 25, segment: Some(name(1, 1, late)) });
+        assert_eq!(
+            Listing::of(&names, OWN),
+            Listing::EndsAt {
+                index: 25,
+                segment: Some(name(1, 1, late))
+            }
+        );
     }
 
     #[test]
     fn marked_fork_and_later_lineage_contradict() {
         let segment = Content::Segment { first: 1, last: 2 };
-        for other in [name(1, 1, Content::Fork { index: 2 }), name(1, 2, segment), name(2, 0, segment)] {
-            assert_eq!(Listing::of(&[name(1, 1, segment), other], OWN), Listing::Contradicts, "{other}");
+        for other in [
+            name(1, 1, Content::Fork { index: 2 }),
+            name(1, 2, segment),
+            name(2, 0, segment),
+        ] {
+            assert_eq!(
+                Listing::of(&[name(1, 1, segment), other], OWN),
+                Listing::Contradicts,
+                "{other}"
+            );
             assert_eq!(Name::parse(&other.to_string()), Some(other));
         }
     }
@@ -119,7 +158,13 @@ mod tests {
     #[test]
     fn trimmed_log_is_judged_by_what_the_cluster_remembers() {
         let at = |second| Moment::ZERO.after_seconds(second);
-        let is_fork = |stored, reported| Comparison::Trimmed { stored: at(stored), reported: at(reported) }.is_fork();
+        let is_fork = |stored, reported| {
+            Comparison::Trimmed {
+                stored: at(stored),
+                reported: at(reported),
+            }
+            .is_fork()
+        };
         assert!(!is_fork(1000, 5000), "another bucket has gone on");
         assert!(!is_fork(1004, 1000), "the last report was lost");
         assert!(!is_fork(1000, 0), "the group has never reported");

@@ -89,7 +89,11 @@ impl Founding {
     /// does by its claim, `of_first_region`.
     #[must_use]
     pub fn title(&self, claim: Option<&[u8]>, of_first_region: Option<&[u8]>) -> Title {
-        let is_own = |claim: &[u8]| self.ids.iter().any(|id| format!("{id:x}").as_bytes() == claim.trim_ascii());
+        let is_own = |claim: &[u8]| {
+            self.ids
+                .iter()
+                .any(|id| format!("{id:x}").as_bytes() == claim.trim_ascii())
+        };
         match claim {
             Some(claim) if is_own(claim) => Title::Own,
             Some(_) => Title::Foreign,
@@ -117,7 +121,11 @@ impl CloneDetector {
     /// Notes whether a round has found this process's signature; `None` if it has found no signature at all. Returns
     /// true if another process has replaced this one's.
     pub fn shows_clone(&mut self, is_own: Option<bool>) -> bool {
-        self.quiet_rounds = if is_own == Some(true) { self.quiet_rounds.saturating_add(1) } else { 0 };
+        self.quiet_rounds = if is_own == Some(true) {
+            self.quiet_rounds.saturating_add(1)
+        } else {
+            0
+        };
         self.has_signed && is_own == Some(false)
     }
 
@@ -139,13 +147,21 @@ mod tests {
     use super::*;
 
     fn report(node: &str, ids: &[u64], formatted_at_ms: Option<u64>) -> Report {
-        Report { node: node.into(), ids: Some(ids.iter().copied().collect()), is_primary: false, formatted_at_ms }
+        Report {
+            node: node.into(),
+            ids: Some(ids.iter().copied().collect()),
+            is_primary: false,
+            formatted_at_ms,
+        }
     }
 
     #[test]
     fn node_is_alone_only_after_its_signature_has_lasted() {
         let mut watch = CloneDetector::default();
-        assert!(!watch.shows_clone(Some(false)), "the first round finds the previous process");
+        assert!(
+            !watch.shows_clone(Some(false)),
+            "the first round finds the previous process"
+        );
         watch.note_signed();
         assert!(!watch.shows_clone(None), "the bucket was replaced");
 
@@ -155,7 +171,11 @@ mod tests {
 
     #[test]
     fn claim_must_name_one_of_the_ids() {
-        let reports = [report("a", &[0xa, 0xb], None), report("b", &[0xb], None), report("c", &[], None)];
+        let reports = [
+            report("a", &[0xa, 0xb], None),
+            report("b", &[0xb], None),
+            report("c", &[], None),
+        ];
         let founding = Founding::of(&reports, true).unwrap();
         assert_eq!(founding.title(Some(b"b\n"), None), Title::Own);
         for claim in [&b"c"[..], b"", b"\xff"] {
@@ -166,19 +186,39 @@ mod tests {
     #[test]
     fn only_upgraded_and_restored_clusters_inherit_unclaimed_blobs() {
         let title = |other, is_restored| {
-            Founding::of(&[report("a", &[1], Some(9)), other], is_restored).unwrap().title(None, Some(b"2"))
+            Founding::of(&[report("a", &[1], Some(9)), other], is_restored)
+                .unwrap()
+                .title(None, Some(b"2"))
         };
         assert_eq!(title(report("b", &[1], Some(5)), false), Title::OwnUnlessUsedBefore(5));
         assert_eq!(title(report("b", &[1], Some(5)), true), Title::Own);
         assert_eq!(title(report("b", &[1], None), false), Title::Own);
-        assert_eq!(title(Report { ids: None, ..report("b", &[], None) }, false), Title::OwnUnlessUsedBefore(9));
+        assert_eq!(
+            title(
+                Report {
+                    ids: None,
+                    ..report("b", &[], None)
+                },
+                false
+            ),
+            Title::OwnUnlessUsedBefore(9)
+        );
     }
 
     #[test]
     fn node_of_another_founding_stops_the_live_cluster_too() {
         let beside = |other| Founding::of(&[report("a", &[1], None), other], false);
-        assert_eq!(beside(report("b", &[2], None)), Err(Doubt::Split("a".into(), "b".into())));
-        assert_eq!(beside(Report { is_primary: true, ..report("b", &[], None) }), Err(Doubt::Unknown));
+        assert_eq!(
+            beside(report("b", &[2], None)),
+            Err(Doubt::Split("a".into(), "b".into()))
+        );
+        assert_eq!(
+            beside(Report {
+                is_primary: true,
+                ..report("b", &[], None)
+            }),
+            Err(Doubt::Unknown)
+        );
         assert_eq!(Founding::of(&[], false), Err(Doubt::Unknown));
     }
 }

@@ -49,9 +49,15 @@ impl End {
     /// A backup that has all changes before a quiet span is as good as one that reaches the span's end.
     #[must_use]
     pub fn extended(self, spans: impl IntoIterator<Item = Quiet>) -> End {
-        let reached = spans.into_iter().filter(|span| span.since <= self.closed).map(|span| span.until);
+        let reached = spans
+            .into_iter()
+            .filter(|span| span.since <= self.closed)
+            .map(|span| span.until);
         let closed = reached.fold(self.closed, Moment::max);
-        End { closed, last: self.last.max(closed.next()) }
+        End {
+            closed,
+            last: self.last.max(closed.next()),
+        }
     }
 }
 
@@ -94,12 +100,26 @@ mod tests {
                 if changes.contains(&(now, number)) {
                     group.changed = now;
                 }
-                activity.note(id, Quiet { since: at(group.changed), until: at(now) }, &GROUPS, point);
+                activity.note(
+                    id,
+                    Quiet {
+                        since: at(group.changed),
+                        until: at(now),
+                    },
+                    &GROUPS,
+                    point,
+                );
                 let rests = may_rest(&activity, at(now));
                 let pause = if rests && group.is_resting { REST_S } else { 4 };
                 if now >= group.written + pause && (number != 1 || now < failure) {
                     let (span, puts) = (activity.backed_up, group.puts + 1);
-                    *group = Model { written: now, span, is_resting: rests, puts, ..*group };
+                    *group = Model {
+                        written: now,
+                        span,
+                        is_resting: rests,
+                        puts,
+                        ..*group
+                    };
                 }
             }
         }
@@ -108,7 +128,11 @@ mod tests {
 
     #[test]
     fn idle_writer_rests() {
-        assert!(play(&[], u64::MAX, 3600).iter().all(|group| (40..45).contains(&group.puts)));
+        assert!(
+            play(&[], u64::MAX, 3600)
+                .iter()
+                .all(|group| (40..45).contains(&group.puts))
+        );
     }
 
     proptest! {

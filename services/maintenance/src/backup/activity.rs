@@ -61,9 +61,16 @@ pub(crate) async fn fetch(client: &Client) -> Result<Option<Activity>> {
     if client.level(GroupId::GLOBAL).await.map_err(client_failure)? < QUIET_LEVEL {
         return Ok(None);
     }
-    match client.query(GroupId::GLOBAL, ReadOp::Activity).await.map_err(client_failure)? {
+    match client
+        .query(GroupId::GLOBAL, ReadOp::Activity)
+        .await
+        .map_err(client_failure)?
+    {
         Ok(ReadAnswer::Activity(activity)) => Ok(Some(*activity)),
-        _ => Err(Failure::new(ErrorKind::Other, "the global group cannot report on the backup: upgrade all nodes")),
+        _ => Err(Failure::new(
+            ErrorKind::Other,
+            "the global group cannot report on the backup: upgrade all nodes",
+        )),
     }
 }
 
@@ -83,7 +90,9 @@ pub(super) async fn watch(
     while let Some(position) = group.position().await {
         let began = Instant::now();
         // Scheduled snapshots are taken by beats, which count as idle records, so the snapshots are compared too.
-        let snapshots = group.read(|store| history::retention(store)).map(|retention| retention.snapshots);
+        let snapshots = group
+            .read(|store| history::retention(store))
+            .map(|retention| retention.snapshots);
         let is_idle = match &before {
             Some((before, kept)) if *kept == snapshots => is_idle_between(&group, before, &position).await,
             _ => false,
@@ -94,24 +103,46 @@ pub(super) async fn watch(
         }
         if is_understood {
             let groups = present.borrow().groups.iter().map(|group| group.id).collect();
-            let change =
-                CatalogChange::Quiet { group: group.id, span: Quiet { since, until: position.closed }, groups };
+            let change = CatalogChange::Quiet {
+                group: group.id,
+                span: Quiet {
+                    since,
+                    until: position.closed,
+                },
+                groups,
+            };
             is_understood = matches!(client.update(FsOp::Catalog(change)).await, Ok(Ok(_)));
             if is_understood && let Ok(Some(activity)) = fetch(&client).await {
                 let known = news.borrow().clone();
                 let has_grown = activity.backed_up.until > known.activity.backed_up.until;
                 let advanced = has_grown.then_some(began).or(known.advanced);
-                news.send_replace(News { activity, is_known: true, advanced });
+                news.send_replace(News {
+                    activity,
+                    is_known: true,
+                    advanced,
+                });
             }
         } else if let Ok(activity) = fetch(&client).await {
             is_understood = activity.is_some();
-            news.send_replace(News { activity: activity.unwrap_or_default(), is_known: true, advanced: None });
+            news.send_replace(News {
+                activity: activity.unwrap_or_default(),
+                is_known: true,
+                advanced: None,
+            });
         }
 
         // No writer rests soon after a change, so the reports can then be rarer.
         let is_busy = news.borrow().activity.last_change().after_seconds(LOSS_MAX_S / 2) > position.moment;
         before = Some((position, snapshots));
-        sleep_until(began + if is_busy || !is_understood { SEGMENT_INTERVAL } else { INTERVAL }).await;
+        sleep_until(
+            began
+                + if is_busy || !is_understood {
+                    SEGMENT_INTERVAL
+                } else {
+                    INTERVAL
+                },
+        )
+        .await;
     }
 }
 

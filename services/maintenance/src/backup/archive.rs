@@ -94,26 +94,42 @@ pub struct Archive {
 
 /// Opens a bucket and lists its backup. A directory that is missing may be a disk that is not mounted.
 pub async fn list(config: &BucketConfig) -> Result<(Bucket, Vec<String>)> {
-    let bucket = Bucket::configure(&BucketConfig { create: false, ..config.clone() }).map_err(bucket_failure)?;
+    let bucket = Bucket::configure(&BucketConfig {
+        create: false,
+        ..config.clone()
+    })
+    .map_err(bucket_failure)?;
     let listing = bucket.list_named(backup::FOLDER).await.map_err(bucket_failure)?;
     Ok((bucket, listing.into_iter().map(|(name, _)| name).collect()))
 }
 
 /// The objects of groups in a bucket.
 pub async fn list_objects(config: &BucketConfig) -> Result<BTreeSet<Name>> {
-    Ok(list(config).await?.1.iter().filter_map(|name| Name::parse(name)).collect())
+    Ok(list(config)
+        .await?
+        .1
+        .iter()
+        .filter_map(|name| Name::parse(name))
+        .collect())
 }
 
 impl Archive {
     /// An archive that is only read.
     pub fn new(bucket: Bucket, keys: Keyring) -> Archive {
-        Archive { bucket, keys: Arc::new(keys), key: None }
+        Archive {
+            bucket,
+            keys: Arc::new(keys),
+            key: None,
+        }
     }
 
     /// Chooses the key for new objects by its id.
     pub fn sealed_with(self, key: &str) -> Result<Archive> {
         let lacking = || Failure::new(ErrorKind::Config, format!("the key file lacks the key {key}"));
-        Ok(Archive { key: Some(self.keys.ids().find(|id| id.to_string() == key).ok_or_else(lacking)?), ..self.clone() })
+        Ok(Archive {
+            key: Some(self.keys.ids().find(|id| id.to_string() == key).ok_or_else(lacking)?),
+            ..self.clone()
+        })
     }
 
     /// The bucket.
@@ -123,8 +139,15 @@ impl Archive {
 
     /// The objects of a group, with their lengths.
     pub async fn list(&self, group: GroupId) -> Result<Vec<(Name, u64)>> {
-        let all = self.bucket.list_named(&backup::folder_of(group)).await.map_err(bucket_failure)?;
-        Ok(all.into_iter().filter_map(|(name, bytes)| Some((Name::parse(&name)?, bytes))).collect())
+        let all = self
+            .bucket
+            .list_named(&backup::folder_of(group))
+            .await
+            .map_err(bucket_failure)?;
+        Ok(all
+            .into_iter()
+            .filter_map(|(name, bytes)| Some((Name::parse(&name)?, bytes)))
+            .collect())
     }
 
     pub(super) async fn delete(&self, names: impl Iterator<Item = Name>) -> Result {
@@ -145,7 +168,10 @@ impl Archive {
             sealed.ok_or_else(|| Failure::new(ErrorKind::Other, "internal error: no key was chosen for the backup"))
         });
         let object = Bytes::from(object.await?);
-        self.bucket.put_named(&name, object.clone()).await.map_err(bucket_failure)?;
+        self.bucket
+            .put_named(&name, object.clone())
+            .await
+            .map_err(bucket_failure)?;
         Ok(object.len() as u64)
     }
 
@@ -166,10 +192,15 @@ impl Archive {
                 OpenError::UnknownKey(_) => failure(ErrorKind::Config, &error),
                 OpenError::Damaged => failure(ErrorKind::Damaged, &error),
             })?;
-            let (newer, mut encoded) =
-                (|| failure(ErrorKind::Config, &"it needs a newer version of globalfs"), Vec::new());
+            let (newer, mut encoded) = (
+                || failure(ErrorKind::Config, &"it needs a newer version of globalfs"),
+                Vec::new(),
+            );
             let deflated = content.strip_prefix(&[VERSION]).ok_or_else(newer)?;
-            DeflateDecoder::new(deflated).take(CONTENT_BYTES_MAX).read_to_end(&mut encoded).map_err(|_| newer())?;
+            DeflateDecoder::new(deflated)
+                .take(CONTENT_BYTES_MAX)
+                .read_to_end(&mut encoded)
+                .map_err(|_| newer())?;
             postcard::from_bytes(&encoded).map_err(|_| newer())
         })
         .await
@@ -188,21 +219,39 @@ impl Archive {
     ) -> Result<u64> {
         let ((index_sender, index), (sender, mut receiver)) = (oneshot::channel(), mpsc::channel::<Rows>(1));
         let exported = tokio::task::spawn_blocking(move || {
-            export(index_sender, &mut |rows| sender.blocking_send(rows).map_err(|_| "the upload has ended".into()))
+            export(index_sender, &mut |rows| {
+                sender.blocking_send(rows).map_err(|_| "the upload has ended".into())
+            })
         });
         let (index, attempt, mut parts) = (index.await.unwrap_or_default(), rand::random(), 0);
-        let part = |number| Name { group, lineage, content: Content::Part { index, attempt, number } };
+        let part = |number| Name {
+            group,
+            lineage,
+            content: Content::Part { index, attempt, number },
+        };
         let puts = stream::poll_fn(move |context| receiver.poll_recv(context)).map(|rows| {
             parts += 1;
             self.put(part(parts - 1).to_string(), rows)
         });
-        let uploaded = puts.buffered(PUTS_AT_ONCE).try_fold(0, |all, bytes| std::future::ready(Ok(all + bytes))).await;
-        let exported = exported.await.map_err(anyhow::Error::from)?.map_err(|why| Failure::new(ErrorKind::Other, why));
+        let uploaded = puts
+            .buffered(PUTS_AT_ONCE)
+            .try_fold(0, |all, bytes| std::future::ready(Ok(all + bytes)))
+            .await;
+        let exported = exported
+            .await
+            .map_err(anyhow::Error::from)?
+            .map_err(|why| Failure::new(ErrorKind::Other, why));
         match uploaded.and_then(|bytes| exported.map(|()| bytes)) {
             Ok(bytes) => {
                 // The manifest comes last: it makes the checkpoint count.
-                let manifest = Name { group, lineage, content: Content::Manifest { index } };
-                self.put(manifest.to_string(), Manifest { attempt, parts }).await.map(|_| bytes)
+                let manifest = Name {
+                    group,
+                    lineage,
+                    content: Content::Manifest { index },
+                };
+                self.put(manifest.to_string(), Manifest { attempt, parts })
+                    .await
+                    .map(|_| bytes)
             }
             Err(failure) => {
                 // In a full bucket the uploaded parts would keep the next attempt from succeeding. Any that stay become
@@ -217,14 +266,21 @@ impl Archive {
     pub async fn checkpoint(&self, manifest: Name) -> Result<impl Stream<Item = Result<Rows>> + '_> {
         let Manifest { attempt, parts } = self.get(manifest.to_string()).await?;
         let index = manifest.checkpoint().unwrap_or_default();
-        let part = move |number| Name { content: Content::Part { index, attempt, number }, ..manifest };
-        Ok(stream::iter(0..parts).map(move |number| self.get(part(number).to_string())).buffered(GETS_AT_ONCE))
+        let part = move |number| Name {
+            content: Content::Part { index, attempt, number },
+            ..manifest
+        };
+        Ok(stream::iter(0..parts)
+            .map(move |number| self.get(part(number).to_string()))
+            .buffered(GETS_AT_ONCE))
     }
 
     /// Reads the bucket's record, if it has one.
     pub async fn record(&self) -> Result<Option<BucketRecord>> {
         let name = backup::BUCKET_RECORD.to_owned();
-        let Some(object) = self.bucket.get_named(&name).await.map_err(bucket_failure)? else { return Ok(None) };
+        let Some(object) = self.bucket.get_named(&name).await.map_err(bucket_failure)? else {
+            return Ok(None);
+        };
         let document: Vec<u8> = self.open(name, Some(object)).await?;
         Ok(Some(serde_json::from_slice(&document).map_err(anyhow::Error::from)?))
     }
@@ -255,7 +311,11 @@ impl Archive {
 
 /// Classifies the error of a bucket.
 pub fn bucket_failure(error: datastore::Error) -> Failure {
-    let kind = if error.class() == ErrorClass::Caller { ErrorKind::Config } else { ErrorKind::Unavailable };
+    let kind = if error.class() == ErrorClass::Caller {
+        ErrorKind::Config
+    } else {
+        ErrorKind::Unavailable
+    };
     Failure::new(kind, error)
 }
 

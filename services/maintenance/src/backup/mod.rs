@@ -121,9 +121,10 @@ pub async fn run(
                             },
                             Ok,
                         );
-                        let problem = writer
-                            .as_ref()
-                            .map_or_else(|failure| Some(failure.message()), |one| one.state.borrow().problem.clone());
+                        let problem = writer.as_ref().map_or_else(
+                            |failure| Some(failure.message()),
+                            |one| one.state.borrow().problem.clone(),
+                        );
                         let name = cluster.group_name(group.id);
                         problems.extend(
                             problem.map(|why| format!("group {name}, in the bucket of {}: {why}", region.name)),
@@ -144,7 +145,11 @@ pub async fn run(
         } else if recorder.is_empty() {
             recorder.spawn(records::run(client.clone(), present.clone()));
         }
-        status.send_replace(BackupStatus { is_on: key.is_some(), keys: ids, problems });
+        status.send_replace(BackupStatus {
+            is_on: key.is_some(),
+            keys: ids,
+            problems,
+        });
         tokio::time::sleep(INTERVAL).await;
     }
 }
@@ -153,39 +158,69 @@ pub async fn run(
 pub async fn progress(client: &Client) -> Result<Option<Backup>> {
     // This read is linearizable, so the query after it sees all that the group has acknowledged.
     client.history(GroupId::GLOBAL).await.map_err(client_failure)?;
-    match client.query(GroupId::GLOBAL, ReadOp::Backup).await.map_err(client_failure)? {
+    match client
+        .query(GroupId::GLOBAL, ReadOp::Backup)
+        .await
+        .map_err(client_failure)?
+    {
         Ok(ReadAnswer::Backup(backup)) => Ok(backup.map(|backup| *backup)),
-        _ => Err(Failure::new(ErrorKind::Other, "the global group cannot report on the backup: upgrade all nodes")),
+        _ => Err(Failure::new(
+            ErrorKind::Other,
+            "the global group cannot report on the backup: upgrade all nodes",
+        )),
     }
 }
 
 /// Writers *rest*, that is, upload rarely while the cluster is idle, only to save the cost of requests. So without a
 /// cloud bucket none does, and no group is watched.
 fn writers_can_rest(cluster: &Cluster) -> bool {
-    cluster.regions.iter().any(|region| region.is_in_use() && !region.bucket.is_folder())
+    cluster
+        .regions
+        .iter()
+        .any(|region| region.is_in_use() && !region.bucket.is_folder())
 }
 
 /// The version of a bucket's record in the registry (rows of `global`), while that says that the bucket has lost
 /// contents. A further loss gives another version.
 fn loss_of(region: &Region, registry: &Feed) -> Option<u64> {
     let registry = registry.borrow().clone()?;
-    registry.bucket(region.number)?.needs_scrub.then(|| registry.version_of(Subject::Bucket(region.number)))
+    registry
+        .bucket(region.number)?
+        .needs_scrub
+        .then(|| registry.version_of(Subject::Bucket(region.number)))
 }
 
 /// The regions whose buckets get a group's backup, each bucket once.
 async fn targets<'c>(cluster: &'c Cluster, group: &LedGroup, registry: &Feed) -> Vec<&'c Region> {
-    let Some(position) = group.position().await else { return Vec::new() };
-    let policy =
-        group.read(|store| metadata::rows::copies::status(store)).and_then(|status| status.policy).unwrap_or_default();
+    let Some(position) = group.position().await else {
+        return Vec::new();
+    };
+    let policy = group
+        .read(|store| metadata::rows::copies::status(store))
+        .and_then(|status| status.policy)
+        .unwrap_or_default();
     let voters = cluster.nodes.iter().filter(|node| position.voters.contains(&node.id));
     let named = registry.borrow().clone().unwrap_or_default().regions_needing(group.id);
     // A region that a failover has given up is replaced by its substitute, or left out if it has none.
     let suspensions = cluster.suspensions();
-    let of_policies = policy.regions.into_iter().chain(named).filter_map(|region| suspensions.stand_in(region));
-    let numbers = BTreeSet::from_iter(voters.map(|node| cluster.region_number(&node.region)).chain(of_policies));
+    let of_policies = policy
+        .regions
+        .into_iter()
+        .chain(named)
+        .filter_map(|region| suspensions.stand_in(region));
+    let numbers = BTreeSet::from_iter(
+        voters
+            .map(|node| cluster.region_number(&node.region))
+            .chain(of_policies),
+    );
     let mut places = BTreeSet::new();
-    let wanted = cluster.regions.iter().filter(|region| numbers.contains(&region.number) && region.is_in_use());
-    wanted.filter(|region| places.insert(config::place_of(&region.bucket))).collect()
+    let wanted = cluster
+        .regions
+        .iter()
+        .filter(|region| numbers.contains(&region.number) && region.is_in_use());
+    wanted
+        .filter(|region| places.insert(config::place_of(&region.bucket)))
+        .collect()
 }
 
 fn start(
@@ -199,9 +234,24 @@ fn start(
 ) -> Result<Running> {
     let (bucket, keys, key) = &settings;
     let owner = present.borrow().owner_of_bucket(region)?;
-    let bucket = Bucket::configure(bucket).map_err(|error| Failure::new(ErrorKind::Config, error))?.owned_by(owner);
+    let bucket = Bucket::configure(bucket)
+        .map_err(|error| Failure::new(ErrorKind::Config, error))?
+        .owned_by(owner);
     let archive = Archive::new(bucket, keys.clone()).sealed_with(key)?;
     let (sender, state) = watch::channel(State::default());
-    let writer = Writer::new(group.clone(), archive, client.clone(), present.clone(), siblings, news, region.clone());
-    Ok(Running { settings, loss: None, state, task: tokio::spawn(writer.run(sender)) })
+    let writer = Writer::new(
+        group.clone(),
+        archive,
+        client.clone(),
+        present.clone(),
+        siblings,
+        news,
+        region.clone(),
+    );
+    Ok(Running {
+        settings,
+        loss: None,
+        state,
+        task: tokio::spawn(writer.run(sender)),
+    })
 }

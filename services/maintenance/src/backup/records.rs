@@ -27,12 +27,24 @@ const INTERVAL: Duration = Duration::from_secs(3600);
 /// Writes the record into the present and the replaced buckets of all regions. Returns the buckets that have failed.
 pub async fn write(cluster: &Cluster, topology: &Topology) -> Result<Vec<(BucketConfig, Failure)>> {
     // Without a key there is no backup, and so no need for records.
-    let Some(key) = &topology.backup_key else { return Ok(Vec::new()) };
-    let (keys, base) = (config::load_keys(&cluster.key_file())?, cluster.file.parent().unwrap_or(Path::new("/")));
-    let topology = Topology { revoked: BTreeSet::new(), ..topology.clone() };
+    let Some(key) = &topology.backup_key else {
+        return Ok(Vec::new());
+    };
+    let (keys, base) = (
+        config::load_keys(&cluster.key_file())?,
+        cluster.file.parent().unwrap_or(Path::new("/")),
+    );
+    let topology = Topology {
+        revoked: BTreeSet::new(),
+        ..topology.clone()
+    };
     let regions = || cluster.regions.iter().filter(|region| region.is_in_use());
     let replaced = regions().flat_map(|region| {
-        region.history.replaced.iter().filter_map(move |old| Some((region, located(base, old.clone()).ok()?)))
+        region
+            .history
+            .replaced
+            .iter()
+            .filter_map(move |old| Some((region, located(base, old.clone()).ok()?)))
     });
     // Regions may share a bucket, which then gets only one record.
     let mut places = BTreeSet::new();
@@ -41,23 +53,44 @@ pub async fn write(cluster: &Cluster, topology: &Topology) -> Result<Vec<(Bucket
     let put = async |region: &Region, config: &BucketConfig| {
         let mut owner = cluster.owner_of_bucket(region)?;
         // A replaced bucket may have been shared with any region.
-        owner.shared_with = (0..).zip(&topology.regions).map(|(number, _)| datastore::Region(number)).collect();
-        let bucket = Bucket::configure(&BucketConfig { create: false, ..config.clone() }).map_err(bucket_failure)?;
+        owner.shared_with = (0..)
+            .zip(&topology.regions)
+            .map(|(number, _)| datastore::Region(number))
+            .collect();
+        let bucket = Bucket::configure(&BucketConfig {
+            create: false,
+            ..config.clone()
+        })
+        .map_err(bucket_failure)?;
         let archive = Archive::new(bucket.owned_by(owner), keys.clone()).sealed_with(key)?;
-        archive.put_record(&BucketRecord { place: place_of(config), topology: topology.clone() }).await
+        archive
+            .put_record(&BucketRecord {
+                place: place_of(config),
+                topology: topology.clone(),
+            })
+            .await
     };
     let mut puts = Vec::new();
     for (region, config) in &buckets {
         puts.push(put(region, config));
     }
     let written = join_all(puts).await;
-    Ok(buckets.iter().zip(written).filter_map(|((_, config), done)| Some((config.clone(), done.err()?))).collect())
+    Ok(buckets
+        .iter()
+        .zip(written)
+        .filter_map(|((_, config), done)| Some((config.clone(), done.err()?)))
+        .collect())
 }
 
 /// Writes the records whenever the regions' buckets have changed.
 pub(super) async fn run(client: Client, present: watch::Receiver<Cluster>) {
     let buckets = || -> Vec<_> {
-        present.borrow().regions.iter().map(|region| (region.bucket.clone(), region.is_in_use())).collect()
+        present
+            .borrow()
+            .regions
+            .iter()
+            .map(|region| (region.bucket.clone(), region.is_in_use()))
+            .collect()
     };
     let mut pause = RETRY_PAUSE;
     loop {
@@ -81,7 +114,10 @@ pub(super) async fn run(client: Client, present: watch::Receiver<Cluster>) {
                 INTERVAL.min(pause * 2)
             }
             Err(failure) => {
-                tracing::warn!(why = failure.message(), "cannot write the backup's records into the buckets");
+                tracing::warn!(
+                    why = failure.message(),
+                    "cannot write the backup's records into the buckets"
+                );
                 INTERVAL.min(pause * 2)
             }
         };

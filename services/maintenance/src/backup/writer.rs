@@ -79,7 +79,10 @@ pub(super) struct Siblings {
 
 impl Default for Siblings {
     fn default() -> Siblings {
-        Siblings { standings: Arc::default(), checkpoints: Arc::new(Semaphore::new(CHECKPOINTS_MAX)) }
+        Siblings {
+            standings: Arc::default(),
+            checkpoints: Arc::new(Semaphore::new(CHECKPOINTS_MAX)),
+        }
     }
 }
 
@@ -98,7 +101,11 @@ impl Siblings {
 
     fn has(&self, group: GroupId, wanted: Standing) -> bool {
         let all = self.standings.lock();
-        all.get(&group).into_iter().flatten().filter_map(Weak::upgrade).any(|standing| *standing.lock() == wanted)
+        all.get(&group)
+            .into_iter()
+            .flatten()
+            .filter_map(Weak::upgrade)
+            .any(|standing| *standing.lock() == wanted)
     }
 }
 
@@ -172,7 +179,9 @@ impl Writer {
             let written = self.write(&position).await;
 
             let is_current = matches!(written, Ok(true));
-            let has_found_fork = written.as_ref().is_err_and(|failure| failure.kind == ErrorKind::Conflict);
+            let has_found_fork = written
+                .as_ref()
+                .is_err_and(|failure| failure.kind == ErrorKind::Conflict);
 
             // An incomplete round is repeated soon, unless a fork has stopped it. A resting writer also looks often,
             // so that it notices the end of the rest at once.
@@ -184,7 +193,10 @@ impl Writer {
             if let Some(why) = found.as_ref().filter(|_| state.borrow().problem.is_none()) {
                 tracing::warn!(group = %self.group.id, problem = why, "the backup is falling behind; will retry");
             }
-            state.send_replace(State { is_current, problem: found });
+            state.send_replace(State {
+                is_current,
+                problem: found,
+            });
             sleep_until(began + pause).await;
         }
     }
@@ -206,7 +218,10 @@ impl Writer {
     /// bucket, or the chain has no checkpoint yet.
     async fn write(&mut self, position: &LogPosition) -> Result<bool> {
         let restore = self.present.borrow().volume.restored.unwrap_or_default();
-        let lineage = Lineage { restore, times_forced: position.times_forced };
+        let lineage = Lineage {
+            restore,
+            times_forced: position.times_forced,
+        };
         let is_due = self.listed_at.elapsed() > self.present.borrow().timeouts.lag * LAGS_PER_LISTING;
         let must_list = self.chain.is_none_or(|(known, _)| known != lineage) || (is_due && self.checkpoint.is_empty());
         if must_list && !self.resume(lineage, position).await? {
@@ -259,7 +274,10 @@ impl Writer {
         })?;
 
         // Only entries after those that this writer already knows in the bucket need a comparison.
-        let written = self.chain.filter(|(known, _)| *known == lineage).map_or(0, |(_, chain)| chain.end);
+        let written = self
+            .chain
+            .filter(|(known, _)| *known == lineage)
+            .map_or(0, |(_, chain)| chain.end);
         let mut is_intact = true;
         // `mark` is the object to write if there is a fork. A listing that shows the fork by itself needs none.
         let (is_fork, mark) = loop {
@@ -286,7 +304,17 @@ impl Writer {
             (self.chain, self.checkpoint, self.cleanup) = (None, JoinSet::new(), JoinSet::new());
             // The mark outlasts this process, and the entries that have shown the fork.
             if let Some(content) = mark {
-                self.archive.put(Name { group: self.group.id, lineage, content }.to_string(), ()).await?;
+                self.archive
+                    .put(
+                        Name {
+                            group: self.group.id,
+                            lineage,
+                            content,
+                        }
+                        .to_string(),
+                        (),
+                    )
+                    .await?;
             }
             return Err(forked());
         }
@@ -294,7 +322,12 @@ impl Writer {
         self.listed_at = Instant::now();
 
         // Without a checkpoint, or after a damaged segment, a new chain begins at the present position.
-        self.begin(lineage, Chain::find(&listing).filter(|_| is_intact).unwrap_or(Chain::after(position.applied.0)));
+        self.begin(
+            lineage,
+            Chain::find(&listing)
+                .filter(|_| is_intact)
+                .unwrap_or(Chain::after(position.applied.0)),
+        );
         Ok(true)
     }
 
@@ -307,7 +340,9 @@ impl Writer {
             self.client.history(self.group.id).await.map_err(client_failure)?;
             return Ok((index > self.client.clock().index(self.group.id).0).then_some(Comparison::Beyond));
         }
-        let Some(name) = segment else { return Ok(Some(Comparison::Same)) };
+        let Some(name) = segment else {
+            return Ok(Some(Comparison::Same));
+        };
         let segment = self.archive.segment(name).await?;
         let stored = segment.records;
         let span = segment.rest.span;
@@ -338,7 +373,11 @@ impl Writer {
         let deadline = Instant::now() + SEGMENT_INTERVAL;
         while Instant::now() < deadline {
             let (group, through) = (self.group.clone(), position.clone());
-            let read = move || Ok(group.records(LogIndex(first), &through, bytes_max).map_err(anyhow::Error::from)?);
+            let read = move || {
+                Ok(group
+                    .records(LogIndex(first), &through, bytes_max)
+                    .map_err(anyhow::Error::from)?)
+            };
             match blocking(read).await? {
                 Records::Some(records) => return Ok(Some(records)),
                 Records::Trimmed => return Ok(None),
@@ -351,7 +390,10 @@ impl Writer {
     /// Continues with `chain`. Aborts a checkpoint under way, which is of no use to another chain.
     fn begin(&mut self, lineage: Lineage, chain: Chain) {
         // A rest was announced by the old chain's last segment, so it holds only if the new chain ends there too.
-        if self.chain.is_none_or(|(known, old)| (known, old.end) != (lineage, chain.end)) {
+        if self
+            .chain
+            .is_none_or(|(known, old)| (known, old.end) != (lineage, chain.end))
+        {
             self.rest = None;
         }
         (self.chain, self.checkpoint) = (Some((lineage, chain)), JoinSet::new());
@@ -367,8 +409,16 @@ impl Writer {
                 break;
             };
             let last = chain.end + records.len() as u64;
-            let segment = Segment { records, digest: (last == position.applied.0).then_some(position.digest), rest };
-            let name = Name { group: self.group.id, lineage, content: Content::Segment { first, last } };
+            let segment = Segment {
+                records,
+                digest: (last == position.applied.0).then_some(position.digest),
+                rest,
+            };
+            let name = Name {
+                group: self.group.id,
+                lineage,
+                content: Content::Segment { first, last },
+            };
             chain.extend(last, self.archive.put(name.to_string(), segment).await?);
             self.chain = Some((lineage, chain));
         }
@@ -378,9 +428,15 @@ impl Writer {
     /// Takes the result of a finished checkpoint and starts the deletion of obsolete objects, or starts a checkpoint
     /// that is due. Waits for neither.
     fn renew_checkpoint(&mut self) {
-        let Some((lineage, chain)) = &mut self.chain else { return };
+        let Some((lineage, chain)) = &mut self.chain else {
+            return;
+        };
         let (group, archive, lineage) = (self.group.clone(), self.archive.clone(), *lineage);
-        match self.checkpoint.try_join_next().map(|ended| ended.map_err(anyhow::Error::from)?) {
+        match self
+            .checkpoint
+            .try_join_next()
+            .map(|ended| ended.map_err(anyhow::Error::from)?)
+        {
             Some(Ok((then, bytes))) => {
                 chain.rebase(&then, bytes);
                 (self.checkpoint_failure, self.cleanup) = (None, JoinSet::new());
@@ -397,7 +453,10 @@ impl Writer {
             }
             Some(Err(failure)) => self.checkpoint_failure = Some((Instant::now(), failure.message())),
             None if !self.checkpoint.is_empty() || !chain.needs_checkpoint() => {}
-            None if self.checkpoint_failure.as_ref().is_some_and(|(at, _)| at.elapsed() < CHECKPOINT_PAUSE) => {}
+            None if self
+                .checkpoint_failure
+                .as_ref()
+                .is_some_and(|(at, _)| at.elapsed() < CHECKPOINT_PAUSE) => {}
             None => {
                 let then = *chain;
                 let checkpoints = self.siblings.checkpoints.clone();
@@ -415,8 +474,14 @@ impl Writer {
         self.report.try_join_next();
         if self.report.is_empty() {
             let groups = self.present.borrow().groups.iter().map(|group| group.id).collect();
-            let (client, change) =
-                (self.client.clone(), CatalogChange::BackedUp { group: self.group.id, moment, groups });
+            let (client, change) = (
+                self.client.clone(),
+                CatalogChange::BackedUp {
+                    group: self.group.id,
+                    moment,
+                    groups,
+                },
+            );
             let (siblings, group) = (self.siblings.clone(), self.group.id);
             self.report.spawn(async move {
                 // A report lets the deletion of unreferenced blobs go on, which a fork in any bucket must prevent.
@@ -445,7 +510,11 @@ async fn write_checkpoint(archive: &Archive, group: LedGroup, lineage: Lineage) 
         // The state may have been read just after a forced change of members, and belong to another log.
         let position = runtime.block_on(group.position());
         let is_same = position.is_some_and(|position| position.times_forced == lineage.times_forced);
-        if is_same { Ok(()) } else { Err("the replica has changed during the checkpoint".into()) }
+        if is_same {
+            Ok(())
+        } else {
+            Err("the replica has changed during the checkpoint".into())
+        }
     });
     write.await
 }
@@ -456,7 +525,12 @@ async fn delete_obsolete(
     lineage: Lineage,
     proof_of_ownership: impl Future<Output = Result>,
 ) -> Result {
-    let names: Vec<Name> = archive.list(group.id).await?.into_iter().map(|(name, _)| name).collect();
+    let names: Vec<Name> = archive
+        .list(group.id)
+        .await?
+        .into_iter()
+        .map(|(name, _)| name)
+        .collect();
     let obsolete = backup::obsolete(&names, lineage);
     if !obsolete.is_empty() {
         proof_of_ownership.await?;

@@ -76,7 +76,10 @@ pub fn probe_of(report: &BucketReport) -> Probe {
         (Some(_), _) => Probe::Failed,
         (None, None) => Probe::Unstamped,
         (None, Some(stamp)) => Probe::Stamped {
-            incarnation: BucketIncarnation { generation: report.generation, stamp },
+            incarnation: BucketIncarnation {
+                generation: report.generation,
+                stamp,
+            },
             lacks_blobs: report.lacks_blobs,
         },
     }
@@ -97,9 +100,19 @@ impl Watch {
             };
             // A bucket's warden is the first of the candidates for its sweep that is up, as this node sees it.
             let is_ours = |region: &&Region| {
-                sweepers(&cluster, region).into_iter().find(is_up).is_some_and(|first| first.id == self.node.id)
+                sweepers(&cluster, region)
+                    .into_iter()
+                    .find(is_up)
+                    .is_some_and(|first| first.id == self.node.id)
             };
-            warden_of.send_replace(cluster.regions.iter().filter(is_ours).map(|region| region.number).collect());
+            warden_of.send_replace(
+                cluster
+                    .regions
+                    .iter()
+                    .filter(is_ours)
+                    .map(|region| region.number)
+                    .collect(),
+            );
 
             let new = cluster.regions.iter().filter(|region| watched.insert(region.number));
             watchers.extend(new.map(|region| self.watch(region.number, warden_of.subscribe())));
@@ -153,7 +166,11 @@ impl Watch {
         let cluster = &self.present.borrow().clone();
         let schedule = Schedule::of(cluster.regions.len(), cluster.nodes.len());
         let before = self.reports.borrow().get(&region.number).cloned().unwrap_or_default();
-        let record = self.registry.borrow().as_ref().and_then(|registry| registry.bucket(region.number).cloned());
+        let record = self
+            .registry
+            .borrow()
+            .as_ref()
+            .and_then(|registry| registry.bucket(region.number).cloned());
         let mut report = BucketReport {
             region: region.name.clone(),
             is_own: region.name == self.node.region,
@@ -169,13 +186,18 @@ impl Watch {
         // was replaced before its first record.
         let is_in_policy = || {
             self.registry.borrow().as_ref().is_some_and(|registry| {
-                cluster.groups.iter().any(|group| registry.regions_needing(group.id).contains(&region.number))
+                cluster
+                    .groups
+                    .iter()
+                    .any(|group| registry.regions_needing(group.id).contains(&region.number))
             })
         };
         let was_stamped = record.is_some() || is_in_policy();
 
         let probing = async {
-            let bucket = prober.check(cluster, region, &mut report, schedule.write, was_stamped).await?;
+            let bucket = prober
+                .check(cluster, region, &mut report, schedule.write, was_stamped)
+                .await?;
             let is_thorough = must_sample || record.is_none();
             if inputs.has_registry && report.stamp.is_some() && prober.is_sample_due(schedule.sample, is_thorough) {
                 let count = if is_thorough { sample::THOROUGH } else { sample::ROUTINE };
@@ -185,7 +207,10 @@ impl Watch {
         };
         report.problem = match timeout(PROBE_TIMEOUT, probing).await {
             Ok(probed) => probed.err().map(|failure| failure.message()),
-            Err(_) => Some(format!("bucket {}: no answer within {PROBE_TIMEOUT:?}", region.bucket.url)),
+            Err(_) => Some(format!(
+                "bucket {}: no answer within {PROBE_TIMEOUT:?}",
+                region.bucket.url
+            )),
         };
 
         match &report.problem {
@@ -197,14 +222,17 @@ impl Watch {
             ),
             None => tracing::info!(region = region.name, "the bucket works again"),
         }
-        self.reports.send_modify(|reports| _ = reports.insert(region.number, report.clone()));
+        self.reports
+            .send_modify(|reports| _ = reports.insert(region.number, report.clone()));
 
         // The registry is updated if the probe has found another stamp than it records, or missing blobs.
         let revised = bucket::revised(region.number, record.as_ref(), &probe_of(&report));
         if inputs.has_registry && region.is_in_use() && revised.is_some() && (revised != record || report.lacks_blobs) {
             match self.record(cluster, region.number, &probe_of(&report)).await {
                 Ok(()) => self.reports.send_modify(|reports| {
-                    _ = reports.entry(region.number).and_modify(|report| report.lacks_blobs = false)
+                    _ = reports
+                        .entry(region.number)
+                        .and_modify(|report| report.lacks_blobs = false)
                 }),
                 Err(failure) => tracing::debug!(problem = failure.message(), "cannot record the bucket yet"),
             }
@@ -219,9 +247,17 @@ impl Watch {
         connect::with_client(cluster, &options, async |client| {
             loop {
                 let registry = client.registry().await.map_err(client_failure)?;
-                let Some(record) = bucket::revised(region, registry.bucket(region), probe) else { return Ok(()) };
+                let Some(record) = bucket::revised(region, registry.bucket(region), probe) else {
+                    return Ok(());
+                };
                 let version = registry.version_of(Subject::Bucket(region));
-                if client.fs().trees().record(Record::Bucket(record), Some(version)).await.map_err(client_failure)? {
+                if client
+                    .fs()
+                    .trees()
+                    .record(Record::Bucket(record), Some(version))
+                    .await
+                    .map_err(client_failure)?
+                {
                     return Ok(());
                 }
             }

@@ -75,18 +75,25 @@ impl Prober {
 
     /// Returns a handle of the bucket, and its device if it is a directory.
     async fn open(&mut self, region: &Region, may_create: bool) -> Result<(Bucket, Option<u64>)> {
-        if let Some((_, bucket)) =
-            self.kept.take().filter(|(config, _)| *config == region.bucket && !config.is_folder())
+        if let Some((_, bucket)) = self
+            .kept
+            .take()
+            .filter(|(config, _)| *config == region.bucket && !config.is_folder())
         {
             return Ok((bucket, None));
         }
 
         self.written = None;
-        let config = BucketConfig { create: region.bucket.create && may_create, ..region.bucket.clone() };
+        let config = BucketConfig {
+            create: region.bucket.create && may_create,
+            ..region.bucket.clone()
+        };
         // A directory on a network file system blocks for as long as its server is away.
         let open = move || {
             let bucket = Bucket::configure(&config)?;
-            let folder = config.is_folder().then(|| std::fs::metadata(config.url.trim_start_matches("file://")));
+            let folder = config
+                .is_folder()
+                .then(|| std::fs::metadata(config.url.trim_start_matches("file://")));
             Ok((bucket, folder.map(|folder| folder.map_or(0, |folder| folder.dev()))))
         };
         tokio::task::spawn_blocking(open).await?

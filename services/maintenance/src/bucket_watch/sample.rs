@@ -27,13 +27,25 @@ const GROUP_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A random sample of a group's blobs for each region of origin; `None` if the group does not answer.
 pub async fn draw(client: &Client, cluster: &Cluster, group: GroupId) -> Option<Vec<(u16, BlobSample)>> {
     let of_origin = async |region: &Region| {
-        let op = ReadOp::BlobSample { origin: region.number, seed: rand::random() };
-        let Ok(Ok(ReadAnswer::BlobSample(sample))) = client.query(group, op).await else { return None };
+        let op = ReadOp::BlobSample {
+            origin: region.number,
+            seed: rand::random(),
+        };
+        let Ok(Ok(ReadAnswer::BlobSample(sample))) = client.query(group, op).await else {
+            return None;
+        };
         Some((region.number, sample))
     };
     let drawing = async {
-        client.has_reached(group, REGISTRY_LEVEL).await.ok().filter(|has_reached| *has_reached)?;
-        join_all(cluster.regions.iter().chain(&cluster.removed_regions).map(of_origin)).await.into_iter().collect()
+        client
+            .has_reached(group, REGISTRY_LEVEL)
+            .await
+            .ok()
+            .filter(|has_reached| *has_reached)?;
+        join_all(cluster.regions.iter().chain(&cluster.removed_regions).map(of_origin))
+            .await
+            .into_iter()
+            .collect()
     };
     timeout(GROUP_TIMEOUT, drawing).await.ok()?
 }
@@ -46,12 +58,21 @@ pub(super) async fn lacks_any(
     count: usize,
 ) -> Result<bool> {
     let drawn = join_all(cluster.groups.iter().map(|group| draw(client, cluster, group.id))).await;
-    let blobs = drawn.into_iter().flatten().flatten().flat_map(|(_, sample)| sample.blobs);
-    let expected =
-        Vec::from_iter(blobs.filter(|(_, places)| places.stored.contains(&region.number)).map(|(blob, _)| blob));
+    let blobs = drawn
+        .into_iter()
+        .flatten()
+        .flatten()
+        .flat_map(|(_, sample)| sample.blobs);
+    let expected = Vec::from_iter(
+        blobs
+            .filter(|(_, places)| places.stored.contains(&region.number))
+            .map(|(blob, _)| blob),
+    );
 
     let exists = async |blob: BlobId| bucket.has_object(&blob.object_path()).await;
-    Ok(try_join_all(choose(expected, count).into_iter().map(exists)).await?.contains(&false))
+    Ok(try_join_all(choose(expected, count).into_iter().map(exists))
+        .await?
+        .contains(&false))
 }
 
 /// Picks up to `count` blobs. Up to half are the newest of their writers, which a bucket loses first when it is rolled

@@ -61,7 +61,13 @@ mod tests {
     #[test]
     fn probes_are_timely_and_few_at_any_size() {
         for (regions, nodes, requests_max) in [(1, 1, 200), (3, 3, 345), (3, 9, 405), (9, 27, 405), (27, 81, 720)] {
-            let Schedule { stamp, write, sample, near, far } = Schedule::of(regions, nodes);
+            let Schedule {
+                stamp,
+                write,
+                sample,
+                near,
+                far,
+            } = Schedule::of(regions, nodes);
             assert!(stamp < 5 * MINUTE && sample + stamp < 60 * MINUTE);
 
             let rounds = [
@@ -71,9 +77,14 @@ mod tests {
                 (nodes - regions, near),
                 (nodes * (regions - 1), far),
             ];
-            let hourly: u64 =
-                rounds.iter().map(|(requests, interval)| 3600 * *requests as u64 / interval.as_secs()).sum();
-            assert!(hourly <= requests_max, "{hourly} with {nodes} nodes in {regions} regions");
+            let hourly: u64 = rounds
+                .iter()
+                .map(|(requests, interval)| 3600 * *requests as u64 / interval.as_secs())
+                .sum();
+            assert!(
+                hourly <= requests_max,
+                "{hourly} with {nodes} nodes in {regions} regions"
+            );
         }
     }
 }

@@ -41,10 +41,15 @@ impl Deleter {
     /// process's.
     async fn sign(&self, cluster: &Cluster, node: &Node, signature: &str) -> Result {
         let region = cluster.region(&node.region)?;
-        let bucket =
-            Bucket::configure(&region.bucket).or_kind(ErrorKind::Config)?.owned_by(cluster.owner_of_bucket(region)?);
-        let put =
-            async |name| bucket.put_named(name, signature.to_owned().into()).await.or_kind(ErrorKind::Unavailable);
+        let bucket = Bucket::configure(&region.bucket)
+            .or_kind(ErrorKind::Config)?
+            .owned_by(cluster.owner_of_bucket(region)?);
+        let put = async |name| {
+            bucket
+                .put_named(name, signature.to_owned().into())
+                .await
+                .or_kind(ErrorKind::Unavailable)
+        };
 
         let found = bucket.get_named(OBJECT).await.or_kind(ErrorKind::Unavailable)?;
         let is_own = found.map(|found| found == signature);

@@ -39,18 +39,29 @@ pub(super) async fn decide(mut decision: Decision<'_>, client: &Client, cluster:
 
 async fn serve(request: Request, client: &Client, cluster: &Cluster) -> Result<Answer> {
     let unexpected = |group, answer: &dyn std::fmt::Debug| {
-        Failure::new(ErrorKind::Other, format!("group {group} sent the collector an unexpected reply: {answer:?}"))
+        Failure::new(
+            ErrorKind::Other,
+            format!("group {group} sent the collector an unexpected reply: {answer:?}"),
+        )
     };
     match request {
         Request::Groups => Ok(Answer::Groups(reported_groups(client, cluster).await)),
         Request::Usage { group, blobs } => {
-            match client.query(group, ReadOp::BlobsInUse { blobs }).await.map_err(connect::client_failure)? {
+            match client
+                .query(group, ReadOp::BlobsInUse { blobs })
+                .await
+                .map_err(connect::client_failure)?
+            {
                 Ok(ReadAnswer::BlobsInUse { used, garbage, moves }) => Ok(Answer::Usage { used, garbage, moves }),
                 other => Err(unexpected(group, &other)),
             }
         }
         Request::Log { group, blobs } => {
-            match client.update(FsOp::Collected { home: group, blobs }).await.map_err(connect::client_failure)? {
+            match client
+                .update(FsOp::Collected { home: group, blobs })
+                .await
+                .map_err(connect::client_failure)?
+            {
                 Ok(_) => Ok(Answer::Logged),
                 Err(error) => Err(unexpected(group, &error)),
             }
@@ -62,9 +73,15 @@ async fn serve(request: Request, client: &Client, cluster: &Cluster) -> Result<A
 
 /// The groups that any node knows. Nodes that fail or do not answer in time are skipped.
 async fn reported_groups(client: &Client, cluster: &Cluster) -> BTreeSet<GroupId> {
-    let asked = cluster.nodes.iter().map(|node| timeout(STATUS_TIMEOUT, client.node_directory(node.id)));
+    let asked = cluster
+        .nodes
+        .iter()
+        .map(|node| timeout(STATUS_TIMEOUT, client.node_directory(node.id)));
     let reported = futures::future::join_all(asked).await.into_iter().flatten().flatten();
-    reported.flat_map(|directory| directory.groups).map(|known| known.group).collect()
+    reported
+        .flat_map(|directory| directory.groups)
+        .map(|known| known.group)
+        .collect()
 }
 
 /// The groups whose primary has applied all that this client has seen, and has no unfinished update. No move of a file
@@ -76,6 +93,9 @@ async fn quiet_groups(client: &Client, cluster: &Cluster) -> BTreeSet<GroupId> {
         let has_caught_up = replica.applied_index >= clock.index(GroupId(replica.group)).0;
         replica.role == ReplicaRole::Primary && has_caught_up && replica.unfinished.is_empty()
     };
-    let quiet = statuses.flat_map(|status| status.groups).filter(is_quiet).map(|replica| GroupId(replica.group));
+    let quiet = statuses
+        .flat_map(|status| status.groups)
+        .filter(is_quiet)
+        .map(|replica| GroupId(replica.group));
     quiet.collect()
 }

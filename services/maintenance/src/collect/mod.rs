@@ -84,7 +84,10 @@ impl Deleter {
     /// A deleter inside a node, with the node's certificate.
     pub fn new(cluster: &Cluster, node: &Node, data: &Path, runtime: Handle) -> Arc<Deleter> {
         let client_options = ClientOptions::of_node(node, "collector", DEADLINE);
-        Arc::new(Deleter { data: Some(data.into()), ..Deleter::tool(cluster, client_options, runtime) })
+        Arc::new(Deleter {
+            data: Some(data.into()),
+            ..Deleter::tool(cluster, client_options, runtime)
+        })
     }
 
     /// A deleter inside an operator's tool.
@@ -109,8 +112,12 @@ impl Deleter {
         let kept = self.store.lock().ok().and_then(|store| store.clone());
         // `is_present`: the store is up to date, in that it has no removed region. Such a region's bucket may be gone,
         // and would hold up every deletion.
-        let is_present =
-            |store: &BlobStore| cluster.removed_regions.iter().all(|region| !store.knows(Region(region.number)));
+        let is_present = |store: &BlobStore| {
+            cluster
+                .removed_regions
+                .iter()
+                .all(|region| !store.knows(Region(region.number)))
+        };
         if let Some(store) = kept.filter(is_present) {
             connect::learn_regions(cluster, &store);
             return Ok(store);
@@ -124,9 +131,13 @@ impl Deleter {
 
     /// The configuration at present: regions and groups may have changed since the process started.
     fn present(&self) -> Cluster {
-        let Some(data) = &self.data else { return self.cluster.clone() };
-        Cluster::load(&self.cluster.file)
-            .map_or_else(|_| self.cluster.clone(), |file| file.with_topology(&Topology::load(data)))
+        let Some(data) = &self.data else {
+            return self.cluster.clone();
+        };
+        Cluster::load(&self.cluster.file).map_or_else(
+            |_| self.cluster.clone(),
+            |file| file.with_topology(&Topology::load(data)),
+        )
     }
 
     /// Deletes the given blobs if no group references them, lists them as garbage, or ever will. Returns the number
@@ -143,12 +154,20 @@ impl Deleter {
         Box::pin(async move {
             let cluster = &self.present();
             let Some(decision) = Decision::new(driver::view(cluster), garbage_of, blobs, &self.imbalance) else {
-                return Ok(Deleted { gone: Vec::new(), problem: pause(cluster), again: true });
+                return Ok(Deleted {
+                    gone: Vec::new(),
+                    problem: pause(cluster),
+                    again: true,
+                });
             };
             let (endpoint, wan) = connect::endpoint(cluster, &self.client_options)?;
             let store = self.store(cluster, wan)?;
             if let Some(problem) = self.guard.foreign_backup(cluster, &store, garbage_of.is_none()).await {
-                return Ok(Deleted { gone: Vec::new(), problem: Some(problem), again: true });
+                return Ok(Deleted {
+                    gone: Vec::new(),
+                    problem: Some(problem),
+                    again: true,
+                });
             }
             let mut config = connect::client_config(cluster, &self.client_options);
             config.past = self.past.lock().ok().and_then(|mut past| past.pop());
@@ -178,10 +197,18 @@ impl Deleter {
             }
             // Delete no strays if a backup has stalled (`objection`), or a clone is not ruled out (`doubt_of_strays`).
             if let Some(problem) = objection?.or_else(|| self.doubt_of_strays(cluster).filter(|_| has_strays)) {
-                return Ok(Deleted { gone: Vec::new(), problem: Some(problem), again: true });
+                return Ok(Deleted {
+                    gone: Vec::new(),
+                    problem: Some(problem),
+                    again: true,
+                });
             }
             match verdict? {
-                Verdict::Delete { free, handed_over, epoch } => {
+                Verdict::Delete {
+                    free,
+                    handed_over,
+                    epoch,
+                } => {
                     let mut outcome = match proven {
                         Ok(Proven::Everywhere) => delete(&store, &free, epoch, &cluster.removed_regions).await,
                         // A bucket could not be examined. The others are cleared now, but no blob counts as gone.
@@ -196,7 +223,11 @@ impl Deleter {
                     outcome.gone.extend(handed_over);
                     Ok(outcome)
                 }
-                Verdict::FilesMoved => Ok(Deleted { gone: Vec::new(), problem: None, again: true }),
+                Verdict::FilesMoved => Ok(Deleted {
+                    gone: Vec::new(),
+                    problem: None,
+                    again: true,
+                }),
                 Verdict::MissedGroup(group) => {
                     let problem = format!("group {group} is new, and no reachable node knows its members");
                     Err(Failure::new(ErrorKind::Unavailable, problem))
@@ -213,11 +244,18 @@ impl Deleter {
 /// Why nothing may be deleted now, if so. A lost region's last updates may refer to any blob.
 pub fn pause(cluster: &Cluster) -> Option<String> {
     let lost = cluster.regions.iter().find(|region| region.lost.is_some())?;
-    Some(format!("no blob is deleted until region {} has returned or is removed", lost.name))
+    Some(format!(
+        "no blob is deleted until region {} has returned or is removed",
+        lost.name
+    ))
 }
 
 fn postponed(failure: &Failure) -> Deleted {
-    Deleted { gone: Vec::new(), problem: Some(failure.message()), again: true }
+    Deleted {
+        gone: Vec::new(),
+        problem: Some(failure.message()),
+        again: true,
+    }
 }
 
 async fn delete(store: &BlobStore, free: &[BlobId], epoch: u64, removed: &[config::Region]) -> Deleted {
@@ -230,10 +268,15 @@ async fn delete(store: &BlobStore, free: &[BlobId], epoch: u64, removed: &[confi
     let failed = store.delete_fenced(&known, None, epoch).await;
     let left: BTreeSet<_> = failed.iter().map(|(id, _)| *id).collect();
     // A refusal is permanent; only transient errors are retried.
-    let again = failed.iter().any(|(_, error)| error.class() == datastore::ErrorClass::Retry);
+    let again = failed
+        .iter()
+        .any(|(_, error)| error.class() == datastore::ErrorClass::Retry);
     let mut problem = failed.into_iter().next().map(|(_, error)| error.to_string());
     if let Some(blob) = unknown.first() {
-        problem = Some(format!("the bucket of region number {} is not usable from this machine", blob.origin));
+        problem = Some(format!(
+            "the bucket of region number {} is not usable from this machine",
+            blob.origin
+        ));
     }
     let gone = known.into_iter().filter(|blob| !left.contains(blob)).collect();
     Deleted { gone, problem, again }
@@ -252,7 +295,9 @@ impl BlobDeleter for Deleter {
 
 /// Fails if the cluster has groups that its configuration here does not name.
 pub fn check_known(cluster: &Cluster, groups: impl IntoIterator<Item = GroupId>) -> Result {
-    let stranger = groups.into_iter().find(|id| cluster.groups.iter().all(|group| group.id != *id));
+    let stranger = groups
+        .into_iter()
+        .find(|id| cluster.groups.iter().all(|group| group.id != *id));
     let Some(id) = stranger else { return Ok(()) };
     let problem = format!(
         "{}: the cluster has a group number {id} that is not in this file: get the cluster's current configuration",
@@ -272,9 +317,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn failed_deletion_is_retried_soon_unless_denied() {
         let (bucket, faults) = memory_bucket("here");
-        let limits = StoreLimits { deadline: Duration::from_secs(2), ..StoreLimits::default() };
+        let limits = StoreLimits {
+            deadline: Duration::from_secs(2),
+            ..StoreLimits::default()
+        };
         let store = BlobStore::new(Region(0), [(Region(0), bucket)], None, Arc::new(Direct), limits).unwrap();
-        let blob = BlobId { origin: 0, writer: 1, sequence: 1 };
+        let blob = BlobId {
+            origin: 0,
+            writer: 1,
+            sequence: 1,
+        };
         for (fault, again) in [(Fault::Deny, false), (Fault::Fail, true)] {
             faults.always(Operation::Delete, Some(fault));
             let outcome = delete(&store, &[blob], 0, &[]).await;

@@ -96,19 +96,31 @@ impl Sweep {
         sleep(pause.min(TURN_INTERVAL)).await;
         loop {
             let cluster = &self.deleter.present();
-            self.census.send_modify(|census| census.0.retain(|region, _| cluster.region(region).is_ok()));
+            self.census
+                .send_modify(|census| census.0.retain(|region, _| cluster.region(region).is_ok()));
             let has_own_bucket =
                 |region: &&config::Region| cluster.sharing_bucket(region).first() == Some(&region.number);
             let pass = async |region: &config::Region| {
                 if let Err(failure) = self.pass(cluster, region).await {
                     let (region, problem) = (&region.name, failure.message());
-                    tracing::warn!(region, problem, "the sweep of a bucket is postponed; see `globalfs status`");
+                    tracing::warn!(
+                        region,
+                        problem,
+                        "the sweep of a bucket is postponed; see `globalfs status`"
+                    );
                 }
             };
             if super::pause(cluster).is_none() {
                 join_all(cluster.regions.iter().filter(has_own_bucket).map(pass)).await;
             }
-            let blobs = self.census.borrow().complete_buckets().iter().map(|bucket| bucket.blobs).max().unwrap_or(0);
+            let blobs = self
+                .census
+                .borrow()
+                .complete_buckets()
+                .iter()
+                .map(|bucket| bucket.blobs)
+                .max()
+                .unwrap_or(0);
             sleep(pause * PAUSES_MAX.min(1 + blobs / BLOBS_PER_PAUSE) as u32).await;
         }
     }
@@ -116,8 +128,15 @@ impl Sweep {
     /// Sweeps the rest of a region's bucket, for as long as it is this node's turn.
     async fn pass(&self, cluster: &Cluster, region: &config::Region) -> Result {
         let is_own = region.name == self.node.region;
-        let position = self.data.join(if is_own { "sweep".into() } else { format!("sweep-{}", region.number) });
-        let first = fs::read_to_string(&position).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
+        let position = self.data.join(if is_own {
+            "sweep".into()
+        } else {
+            format!("sweep-{}", region.number)
+        });
+        let first = fs::read_to_string(&position)
+            .ok()
+            .and_then(|text| text.trim().parse().ok())
+            .unwrap_or(0);
         let has_turn = async || {
             let has_turn = self.has_turn(cluster, region).await?;
             if !has_turn {
@@ -128,7 +147,10 @@ impl Sweep {
         if !has_turn().await? {
             return Ok(());
         }
-        let (store, bucket) = (self.deleter.store(cluster, cluster.watch_wan()?)?, Region(region.number));
+        let (store, bucket) = (
+            self.deleter.store(cluster, cluster.watch_wan()?)?,
+            Region(region.number),
+        );
         // The blobs and bytes of each shard. They are counted by each blob's own shard, and not by the listing's
         // position, because some stores list in no order.
         let mut totals: BTreeMap<u8, (u64, u64)> = (first..=u8::MAX).map(|shard| (shard, (0, 0))).collect();
@@ -136,7 +158,8 @@ impl Sweep {
         // Publishes the totals of the shards up to `last`, and saves the next shard as the place to resume.
         let finish = |totals: &BTreeMap<u8, (u64, u64)>, last: u8| {
             let done = totals.range(..=last).map(|(shard, found)| (*shard, *found));
-            self.census.send_modify(|census| census.0.entry(region.name.clone()).or_default().extend(done));
+            self.census
+                .send_modify(|census| census.0.entry(region.name.clone()).or_default().extend(done));
             if let Err(error) = fs::write(&position, last.wrapping_add(1).to_string()) {
                 tracing::warn!(%error, path = %position.display(), "cannot save the sweep's position; check the disk");
             }
@@ -146,7 +169,11 @@ impl Sweep {
         let (mut rate, mut paced) = (self.rate.unwrap_or(RATE_MIN), Instant::now());
         while let Some(listed) = listing.next().await {
             match listed.or_kind(ErrorKind::Other)? {
-                ListedObject::Blob { id, modified, len_bytes } => {
+                ListedObject::Blob {
+                    id,
+                    modified,
+                    len_bytes,
+                } => {
                     // A decision asks every group, so it waits for a second's worth of full batches.
                     if old.len() >= rate.min(RATE_MAX).next_multiple_of(BATCH) as usize {
                         self.delete(&store, bucket, &std::mem::take(&mut old)).await?;
@@ -189,7 +216,10 @@ impl Sweep {
     async fn has_turn(&self, cluster: &Cluster, region: &config::Region) -> Result<bool> {
         let client = connect::connect(cluster, &self.deleter.client_options)?;
         let mut has_turn = true;
-        for node in sweepers(cluster, region).into_iter().take_while(|node| node.id != self.node.id) {
+        for node in sweepers(cluster, region)
+            .into_iter()
+            .take_while(|node| node.id != self.node.id)
+        {
             if let Ok(Ok(_)) = timeout(STATUS_TIMEOUT, client.node_directory(node.id)).await {
                 has_turn = false;
                 break;
@@ -206,7 +236,9 @@ impl Sweep {
     }
 
     async fn delete(&self, store: &BlobStore, region: Region, blobs: &[BlobId]) -> Result {
-        let batches = blobs.chunks(BATCH as usize).map(|batch| self.delete_batch(store, region, batch));
+        let batches = blobs
+            .chunks(BATCH as usize)
+            .map(|batch| self.delete_batch(store, region, batch));
         join_all(batches).await.into_iter().collect()
     }
 
@@ -222,7 +254,10 @@ impl Sweep {
             Some(problem) if again => return Err(Failure::new(ErrorKind::Other, problem)),
             // Repeating this shard would not help, and would keep the sweep from all later ones.
             Some(problem) => {
-                tracing::warn!(problem, "the sweep cannot delete some blobs, and leaves them for its next pass")
+                tracing::warn!(
+                    problem,
+                    "the sweep cannot delete some blobs, and leaves them for its next pass"
+                )
             }
             None => {}
         }
@@ -253,7 +288,10 @@ mod tests {
     #[test]
     fn rate_follows_the_size_of_the_bucket() {
         let rate = |shards: &[u64]| rate_for(shards.iter().copied(), Duration::from_secs(86_400));
-        assert_eq!([rate(&[]), rate(&[1000, 1000]), rate(&[1 << 40])], [RATE_MIN, RATE_MIN, RATE_MAX]);
+        assert_eq!(
+            [rate(&[]), rate(&[1000, 1000]), rate(&[1 << 40])],
+            [RATE_MIN, RATE_MIN, RATE_MAX]
+        );
         // 256 TB in blobs of 4 MiB.
         assert_eq!(rate(&[240_000; 10]), 711);
     }

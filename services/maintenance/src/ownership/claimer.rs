@@ -39,7 +39,9 @@ pub async fn run(
     loop {
         sleep(INTERVAL).await;
         let global = led.borrow().iter().find(|group| group.id == GroupId::GLOBAL).cloned();
-        let Some(ids) = global.and_then(|global| global.read(founding_id::read)) else { continue };
+        let Some(ids) = global.and_then(|global| global.read(founding_id::read)) else {
+            continue;
+        };
 
         let cluster = present.borrow().clone();
         // A restored cluster needs an id that was drawn after its restore.
@@ -54,7 +56,9 @@ pub async fn run(
         // A region keeps its task, even a finished one, until its bucket changes or it goes out of use.
         let mut previous = std::mem::take(&mut tasks);
         for region in cluster.regions.iter().filter(|region| region.is_in_use()) {
-            let kept = previous.remove(&region.number).filter(|(bucket, _)| *bucket == region.bucket);
+            let kept = previous
+                .remove(&region.number)
+                .filter(|(bucket, _)| *bucket == region.bucket);
             let start = || JoinSet::from_iter([claim(client.clone(), present.clone(), region.clone())]);
             tasks.insert(region.number, kept.unwrap_or_else(|| (region.bucket.clone(), start())));
         }
@@ -92,7 +96,11 @@ async fn claim(client: Client, present: watch::Receiver<Cluster>, region: Region
         };
         let Err(failure) = attempt.await else { return };
 
-        tracing::debug!(region = region.name, problem = failure.message(), "cannot claim the bucket yet");
+        tracing::debug!(
+            region = region.name,
+            problem = failure.message(),
+            "cannot claim the bucket yet"
+        );
         sleep(pause).await;
         pause = PAUSE_MAX.min(pause + pause / 8);
     }

@@ -41,20 +41,33 @@ pub(crate) const CLONE_MARK: &str = "globalfs-cloned";
 
 /// The statuses of the nodes that answer.
 pub(crate) async fn statuses(client: &Client, cluster: &Cluster) -> Vec<NodeStatus> {
-    let asked = cluster.nodes.iter().map(|node| timeout(STATUS_TIMEOUT, client.node_status(node.id)));
+    let asked = cluster
+        .nodes
+        .iter()
+        .map(|node| timeout(STATUS_TIMEOUT, client.node_status(node.id)));
     let documents = join_all(asked).await.into_iter().flatten().flatten();
-    documents.filter_map(|document| serde_json::from_slice(&document).ok()).collect()
+    documents
+        .filter_map(|document| serde_json::from_slice(&document).ok())
+        .collect()
 }
 
 /// The founding of the nodes that `client` reaches.
 async fn founding(client: &Client, cluster: &Cluster) -> Result<Founding> {
-    founding_of(cluster, statuses(client, cluster).await.iter())
-        .map_err(|doubt| Failure::new(ErrorKind::Unavailable, format!("{}: see `globalfs status`", describe(&doubt))))
+    founding_of(cluster, statuses(client, cluster).await.iter()).map_err(|doubt| {
+        Failure::new(
+            ErrorKind::Unavailable,
+            format!("{}: see `globalfs status`", describe(&doubt)),
+        )
+    })
 }
 
 /// Says which nodes are of different foundings, if any.
 pub fn describe_split<'a>(cluster: &Cluster, statuses: impl Iterator<Item = &'a NodeStatus>) -> Option<String> {
-    founding_of(cluster, statuses).err().filter(|doubt| *doubt != Doubt::Unknown).as_ref().map(describe)
+    founding_of(cluster, statuses)
+        .err()
+        .filter(|doubt| *doubt != Doubt::Unknown)
+        .as_ref()
+        .map(describe)
 }
 
 fn founding_of<'a>(
@@ -64,16 +77,25 @@ fn founding_of<'a>(
     // Ids from before the cluster's last restore do not count.
     let is_current = |id: &u64| founding_id::is_of(*id, cluster.volume.restored.unwrap_or_default());
     let report = |status: &NodeStatus| {
-        let global = status.groups.iter().find(|replica| replica.group == GroupId::GLOBAL.0)?;
+        let global = status
+            .groups
+            .iter()
+            .find(|replica| replica.group == GroupId::GLOBAL.0)?;
         let parse = |id: &String| u64::from_str_radix(id, 16).ok().filter(is_current);
         Some(Report {
             node: status.name.clone(),
-            ids: status.founding_ids.as_ref().map(|ids| ids.iter().filter_map(parse).collect()),
+            ids: status
+                .founding_ids
+                .as_ref()
+                .map(|ids| ids.iter().filter_map(parse).collect()),
             is_primary: global.role == ReplicaRole::Primary,
             formatted_at_ms: status.formatted_at_ms,
         })
     };
-    Founding::of(&Vec::from_iter(statuses.filter_map(report)), cluster.volume.restored.is_some())
+    Founding::of(
+        &Vec::from_iter(statuses.filter_map(report)),
+        cluster.volume.restored.is_some(),
+    )
 }
 
 fn describe(doubt: &Doubt) -> String {
@@ -97,8 +119,14 @@ impl Claim {
     fn of(cluster: &Cluster, region: &Region) -> Result<Claim> {
         let owner = cluster.owner_of_bucket(region)?;
         let name = format!("globalfs-claim-{:.12}", owner.authority);
-        let bucket = Bucket::configure(&region.bucket).or_kind(ErrorKind::Config)?.owned_by(owner);
-        Ok(Claim { region: datastore::Region(region.number), bucket, name })
+        let bucket = Bucket::configure(&region.bucket)
+            .or_kind(ErrorKind::Config)?
+            .owned_by(owner);
+        Ok(Claim {
+            region: datastore::Region(region.number),
+            bucket,
+            name,
+        })
     }
 
     /// Fails unless the founding may delete from the bucket. The error is [`ErrorKind::Conflict`] if the bucket belongs
@@ -109,8 +137,15 @@ impl Claim {
             self.refuse_if_cloned(cluster).await?;
             self.objection(founding, client, cluster).await
         };
-        let late = |_| Failure::new(ErrorKind::Unavailable, format!("bucket {url}: no answer in {BUCKET_TIMEOUT:?}"));
-        let Some(objection) = timeout(BUCKET_TIMEOUT, checks).await.map_err(late)?? else { return Ok(()) };
+        let late = |_| {
+            Failure::new(
+                ErrorKind::Unavailable,
+                format!("bucket {url}: no answer in {BUCKET_TIMEOUT:?}"),
+            )
+        };
+        let Some(objection) = timeout(BUCKET_TIMEOUT, checks).await.map_err(late)?? else {
+            return Ok(());
+        };
 
         let remedy = match founding.claim() {
             Some(text) => format!("write `{text}` into the bucket's object `{}`", self.name),
@@ -128,7 +163,13 @@ impl Claim {
         if cluster.nodes.len() != 1 {
             return Ok(());
         }
-        if self.bucket.get_named(CLONE_MARK).await.or_kind(ErrorKind::Unavailable)?.is_none() {
+        if self
+            .bucket
+            .get_named(CLONE_MARK)
+            .await
+            .or_kind(ErrorKind::Unavailable)?
+            .is_none()
+        {
             return Ok(());
         }
 
@@ -145,7 +186,9 @@ impl Claim {
         let claim = self.read().await?;
         // An unclaimed bucket, such as a new region's, is judged by the claim in the first region's bucket.
         let of_first_region = match cluster.regions.first().filter(|_| claim.is_none()) {
-            Some(first) => async { Claim::of(cluster, first)?.read().await }.await.unwrap_or_default(),
+            Some(first) => async { Claim::of(cluster, first)?.read().await }
+                .await
+                .unwrap_or_default(),
             None => None,
         };
 
@@ -160,8 +203,13 @@ impl Claim {
     }
 
     async fn write(&self, founding: &Founding) -> Result {
-        let text = founding.claim().ok_or_else(|| Failure::new(ErrorKind::Unavailable, describe(&Doubt::Unknown)))?;
-        self.bucket.put_named(&self.name, format!("{text}\n").into()).await.or_kind(ErrorKind::Unavailable)
+        let text = founding
+            .claim()
+            .ok_or_else(|| Failure::new(ErrorKind::Unavailable, describe(&Doubt::Unknown)))?;
+        self.bucket
+            .put_named(&self.name, format!("{text}\n").into())
+            .await
+            .or_kind(ErrorKind::Unavailable)
     }
 
     async fn read(&self) -> Result<Option<bytes::Bytes>> {
@@ -170,7 +218,9 @@ impl Claim {
 
     /// Whether a sample of the bucket has a blob from before `before_ms` that no group of this cluster knows.
     async fn has_unknown_blob(&self, before_ms: u64, client: &Client, cluster: &Cluster) -> Result<bool> {
-        let Some(store) = store_of(std::slice::from_ref(self)) else { return Ok(true) };
+        let Some(store) = store_of(std::slice::from_ref(self)) else {
+            return Ok(true);
+        };
         let listing = store.list(self.region, None).take(SAMPLE);
         let sample: Vec<ListedObject> = listing.try_collect().await.or_kind(ErrorKind::Unavailable)?;
 
@@ -198,13 +248,22 @@ impl Claim {
 
 /// Fails unless the cluster may delete from a region's bucket.
 pub async fn prove(client: &Client, cluster: &Cluster, region: &Region) -> Result {
-    Claim::of(cluster, region)?.prove(&founding(client, cluster).await?, client, cluster).await
+    Claim::of(cluster, region)?
+        .prove(&founding(client, cluster).await?, client, cluster)
+        .await
 }
 
 /// A store that has only these buckets; `None` if there are none, or if it cannot be built.
 fn store_of(claims: &[Claim]) -> Option<BlobStore> {
     let buckets = claims.iter().map(|claim| (claim.region, claim.bucket.clone()));
-    BlobStore::new(claims.first()?.region, buckets, None, Arc::new(Direct), StoreLimits::default()).ok()
+    BlobStore::new(
+        claims.first()?.region,
+        buckets,
+        None,
+        Arc::new(Direct),
+        StoreLimits::default(),
+    )
+    .ok()
 }
 
 /// A cache of the claims' handles by region number, so that repeated proofs reuse their connections.
@@ -225,7 +284,11 @@ impl Claims {
     pub(crate) async fn prove(&self, client: &Client, cluster: &Cluster, store: &BlobStore) -> Result<Proven> {
         let founding = &founding(client, cluster).await?;
         let mut proofs = Vec::new();
-        for region in cluster.regions.iter().filter(|region| store.knows(datastore::Region(region.number))) {
+        for region in cluster
+            .regions
+            .iter()
+            .filter(|region| store.knows(datastore::Region(region.number)))
+        {
             let claim = self.of(cluster, region);
             proofs.push(async move {
                 let claim = claim?;
@@ -243,7 +306,9 @@ impl Claims {
             }
         }
 
-        let Some(failure) = unanswered else { return Ok(Proven::Everywhere) };
+        let Some(failure) = unanswered else {
+            return Ok(Proven::Everywhere);
+        };
         match store_of(&proven) {
             Some(store) => Ok(Proven::Only(store, failure)),
             None => Err(failure),
@@ -253,7 +318,10 @@ impl Claims {
     fn of(&self, cluster: &Cluster, region: &Region) -> Result<Claim> {
         let mut all = self.0.lock();
         // A directory is opened anew each time: it has no connection to keep, and may be on another disk by now.
-        match all.get(&region.number).filter(|(config, _)| *config == region.bucket && !config.is_folder()) {
+        match all
+            .get(&region.number)
+            .filter(|(config, _)| *config == region.bucket && !config.is_folder())
+        {
             Some((_, claim)) => Ok(claim.clone()),
             None => {
                 let claim = Claim::of(cluster, region)?;

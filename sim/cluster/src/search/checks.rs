@@ -42,7 +42,13 @@ pub fn doctor(world: &World) -> Checked<Value> {
     let report = world.operator().run("doctor --json")?.json();
     for promise in items(&report["promises"]) {
         let subject = promise["subject"].as_str().unwrap_or_default();
-        note("doctor", format_args!("{subject} {}: {} {}", promise["promise"], promise["verdict"], promise["reasons"]));
+        note(
+            "doctor",
+            format_args!(
+                "{subject} {}: {} {}",
+                promise["promise"], promise["verdict"], promise["reasons"]
+            ),
+        );
         if promise["verdict"] == "kept" {
             world.model.lock().confirm(subject, asked);
         }
@@ -90,7 +96,9 @@ pub fn follow_doctor(world: &mut World) -> Checked {
 /// Runs what `doctor` advises for regions that are permanently lost.
 pub fn drop_lost_regions(world: &World) -> Checked {
     for point in items(&doctor(world)?["points"]) {
-        let Some((_, line)) = advice(point).split_once("permanently lost, run `") else { continue };
+        let Some((_, line)) = advice(point).split_once("permanently lost, run `") else {
+            continue;
+        };
         apply_remedy(
             world,
             &json!({ "what": point["what"], "remedy": { "commands": Vec::from_iter(line.trim_end_matches("`.").split(" && ")) } }),
@@ -138,8 +146,15 @@ fn apply_remedy(world: &World, point: &Value) -> Checked {
                 return Ok(());
             }
         }
-        require(done.code == 0, &format!("a remedy fails: {}", done.outcome), format!("{line}: {}", done.stderr))?;
-        report::count(format!("remedies by `{}`", command_of(line.trim_start_matches("globalfs "))));
+        require(
+            done.code == 0,
+            &format!("a remedy fails: {}", done.outcome),
+            format!("{line}: {}", done.stderr),
+        )?;
+        report::count(format!(
+            "remedies by `{}`",
+            command_of(line.trim_start_matches("globalfs "))
+        ));
     }
     Ok(())
 }
@@ -161,7 +176,11 @@ pub fn quorums(world: &mut World, command: &str) -> Checked {
             let is_lost = items(&group["members"]).all(has_no_log) && !world.model.lock().losses.is_empty();
             world.is_over |= is_lost;
             let is_led = items(&group["members"]).any(|member| member["state"] == "primary");
-            require(is_led || is_lost, &format!("`{command}` succeeds, and leaves a group without a primary"), group)?;
+            require(
+                is_led || is_lost,
+                &format!("`{command}` succeeds, and leaves a group without a primary"),
+                group,
+            )?;
         }
         Ok(())
     })
@@ -180,19 +199,32 @@ pub fn read_files(world: &mut World) -> Checked {
     // An error is ignored here: if a group does not answer, the reads of its files fail and report that.
     let _ = eventually(PATIENCE, || Ok(reader.catch_up()?));
     let symptoms = reader.call(|client| {
-        let reads = files.clone().into_iter().map(|(path, file)| symptom(client, path, file.contents));
+        let reads = files
+            .clone()
+            .into_iter()
+            .map(|(path, file)| symptom(client, path, file.contents));
         futures::future::join_all(reads).map(Ok)
     })?;
     reader.process.kill();
-    note(&reader.host.name, format_args!("has tried all {} expected files", files.len()));
+    note(
+        &reader.host.name,
+        format_args!("has tried all {} expected files", files.len()),
+    );
 
-    let after = if losses.is_empty() { "no loss".into() } else { losses.join(" and ") };
+    let after = if losses.is_empty() {
+        "no loss".into()
+    } else {
+        losses.join(" and ")
+    };
     let mut damage: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for ((path, file), symptom) in files.iter().zip(symptoms) {
         match symptom {
             Some(symptom) => {
-                let kind =
-                    format!("after {after}, a file {symptom} that was {} {}", file.origin, file.reason.describe());
+                let kind = format!(
+                    "after {after}, a file {symptom} that was {} {}",
+                    file.origin,
+                    file.reason.describe()
+                );
                 damage.entry(kind).or_default().push(path);
             }
             None if file.has_outlived_loss => report::count("files read after a loss"),
@@ -277,8 +309,20 @@ pub fn origins(world: &World) -> Checked {
 /// The region of a file's first blob. `None` if the file is lost, or has no blob.
 async fn origin_of(client: &Client, path: String) -> Option<usize> {
     let node = client.stat(&path).await.ok()?.node();
-    let answer = client.query(node.home, ReadOp::Layout { ino: node.ino, offset: 0 }).await;
-    let Ok(Ok(ReadAnswer::Layout(layout))) = answer else { return None };
-    let Source::Blob(range) = &layout.pieces.first()?.source else { return None };
+    let answer = client
+        .query(
+            node.home,
+            ReadOp::Layout {
+                ino: node.ino,
+                offset: 0,
+            },
+        )
+        .await;
+    let Ok(Ok(ReadAnswer::Layout(layout))) = answer else {
+        return None;
+    };
+    let Source::Blob(range) = &layout.pieces.first()?.source else {
+        return None;
+    };
     Some(range.blob.id.origin.into())
 }

@@ -43,44 +43,94 @@ pub enum Effect {
 }
 
 const fn command(lines: &'static [&'static str], effects: &'static [Effect]) -> Command {
-    Command { lines, effects, is_contested: false }
+    Command {
+        lines,
+        effects,
+        is_contested: false,
+    }
 }
 
 const fn contested(lines: &'static [&'static str], effects: &'static [Effect]) -> Command {
-    Command { lines, effects, is_contested: true }
+    Command {
+        lines,
+        effects,
+        is_contested: true,
+    }
 }
 
 /// Commands on the copies and the placement of files.
 pub const ON_DATA: &[Command] = &[
-    command(&["data set /{home} --add {region} --no-check"], &[Shows("data list", "{home} {region}")]),
+    command(
+        &["data set /{home} --add {region} --no-check"],
+        &[Shows("data list", "{home} {region}")],
+    ),
     command(&["data set / --add {region}"], &[Shows("data list", "{home} {region}")]),
-    command(&["data set / --none"], &[Weakens("/"), Lacks("data list", "global {region}")]),
-    command(&["data set {tree} --tree --add {region}"], &[Shows("data list --depth 3", "{tree} {region}")]),
+    command(
+        &["data set / --none"],
+        &[Weakens("/"), Lacks("data list", "global {region}")],
+    ),
+    command(
+        &["data set {tree} --tree --add {region}"],
+        &[Shows("data list --depth 3", "{tree} {region}")],
+    ),
     command(&["data set {tree} --tree --remove {region}"], &[Weakens("{tree}")]),
     command(&["data scrub"], &[]),
     command(&["data trim"], &[]),
-    contested(&["place set {tree} --group {region}"], &[Weakens("{tree}"), Shows("info {tree}", "group {region}")]),
+    contested(
+        &["place set {tree} --group {region}"],
+        &[Weakens("{tree}"), Shows("info {tree}", "group {region}")],
+    ),
     command(&["compact {tree}"], &[]),
 ];
 
 /// Commands on groups and their members.
 pub const ON_MEMBERS: &[Command] = &[
-    command(&["group create {name} --on {node}"], &[Shows("group list", "{name} {node}")]),
-    command(&["group create {name} --on {node}", "group delete {name}"], &[Lacks("group list", "{name}")]),
-    command(&["group add-learner {home} {node}"], &[Shows("group list", "{home} {node}")]),
-    command(&["group remove-learner {home} {node}"], &[Lacks("group list", "{home} {node} learner")]),
-    command(&["group promote {home} {node}"], &[Shows("group list", "{home} {node} voter")]),
-    command(&["group add-voter {home} {node}"], &[Shows("group list", "{home} {node} voter")]),
-    command(&["group remove-voter global {node}"], &[ShrinksGlobal, Lacks("group list", "global {node} voter")]),
+    command(
+        &["group create {name} --on {node}"],
+        &[Shows("group list", "{name} {node}")],
+    ),
+    command(
+        &["group create {name} --on {node}", "group delete {name}"],
+        &[Lacks("group list", "{name}")],
+    ),
+    command(
+        &["group add-learner {home} {node}"],
+        &[Shows("group list", "{home} {node}")],
+    ),
+    command(
+        &["group remove-learner {home} {node}"],
+        &[Lacks("group list", "{home} {node} learner")],
+    ),
+    command(
+        &["group promote {home} {node}"],
+        &[Shows("group list", "{home} {node} voter")],
+    ),
+    command(
+        &["group add-voter {home} {node}"],
+        &[Shows("group list", "{home} {node} voter")],
+    ),
+    command(
+        &["group remove-voter global {node}"],
+        &[ShrinksGlobal, Lacks("group list", "global {node} voter")],
+    ),
     contested(
         &["group replace {home} {local} {node}"],
-        &[Shows("group list", "{home} {node} voter"), Lacks("group list", "{home} {local} voter")],
+        &[
+            Shows("group list", "{home} {node} voter"),
+            Lacks("group list", "{home} {local} voter"),
+        ],
     ),
-    contested(&["group move {home} --to {region}"], &[Shows("group list", "{home} {region} voter primary")]),
+    contested(
+        &["group move {home} --to {region}"],
+        &[Shows("group list", "{home} {region} voter primary")],
+    ),
     command(&["group auto"], &[Lacks("doctor", "chosen by hand:")]),
     command(&["group recover {home} --from {node} --yes"], &[LosesUpdates]),
     command(&["region follow {region}"], &[Shows("group list", "global {region}")]),
-    command(&["region set {region} --follow auto"], &[Shows("region list", "{region} auto")]),
+    command(
+        &["region set {region} --follow auto"],
+        &[Shows("region list", "{region} auto")],
+    ),
 ];
 
 /// Commands that remove a server.
@@ -92,7 +142,10 @@ pub const ON_NODES: &[Command] = &[
 /// The remaining administration: snapshots, backup, subvolumes, tenants, keys and more.
 pub const OTHERS: &[Command] = &[
     command(&["snapshot create {tree} {name}"], &[Shows("snapshot list", "{name}")]),
-    command(&["snapshot create / {name}", "snapshot delete / {name}"], &[Lacks("snapshot list", "{name}")]),
+    command(
+        &["snapshot create / {name}", "snapshot delete / {name}"],
+        &[Lacks("snapshot list", "{name}")],
+    ),
     command(
         &[
             "clone {tree} /scratch/{name}",
@@ -101,10 +154,19 @@ pub const OTHERS: &[Command] = &[
         ],
         &[Copies("/scratch/{name}")],
     ),
-    command(&["snapshot schedule {tree} --keep hourly=2"], &[Shows("snapshot schedule /", "2 hourly")]),
+    command(
+        &["snapshot schedule {tree} --keep hourly=2"],
+        &[Shows("snapshot schedule /", "2 hourly")],
+    ),
     command(&["clone {tree} /scratch/{name}"], &[Copies("/scratch/{name}")]),
-    command(&["copy globalfs:{tree} globalfs:/scratch/{name} --region {home}"], &[Copies("/scratch/{name}")]),
-    command(&["history on --window 1m --yes"], &[Shows("history status", "kept for 1m")]),
+    command(
+        &["copy globalfs:{tree} globalfs:/scratch/{name} --region {home}"],
+        &[Copies("/scratch/{name}")],
+    ),
+    command(
+        &["history on --window 1m --yes"],
+        &[Shows("history status", "kept for 1m")],
+    ),
     contested(
         &["backup off --yes", "history off --yes", "backup on --key-saved"],
         &[Shows("backup status", "backup is on:")],
@@ -114,11 +176,19 @@ pub const OTHERS: &[Command] = &[
     command(&["place auto /scratch"], &[Shows("place list", "/scratch/*")]),
     command(&["place apply"], &[]),
     command(
-        &["subvolume create /{name}", "quota set /{name} --bytes 1MiB", "quota repair /{name}"],
+        &[
+            "subvolume create /{name}",
+            "quota set /{name} --bytes 1MiB",
+            "quota repair /{name}",
+        ],
         &[Shows("subvolume list", "/{name}")],
     ),
     command(
-        &["subvolume create /{name} --encrypt --key-saved", "subvolume rekey /{name}", "subvolume delete /{name}"],
+        &[
+            "subvolume create /{name} --encrypt --key-saved",
+            "subvolume rekey /{name}",
+            "subvolume delete /{name}",
+        ],
         &[Lacks("subvolume list", "/{name}")],
     ),
     command(
@@ -141,13 +211,23 @@ pub const OTHERS: &[Command] = &[
     ),
     command(&["key add", "key activate --key-saved"], &[]),
     command(
-        &["identity issue {name}", "identity renew {name}", "identity revoke {name}"],
+        &[
+            "identity issue {name}",
+            "identity renew {name}",
+            "identity revoke {name}",
+        ],
         &[Shows("identity list", "client.{name} revoked")],
     ),
     command(
-        &["cache add {name} --region {region} --address 198.19.0.1:4500", "cache remove {name}"],
+        &[
+            "cache add {name} --region {region} --address 198.19.0.1:4500",
+            "cache remove {name}",
+        ],
         &[Lacks("cache list", "{name}")],
     ),
-    command(&["region add {name} --bucket-of {region}", "region remove {name}"], &[Lacks("region list", "{name}")]),
+    command(
+        &["region add {name} --bucket-of {region}", "region remove {name}"],
+        &[Lacks("region list", "{name}")],
+    ),
     command(&["upgrade finish"], &[Shows("upgrade status", "is finished")]),
 ];

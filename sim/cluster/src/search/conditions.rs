@@ -60,7 +60,12 @@ fn impose(
         let _ = released.recv_timeout(time);
         switch(false);
     })?;
-    world.conditions.push(Condition { until: kernel::now() + time, host: host.cloned(), hold, ending });
+    world.conditions.push(Condition {
+        until: kernel::now() + time,
+        host: host.cloned(),
+        hold,
+        ending,
+    });
     Ok(())
 }
 
@@ -73,7 +78,9 @@ fn on_machine(
     switch: impl Fn(&mut MachineState, bool) + Send + 'static,
 ) -> Checked {
     let machine = host.machine;
-    impose(world, random, Some(host), what, move |is_on| machine.state(|state| switch(state, is_on)))
+    impose(world, random, Some(host), what, move |is_on| {
+        machine.state(|state| switch(state, is_on))
+    })
 }
 
 /// Imposes a condition on the network links from one region to all others, or to all but one. With `is_mutual`, it also
@@ -86,7 +93,11 @@ fn on_lines(world: &mut World, random: &mut Rnd, what: &str, is_mutual: bool, sw
     }
 
     let names = Vec::from_iter(others.iter().map(|other| REGIONS[*other])).join(", ");
-    let what = format!("{what} from {} to {names}{}", REGIONS[region], if is_mutual { " and back" } else { "" });
+    let what = format!(
+        "{what} from {} to {names}{}",
+        REGIONS[region],
+        if is_mutual { " and back" } else { "" }
+    );
     impose(world, random, None, &what, move |is_on| {
         for other in &others {
             network::line(region, *other, |line| switch(line, is_on));
@@ -99,22 +110,34 @@ fn on_lines(world: &mut World, random: &mut Rnd, what: &str, is_mutual: bool, sw
 
 /// Holds back the bulk data that one region's nodes send, so that far replicas lag. Votes and requests pass.
 pub fn delay_learners(world: &mut World, random: &mut Rnd) -> Checked {
-    on_lines(world, random, "no log entry passes", false, |line, is_on| line.is_bulk_stalled = is_on)
+    on_lines(world, random, "no log entry passes", false, |line, is_on| {
+        line.is_bulk_stalled = is_on
+    })
 }
 
 /// Holds back requests to buckets between regions, so that the copies of blobs lag.
 pub fn delay_copies(world: &mut World, random: &mut Rnd) -> Checked {
-    on_lines(world, random, "no request to a bucket passes", true, |line, is_on| line.are_buckets_stalled = is_on)
+    on_lines(world, random, "no request to a bucket passes", true, |line, is_on| {
+        line.are_buckets_stalled = is_on
+    })
 }
 
 pub fn cut_regions(world: &mut World, random: &mut Rnd) -> Checked {
     let is_mutual = random.chance(700);
-    on_lines(world, random, "nothing passes", is_mutual, |line, is_on| line.is_cut = is_on)
+    on_lines(world, random, "nothing passes", is_mutual, |line, is_on| {
+        line.is_cut = is_on
+    })
 }
 
 pub fn delay_mount(world: &mut World, random: &mut Rnd) -> Checked {
     let host = random.pick(&world.mounts).host.clone();
-    on_machine(world, random, &host, "receives no reply and no invalidation", |state, is_on| state.is_stalled = is_on)
+    on_machine(
+        world,
+        random,
+        &host,
+        "receives no reply and no invalidation",
+        |state, is_on| state.is_stalled = is_on,
+    )
 }
 
 /// Freezes, isolates or switches off a server that is under no other condition.
@@ -125,8 +148,12 @@ pub fn silence_server(world: &mut World, random: &mut Rnd) -> Checked {
     }
 
     match random.below(3) {
-        0 => on_machine(world, random, &host, "is frozen", |state, is_on| state.is_frozen = is_on),
-        1 => on_machine(world, random, &host, "has no network", |state, is_on| state.is_isolated = is_on),
+        0 => on_machine(world, random, &host, "is frozen", |state, is_on| {
+            state.is_frozen = is_on
+        }),
+        1 => on_machine(world, random, &host, "has no network", |state, is_on| {
+            state.is_isolated = is_on
+        }),
         _ => impose(world, random, Some(&host.clone()), "is switched off", move |is_on| {
             if is_on { host.machine.halt() } else { Fleet::boot(&host) }
         }),
@@ -136,9 +163,19 @@ pub fn silence_server(world: &mut World, random: &mut Rnd) -> Checked {
 pub fn slow_disk(world: &mut World, random: &mut Rnd) -> Checked {
     let host = random.pick(&world.fleet.servers).clone();
     let delay = Duration::from_millis(random.range(50, 3000));
-    on_machine(world, random, &host, &format!("needs {delay:?} more for a flush"), move |state, is_on| {
-        if is_on { state.flush_time += delay } else { state.flush_time -= delay }
-    })
+    on_machine(
+        world,
+        random,
+        &host,
+        &format!("needs {delay:?} more for a flush"),
+        move |state, is_on| {
+            if is_on {
+                state.flush_time += delay
+            } else {
+                state.flush_time -= delay
+            }
+        },
+    )
 }
 
 /// Draws the error of a clock, in seconds. A positive error puts the clock ahead.
@@ -147,32 +184,61 @@ pub fn clock_error_s(random: &mut Rnd) -> i64 {
 }
 
 pub fn set_clock(world: &mut World, random: &mut Rnd) -> Checked {
-    let hosts = Vec::from_iter(world.fleet.servers.iter().chain(world.mounts.iter().map(|mount| &mount.host)).cloned());
+    let hosts = Vec::from_iter(
+        world
+            .fleet
+            .servers
+            .iter()
+            .chain(world.mounts.iter().map(|mount| &mount.host))
+            .cloned(),
+    );
     let host = random.pick(&hosts);
     let error_s = clock_error_s(random);
-    on_machine(world, random, host, &format!("has a clock that is wrong by {error_s:+} s"), move |state, is_on| {
-        state.clock_error_s = if is_on { error_s } else { 0 }
-    })
+    on_machine(
+        world,
+        random,
+        host,
+        &format!("has a clock that is wrong by {error_s:+} s"),
+        move |state, is_on| state.clock_error_s = if is_on { error_s } else { 0 },
+    )
 }
 
 pub fn fail_bucket(world: &mut World, random: &mut Rnd) -> Checked {
     let region = world.region(random);
     let bucket = world.fleet.buckets[region].clone();
-    impose(world, random, None, &format!("the bucket of {} is down", REGIONS[region]), move |is_on| {
-        bucket.count_outage(is_on)
-    })?;
+    impose(
+        world,
+        random,
+        None,
+        &format!("the bucket of {} is down", REGIONS[region]),
+        move |is_on| bucket.count_outage(is_on),
+    )?;
 
     // Mounts divert their blobs until they try the bucket again, so the model counts it as unavailable for longer.
-    let until = world.conditions.iter().map(|condition| condition.until).max().unwrap_or_default() + LAG;
+    let until = world
+        .conditions
+        .iter()
+        .map(|condition| condition.until)
+        .max()
+        .unwrap_or_default()
+        + LAG;
     world.model.lock().unavailable_until.insert(region, until);
     Ok(())
 }
 
 pub fn expire_keys(world: &mut World, random: &mut Rnd) -> Checked {
     let servers = world.fleet.servers.clone();
-    impose(world, random, None, "the buckets refuse the servers' keys", move |is_on| {
-        servers.iter().for_each(|host| host.machine.state(|state| state.is_denied = is_on));
-    })
+    impose(
+        world,
+        random,
+        None,
+        "the buckets refuse the servers' keys",
+        move |is_on| {
+            servers
+                .iter()
+                .for_each(|host| host.machine.state(|state| state.is_denied = is_on));
+        },
+    )
 }
 
 pub fn let_time_pass(_: &mut World, random: &mut Rnd) -> Checked {

@@ -42,7 +42,11 @@ pub struct Imports {
 impl Imports {
     pub fn new() -> Imports {
         let archive = Bucket::create("archive", ELSEWHERE);
-        Imports { archive, live: Bucket::create("live", ELSEWHERE), versions: BTreeMap::new() }
+        Imports {
+            archive,
+            live: Bucket::create("live", ELSEWHERE),
+            versions: BTreeMap::new(),
+        }
     }
 
     /// Makes one random import or adoption. It is called after each step of a run that has imports.
@@ -62,7 +66,8 @@ impl Imports {
         let folder = random.below(1 << 40);
         let names = Vec::from_iter((0..4).map(|_| format!("{:010x}", random.below(1 << 40))));
         for name in &names {
-            self.archive.put(&format!("{folder}/{name}"), content(name, OBJECT_BYTES));
+            self.archive
+                .put(&format!("{folder}/{name}"), content(name, OBJECT_BYTES));
         }
 
         // An import does not wait for the copies that a tree's policy asks for.
@@ -89,7 +94,11 @@ impl Imports {
             self.archive.reset_to(&Default::default());
             report::count("sources deleted after their adoption");
         }
-        if random.chance(500) { attempt(&world.operator(), random, "source remove archive").map(drop) } else { Ok(()) }
+        if random.chance(500) {
+            attempt(&world.operator(), random, "source remove archive").map(drop)
+        } else {
+            Ok(())
+        }
     }
 
     fn import_live(&mut self, world: &World, random: &mut Rnd) -> Checked {
@@ -131,7 +140,9 @@ impl Imports {
         if !world.is_calm() {
             return Ok(());
         }
-        let Ok(reader) = Mount::start(&world.mounts[0].host, Durability::Call) else { return Ok(()) };
+        let Ok(reader) = Mount::start(&world.mounts[0].host, Durability::Call) else {
+            return Ok(());
+        };
         let listed = reader.catch_up().and_then(|()| reader.walk(LIVE_TARGET));
         let is_current = is_current && listed.is_ok();
 
@@ -139,9 +150,21 @@ impl Imports {
         for (path, _) in listed.into_iter().flatten().filter(|(_, kind)| *kind == FileKind::File) {
             let key = path[LIVE_TARGET.len() + 1..].to_owned();
             let read = reader.read(&path).ok();
-            let is_version = |read| self.versions.get(&key).is_some_and(|(contents, _)| contents.contains(read));
-            require(read.as_ref().is_none_or(is_version), "an imported file has bytes of no version", &path)?;
-            report::count(if read.is_some() { "imported files read" } else { "reads of changed objects refused" });
+            let is_version = |read| {
+                self.versions
+                    .get(&key)
+                    .is_some_and(|(contents, _)| contents.contains(read))
+            };
+            require(
+                read.as_ref().is_none_or(is_version),
+                "an imported file has bytes of no version",
+                &path,
+            )?;
+            report::count(if read.is_some() {
+                "imported files read"
+            } else {
+                "reads of changed objects refused"
+            });
             found.insert(key, read);
         }
         reader.process.kill();
@@ -149,12 +172,21 @@ impl Imports {
         let present = self.versions.iter().filter(|(_, (_, exists))| *exists);
         let present = BTreeMap::from_iter(present.map(|(key, (contents, _))| (key.clone(), contents.last().cloned())));
         let detail = format!("files {:?}, objects {:?}", found.keys(), present.keys());
-        require(!is_current || found == present, "`import` ends with 0, and its target differs", detail)
+        require(
+            !is_current || found == present,
+            "`import` ends with 0, and its target differs",
+            detail,
+        )
     }
 }
 
 /// Runs an import that may be killed, and returns its exit code.
 fn import(world: &World, random: &mut Rnd, arguments: &str) -> Checked<u8> {
     let region = REGIONS[world.region(random)];
-    Ok(attempt(&world.operator(), random, &format!("import {arguments} --anonymous --region {region}"))?.code)
+    Ok(attempt(
+        &world.operator(),
+        random,
+        &format!("import {arguments} --anonymous --region {region}"),
+    )?
+    .code)
 }

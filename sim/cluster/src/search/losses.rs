@@ -30,9 +30,22 @@ const FAILED_OVER: [u8; 2] = [0, 6];
 pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
     let mut lost_regions = vec![world.region(random)];
     if random.chance(500) && world.regions.len() > 3 {
-        lost_regions.extend(random.choose(world.regions.iter().copied().filter(|region| *region != lost_regions[0])));
+        lost_regions.extend(
+            random.choose(
+                world
+                    .regions
+                    .iter()
+                    .copied()
+                    .filter(|region| *region != lost_regions[0]),
+            ),
+        );
     }
-    if world.fleet.servers.iter().all(|host| lost_regions.contains(&host.region)) {
+    if world
+        .fleet
+        .servers
+        .iter()
+        .all(|host| lost_regions.contains(&host.region))
+    {
         return Ok(());
     }
 
@@ -73,7 +86,10 @@ pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
         checks::follow_doctor(world)?;
     }
     if random.chance(400) {
-        lost_regions.iter().zip(servers).try_for_each(|(region, servers)| bring_back(world, *region, servers))?;
+        lost_regions
+            .iter()
+            .zip(servers)
+            .try_for_each(|(region, servers)| bring_back(world, *region, servers))?;
         if was_kept && is_first_loss && world.fleet.authority.is_none() {
             checks::heals_alone(world)?;
         }
@@ -101,7 +117,10 @@ fn destroy_region(world: &mut World, region: usize) -> Vec<Host> {
     note("", format_args!("region {} dies with its bucket", REGIONS[region]));
     world.regions.retain(|other| *other != region);
     world.fleet.buckets[region].count_outage(true);
-    world.mounts.extract_if(.., |mount| mount.host.region == region).for_each(|mount| mount.host.machine.halt());
+    world
+        .mounts
+        .extract_if(.., |mount| mount.host.region == region)
+        .for_each(|mount| mount.host.machine.halt());
     world.model.lock().begin_loss("a failover");
     world.model.lock().unavailable_until.insert(region, Duration::MAX);
 
@@ -115,14 +134,26 @@ fn destroy_region(world: &mut World, region: usize) -> Vec<Host> {
 /// Fails over from `regions`, whose servers are `dead`. The first attempt may be interrupted, or be refused while
 /// conditions last. Once those have ended, the failover must succeed.
 fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize], dead: &[Host]) -> Checked {
-    let substitute = world.fleet.servers.last().map(|host| host.region).filter(|_| world.names_substitute);
-    let option = substitute.map(|region| format!("--substitute {}", REGIONS[region])).unwrap_or_default();
+    let substitute = world
+        .fleet
+        .servers
+        .last()
+        .map(|host| host.region)
+        .filter(|_| world.names_substitute);
+    let option = substitute
+        .map(|region| format!("--substitute {}", REGIONS[region]))
+        .unwrap_or_default();
     let mut refused = Vec::new();
     world.model.lock().was_warned_of_failing_writes = false;
     for region in regions {
-        let line = format!("region failover {} --yes --list ~/failover.json {option}", REGIONS[*region]);
+        let line = format!(
+            "region failover {} --yes --list ~/failover.json {option}",
+            REGIONS[*region]
+        );
         let done = operator::attempt(&world.operator(), random, &line)?;
-        let has_warned = [&done.stdout, &done.stderr].iter().any(|text| text.contains("can fail, because they need"));
+        let has_warned = [&done.stdout, &done.stderr]
+            .iter()
+            .any(|text| text.contains("can fail, because they need"));
         world.model.lock().was_warned_of_failing_writes |= has_warned;
         if !FAILED_OVER.contains(&done.code) || done.stderr.contains("repeat the failover") {
             refused.push(line);
@@ -134,7 +165,11 @@ fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize], dead: &[Hos
         world.heal();
         eventually(PATIENCE, || {
             let names = Vec::from_iter(given_up.iter().map(String::as_str)).join(",");
-            let option = if names.is_empty() { String::new() } else { format!("--give-up {names}") };
+            let option = if names.is_empty() {
+                String::new()
+            } else {
+                format!("--give-up {names}")
+            };
             let done = world.operator().run(&format!("{line} {option}"))?;
 
             // Replicas that lag may not know of a server's removal. The operator does, and cannot start it again.
@@ -151,13 +186,19 @@ fn fail_over(world: &mut World, random: &mut Rnd, regions: &[usize], dead: &[Hos
             done.expect(&FAILED_OVER)
         })?;
     }
-    world.model.lock().substitutes.extend(regions.iter().filter_map(|lost| Some((*lost, substitute?))));
+    world
+        .model
+        .lock()
+        .substitutes
+        .extend(regions.iter().filter_map(|lost| Some((*lost, substitute?))));
     Ok(())
 }
 
 /// The nodes that a refused failover asks the operator to start or to give up.
 fn silent_nodes(message: &str) -> impl Iterator<Item = &str> {
-    let names = message.split_once("`--give-up ").and_then(|(_, advice)| advice.split('`').next());
+    let names = message
+        .split_once("`--give-up ")
+        .and_then(|(_, advice)| advice.split('`').next());
     names.into_iter().flat_map(|names| names.split(','))
 }
 
@@ -170,7 +211,10 @@ fn advised_recovery(message: &str) -> Option<&str> {
 /// Restarts a failed-over region, and runs `region return`, which may list only updates that the cluster lacks.
 fn bring_back(world: &mut World, region: usize, servers: Vec<Host>) -> Checked {
     let name = REGIONS[region];
-    note("", format_args!("region {name} comes back with its disks and its bucket"));
+    note(
+        "",
+        format_args!("region {name} comes back with its disks and its bucket"),
+    );
     world.fleet.buckets[region].count_outage(false);
     servers.iter().for_each(Fleet::boot);
     sleep(Duration::from_secs(5));
@@ -181,25 +225,50 @@ fn bring_back(world: &mut World, region: usize, servers: Vec<Host>) -> Checked {
     let mut saving = world.operator().insist_until(&saving_line, has_returned)?;
     // The failover may have discarded the removal of a server. The operator then repeats it, as the message says.
     while let Some(node) = silent_node(&saving.stderr).filter(|node| servers.iter().all(|host| host.name != *node)) {
-        world.operator().insist(&format!("node remove {node} --lost"))?.expect(&[0])?;
+        world
+            .operator()
+            .insist(&format!("node remove {node} --lost"))?
+            .expect(&[0])?;
         let removed = node.to_owned();
         saving = world.operator().insist_until(&saving_line, has_returned)?;
-        require(silent_node(&saving.stderr) != Some(&removed), "`region return` waits for a removed server", removed)?;
+        require(
+            silent_node(&saving.stderr) != Some(&removed),
+            "`region return` waits for a removed server",
+            removed,
+        )?;
     }
 
     // If that was the last server of another region, the return cannot add that region's learners, and says so.
     let has_no_server = |other: &&usize| world.fleet.servers.iter().all(|host| host.region != **other);
-    let is_reported = |other: &usize| saving.stderr.contains(&format!("no node of region {} answers", REGIONS[*other]));
+    let is_reported = |other: &usize| {
+        saving
+            .stderr
+            .contains(&format!("no node of region {} answers", REGIONS[*other]))
+    };
     let is_incomplete = world.regions.iter().filter(has_no_server).any(is_reported);
-    let codes: &[u8] = if is_incomplete && has_returned(&saving) { &[0, 6] } else { &[0] };
+    let codes: &[u8] = if is_incomplete && has_returned(&saving) {
+        &[0, 6]
+    } else {
+        &[0]
+    };
 
     // A file cannot be saved if its blobs were lost with another bucket.
-    let done = saving.expect(codes).or_else(|_| eventually(PATIENCE, || world.operator().run(&line)?.expect(&[0])))?;
+    let done = saving
+        .expect(codes)
+        .or_else(|_| eventually(PATIENCE, || world.operator().run(&line)?.expect(&[0])))?;
     let report = done.json();
     for path in items(&report["updates"]).filter_map(|update| update["path"].as_str()) {
-        let is_intact =
-            world.model.lock().files.get(path).is_some_and(|file| file.contents.len() == 1 && !file.may_be_repeated);
-        require(!is_intact, "`region return` lists a file that the cluster has intact", path)?;
+        let is_intact = world
+            .model
+            .lock()
+            .files
+            .get(path)
+            .is_some_and(|file| file.contents.len() == 1 && !file.may_be_repeated);
+        require(
+            !is_intact,
+            "`region return` lists a file that the cluster has intact",
+            path,
+        )?;
     }
 
     world.fleet.servers.splice(0..0, servers);
@@ -207,7 +276,9 @@ fn bring_back(world: &mut World, region: usize, servers: Vec<Host>) -> Checked {
     world.model.lock().substitutes.remove(&region);
     world.model.lock().unavailable_until.insert(region, kernel::now());
     let host = world.fleet.add_client(region)?;
-    world.mounts.push(eventually(PATIENCE, || world.mounts[0].start_again(&host))?);
+    world
+        .mounts
+        .push(eventually(PATIENCE, || world.mounts[0].start_again(&host))?);
     Ok(())
 }
 

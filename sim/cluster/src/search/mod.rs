@@ -78,15 +78,23 @@ const ROUTINE: &[(u64, Step)] = &[
 const BEFORE_DISASTER: &[(u64, Step)] = &[(3, conditions::delay_learners), (1, conditions::delay_copies)];
 
 /// The steps that end a round, each with its weight.
-const DISASTERS: &[(u64, Step)] =
-    &[(10, losses::lose_regions), (4, losses::damage_bucket), (1, losses::lose_disk), (3, restore::restore)];
+const DISASTERS: &[(u64, Step)] = &[
+    (10, losses::lose_regions),
+    (4, losses::damage_bucket),
+    (1, losses::lose_disk),
+    (3, restore::restore),
+];
 
 /// The steps of a seed: the first files, then one or two rounds of routine steps that each end with a disaster.
 fn plan(seed: u64) -> Vec<Step> {
     let random = &mut Rnd::new(seed, PLAN_STREAM);
     // Each seed scales the weights anew. A run with many steps of a few kinds reaches states that an even mixture does
     // not.
-    let routine = Vec::from_iter(ROUTINE.iter().map(|(weight, step)| (weight * random.pick(&[0, 1, 1, 3]), *step)));
+    let routine = Vec::from_iter(
+        ROUTINE
+            .iter()
+            .map(|(weight, step)| (weight * random.pick(&[0, 1, 1, 3]), *step)),
+    );
 
     let mut steps: Vec<Step> = vec![work::create];
     // A tree gets its promise either before all faults, or amid them and just before each disaster.
@@ -107,7 +115,9 @@ fn plan(seed: u64) -> Vec<Step> {
 
 /// Draws a step with a probability in proportion to its weight.
 fn weighted(random: &mut Rnd, choices: &[(u64, Step)]) -> Step {
-    random.choose(choices.iter().flat_map(|(weight, step)| (0..*weight).map(|_| *step))).unwrap_or(work::create)
+    random
+        .choose(choices.iter().flat_map(|(weight, step)| (0..*weight).map(|_| *step)))
+        .unwrap_or(work::create)
 }
 
 /// The numbers of all steps of a seed.
@@ -120,7 +130,13 @@ pub fn play(seed: u64, chosen: Option<&[usize]>) -> Checked {
     let log_first = Rnd::new(seed, LOG_FIRST_STREAM).chance(350);
     let is_chosen = |number| chosen.is_none_or(|chosen| chosen.contains(&number));
     let shares_cache = Rnd::new(seed, SHARING_STREAM).chance(350) && is_chosen(SHARING_STEP);
-    let mut world = World::found(&mut Rnd::new(seed, WORLD_STREAM), Features { log_first, shares_cache })?;
+    let mut world = World::found(
+        &mut Rnd::new(seed, WORLD_STREAM),
+        Features {
+            log_first,
+            shares_cache,
+        },
+    )?;
     let has_imports = Rnd::new(seed, IMPORTS_STREAM).chance(350) && is_chosen(IMPORTS_STEP);
     let mut imports = has_imports.then(Imports::new);
 

@@ -127,28 +127,43 @@ impl Model {
     /// The most losses that a promise can cover: one less than the number of its regions, or their substitutes, that
     /// have been available ever since `since`.
     fn margin_max(&self, promise: &Promise, since: Duration) -> usize {
-        let in_effect = promise.regions.iter().map(|region| self.substitutes.get(region).unwrap_or(region));
+        let in_effect = promise
+            .regions
+            .iter()
+            .map(|region| self.substitutes.get(region).unwrap_or(region));
         let is_available = |region: &&usize| self.unavailable_until.get(region).is_none_or(|until| *until < since);
-        BTreeSet::from_iter(in_effect.filter(is_available)).len().saturating_sub(1)
+        BTreeSet::from_iter(in_effect.filter(is_available))
+            .len()
+            .saturating_sub(1)
     }
 
     /// The trees that must take writes. Once a promise has been broken, trees with only a group's promise are left out,
     /// because that does not replace a tree's own, broken policy.
     pub fn writable_trees(&self) -> Vec<String> {
         let is_writable = |(tree, promise): &(&String, &Promise)| promise.subject == **tree || !self.has_broken_promise;
-        self.promises.iter().filter(is_writable).map(|(tree, _)| tree.clone()).collect()
+        self.promises
+            .iter()
+            .filter(is_writable)
+            .map(|(tree, _)| tree.clone())
+            .collect()
     }
 
     /// The unpacked files with their writers' regions. Omits regions that have ever been unavailable, because their
     /// blobs may have gone to another bucket.
     pub fn expected_origins(&self) -> Vec<(String, usize)> {
         let origins = self.origins.iter().map(|(path, (_, region))| (path.clone(), *region));
-        origins.filter(|(_, region)| !self.unavailable_until.contains_key(region)).collect()
+        origins
+            .filter(|(_, region)| !self.unavailable_until.contains_key(region))
+            .collect()
     }
 
     /// Records that a path has got this content by a write, a new name or a clone. Only contents of `writers` count.
     pub fn note_origin(&mut self, path: &str, content: &Bytes) {
-        self.origins.extend(self.writers.get(content).map(|region| (path.into(), (content.clone(), *region))));
+        self.origins.extend(
+            self.writers
+                .get(content)
+                .map(|region| (path.into(), (content.clone(), *region))),
+        );
     }
 
     pub fn begin_call(&self) -> Call {
@@ -182,7 +197,10 @@ impl Model {
     pub fn acknowledge(&mut self, call: Call, path: &str, origin: &'static str, content: Bytes) {
         self.note_origin(path, &content);
 
-        let promise = self.promises.get(split(path).0).filter(|promise| promise.sync > 0 && call.obeys_policy);
+        let promise = self
+            .promises
+            .get(split(path).0)
+            .filter(|promise| promise.sync > 0 && call.obeys_policy);
         let new_losses = self.losses.len() - call.losses;
         let reason = match promise {
             None => Reason::NoLossSince,
@@ -217,8 +235,13 @@ impl Model {
     /// The files of a tree that have had their contents for at least this long.
     pub fn settled_files(&self, tree: &str, age: Duration) -> Vec<(String, Bytes)> {
         let is_settled = |file: &File| file.contents.len() == 1 && file.acknowledged + age < kernel::now();
-        let files = self.files.iter().filter(|(path, file)| split(path).0 == tree && is_settled(file));
-        files.map(|(path, file)| (path.clone(), file.contents[0].clone())).collect()
+        let files = self
+            .files
+            .iter()
+            .filter(|(path, file)| split(path).0 == tree && is_settled(file));
+        files
+            .map(|(path, file)| (path.clone(), file.contents[0].clone()))
+            .collect()
     }
 
     /// Raises the margins of a tree's files, because a `doctor` that began at `asked` has called the promise of
@@ -252,7 +275,10 @@ impl Model {
     /// Ends the promises at and below `top`. The files there stay expected, but only until the next loss.
     pub fn withdraw(&mut self, top: &str) {
         self.promises.retain(|tree, _| !tree.starts_with(top));
-        self.files.iter_mut().filter(|(path, _)| path.starts_with(top)).for_each(|(_, file)| file.margin = 0);
+        self.files
+            .iter_mut()
+            .filter(|(path, _)| path.starts_with(top))
+            .for_each(|(_, file)| file.margin = 0);
     }
 
     pub fn begin_loss(&mut self, kind: &'static str) {
@@ -266,7 +292,9 @@ impl Model {
 
     /// Records that a region has lost its only replica of a group. Every file is still expected, with a lower margin.
     pub fn lose_replica(&mut self) {
-        self.files.values_mut().for_each(|file| file.margin = file.margin.saturating_sub(1));
+        self.files
+            .values_mut()
+            .for_each(|file| file.margin = file.margin.saturating_sub(1));
     }
 
     /// Records that a bucket has lost contents. That loss is over at once.

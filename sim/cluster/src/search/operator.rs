@@ -57,7 +57,10 @@ pub fn attempt(host: &Host, random: &mut Rnd, line: &str) -> Checked<Done> {
     if !(is_interrupted && first.is_killed && is_repeated) {
         return Ok(first);
     }
-    run(None).map(|second| Done { stderr: first.stderr + &second.stderr, ..second })
+    run(None).map(|second| Done {
+        stderr: first.stderr + &second.stderr,
+        ..second
+    })
 }
 
 /// Asks for copies, `--sync` or `--survive` on a tree, or for copies of its whole group.
@@ -86,15 +89,26 @@ pub fn promise(world: &mut World, random: &mut Rnd) -> Checked {
     };
 
     // The old promise ends as soon as the command starts. The new one counts only after an unqualified success.
-    world.model.lock().withdraw(if is_for_group { split(&tree).0 } else { &tree });
+    world
+        .model
+        .lock()
+        .withdraw(if is_for_group { split(&tree).0 } else { &tree });
     let done = attempt(&world.operator(), random, &line)?;
     if done.code == 0 && !done.said().contains("does not reach") {
-        let subject = if is_for_group { format!("group {group}") } else { tree.clone() };
-        world
-            .model
-            .lock()
-            .promises
-            .insert(tree, Promise { subject, sync, regions: regions[..count].to_vec(), since: kernel::now() });
+        let subject = if is_for_group {
+            format!("group {group}")
+        } else {
+            tree.clone()
+        };
+        world.model.lock().promises.insert(
+            tree,
+            Promise {
+                subject,
+                sync,
+                regions: regions[..count].to_vec(),
+                since: kernel::now(),
+            },
+        );
     }
     Ok(())
 }
@@ -137,10 +151,15 @@ fn change_address(world: &mut World, random: &mut Rnd) -> Checked {
 fn revoke_token(world: &mut World) -> Checked {
     let issued = world.operator().insist("token client --json")?.expect(&[0])?.json();
     let field = |name: &str| issued[name].as_str().unwrap_or_default();
-    world.operator().insist(&format!("token revoke {}", field("id")))?.expect(&[0])?;
+    world
+        .operator()
+        .insist(&format!("token revoke {}", field("id")))?
+        .expect(&[0])?;
 
     let host = Host::new(&world.fleet.fresh("stranger-"), world.regions[0])?;
-    let joined = host.start(&format!("join --dir ~/globalfs --name {}", host.name), field("token")).finish()?;
+    let joined = host
+        .start(&format!("join --dir ~/globalfs --name {}", host.name), field("token"))
+        .finish()?;
     require(joined.code != 0, "a machine joins with a revoked token", joined.said())
 }
 
@@ -148,9 +167,14 @@ fn revoke_token(world: &mut World) -> Checked {
 pub fn change_members(world: &mut World, random: &mut Rnd) -> Checked {
     // A server can go only where its region has others.
     let has_spares = world.fleet.servers.len() > world.regions.len();
-    let choices =
-        if random.chance(if has_spares { 650 } else { 100 }) { commands::ON_NODES } else { commands::ON_MEMBERS };
-    let Some(name) = run_one_of(world, random, choices)? else { return Ok(()) };
+    let choices = if random.chance(if has_spares { 650 } else { 100 }) {
+        commands::ON_NODES
+    } else {
+        commands::ON_MEMBERS
+    };
+    let Some(name) = run_one_of(world, random, choices)? else {
+        return Ok(());
+    };
     // A primary takes a while to notice that its voters are gone.
     sleep(Duration::from_secs(8));
     checks::quorums(world, &name)
@@ -158,7 +182,11 @@ pub fn change_members(world: &mut World, random: &mut Rnd) -> Checked {
 
 pub fn add_server(world: &mut World, random: &mut Rnd) -> Checked {
     let region = world.region(random);
-    if world.is_calm() { world.fleet.add_server(region).map(drop) } else { Ok(()) }
+    if world.is_calm() {
+        world.fleet.add_server(region).map(drop)
+    } else {
+        Ok(())
+    }
 }
 
 /// Gives a region a new, empty bucket with `region set`.
@@ -184,7 +212,10 @@ pub fn change_bucket(world: &mut World, random: &mut Rnd) -> Checked {
 
 /// Lowers the model's expectations by the warnings in a command's output. A command may weaken a promise if it says so.
 fn heed_warnings(world: &World, done: &Done) {
-    if ["breaks the promise", "ends the promise"].iter().any(|words| done.said().contains(words)) {
+    if ["breaks the promise", "ends the promise"]
+        .iter()
+        .any(|words| done.said().contains(words))
+    {
         world.model.lock().withdraw("/");
     }
     world.model.lock().has_broken_promise |= done.said().contains("breaks the promise");
@@ -209,7 +240,12 @@ impl Arguments {
     /// Operators with successive values of `turn` name different regions and local nodes.
     fn draw(world: &World, random: &mut Rnd, home: usize, tree: &str, turn: usize) -> Arguments {
         let servers = &world.fleet.servers;
-        let local = servers.iter().filter(|host| host.region == home).cycle().nth(turn).unwrap_or(&servers[0]);
+        let local = servers
+            .iter()
+            .filter(|host| host.region == home)
+            .cycle()
+            .nth(turn)
+            .unwrap_or(&servers[0]);
         Arguments([
             ("{home}", REGIONS[home].into()),
             ("{tree}", tree.into()),
@@ -221,7 +257,9 @@ impl Arguments {
     }
 
     fn fill(&self, text: &str) -> String {
-        self.0.iter().fold(text.into(), |text, (placeholder, value)| text.replace(placeholder, value))
+        self.0.iter().fold(text.into(), |text, (placeholder, value)| {
+            text.replace(placeholder, value)
+        })
     }
 }
 
@@ -252,7 +290,10 @@ fn run_one_of(world: &mut World, random: &mut Rnd, choices: &[Command]) -> Check
             let mut random = Rnd::new(random.next(), 0);
             scope.spawn(move || run_lines(world, &mut random, command.lines, arguments))
         }));
-        threads.into_iter().map(|thread| thread.join().expect("an operator only waits for commands")).collect()
+        threads
+            .into_iter()
+            .map(|thread| thread.join().expect("an operator only waits for commands"))
+            .collect()
     });
     let results = results?;
 
@@ -288,8 +329,17 @@ fn is_removed_anyway(world: &World, done: &Done, node: &str) -> bool {
     }
 
     sleep(PROPAGATION);
-    let saved = |host: &Host| Some(Topology::load(&Cluster::load(&host.config()).ok()?.node(&host.name).ok()?.data));
-    let mut entries = world.fleet.servers.iter().filter_map(saved).flat_map(|topology| topology.nodes);
+    let saved = |host: &Host| {
+        Some(Topology::load(
+            &Cluster::load(&host.config()).ok()?.node(&host.name).ok()?.data,
+        ))
+    };
+    let mut entries = world
+        .fleet
+        .servers
+        .iter()
+        .filter_map(saved)
+        .flat_map(|topology| topology.nodes);
     entries.any(|entry| entry.removed && entry.name == node)
 }
 
@@ -297,7 +347,11 @@ fn is_removed_anyway(world: &World, done: &Done, node: &str) -> bool {
 fn run_lines(world: &World, random: &mut Rnd, lines: &[&str], arguments: &Arguments) -> Checked<Done> {
     let done = attempt(&world.operator(), random, &arguments.fill(lines[0]))?;
     heed_warnings(world, &done);
-    if done.code != 0 || lines.len() == 1 { Ok(done) } else { run_lines(world, random, &lines[1..], arguments) }
+    if done.code != 0 || lines.len() == 1 {
+        Ok(done)
+    } else {
+        run_lines(world, random, &lines[1..], arguments)
+    }
 }
 
 /// Checks that the directory `copy`, which the command `name` has made, has each of `originals`.
@@ -324,19 +378,26 @@ fn check_copy(world: &World, name: &str, originals: &[(String, Bytes)], copy: &s
 
 /// Checks that an effect `Shows` or `Lacks` of the command `name` holds within `PROPAGATION`.
 fn check_listing(world: &World, name: &str, effect: Effect, arguments: &Arguments) -> Checked {
-    let (Effect::Shows(listing, wanted) | Effect::Lacks(listing, wanted)) = effect else { return Ok(()) };
+    let (Effect::Shows(listing, wanted) | Effect::Lacks(listing, wanted)) = effect else {
+        return Ok(());
+    };
     let wanted = arguments.fill(wanted);
     let has_words = |line: &str, wanted: &str| {
         let mut words = line.split([' ', ',', ';']);
         // After `setup`, a region's directory has a policy of its own in place of its group's.
-        wanted.split(' ').all(|wanted| words.any(|word| word == wanted || word.strip_prefix('/') == Some(wanted)))
+        wanted
+            .split(' ')
+            .all(|wanted| words.any(|word| word == wanted || word.strip_prefix('/') == Some(wanted)))
     };
 
     report::count("effects checked");
     eventually(PROPAGATION, || {
         let listed = world.operator().run(&arguments.fill(listing))?;
-        let wanted =
-            if listing.starts_with("data list") { as_inherited(&wanted, &listed.stdout) } else { wanted.clone() };
+        let wanted = if listing.starts_with("data list") {
+            as_inherited(&wanted, &listed.stdout)
+        } else {
+            wanted.clone()
+        };
         let is_right =
             listed.stdout.lines().any(|line| has_words(line, &wanted)) == matches!(effect, Effect::Shows(..));
         require(
@@ -350,8 +411,12 @@ fn check_listing(world: &World, name: &str, effect: Effect, arguments: &Argument
 /// Replaces the path in `wanted`, which has the form `PATH REGION`, with the nearest path at or above it in `listing`.
 /// `data list` omits a directory that has its parent's policy.
 fn as_inherited(wanted: &str, listing: &str) -> String {
-    let Some((path, region)) = wanted.split_once(' ') else { return wanted.into() };
+    let Some((path, region)) = wanted.split_once(' ') else {
+        return wanted.into();
+    };
     let listed = listing.lines().filter_map(|line| line.split_whitespace().next());
-    let nearest = listed.filter(|above| std::path::Path::new(path).starts_with(above)).max_by_key(|above| above.len());
+    let nearest = listed
+        .filter(|above| std::path::Path::new(path).starts_with(above))
+        .max_by_key(|above| above.len());
     format!("{} {region}", nearest.unwrap_or(path))
 }

@@ -53,7 +53,12 @@ fn run(world: &World, holder: &Host, spare: &Host, option: &str) -> Checked<bool
         return Ok(holder.run(&format!("backup restore --yes {option}"))?.code == 0);
     }
     fs::copy(holder.path("globalfs/recovery"), spare.path("recovery"))?;
-    spare.start(&format!("setup --restore ~/recovery {} {option}", fleet::site(spare)), "").becomes_ready()
+    spare
+        .start(
+            &format!("setup --restore ~/recovery {} {option}", fleet::site(spare)),
+            "",
+        )
+        .becomes_ready()
 }
 
 /// Tries a restore while the cluster runs, and checks that it is refused.
@@ -70,7 +75,12 @@ fn try_beside_cluster(world: &World, random: &mut Rnd, spare: &Host) -> Checked 
         spare.machine.state(|machine| machine.clock_error_s = error_s);
     }
     require(
-        !run(world, &world.operator(), spare, if random.chance(500) { "--accept-loss" } else { "" })?,
+        !run(
+            world,
+            &world.operator(),
+            spare,
+            if random.chance(500) { "--accept-loss" } else { "" },
+        )?,
         "a restore takes the buckets of a running cluster",
         &spare.name,
     )
@@ -98,11 +108,18 @@ fn replace_cluster(world: &mut World, random: &mut Rnd, spare: Host) -> Checked 
         for host in &old {
             let new = Host::new(&host.name, host.region)?;
             let prefix = |host: &Host| format!("{}:", host.machine.address());
-            fs::write(holder.config(), fs::read_to_string(holder.config())?.replace(&prefix(host), &prefix(&new)))?;
+            fs::write(
+                holder.config(),
+                fs::read_to_string(holder.config())?.replace(&prefix(host), &prefix(&new)),
+            )?;
             world.fleet.servers.push(new);
         }
     }
-    require(run(world, &holder, &spare, "")?, "a restore fails after `backup verify` has passed", &holder.name)?;
+    require(
+        run(world, &holder, &spare, "")?,
+        "a restore fails after `backup verify` has passed",
+        &holder.name,
+    )?;
     if world.fleet.authority.is_some() {
         world.fleet.found_nodes()?
     } else {

@@ -26,7 +26,10 @@ pub fn read_together(world: &mut World, random: &mut Rnd) -> Checked {
     let files = Vec::from_iter((0..FILES).filter_map(|_| first_version(world, random)));
     // A turn is one occasion on which the simulated scheduler runs a thread of the process.
     let turns_until_kill = random.below(400);
-    note(&template.host.name, format_args!("{MOUNTS} further mounts read {} files", files.len()));
+    note(
+        &template.host.name,
+        format_args!("{MOUNTS} further mounts read {} files", files.len()),
+    );
 
     world.calls.push(thread::Builder::new().spawn(move || {
         let mounts = Vec::from_iter((0..MOUNTS).filter_map(|_| template.start_again(&template.host).ok()));
@@ -60,6 +63,9 @@ fn read(mount: &Mount, path: &str, first: &Bytes) {
     if is_own {
         report::count("files read through shared caches");
     } else {
-        report::fail(Failure::new("a mount that shares its cache reads wrong bytes", path.to_owned()));
+        report::fail(Failure::new(
+            "a mount that shares its cache reads wrong bytes",
+            path.to_owned(),
+        ));
     }
 }

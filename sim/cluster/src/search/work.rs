@@ -50,7 +50,11 @@ struct Change {
 impl Change {
     fn new(world: &World, random: &mut Rnd, origin: &'static str, path: String, content: Bytes) -> Change {
         Change {
-            mount: if random.chance(400) { mount_in_focus(world, random) } else { random.pick(&world.mounts).clone() },
+            mount: if random.chance(400) {
+                mount_in_focus(world, random)
+            } else {
+                random.pick(&world.mounts).clone()
+            },
             model: world.model.clone(),
             call: world.model.lock().begin_call(),
             origin,
@@ -68,7 +72,10 @@ impl Change {
     /// Runs `work` on a new thread, and records the file in the model if `work` succeeds.
     fn start(self, world: &mut World, work: impl FnOnce(&Change) -> fs_client::Result<()> + Send + 'static) -> Checked {
         let Change { origin, path, .. } = &self;
-        note(&self.mount.host.name, format_args!("{path} is being {origin}, {} bytes", self.content.len()));
+        note(
+            &self.mount.host.name,
+            format_args!("{path} is being {origin}, {} bytes", self.content.len()),
+        );
         world.calls.push(thread::Builder::new().spawn(move || {
             let Change { origin, path, .. } = &self;
             match work(&self) {
@@ -84,14 +91,21 @@ impl Change {
 
     fn acknowledge(&self) {
         report::count(format!("files {}", self.origin));
-        self.model.lock().acknowledge(self.call, &self.path, self.origin, self.content.clone());
+        self.model
+            .lock()
+            .acknowledge(self.call, &self.path, self.origin, self.content.clone());
     }
 }
 
 /// A mount in a region that `World::region` draws, which is most often the focus.
 fn mount_in_focus(world: &World, random: &mut Rnd) -> Mount {
     let region = world.region(random);
-    world.mounts.iter().find(|mount| mount.host.region == region).unwrap_or(&world.mounts[0]).clone()
+    world
+        .mounts
+        .iter()
+        .find(|mount| mount.host.region == region)
+        .unwrap_or(&world.mounts[0])
+        .clone()
 }
 
 fn new_path(random: &mut Rnd, tree: &str) -> String {
@@ -118,14 +132,20 @@ pub fn start_calls(world: &mut World, random: &mut Rnd) -> Checked {
             work(world, random)?;
         }
     }
-    if random.chance(200) { link_as_older_release(world, random) } else { Ok(()) }
+    if random.chance(200) {
+        link_as_older_release(world, random)
+    } else {
+        Ok(())
+    }
 }
 
 /// Links a file into another tree without giving it that tree's policy. Such a file has the tree's promise only once
 /// `doctor` has called the promise kept.
 fn link_as_older_release(world: &mut World, random: &mut Rnd) -> Checked {
     let tree = world.tree(random);
-    let Some((old, content)) = settled_file(world, random, |directory| directory != tree) else { return Ok(()) };
+    let Some((old, content)) = settled_file(world, random, |directory| directory != tree) else {
+        return Ok(());
+    };
     world.model.lock().files.remove(&old);
 
     let path = new_path(random, &tree);
@@ -140,8 +160,9 @@ fn link_as_older_release(world: &mut World, random: &mut Rnd) -> Checked {
 /// Starts to create two files in each tree.
 pub fn create(world: &mut World, random: &mut Rnd) -> Checked {
     for tree in [world.trees.clone(), world.trees.clone()].concat() {
-        Change::of_new_file(world, random, "created", &tree)
-            .start(world, |change| change.mount.create(&change.path, change.content.clone()))?;
+        Change::of_new_file(world, random, "created", &tree).start(world, |change| {
+            change.mount.create(&change.path, change.content.clone())
+        })?;
     }
     Ok(())
 }
@@ -151,11 +172,24 @@ pub fn unpack(world: &mut World, random: &mut Rnd) -> Checked {
     let tree = world.tree(random);
     let mount = mount_in_focus(world, random);
     let changes = new_files(world, random, &mount, &tree, UNPACKED_FILES);
-    world.model.lock().writers.extend(changes.iter().map(|change| (change.content.clone(), mount.host.region)));
+    world
+        .model
+        .lock()
+        .writers
+        .extend(changes.iter().map(|change| (change.content.clone(), mount.host.region)));
 
-    note(&mount.host.name, format_args!("unpacks {UNPACKED_FILES} files into {tree}"));
+    note(
+        &mount.host.name,
+        format_args!("unpacks {UNPACKED_FILES} files into {tree}"),
+    );
     let is_abandoned = random.chance(250);
-    let job = move || if is_abandoned { create_and_vanish(&mount, changes) } else { create_in_turn(&changes) };
+    let job = move || {
+        if is_abandoned {
+            create_and_vanish(&mount, changes)
+        } else {
+            create_in_turn(&changes)
+        }
+    };
     world.calls.push(thread::Builder::new().spawn(job)?);
     Ok(())
 }
@@ -163,8 +197,13 @@ pub fn unpack(world: &mut World, random: &mut Rnd) -> Checked {
 /// Creates the files through a mount of their own, and kills that mount right after the last file. The nodes must
 /// upload what is left in the log.
 fn create_and_vanish(template: &Mount, changes: Vec<Change>) {
-    let Ok(mount) = template.start_again(&template.host) else { return };
-    create_in_turn(&Vec::from_iter(changes.into_iter().map(|change| Change { mount: mount.clone(), ..change })));
+    let Ok(mount) = template.start_again(&template.host) else {
+        return;
+    };
+    create_in_turn(&Vec::from_iter(changes.into_iter().map(|change| Change {
+        mount: mount.clone(),
+        ..change
+    })));
     mount.process.kill();
     note(&mount.host.name, "the mount of that job is killed");
 }
@@ -172,14 +211,20 @@ fn create_and_vanish(template: &Mount, changes: Vec<Change>) {
 /// After a failover, every tree with a promise must take writes without a further command.
 pub fn write_promised_trees(world: &World) -> Checked {
     let trees = world.model.lock().writable_trees();
-    let Some(mount) = world.mounts.iter().find(|mount| mount.process.ending().is_none()) else { return Ok(()) };
+    let Some(mount) = world.mounts.iter().find(|mount| mount.process.ending().is_none()) else {
+        return Ok(());
+    };
     for tree in trees.iter().filter(|tree| mount.walk(tree).is_ok()) {
         eventually(Duration::from_secs(45), || {
             let path = format!("{tree}/{:010}", kernel::now().as_millis());
             let call = world.model.lock().begin_call();
             let content = content(&path, BLOB_BYTES);
             let created = mount.create(&path, content.clone());
-            require(created.is_ok(), "a tree takes no writes after a failover", format!("{path}: {created:?}"))?;
+            require(
+                created.is_ok(),
+                "a tree takes no writes after a failover",
+                format!("{path}: {created:?}"),
+            )?;
 
             world.model.lock().acknowledge(call, &path, "created", content);
             report::count("writes after a failover");
@@ -191,22 +236,29 @@ pub fn write_promised_trees(world: &World) -> Checked {
 
 fn overwrite(world: &mut World, random: &mut Rnd) -> Checked {
     let tree = world.tree(random);
-    let Some((path, old)) = settled_file(world, random, |directory| directory == tree) else { return Ok(()) };
+    let Some((path, old)) = settled_file(world, random, |directory| directory == tree) else {
+        return Ok(());
+    };
     // A large overwrite is not atomic.
     if old.len() == LARGE_BYTES {
         return Ok(());
     }
     let new = content(&new_path(random, &path), old.len());
     world.model.lock().begin_overwrite(&path, new.clone());
-    Change::new(world, random, "overwritten", path, new)
-        .start(world, |change| change.mount.write(&change.path, OpenOptions::write_only(), change.content.clone()))
+    Change::new(world, random, "overwritten", path, new).start(world, |change| {
+        change
+            .mount
+            .write(&change.path, OpenOptions::write_only(), change.content.clone())
+    })
 }
 
 /// Renames or links some files into another tree.
 fn relocate(world: &mut World, random: &mut Rnd) -> Checked {
     let tree = world.tree(random);
     for _ in 0..random.range(2, 5) {
-        let Some((old, content)) = settled_file(world, random, |directory| directory != tree) else { break };
+        let Some((old, content)) = settled_file(world, random, |directory| directory != tree) else {
+            break;
+        };
 
         // The file is expected again, under its new path, once the call has succeeded.
         world.model.lock().files.remove(&old);
@@ -248,13 +300,17 @@ fn upload(world: &mut World, random: &mut Rnd) -> Checked {
 }
 
 pub fn remove(world: &mut World, random: &mut Rnd) -> Checked {
-    let Some((path, _)) = settled_file(world, random, |_| true) else { return Ok(()) };
+    let Some((path, _)) = settled_file(world, random, |_| true) else {
+        return Ok(());
+    };
     world.model.lock().files.remove(&path);
     let mount = random.pick(&world.mounts).clone();
-    world.calls.push(
-        thread::Builder::new()
-            .spawn(move || note(&mount.host.name, format_args!("removes {path}: {:?}", mount.remove_all(&path))))?,
-    );
+    world.calls.push(thread::Builder::new().spawn(move || {
+        note(
+            &mount.host.name,
+            format_args!("removes {path}: {:?}", mount.remove_all(&path)),
+        )
+    })?);
     Ok(())
 }
 
@@ -268,7 +324,11 @@ pub fn import(world: &mut World, random: &mut Rnd) {
 
     note(
         &mount.host.name,
-        format_args!("creates {} files in {tree}; the buckets are saved after {}", changes.len(), before.len()),
+        format_args!(
+            "creates {} files in {tree}; the buckets are saved after {}",
+            changes.len(),
+            before.len()
+        ),
     );
     create_all(before);
     sleep(Duration::from_secs(2));
@@ -281,7 +341,10 @@ fn new_files(world: &World, random: &mut Rnd, mount: &Mount, tree: &str, count: 
     let new = |_| {
         let path = new_path(random, tree);
         let content = content(&path, BLOB_BYTES);
-        Change { mount: mount.clone(), ..Change::new(world, random, "created", path, content) }
+        Change {
+            mount: mount.clone(),
+            ..Change::new(world, random, "created", path, content)
+        }
     };
     Vec::from_iter((0..count).map(new))
 }

@@ -132,7 +132,11 @@ impl World {
     /// Draws a living region, with a bias to the focus.
     pub fn region(&self, random: &mut Rnd) -> usize {
         let any = *random.pick(&self.regions);
-        if random.chance(FOCUS_CHANCE) && self.regions.contains(&self.focus) { self.focus } else { any }
+        if random.chance(FOCUS_CHANCE) && self.regions.contains(&self.focus) {
+            self.focus
+        } else {
+            any
+        }
     }
 
     /// Draws a tree, with a bias to the focus.
@@ -145,12 +149,20 @@ impl World {
     pub fn operator(&self) -> Host {
         let is_well = |host: &&Host| self.conditions.iter().all(|condition| !condition.affects(host));
         let servers = self.fleet.servers.iter().rev();
-        self.fleet.authority.iter().chain(servers).find(is_well).unwrap_or(self.fleet.operator()).clone()
+        self.fleet
+            .authority
+            .iter()
+            .chain(servers)
+            .find(is_well)
+            .unwrap_or(self.fleet.operator())
+            .clone()
     }
 
     /// Whether every condition has ended, and the cluster has had the time to recover.
     pub fn is_calm(&self) -> bool {
-        self.conditions.iter().all(|condition| condition.until + RECOVERY < kernel::now())
+        self.conditions
+            .iter()
+            .all(|condition| condition.until + RECOVERY < kernel::now())
     }
 
     /// Ends all conditions, and lets the cluster notice that.
@@ -173,7 +185,9 @@ impl World {
         let halted = Vec::from_iter(self.fleet.servers.extract_if(.., |host| is_chosen(host)));
         for host in &halted {
             // End its conditions first, because the end of a power-off would boot the server again.
-            self.conditions.extract_if(.., |condition| condition.affects(host)).for_each(Condition::end);
+            self.conditions
+                .extract_if(.., |condition| condition.affects(host))
+                .for_each(Condition::end);
             host.machine.halt();
         }
         halted

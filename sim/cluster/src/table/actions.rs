@@ -26,21 +26,33 @@ pub struct Action {
 
 /// An action that always runs to its end.
 const fn whole(name: &'static str, run: fn(&mut Cell) -> Checked) -> Action {
-    Action { name, prepare: |_| Ok(()), run, is_interrupted: false }
+    Action {
+        name,
+        prepare: |_| Ok(()),
+        run,
+        is_interrupted: false,
+    }
 }
 
 /// An action that runs to its end, and is also killed at each of its steps.
 const fn interrupted(name: &'static str, run: fn(&mut Cell) -> Checked) -> Action {
-    Action { is_interrupted: true, ..whole(name, run) }
+    Action {
+        is_interrupted: true,
+        ..whole(name, run)
+    }
 }
 
 /// The actions on one directory. Each cell runs its action on its own tree.
 pub const ON_TREES: &[Action] = &[
     interrupted("place set", |cell| cell.run("place set {target} --group us")),
-    interrupted("place set, without a move", |cell| cell.run("place set {target} --group us --no-move")),
+    interrupted("place set, without a move", |cell| {
+        cell.run("place set {target} --group us --no-move")
+    }),
     Action {
         prepare: |bench| bench.create_surviving_group("eu,ap,us"),
-        ..interrupted("place set, to survive", |cell| cell.run("place set {target} --survive eu,ap,us"))
+        ..interrupted("place set, to survive", |cell| {
+            cell.run("place set {target} --survive eu,ap,us")
+        })
     },
     interrupted("place auto", |cell| cell.run("place auto {target}")),
     interrupted("data set", |cell| cell.run("data set {target} --regions us")),
@@ -50,23 +62,39 @@ pub const ON_TREES: &[Action] = &[
     interrupted("compact", |cell| cell.run("compact {target}")),
     interrupted("clone", |cell| cell.run("clone {source} {target}/cloned")),
     interrupted("clone, a file", |cell| cell.run("clone {foreign} {target}/cloned")),
-    interrupted("clone, over it", |cell| cell.run("clone {counterpart} {target} --replace")),
+    interrupted("clone, over it", |cell| {
+        cell.run("clone {counterpart} {target} --replace")
+    }),
     interrupted("restore", |cell| cell.run("restore {target} --from before --replace")),
-    interrupted("subvolume delete", |cell| cell.run("subvolume delete {target} --recursive")),
+    interrupted("subvolume delete", |cell| {
+        cell.run("subvolume delete {target} --recursive")
+    }),
     interrupted("subvolume rekey", |cell| cell.run("subvolume rekey {target}")),
     interrupted("quota repair", |cell| cell.run("quota repair {target}")),
-    interrupted("copy", |cell| cell.run("copy globalfs:{counterpart} globalfs:{target} --delete --region us")),
+    interrupted("copy", |cell| {
+        cell.run("copy globalfs:{counterpart} globalfs:{target} --delete --region us")
+    }),
     // Without the tree there is no promise that an interruption could break.
     whole("restore, after rm -r", remove_and_restore),
     whole("mount, mv into it", |cell| move_in(cell, "{source}", "{target}/{name}")),
-    whole("mount, mv of a file into it", |cell| move_in(cell, "{foreign}", "{target}/moved")),
+    whole("mount, mv of a file into it", |cell| {
+        move_in(cell, "{foreign}", "{target}/moved")
+    }),
     whole("mount, mv of a file through a journal", move_in_by_journal),
     whole("mount, ln into it", |cell| {
-        cell.attempt(cell.bench.mount.link(&cell.expand("{foreign}"), &cell.expand("{target}/foreign")))
+        cell.attempt(
+            cell.bench
+                .mount
+                .link(&cell.expand("{foreign}"), &cell.expand("{target}/foreign")),
+        )
     }),
     whole("mount, mv below a region", move_away),
     whole("gateway, delete and put", empty_by_s3),
-    whole("gateway, copy", |cell| cell.bench.gateway.copy(&cell.expand("{foreign}"), &cell.expand("{target}/copied"))),
+    whole("gateway, copy", |cell| {
+        cell.bench
+            .gateway
+            .copy(&cell.expand("{foreign}"), &cell.expand("{target}/copied"))
+    }),
     whole("gateway, multipart", upload_in_parts),
 ];
 
@@ -75,11 +103,15 @@ pub const ON_CLUSTERS: &[Action] = &[
     interrupted("data set, on the root", |cell| cell.run("data set / --none")),
     whole("data trim", |cell| cell.run("data trim")),
     whole("group remove-learner", |cell| cell.run("group remove-learner us eu-1")),
-    whole("group remove-voter", |cell| cell.run("group remove-voter us-eu-ap ap-1")),
+    whole("group remove-voter", |cell| {
+        cell.run("group remove-voter us-eu-ap ap-1")
+    }),
     interrupted("group move", |cell| cell.run("group move us-eu-ap --to us")),
     interrupted("group replace", |cell| cell.run("group replace us us-1 ap-1")),
     interrupted("node drain", |cell| cell.run("node drain eu-1 --shrink")),
-    whole("region set, to share a bucket", |cell| cell.run("region set eu --bucket-of us")),
+    whole("region set, to share a bucket", |cell| {
+        cell.run("region set eu --bucket-of us")
+    }),
     interrupted("region set", change_bucket),
     whole("group add-voter", add_second_voter_in_us),
     whole("nobody, while a bucket is replaced", replace_bucket),
@@ -186,7 +218,9 @@ fn purge(cell: &mut Cell) -> Checked {
             let file = client.open(&path, OpenOptions::write_only().create(0o644)).await?;
             file.write_at(0, &content).await.map(|()| file)
         })?;
-        eventually(PATIENCE, || require(bench.stored(&[EU]).contains(&secret), "an upload gets no copy", &path))?;
+        eventually(PATIENCE, || {
+            require(bench.stored(&[EU]).contains(&secret), "an upload gets no copy", &path)
+        })?;
         Ok((file, secret))
     };
     bench.operator.must("snapshot delete / before")?;
@@ -205,7 +239,11 @@ fn purge(cell: &mut Cell) -> Checked {
     bench.mount.remove_all(&path)?;
 
     let refusal = bench.operator.run("purge")?.expect(&[6])?.stderr;
-    require(refusal.contains("--discard-uploads"), "`purge` does not name its option", refusal)?;
+    require(
+        refusal.contains("--discard-uploads"),
+        "`purge` does not name its option",
+        refusal,
+    )?;
     require(
         bench.stored(&[US]).contains(&abandoned),
         "`purge` takes the upload of a writer that may only be paused",
@@ -214,5 +252,9 @@ fn purge(cell: &mut Cell) -> Checked {
 
     bench.operator.must("purge --discard-uploads")?;
     let left = bench.stored(&[US, EU, AP]);
-    require(!left.contains(&truncated) && !left.contains(&abandoned), "`purge` leaves a secret", &path)
+    require(
+        !left.contains(&truncated) && !left.contains(&abandoned),
+        "`purge` leaves a secret",
+        &path,
+    )
 }

@@ -66,7 +66,10 @@ impl Bench {
     /// create it.
     pub fn create_surviving_group(&self, regions: &str) -> Checked {
         self.mount.make_directories(&format!("/{regions}"))?;
-        self.operator.insist(&format!("place set /{regions} --survive {regions}"))?.expect(&[0]).map(drop)
+        self.operator
+            .insist(&format!("place set /{regions} --survive {regions}"))?
+            .expect(&[0])
+            .map(drop)
     }
 
     /// Gives the cells their trees and promises, and takes the snapshot `before`.
@@ -81,7 +84,10 @@ impl Bench {
 
     /// The blobs in these regions' buckets.
     pub fn stored(&self, regions: &[usize]) -> Vec<Bytes> {
-        regions.iter().flat_map(|region| self.fleet.lock().buckets[*region].blobs()).collect()
+        regions
+            .iter()
+            .flat_map(|region| self.fleet.lock().buckets[*region].blobs())
+            .collect()
     }
 
     /// Destroys `us` with its bucket, and checks that each cell's promised files are still readable and in the backup.
@@ -94,14 +100,22 @@ impl Bench {
         note("", "region us dies with its bucket");
         let bucket = self.fleet.lock().buckets[US].clone();
         let servers = self.fleet.lock().servers.clone();
-        let hosts = servers.iter().chain([&self.mount.host, &self.journal.host, self.gateway.host()]);
-        hosts.filter(|host| host.region == US).for_each(|host| host.machine.halt());
+        let hosts = servers
+            .iter()
+            .chain([&self.mount.host, &self.journal.host, self.gateway.host()]);
+        hosts
+            .filter(|host| host.region == US)
+            .for_each(|host| host.machine.halt());
         bucket.reset_to(&Contents::default());
         let cells = each(cells, |cell| cell.check_after_loss());
 
         let verified = self.operator.run("backup verify --keys ~/globalfs/tls/content.keys")?;
         for cell in each(cells, |cell| cell.check_backup(&verified)) {
-            report::count(if cell.fatal_step.is_some() { "interrupted cells" } else { "whole cells" });
+            report::count(if cell.fatal_step.is_some() {
+                "interrupted cells"
+            } else {
+                "whole cells"
+            });
         }
         Ok(())
     }
@@ -114,7 +128,10 @@ impl Bench {
         sleep(SETTLING);
         eventually(PATIENCE, || {
             let status = self.operator.run("backup status --json")?.json();
-            let reached = status["restorable_to"].as_str().map(humantime::parse_rfc3339).transpose()?;
+            let reached = status["restorable_to"]
+                .as_str()
+                .map(humantime::parse_rfc3339)
+                .transpose()?;
             require(reached > Some(wanted), "the backup does not advance", status)
         })
     }
@@ -129,9 +146,10 @@ pub fn each<'b>(cells: Vec<Cell<'b>>, work: impl Fn(&mut Cell<'b>) -> Checked + 
         while let Some(mut cell) = next() {
             match work(&mut cell) {
                 Ok(()) => passed.lock().push(cell),
-                Err(Failure { kind, detail }) => {
-                    report::fail(Failure::new(kind, format!("{cell}: {detail}; the command said: {:?}", cell.said)))
-                }
+                Err(Failure { kind, detail }) => report::fail(Failure::new(
+                    kind,
+                    format!("{cell}: {detail}; the command said: {:?}", cell.said),
+                )),
             }
         }
     };

@@ -109,7 +109,8 @@ pub struct Cell<'b> {
 impl fmt::Display for Cell<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ({:?})", self.name, self.kind)?;
-        self.fatal_step.map_or(Ok(()), |step| write!(f, ", killed at step {step}"))
+        self.fatal_step
+            .map_or(Ok(()), |step| write!(f, ", killed at step {step}"))
     }
 }
 
@@ -173,7 +174,10 @@ impl<'b> Cell<'b> {
             _ => None,
         };
         if let Some(options) = options {
-            bench.operator.insist(&format!("subvolume create {} {options}", self.tree))?.expect(&[0])?;
+            bench
+                .operator
+                .insist(&format!("subvolume create {} {options}", self.tree))?
+                .expect(&[0])?;
         }
 
         // The gateway removes only the directories that it has made.
@@ -183,15 +187,22 @@ impl<'b> Cell<'b> {
 
         let lines: &[&str] = match self.kind {
             Kind::Copies => &["place set /{name} --group us", "data set {tree} --tree --regions us,eu"],
-            Kind::Sync => &["place set /{name} --group us", "data set {tree} --tree --regions us,eu --sync 1"],
+            Kind::Sync => &[
+                "place set /{name} --group us",
+                "data set {tree} --tree --regions us,eu --sync 1",
+            ],
             Kind::Survive => &["place set {tree} --survive us,eu,ap"],
-            Kind::GroupPolicy => {
-                &["group create {name} --on ap-1", "place set {tree} --group {name}", "data set {tree} --regions eu"]
-            }
+            Kind::GroupPolicy => &[
+                "group create {name} --on ap-1",
+                "place set {tree} --group {name}",
+                "data set {tree} --regions eu",
+            ],
             Kind::PlacementRule => &["place auto {tree}"],
             Kind::Encryption | Kind::Quota => &[],
         };
-        lines.iter().try_for_each(|line| bench.operator.must(&self.expand(line)).map(drop))
+        lines
+            .iter()
+            .try_for_each(|line| bench.operator.must(&self.expand(line)).map(drop))
     }
 
     /// The content for a file at `path`, which is added to `secrets` if the path is in the tree.
@@ -204,8 +215,9 @@ impl<'b> Cell<'b> {
     }
 
     pub fn write(&mut self, mount: &Mount, path: &str) -> Checked {
-        let written =
-            mount.make_directories(mount::split(path).0).and_then(|()| mount.create(path, self.content(path)));
+        let written = mount
+            .make_directories(mount::split(path).0)
+            .and_then(|()| mount.create(path, self.content(path)));
         written.map_err(|error| Failure::new("a write fails", format!("{path}: {error}")))
     }
 
@@ -217,8 +229,16 @@ impl<'b> Cell<'b> {
         self.said += &done.said();
         self.is_refused = done.code != 0 && !done.is_killed;
 
-        require(self.steps > 0 || self.fatal_step.is_none(), "a command shows no step at which to interrupt it", line)?;
-        if self.is_refused { done.expect(&REFUSALS).map(drop) } else { Ok(()) }
+        require(
+            self.steps > 0 || self.fatal_step.is_none(),
+            "a command shows no step at which to interrupt it",
+            line,
+        )?;
+        if self.is_refused {
+            done.expect(&REFUSALS).map(drop)
+        } else {
+            Ok(())
+        }
     }
 
     /// Notes the result of the cell's calls, which may be refused.
@@ -258,11 +278,16 @@ impl<'b> Cell<'b> {
         if self.kind == Kind::Survive && self.place == Place::Parent {
             return false;
         }
-        self.said.lines().filter(|line| WARNINGS.iter().any(|word| line.contains(word))).any(|line| {
-            let mut words = line.split(|c: char| !c.is_alphanumeric() && !"/-_".contains(c));
-            let names_group = ["has", "have"].iter().any(|verb| line.contains(&format!("group {} {verb}", self.name)));
-            names_group || words.any(|top| top.starts_with('/') && is_within(path, top))
-        })
+        self.said
+            .lines()
+            .filter(|line| WARNINGS.iter().any(|word| line.contains(word)))
+            .any(|line| {
+                let mut words = line.split(|c: char| !c.is_alphanumeric() && !"/-_".contains(c));
+                let names_group = ["has", "have"]
+                    .iter()
+                    .any(|verb| line.contains(&format!("group {} {verb}", self.name)));
+                names_group || words.any(|top| top.starts_with('/') && is_within(path, top))
+            })
     }
 
     /// The files that are still promised.
@@ -274,7 +299,9 @@ impl<'b> Cell<'b> {
         let promised = all
             .iter()
             .filter(|(path, kind)| *kind == FileKind::File && !path.contains(".globalfs-") && !self.is_released(path));
-        promised.map(|(path, _)| Ok((path.clone(), self.bench.mount.read(path)?))).collect()
+        promised
+            .map(|(path, _)| Ok((path.clone(), self.bench.mount.read(path)?)))
+            .collect()
     }
 
     /// Checks that a synchronous promise has a copy of each file outside `us`. The copies must exist as soon as the
@@ -304,13 +331,20 @@ impl<'b> Cell<'b> {
 
         match self.kind {
             Kind::Encryption => {
-                let is_hidden = bench.stored(&[US, EU, AP]).iter().all(|blob| !self.secrets.contains(blob));
+                let is_hidden = bench
+                    .stored(&[US, EU, AP])
+                    .iter()
+                    .all(|blob| !self.secrets.contains(blob));
                 require(is_hidden, "a bucket has plain contents", &self.tree)
             }
             Kind::Quota if self.fatal_step.is_none() || self.unfinished(&self.name)?.is_empty() => self.check_quota(),
             Kind::PlacementRule => {
                 let listed = bench.operator.must("place list --json")?.json();
-                require(items(&listed["rules"]).any(|rule| rule["path"] == self.tree), "a rule is gone", &self.tree)
+                require(
+                    items(&listed["rules"]).any(|rule| rule["path"] == self.tree),
+                    "a rule is gone",
+                    &self.tree,
+                )
             }
             _ => Ok(()),
         }
@@ -322,10 +356,18 @@ impl<'b> Cell<'b> {
         let grown = self.bench.mount.at(&large, |client, path| async move {
             let file = client.open(&path, OpenOptions::write_only().create(0o644)).await?;
             let open = client.fs().table().file(file.stat().await?.ino).ok_or(Errno::EBADF)?;
-            client.fs().writes().allocate(&open, 0, QUOTA_BYTES + 1, 0, false).await?;
+            client
+                .fs()
+                .writes()
+                .allocate(&open, 0, QUOTA_BYTES + 1, 0, false)
+                .await?;
             file.sync().await
         });
-        require(matches!(grown, Err(Error::Posix(Errno::EDQUOT))), "a quota is gone", format!("{grown:?}"))?;
+        require(
+            matches!(grown, Err(Error::Posix(Errno::EDQUOT))),
+            "a quota is gone",
+            format!("{grown:?}"),
+        )?;
         Ok(self.bench.mount.remove_all(&large)?)
     }
 
@@ -362,7 +404,11 @@ impl<'b> Cell<'b> {
         }
         // Exit code 5 says that problems were found. They may concern other cells.
         require(matches!(verified.code, 0 | 5), &verified.outcome, &verified.stderr)?;
-        let mut paths = self.promised.iter().map(|(path, _)| path.clone()).chain([self.tree.clone(), self.parent()]);
+        let mut paths = self
+            .promised
+            .iter()
+            .map(|(path, _)| path.clone())
+            .chain([self.tree.clone(), self.parent()]);
         paths.try_for_each(|path| {
             require(
                 verified.stdout.split([':', ' ', '\n']).all(|word| word != path),
@@ -374,5 +420,6 @@ impl<'b> Cell<'b> {
 }
 
 fn is_within(path: &str, top: &str) -> bool {
-    path.strip_prefix(top).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    path.strip_prefix(top)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }

@@ -39,7 +39,10 @@ impl Part {
     /// All parts but the interrupted actions on clusters. Their steps are known only after a whole run, which names
     /// them as follow-up jobs.
     pub fn all() -> impl Iterator<Item = Part> {
-        let on_clusters = (0..ON_CLUSTERS.len()).map(|action| Part::OnCluster { action, fatal_step: None });
+        let on_clusters = (0..ON_CLUSTERS.len()).map(|action| Part::OnCluster {
+            action,
+            fatal_step: None,
+        });
         on_clusters
             .chain((0..ON_TREES.len()).flat_map(|action| Place::ALL.map(|place| Part::OnTrees { action, place })))
     }
@@ -49,8 +52,13 @@ impl Part {
         let Some((whole, step)) = name.split_once(KILLED_AT) else {
             return Part::all().find(|part| part.to_string() == name);
         };
-        let Part::OnCluster { action, .. } = Part::named(whole)? else { return None };
-        Some(Part::OnCluster { action, fatal_step: Some(step.parse().ok()?) })
+        let Part::OnCluster { action, .. } = Part::named(whole)? else {
+            return None;
+        };
+        Some(Part::OnCluster {
+            action,
+            fatal_step: Some(step.parse().ok()?),
+        })
     }
 }
 
@@ -119,13 +127,25 @@ fn change_trees<'b>(bench: &'b Bench, action: &Action, place: Place, is_sample: 
 
 /// Plays an action once on a cluster with a tree of each kind. Returns the cells that have passed so far.
 fn change_cluster(bench: &Bench, action: usize, fatal_step: Option<usize>, is_sample: bool) -> Checked<Vec<Cell<'_>>> {
-    let mut cells = bench.prepare(Kind::ALL.map(|kind| Cell::new(bench, kind, Place::Tree, fatal_step)).into())?;
+    let mut cells = bench.prepare(
+        Kind::ALL
+            .map(|kind| Cell::new(bench, kind, Place::Tree, fatal_step))
+            .into(),
+    )?;
     // The action runs in one cell on behalf of all. That is the cell with `--sync`, whose tree `purge` needs.
-    let Some(actor) = cells.iter_mut().find(|cell| cell.kind == Kind::Sync) else { return Ok(cells) };
+    let Some(actor) = cells.iter_mut().find(|cell| cell.kind == Kind::Sync) else {
+        return Ok(cells);
+    };
     (ON_CLUSTERS[action].run)(actor)?;
     if ON_CLUSTERS[action].is_interrupted && fatal_step.is_none() {
         for step in fatal_steps(actor, is_sample) {
-            report::continue_with(Job::Table { part: Part::OnCluster { action, fatal_step: Some(step) }, is_sample });
+            report::continue_with(Job::Table {
+                part: Part::OnCluster {
+                    action,
+                    fatal_step: Some(step),
+                },
+                is_sample,
+            });
         }
     }
 

@@ -30,13 +30,19 @@ pub struct Gateway {
 impl Gateway {
     pub fn start(host: &Host) -> Checked<Gateway> {
         let process = Mount::start(host, Durability::Call)?;
-        let exports = Exports { named: [(BUCKET.into(), "/".into())].into(), parent: None };
+        let exports = Exports {
+            named: [(BUCKET.into(), "/".into())].into(),
+            parent: None,
+        };
         let options = ConnectOptions::new(REGIONS[host.region]);
         let api = process.call(|client| async {
             let opened = gateway::without_http(client.clone(), exports, options, Memory::divide(0, &[])).await;
             opened.map_err(|failure| Error::Config(failure.message()))
         })?;
-        Ok(Gateway { process, api: &**Box::leak(Box::new(api)) })
+        Ok(Gateway {
+            process,
+            api: &**Box::leak(Box::new(api)),
+        })
     }
 
     pub fn host(&self) -> &Host {
@@ -62,20 +68,35 @@ impl Gateway {
     }
 
     pub fn delete(&self, path: &str) -> Checked {
-        let input = DeleteObjectInput { bucket: BUCKET.into(), key: key(path), ..Default::default() };
+        let input = DeleteObjectInput {
+            bucket: BUCKET.into(),
+            key: key(path),
+            ..Default::default()
+        };
         self.call(self.api.delete_object(request(input))).map(drop)
     }
 
     pub fn copy(&self, from: &str, to: &str) -> Checked {
         let source = CopySource::parse(&format!("{BUCKET}{from}"))?;
-        let input = CopyObjectInput::builder().bucket(BUCKET.into()).key(key(to)).copy_source(source).build()?;
+        let input = CopyObjectInput::builder()
+            .bucket(BUCKET.into())
+            .key(key(to))
+            .copy_source(source)
+            .build()?;
         self.call(self.api.copy_object(request(input))).map(drop)
     }
 
     /// Uploads one part, and runs `check` before it completes the upload.
     pub fn put_in_parts(&self, path: &str, content: Bytes, check: impl FnOnce() -> Checked) -> Checked {
-        let input = CreateMultipartUploadInput { bucket: BUCKET.into(), key: key(path), ..Default::default() };
-        let upload_id = self.call(self.api.create_multipart_upload(request(input)))?.upload_id.unwrap_or_default();
+        let input = CreateMultipartUploadInput {
+            bucket: BUCKET.into(),
+            key: key(path),
+            ..Default::default()
+        };
+        let upload_id = self
+            .call(self.api.create_multipart_upload(request(input)))?
+            .upload_id
+            .unwrap_or_default();
 
         let input = UploadPartInput {
             bucket: BUCKET.into(),
@@ -89,7 +110,11 @@ impl Gateway {
         let e_tag = self.call(self.api.upload_part(request(input)))?.e_tag;
         check()?;
 
-        let parts = Some(vec![CompletedPart { e_tag, part_number: Some(1), ..Default::default() }]);
+        let parts = Some(vec![CompletedPart {
+            e_tag,
+            part_number: Some(1),
+            ..Default::default()
+        }]);
         let input = CompleteMultipartUploadInput {
             bucket: BUCKET.into(),
             key: key(path),

@@ -31,7 +31,11 @@ fn expect_safeguard(line: &str, safeguard: &str, words: &str) {
 
 #[test]
 fn fsync_fails_for_a_write_that_a_failover_discards() {
-    expect_safeguard("--seed 1798841376069027 --steps 3,4,5,7,8", "Generations", "under a promise during the loss");
+    expect_safeguard(
+        "--seed 1798841376069027 --steps 3,4,5,7,8",
+        "Generations",
+        "under a promise during the loss",
+    );
 }
 
 #[test]
@@ -51,7 +55,11 @@ fn promise_is_not_kept_while_a_linked_file_lacks_its_policy() {
 
 #[test]
 fn upload_across_a_new_promise_gets_its_policy() {
-    expect_safeguard("--seed 97 --steps 0,1,3,5,6", "LatePolicies", "uploaded while its promise was made");
+    expect_safeguard(
+        "--seed 97 --steps 0,1,3,5,6",
+        "LatePolicies",
+        "uploaded while its promise was made",
+    );
 }
 
 #[test]
@@ -66,7 +74,11 @@ fn two_additions_to_a_policy_both_hold() {
 
 #[test]
 fn new_promise_is_not_kept_while_learners_trail() {
-    expect_safeguard("--seed 1798841376068923 --steps 0,2,3,4", "SpreadLogs", "before `doctor` said kept");
+    expect_safeguard(
+        "--seed 1798841376068923 --steps 0,2,3,4",
+        "SpreadLogs",
+        "before `doctor` said kept",
+    );
 }
 
 #[test]
@@ -96,7 +108,11 @@ fn failover_waits_for_a_silent_member() {
 
 #[test]
 fn file_that_a_dead_mount_has_logged_is_uploaded_to_its_region() {
-    expect_safeguard("--seed 1798971199970774 --steps 1,2", "LoggedOrigins", "its writer's region");
+    expect_safeguard(
+        "--seed 1798971199970774 --steps 1,2",
+        "LoggedOrigins",
+        "its writer's region",
+    );
 }
 
 #[test]

@@ -166,7 +166,10 @@ pub(crate) fn run(seed: u64, main: impl FnOnce() -> u8 + 'static) -> u8 {
         machines: Vec::new(),
         used_stacks: Vec::new(),
     };
-    assert!(KERNEL.set(OneThread(RefCell::new(kernel))).is_ok(), "a process runs one simulation");
+    assert!(
+        KERNEL.set(OneThread(RefCell::new(kernel))).is_ok(),
+        "a process runs one simulation"
+    );
     Machine::new("simulator", 0).start("", main);
 
     loop {
@@ -189,9 +192,15 @@ impl Kernel {
                 return Next::End(ending);
             }
 
-            let is_due = self.timers.first_key_value().is_some_and(|((time, _), _)| *time <= self.now);
+            let is_due = self
+                .timers
+                .first_key_value()
+                .is_some_and(|((time, _), _)| *time <= self.now);
             if is_due || self.ready.is_empty() {
-                let ((time, _), timer) = self.timers.pop_first().expect("a deadlock: all threads wait for each other");
+                let ((time, _), timer) = self
+                    .timers
+                    .pop_first()
+                    .expect("a deadlock: all threads wait for each other");
                 self.now = self.now.max(time);
                 match timer {
                     Timer::Call(call) => return Next::Call(call),

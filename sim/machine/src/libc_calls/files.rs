@@ -189,7 +189,11 @@ pub(crate) fn release(descriptor: c_int) {
 fn is_on_other_machine(path: &[u8]) -> bool {
     let path = Path::new(OsStr::from_bytes(path));
     Machine::current().state(|own| {
-        !path.starts_with(&own.folder) && own.folder.parent().is_some_and(|all| path != all && path.starts_with(all))
+        !path.starts_with(&own.folder)
+            && own
+                .folder
+                .parent()
+                .is_some_and(|all| path != all && path.starts_with(all))
     })
 }
 
@@ -202,11 +206,21 @@ fn register(descriptor: c_int, kind: Descriptor) -> c_int {
 }
 
 fn kind_of(descriptor: c_int) -> Descriptor {
-    with(|kernel| kernel.descriptors.get(&descriptor).map_or(Descriptor::Other, |(_, kind)| *kind))
+    with(|kernel| {
+        kernel
+            .descriptors
+            .get(&descriptor)
+            .map_or(Descriptor::Other, |(_, kind)| *kind)
+    })
 }
 
 fn update(descriptor: c_int, kind: Descriptor) {
-    with(|kernel| _ = kernel.descriptors.entry(descriptor).and_modify(|(_, known)| *known = kind));
+    with(|kernel| {
+        _ = kernel
+            .descriptors
+            .entry(descriptor)
+            .and_modify(|(_, known)| *known = kind)
+    });
 }
 
 fn size_of_file(descriptor: c_int) -> i64 {
@@ -221,7 +235,11 @@ fn size_of_file(descriptor: c_int) -> i64 {
 fn capture(descriptor: c_int, bytes: &[u8]) {
     with(|kernel| {
         let output = &mut kernel.process(kernel.caller()).output;
-        let text = if descriptor == libc::STDOUT_FILENO { &mut output.stdout } else { &mut output.stderr };
+        let text = if descriptor == libc::STDOUT_FILENO {
+            &mut output.stdout
+        } else {
+            &mut output.stderr
+        };
         text.push_str(&String::from_utf8_lossy(bytes));
     });
 }

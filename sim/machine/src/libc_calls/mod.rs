@@ -52,7 +52,10 @@ pub(crate) use threads::{Destructor, real};
 /// and from returning memory to the system.
 pub(crate) fn prepare() {
     let threads = std::fs::read_dir("/proc/self/task").map(Iterator::count);
-    assert!(matches!(threads, Ok(1)), "a simulation needs a process without other threads");
+    assert!(
+        matches!(threads, Ok(1)),
+        "a simulation needs a process without other threads"
+    );
 
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, 1);

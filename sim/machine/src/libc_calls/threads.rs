@@ -125,7 +125,11 @@ unsafe fn futex(word: *const u32, operation: c_int, value: u32, timeout: *const 
     }
 
     let timeout = unsafe { timeout.as_ref() }.map(|time| to_duration(time).saturating_sub(origin));
-    if kernel::wait(Some(event), timeout) { 0 } else { fail(libc::ETIMEDOUT) }
+    if kernel::wait(Some(event), timeout) {
+        0
+    } else {
+        fail(libc::ETIMEDOUT)
+    }
 }
 
 /// Ends the calling thread's process. The thread then waits forever.
@@ -152,5 +156,8 @@ fn to_duration(time: &timespec) -> Duration {
 }
 
 pub(super) fn to_timespec(time: Duration) -> timespec {
-    timespec { tv_sec: time.as_secs() as libc::time_t, tv_nsec: time.subsec_nanos().into() }
+    timespec {
+        tv_sec: time.as_secs() as libc::time_t,
+        tv_nsec: time.subsec_nanos().into(),
+    }
 }

@@ -86,9 +86,16 @@ pub struct Handle(Half);
 
 /// Connects two parties, the client first, and returns their handles in the same order.
 pub fn establish(parties: [Party; 2], tuning: &Tuning) -> [Arc<Handle>; 2] {
-    let connection = Arc::new(Connection { parties, ends: Default::default(), tuning: tuning.clone() });
+    let connection = Arc::new(Connection {
+        parties,
+        ends: Default::default(),
+        tuning: tuning.clone(),
+    });
     [Side::Client, Side::Server].map(|side| {
-        let half = Half { connection: connection.clone(), side };
+        let half = Half {
+            connection: connection.clone(),
+            side,
+        };
         half.end().lock().hear();
         half.clone().keep_alive();
         Arc::new(Handle(half))
@@ -134,7 +141,10 @@ impl Half {
     }
 
     fn peer(&self) -> Half {
-        Half { connection: self.connection.clone(), side: !self.side }
+        Half {
+            connection: self.connection.clone(),
+            side: !self.side,
+        }
     }
 
     /// The route from this side to the peer.
@@ -176,7 +186,9 @@ impl Half {
                     self.route().line.delay
                 };
                 let half = self.clone();
-                kernel::call_at(kernel::now() + delay, move || half.end().lock().close(ConnectionError::Reset));
+                kernel::call_at(kernel::now() + delay, move || {
+                    half.end().lock().close(ConnectionError::Reset)
+                });
             }
             return false;
         }
@@ -216,7 +228,10 @@ impl Half {
         let is_stalled = route.is_stalled || (pipe.is_bulk && route.line.is_bulk_stalled);
 
         // Data on the wire still arrive after their sender has died or closed, but are not retransmitted.
-        let is_overdue = pipe.in_flight.front().is_some_and(|(arrival, _)| now >= *arrival + RETRANSMISSION);
+        let is_overdue = pipe
+            .in_flight
+            .front()
+            .is_some_and(|(arrival, _)| now >= *arrival + RETRANSMISSION);
         if is_overdue && !self.is_live() {
             return;
         }
@@ -263,8 +278,14 @@ impl Half {
 impl Handle {
     fn stream(self: &Arc<Handle>, [outgoing, incoming]: [SharedPipe; 2]) -> Stream {
         (
-            Box::new(Writer { handle: self.clone(), pipe: outgoing }),
-            Box::new(Reader { handle: self.clone(), pipe: incoming }),
+            Box::new(Writer {
+                handle: self.clone(),
+                pipe: outgoing,
+            }),
+            Box::new(Reader {
+                handle: self.clone(),
+                pipe: incoming,
+            }),
         )
     }
 }
@@ -313,9 +334,13 @@ impl Session for Handle {
 
     fn close(&self, error_code: VarInt, reason: &[u8]) {
         if self.0.is_live() {
-            let close = ApplicationClose { error_code, reason: Bytes::copy_from_slice(reason) };
+            let close = ApplicationClose {
+                error_code,
+                reason: Bytes::copy_from_slice(reason),
+            };
             self.0.end().lock().close(ConnectionError::LocallyClosed);
-            self.0.signal(|peer| peer.close(ConnectionError::ApplicationClosed(close)));
+            self.0
+                .signal(|peer| peer.close(ConnectionError::ApplicationClosed(close)));
         }
     }
 
@@ -385,7 +410,12 @@ impl simulated::Reader for Reader {
             Some(None) => Poll::Ready(Ok(None)),
             None => {
                 pipe.reader = Some(context.waker().clone());
-                self.handle.0.end().lock().poll_closed(context).map(|reason| Err(reason.into()))
+                self.handle
+                    .0
+                    .end()
+                    .lock()
+                    .poll_closed(context)
+                    .map(|reason| Err(reason.into()))
             }
         }
     }

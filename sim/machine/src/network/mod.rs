@@ -35,8 +35,15 @@ pub struct Line {
 
 /// Reads or changes the line from one region to another.
 pub fn line<T>(from: usize, to: usize, work: impl FnOnce(&mut Line) -> T) -> T {
-    let delay = if from == to { Duration::from_micros(200) } else { Duration::from_millis(1) };
-    work(LINES.lock().entry((from, to)).or_insert(Line { delay, ..Line::default() }))
+    let delay = if from == to {
+        Duration::from_micros(200)
+    } else {
+        Duration::from_millis(1)
+    };
+    work(LINES.lock().entry((from, to)).or_insert(Line {
+        delay,
+        ..Line::default()
+    }))
 }
 
 /// The state of the path from one process to another, at this moment.
@@ -57,6 +64,10 @@ fn route(from: Process, to: Process) -> Route {
         let line = line(sender.region, receiver.region, |line| *line);
         let is_cut = !is_local && (line.is_cut || sender.is_isolated || receiver.is_isolated);
         let is_frozen = sender.is_frozen || receiver.is_frozen;
-        Route { line, is_open: is_alive && !is_cut && !is_frozen, is_stalled: receiver.is_stalled }
+        Route {
+            line,
+            is_open: is_alive && !is_cut && !is_frozen,
+            is_stalled: receiver.is_stalled,
+        }
     })
 }

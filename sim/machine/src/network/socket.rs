@@ -115,7 +115,10 @@ impl Port {
         sleep(kernel::jittered(2 * route(self.process, peer.process).line.delay)).await;
         if !self.trusts(&peer) || !peer.trusts(&self) {
             let reason = "the cryptographic handshake failed: invalid peer certificate".into();
-            return Err(ConnectionError::ApplicationClosed(ApplicationClose { error_code: VarInt::MAX, reason }));
+            return Err(ConnectionError::ApplicationClosed(ApplicationClose {
+                error_code: VarInt::MAX,
+                reason,
+            }));
         }
 
         let [dialled, accepted] = connection::establish([self.party(), peer.party()], &self.tuning);
@@ -148,6 +151,11 @@ impl simulated::Socket for Socket {
 
     fn close(&self, code: VarInt, reason: &[u8]) {
         self.0.backlog.lock().take();
-        self.0.connections.lock().iter().filter_map(Weak::upgrade).for_each(|handle| handle.close(code, reason));
+        self.0
+            .connections
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .for_each(|handle| handle.close(code, reason));
     }
 }

@@ -31,7 +31,12 @@ impl Machine {
     /// The `globalfs` command on this machine.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(binary());
-        command.arg("--config").arg(self.config()).args(arguments).current_dir(&self.0).stdin(Stdio::null());
+        command
+            .arg("--config")
+            .arg(self.config())
+            .args(arguments)
+            .current_dir(&self.0)
+            .stdin(Stdio::null());
         command.env("GLOBALFS_CACHE_SIZE", "0");
         command
     }
@@ -48,7 +53,9 @@ impl Cluster {
         let folder = self.machine_folder(name);
         if !folder.exists() {
             fs::create_dir_all(folder.join("tls")).unwrap();
-            let own = certificates.iter().flat_map(|name| [format!("tls/{name}.crt"), format!("tls/{name}.key")]);
+            let own = certificates
+                .iter()
+                .flat_map(|name| [format!("tls/{name}.crt"), format!("tls/{name}.key")]);
             let is_node = certificates.iter().any(|name| name.starts_with("node."));
             let keys = Some("tls/content.keys".to_owned()).filter(|keys| is_node && self.data().join(keys).exists());
             for file in own.chain(keys).chain(["cluster.toml".into(), "tls/ca.crt".into()]) {
@@ -64,17 +71,34 @@ impl Cluster {
 
     /// The folder that is a region's bucket.
     pub fn bucket(&self, region: &str) -> PathBuf {
-        if self.options.is_separate { self.folder.clone() } else { self.data() }.join("buckets").join(region)
+        if self.options.is_separate {
+            self.folder.clone()
+        } else {
+            self.data()
+        }
+        .join("buckets")
+        .join(region)
     }
 
     /// A node's data directory.
     pub fn node_data(&self, node: &str) -> PathBuf {
-        if self.options.is_separate { self.machine_folder(node) } else { self.data() }.join("nodes").join(node)
+        if self.options.is_separate {
+            self.machine_folder(node)
+        } else {
+            self.data()
+        }
+        .join("nodes")
+        .join(node)
     }
 
     /// The log of a node, or of `mount-REGION`.
     pub fn log(&self, name: &str) -> PathBuf {
-        if self.options.is_separate { self.folder.clone() } else { self.data() }.join(format!("log/{name}.log"))
+        if self.options.is_separate {
+            self.folder.clone()
+        } else {
+            self.data()
+        }
+        .join(format!("log/{name}.log"))
     }
 
     /// Adds a node to the cluster, and starts it on a new machine.
@@ -99,7 +123,10 @@ impl Cluster {
     pub(super) fn found_machines(&self, settings: &[(&str, &str)]) {
         let (data, regions) = (self.data(), &self.options.regions);
         let mut init = Command::new(binary());
-        init.arg("init").arg(&data).args(["--regions", &regions.join(",")]).args(&self.options.extra);
+        init.arg("init")
+            .arg(&data)
+            .args(["--regions", &regions.join(",")])
+            .args(&self.options.extra);
         init.args(["--nodes-per-region", &self.options.nodes_per_region.to_string()]);
         if !self.options.extra.iter().any(|argument| argument == "--bucket") {
             init.arg("--bucket").arg(self.bucket("{region}"));
@@ -130,14 +157,20 @@ impl Cluster {
     /// Founds the nodes on empty machines, and mounts.
     pub fn start_anew(&self) {
         self.start_nodes(&["--found"]);
-        eventually("the placements and learners", || self.globalfs(&["place", "apply"]).status.success().then_some(()));
+        eventually("the placements and learners", || {
+            self.globalfs(&["place", "apply"]).status.success().then_some(())
+        });
         self.start_mounts();
     }
 
     /// Starts those of the founding nodes that do not run.
     pub(super) fn start_nodes(&self, options: &[&str]) {
         let (running, numbers) = (self.nodes(), || 1..=self.options.nodes_per_region);
-        let names = self.options.regions.iter().flat_map(|region| numbers().map(move |at| format!("{region}-{at}")));
+        let names = self
+            .options
+            .regions
+            .iter()
+            .flat_map(|region| numbers().map(move |at| format!("{region}-{at}")));
         let missing = names.filter(|name| !running.contains_key(name));
         let started: Vec<_> = missing.map(|name| (self.spawn_node(&name, options), name)).collect();
         started.iter().for_each(|(ready, name)| await_ready(name, ready));
@@ -152,7 +185,9 @@ impl Cluster {
             Part::Up | Part::Other => false,
         });
         processes.iter().for_each(|process| process.signal(Signal::KILL));
-        eventually("killed processes to end", || processes.iter().all(|one| !one.is_alive()).then_some(()));
+        eventually("killed processes to end", || {
+            processes.iter().all(|one| !one.is_alive()).then_some(())
+        });
     }
 
     /// Starts what [`Cluster::kill_region`] has killed.
@@ -174,29 +209,44 @@ impl Cluster {
     pub(super) fn start_mounts(&self) {
         let regions = &self.options.regions;
         let started = Vec::from_iter(regions.iter().map(|region| (self.spawn_mount(region), region)));
-        started.iter().for_each(|(ready, region)| await_ready(&format!("mount-{region}"), ready));
+        started
+            .iter()
+            .for_each(|(ready, region)| await_ready(&format!("mount-{region}"), ready));
         eventually("every mount to show the placed directories", || {
-            regions.iter().all(|own| regions.iter().all(|placed| self.path(own, placed).is_dir())).then_some(())
+            regions
+                .iter()
+                .all(|own| regions.iter().all(|placed| self.path(own, placed).is_dir()))
+                .then_some(())
         });
     }
 
     /// Ends the mounts, then the nodes.
     pub(super) fn stop_machines(&self) {
-        let (nodes, others): (Vec<_>, Vec<_>) =
-            self.processes().into_iter().partition(|process| matches!(process.part, Part::Node(_)));
+        let (nodes, others): (Vec<_>, Vec<_>) = self
+            .processes()
+            .into_iter()
+            .partition(|process| matches!(process.part, Part::Node(_)));
         for processes in [others, nodes] {
             processes.iter().for_each(|process| process.signal(Signal::TERM));
-            eventually("the processes to end", || processes.iter().all(|process| !process.is_alive()).then_some(()));
+            eventually("the processes to end", || {
+                processes.iter().all(|process| !process.is_alive()).then_some(())
+            });
         }
     }
 
     /// The machine for a further mount or a service, with the certificate that its arguments call for.
     pub(super) fn machine_for(&self, name: &str, arguments: &[&str]) -> Machine {
         let after = |option: &str| arguments.iter().skip_while(|word| **word != option).nth(1).copied();
-        let identity = arguments.iter().flat_map(|word| word.split(',')).find_map(|one| one.strip_prefix("identity="));
+        let identity = arguments
+            .iter()
+            .flat_map(|word| word.split(','))
+            .find_map(|one| one.strip_prefix("identity="));
         let certificate = match after("--name") {
             Some(node) => format!("node.{node}"),
-            None => format!("client.{}", identity.or(after("--region")).expect("it has a name or a region")),
+            None => format!(
+                "client.{}",
+                identity.or(after("--region")).expect("it has a name or a region")
+            ),
         };
         self.machine(name, &[&certificate])
     }
@@ -208,16 +258,26 @@ impl Cluster {
 
     /// The process ends with the cluster, which finds it by its arguments.
     fn spawn(&self, name: &str, mut command: Command) -> Receiver<()> {
-        let log = fs::File::options().create(true).append(true).open(self.log(name)).unwrap();
+        let log = fs::File::options()
+            .create(true)
+            .append(true)
+            .open(self.log(name))
+            .unwrap();
         let mut child = command.stdout(Stdio::piped()).stderr(log).spawn().unwrap();
-        let ready = wait_for_line(child.stdout.take().unwrap(), "ready", self.log(name).with_extension("out"));
+        let ready = wait_for_line(
+            child.stdout.take().unwrap(),
+            "ready",
+            self.log(name).with_extension("out"),
+        );
         std::thread::spawn(move || child.wait());
         ready
     }
 }
 
 fn await_ready(name: &str, ready: &Receiver<()>) {
-    ready.recv_timeout(HANG).unwrap_or_else(|error| panic!("{name} is not ready: {error}"));
+    ready
+        .recv_timeout(HANG)
+        .unwrap_or_else(|error| panic!("{name} is not ready: {error}"));
 }
 
 /// Its port is below those that `globalfs up` and the kernel choose, so it stays free while its node is down.
@@ -228,7 +288,10 @@ pub fn free_address() -> String {
     // The archived machines of a release have these.
     let ports = std::iter::repeat_with(port).filter(|port| !(14_700..14_710).contains(port));
     let addresses = ports.map(|port| format!("127.0.0.1:{port}"));
-    addresses.take(1000).find(|address| UdpSocket::bind(address).is_ok()).expect("a free port")
+    addresses
+        .take(1000)
+        .find(|address| UdpSocket::bind(address).is_ok())
+        .expect("a free port")
 }
 
 /// Gives other values to these keys of a `cluster.toml`.

@@ -31,7 +31,9 @@ impl Namespace<'_> {
         self.level = context.level;
         self.index = context.index;
         (self.moment, self.group_moment) = (context.moment, context.group_moment);
-        self.now = self.correction.map_or(logged_time(context), |beat| beat.time_at(context.index));
+        self.now = self
+            .correction
+            .map_or(logged_time(context), |beat| beat.time_at(context.index));
         self.command.is_time_corrected = self.correction.is_some();
     }
 }
@@ -56,11 +58,19 @@ impl Machine for Namespace<'_> {
         }
 
         let usual = Machine::contribute(self, context, command);
-        let Ok(mut part) = codec::decode_contribution(&usual) else { return usual };
+        let Ok(mut part) = codec::decode_contribution(&usual) else {
+            return usual;
+        };
         // An inode follows its name only into a directory that is placed on its own home. Reporting another placement
         // therefore keeps the inode where it is.
-        let elsewhere = command.groups().find(|group| *group != self.group).unwrap_or(self.group);
-        part.facts.parents.iter_mut().for_each(|parent| parent.placement = elsewhere);
+        let elsewhere = command
+            .groups()
+            .find(|group| *group != self.group)
+            .unwrap_or(self.group);
+        part.facts
+            .parents
+            .iter_mut()
+            .for_each(|parent| parent.placement = elsewhere);
         codec::encode_contribution(&part)
     }
 
@@ -72,8 +82,15 @@ impl Machine for Namespace<'_> {
 
         // `Malformed` is the rank with the highest precedence, so this refusal wins over those of the other groups.
         // Their reasons do not count for a command that has left its place in the order.
-        let refusals = vec![Refusal { rank: Rank::Malformed, error: OpError::Stale(Vec::new()) }];
-        codec::encode_contribution(&Contribution { level: self.level, refusals, ..Contribution::default() })
+        let refusals = vec![Refusal {
+            rank: Rank::Malformed,
+            error: OpError::Stale(Vec::new()),
+        }];
+        codec::encode_contribution(&Contribution {
+            level: self.level,
+            refusals,
+            ..Contribution::default()
+        })
     }
 
     fn execute(&mut self, context: &Context, command: &Command, contributions: &Contributions) -> Bytes {
@@ -81,11 +98,16 @@ impl Machine for Namespace<'_> {
         if command.is_multi_group() {
             // All destinations must use the same time, even if only some of them are in a correction. Those put their
             // corrected time into their contributions, and the latest one wins.
-            let corrected = contributions.iter().filter_map(|(_, part)| Some(codec::split_time(part)?.0)).max();
+            let corrected = contributions
+                .iter()
+                .filter_map(|(_, part)| Some(codec::split_time(part)?.0))
+                .max();
             (self.now, self.command.is_time_corrected) =
                 (corrected.unwrap_or(logged_time(context)), corrected.is_some());
         }
-        let Context { is_contended, locked, .. } = *context;
+        let Context {
+            is_contended, locked, ..
+        } = *context;
         self.execute_beside(self.now, Surroundings { is_contended, locked }, command, contributions)
     }
 

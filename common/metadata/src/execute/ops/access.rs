@@ -17,13 +17,24 @@ impl Namespace<'_> {
         let refused = |errno| EarlyExit::errno(Rank::Limit, errno);
         let mut present: Access = self.read(&keys::access())?.unwrap_or_default();
         // The version is at least the current time, because a plain counter would repeat itself after a failover.
-        let version = present.version.saturating_add(1).max(self.now.0.try_into().unwrap_or(0));
+        let version = present
+            .version
+            .saturating_add(1)
+            .max(self.now.0.try_into().unwrap_or(0));
         let next = match change {
-            AccessChange::Replace { next, .. } if next.version == present.version => Access { version, ..next.clone() },
+            AccessChange::Replace { next, .. } if next.version == present.version => Access {
+                version,
+                ..next.clone()
+            },
             AccessChange::Replace { .. } => return Err(refused(Errno::Exists)),
             AccessChange::Restore(saved) if saved.version > present.version => saved.clone(),
             AccessChange::Restore(_) => return Ok(Done::Nothing),
-            AccessChange::Join { tenant, token, name, machine } => {
+            AccessChange::Join {
+                tenant,
+                token,
+                name,
+                machine,
+            } => {
                 let tenant = present.tenants.get_mut(tenant).ok_or(refused(Errno::NotFound))?;
                 match tenant.tokens.get_mut(token) {
                     // The machine has joined already. A repeated request succeeds, and spends no further use.

@@ -36,9 +36,16 @@ impl Namespace<'_> {
         batch: &Batch,
         around: Surroundings<'_>,
     ) -> Result<BatchOutcome, Error> {
-        let mut outcome = BatchOutcome { index: self.index, time: now, ..BatchOutcome::default() };
+        let mut outcome = BatchOutcome {
+            index: self.index,
+            time: now,
+            ..BatchOutcome::default()
+        };
         let Some(mut journal) = self.continue_journal(session, batch)? else {
-            return Ok(BatchOutcome { end: Some(JournalEnd::Revoked), ..outcome });
+            return Ok(BatchOutcome {
+                end: Some(JournalEnd::Revoked),
+                ..outcome
+            });
         };
 
         // The subvolumes that the entries have changed.
@@ -49,7 +56,10 @@ impl Namespace<'_> {
                 Err(error) => {
                     // The mount's copy has accepted this entry, so the copy no longer matches the group.
                     self.revoke(session, journal)?;
-                    return Ok(BatchOutcome { end: Some(JournalEnd::Refused(error)), ..outcome });
+                    return Ok(BatchOutcome {
+                        end: Some(JournalEnd::Refused(error)),
+                        ..outcome
+                    });
                 }
             }
             outcome.executed += 1;
@@ -73,13 +83,19 @@ impl Namespace<'_> {
         // A journal without blocks holds no lease.
         if batch.ends || journal.blocks.is_empty() {
             self.end_journal(session, journal)?;
-            return Ok(BatchOutcome { end: Some(JournalEnd::Returned), ..outcome });
+            return Ok(BatchOutcome {
+                end: Some(JournalEnd::Returned),
+                ..outcome
+            });
         }
         if journal.numbers.count() < NUMBERS && journal.blocks.len() < BLOCKS_MAX {
             self.add_numbers(&mut journal.numbers)?;
         }
         self.put(keys::journal(session), rows::encode(&journal))?;
-        Ok(BatchOutcome { numbers: journal.numbers, ..outcome })
+        Ok(BatchOutcome {
+            numbers: journal.numbers,
+            ..outcome
+        })
     }
 
     /// The journal that the batch continues or begins; `None` if that has ended.
@@ -98,7 +114,10 @@ impl Namespace<'_> {
         // The overdraft is what a tenant's entries have added beyond a quota. Each journal starts without any.
         self.set_overdraft(session, Amount::ZERO)?;
         let ended = self.end_journal(session, last)?;
-        Ok(Some(JournalRow { id: batch.journal, ..ended }))
+        Ok(Some(JournalRow {
+            id: batch.journal,
+            ..ended
+        }))
     }
 
     /// Executes an entry if the journal has all leases that it needs. A new inode is leased from its birth.
@@ -106,7 +125,9 @@ impl Namespace<'_> {
         let op = codec::decode_op(&entry.op)
             .ok()
             .filter(|op| !codec::is_from_tenant(&entry.op) && op.journal_home() == Some(self.group));
-        let Some(op) = op else { return Ok(Err(OpError::Errno(Errno::Malformed))) };
+        let Some(op) = op else {
+            return Ok(Err(OpError::Errno(Errno::Malformed)));
+        };
 
         for node in op.guarded_inodes() {
             if self.holder(node.ino)? != Some(session) {
@@ -123,8 +144,15 @@ impl Namespace<'_> {
         }
         if let Ok(done) = &outcome {
             self.record_uncovered(&op, done)?;
-            let touched = op.destinations().into_iter().flat_map(|destination| destination.footprint);
-            self.note_changed(&op, done, touched.filter(|(_, mode)| mode.changes()).map(|(key, _)| key));
+            let touched = op
+                .destinations()
+                .into_iter()
+                .flat_map(|destination| destination.footprint);
+            self.note_changed(
+                &op,
+                done,
+                touched.filter(|(_, mode)| mode.changes()).map(|(key, _)| key),
+            );
         }
         Ok(outcome)
     }
@@ -147,7 +175,9 @@ impl Namespace<'_> {
         let mut part = self.contribution(op)?;
         // A new inode takes the journal's next number instead of the group's, so that mount and group agree on it.
         if part.facts.fresh.is_some() {
-            let Some(ino) = numbers.first() else { return Ok((Err(OpError::Errno(Errno::NoSpace)), None)) };
+            let Some(ino) = numbers.first() else {
+                return Ok((Err(OpError::Errno(Errno::NoSpace)), None));
+            };
             numbers.use_up_to(ino);
             part.facts.fresh = Some(ino);
         }

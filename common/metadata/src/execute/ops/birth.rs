@@ -13,7 +13,10 @@ use crate::wire::types::InodeId;
 impl Namespace<'_> {
     /// The next number of a shard; it counts as given out once [`Namespace::note_birth`] has recorded it.
     pub(crate) fn next_birth(&self, shard: BirthShard) -> Result<Birth, Error> {
-        Ok(Birth { shard, number: self.last_birth(shard)? + 1 })
+        Ok(Birth {
+            shard,
+            number: self.last_birth(shard)? + 1,
+        })
     }
 
     pub(crate) fn note_birth(&mut self, birth: Birth) -> Result<(), Error> {

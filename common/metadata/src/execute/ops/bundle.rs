@@ -55,7 +55,10 @@ impl Namespace<'_> {
         }
 
         let extents = self.all_extents(ino, row.extents)?;
-        let mut bundle = InodeBundle { extents, ..self.bundle_without_contents(row)? };
+        let mut bundle = InodeBundle {
+            extents,
+            ..self.bundle_without_contents(row)?
+        };
         if bundle.row.attr.kind == FileKind::Directory && self.load_entries(&mut bundle, to)?.is_none() {
             return Ok(None);
         }
@@ -79,7 +82,9 @@ impl Namespace<'_> {
         }
         if bundle.row.attr.xattrs > 0 {
             for (key, value) in self.rows_of(keys::XATTR, ino)? {
-                bundle.xattrs.push((Bytes::copy_from_slice(&key[9..]), Bytes::from(value)));
+                bundle
+                    .xattrs
+                    .push((Bytes::copy_from_slice(&key[9..]), Bytes::from(value)));
             }
         }
         Ok(bundle)
@@ -136,13 +141,26 @@ impl Namespace<'_> {
                 // The blob stands for a range of an imported object, and may still need the bucket that it came from.
                 // It becomes doubtful garbage, which keeps that bucket needed until the collector has found the blob in
                 // the other group.
-                self.put(key, rows::encode(&BlobRow { beyond: true, ..counted }))?;
+                self.put(
+                    key,
+                    rows::encode(&BlobRow {
+                        beyond: true,
+                        ..counted
+                    }),
+                )?;
                 self.add_references(blob, -counted.references.cast_signed(), true)?;
             } else if left == 0 {
                 self.remove(&key)?;
                 self.forget_copies(blob)?;
             } else {
-                self.put(key, rows::encode(&BlobRow { references: left, beyond: true, ..counted }))?;
+                self.put(
+                    key,
+                    rows::encode(&BlobRow {
+                        references: left,
+                        beyond: true,
+                        ..counted
+                    }),
+                )?;
             }
         }
         // The collector compares departures with arrivals, to know that no reference is between two groups.
@@ -179,7 +197,10 @@ impl Namespace<'_> {
         if is_foreign && self.store.get(&keys::inode(node.ino))?.is_some() {
             // The refusal of the earliest rank wins, and `Gone` is the last. So if the inode has merely moved here
             // since the client looked, the client gets its old home's `Moved` instead.
-            note(&mut part.refusals, Err::<(), _>(EarlyExit::errno(Rank::Gone, Errno::StaleHandle)))?;
+            note(
+                &mut part.refusals,
+                Err::<(), _>(EarlyExit::errno(Rank::Gone, Errno::StaleHandle)),
+            )?;
         }
         Ok(())
     }
@@ -228,7 +249,10 @@ impl Namespace<'_> {
 
         // The inode may have lived here before.
         self.remove(&keys::of_inode(keys::FORWARD, ino))?;
-        let row = InodeRow { attr, ..bundle.row.clone() };
+        let row = InodeRow {
+            attr,
+            ..bundle.row.clone()
+        };
         // As in `depart_with`: compaction hints and tails, then the share of the quota, then the usage.
         self.note_arrived_pieces(&row, &bundle.extents)?;
         self.put_inode(&row)?;
@@ -238,7 +262,11 @@ impl Namespace<'_> {
 
     /// All extents of a file, with their ends. `count` is their number according to the inode; zero spares the scan.
     pub(super) fn all_extents(&self, ino: InodeId, count: u64) -> Result<Vec<(u64, ExtentRow)>, Error> {
-        if count == 0 { Ok(Vec::new()) } else { self.extents_after(ino, 0, usize::MAX) }
+        if count == 0 {
+            Ok(Vec::new())
+        } else {
+            self.extents_after(ino, 0, usize::MAX)
+        }
     }
 
     /// Up to `limit` extents that end after an offset, with their ends.
@@ -253,7 +281,11 @@ impl Namespace<'_> {
             Ok((end, rows::decode(&key, &value)?))
         };
         let from = keys::extent(ino, offset.saturating_add(1));
-        self.store.scan(&keys::of_inode(keys::EXTENT, ino), &from, limit)?.into_iter().map(decode).collect()
+        self.store
+            .scan(&keys::of_inode(keys::EXTENT, ino), &from, limit)?
+            .into_iter()
+            .map(decode)
+            .collect()
     }
 
     pub(super) fn rows_of(&self, kind: u8, ino: InodeId) -> Result<Vec<Row>, Error> {

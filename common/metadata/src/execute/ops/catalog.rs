@@ -56,18 +56,24 @@ impl Namespace<'_> {
             }
             _ if !catalog.is_complete => return refuse(Errno::StaleHandle),
             CatalogChange::SetBackup(true) => {
-                let backup =
-                    backup::status(self.store)?.unwrap_or(Backup { beats: catalog.beats, ..Backup::default() });
+                let backup = backup::status(self.store)?.unwrap_or(Backup {
+                    beats: catalog.beats,
+                    ..Backup::default()
+                });
                 self.put(keys::backup(), rows::encode(&backup))?;
             }
             CatalogChange::BackedUp { group, moment, groups } => {
-                let Some(mut backup) = backup::status(self.store)? else { return refuse(Errno::StaleHandle) };
+                let Some(mut backup) = backup::status(self.store)? else {
+                    return refuse(Errno::StaleHandle);
+                };
                 let known = backup.groups.entry(*group).or_default();
                 *known = (*moment).max(*known);
                 self.advance_backup(backup, groups, &catalog, retention.horizon)?;
             }
             CatalogChange::Quiet { group, span, groups } => {
-                let Some(mut backup) = backup::status(self.store)? else { return refuse(Errno::StaleHandle) };
+                let Some(mut backup) = backup::status(self.store)? else {
+                    return refuse(Errno::StaleHandle);
+                };
                 let mut activity = backup::activity(self.store)?;
                 activity.note(*group, *span, groups, backup.point);
                 self.put(keys::activity(), rows::encode(&activity))?;
@@ -79,10 +85,21 @@ impl Namespace<'_> {
                 return Ok(Done::Nothing);
             }
             CatalogChange::SetSchedule(schedule) => catalog.schedule = *schedule,
-            CatalogChange::Snapshot { name, moment, time, lifetime_s } => {
+            CatalogChange::Snapshot {
+                name,
+                moment,
+                time,
+                lifetime_s,
+            } => {
                 let expires = lifetime_s.map(|seconds| catalog.beats + u64::from(seconds));
                 let (name, time) = (name.clone(), time.unwrap_or(self.now));
-                let snapshot = Snapshot { name, moment: *moment, time, expires, period: None };
+                let snapshot = Snapshot {
+                    name,
+                    moment: *moment,
+                    time,
+                    expires,
+                    period: None,
+                };
                 self.add_snapshot(&snapshot, &retention)?.or_else(refuse)?;
                 catalog.next_expiry = catalog.next_expiry.into_iter().chain(expires).min();
             }
@@ -94,7 +111,11 @@ impl Namespace<'_> {
 
     /// Removes the groups' reports on when they were idle.
     pub(super) fn forget_activity(&mut self) -> Result<(), Error> {
-        if self.store.get(&keys::activity())?.is_some() { self.remove(&keys::activity()) } else { Ok(()) }
+        if self.store.get(&keys::activity())?.is_some() {
+            self.remove(&keys::activity())
+        } else {
+            Ok(())
+        }
     }
 
     /// Stores `backup`, with its restore point advanced to the latest moment that the backups of all `groups` have.
@@ -106,7 +127,10 @@ impl Namespace<'_> {
         horizon: Moment,
     ) -> Result<(), Error> {
         backup.groups.retain(|group, _| groups.contains(group));
-        let point = groups.iter().map(|group| backup.groups.get(group).copied().unwrap_or_default()).min();
+        let point = groups
+            .iter()
+            .map(|group| backup.groups.get(group).copied().unwrap_or_default())
+            .min();
         if let Some(point) = point.filter(|point| *point > backup.point.max(horizon)) {
             backup.point = point;
             let unchanged_until = backup::activity(self.store)?.backed_up.until;
@@ -149,7 +173,10 @@ impl Namespace<'_> {
             return self.drop_old_calendar(catalog);
         }
         let mut retention = history::retention(self.store)?;
-        let beat = Beat { moment: self.moment, time: self.now };
+        let beat = Beat {
+            moment: self.moment,
+            time: self.now,
+        };
         self.put(keys::numbered(keys::CALENDAR, catalog.beats), rows::encode(&beat))?;
         catalog.beats += 1;
 
@@ -164,7 +191,9 @@ impl Namespace<'_> {
         // With a backup, the window ends at the restore point, so that a restored cluster gets a whole window too.
         let window_end = backup::status(self.store)?.map_or(catalog.beats, |backup| backup.beats);
         for number in (catalog.first_beat..catalog.first_kept(window_end)).take(self.step_rows) {
-            retention.horizon = retention.horizon.max(history::beat(self.store, number)?.moment.previous());
+            retention.horizon = retention
+                .horizon
+                .max(history::beat(self.store, number)?.moment.previous());
             self.remove(&keys::numbered(keys::CALENDAR, number))?;
             catalog.first_beat = number + 1;
         }
@@ -211,7 +240,10 @@ impl Namespace<'_> {
         catalog: &mut Catalog,
         retention: &mut Retention,
     ) -> Result<(), Error> {
-        let (keep, last) = (usize::from(catalog.schedule[period as usize]), &mut catalog.scheduled[period as usize]);
+        let (keep, last) = (
+            usize::from(catalog.schedule[period as usize]),
+            &mut catalog.scheduled[period as usize],
+        );
         let number = (self.now.0 / 1_000_000_000 + WEEK_OFFSET_S) / i64::from(period.seconds());
         let is_due =
             |(taken, beat): (i64, u64)| taken != number && catalog.beats - beat >= u64::from(period.seconds() / 2);
@@ -220,14 +252,27 @@ impl Namespace<'_> {
         }
 
         *last = Some((number, catalog.beats));
-        let name =
-            format!("{}-{}", period.name(), DateTime::from_timestamp_nanos(self.now.0).format("%Y-%m-%dT%H:%MZ"));
-        let snapshot =
-            Snapshot { name, moment: self.moment.previous(), time: self.now, expires: None, period: Some(period) };
+        let name = format!(
+            "{}-{}",
+            period.name(),
+            DateTime::from_timestamp_nanos(self.now.0).format("%Y-%m-%dT%H:%MZ")
+        );
+        let snapshot = Snapshot {
+            name,
+            moment: self.moment.previous(),
+            time: self.now,
+            expires: None,
+            period: Some(period),
+        };
         // With a full catalog or a name that is taken, this period has no snapshot, and the older ones stay.
         if self.add_snapshot(&snapshot, retention)?.is_ok() {
             let all = history::snapshots(self.store)?;
-            for old in all.iter().rev().filter(|snapshot| snapshot.period == Some(period)).skip(keep) {
+            for old in all
+                .iter()
+                .rev()
+                .filter(|snapshot| snapshot.period == Some(period))
+                .skip(keep)
+            {
                 self.drop_snapshot(old)?;
             }
             retention.snapshots = self.snapshot_moments()?;
@@ -237,14 +282,25 @@ impl Namespace<'_> {
 
     /// The moments to keep: those of all snapshots, and of deleted ones whose deletion is not in the backup yet.
     fn snapshot_moments(&self) -> Result<Vec<Moment>, Error> {
-        let deleted = backup::status(self.store)?.unwrap_or_default().deleted.into_iter().map(|(moment, _)| moment);
-        let mut all: Vec<_> = history::snapshots(self.store)?.iter().map(|live| live.moment).chain(deleted).collect();
+        let deleted = backup::status(self.store)?
+            .unwrap_or_default()
+            .deleted
+            .into_iter()
+            .map(|(moment, _)| moment);
+        let mut all: Vec<_> = history::snapshots(self.store)?
+            .iter()
+            .map(|live| live.moment)
+            .chain(deleted)
+            .collect();
         all.sort_unstable();
         Ok(all)
     }
 
     fn put_catalog(&mut self, catalog: &Catalog, retention: Retention) -> Result<(), Error> {
         self.put(keys::catalog(), rows::encode(catalog))?;
-        self.retain(&Retention { version: retention.version + 1, ..retention })
+        self.retain(&Retention {
+            version: retention.version + 1,
+            ..retention
+        })
     }
 }

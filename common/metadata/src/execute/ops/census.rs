@@ -45,7 +45,11 @@ impl Namespace<'_> {
 
     /// History begins without past rows, so there is nothing to count.
     pub(super) fn skip_census(&mut self) -> Result<(), Error> {
-        if self.lacks_census()? { self.put(keys::census(), rows::encode(&Census::Done)) } else { Ok(()) }
+        if self.lacks_census()? {
+            self.put(keys::census(), rows::encode(&Census::Done))
+        } else {
+            Ok(())
+        }
     }
 
     /// Begins the census after an upgrade. Ticks then free the space that history has kept needlessly at lower levels.
@@ -53,7 +57,9 @@ impl Namespace<'_> {
         if !self.lacks_census()? {
             return Ok(());
         }
-        let Some(mut recorder) = history::recorder(self.store)? else { return Ok(()) };
+        let Some(mut recorder) = history::recorder(self.store)? else {
+            return Ok(());
+        };
         recorder.note_due(Moment::ZERO);
         self.put_recorder(&recorder)?;
         self.put(keys::census(), rows::encode(&Census::Counting(Vec::new())))
@@ -62,7 +68,11 @@ impl Namespace<'_> {
     /// Continues the census by one step.
     pub(crate) fn step_census(&mut self) -> Result<(), Error> {
         let step = self.step_rows.div_ceil(ROWS_PER_EXTENT);
-        let next_of = |page: &[Row]| page.last().filter(|_| page.len() == step).map(|(last, _)| key_after(last));
+        let next_of = |page: &[Row]| {
+            page.last()
+                .filter(|_| page.len() == step)
+                .map(|(last, _)| key_after(last))
+        };
         let next = match references::census(self.store)? {
             None | Some(Census::Done) => return Ok(()),
             Some(Census::Counting(from)) => {
@@ -89,7 +99,11 @@ impl Namespace<'_> {
         // For each file and blob: the number of these extents, and their bytes.
         let mut uses: BTreeMap<(InodeId, BlobRef), (u64, u64)> = BTreeMap::new();
         for (key, value) in extents {
-            if let ExtentRow { len, source: Source::Blob(range) } = rows::decode(key, value)? {
+            if let ExtentRow {
+                len,
+                source: Source::Blob(range),
+            } = rows::decode(key, value)?
+            {
                 let (pieces, bytes) = uses.entry((keys::inode_of(key)?, range.blob)).or_default();
                 (*pieces, *bytes) = (*pieces + 1, bytes.saturating_add(len));
             }

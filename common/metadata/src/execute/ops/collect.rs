@@ -63,7 +63,12 @@ impl Namespace<'_> {
         if self.is_retired(blob)? {
             return Ok(());
         }
-        self.put(keys::retired(blob), rows::encode(&Retired { sequence: blob.counter() }))
+        self.put(
+            keys::retired(blob),
+            rows::encode(&Retired {
+                sequence: blob.counter(),
+            }),
+        )
     }
 
     /// True if a collector may have deleted the blob, so that it must not get a first reference here.

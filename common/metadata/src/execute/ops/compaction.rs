@@ -46,30 +46,47 @@ impl Namespace<'_> {
         }
 
         let before = self.candidate(row.attr.ino)?;
-        let mut candidate = before.unwrap_or(Candidate { since: self.now, ..Candidate::default() });
+        let mut candidate = before.unwrap_or(Candidate {
+            since: self.now,
+            ..Candidate::default()
+        });
         if is_worn {
             candidate.changed = self.now;
             candidate.wear.short_pieces = candidate.wear.short_pieces.saturating_add(changes.wear.short_pieces);
             candidate.wear.wasted_bytes = candidate.wear.wasted_bytes.saturating_add(changes.wear.wasted_bytes);
         }
         let has_tails = row.inline_bytes > 0 && (candidate.tails > 0 || changes.adds_tail);
-        candidate.tails = if has_tails { candidate.tails.saturating_add_signed(changes.inline_rows).max(1) } else { 0 };
+        candidate.tails = if has_tails {
+            candidate.tails.saturating_add_signed(changes.inline_rows).max(1)
+        } else {
+            0
+        };
         self.put_candidate(row.attr.ino, before, (row.extents > 0).then_some(candidate))
     }
 
     /// Has a compactor look at a file whose blobs have unused bytes.
     pub(super) fn note_waste(&mut self, ino: InodeId, bytes: u64) -> Result<(), Error> {
         let before = self.candidate(ino)?;
-        let mut candidate = before.unwrap_or(Candidate { since: self.now, changed: self.now, ..Candidate::default() });
+        let mut candidate = before.unwrap_or(Candidate {
+            since: self.now,
+            changed: self.now,
+            ..Candidate::default()
+        });
         candidate.wear.wasted_bytes = candidate.wear.wasted_bytes.saturating_add(bytes);
         self.put_candidate(ino, before, Some(candidate))
     }
 
     /// Rebuilds the candidate row of a file that has moved here, since that row does not move, and counts its tails.
     pub(super) fn note_arrived_pieces(&mut self, row: &InodeRow, extents: &[(u64, ExtentRow)]) -> Result<(), Error> {
-        let inline_rows = extents.iter().filter(|(_, extent)| matches!(extent.source, Source::Inline(_))).count();
+        let inline_rows = extents
+            .iter()
+            .filter(|(_, extent)| matches!(extent.source, Source::Inline(_)))
+            .count();
         let changes = PieceChanges {
-            wear: Wear { short_pieces: compaction::is_fragmented(row).into(), wasted_bytes: 0 },
+            wear: Wear {
+                short_pieces: compaction::is_fragmented(row).into(),
+                wasted_bytes: 0,
+            },
             inline_rows: i32::try_from(inline_rows).unwrap_or(i32::MAX),
             adds_tail: row.inline_bytes > self.volume.inline_bytes_max
                 || (inline_rows > 1 && row.attr.size > self.volume.inline_bytes_max.into()),
@@ -144,7 +161,14 @@ impl Namespace<'_> {
             let after = before.map(|candidate| {
                 let short_pieces = candidate.wear.short_pieces.saturating_sub(seen.short_pieces);
                 let wasted_bytes = candidate.wear.wasted_bytes.saturating_sub(seen.wasted_bytes);
-                Candidate { since: self.now, wear: Wear { short_pieces, wasted_bytes }, ..candidate }
+                Candidate {
+                    since: self.now,
+                    wear: Wear {
+                        short_pieces,
+                        wasted_bytes,
+                    },
+                    ..candidate
+                }
             });
             self.put_candidate(ino, before, after)?;
         }
@@ -163,7 +187,12 @@ impl Namespace<'_> {
 
     /// Returns the bytes that have moved.
     fn rewrite(&mut self, rewrite: &Rewrite, known_origin: Option<u16>) -> Result<u64, Error> {
-        let Rewrite { node, blob, places, ranges } = rewrite;
+        let Rewrite {
+            node,
+            blob,
+            places,
+            ranges,
+        } = rewrite;
         // A rewrite's blob must be new to this group.
         if self.read::<BlobRow>(&keys::blob(blob.id))?.is_some() {
             return Ok(0);
@@ -171,7 +200,11 @@ impl Namespace<'_> {
 
         let mut moved = Vec::new();
         let row = self.inode(node.ino)?.filter(|row| row.extents > 0);
-        let wanted = row.as_ref().map(|row| regions(self.store, row.attr.ino)).transpose()?.unwrap_or_default();
+        let wanted = row
+            .as_ref()
+            .map(|row| regions(self.store, row.attr.ino))
+            .transpose()?
+            .unwrap_or_default();
         // Nothing moves unless the blob is encrypted as the file is, cannot have been collected, and is in all regions
         // that must have it, and unless the file is free of leases and deferred deletes.
         if row.as_ref().is_some_and(|row| row.attr.label().is_encrypted() == blob.is_encrypted())
@@ -223,7 +256,11 @@ impl Namespace<'_> {
         let (mut parts, mut start): (Vec<Piece>, u32) = (Vec::new(), 0);
         for range in ranges {
             let end = range.offset + u64::from(range.len);
-            let new = Piece { start: range.offset, end, source: Source::Blob(BlobRange { start, ..blob.clone() }) };
+            let new = Piece {
+                start: range.offset,
+                end,
+                source: Source::Blob(BlobRange { start, ..blob.clone() }),
+            };
             start += range.len;
             let present = pieces_from(self.store, ino, range.offset, PIECES_PER_RANGE_MAX)?;
             for old in present.iter().filter(|old| old.start < end && has_bytes_of(old, range)) {

@@ -108,7 +108,11 @@ impl<'n, 's> FileEdit<'n, 's> {
         let is_short = matches!(source, Source::Blob(_)) && len < SHORT_BYTES && self.allocated_before > 0;
         self.changes.wear.short_pieces += u64::from(is_short);
         self.clear(start, start + len)?;
-        self.add(Piece { start, end: start + len, source })
+        self.add(Piece {
+            start,
+            end: start + len,
+            source,
+        })
     }
 
     /// Writes inline bytes as a row of their own, so that an append does not rewrite the earlier ones.
@@ -136,12 +140,20 @@ impl<'n, 's> FileEdit<'n, 's> {
         let mut from = start;
         for piece in pieces {
             if piece.start.min(end) > from {
-                self.add(Piece { start: from, end: piece.start.min(end), source: Source::Zero })?;
+                self.add(Piece {
+                    start: from,
+                    end: piece.start.min(end),
+                    source: Source::Zero,
+                })?;
             }
             from = from.max(piece.end);
         }
         if from < end {
-            self.add(Piece { start: from, end, source: Source::Zero })?;
+            self.add(Piece {
+                start: from,
+                end,
+                source: Source::Zero,
+            })?;
         }
         Ok(())
     }
@@ -152,12 +164,22 @@ impl<'n, 's> FileEdit<'n, 's> {
             return Ok(());
         }
         let end = start + bytes.len() as u64;
-        let mut joined = Piece { start, end, source: Source::Inline(bytes.clone()) };
-        let touching = if self.row.inline_bytes == 0 { Vec::new() } else { self.inline_around(start, end)? };
+        let mut joined = Piece {
+            start,
+            end,
+            source: Source::Inline(bytes.clone()),
+        };
+        let touching = if self.row.inline_bytes == 0 {
+            Vec::new()
+        } else {
+            self.inline_around(start, end)?
+        };
         let mut whole = BytesMut::new();
         if let Some((first, bytes)) = touching.first().filter(|(piece, _)| piece.start < start) {
             joined.start = first.start;
-            let keep = usize::try_from(start - first.start).unwrap_or(usize::MAX).min(bytes.len());
+            let keep = usize::try_from(start - first.start)
+                .unwrap_or(usize::MAX)
+                .min(bytes.len());
             whole.extend_from_slice(&bytes[..keep]);
         }
         whole.extend_from_slice(bytes);
@@ -198,8 +220,15 @@ impl<'n, 's> FileEdit<'n, 's> {
     /// it has turned tails (inline writes) into a short piece.
     pub(crate) fn finish_rewrite(mut self) -> Result<InodeRow, Error> {
         self.lost_bytes.clear();
-        let short_pieces = self.changes.wear.short_pieces.min((self.changes.inline_rows < 0).into());
-        self.changes.wear = Wear { short_pieces, wasted_bytes: 0 };
+        let short_pieces = self
+            .changes
+            .wear
+            .short_pieces
+            .min((self.changes.inline_rows < 0).into());
+        self.changes.wear = Wear {
+            short_pieces,
+            wasted_bytes: 0,
+        };
         self.finish()
     }
 
@@ -212,8 +241,11 @@ impl<'n, 's> FileEdit<'n, 's> {
     /// Updates the blobs' reference counts and wanted copies, the file's candidate row (its hints for compactors), and
     /// the group's totals. Returns the inode, which the caller must write.
     pub(crate) fn finish(mut self) -> Result<InodeRow, Error> {
-        let policy =
-            if self.added.is_empty() { Default::default() } else { self.namespace.inode_policy(&self.row.attr)? };
+        let policy = if self.added.is_empty() {
+            Default::default()
+        } else {
+            self.namespace.inode_policy(&self.row.attr)?
+        };
         for (blob, change) in &self.references {
             let is_referenced = self.namespace.add_references(*blob, *change, false)? > 0;
             if let Some(added) = self.added.get(blob).filter(|_| is_referenced) {
@@ -227,7 +259,8 @@ impl<'n, 's> FileEdit<'n, 's> {
         if let Some(ends) = &self.changed_ends {
             self.namespace.note_stale_extents(&self.row, ends)?;
         }
-        self.namespace.count_tail_bytes(self.inline_bytes_before, self.row.inline_bytes)?;
+        self.namespace
+            .count_tail_bytes(self.inline_bytes_before, self.row.inline_bytes)?;
         self.namespace.note_pieces(&self.row, self.changes)?;
         let growth = i128::from(self.row.attr.allocated) - i128::from(self.allocated_before);
         self.namespace.account(&self.row.attr, Amount::new(growth, 0))?;
@@ -245,16 +278,25 @@ impl<'n, 's> FileEdit<'n, 's> {
                 *self.references.entry(range.blob.id).or_default() += 1;
                 self.added.insert(range.blob.id, range.blob.clone());
                 // A piece is no longer than its blob, so the cast is exact.
-                self.lost_bytes.entry(range.blob.id).and_modify(|lost| *lost -= len as i64);
+                self.lost_bytes
+                    .entry(range.blob.id)
+                    .and_modify(|lost| *lost -= len as i64);
             }
             Source::Inline(bytes) => {
                 self.row.inline_bytes = self.row.inline_bytes.saturating_add(bytes.len() as u32);
                 self.changes.inline_rows += 1;
             }
         }
-        let row = ExtentRow { len, source: piece.source };
+        let row = ExtentRow {
+            len,
+            source: piece.source,
+        };
         let (key, row) = (keys::extent(self.row.attr.ino, piece.end), rows::encode(&row));
-        if self.is_untouched { self.namespace.put_new(key, row) } else { self.namespace.put(key, row) }
+        if self.is_untouched {
+            self.namespace.put_new(key, row)
+        } else {
+            self.namespace.put(key, row)
+        }
     }
 
     /// Removes a whole piece.

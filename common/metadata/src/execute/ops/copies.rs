@@ -45,8 +45,14 @@ const PAUSE_MAX_MS: u64 = 3_600_000;
 pub(super) const ROWS_PER_EXTENT: usize = 8;
 /// The queues in the order in which a claim takes from them, each with the divisor of the claim's limits. Failed and
 /// old copies first get up to a quarter each, so that new ones cannot starve them, and at the end whatever is left.
-const SHARES: [(Queue, u64); 6] =
-    [(Queue::Claimed, 1), (Queue::Failed, 4), (Queue::Old, 4), (Queue::New, 1), (Queue::Old, 1), (Queue::Failed, 1)];
+const SHARES: [(Queue, u64); 6] = [
+    (Queue::Claimed, 1),
+    (Queue::Failed, 4),
+    (Queue::Old, 4),
+    (Queue::New, 1),
+    (Queue::Old, 1),
+    (Queue::Failed, 1),
+];
 
 /// How a group has come by a reference to a blob.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -63,8 +69,18 @@ impl Namespace<'_> {
     /// Sets the group's policy. If its regions change, ticks scan all extents from the beginning.
     pub(crate) fn set_data(&mut self, regions: &[u16]) -> OpResult<Done> {
         let before = copies::policy(self.store)?.unwrap_or_default();
-        let unscanned = if before.regions == regions { before.unscanned } else { Some((InodeId(0), 0)) };
-        self.put(keys::policy(), rows::encode(&Policy { regions: regions.to_vec(), unscanned }))?;
+        let unscanned = if before.regions == regions {
+            before.unscanned
+        } else {
+            Some((InodeId(0), 0))
+        };
+        self.put(
+            keys::policy(),
+            rows::encode(&Policy {
+                regions: regions.to_vec(),
+                unscanned,
+            }),
+        )?;
         if before.regions != regions {
             self.apply_policy_to_history()?;
         }
@@ -74,7 +90,13 @@ impl Namespace<'_> {
     /// Replaces the suspended regions `before` by `regions`. A substitute that comes or goes changes where blobs are
     /// wanted, as a new policy does.
     pub(super) fn suspend(&mut self, before: &Suspensions, regions: &Suspensions) -> OpResult<Done> {
-        self.put(keys::suspensions(), rows::encode(&GroupSuspensions { regions: regions.clone(), since: self.now }))?;
+        self.put(
+            keys::suspensions(),
+            rows::encode(&GroupSuspensions {
+                regions: regions.clone(),
+                since: self.now,
+            }),
+        )?;
 
         // A new group must stay without a policy row, or it would not inherit the root's policy.
         let has_blobs = !self.store.scan(&[keys::BLOB], &[keys::BLOB], 1)?.is_empty();
@@ -87,13 +109,25 @@ impl Namespace<'_> {
     /// Has ticks go through all present and past extents again, although the policy is the same.
     pub(super) fn rescan_for_copies(&mut self) -> Result<(), Error> {
         let policy = copies::policy(self.store)?.unwrap_or_default();
-        self.put(keys::policy(), rows::encode(&Policy { unscanned: Some((InodeId(0), 0)), ..policy }))?;
+        self.put(
+            keys::policy(),
+            rows::encode(&Policy {
+                unscanned: Some((InodeId(0), 0)),
+                ..policy
+            }),
+        )?;
         self.apply_policy_to_history()
     }
 
     /// Applies a changed policy to some more extents. Those that are written meanwhile follow it by themselves.
     pub(crate) fn scan_for_copies(&mut self) -> Result<(), Error> {
-        let Some(Policy { regions, unscanned: Some((ino, end)) }) = copies::policy(self.store)? else { return Ok(()) };
+        let Some(Policy {
+            regions,
+            unscanned: Some((ino, end)),
+        }) = copies::policy(self.store)?
+        else {
+            return Ok(());
+        };
         let step = self.step_rows.div_ceil(ROWS_PER_EXTENT);
         // One extent more than the step takes, which tells where the next step begins.
         let mut page = self.store.scan(&[keys::EXTENT], &keys::extent(ino, end), step + 1)?;
@@ -105,11 +139,18 @@ impl Namespace<'_> {
 
         let has_substitutes = copies::suspensions(self.store)?.regions.0.values().any(Option::is_some);
         for (key, value) in page {
-            if let ExtentRow { source: Source::Blob(range), .. } = rows::decode(&key, &value)? {
+            if let ExtentRow {
+                source: Source::Blob(range),
+                ..
+            } = rows::decode(&key, &value)?
+            {
                 // A substitute also stands in where a file's own policy names the lost region.
                 let ino = keys::number_at(&key, 1).map(InodeId).filter(|_| has_substitutes);
                 let file = ino.map(|ino| self.inode(ino)).transpose()?.flatten();
-                let own = file.map(|file| self.inode_policy(&file.attr)).transpose()?.unwrap_or_default();
+                let own = file
+                    .map(|file| self.inode_policy(&file.attr))
+                    .transpose()?
+                    .unwrap_or_default();
                 self.want_copies(&range.blob, &own, Reference::Scanned)?;
             }
         }
@@ -130,7 +171,11 @@ impl Namespace<'_> {
         }
 
         let step = self.step_rows.div_ceil(ROWS_PER_EXTENT);
-        let page = if row.extents == 0 { Vec::new() } else { pieces_from(self.store, node.ino, from, step)? };
+        let page = if row.extents == 0 {
+            Vec::new()
+        } else {
+            pieces_from(self.store, node.ino, from, step)?
+        };
         let mut counts: BTreeMap<&BlobRef, u64> = BTreeMap::new();
         for piece in &page {
             if let Source::Blob(range) = &piece.source {
@@ -144,13 +189,21 @@ impl Namespace<'_> {
             }
             self.want_copies(blob, policy, Reference::Scanned)?;
         }
-        Ok(Done::Staged { upto: page.last().map_or(from, |piece| piece.end), end: page.len() < step })
+        Ok(Done::Staged {
+            upto: page.last().map_or(from, |piece| piece.end),
+            end: page.len() < step,
+        })
     }
 
     /// Gives up the pinned copies of a blob that the only file which uses it does not ask for.
     pub(super) fn unpin_unwanted(&mut self, blob: &BlobRef, file: &Attr) -> Result<(), Error> {
         let own = self.inode_policy(file)?;
-        if self.copies_of(blob.id)?.regions.iter().all(|copy| !copy.is_pinned || own.regions.contains(&copy.region)) {
+        if self
+            .copies_of(blob.id)?
+            .regions
+            .iter()
+            .all(|copy| !copy.is_pinned || own.regions.contains(&copy.region))
+        {
             return Ok(());
         }
         self.pin(blob.id, |_| false)?;
@@ -160,7 +213,10 @@ impl Namespace<'_> {
     /// An inode's own policy.
     pub(super) fn inode_policy(&self, attr: &Attr) -> Result<InodePolicy, Error> {
         let value = self.policy_xattr(attr)?;
-        Ok(value.map(|value| InodePolicy::decode(&value)).transpose()?.unwrap_or_default())
+        Ok(value
+            .map(|value| InodePolicy::decode(&value))
+            .transpose()?
+            .unwrap_or_default())
     }
 
     /// An inode's own policy in its encoded form, as it is stored and inherited.
@@ -182,12 +238,19 @@ impl Namespace<'_> {
             return Ok(());
         }
 
-        let (group, origin, known) = (group.unwrap_or_default().regions, blob.id.origin, self.copies_of(blob.id)?);
+        let (group, origin, known) = (
+            group.unwrap_or_default().regions,
+            blob.id.origin,
+            self.copies_of(blob.id)?,
+        );
         let suspensions = copies::suspensions(self.store)?.regions;
         let named = group.iter().chain(&own.regions).copied();
         // For an extent that only history keeps, `own` is empty. Its pinned copies and its origin then show where the
         // file's policy has wanted it.
-        let pinned = known.regions.iter().filter(|copy| copy.is_pinned && own.regions.is_empty());
+        let pinned = known
+            .regions
+            .iter()
+            .filter(|copy| copy.is_pinned && own.regions.is_empty());
         let kept_in = named.clone().chain(pinned.flat_map(|copy| [copy.region, origin]));
         let mut wanted = BTreeSet::from_iter(named.chain(kept_in.filter_map(|region| suspensions.stand_in(region))));
 
@@ -256,14 +319,22 @@ impl Namespace<'_> {
     /// Requests the copies again that the region `target` has lost.
     pub(crate) fn note_missing(&mut self, target: u16, blobs: &[BlobRef]) -> Result<Done, Error> {
         for blob in blobs {
-            let is_referenced = self.read(&keys::blob(blob.id))?.is_some_and(|row: BlobRow| row.references > 0);
+            let is_referenced = self
+                .read(&keys::blob(blob.id))?
+                .is_some_and(|row: BlobRow| row.references > 0);
             let known = self.copies_of(blob.id)?.get(target).copied();
             if !is_referenced || (known.is_none() && target != blob.id.origin) {
                 continue;
             }
             // A pending copy gets a new task number: a report that is on its way may be about the object that is lost.
             if let Some(slot) = known.and_then(|copy| copy.slot) {
-                self.dequeue(Direction { target, origin: blob.id.origin }, slot)?;
+                self.dequeue(
+                    Direction {
+                        target,
+                        origin: blob.id.origin,
+                    },
+                    slot,
+                )?;
             }
             self.request(blob, target, (Queue::Old, 0), true)?;
         }
@@ -276,43 +347,87 @@ impl Namespace<'_> {
         for (direction, backlog) in copies::status(self.store)?.backlogs {
             if direction.target == target {
                 let queue = backlog.queue(Queue::Claimed);
-                claimed.extend(copies::queued(self.store, direction, Queue::Claimed, queue, usize::MAX)?);
+                claimed.extend(copies::queued(
+                    self.store,
+                    direction,
+                    Queue::Claimed,
+                    queue,
+                    usize::MAX,
+                )?);
             }
         }
-        self.note_missing(target, &Vec::from_iter(claimed.into_iter().map(|(_, copy)| copy.task.blob)))
+        self.note_missing(
+            target,
+            &Vec::from_iter(claimed.into_iter().map(|(_, copy)| copy.task.blob)),
+        )
     }
 
     /// Queues a new pending copy. `queue` also has the milliseconds until it is due. `may_exist`: the replicator should
     /// look in the target's bucket first.
     fn request(&mut self, blob: &BlobRef, target: u16, queue: (Queue, u64), may_exist: bool) -> Result<(), Error> {
-        let direction = Direction { target, origin: blob.id.origin };
-        let task =
-            CopyTask { number: copies::backlog(self.store, direction)?.last_number + 1, blob: blob.clone(), may_exist };
+        let direction = Direction {
+            target,
+            origin: blob.id.origin,
+        };
+        let task = CopyTask {
+            number: copies::backlog(self.store, direction)?.last_number + 1,
+            blob: blob.clone(),
+            may_exist,
+        };
         let (queue, pause_ms) = queue;
-        let reason = if queue == Queue::Old && self.level >= REGISTRY_LEVEL { BACKFILL } else { "" };
+        let reason = if queue == Queue::Old && self.level >= REGISTRY_LEVEL {
+            BACKFILL
+        } else {
+            ""
+        };
         self.enqueue(
             direction,
             queue,
             pause_ms,
-            &PendingCopy { task, since: self.now, failures: 0, reason: reason.into() },
+            &PendingCopy {
+                task,
+                since: self.now,
+                failures: 0,
+                reason: reason.into(),
+            },
         )
     }
 
     /// Requests the copy of a blob that has moved here. It counts as no younger than what its old group owed, or each
     /// move would give it the grace period of a new blob.
     fn take_over_debt(&mut self, blob: &BlobRef, target: u16) -> Result<(), Error> {
-        let direction = Direction { target, origin: blob.id.origin };
+        let direction = Direction {
+            target,
+            origin: blob.id.origin,
+        };
         let task = CopyTask {
             number: copies::backlog(self.store, direction)?.last_number + 1,
             blob: blob.clone(),
             may_exist: true,
         };
-        let since = self.command.protection.pending_since.map_or(self.now, |since| since.min(self.now));
-        let (queue, reason) =
-            if self.command.protection.is_overdue { (Queue::Old, BACKFILL) } else { (Queue::New, "") };
+        let since = self
+            .command
+            .protection
+            .pending_since
+            .map_or(self.now, |since| since.min(self.now));
+        let (queue, reason) = if self.command.protection.is_overdue {
+            (Queue::Old, BACKFILL)
+        } else {
+            (Queue::New, "")
+        };
         // The judge of promises reads only the head of each queue, so the copy must be sorted by its age.
         let due = TimeNs(since.0.max(0));
-        self.enqueue_at(direction, queue, due, &PendingCopy { task, since, failures: 0, reason: reason.into() })
+        self.enqueue_at(
+            direction,
+            queue,
+            due,
+            &PendingCopy {
+                task,
+                since,
+                failures: 0,
+                reason: reason.into(),
+            },
+        )
     }
 
     /// Pins exactly those of a blob's copies for which `is_pinned` is true.
@@ -333,10 +448,20 @@ impl Namespace<'_> {
         let unwanted: Vec<_> = known.regions.extract_if(.., |copy| is_unwanted(copy)).collect();
         for copy in &unwanted {
             if let Some(slot) = copy.slot {
-                self.dequeue(Direction { target: copy.region, origin: blob.origin }, slot)?;
+                self.dequeue(
+                    Direction {
+                        target: copy.region,
+                        origin: blob.origin,
+                    },
+                    slot,
+                )?;
             }
         }
-        if unwanted.is_empty() { Ok(()) } else { self.put_copies(blob, &known) }
+        if unwanted.is_empty() {
+            Ok(())
+        } else {
+            self.put_copies(blob, &known)
+        }
     }
 
     /// Executes a replicator's update: records its reports, and gives it new tasks if it asks for some.
@@ -359,13 +484,20 @@ impl Namespace<'_> {
     fn note_report(&mut self, direction: Direction, report: &CopyReport) -> Result<(), Error> {
         let known = self.copies_of(report.blob)?.get(direction.target).copied();
         // Ignore a report on a task that is done, or has been dropped or replaced since.
-        let Some(slot) = known.and_then(|copy| copy.slot).filter(|slot| slot.number == report.number) else {
+        let Some(slot) = known
+            .and_then(|copy| copy.slot)
+            .filter(|slot| slot.number == report.number)
+        else {
             return Ok(());
         };
         let copy = self.dequeue(direction, slot)?;
         if let Some(reason) = report.failure.clone() {
             let pause_ms = (PAUSE_FIRST_MS << copy.failures.min(16)).min(PAUSE_MAX_MS);
-            let copy = PendingCopy { failures: copy.failures.saturating_add(1), reason, ..copy };
+            let copy = PendingCopy {
+                failures: copy.failures.saturating_add(1),
+                reason,
+                ..copy
+            };
             return self.enqueue(direction, Queue::Failed, pause_ms, &copy);
         }
         self.set_slot(report.blob, direction.target, None)?;
@@ -429,7 +561,11 @@ impl Namespace<'_> {
 
     /// Puts a pending copy into a queue, and records its slot in the blob's row and its size in the direction's totals.
     fn enqueue_at(&mut self, direction: Direction, queue: Queue, due: TimeNs, copy: &PendingCopy) -> Result<(), Error> {
-        let slot = Slot { queue, due, number: copy.task.number };
+        let slot = Slot {
+            queue,
+            due,
+            number: copy.task.number,
+        };
         self.put(keys::pending(direction, slot), rows::encode(copy))?;
         self.set_slot(copy.task.blob.id, direction.target, Some(slot))?;
         self.change_backlog(direction, |backlog| {
@@ -471,13 +607,24 @@ impl Namespace<'_> {
         match known.regions.binary_search_by_key(&target, |copy| copy.region) {
             Ok(at) if slot.is_none() && target == blob.origin => _ = known.regions.remove(at),
             Ok(at) => known.regions[at].slot = slot,
-            Err(at) => known.regions.insert(at, RegionCopy { region: target, slot, is_pinned: false }),
+            Err(at) => known.regions.insert(
+                at,
+                RegionCopy {
+                    region: target,
+                    slot,
+                    is_pinned: false,
+                },
+            ),
         }
         self.put_copies(blob, &known)
     }
 
     fn put_copies(&mut self, blob: BlobId, known: &BlobCopies) -> Result<(), Error> {
         let key = keys::copies(blob);
-        if known.regions.is_empty() { self.remove(&key) } else { self.put(key, rows::encode(known)) }
+        if known.regions.is_empty() {
+            self.remove(&key)
+        } else {
+            self.put(key, rows::encode(known))
+        }
     }
 }

@@ -40,18 +40,46 @@ struct Entrance {
 /// The files and directories that `op` links, publishes or renames into a directory.
 fn entrances(op: &FsOp) -> impl Iterator<Item = Entrance> {
     let all: SmallVec<[Entrance; 2]> = match *op {
-        FsOp::Link { node, parent, .. } => smallvec![Entrance { node, from: None, to: parent }],
-        FsOp::Publish(ref publish) => {
-            publish.nameless().map(|node| Entrance { node, from: None, to: publish.parent }).into_iter().collect()
-        }
-        FsOp::Rename { from_parent, source, to_parent, target, mode, .. } if from_parent.ino != to_parent.ino => {
+        FsOp::Link { node, parent, .. } => smallvec![Entrance {
+            node,
+            from: None,
+            to: parent
+        }],
+        FsOp::Publish(ref publish) => publish
+            .nameless()
+            .map(|node| Entrance {
+                node,
+                from: None,
+                to: publish.parent,
+            })
+            .into_iter()
+            .collect(),
+        FsOp::Rename {
+            from_parent,
+            source,
+            to_parent,
+            target,
+            mode,
+            ..
+        } if from_parent.ino != to_parent.ino => {
             let exchanged = target.filter(|_| mode == RenameMode::Exchange);
-            let back = exchanged.map(|node| Entrance { node, from: Some(to_parent), to: from_parent });
-            back.into_iter().chain([Entrance { node: source, from: Some(from_parent), to: to_parent }]).collect()
+            let back = exchanged.map(|node| Entrance {
+                node,
+                from: Some(to_parent),
+                to: from_parent,
+            });
+            back.into_iter()
+                .chain([Entrance {
+                    node: source,
+                    from: Some(from_parent),
+                    to: to_parent,
+                }])
+                .collect()
         }
         _ => SmallVec::new(),
     };
-    all.into_iter().filter(|entrance| matches!(entrance.node.kind, FileKind::File | FileKind::Directory))
+    all.into_iter()
+        .filter(|entrance| matches!(entrance.node.kind, FileKind::File | FileKind::Directory))
 }
 
 impl Namespace<'_> {
@@ -75,7 +103,9 @@ impl Namespace<'_> {
             PolicyChange::Source(change) => self.change_source(change),
             PolicyChange::BucketReplaced(region) => Ok(self.void_claims(*region)?),
             PolicyChange::Covered(entries) => {
-                entries.iter().try_for_each(|entry| self.remove(&keys::uncovered(entry)))?;
+                entries
+                    .iter()
+                    .try_for_each(|entry| self.remove(&keys::uncovered(entry)))?;
                 Ok(Done::Nothing)
             }
         }
@@ -89,19 +119,36 @@ impl Namespace<'_> {
         }
 
         for attr in entrances(op).filter_map(|entrance| facts.node(entrance.node.ino)) {
-            let coverage = Coverage { own: self.inode_policy(attr)?, of_group: self.group_regions()? };
-            protection.inodes.extend((coverage != Coverage::default()).then_some((attr.ino, coverage)));
+            let coverage = Coverage {
+                own: self.inode_policy(attr)?,
+                of_group: self.group_regions()?,
+            };
+            protection
+                .inodes
+                .extend((coverage != Coverage::default()).then_some((attr.ino, coverage)));
         }
 
         // A bundle holds an inode that may move to another group. Its outstanding upload and copies are reported too.
         for ino in facts.bundle.iter().map(|bundle| bundle.row.attr.ino) {
-            protection.logged.extend(logged_file(self.store, ino)?.map(|file| (ino, file)));
+            protection
+                .logged
+                .extend(logged_file(self.store, ino)?.map(|file| (ino, file)));
         }
 
-        for blob in facts.bundle.iter().flat_map(|bundle| blob_counts(&bundle.extents).into_keys()) {
+        for blob in facts
+            .bundle
+            .iter()
+            .flat_map(|bundle| blob_counts(&bundle.extents).into_keys())
+        {
             for copy in self.copies_of(blob)?.regions {
                 let Some(slot) = copy.slot else { continue };
-                let key = keys::pending(Direction { target: copy.region, origin: blob.origin }, slot);
+                let key = keys::pending(
+                    Direction {
+                        target: copy.region,
+                        origin: blob.origin,
+                    },
+                    slot,
+                );
                 let pending: PendingCopy = self.read(&key)?.ok_or(Error::CorruptRow { key })?;
                 protection.note_debt(Some(pending.since), !pending.reason.is_empty());
             }
@@ -109,9 +156,15 @@ impl Namespace<'_> {
 
         // A slice is a blob that stands for a range of an imported object. That object may be deleted at any time, so
         // the inode's new group must learn which regions have copies.
-        for slice in facts.bundle.iter().flat_map(|bundle| slices_of(&bundle.extents).into_keys()) {
+        for slice in facts
+            .bundle
+            .iter()
+            .flat_map(|bundle| slices_of(&bundle.extents).into_keys())
+        {
             let regions = copies::places(self.store, slice)?.stored;
-            protection.slices.extend((!regions.is_empty()).then_some((slice, regions)));
+            protection
+                .slices
+                .extend((!regions.is_empty()).then_some((slice, regions)));
         }
         Ok(protection)
     }
@@ -124,10 +177,16 @@ impl Namespace<'_> {
         }
 
         for Entrance { node, from, to } in entrances(op).filter(|entrance| entrance.to.home == group) {
-            let Some(attr) = done.inodes().find(|attr| attr.ino == node.ino) else { continue };
+            let Some(attr) = done.inodes().find(|attr| attr.ino == node.ino) else {
+                continue;
+            };
             // A guest that only moves between this group's directories may be placed apart on purpose.
             let is_guest = attr.home != group && from.is_none_or(|from| from.home != group);
-            let entry = Uncovered { node: attr.node(), parent: to, is_guest };
+            let entry = Uncovered {
+                node: attr.node(),
+                parent: to,
+                is_guest,
+            };
             // A `Safeguard` is always on, except in simulations that switch it off to plant a bug.
             if !self.is_covered(attr, &entry)? && Safeguard::Uncovered.is_on() {
                 self.put(keys::uncovered(&entry), rows::encode(&entry))?;

@@ -28,7 +28,17 @@ const SET_GROUP_ID: u16 = 0o2000;
 
 impl Namespace<'_> {
     pub(crate) fn check_create(&self, op: &FsOp, part: &mut Contribution) -> Result<(), Error> {
-        let FsOp::Create { parent, name, node, mode, home, .. } = op else { return Ok(()) };
+        let FsOp::Create {
+            parent,
+            name,
+            node,
+            mode,
+            home,
+            ..
+        } = op
+        else {
+            return Ok(());
+        };
         if parent.home == self.group {
             let checked = self.check_new_entry(*parent, name, node, *mode, *home);
             if let Some((facts, inherited)) = note(&mut part.refusals, checked)? {
@@ -51,7 +61,15 @@ impl Namespace<'_> {
 
     /// Creates a file that its client has opened already, with its content.
     pub(crate) fn create_written(&mut self, now: TimeNs, session: SessionId, op: &FsOp) -> OpResult<Done> {
-        let FsOp::CreateWritten { parent, name, ino, mode, changes, .. } = op else {
+        let FsOp::CreateWritten {
+            parent,
+            name,
+            ino,
+            mode,
+            changes,
+            ..
+        } = op
+        else {
             return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
         };
         let (dir, inherited) = self.check_new_entry(*parent, name, &NewNode::File, *mode, parent.home)?;
@@ -60,7 +78,11 @@ impl Namespace<'_> {
         let mut attr =
             new_attr(op, *ino, &dir, now).ok_or_else(|| EarlyExit::errno(Rank::Malformed, Errno::Malformed))?;
         let xattrs = inherit(&mut attr, &inherited);
-        let entry = NodeRef { ino: *ino, kind: attr.kind, home: attr.home };
+        let entry = NodeRef {
+            ino: *ino,
+            kind: attr.kind,
+            home: attr.home,
+        };
         self.insert_entry(parent.ino, name, entry, 0, now)?;
         self.account(&attr, Amount::INODE)?;
         let mut row = self.put_xattrs(InodeRow::new(attr), xattrs)?;
@@ -97,7 +119,10 @@ impl Namespace<'_> {
         self.note_number(ino)?;
         self.account(&attr, Amount::INODE)?;
         // In a file, a `cookie_last` of zero means that it has never had a name, and so may still be linked.
-        let row = InodeRow { cookie_last: 0, ..self.put_xattrs(InodeRow::new(attr), xattrs)? };
+        let row = InodeRow {
+            cookie_last: 0,
+            ..self.put_xattrs(InodeRow::new(attr), xattrs)?
+        };
         self.put_new(keys::inode(ino), rows::encode(&row))?;
         self.put_new(keys::of_inode(keys::ORPHAN, ino), rows::encode(&vec![session]))?;
         Ok(Done::node(row.attr))
@@ -105,12 +130,23 @@ impl Namespace<'_> {
 
     /// Creates a file with its content. The caller must give it its one name in `dir`.
     pub(super) fn create_filled(&mut self, now: TimeNs, dir: &Attr, content: &NewContent) -> OpResult<NodeRef> {
-        let NewContent { mode, umask, uid, gid, .. } = *content;
+        let NewContent {
+            mode, umask, uid, gid, ..
+        } = *content;
         self.check_room_for_inode(dir)?;
         let inherited = self.inherited(dir)?;
-        let mode = if inherited.default_acl.is_some() { mode } else { mode & !umask };
+        let mode = if inherited.default_acl.is_some() {
+            mode
+        } else {
+            mode & !umask
+        };
         let ino = InodeId::new(self.group, self.counters()?.inode_last + 1);
-        let as_if = FsOp::CreateNameless { parent: dir.node(), mode, uid, gid };
+        let as_if = FsOp::CreateNameless {
+            parent: dir.node(),
+            mode,
+            uid,
+            gid,
+        };
         let mut attr = new_attr(&as_if, ino, &ParentFacts::of(dir), now)
             .ok_or_else(|| EarlyExit::errno(Rank::Malformed, Errno::Malformed))?;
         let xattrs = inherit(&mut attr, &inherited);
@@ -129,9 +165,21 @@ impl Namespace<'_> {
             kind: FileKind::CharDevice,
             home: self.group,
         };
-        let times = Attr { atime: now, mtime: now, ctime: now, btime: now, ..Attr::blank(node) };
+        let times = Attr {
+            atime: now,
+            mtime: now,
+            ctime: now,
+            btime: now,
+            ..Attr::blank(node)
+        };
         self.note_number(node.ino)?;
-        let attr = Attr { mode: 0, uid, gid, ..times }.labelled(label);
+        let attr = Attr {
+            mode: 0,
+            uid,
+            gid,
+            ..times
+        }
+        .labelled(label);
         self.account(&attr, Amount::INODE)?;
         self.put_new(keys::inode(node.ino), rows::encode(&InodeRow::new(attr)))?;
         Ok(node)
@@ -154,7 +202,11 @@ impl Namespace<'_> {
             return Err(EarlyExit::stale(Fact::Placement { dir: ino, placement }));
         }
         let is_symlink = matches!(node, NewNode::Symlink { .. });
-        let inherited = if is_symlink { Inherited::default() } else { self.inherited(&dir.attr)? };
+        let inherited = if is_symlink {
+            Inherited::default()
+        } else {
+            self.inherited(&dir.attr)?
+        };
         // As in `create_nameless`: the client's mode relies on a default ACL that is gone.
         if inherited.default_acl.is_none() && asked & UNMASKED != 0 && self.level >= ACL_LEVEL {
             return Err(EarlyExit::again());
@@ -175,7 +227,10 @@ impl Namespace<'_> {
             return Ok(Inherited::default());
         }
         let default_acl = self.store.get(&keys::xattr(dir.ino, acl::DEFAULT))?.map(Bytes::from);
-        Ok(Inherited { default_acl, policy: self.policy_xattr(dir)? })
+        Ok(Inherited {
+            default_acl,
+            policy: self.policy_xattr(dir)?,
+        })
     }
 
     /// Writes a new inode's inherited xattrs, and counts their bytes in its row.
@@ -188,19 +243,39 @@ impl Namespace<'_> {
     }
 
     pub(crate) fn apply_create(&mut self, op: &FsOp, agreement: &Agreement) -> Result<Option<Done>, Error> {
-        let FsOp::Create { parent, name, node, home, .. } = op else { return Ok(None) };
+        let FsOp::Create {
+            parent,
+            name,
+            node,
+            home,
+            ..
+        } = op
+        else {
+            return Ok(None);
+        };
         let (Some(ino), Some(dir)) = (agreement.facts.fresh, agreement.facts.parent(parent.ino)) else {
             return Ok(None);
         };
-        let Some(mut attr) = new_attr(op, ino, dir, agreement.time) else { return Ok(None) };
+        let Some(mut attr) = new_attr(op, ino, dir, agreement.time) else {
+            return Ok(None);
+        };
         let Inherited { default_acl, policy } = agreement.inherited.clone();
         let default_acl = default_acl.filter(|_| agreement.level >= ACL_LEVEL);
-        let xattrs =
-            inherit(&mut attr, &Inherited { default_acl, policy: policy.filter(|_| agreement.level >= COPIES_LEVEL) });
+        let xattrs = inherit(
+            &mut attr,
+            &Inherited {
+                default_acl,
+                policy: policy.filter(|_| agreement.level >= COPIES_LEVEL),
+            },
+        );
 
         if parent.home == self.group {
             let links = i32::from(attr.kind == FileKind::Directory);
-            let entry = NodeRef { ino, kind: attr.kind, home: *home };
+            let entry = NodeRef {
+                ino,
+                kind: attr.kind,
+                home: *home,
+            };
             self.insert_entry(parent.ino, name, entry, links, agreement.time)?;
         }
         if *home == self.group {
@@ -214,7 +289,14 @@ impl Namespace<'_> {
         }
         // The directory's group has checked the quota, so it passes one inode of its share to the inode's group.
         if *home != parent.home {
-            self.carry(dir.label, if *home == self.group { Amount::INODE } else { -Amount::INODE })?;
+            self.carry(
+                dir.label,
+                if *home == self.group {
+                    Amount::INODE
+                } else {
+                    -Amount::INODE
+                },
+            )?;
         }
         Ok(Some(Done::node(attr)))
     }
@@ -239,7 +321,9 @@ impl FsOp {
     /// `parent` says. `None` for other updates.
     #[must_use]
     pub fn newborn(&self, parent: &Attr, now: TimeNs) -> Option<Attr> {
-        let FsOp::CreateWritten { ino, .. } = self else { return None };
+        let FsOp::CreateWritten { ino, .. } = self else {
+            return None;
+        };
         new_attr(self, *ino, &ParentFacts::of(parent), now)
     }
 }
@@ -265,10 +349,18 @@ fn inherit(attr: &mut Attr, inherited: &Inherited) -> Xattrs {
 /// The new inode: the same in every group.
 fn new_attr(op: &FsOp, ino: InodeId, parent: &ParentFacts, now: TimeNs) -> Option<Attr> {
     let (node, mode, uid, gid, home) = match op {
-        FsOp::Create { node, mode, uid, gid, home, .. } => (node, mode, uid, gid, home),
-        FsOp::CreateWritten { parent, mode, uid, gid, .. } | FsOp::CreateNameless { parent, mode, uid, gid } => {
-            (&NewNode::File, mode, uid, gid, &parent.home)
+        FsOp::Create {
+            node,
+            mode,
+            uid,
+            gid,
+            home,
+            ..
+        } => (node, mode, uid, gid, home),
+        FsOp::CreateWritten {
+            parent, mode, uid, gid, ..
         }
+        | FsOp::CreateNameless { parent, mode, uid, gid } => (&NewNode::File, mode, uid, gid, &parent.home),
         _ => return None,
     };
     let (kind, rdev, size) = match node {

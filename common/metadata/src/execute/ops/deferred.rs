@@ -54,7 +54,9 @@ impl Namespace<'_> {
 
     /// Completes an inode's deferred delete at once, if it has one.
     pub(super) fn finish_deferred(&mut self, ino: InodeId) -> Result<(), Error> {
-        self.deferred(ino)?.map_or(Ok(()), |deferred| self.drain_deferred(ino, deferred, usize::MAX).map(drop))
+        self.deferred(ino)?.map_or(Ok(()), |deferred| {
+            self.drain_deferred(ino, deferred, usize::MAX).map(drop)
+        })
     }
 
     /// Truncated content must be deleted before the file grows into that range again. Until then, a change whose `end`
@@ -70,7 +72,11 @@ impl Namespace<'_> {
         let key = keys::unfinished();
         let mut unfinished: Unfinished = self.read(&key)?.unwrap_or_default();
         unfinished.count = unfinished.count.saturating_add_signed(change);
-        if unfinished.count == 0 { self.remove(&key) } else { self.put(key, rows::encode(&unfinished)) }
+        if unfinished.count == 0 {
+            self.remove(&key)
+        } else {
+            self.put(key, rows::encode(&unfinished))
+        }
     }
 
     /// Does one bounded step of the deferred work.
@@ -80,16 +86,21 @@ impl Namespace<'_> {
         }
         let mut left = self.step_rows;
         while left > 0 {
-            let Some((ino, deferred)) = next_deferred(self.store, |ino| self.is_locked(locked, ino))? else { break };
+            let Some((ino, deferred)) = next_deferred(self.store, |ino| self.is_locked(locked, ino))? else {
+                break;
+            };
             let removed = self.drain_deferred(ino, deferred, left)?;
             left = left.saturating_sub(removed + 1);
         }
 
         // The rest of the budget goes to closed sessions.
         while left > 0 {
-            let Some((key, value)) = self.store.scan(&[keys::CLOSING], &[], 1)?.pop() else { break };
-            let session =
-                keys::number_at(&key, 1).map(SessionId).ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
+            let Some((key, value)) = self.store.scan(&[keys::CLOSING], &[], 1)?.pop() else {
+                break;
+            };
+            let session = keys::number_at(&key, 1)
+                .map(SessionId)
+                .ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
             let from: InodeId = rows::decode(&key, &value)?;
             let released = self.drain_session(locked, session, from, left)?;
             left = left.saturating_sub(released + 1);
@@ -185,7 +196,9 @@ impl Namespace<'_> {
         let prefix = keys::locked_by(session);
         let locks = self.store.scan(&prefix, &prefix, limit)?;
         for (key, _) in &locks {
-            let ino = keys::number_at(key, 9).map(InodeId).ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
+            let ino = keys::number_at(key, 9)
+                .map(InodeId)
+                .ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
             self.remove_session_locks(session, ino, key.last() == Some(&1))?;
             self.changes.keys.push(key_locks(ino));
         }
@@ -194,10 +207,14 @@ impl Namespace<'_> {
             return Ok(limit);
         }
 
-        let orphans = self.store.scan(&[keys::ORPHAN], &keys::of_inode(keys::ORPHAN, from), limit_left)?;
+        let orphans = self
+            .store
+            .scan(&[keys::ORPHAN], &keys::of_inode(keys::ORPHAN, from), limit_left)?;
         let mut next = from;
         for (key, _) in &orphans {
-            let ino = keys::number_at(key, 1).map(InodeId).ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
+            let ino = keys::number_at(key, 1)
+                .map(InodeId)
+                .ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
             self.release_orphan(locked, session, ino, AT_ONCE)?;
             next = InodeId(ino.0.saturating_add(1));
         }
@@ -224,7 +241,9 @@ fn next_deferred(
 ) -> Result<Option<(InodeId, DeferredDelete)>, Error> {
     let mut from = Vec::new();
     while let Some((key, value)) = store.scan(&[keys::DEFERRED_DELETE], &from, 1)?.pop() {
-        let ino = keys::number_at(&key, 1).map(InodeId).ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
+        let ino = keys::number_at(&key, 1)
+            .map(InodeId)
+            .ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
         if !is_locked(ino) {
             return Ok(Some((ino, rows::decode(&key, &value)?)));
         }

@@ -35,7 +35,10 @@ impl Namespace<'_> {
     pub(super) fn check_free(&self, parent: InodeId, name: &[u8]) -> OpResult<()> {
         match self.dirent(parent, name)? {
             None => Ok(()),
-            Some(row) => Err(EarlyExit::Refused(Refusal { rank: Rank::NameTaken, error: OpError::Exists(row.node) })),
+            Some(row) => Err(EarlyExit::Refused(Refusal {
+                rank: Rank::NameTaken,
+                error: OpError::Exists(row.node),
+            })),
         }
     }
 
@@ -52,7 +55,10 @@ impl Namespace<'_> {
         self.note_touched(|| Touched::Added(parent, Bytes::copy_from_slice(name)));
         EntryChange::Insert.make(&mut dir, links, self.touch(now));
         self.put(keys::inode(parent), rows::encode(&dir))?;
-        let row = DirentRow { node, cookie: dir.cookie_last };
+        let row = DirentRow {
+            node,
+            cookie: dir.cookie_last,
+        };
         self.put_new(keys::listing(parent, row.cookie), listing_row(name, row))?;
         self.put(keys::dirent(parent, name), rows::encode(&row))
     }
@@ -89,7 +95,9 @@ impl Namespace<'_> {
         EntryChange::Remove.make(&mut dir, links, self.touch(now));
         self.put(keys::inode(parent), rows::encode(&dir))?;
         let key = keys::dirent(parent, name);
-        let Some(row) = self.read::<DirentRow>(&key)? else { return Err(Error::CorruptRow { key }) };
+        let Some(row) = self.read::<DirentRow>(&key)? else {
+            return Err(Error::CorruptRow { key });
+        };
         self.note_stale_copy(parent, row.cookie)?;
         self.remove(&key)?;
         self.remove(&keys::listing(parent, row.cookie))
@@ -102,7 +110,10 @@ impl Namespace<'_> {
 }
 
 fn listing_row(name: &[u8], row: DirentRow) -> Vec<u8> {
-    rows::encode(&ListingRow { name: Bytes::copy_from_slice(name), node: row.node })
+    rows::encode(&ListingRow {
+        name: Bytes::copy_from_slice(name),
+        node: row.node,
+    })
 }
 
 impl EntryChange {
@@ -127,5 +138,9 @@ impl EntryChange {
 
 /// The refusal that tells a client what a name really refers to.
 pub(super) fn stale_name(parent: InodeId, name: &[u8], dirent: Option<Dirent>) -> EarlyExit {
-    EarlyExit::stale(Fact::Name { parent, name: Bytes::copy_from_slice(name), dirent })
+    EarlyExit::stale(Fact::Name {
+        parent,
+        name: Bytes::copy_from_slice(name),
+        dirent,
+    })
 }

@@ -66,17 +66,25 @@ impl Namespace<'_> {
 
         // A transfer continues only under the same data policy, because the copies of the blobs of earlier steps were
         // requested under the policy of that time.
-        let transfer = self.file_transfer(ino)?.filter(|known| known.to == to && known.policy == policy_of(&bundle));
+        let transfer = self
+            .file_transfer(ino)?
+            .filter(|known| known.to == to && known.policy == policy_of(&bundle));
         bundle.copied = transfer.as_ref().map(|transfer| transfer.copied);
         for end in transfer.into_iter().flat_map(|transfer| transfer.stale) {
             bundle.corrected.push((end, None));
-            bundle.extents.extend(self.read(&keys::extent(ino, end))?.map(|extent| (end, extent)));
+            bundle
+                .extents
+                .extend(self.read(&keys::extent(ino, end))?.map(|extent| (end, extent)));
         }
 
         let after = bundle.copied.map_or(0, |copied| copied.upto);
         let next = self.extents_after(ino, after, self.extents_per_step())?;
         let upto = next.last().map_or(after, |(end, _)| *end);
-        part.facts.chunk = Some(Chunk { entries: Vec::new(), upto, end: next.len() < self.extents_per_step() });
+        part.facts.chunk = Some(Chunk {
+            entries: Vec::new(),
+            upto,
+            end: next.len() < self.extents_per_step(),
+        });
         bundle.extents.extend(next);
         part.facts.bundle.push(bundle);
         Ok(())
@@ -119,15 +127,27 @@ impl Namespace<'_> {
 
         if is_party {
             // Each step gets a new id, so that a group which has lost a step in a failover disagrees with the other.
-            let copied = Copied { transfer: agreement.time.0.cast_unsigned(), upto: chunk.upto };
-            let transfer = FileTransfer { session, to, copied, policy: policy_of(bundle), stale: BTreeSet::new() };
+            let copied = Copied {
+                transfer: agreement.time.0.cast_unsigned(),
+                upto: chunk.upto,
+            };
+            let transfer = FileTransfer {
+                session,
+                to,
+                copied,
+                policy: policy_of(bundle),
+                stale: BTreeSet::new(),
+            };
             self.put(keys::of_inode(keys::FILE_TRANSFER, ino), rows::encode(&transfer))?;
             // A session that has already ended would never clean up this transfer.
             if self.store.get(&keys::session(session))?.is_none() {
                 self.end_transfer(ino)?;
             }
         }
-        Ok(Done::Staged { upto: chunk.upto, end: false })
+        Ok(Done::Staged {
+            upto: chunk.upto,
+            end: false,
+        })
     }
 
     /// Records that another group refers to the blobs of these extents.
@@ -159,7 +179,10 @@ impl Namespace<'_> {
             }
         }
 
-        let policy = policy_of(bundle).map(|policy| InodePolicy::decode(&policy)).transpose()?.unwrap_or_default();
+        let policy = policy_of(bundle)
+            .map(|policy| InodePolicy::decode(&policy))
+            .transpose()?
+            .unwrap_or_default();
         for (end, extent) in &bundle.extents {
             self.put(keys::extent(ino, *end), rows::encode(extent))?;
             if let Source::Blob(range) = &extent.source {
@@ -179,7 +202,14 @@ impl Namespace<'_> {
             self.defer_delete(ino, &DeferredDelete::Extents)?;
         } else if self.group == to {
             self.remove(&keys::of_inode(keys::FILE_TRANSFER, ino))?;
-            self.take_in(bundle, Attr { home: to, placement: to, ..bundle.row.attr.clone() })?;
+            self.take_in(
+                bundle,
+                Attr {
+                    home: to,
+                    placement: to,
+                    ..bundle.row.attr.clone()
+                },
+            )?;
         }
         Ok(())
     }
@@ -187,8 +217,12 @@ impl Namespace<'_> {
     /// Marks the extents with these `ends` as stale, after a change of a file that was large. `row` is the file after
     /// the change. Aborts the transfer if the file is no longer large, or too many extents are stale.
     pub(super) fn note_stale_extents(&mut self, row: &InodeRow, ends: &[u64]) -> Result<(), Error> {
-        let Some(mut transfer) = self.file_transfer(row.attr.ino)? else { return Ok(()) };
-        transfer.stale.extend(ends.iter().filter(|end| **end <= transfer.copied.upto));
+        let Some(mut transfer) = self.file_transfer(row.attr.ino)? else {
+            return Ok(());
+        };
+        transfer
+            .stale
+            .extend(ends.iter().filter(|end| **end <= transfer.copied.upto));
 
         let key = keys::of_inode(keys::FILE_TRANSFER, row.attr.ino);
         match self.is_large(row) && transfer.stale.len() <= self.extents_per_step().saturating_mul(STALE_STEPS_MAX) {
@@ -199,9 +233,15 @@ impl Namespace<'_> {
 
     /// Aborts a file's transfer. The new group also schedules the removal of the extents that have arrived.
     pub(super) fn end_transfer(&mut self, ino: InodeId) -> Result<(), Error> {
-        let Some(transfer) = self.file_transfer(ino)? else { return Ok(()) };
+        let Some(transfer) = self.file_transfer(ino)? else {
+            return Ok(());
+        };
         self.remove(&keys::of_inode(keys::FILE_TRANSFER, ino))?;
-        if transfer.to == self.group { self.defer_delete(ino, &DeferredDelete::Extents) } else { Ok(()) }
+        if transfer.to == self.group {
+            self.defer_delete(ino, &DeferredDelete::Extents)
+        } else {
+            Ok(())
+        }
     }
 
     /// Aborts the transfers of a session that has ended.
@@ -217,7 +257,11 @@ impl Namespace<'_> {
     /// Removes the leftovers of a transfer, for a file that has shrunk since and now arrives in a single command.
     pub(super) fn clear_transfer(&mut self, ino: InodeId) -> Result<(), Error> {
         self.end_transfer(ino)?;
-        if self.deferred(ino)? == Some(DeferredDelete::Extents) { self.finish_deferred(ino) } else { Ok(()) }
+        if self.deferred(ino)? == Some(DeferredDelete::Extents) {
+            self.finish_deferred(ino)
+        } else {
+            Ok(())
+        }
     }
 
     /// Removes up to `limit` extents of a file whose inode is not in this group, and returns their number.
@@ -244,5 +288,9 @@ impl Namespace<'_> {
 
 /// The file's own data policy, encoded.
 fn policy_of(bundle: &InodeBundle) -> Option<Bytes> {
-    bundle.xattrs.iter().find(|(name, _)| name == POLICY_XATTR).map(|(_, policy)| policy.clone())
+    bundle
+        .xattrs
+        .iter()
+        .find(|(name, _)| name == POLICY_XATTR)
+        .map(|(_, policy)| policy.clone())
 }

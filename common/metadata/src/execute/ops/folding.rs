@@ -59,13 +59,17 @@ impl Namespace<'_> {
     /// For a file that the current command moves here: the record that the file had in its old group.
     pub(super) fn arrived_logged(&self, ino: InodeId) -> Option<LoggedFile> {
         let reported = self.command.protection.logged.iter().find(|(logged, _)| *logged == ino);
-        reported.map(|(_, file)| *file).filter(|_| self.level >= LOG_FIRST_LEVEL)
+        reported
+            .map(|(_, file)| *file)
+            .filter(|_| self.level >= LOG_FIRST_LEVEL)
     }
 
     /// False if a rewrite would upload a logged file elsewhere than to its writer's region, and was planned without
     /// knowing that region. `known_origin` is the writer's region according to the rewrite's sender.
     pub(super) fn respects_origin(&self, rewrite: &Rewrite, known_origin: Option<u16>) -> Result<bool, Error> {
-        let Some(file) = logged_file(self.store, rewrite.node.ino)? else { return Ok(true) };
+        let Some(file) = logged_file(self.store, rewrite.node.ino)? else {
+            return Ok(true);
+        };
         Ok(!moves_tails(rewrite) || rewrite.blob.id.origin == file.origin || known_origin == Some(file.origin))
     }
 
@@ -115,11 +119,17 @@ impl Namespace<'_> {
 
     /// The moment from which the row has its present value; zero if the row is absent.
     fn stamp(&self, key: &[u8]) -> Result<Moment, Error> {
-        Ok(self.store.get(key)?.map_or(Moment::ZERO, |value| past::since(key, &value)))
+        Ok(self
+            .store
+            .get(key)?
+            .map_or(Moment::ZERO, |value| past::since(key, &value)))
     }
 
     fn restore_stamp(&mut self, key: Vec<u8>, moment: Moment) -> Result<(), Error> {
-        let value = self.store.get(&key)?.ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
+        let value = self
+            .store
+            .get(&key)?
+            .ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
         let stamped = past::stamped(&key, value, moment);
         self.store.put(key, stamped)
     }
@@ -131,7 +141,10 @@ impl Namespace<'_> {
         let Some(value) = &version.row.value else { return Ok(()) };
         let mut inode: InodeRow = rows::decode(&version.key, value)?;
         inode.inline_bytes = inode.inline_bytes.saturating_sub(tail_bytes);
-        let new = rows::encode(&PastRow { since: version.row.since, value: Some(rows::encode(&inode).into()) });
+        let new = rows::encode(&PastRow {
+            since: version.row.since,
+            value: Some(rows::encode(&inode).into()),
+        });
 
         let mut recorder = self.recorder()?;
         recorder.row_bytes = (recorder.row_bytes + new.len() as u64).saturating_sub(old.len() as u64);
@@ -142,5 +155,8 @@ impl Namespace<'_> {
 
 /// True if the rewrite moves any inline bytes into its blob.
 pub(super) fn moves_tails(rewrite: &Rewrite) -> bool {
-    rewrite.ranges.iter().any(|range| matches!(range.from, Found::Inline(_)))
+    rewrite
+        .ranges
+        .iter()
+        .any(|range| matches!(range.from, Found::Inline(_)))
 }

@@ -60,13 +60,23 @@ impl Namespace<'_> {
             return Ok(());
         }
         if batch.begins {
-            outcome.rows.push((keys::volume().into(), rows::encode(&self.volume).into()));
+            outcome
+                .rows
+                .push((keys::volume().into(), rows::encode(&self.volume).into()));
         }
         let contested = self.contested(now)?.inodes.into_iter().map(|(ino, _)| ino).collect();
         let (bytes_left, visits_left) = (ROW_BYTES_MAX, VISITS_MAX);
         let knows_subvolumes = batch.requests.contains(&LeaseRequest::SUBVOLUMES);
-        let mut granting =
-            Granting { session, journal, outcome, locked, contested, bytes_left, visits_left, knows_subvolumes };
+        let mut granting = Granting {
+            session,
+            journal,
+            outcome,
+            locked,
+            contested,
+            bytes_left,
+            visits_left,
+            knows_subvolumes,
+        };
 
         // The requested inodes come first, and the trees below them get the bytes that are left.
         let mut trees = Vec::new();
@@ -75,7 +85,9 @@ impl Namespace<'_> {
                 trees.extend(request.below);
             }
         }
-        trees.into_iter().try_for_each(|dir| self.grant_below(&mut granting, dir))
+        trees
+            .into_iter()
+            .try_for_each(|dir| self.grant_below(&mut granting, dir))
     }
 
     /// Leases all of these inodes, or none. True if the journal holds them now.
@@ -88,7 +100,9 @@ impl Namespace<'_> {
                 None if missing.contains(&ino) => continue,
                 None => missing.push(ino),
             }
-            let Some(row) = self.leasable(granting, ino)? else { return Ok(false) };
+            let Some(row) = self.leasable(granting, ino)? else {
+                return Ok(false);
+            };
             all_rows.append(&mut self.rows_for_copy(row)?);
         }
 
@@ -103,7 +117,11 @@ impl Namespace<'_> {
             self.add_lease(granting.session, granting.journal, ino)?;
         }
         granting.outcome.granted.append(&mut missing);
-        granting.outcome.rows.extend(all_rows.into_iter().map(|(key, value)| (Bytes::from(key), Bytes::from(value))));
+        granting.outcome.rows.extend(
+            all_rows
+                .into_iter()
+                .map(|(key, value)| (Bytes::from(key), Bytes::from(value))),
+        );
         Ok(true)
     }
 
@@ -128,14 +146,17 @@ impl Namespace<'_> {
     /// The row of an inode that nobody holds, if it may be leased.
     fn leasable(&self, granting: &Granting<'_>, ino: InodeId) -> Result<Option<InodeRow>, Error> {
         // An unfinished multi-group command that will change the inode may have passed its check for leases already.
-        let is_about_to_change =
-            [key_inode(ino), key_transfer(ino)].into_iter().any(|key| granting.locked.contains(key));
+        let is_about_to_change = [key_inode(ino), key_transfer(ino)]
+            .into_iter()
+            .any(|key| granting.locked.contains(key));
         let has_room = granting.bytes_left > 0 && granting.journal.blocks.len() < BLOCKS_MAX;
         if is_about_to_change || !has_room || granting.contested.contains(&ino) {
             return Ok(None);
         }
         // An orphan goes when its holders release it, which needs no lease.
-        let Some(row) = self.inode(ino)?.filter(|row| row.attr.nlink > 0) else { return Ok(None) };
+        let Some(row) = self.inode(ino)?.filter(|row| row.attr.nlink > 0) else {
+            return Ok(None);
+        };
         // A tenant gets leases only on inodes that it may change.
         if self.check_change_of(&row.attr, false).is_err() {
             return Ok(None);
@@ -167,10 +188,26 @@ impl Namespace<'_> {
         let mut all = Vec::new();
         for &kind in kinds.iter().chain((row.attr.xattrs > 0).then_some(&keys::XATTR)) {
             // Mounts of older releases cannot decode the stamps that history adds to all of these rows but xattrs.
-            let plain = |(key, value): Row| (key, if kind == keys::XATTR { value } else { rows::unstamped(value) });
+            let plain = |(key, value): Row| {
+                (
+                    key,
+                    if kind == keys::XATTR {
+                        value
+                    } else {
+                        rows::unstamped(value)
+                    },
+                )
+            };
             all.extend(self.rows_of(kind, ino)?.into_iter().map(plain));
         }
-        all.push((keys::inode(ino), rows::encode(&InodeRow { extents: 0, inline_bytes: 0, ..row })));
+        all.push((
+            keys::inode(ino),
+            rows::encode(&InodeRow {
+                extents: 0,
+                inline_bytes: 0,
+                ..row
+            }),
+        ));
         Ok(all)
     }
 }

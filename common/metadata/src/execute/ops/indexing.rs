@@ -43,7 +43,9 @@ impl Namespace<'_> {
             key = keys::touches(self.moment, self.index.0);
             value = self.store.get(&key)?;
         }
-        let value = items.iter().fold(value.unwrap_or_else(|| vec![ROW_VERSION]), rows::append);
+        let value = items
+            .iter()
+            .fold(value.unwrap_or_else(|| vec![ROW_VERSION]), rows::append);
         self.put(key, value)
     }
 
@@ -58,7 +60,9 @@ impl Namespace<'_> {
         if let Some(old) = unsaved {
             self.remove(&index::name_key(key, old, past::since(key, old))?)?;
         }
-        new.map_or(Ok(()), |(new, since)| self.put(index::name_key(key, new, since)?, Vec::new()))
+        new.map_or(Ok(()), |(new, since)| {
+            self.put(index::name_key(key, new, since)?, Vec::new())
+        })
     }
 
     /// Drops the name row of a past row that is being dropped.
@@ -76,7 +80,13 @@ impl Namespace<'_> {
 
     /// Has ticks give name rows to all existing entries.
     pub(super) fn begin_index(&mut self, since: Moment) -> Result<(), Error> {
-        self.put(keys::index(), rows::encode(&Index { since, position: Some(vec![keys::DIRENT]) }))
+        self.put(
+            keys::index(),
+            rows::encode(&Index {
+                since,
+                position: Some(vec![keys::DIRENT]),
+            }),
+        )
     }
 
     /// Drops touches that have left the window.
@@ -84,12 +94,16 @@ impl Namespace<'_> {
         if !self.is_recording {
             return Ok(());
         }
-        let Some(mut state) = index::state(self.store)? else { return self.begin_index(self.moment) };
+        let Some(mut state) = index::state(self.store)? else {
+            return self.begin_index(self.moment);
+        };
         let horizon = history::retention(self.store)?.horizon;
         // Do not start at the first key, where the store would have to skip all rows that it has deleted lately.
         let mut from = keys::touches(state.since, 0);
         for _ in 0..self.step_rows {
-            let Some((key, _)) = self.store.scan(&[keys::TOUCHES], &from, 1)?.pop() else { break };
+            let Some((key, _)) = self.store.scan(&[keys::TOUCHES], &from, 1)?.pop() else {
+                break;
+            };
             let moment = keys::moment_of_touches(&key)?;
             if moment > horizon {
                 break;
@@ -102,7 +116,9 @@ impl Namespace<'_> {
 
     /// Continues building the index, or removing it if history is off.
     pub(crate) fn step_index(&mut self) -> Result<(), Error> {
-        let Some(Index { since, position }) = index::state(self.store)? else { return Ok(()) };
+        let Some(Index { since, position }) = index::state(self.store)? else {
+            return Ok(());
+        };
         if !self.is_recording {
             return self.remove_index();
         }
@@ -110,7 +126,11 @@ impl Namespace<'_> {
         // The live entries come first: one that is replaced before its turn is then found among the past ones.
         let past_entries = past::prefix(&[keys::DIRENT]);
         let is_live = from < past_entries;
-        let page = self.store.scan(if is_live { &[keys::DIRENT] } else { &past_entries }, &from, self.step_rows)?;
+        let page = self.store.scan(
+            if is_live { &[keys::DIRENT] } else { &past_entries },
+            &from,
+            self.step_rows,
+        )?;
         for (key, value) in &page {
             let name = match is_live {
                 true => Some(index::name_key(key, value, past::since(key, value))?),
@@ -118,7 +138,10 @@ impl Namespace<'_> {
             };
             name.map_or(Ok(()), |name| self.put(name, Vec::new()))?;
         }
-        let next = page.last().filter(|_| page.len() == self.step_rows).map(|(last, _)| key_after(last));
+        let next = page
+            .last()
+            .filter(|_| page.len() == self.step_rows)
+            .map(|(last, _)| key_after(last));
         let position = next.or(is_live.then_some(past_entries));
         self.put(keys::index(), rows::encode(&Index { since, position }))
     }

@@ -57,7 +57,9 @@ impl Namespace<'_> {
             contested.inodes.push((ino, now));
             self.count_recall(now, holder)?;
         }
-        contested.inodes.drain(..contested.inodes.len().saturating_sub(CONTESTED_MAX));
+        contested
+            .inodes
+            .drain(..contested.inodes.len().saturating_sub(CONTESTED_MAX));
         self.put(keys::contested(), rows::encode(&contested))?;
         Ok(true)
     }
@@ -73,7 +75,11 @@ impl Namespace<'_> {
             return Ok(());
         }
         let last = journal.recall.unwrap_or_default();
-        let recall = Recall { counted_at: now, since_batch: last.since_batch + 1, in_all: last.in_all + 1 };
+        let recall = Recall {
+            counted_at: now,
+            since_batch: last.since_batch + 1,
+            in_all: last.in_all + 1,
+        };
         if recall.since_batch > SILENT_RECALLS_MAX || recall.in_all > RECALLS_MAX {
             return self.revoke(holder, journal);
         }
@@ -111,9 +117,16 @@ impl Namespace<'_> {
             let key = keys::leases(number);
             let mut block: LeaseBlock = self.read(&key)?.unwrap_or_default();
             block.holders.retain(|(holder, _)| *holder != session);
-            if block.holders.is_empty() { self.remove(&key)? } else { self.put(key, rows::encode(&block))? }
+            if block.holders.is_empty() {
+                self.remove(&key)?
+            } else {
+                self.put(key, rows::encode(&block))?
+            }
         }
-        let ended = JournalRow { id: journal.id, ..JournalRow::default() };
+        let ended = JournalRow {
+            id: journal.id,
+            ..JournalRow::default()
+        };
         self.put(keys::journal(session), rows::encode(&ended))?;
         Ok(ended)
     }
@@ -127,7 +140,9 @@ impl Namespace<'_> {
     /// Removes the journal of a session that has ended.
     pub(super) fn forget_journal(&mut self, session: SessionId) -> Result<(), Error> {
         let key = keys::journal(session);
-        let Some(journal) = self.read::<JournalRow>(&key)? else { return Ok(()) };
+        let Some(journal) = self.read::<JournalRow>(&key)? else {
+            return Ok(());
+        };
         if !journal.blocks.is_empty() {
             self.revoke(session, journal)?;
         }

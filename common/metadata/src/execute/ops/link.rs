@@ -30,7 +30,9 @@ impl Namespace<'_> {
             part.facts.nodes.extend(note(&mut part.refusals, checked)?);
         }
         if parent.home == self.group {
-            let checked = self.directory(parent).and_then(|dir| self.check_free(parent.ino, name).map(|()| dir.attr));
+            let checked = self
+                .directory(parent)
+                .and_then(|dir| self.check_free(parent.ino, name).map(|()| dir.attr));
             // Outside subvolumes the contribution stays that of older releases.
             let labelled = note(&mut part.refusals, checked)?.filter(|dir| dir.label() != Label::NONE);
             part.facts.parents.extend(labelled.as_ref().map(ParentFacts::of));
@@ -60,7 +62,9 @@ impl Namespace<'_> {
         name: &[u8],
         agreement: &Agreement,
     ) -> Result<Option<Done>, Error> {
-        let Some(attr) = agreement.facts.node(node.ino).cloned() else { return Ok(None) };
+        let Some(attr) = agreement.facts.node(node.ino).cloned() else {
+            return Ok(None);
+        };
         let attr = self.put_linked(attr, agreement.time)?;
         if parent.home == self.group {
             self.insert_entry(parent.ino, name, node, 0, agreement.time)?;
@@ -97,7 +101,14 @@ impl Namespace<'_> {
         let ino = linked.ino;
         self.finish_deferred(ino)?;
         let data_version = linked.data_version.wrapping_add(1);
-        let attr = Attr { mode: 0, size: 0, allocated: 0, xattrs: 0, data_version, ..linked.clone() };
+        let attr = Attr {
+            mode: 0,
+            size: 0,
+            allocated: 0,
+            xattrs: 0,
+            data_version,
+            ..linked.clone()
+        };
         self.put_inode(&InodeRow::new(attr))?;
         self.changes.outdated.push(key_inode(ino));
         self.changes.emptied.push(ino);
@@ -113,7 +124,10 @@ impl Namespace<'_> {
     ) -> Result<(), Error> {
         self.check_removal(parent, name, target, part)?;
         if target.kind == FileKind::Directory {
-            note(&mut part.refusals, Err::<(), _>(EarlyExit::errno(Rank::Kind, Errno::IsDirectory)))?;
+            note(
+                &mut part.refusals,
+                Err::<(), _>(EarlyExit::errno(Rank::Kind, Errno::IsDirectory)),
+            )?;
         }
         Ok(())
     }
@@ -127,7 +141,10 @@ impl Namespace<'_> {
     ) -> Result<(), Error> {
         self.check_removal(parent, name, target, part)?;
         if target.kind != FileKind::Directory {
-            note(&mut part.refusals, Err::<(), _>(EarlyExit::errno(Rank::Kind, Errno::NotDirectory)))?;
+            note(
+                &mut part.refusals,
+                Err::<(), _>(EarlyExit::errno(Rank::Kind, Errno::NotDirectory)),
+            )?;
         }
         Ok(())
     }
@@ -140,7 +157,9 @@ impl Namespace<'_> {
         part: &mut Contribution,
     ) -> Result<(), Error> {
         if parent.home == self.group {
-            let checked = self.directory(parent).and_then(|_| self.check_name(parent.ino, name, target));
+            let checked = self
+                .directory(parent)
+                .and_then(|_| self.check_name(parent.ino, name, target));
             note(&mut part.refusals, checked)?;
         }
         if target.home == self.group {
@@ -175,7 +194,9 @@ impl Namespace<'_> {
         holder: Option<SessionId>,
         agreement: &Agreement,
     ) -> Result<Option<Done>, Error> {
-        let Some(mut attr) = agreement.facts.node(target.ino).cloned() else { return Ok(None) };
+        let Some(mut attr) = agreement.facts.node(target.ino).cloned() else {
+            return Ok(None);
+        };
         unlinked(&mut attr, self.touch(agreement.time));
         if parent.home == self.group {
             let links = -i32::from(target.kind == FileKind::Directory);
@@ -184,7 +205,10 @@ impl Namespace<'_> {
         if target.home == self.group {
             self.put_unlinked(&attr, session, holder)?;
         }
-        Ok(Some(Done::Removed { attr: Box::new(attr), directories: Vec::new() }))
+        Ok(Some(Done::Removed {
+            attr: Box::new(attr),
+            directories: Vec::new(),
+        }))
     }
 
     /// Writes an inode that has just lost a name, and orphans it if that was the last.
@@ -206,11 +230,18 @@ impl Namespace<'_> {
 /// The verdict's attributes with the current `allocated`, which deferred deletes may have lowered since the
 /// contribution.
 fn keep_allocated(now: &Attr, verdict: &Attr) -> Attr {
-    Attr { allocated: now.allocated, ..verdict.clone() }
+    Attr {
+        allocated: now.allocated,
+        ..verdict.clone()
+    }
 }
 
 /// Updates the attributes of an inode that loses a name. A directory has only one.
 pub(super) fn unlinked(attr: &mut Attr, touch: Touch) {
-    attr.nlink = if attr.kind == FileKind::Directory { 0 } else { attr.nlink.saturating_sub(1) };
+    attr.nlink = if attr.kind == FileKind::Directory {
+        0
+    } else {
+        attr.nlink.saturating_sub(1)
+    };
     touch.changed(attr);
 }

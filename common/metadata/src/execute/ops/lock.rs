@@ -17,7 +17,15 @@ pub const LOCKS_MAX: usize = 1024;
 
 impl Namespace<'_> {
     pub(crate) fn lock(&mut self, session: SessionId, op: &FsOp) -> OpResult<Done> {
-        let FsOp::Lock { node, owner, flock, range, kind, pid } = op else {
+        let FsOp::Lock {
+            node,
+            owner,
+            flock,
+            range,
+            kind,
+            pid,
+        } = op
+        else {
             return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
         };
         self.subject(*node)?;
@@ -29,12 +37,33 @@ impl Namespace<'_> {
             if self.store.get(&keys::session(session))?.is_none() {
                 return Err(EarlyExit::errno(Rank::Limit, Errno::NoLocks));
             }
-            let wanted = LockRow { range: *range, session, owner: *owner, kind, pid: *pid };
+            let wanted = LockRow {
+                range: *range,
+                session,
+                owner: *owner,
+                kind,
+                pid: *pid,
+            };
             // Not `held`, which may still have locks of closed sessions that await their deferred release.
-            if let Some(LockRow { session, pid, kind, range, .. }) = conflict(&open_locks(self.store, &key)?, &wanted) {
+            if let Some(LockRow {
+                session,
+                pid,
+                kind,
+                range,
+                ..
+            }) = conflict(&open_locks(self.store, &key)?, &wanted)
+            {
                 // The rank only orders the refusals of several groups, so it has no effect here.
-                let error = OpError::LockHeld { session, pid, kind, range };
-                return Err(EarlyExit::Refused(Refusal { rank: Rank::Gone, error }));
+                let error = OpError::LockHeld {
+                    session,
+                    pid,
+                    kind,
+                    range,
+                };
+                return Err(EarlyExit::Refused(Refusal {
+                    rank: Rank::Gone,
+                    error,
+                }));
             }
             release(&mut held, session, *owner, *range);
             acquire(&mut held, wanted);
@@ -63,7 +92,11 @@ impl Namespace<'_> {
             self.remove(&index)?;
         }
         let key = keys::locks(ino, flock);
-        if held.is_empty() { self.remove(&key) } else { self.put(key, rows::encode(&held)) }
+        if held.is_empty() {
+            self.remove(&key)
+        } else {
+            self.put(key, rows::encode(&held))
+        }
     }
 }
 
@@ -76,10 +109,22 @@ fn release(held: &mut Vec<LockRow>, session: SessionId, owner: u64, range: LockR
             continue;
         }
         if lock.range.start < range.start {
-            kept.push(LockRow { range: LockRange { start: lock.range.start, end: range.start - 1 }, ..lock });
+            kept.push(LockRow {
+                range: LockRange {
+                    start: lock.range.start,
+                    end: range.start - 1,
+                },
+                ..lock
+            });
         }
         if lock.range.end > range.end {
-            kept.push(LockRow { range: LockRange { start: range.end + 1, end: lock.range.end }, ..lock });
+            kept.push(LockRow {
+                range: LockRange {
+                    start: range.end + 1,
+                    end: lock.range.end,
+                },
+                ..lock
+            });
         }
     }
     *held = kept;

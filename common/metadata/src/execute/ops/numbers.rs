@@ -28,7 +28,10 @@ impl Namespace<'_> {
     /// inodes that the lost entries have created, whose numbers must never lead to other files.
     pub(crate) fn skip_lost_numbers(&mut self) -> Result<(), Error> {
         let counters = self.counters()?;
-        self.put_counters(&Counters { inode_last: counters.inode_last + LOST_NUMBERS_MAX, ..counters })
+        self.put_counters(&Counters {
+            inode_last: counters.inode_last + LOST_NUMBERS_MAX,
+            ..counters
+        })
     }
 
     pub(crate) fn reserve_numbers(&mut self, session: SessionId) -> OpResult<Done> {
@@ -47,7 +50,10 @@ impl Namespace<'_> {
             reserved.blocks.remove(0);
         }
         let first = InodeId::new(self.group, first);
-        reserved.blocks.push(NumberBlock { first, left: vec![u8::MAX; NUMBERS as usize / 8].into() });
+        reserved.blocks.push(NumberBlock {
+            first,
+            left: vec![u8::MAX; NUMBERS as usize / 8].into(),
+        });
         self.put(key, rows::encode(&reserved))?;
         Ok(Done::Reserved { first, count: NUMBERS })
     }
@@ -65,9 +71,14 @@ impl Namespace<'_> {
 
 /// Marks `ino` as used. True if it was available in this block.
 fn take(block: &mut NumberBlock, ino: InodeId) -> bool {
-    let Some(offset) = ino.0.checked_sub(block.first.0) else { return false };
+    let Some(offset) = ino.0.checked_sub(block.first.0) else {
+        return false;
+    };
     let (at, bit) = (offset / 8, 1 << (offset % 8));
-    let Some(at) = usize::try_from(at).ok().filter(|at| block.left.get(*at).is_some_and(|byte| byte & bit != 0)) else {
+    let Some(at) = usize::try_from(at)
+        .ok()
+        .filter(|at| block.left.get(*at).is_some_and(|byte| byte & bit != 0))
+    else {
         return false;
     };
     // The buffer is not shared, so this does not copy.

@@ -35,7 +35,11 @@ impl Namespace<'_> {
         let ino = row.attr.ino;
         // Two sessions are enough to tell whether there is any other. Below the level, all others become holders.
         let is_undecided = self.level >= HOLDERS_LEVEL && self.sessions(2)?.iter().any(|known| *known != session);
-        let mut holders = if is_undecided { self.open_of(holder)? } else { self.sessions(usize::MAX)? };
+        let mut holders = if is_undecided {
+            self.open_of(holder)?
+        } else {
+            self.sessions(usize::MAX)?
+        };
         holders.retain(|known| *known != session || holder == Some(session));
         if is_undecided {
             self.leave_undecided(ino, Some(session))?;
@@ -48,7 +52,13 @@ impl Namespace<'_> {
 
     fn leave_undecided(&mut self, ino: InodeId, remover: Option<SessionId>) -> Result<(), Error> {
         self.changes.undecided.push(ino);
-        self.put(keys::of_inode(keys::UNDECIDED, ino), rows::encode(&Undecided { since: self.index, remover }))
+        self.put(
+            keys::of_inode(keys::UNDECIDED, ino),
+            rows::encode(&Undecided {
+                since: self.index,
+                remover,
+            }),
+        )
     }
 
     /// Adds `new` to the present `holders` of an orphan, and notes that they must be told.
@@ -71,7 +81,12 @@ impl Namespace<'_> {
         for (ino, open) in &decision.inodes {
             let (ino, key) = (*ino, keys::of_inode(keys::UNDECIDED, *ino));
             // Since the primary looked, the inode may have got a name, and may have lost it again.
-            let Some(row) = self.read::<Undecided>(&key)?.filter(|row| row.since <= decision.through) else { continue };
+            let Some(row) = self
+                .read::<Undecided>(&key)?
+                .filter(|row| row.since <= decision.through)
+            else {
+                continue;
+            };
             self.remove(&key)?;
             let mut new = Vec::new();
             // Without a remover, all holders are gone already, and only a prepared command has kept the inode. The
@@ -100,13 +115,20 @@ impl Namespace<'_> {
         sessions: &mut Vec<SessionId>,
         scopes: &mut BTreeMap<SessionId, Option<Scope>>,
     ) -> Result<(), Error> {
-        let label = if sessions.is_empty() { None } else { self.inode(ino)?.map(|row| row.attr.label()) };
+        let label = if sessions.is_empty() {
+            None
+        } else {
+            self.inode(ino)?.map(|row| row.attr.label())
+        };
         for session in std::mem::take(sessions) {
             let scope = match scopes.entry(session) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(free) => free.insert(owner_of(self.store, session)?.and_then(|owner| owner.scope)),
             };
-            let may_read = scope.as_ref().zip(label).is_none_or(|(scope, label)| scope.rights.contains_key(&label));
+            let may_read = scope
+                .as_ref()
+                .zip(label)
+                .is_none_or(|(scope, label)| scope.rights.contains_key(&label));
             sessions.extend(may_read.then_some(session));
         }
         Ok(())
@@ -130,8 +152,12 @@ impl Namespace<'_> {
         at_once: usize,
     ) -> Result<(), Error> {
         let key = keys::of_inode(keys::ORPHAN, ino);
-        let Some(mut holders) = self.read::<Vec<SessionId>>(&key)? else { return Ok(()) };
-        let Ok(at) = holders.binary_search(&session) else { return Ok(()) };
+        let Some(mut holders) = self.read::<Vec<SessionId>>(&key)? else {
+            return Ok(());
+        };
+        let Ok(at) = holders.binary_search(&session) else {
+            return Ok(());
+        };
         holders.remove(at);
         if !holders.is_empty() {
             return self.put(key, rows::encode(&holders));
@@ -150,7 +176,9 @@ impl Namespace<'_> {
         }
         let row = self.owned_inode(ino)?;
         self.delete_inode(row, at_once)?;
-        self.changes.keys.extend([key_inode(ino), key_home(ino), key_locks(ino)]);
+        self.changes
+            .keys
+            .extend([key_inode(ino), key_home(ino), key_locks(ino)]);
         Ok(())
     }
 
@@ -193,7 +221,9 @@ impl Namespace<'_> {
 
     pub(super) fn drop_locks(&mut self, ino: InodeId, flock: bool) -> Result<(), Error> {
         let key = keys::locks(ino, flock);
-        let Some(held) = self.read::<Vec<LockRow>>(&key)? else { return Ok(()) };
+        let Some(held) = self.read::<Vec<LockRow>>(&key)? else {
+            return Ok(());
+        };
         for lock in held {
             self.remove(&keys::locked(lock.session, ino, flock))?;
         }

@@ -59,7 +59,9 @@ impl Namespace<'_> {
         part: &mut Contribution,
     ) -> Result<(), Error> {
         if parent.home == self.group {
-            let checked = self.directory(parent).and_then(|_| self.check_name(parent.ino, name, node));
+            let checked = self
+                .directory(parent)
+                .and_then(|_| self.check_name(parent.ino, name, node));
             note(&mut part.refusals, checked)?;
         }
         // The new home reports how far a directory's entries have been copied ahead.
@@ -73,7 +75,9 @@ impl Namespace<'_> {
         }
         // This is the old home. `subject` reads the inode's row, and refuses if it is not here or of another kind.
         let checked = self.subject(node);
-        let Some(row) = note(&mut part.refusals, checked)? else { return Ok(()) };
+        let Some(row) = note(&mut part.refusals, checked)? else {
+            return Ok(());
+        };
         if !part.refusals.is_empty() {
             return Ok(());
         }
@@ -81,7 +85,10 @@ impl Namespace<'_> {
             Some(bundle) => part.facts.bundle.push(bundle),
             // The inode has other names or file locks, or is too big to move at once.
             None => {
-                note(&mut part.refusals, Err::<(), _>(EarlyExit::stale(Fact::Attr(Box::new(row.attr)))))?;
+                note(
+                    &mut part.refusals,
+                    Err::<(), _>(EarlyExit::stale(Fact::Attr(Box::new(row.attr)))),
+                )?;
             }
         }
         Ok(())
@@ -96,7 +103,9 @@ impl Namespace<'_> {
         to: GroupId,
         agreement: &Agreement,
     ) -> Result<Outcome, Error> {
-        let Some(bundle) = agreement.facts.bundle(node.ino) else { return Ok(Err(OpError::Errno(Errno::Malformed))) };
+        let Some(bundle) = agreement.facts.bundle(node.ino) else {
+            return Ok(Err(OpError::Errno(Errno::Malformed)));
+        };
         // For a directory, the old home's view of the transfer (in the bundle) must equal the new home's.
         if !is_copied_alike(bundle, agreement.facts.ahead) {
             // The groups are in different transfers, or one of them has cancelled it.
@@ -126,7 +135,13 @@ impl Namespace<'_> {
         for NamedInode { node, names } in inodes {
             for (parent, name) in names.iter().filter(|(parent, _)| parent.home == self.group) {
                 let found = self.dirent(parent.ino, name)?.map(|row| row.node);
-                let is_there = || if found == Some(*node) { Ok(()) } else { Err(stale_name(parent.ino, name, found)) };
+                let is_there = || {
+                    if found == Some(*node) {
+                        Ok(())
+                    } else {
+                        Err(stale_name(parent.ino, name, found))
+                    }
+                };
                 note(&mut part.refusals, self.directory(*parent).and_then(|_| is_there()))?;
             }
             if to == self.group {
@@ -148,13 +163,17 @@ impl Namespace<'_> {
         }
         let mut bytes = 0;
         for NamedInode { node, names } in inodes {
-            let Some(row) = self.inode(node.ino)?.filter(|row| row.attr.kind == node.kind) else { continue };
+            let Some(row) = self.inode(node.ino)?.filter(|row| row.attr.kind == node.kind) else {
+                continue;
+            };
             if inodes.len() == 1 && self.is_large(&row) {
                 return self.offer_step(row, names.len(), to, part);
             }
             let bundle = self.bundle_with_names(row, names.len(), to)?;
             // `None` stands for no transfer, so this leaves out a directory whose entries are being copied ahead.
-            let Some(bundle) = bundle.filter(|bundle| is_copied_alike(bundle, None)) else { continue };
+            let Some(bundle) = bundle.filter(|bundle| is_copied_alike(bundle, None)) else {
+                continue;
+            };
             bytes += rows::encode(&bundle).len();
             if bytes > BATCH_BYTES_MAX && !part.facts.bundle.is_empty() {
                 break;
@@ -179,7 +198,9 @@ impl Namespace<'_> {
         }
         let (mut bundles, mut moved) = (agreement.facts.bundle.iter().peekable(), Vec::new());
         for inode @ NamedInode { node, .. } in inodes {
-            let Some(bundle) = bundles.next_if(|bundle| bundle.row.attr.ino == node.ino) else { continue };
+            let Some(bundle) = bundles.next_if(|bundle| bundle.row.attr.ino == node.ino) else {
+                continue;
+            };
             self.repoint_names(inode, to)?;
             if node.home == self.group {
                 // The bundle is still current: no other command may change the inode between check and apply.
@@ -187,7 +208,15 @@ impl Namespace<'_> {
             }
             if to == self.group {
                 // Unlike `apply_move`, this also places a directory on its new home, which saves a `set_placement`.
-                self.arrive(bundle, Attr { home: to, placement: to, ..bundle.row.attr.clone() }, agreement.time)?;
+                self.arrive(
+                    bundle,
+                    Attr {
+                        home: to,
+                        placement: to,
+                        ..bundle.row.attr.clone()
+                    },
+                    agreement.time,
+                )?;
             }
             moved.push(node.ino);
         }

@@ -24,16 +24,25 @@ impl Namespace<'_> {
             part.facts.parents.extend(dir.as_ref().map(ParentFacts::of));
         }
         if let Some(replaced) = publish.replaced.filter(|replaced| replaced.node.home == self.group) {
-            part.facts.nodes.extend(note(&mut part.refusals, self.check_replaced(replaced))?);
+            part.facts
+                .nodes
+                .extend(note(&mut part.refusals, self.check_replaced(replaced))?);
         }
         if let Some(node) = publish.nameless().filter(|node| node.home == self.group) {
-            part.facts.nodes.extend(note(&mut part.refusals, self.check_linkable(node))?);
+            part.facts
+                .nodes
+                .extend(note(&mut part.refusals, self.check_linkable(node))?);
         }
         Ok(())
     }
 
     /// Checks that the name has the expected target, or is free if none is expected. Returns the directory.
-    fn check_expected_name(&self, Publish { parent, name, replaced, .. }: &Publish) -> OpResult<Attr> {
+    fn check_expected_name(
+        &self,
+        Publish {
+            parent, name, replaced, ..
+        }: &Publish,
+    ) -> OpResult<Attr> {
         let dir = self.directory(*parent)?;
         let found = self.dirent(parent.ino, name)?.map(|row| row.node);
         match found == replaced.map(|replaced| replaced.node) {
@@ -56,7 +65,9 @@ impl Namespace<'_> {
         session: SessionId,
         agreement: &Agreement,
     ) -> Result<Option<Done>, Error> {
-        let Publish { parent, name, replaced, .. } = publish;
+        let Publish {
+            parent, name, replaced, ..
+        } = publish;
         let attr_of = |node: NodeRef| agreement.facts.node(node.ino).cloned();
         match (publish.nameless().and_then(attr_of), replaced) {
             // A contribution lacks the attributes that its group owes.
@@ -75,10 +86,14 @@ impl Namespace<'_> {
     }
 
     pub(crate) fn publish_new(&mut self, now: TimeNs, session: SessionId, publish: &Publish) -> OpResult<Done> {
-        let content @ NewContent { attributes, .. } =
-            publish.new_content().ok_or_else(|| EarlyExit::errno(Rank::Malformed, Errno::Malformed))?;
+        let content @ NewContent { attributes, .. } = publish
+            .new_content()
+            .ok_or_else(|| EarlyExit::errno(Rank::Malformed, Errno::Malformed))?;
         let dir = self.check_expected_name(publish)?;
-        let old = publish.replaced.map(|replaced| self.check_replaced(replaced)).transpose()?;
+        let old = publish
+            .replaced
+            .map(|replaced| self.check_replaced(replaced))
+            .transpose()?;
         let node = self.create_filled(now, &dir, content)?;
         self.set_attr(now, node, &attributes.set)?;
         for (name, value) in attributes.xattrs_of(&self.owned_inode(node.ino)?.attr) {
@@ -93,7 +108,9 @@ impl Namespace<'_> {
         &mut self,
         now: TimeNs,
         session: SessionId,
-        Publish { parent, name, replaced, .. }: &Publish,
+        Publish {
+            parent, name, replaced, ..
+        }: &Publish,
         file: Attr,
         mut old: Option<Attr>,
     ) -> Result<Done, Error> {
@@ -108,6 +125,10 @@ impl Namespace<'_> {
                 self.put_unlinked(old, session, replaced.keep_open.then_some(session))?;
             }
         }
-        Ok(Done::Renamed { attr: Box::new(file), target: old.map(Box::new), directories: Vec::new() })
+        Ok(Done::Renamed {
+            attr: Box::new(file),
+            target: old.map(Box::new),
+            directories: Vec::new(),
+        })
     }
 }

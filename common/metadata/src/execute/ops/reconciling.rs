@@ -32,8 +32,15 @@ impl Namespace<'_> {
         // Each new name, and each write, changes the ctime.
         let version = |attr: &Attr| (attr.kind, attr.nlink, attr.parent, attr.ctime, attr.data_version);
         let scanned = repair.copies.iter().find(|copy| copy.home == self.group).map(version);
-        let present = self.inode(repair.ino)?.filter(|row| row.attr.nlink > 0).map(|row| version(&row.attr));
-        if scanned == present { Ok(()) } else { Err(EarlyExit::again()) }
+        let present = self
+            .inode(repair.ino)?
+            .filter(|row| row.attr.nlink > 0)
+            .map(|row| version(&row.attr));
+        if scanned == present {
+            Ok(())
+        } else {
+            Err(EarlyExit::again())
+        }
     }
 
     /// Does this group's part of a repair.
@@ -44,16 +51,24 @@ impl Namespace<'_> {
             self.remove_entry(entry.dir.ino, &entry.name, -links(entry.node), now)?;
         }
 
-        let Some((last, others)) = repair.copies.split_last() else { return Ok(()) };
+        let Some((last, others)) = repair.copies.split_last() else {
+            return Ok(());
+        };
 
         // If several groups have the inode, this repair only removes the surplus copies.
         if !others.is_empty() {
-            return others.iter().find(|copy| copy.home == group).map_or(Ok(()), |copy| self.give_way(copy, last, now));
+            return others
+                .iter()
+                .find(|copy| copy.home == group)
+                .map_or(Ok(()), |copy| self.give_way(copy, last, now));
         }
 
         // One copy is left. Its names must point to it, and its parent or link count must agree with its names.
         let node = last.node();
-        for entry in kept.iter().filter(|entry| entry.dir.home == group && entry.node != node) {
+        for entry in kept
+            .iter()
+            .filter(|entry| entry.dir.home == group && entry.node != node)
+        {
             self.replace_entry(entry.dir.ino, &entry.name, node, links(node) - links(entry.node), now)?;
         }
         if let Some(dir) = repair.lost_found_dir.filter(|dir| dir.home == group) {
@@ -73,8 +88,13 @@ impl Namespace<'_> {
 
         // The inode's former directory may have been private, so only the owner keeps access.
         if repair.lost_found_dir.is_some() && node.kind != FileKind::Symlink {
-            let private = SetAttr { mode: Some(row.attr.mode & 0o700), ..SetAttr::default() };
-            self.set_attr(now, node, &private).map_err(|_| Error::CorruptRow { key: keys::inode(node.ino) })?;
+            let private = SetAttr {
+                mode: Some(row.attr.mode & 0o700),
+                ..SetAttr::default()
+            };
+            self.set_attr(now, node, &private).map_err(|_| Error::CorruptRow {
+                key: keys::inode(node.ino),
+            })?;
         }
         Ok(())
     }
@@ -91,10 +111,20 @@ impl Namespace<'_> {
         if copy.kind == FileKind::File && content(copy) != content(kept) {
             let row = self.owned_inode(copy.ino)?;
             let ino = InodeId::new(self.group, self.counters()?.inode_last + 1);
-            let attr = Attr { ino, ..row.attr.clone() };
+            let attr = Attr {
+                ino,
+                ..row.attr.clone()
+            };
             let extents = self.all_extents(copy.ino, row.extents)?;
             self.note_number(ino)?;
-            self.arrive(&InodeBundle { extents, ..self.bundle_without_contents(row)? }, attr, now)?;
+            self.arrive(
+                &InodeBundle {
+                    extents,
+                    ..self.bundle_without_contents(row)?
+                },
+                attr,
+                now,
+            )?;
         }
         self.depart(copy.ino, kept.home, now)
     }

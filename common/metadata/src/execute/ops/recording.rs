@@ -39,7 +39,11 @@ impl Namespace<'_> {
         // later than this command's moment means that the command finishes late; see `amend`.
         if since < self.moment && (old.is_some() || (is_xattr && value.is_some())) {
             let value = old.map(|old| if is_xattr { old } else { rows::unstamped(old) }.into());
-            self.add_version(Version { key: key.to_vec(), until: self.moment, row: PastRow { since, value } })?;
+            self.add_version(Version {
+                key: key.to_vec(),
+                until: self.moment,
+                row: PastRow { since, value },
+            })?;
         } else if let (Some(old), Some(new), keys::INODE) = (old, value, key[0])
             && since > self.moment
         {
@@ -80,7 +84,10 @@ impl Namespace<'_> {
             return Ok(());
         }
         let moment = self.moment;
-        for (past, old) in self.store.scan(&past::versions(key), &past::key(key, moment.next()), usize::MAX)? {
+        for (past, old) in self
+            .store
+            .scan(&past::versions(key), &past::key(key, moment.next()), usize::MAX)?
+        {
             let Version { row, .. } = Version::decode(&past, &old)?;
             let Some(value) = &row.value else { continue };
             let mut dir: InodeRow = rows::decode(key, value)?;
@@ -88,7 +95,11 @@ impl Namespace<'_> {
 
             // Split a version that began earlier: the moments before the command's keep the unchanged row.
             if row.since < moment {
-                self.add_version(Version { key: key.to_vec(), until: moment, row })?;
+                self.add_version(Version {
+                    key: key.to_vec(),
+                    until: moment,
+                    row,
+                })?;
             }
             dir.attr.size = (dir.attr.size + after.attr.size).saturating_sub(before.attr.size);
             dir.attr.nlink = (dir.attr.nlink + after.attr.nlink).saturating_sub(before.attr.nlink);
@@ -104,7 +115,10 @@ impl Namespace<'_> {
                 true => self.touch(self.now).changed(&mut dir.attr),
                 false => self.touch(self.now).modified(&mut dir),
             }
-            let new = rows::encode(&PastRow { since, value: Some(rows::encode(&dir).into()) });
+            let new = rows::encode(&PastRow {
+                since,
+                value: Some(rows::encode(&dir).into()),
+            });
             let mut recorder = self.recorder()?;
             recorder.row_bytes = (recorder.row_bytes + new.len() as u64).saturating_sub(old.len() as u64);
             self.put_recorder(&recorder)?;
@@ -146,7 +160,10 @@ impl Namespace<'_> {
         let retention = history::retention(self.store)?;
         if recorder.pause_beats > 0 {
             recorder.pause_beats -= 1;
-        } else if recorder.due.is_some_and(|due| due <= retention.horizon || !retention.is_on) {
+        } else if recorder
+            .due
+            .is_some_and(|due| due <= retention.horizon || !retention.is_on)
+        {
             recorder.begin_pass();
         }
         self.put_recorder(&recorder)
@@ -154,7 +171,9 @@ impl Namespace<'_> {
 
     /// Has the pruner apply a new data policy to the past extents.
     pub(super) fn apply_policy_to_history(&mut self) -> Result<(), Error> {
-        let Some(mut recorder) = history::recorder(self.store)? else { return Ok(()) };
+        let Some(mut recorder) = history::recorder(self.store)? else {
+            return Ok(());
+        };
         recorder.begin_pass();
         recorder.applies_policy = true;
         self.put_recorder(&recorder)
@@ -162,8 +181,12 @@ impl Namespace<'_> {
 
     /// Continues the pruner's pass by one step.
     pub(crate) fn prune(&mut self) -> Result<(), Error> {
-        let Some(mut recorder) = history::recorder(self.store)? else { return Ok(()) };
-        let Some(from) = recorder.position.take() else { return Ok(()) };
+        let Some(mut recorder) = history::recorder(self.store)? else {
+            return Ok(());
+        };
+        let Some(from) = recorder.position.take() else {
+            return Ok(());
+        };
         let retention = history::retention(self.store)?;
         let page = self.store.scan(&[keys::PAST], &from, self.step_rows)?;
         let is_exact = self.level >= PAST_REFERENCES_LEVEL;
@@ -171,7 +194,10 @@ impl Namespace<'_> {
         for (key, value) in &page {
             let version = Version::decode(key, value)?;
             // An xattr has no stamp, but was not valid before its previous version ended.
-            let ended = previous.as_ref().filter(|previous| previous.key == version.key).map(|previous| previous.until);
+            let ended = previous
+                .as_ref()
+                .filter(|previous| previous.key == version.key)
+                .map(|previous| previous.until);
             let earliest = version.row.since.max(ended.unwrap_or_default());
 
             // Drop a version that spans no kept moment or, with `is_exact`, cannot be seen at any.

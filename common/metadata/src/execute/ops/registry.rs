@@ -29,11 +29,13 @@ impl Namespace<'_> {
             return refuse(Errno::NoSpace);
         }
 
-        match change
-            .next
-            .clone()
-            .map(|record| rows::encode(&Entry { version: head.version, changed: self.now, record }))
-        {
+        match change.next.clone().map(|record| {
+            rows::encode(&Entry {
+                version: head.version,
+                changed: self.now,
+                record,
+            })
+        }) {
             Some(row) if row.len() > ENTRY_BYTES_MAX => return refuse(Errno::TooBig),
             Some(row) => self.put(key, row)?,
             None if present.is_some() => self.remove(&key)?,

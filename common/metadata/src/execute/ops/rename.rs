@@ -38,7 +38,17 @@ struct Rename<'a> {
 
 impl<'a> Rename<'a> {
     fn of(op: &'a FsOp) -> Option<Self> {
-        let FsOp::Rename { from_parent, from_name, source, to_parent, to_name, target, mode, keep_open, .. } = op
+        let FsOp::Rename {
+            from_parent,
+            from_name,
+            source,
+            to_parent,
+            to_name,
+            target,
+            mode,
+            keep_open,
+            ..
+        } = op
         else {
             return None;
         };
@@ -70,7 +80,9 @@ impl<'a> Rename<'a> {
 
     /// Files and directories do not replace each other.
     fn check_kinds(&self) -> OpResult<()> {
-        let Some(target) = self.target.filter(|_| !self.exchanges() && !self.is_idle()) else { return Ok(()) };
+        let Some(target) = self.target.filter(|_| !self.exchanges() && !self.is_idle()) else {
+            return Ok(());
+        };
         match (is_directory(self.source), is_directory(target)) {
             (true, false) => Err(EarlyExit::errno(Rank::Kind, Errno::NotDirectory)),
             (false, true) => Err(EarlyExit::errno(Rank::Kind, Errno::IsDirectory)),
@@ -100,7 +112,9 @@ fn is_directory(node: NodeRef) -> bool {
 /// The home of a renamed non-directory: its new directory's group, if that is the placement and the inode can move in
 /// one step; otherwise its old home.
 fn new_home(node: NodeRef, parent: NodeRef, facts: &Facts) -> GroupId {
-    let wanted = facts.parent(parent.ino).is_some_and(|facts| facts.placement == parent.home);
+    let wanted = facts
+        .parent(parent.ino)
+        .is_some_and(|facts| facts.placement == parent.home);
     let can = facts.bundle(node.ino).is_some();
     if wanted && can { parent.home } else { node.home }
 }
@@ -108,7 +122,9 @@ fn new_home(node: NodeRef, parent: NodeRef, facts: &Facts) -> GroupId {
 impl Namespace<'_> {
     /// Adds this group's refusals and facts to its contribution, `part`.
     pub(crate) fn check_rename(&self, op: &FsOp, part: &mut Contribution) -> Result<(), Error> {
-        let (Some(rename), Some(chains)) = (Rename::of(op), rename_chains(op)) else { return Ok(()) };
+        let (Some(rename), Some(chains)) = (Rename::of(op), rename_chains(op)) else {
+            return Ok(());
+        };
         self.check_from(&rename, part)?;
         self.check_to(&rename, part)?;
         self.check_chain(chains.source, &[], rename.source, part)?;
@@ -119,7 +135,10 @@ impl Namespace<'_> {
         self.check_nodes(&rename, part)?;
 
         // A non-directory may move to the group of its new name, which must not have that inode already.
-        let exchanged = rename.target.filter(|_| rename.exchanges()).map(|target| (target, rename.from_parent));
+        let exchanged = rename
+            .target
+            .filter(|_| rename.exchanges())
+            .map(|target| (target, rename.from_parent));
         for (node, parent) in exchanged.into_iter().chain([(rename.source, rename.to_parent)]) {
             if parent.home == self.group && !is_directory(node) {
                 self.check_absent(node, part)?;
@@ -133,7 +152,9 @@ impl Namespace<'_> {
             return Ok(());
         }
         let checked = self.directory(rename.from_parent);
-        let Some(dir) = note(&mut part.refusals, checked)? else { return Ok(()) };
+        let Some(dir) = note(&mut part.refusals, checked)? else {
+            return Ok(());
+        };
         part.facts.parents.push(ParentFacts::of(&dir.attr));
         if matches!(rename.mode, RenameMode::Whiteout { .. }) {
             note(&mut part.refusals, self.check_room_for_inode(&dir.attr))?;
@@ -148,7 +169,9 @@ impl Namespace<'_> {
             return Ok(());
         }
         let checked = self.directory(rename.to_parent);
-        let Some(dir) = note(&mut part.refusals, checked)? else { return Ok(()) };
+        let Some(dir) = note(&mut part.refusals, checked)? else {
+            return Ok(());
+        };
         part.facts.parents.push(ParentFacts::of(&dir.attr));
         let checked = self.check_target_name(rename);
         note(&mut part.refusals, checked)?;
@@ -158,9 +181,10 @@ impl Namespace<'_> {
     fn check_target_name(&self, rename: &Rename<'_>) -> OpResult<()> {
         let found = self.dirent(rename.to_parent.ino, rename.to_name)?.map(|row| row.node);
         match (rename.mode, found) {
-            (RenameMode::NoReplace, Some(found)) => {
-                Err(EarlyExit::Refused(Refusal { rank: Rank::NameTaken, error: OpError::Exists(found) }))
-            }
+            (RenameMode::NoReplace, Some(found)) => Err(EarlyExit::Refused(Refusal {
+                rank: Rank::NameTaken,
+                error: OpError::Exists(found),
+            })),
             (RenameMode::Exchange, None) => Err(EarlyExit::errno(Rank::NameMissing, Errno::NotFound)),
             (_, found) if found == rename.target => Ok(()),
             (_, found) => Err(stale_name(rename.to_parent.ino, rename.to_name, found)),
@@ -181,7 +205,10 @@ impl Namespace<'_> {
             note(&mut part.refusals, checked)?;
         }
         if chain.iter().chain(rest).any(|ancestor| ancestor.dir.ino == moved.ino) {
-            note(&mut part.refusals, Err::<(), _>(EarlyExit::errno(Rank::Loop, Errno::Invalid)))?;
+            note(
+                &mut part.refusals,
+                Err::<(), _>(EarlyExit::errno(Rank::Loop, Errno::Invalid)),
+            )?;
         }
         Ok(())
     }
@@ -192,7 +219,10 @@ impl Namespace<'_> {
             Some(parent) if parent == ancestor.parent => Ok(()),
             parent => {
                 let parent = parent.unwrap_or(InodeId::ROOT);
-                Err(EarlyExit::stale(Fact::Parent { dir: ancestor.dir.ino, parent }))
+                Err(EarlyExit::stale(Fact::Parent {
+                    dir: ancestor.dir.ino,
+                    parent,
+                }))
             }
         }
     }
@@ -205,7 +235,10 @@ impl Namespace<'_> {
                 self.add_bundle(rename.source, rename.to_parent.home, part)?;
             }
         }
-        let Some(target) = rename.target.filter(|target| target.home == self.group && !rename.is_idle()) else {
+        let Some(target) = rename
+            .target
+            .filter(|target| target.home == self.group && !rename.is_idle())
+        else {
             return Ok(());
         };
         if rename.exchanges() {
@@ -239,15 +272,29 @@ impl Namespace<'_> {
         agreement: &Agreement,
     ) -> Result<(Outcome, bool), Error> {
         let malformed = (Err(OpError::Errno(Errno::Malformed)), false);
-        let Some(rename) = Rename::of(op) else { return Ok(malformed) };
+        let Some(rename) = Rename::of(op) else {
+            return Ok(malformed);
+        };
         if rename.is_idle() {
-            let Some(attr) = agreement.facts.node(rename.source.ino) else { return Ok(malformed) };
+            let Some(attr) = agreement.facts.node(rename.source.ino) else {
+                return Ok(malformed);
+            };
             let attr = Box::new(attr.clone());
-            return Ok((Ok(Done::Renamed { target: Some(attr.clone()), attr, directories: Vec::new() }), true));
+            return Ok((
+                Ok(Done::Renamed {
+                    target: Some(attr.clone()),
+                    attr,
+                    directories: Vec::new(),
+                }),
+                true,
+            ));
         }
-        let Some(source) =
-            rename.renamed(rename.source, rename.to_parent, &agreement.facts, self.touch(agreement.time))
-        else {
+        let Some(source) = rename.renamed(
+            rename.source,
+            rename.to_parent,
+            &agreement.facts,
+            self.touch(agreement.time),
+        ) else {
             return Ok(malformed);
         };
         let done = if rename.exchanges() {
@@ -288,7 +335,10 @@ impl Namespace<'_> {
             }
         }
         if rename.to_parent.home == self.group {
-            let entry = NodeRef { home: source.home, ..rename.source };
+            let entry = NodeRef {
+                home: source.home,
+                ..rename.source
+            };
             let (dir, name) = (rename.to_parent.ino, rename.to_name);
             if target.is_some() {
                 self.replace_entry(dir, name, entry, arrives - goes, agreement.time)?;
@@ -307,7 +357,11 @@ impl Namespace<'_> {
                 Some(Box::new(attr))
             }
         };
-        Ok(Some(Done::Renamed { attr: Box::new(source), target, directories: Vec::new() }))
+        Ok(Some(Done::Renamed {
+            attr: Box::new(source),
+            target,
+            directories: Vec::new(),
+        }))
     }
 
     fn apply_exchange(
@@ -321,20 +375,33 @@ impl Namespace<'_> {
         else {
             return Ok(None);
         };
-        let links =
-            if rename.reparents() { i32::from(is_directory(rename.source)) - i32::from(is_directory(node)) } else { 0 };
+        let links = if rename.reparents() {
+            i32::from(is_directory(rename.source)) - i32::from(is_directory(node))
+        } else {
+            0
+        };
         if rename.from_parent.home == self.group {
-            let entry = NodeRef { home: target.home, ..node };
+            let entry = NodeRef {
+                home: target.home,
+                ..node
+            };
             self.replace_entry(rename.from_parent.ino, rename.from_name, entry, -links, agreement.time)?;
         }
         if rename.to_parent.home == self.group {
-            let entry = NodeRef { home: source.home, ..rename.source };
+            let entry = NodeRef {
+                home: source.home,
+                ..rename.source
+            };
             self.replace_entry(rename.to_parent.ino, rename.to_name, entry, links, agreement.time)?;
         }
         self.put_renamed(rename.source, &source, rename.reparents(), agreement)?;
         self.put_renamed(node, &target, rename.reparents(), agreement)?;
         let (attr, target) = (Box::new(source), Some(Box::new(target)));
-        Ok(Some(Done::Renamed { attr, target, directories: Vec::new() }))
+        Ok(Some(Done::Renamed {
+            attr,
+            target,
+            directories: Vec::new(),
+        }))
     }
 
     /// Writes this group's part of a renamed inode. If the inode changes groups, its old home drops it and its new home

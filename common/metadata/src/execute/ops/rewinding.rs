@@ -57,11 +57,18 @@ pub fn rewind(
     progress: &mut dyn FnMut(u64),
 ) -> Result<(), Error> {
     let moment = target.moment;
-    let mut pass = Pass { store, group, recording_at: None, progress };
+    let mut pass = Pass {
+        store,
+        group,
+        recording_at: None,
+        progress,
+    };
 
     // Bring back the rows that were replaced after the moment, then remove those that were written after it.
     let mut previous = Vec::new();
-    pass.each(keys::PAST, |namespace, key, value| namespace.bring_back(key, value, moment, &mut previous))?;
+    pass.each(keys::PAST, |namespace, key, value| {
+        namespace.bring_back(key, value, moment, &mut previous)
+    })?;
     for kind in [keys::INODE, keys::FORWARD, keys::LOGGED].into_iter().chain(CONTENTS) {
         pass.each(kind, |namespace, key, value| match past::since(key, value) > moment {
             true => namespace.remove_with_reference(key, value),
@@ -83,15 +90,19 @@ pub fn rewind(
     }
     // The cleanup is a change like any other, so that the earlier states stay as they were.
     pass.recording_at = Some(moment.next());
-    pass.each(keys::INODE, |namespace, key, value| match rows::decode::<InodeRow>(key, value)?.attr.nlink {
-        0 => namespace.remove(key),
-        _ => Ok(()),
+    pass.each(keys::INODE, |namespace, key, value| {
+        match rows::decode::<InodeRow>(key, value)?.attr.nlink {
+            0 => namespace.remove(key),
+            _ => Ok(()),
+        }
     })?;
     for kind in CONTENTS {
         pass.each(kind, |namespace, key, value| namespace.remove_if_left_over(key, value))?;
     }
     pass.each(keys::LOGGED, |namespace, key, _| {
-        let has_tail = namespace.inode(keys::inode_of(key)?)?.is_some_and(|row| row.inline_bytes > 0);
+        let has_tail = namespace
+            .inode(keys::inode_of(key)?)?
+            .is_some_and(|row| row.inline_bytes > 0);
         if has_tail { Ok(()) } else { namespace.remove(key) }
     })?;
 
@@ -104,7 +115,11 @@ pub fn rewind(
         Ok(())
     })?;
     pass.once(|namespace| {
-        namespace.put_counters(&Counters { inodes: counted.inodes, bytes: counted.bytes, ..namespace.counters()? })?;
+        namespace.put_counters(&Counters {
+            inodes: counted.inodes,
+            bytes: counted.bytes,
+            ..namespace.counters()?
+        })?;
         match tail_bytes {
             0 => namespace.remove(&keys::tail_bytes())?,
             _ => namespace.put(keys::tail_bytes(), rows::encode(&tail_bytes))?,
@@ -151,7 +166,10 @@ impl Pass<'_> {
     }
 
     fn remove(&mut self, kind: u8, is_gone: impl Fn(&[u8]) -> Result<bool, Error>) -> Result<(), Error> {
-        self.each(kind, |namespace, key, _| if is_gone(key)? { namespace.remove(key) } else { Ok(()) })
+        self.each(
+            kind,
+            |namespace, key, _| if is_gone(key)? { namespace.remove(key) } else { Ok(()) },
+        )
     }
 }
 
@@ -170,8 +188,14 @@ impl Namespace<'_> {
                 self.remove_with_reference(&version.key, &live)?;
             }
             if let Some(then) = version.value_at(moment) {
-                version.blob()?.map(|(range, _)| self.add_references(range.blob.id, 1, false)).transpose()?;
-                self.put(version.key.clone(), past::stamped(&version.key, then, version.row.since))?;
+                version
+                    .blob()?
+                    .map(|(range, _)| self.add_references(range.blob.id, 1, false))
+                    .transpose()?;
+                self.put(
+                    version.key.clone(),
+                    past::stamped(&version.key, then, version.row.since),
+                )?;
             }
         }
         let mut recorder = self.recorder()?;
@@ -182,16 +206,33 @@ impl Namespace<'_> {
     /// Removes a live row and, if it is an extent in a blob, its reference to that blob.
     fn remove_with_reference(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
         self.remove(key)?;
-        let row = PastRow { since: Moment::ZERO, value: Some(value.to_vec().into()) };
-        let blob = Version { key: key.to_vec(), until: Moment::MAX, row }.blob()?;
-        blob.map_or(Ok(()), |(range, _)| self.add_references(range.blob.id, -1, false).map(drop))
+        let row = PastRow {
+            since: Moment::ZERO,
+            value: Some(value.to_vec().into()),
+        };
+        let blob = Version {
+            key: key.to_vec(),
+            until: Moment::MAX,
+            row,
+        }
+        .blob()?;
+        blob.map_or(Ok(()), |(range, _)| {
+            self.add_references(range.blob.id, -1, false).map(drop)
+        })
     }
 
     /// Removes a row without an inode, or what a truncation has left beyond its file's end.
     fn remove_if_left_over(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
-        let Some(row) = self.inode(keys::inode_of(key)?)? else { return self.remove_with_reference(key, value) };
-        let (size, end) = (row.attr.size, keys::end_of_extent(key).filter(|_| key[0] == keys::EXTENT));
-        let Some(end) = end.filter(|end| *end > size) else { return Ok(()) };
+        let Some(row) = self.inode(keys::inode_of(key)?)? else {
+            return self.remove_with_reference(key, value);
+        };
+        let (size, end) = (
+            row.attr.size,
+            keys::end_of_extent(key).filter(|_| key[0] == keys::EXTENT),
+        );
+        let Some(end) = end.filter(|end| *end > size) else {
+            return Ok(());
+        };
         let ExtentRow { len, source } = rows::decode(key, value)?;
         if source == Source::Zero {
             return Ok(());
@@ -212,7 +253,13 @@ impl Namespace<'_> {
         if let Some(policy) = copies::policy(self.store)?
             && (policy.unscanned.is_some() || recorder.applies_policy)
         {
-            self.put(keys::policy(), rows::encode(&Policy { unscanned: Some((InodeId(0), 0)), ..policy }))?;
+            self.put(
+                keys::policy(),
+                rows::encode(&Policy {
+                    unscanned: Some((InodeId(0), 0)),
+                    ..policy
+                }),
+            )?;
             recorder.applies_policy = true;
         }
         let built = index::state(self.store)?.filter(|index| index.position.is_none() && index.since <= target.moment);
@@ -220,11 +267,20 @@ impl Namespace<'_> {
             self.begin_index(target.moment)?;
         }
         // A group that is younger than the moment was empty then.
-        recorder.since = Some(recorder.since.filter(|since| *since <= target.moment).unwrap_or_default());
+        recorder.since = Some(
+            recorder
+                .since
+                .filter(|since| *since <= target.moment)
+                .unwrap_or_default(),
+        );
         recorder.begin_pass();
         self.put_recorder(&recorder)?;
         self.put(keys::retention(), rows::encode(&target.retention))?;
-        if self.group == GroupId::GLOBAL { self.rewind_catalog(target) } else { Ok(()) }
+        if self.group == GroupId::GLOBAL {
+            self.rewind_catalog(target)
+        } else {
+            Ok(())
+        }
     }
 
     /// Cuts the global group's calendar of beats, its snapshots and its backup status back to the target.
@@ -244,7 +300,15 @@ impl Namespace<'_> {
         self.forget_activity()?;
         if backup::status(self.store)?.is_some() {
             let time = history::time_of(self.store, &catalog, target.moment)?;
-            self.put(keys::backup(), rows::encode(&Backup { point: target.moment, time, beats, ..Backup::default() }))?;
+            self.put(
+                keys::backup(),
+                rows::encode(&Backup {
+                    point: target.moment,
+                    time,
+                    beats,
+                    ..Backup::default()
+                }),
+            )?;
         }
         self.put(keys::catalog(), rows::encode(&catalog))
     }

@@ -25,8 +25,10 @@ impl Namespace<'_> {
         let (Some(row), Ok(Some(mut owner))) = (self.store.get(&key)?, SessionOwner::decode(&key, encoded)) else {
             return Ok(());
         };
-        if let (Some(old), Some(new)) = (SessionOwner::decode(&key, &row)?.and_then(|old| old.scope), &mut owner.scope)
-        {
+        if let (Some(old), Some(new)) = (
+            SessionOwner::decode(&key, &row)?.and_then(|old| old.scope),
+            &mut owner.scope,
+        ) {
             // A node with an outdated access document must not take back newer rights.
             if new.version <= old.version {
                 return Ok(());
@@ -45,8 +47,11 @@ impl Namespace<'_> {
         work: impl FnOnce(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
         if codec::is_from_tenant(&command.payload) {
-            self.command.scope =
-                Some(owner_of(self.store, command.id.session)?.and_then(|owner| owner.scope).unwrap_or_default());
+            self.command.scope = Some(
+                owner_of(self.store, command.id.session)?
+                    .and_then(|owner| owner.scope)
+                    .unwrap_or_default(),
+            );
         }
         let result = work(self);
         self.command.scope = None;
@@ -54,14 +59,23 @@ impl Namespace<'_> {
     }
 
     pub(crate) fn may_read(&self, label: Label) -> bool {
-        self.command.scope.as_ref().is_none_or(|scope| scope.rights.contains_key(&label))
+        self.command
+            .scope
+            .as_ref()
+            .is_none_or(|scope| scope.rights.contains_key(&label))
     }
 
     /// Fails unless the sender may change the inode. With `is_renaming`, only its names or locks change.
     pub(crate) fn check_change_of(&self, attr: &Attr, is_renaming: bool) -> Result<(), Errno> {
-        let Some(scope) = &self.command.scope else { return Ok(()) };
+        let Some(scope) = &self.command.scope else {
+            return Ok(());
+        };
         Right::check_write(scope.rights.get(&attr.label()))?;
-        if scope.is_root || is_renaming || !is_privileged(attr) { Ok(()) } else { Err(Errno::NotPermitted) }
+        if scope.is_root || is_renaming || !is_privileged(attr) {
+            Ok(())
+        } else {
+            Err(Errno::NotPermitted)
+        }
     }
 
     /// Why the sender may not make this update, as far as this group's inodes tell. An inode that is not where the
@@ -72,9 +86,16 @@ impl Namespace<'_> {
         }
         let outline = op.outline();
         let is_renaming = !outline.names.is_empty() || matches!(op, FsOp::Lock { .. });
-        let nodes = outline.names.iter().map(|name| name.parent).chain(outline.nodes.iter().copied());
+        let nodes = outline
+            .names
+            .iter()
+            .map(|name| name.parent)
+            .chain(outline.nodes.iter().copied());
         for node in nodes.filter(|node| node.home == self.group) {
-            if let Some(Err(errno)) = self.inode(node.ino)?.map(|row| self.check_change_of(&row.attr, is_renaming)) {
+            if let Some(Err(errno)) = self
+                .inode(node.ino)?
+                .map(|row| self.check_change_of(&row.attr, is_renaming))
+            {
                 return Ok(Some(errno));
             }
         }
@@ -95,7 +116,9 @@ impl Namespace<'_> {
     /// Whether the sender's update may recall a lease. A lease outlives its inode, and then has no label.
     pub(super) fn may_recall(&self, ino: InodeId) -> Result<bool, Error> {
         Ok(self.command.scope.is_none()
-            || self.inode(ino)?.is_some_and(|row| self.check_change_of(&row.attr, true).is_ok()))
+            || self
+                .inode(ino)?
+                .is_some_and(|row| self.check_change_of(&row.attr, true).is_ok()))
     }
 
     /// Counts what a tenant's journal entry adds beyond a quota. Such entries were answered already, so the quota does
@@ -118,7 +141,15 @@ impl Namespace<'_> {
             return Ok(());
         };
         scope.overdraft = overdraft;
-        let Some(owner) = owner_of(self.store, session)? else { return Ok(()) };
-        self.put(keys::session(session), rows::encode(&SessionOwner { scope: self.command.scope.clone(), ..owner }))
+        let Some(owner) = owner_of(self.store, session)? else {
+            return Ok(());
+        };
+        self.put(
+            keys::session(session),
+            rows::encode(&SessionOwner {
+                scope: self.command.scope.clone(),
+                ..owner
+            }),
+        )
     }
 }

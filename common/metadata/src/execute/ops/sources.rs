@@ -30,14 +30,21 @@ pub(super) fn slices_of(extents: &[(u64, ExtentRow)]) -> BTreeMap<BlobId, &BlobR
         Source::Blob(range) => Some(&range.blob),
         Source::Zero | Source::Inline(_) => None,
     });
-    blobs.filter(|blob| blob.slice().is_some()).map(|blob| (blob.id, blob)).collect()
+    blobs
+        .filter(|blob| blob.slice().is_some())
+        .map(|blob| (blob.id, blob))
+        .collect()
 }
 
 impl Namespace<'_> {
     /// Records a source's state, unless the sender's topology is older than the one that the state came from. When
     /// adoption begins, the following `Tick` entries of the log request the copies of all the source's slices.
     pub(super) fn change_source(&mut self, change: &SourceChange) -> OpResult<Done> {
-        let SourceChange { ref source, state, topology } = *change;
+        let SourceChange {
+            ref source,
+            state,
+            topology,
+        } = *change;
         let before = sources::source_use(self.store, source)?;
         if topology < before.topology {
             return Err(EarlyExit::errno(Rank::NameTaken, Errno::Exists));
@@ -46,7 +53,14 @@ impl Namespace<'_> {
             return Err(EarlyExit::errno(Rank::Limit, Errno::Busy));
         }
 
-        self.put(keys::source(source), rows::encode(&SourceUse { state, topology, ..before }))?;
+        self.put(
+            keys::source(source),
+            rows::encode(&SourceUse {
+                state,
+                topology,
+                ..before
+            }),
+        )?;
         if before.state == SourceState::Open && state != SourceState::Open && before.slices > 0 {
             self.rescan_for_copies()?;
         }
@@ -80,7 +94,9 @@ impl Namespace<'_> {
                 continue;
             }
 
-            let is_referenced = self.read(&keys::blob(id))?.is_some_and(|row: BlobRow| row.references > 0);
+            let is_referenced = self
+                .read(&keys::blob(id))?
+                .is_some_and(|row: BlobRow| row.references > 0);
             if !is_referenced {
                 self.note_slice(slice)?;
             }
@@ -100,7 +116,11 @@ impl Namespace<'_> {
         }
 
         self.forget_slice(blob.id)?;
-        let row = Unadopted { source: source.clone(), content_len: blob.content_len(), has_departed: false };
+        let row = Unadopted {
+            source: source.clone(),
+            content_len: blob.content_len(),
+            has_departed: false,
+        };
         self.put_unadopted(blob.id, &row)
     }
 
@@ -108,7 +128,13 @@ impl Namespace<'_> {
     /// unadopted slice keeps counting, as *departed*.
     pub(super) fn release_slice(&mut self, blob: BlobId, beyond: bool) -> Result<(), Error> {
         match self.forget_slice(blob)? {
-            Some(row) if beyond => self.put_unadopted(blob, &Unadopted { has_departed: true, ..row }),
+            Some(row) if beyond => self.put_unadopted(
+                blob,
+                &Unadopted {
+                    has_departed: true,
+                    ..row
+                },
+            ),
             Some(_) | None => Ok(()),
         }
     }
@@ -125,7 +151,9 @@ impl Namespace<'_> {
 
     /// Removes and returns the record of an unadopted slice, if the blob has one.
     pub(super) fn forget_slice(&mut self, blob: BlobId) -> Result<Option<Unadopted>, Error> {
-        let Some(row) = sources::unadopted(self.store, blob)? else { return Ok(None) };
+        let Some(row) = sources::unadopted(self.store, blob)? else {
+            return Ok(None);
+        };
         self.remove(&keys::unadopted(blob))?;
         self.count_slice(&row, -1)?;
         Ok(Some(row))

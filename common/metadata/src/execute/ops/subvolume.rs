@@ -39,7 +39,9 @@ impl Namespace<'_> {
     }
 
     fn edit_account(&mut self, label: Label, edit: impl FnOnce(&mut Account)) -> Result<(), Error> {
-        let Some(mut account) = self.account_of(label)? else { return Ok(()) };
+        let Some(mut account) = self.account_of(label)? else {
+            return Ok(());
+        };
         edit(&mut account);
         self.put(keys::account(label), rows::encode(&account))
     }
@@ -67,7 +69,9 @@ impl Namespace<'_> {
     }
 
     pub(super) fn has_room_for_journal(&self, label: Label) -> Result<bool, Error> {
-        Ok(self.account_of(label)?.is_none_or(|account| account.admits(JOURNAL_ROOM)))
+        Ok(self
+            .account_of(label)?
+            .is_none_or(|account| account.admits(JOURNAL_ROOM)))
     }
 
     /// Merges the ledger's totals and terms into the account. With `keep`, returns all unused share beyond that amount.
@@ -132,18 +136,26 @@ fn issue(ledger: &mut Ledger, reports: &[(GroupId, Account, Amount)]) {
     let mut left = ledger.unissued();
     for (group, account, room) in reports {
         let totals = ledger.groups.entry(*group).or_default();
-        let more = (account.totals.issued + *room - account.room() - totals.issued).min(left).max(Amount::ZERO);
+        let more = (account.totals.issued + *room - account.room() - totals.issued)
+            .min(left)
+            .max(Amount::ZERO);
         (totals.issued, left) = (totals.issued + more, left - more);
     }
 }
 
 /// True if an update would give an inode a name in another subvolume.
 pub(crate) fn crosses_border(op: &FsOp, facts: &Facts) -> bool {
-    let is_foreign = |node: NodeRef, dir| facts.node(node.ino).is_some_and(|attr| attr.label() != facts.label_in(dir));
+    let is_foreign = |node: NodeRef, dir| {
+        facts
+            .node(node.ino)
+            .is_some_and(|attr| attr.label() != facts.label_in(dir))
+    };
     match op {
         FsOp::Link { node, parent, .. } => is_foreign(*node, *parent),
         FsOp::Publish(publish) => publish.nameless().is_some_and(|node| is_foreign(node, publish.parent)),
-        FsOp::Rename { from_parent, to_parent, .. } => facts.label_in(*from_parent) != facts.label_in(*to_parent),
+        FsOp::Rename {
+            from_parent, to_parent, ..
+        } => facts.label_in(*from_parent) != facts.label_in(*to_parent),
         _ => false,
     }
 }

@@ -17,9 +17,19 @@ impl Namespace<'_> {
     /// changes one is thus refused, and its client reads again.
     pub(crate) fn set_topology(&mut self, after: u64, document: &Bytes) -> OpResult<Done> {
         let present: Option<Topology> = self.read(&keys::topology())?;
-        let next = after.checked_add(1).filter(|_| present.map_or(0, |present| present.version) == after);
-        let Some(version) = next else { return Err(EarlyExit::errno(Rank::NameTaken, Errno::Exists)) };
-        self.put(keys::topology(), rows::encode(&Topology { version, document: document.clone() }))?;
+        let next = after
+            .checked_add(1)
+            .filter(|_| present.map_or(0, |present| present.version) == after);
+        let Some(version) = next else {
+            return Err(EarlyExit::errno(Rank::NameTaken, Errno::Exists));
+        };
+        self.put(
+            keys::topology(),
+            rows::encode(&Topology {
+                version,
+                document: document.clone(),
+            }),
+        )?;
         Ok(Done::Nothing)
     }
 }

@@ -42,12 +42,28 @@ struct Stage {
 
 impl Stage {
     fn of(op: &FsOp) -> Option<Self> {
-        let FsOp::StageMove { dir, to, transfer, after } = *op else { return None };
-        Some(Stage { dir, to, transfer, after })
+        let FsOp::StageMove {
+            dir,
+            to,
+            transfer,
+            after,
+        } = *op
+        else {
+            return None;
+        };
+        Some(Stage {
+            dir,
+            to,
+            transfer,
+            after,
+        })
     }
 
     fn copied(&self) -> Copied {
-        Copied { transfer: self.transfer, upto: self.after }
+        Copied {
+            transfer: self.transfer,
+            upto: self.after,
+        }
     }
 }
 
@@ -99,8 +115,14 @@ impl Namespace<'_> {
     /// The entries after a cookie: as many as one step takes.
     fn chunk(&self, ino: InodeId, after: u64) -> Result<Chunk, Error> {
         let prefix = keys::of_inode(keys::LISTING, ino);
-        let page = self.store.scan(&prefix, &keys::listing(ino, after.saturating_add(1)), self.step_rows)?;
-        let mut chunk = Chunk { entries: Vec::new(), upto: after, end: page.len() < self.step_rows };
+        let page = self
+            .store
+            .scan(&prefix, &keys::listing(ino, after.saturating_add(1)), self.step_rows)?;
+        let mut chunk = Chunk {
+            entries: Vec::new(),
+            upto: after,
+            end: page.len() < self.step_rows,
+        };
         let mut bytes = 0;
         for (key, value) in page {
             let row: ListingRow = rows::decode(&key, &value)?;
@@ -117,13 +139,25 @@ impl Namespace<'_> {
     }
 
     pub(crate) fn apply_stage(&mut self, op: &FsOp, agreement: &Agreement) -> Result<Option<Done>, Error> {
-        let (Some(stage), Some(chunk)) = (Stage::of(op), &agreement.facts.chunk) else { return Ok(None) };
+        let (Some(stage), Some(chunk)) = (Stage::of(op), &agreement.facts.chunk) else {
+            return Ok(None);
+        };
         let ino = stage.dir.ino;
-        let copied = Copied { transfer: stage.transfer, upto: chunk.upto };
+        let copied = Copied {
+            transfer: stage.transfer,
+            upto: chunk.upto,
+        };
         if stage.dir.home == self.group {
             let key = keys::of_inode(keys::DEPARTING, ino);
             let stale = self.read::<Departing>(&key)?.map_or(0, |before| before.stale);
-            self.put(key, rows::encode(&Departing { to: stage.to, copied, stale }))?;
+            self.put(
+                key,
+                rows::encode(&Departing {
+                    to: stage.to,
+                    copied,
+                    stale,
+                }),
+            )?;
         }
         if stage.to == self.group {
             for (name, row) in &chunk.entries {
@@ -131,14 +165,19 @@ impl Namespace<'_> {
             }
             self.put(keys::of_inode(keys::ARRIVING, ino), rows::encode(&Arriving { copied }))?;
         }
-        Ok(Some(Done::Staged { upto: chunk.upto, end: chunk.end }))
+        Ok(Some(Done::Staged {
+            upto: chunk.upto,
+            end: chunk.end,
+        }))
     }
 
     /// Notes that the entry with this cookie has changed or gone, if it was copied ahead. Cancels the transfer once the
     /// corrections exceed one step.
     pub(super) fn note_stale_copy(&mut self, dir: InodeId, cookie: u64) -> Result<(), Error> {
         let key = keys::of_inode(keys::DEPARTING, dir);
-        let Some(mut departing) = self.read::<Departing>(&key)? else { return Ok(()) };
+        let Some(mut departing) = self.read::<Departing>(&key)? else {
+            return Ok(());
+        };
         let stale = keys::stale_copy(dir, cookie);
         if cookie > departing.copied.upto || self.store.get(&stale)?.is_some() {
             return Ok(());
@@ -224,7 +263,14 @@ impl Namespace<'_> {
                 self.remove(&key)?;
             }
             if let Some((name, node)) = now {
-                self.put_entry(ino, name, DirentRow { node: *node, cookie: *cookie })?;
+                self.put_entry(
+                    ino,
+                    name,
+                    DirentRow {
+                        node: *node,
+                        cookie: *cookie,
+                    },
+                )?;
             }
         }
         for (name, entry) in &bundle.entries {

@@ -29,7 +29,15 @@ const WRITE_STEPS: usize = 8;
 
 impl Namespace<'_> {
     pub(crate) fn write(&mut self, now: TimeNs, op: &FsOp) -> OpResult<Done> {
-        let FsOp::Write { node, at, changes, size_min, mtime, kill_privileges: kill } = op else {
+        let FsOp::Write {
+            node,
+            at,
+            changes,
+            size_min,
+            mtime,
+            kill_privileges: kill,
+        } = op
+        else {
             return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
         };
         let row = self.subject(*node)?;
@@ -50,7 +58,11 @@ impl Namespace<'_> {
         }
         self.put_inode(&row)?;
         let appended_at = (*at == WriteAt::End).then_some(base);
-        Ok(Done::Node { attr: Box::new(row.attr), appended_at, directories: Vec::new() })
+        Ok(Done::Node {
+            attr: Box::new(row.attr),
+            appended_at,
+            directories: Vec::new(),
+        })
     }
 
     pub(crate) fn write_and_set(
@@ -62,7 +74,17 @@ impl Namespace<'_> {
         set: &SetAttr,
     ) -> OpResult<Done> {
         let changes = changes.to_vec();
-        self.write(now, &FsOp::Write { node, at, changes, size_min: 0, mtime: None, kill_privileges: false })?;
+        self.write(
+            now,
+            &FsOp::Write {
+                node,
+                at,
+                changes,
+                size_min: 0,
+                mtime: None,
+                kill_privileges: false,
+            },
+        )?;
         self.set_attr(now, node, set)
     }
 
@@ -81,7 +103,11 @@ impl Namespace<'_> {
             size = size.max(self.check_change(row.attr.label(), base, change)?);
         }
         // Check early: inline changes are merged with their neighbours, so many small ones would take quadratic time.
-        let inline: u64 = changes.iter().filter(|change| is_inline(change)).map(|change| change.range().1).sum();
+        let inline: u64 = changes
+            .iter()
+            .filter(|change| is_inline(change))
+            .map(|change| change.range().1)
+            .sum();
         let origin = changes.iter().find_map(log_first_origin);
         let is_admitted = match origin {
             Some(_) => changes.len() == 1 && self.admits_to_log(&row),
@@ -92,7 +118,10 @@ impl Namespace<'_> {
         }
 
         // The write must wait if it reaches truncated content that is not deleted yet.
-        let reach = changes.iter().map(|change| change.range()).map(|(offset, len)| base.saturating_add(offset + len));
+        let reach = changes
+            .iter()
+            .map(|change| change.range())
+            .map(|(offset, len)| base.saturating_add(offset + len));
         self.check_cut(&row, reach.max().unwrap_or(0).max(size))?;
         let (account, before) = (self.account_of(row.attr.label())?, Amount::of(&row.attr));
         let cleared = self.clear_replaced_pieces(row, base, changes);
@@ -102,7 +131,10 @@ impl Namespace<'_> {
         }
         let row = cleared?;
         for change in changes {
-            if let Change::Blob { source, fresh: true, .. } = change {
+            if let Change::Blob {
+                source, fresh: true, ..
+            } = change
+            {
                 // If the blob stands for a range of an imported object, the group now needs that object's bucket.
                 self.note_slice(&source.blob)?;
             }
@@ -126,7 +158,13 @@ impl Namespace<'_> {
         }
         self.check_room(account, Amount::of(&row.attr) - before)?;
         if let Some(origin) = origin {
-            self.note_logged(row.attr.ino, LoggedFile { origin, since: self.now })?;
+            self.note_logged(
+                row.attr.ino,
+                LoggedFile {
+                    origin,
+                    since: self.now,
+                },
+            )?;
         }
         if !changes.is_empty() || size != size_before {
             row.attr.size = size;
@@ -211,7 +249,11 @@ impl Namespace<'_> {
             None => fresh && !self.is_retired(blob)?,
             Some(row) => row.references > 0,
         };
-        if usable { Ok(()) } else { Err(EarlyExit::stale(Fact::BlobGone(blob))) }
+        if usable {
+            Ok(())
+        } else {
+            Err(EarlyExit::stale(Fact::BlobGone(blob)))
+        }
     }
 }
 
@@ -220,7 +262,11 @@ fn is_inline(change: &Change) -> bool {
 }
 
 fn log_first_origin(change: &Change) -> Option<u16> {
-    if let Change::LogFirst { origin, .. } = change { Some(*origin) } else { None }
+    if let Change::LogFirst { origin, .. } = change {
+        Some(*origin)
+    } else {
+        None
+    }
 }
 
 fn end_of(base: u64, end: u64) -> OpResult<u64> {

@@ -43,7 +43,10 @@ impl Namespace<'_> {
             _ => {}
         }
         let freed = before.as_ref().map_or(0, |before| stored_bytes(name, before));
-        let bytes = row.xattr_bytes.saturating_sub(freed).saturating_add(stored_bytes(name, value));
+        let bytes = row
+            .xattr_bytes
+            .saturating_sub(freed)
+            .saturating_add(stored_bytes(name, value));
         if bytes > XATTRS_BYTES_MAX || (before.is_none() && row.attr.xattrs >= XATTRS_MAX) {
             return Err(EarlyExit::errno(Rank::Limit, Errno::NoSpace));
         }

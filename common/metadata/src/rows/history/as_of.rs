@@ -84,7 +84,12 @@ struct Replaced<'a> {
 
 impl<'a> Replaced<'a> {
     fn new(of: &'a AsOf<'a>, prefix: &[u8], start: &[u8]) -> Self {
-        Replaced { of, prefix: past::prefix(prefix), from: Some(past::prefix(start)), found: VecDeque::new() }
+        Replaced {
+            of,
+            prefix: past::prefix(prefix),
+            from: Some(past::prefix(start)),
+            found: VecDeque::new(),
+        }
     }
 
     /// Adds to `rows` the past values of the changed keys up to and including `last` (all if `None`), until there are
@@ -98,7 +103,11 @@ impl<'a> Replaced<'a> {
                 self.read_page(&from)?;
                 continue;
             }
-            if self.found.front().is_some_and(|version| last.is_some_and(|last| *version.key > *last)) {
+            if self
+                .found
+                .front()
+                .is_some_and(|version| last.is_some_and(|last| *version.key > *last))
+            {
                 break;
             }
             let Some(version) = self.found.pop_front() else { break };
@@ -118,7 +127,13 @@ impl<'a> Replaced<'a> {
             let is_later = version.until > self.of.moment;
             // A key may have a version for every second, so the next page skips those that cannot matter.
             let skip_to = if is_later { Moment::MAX } else { self.of.moment.next() };
-            self.from = Some([past::key(&version.key, skip_to), if is_later { vec![0] } else { Vec::new() }].concat());
+            self.from = Some(
+                [
+                    past::key(&version.key, skip_to),
+                    if is_later { vec![0] } else { Vec::new() },
+                ]
+                .concat(),
+            );
             if is_later && self.found.back().is_none_or(|known| known.key != version.key) {
                 self.found.push_back(version);
             }

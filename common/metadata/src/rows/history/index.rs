@@ -46,7 +46,9 @@ impl TouchedPage {
     /// True if the next page comes from a scan. Every scan has several pages.
     #[must_use]
     pub fn continues_scan(&self) -> bool {
-        self.next.as_ref().is_some_and(|next| next.first() != Some(&keys::TOUCHES))
+        self.next
+            .as_ref()
+            .is_some_and(|next| next.first() != Some(&keys::TOUCHES))
     }
 }
 
@@ -82,12 +84,18 @@ pub(crate) fn touched(
     let (since, retention) = (recorder(store)?.and_then(|recorder| recorder.since), retention(store)?);
     if retention.version == 0 && rows::read(store, &keys::counters())?.is_some_and(|all: Counters| all.inodes == 0) {
         // The group is being created. Its answer waits until it has history, and with that beats.
-        return Ok(Ok(TouchedPage { since: Moment::MAX, ..TouchedPage::default() }));
+        return Ok(Ok(TouchedPage {
+            since: Moment::MAX,
+            ..TouchedPage::default()
+        }));
     }
     let Some(since) = since.filter(|_| from <= to && retention.keeps(from) && retention.keeps(to)) else {
         return Ok(Err(Errno::OutOfRange));
     };
-    let mut page = TouchedPage { since, ..TouchedPage::default() };
+    let mut page = TouchedPage {
+        since,
+        ..TouchedPage::default()
+    };
     let is_recorded = state(store)?.is_some_and(|index| index.since <= from.max(since));
     match position.first() {
         _ if from == to => {}
@@ -114,7 +122,8 @@ fn read_touches(
             if moment > to {
                 return Ok(());
             }
-            page.items.extend(decode_touches(key, value)?.into_iter().map(|item| (moment, item)));
+            page.items
+                .extend(decode_touches(key, value)?.into_iter().map(|item| (moment, item)));
             start = key_after(key);
         }
         if rows.len() < TOUCH_ROWS_AT_ONCE {
@@ -170,7 +179,9 @@ pub(crate) fn names(
     let start = keys::name(ino, moment, InodeId(0), 0);
     for (key, _) in store.scan(&keys::of_inode(keys::NAME, ino), &start, NAME_VERSIONS_MAX)? {
         let (_, dir, cookie) = keys::fields_of_name(&key)?;
-        let Some(ListingRow { name, node }) = rows::read(&then, &keys::listing(dir, cookie))? else { continue };
+        let Some(ListingRow { name, node }) = rows::read(&then, &keys::listing(dir, cookie))? else {
+            continue;
+        };
         // Entries without their directory are copies ahead of its move, or left behind by it.
         if node.ino == ino && !names.contains(&(dir, name.clone())) && then.get(&keys::inode(dir))?.is_some() {
             names.push((dir, name));

@@ -70,7 +70,11 @@ fn find_beat(store: &dyn Store, catalog: &Catalog, is_before: impl Fn(Beat) -> b
     let (mut first, mut end) = (catalog.first_beat, catalog.beats);
     while first < end {
         let middle = first.midpoint(end);
-        if is_before(beat(store, middle)?) { first = middle + 1 } else { end = middle }
+        if is_before(beat(store, middle)?) {
+            first = middle + 1
+        } else {
+            end = middle
+        }
     }
     Ok(first)
 }
@@ -83,7 +87,9 @@ pub(crate) fn beats_through(store: &dyn Store, catalog: &Catalog, moment: Moment
 /// A time up to which the state of a moment has everything; `None` if the calendar begins later.
 pub(crate) fn time_of(store: &dyn Store, catalog: &Catalog, moment: Moment) -> Result<Option<TimeNs>, Error> {
     let end = beats_through(store, catalog, moment.next())?;
-    (end > catalog.first_beat).then(|| Ok(beat(store, end - 1)?.time)).transpose()
+    (end > catalog.first_beat)
+        .then(|| Ok(beat(store, end - 1)?.time))
+        .transpose()
 }
 
 pub(crate) fn status(store: &dyn Store) -> Result<HistoryStatus, Error> {
@@ -91,13 +97,21 @@ pub(crate) fn status(store: &dyn Store) -> Result<HistoryStatus, Error> {
     // The calendar may begin before history was last switched on.
     let first = beats_through(store, &catalog, retention.horizon)?;
     let oldest = (first < catalog.beats).then(|| beat(store, first)).transpose()?;
-    Ok(HistoryStatus { retention, recorder, catalog, oldest: oldest.map(|beat| beat.time) })
+    Ok(HistoryStatus {
+        retention,
+        recorder,
+        catalog,
+        oldest: oldest.map(|beat| beat.time),
+    })
 }
 
 /// All snapshots, the oldest first.
 pub(crate) fn snapshots(store: &dyn Store) -> Result<Vec<Snapshot>, Error> {
     let found = store.scan(&[keys::SNAPSHOT], &[], SNAPSHOTS_MAX)?;
-    let mut all = found.iter().map(|(key, value)| rows::decode(key, value)).collect::<Result<Vec<Snapshot>, _>>()?;
+    let mut all = found
+        .iter()
+        .map(|(key, value)| rows::decode(key, value))
+        .collect::<Result<Vec<Snapshot>, _>>()?;
     all.sort_by_key(|snapshot| snapshot.moment);
     Ok(all)
 }
@@ -111,7 +125,12 @@ pub(crate) fn resolve(store: &dyn Store, bookmark: &Bookmark) -> Result<Result<M
             return Ok(found.map(|snapshot| snapshot.moment).ok_or(Errno::NotFound));
         }
     };
-    let catalog @ Catalog { is_complete, first_beat, beats, .. } = catalog(store)?;
+    let catalog @ Catalog {
+        is_complete,
+        first_beat,
+        beats,
+        ..
+    } = catalog(store)?;
     if !is_complete {
         return Ok(Err(Errno::StaleHandle));
     }
@@ -127,9 +146,20 @@ pub(crate) fn resolve(store: &dyn Store, bookmark: &Bookmark) -> Result<Result<M
         return Ok(Err(Errno::StaleHandle));
     }
     // The second itself is exact even if this group was down then. The calendar corrects it after wrong clocks.
-    let earliest = if first == first_beat { Moment::ZERO } else { beat(store, first - 1)?.moment };
-    let moment = Moment::of_second(Time(time.unsigned_abs())).previous().max(earliest).min(next.moment.previous());
-    Ok(if moment > retention(store)?.horizon { Ok(moment) } else { Err(Errno::StaleHandle) })
+    let earliest = if first == first_beat {
+        Moment::ZERO
+    } else {
+        beat(store, first - 1)?.moment
+    };
+    let moment = Moment::of_second(Time(time.unsigned_abs()))
+        .previous()
+        .max(earliest)
+        .min(next.moment.previous());
+    Ok(if moment > retention(store)?.horizon {
+        Ok(moment)
+    } else {
+        Err(Errno::StaleHandle)
+    })
 }
 
 /// The value of a past row.

@@ -23,17 +23,28 @@ const HEAD: usize = 9;
 /// True for the rows that history keeps: those that make up what programs see of an inode, and the `LOGGED` row. That
 /// row names the region whose bucket must get a file's content, while the content is still only in the metadata.
 pub(crate) fn is_versioned(key: &[u8]) -> bool {
-    matches!(key.first(), Some(&(keys::INODE..=keys::XATTR | keys::FORWARD | keys::LOGGED)))
+    matches!(
+        key.first(),
+        Some(&(keys::INODE..=keys::XATTR | keys::FORWARD | keys::LOGGED))
+    )
 }
 
 /// The moment at which a live row was written; zero if history was off then.
 pub(crate) fn since(key: &[u8], value: &[u8]) -> Moment {
-    if key.first() == Some(&keys::XATTR) { Moment::ZERO } else { rows::stamp_of(value) }
+    if key.first() == Some(&keys::XATTR) {
+        Moment::ZERO
+    } else {
+        rows::stamp_of(value)
+    }
 }
 
 /// A live row's value with its stamp. An xattr's value is stored as it is, and has no room for one.
 pub(crate) fn stamped(key: &[u8], value: Vec<u8>, moment: Moment) -> Vec<u8> {
-    if key.first() == Some(&keys::XATTR) { value } else { rows::stamped(value, moment) }
+    if key.first() == Some(&keys::XATTR) {
+        value
+    } else {
+        rows::stamped(value, moment)
+    }
 }
 
 /// The common beginning of the past keys of all keys that begin with `prefix`.
@@ -95,13 +106,21 @@ impl Version {
             Some((key, Moment(u64::from_be_bytes(*until))))
         };
         let (key, until) = split().ok_or_else(|| Error::CorruptRow { key: past.to_vec() })?;
-        Ok(Version { key, until, row: rows::decode(past, value)? })
+        Ok(Version {
+            key,
+            until,
+            row: rows::decode(past, value)?,
+        })
     }
 
     /// The row's value at `moment`, for which this must be the first version that was replaced later. `None` if the row
     /// did not exist then.
     pub(crate) fn value_at(&self, moment: Moment) -> Option<Vec<u8>> {
-        self.row.value.as_deref().filter(|_| self.row.since <= moment).map(<[u8]>::to_vec)
+        self.row
+            .value
+            .as_deref()
+            .filter(|_| self.row.since <= moment)
+            .map(<[u8]>::to_vec)
     }
 
     /// The inode that the row belonged to.
@@ -112,15 +131,25 @@ impl Version {
     /// If the row is a directory entry: the key of its name row.
     pub(crate) fn name_key(&self) -> Result<Option<Vec<u8>>, Error> {
         let entry = self.row.value.as_ref().filter(|_| self.key[0] == keys::DIRENT);
-        entry.map(|value| super::index::name_key(&self.key, value, self.row.since)).transpose()
+        entry
+            .map(|value| super::index::name_key(&self.key, value, self.row.since))
+            .transpose()
     }
 
     /// If the row is an extent in a blob: that blob, and the extent's length.
     pub(crate) fn blob(&self) -> Result<Option<(BlobRange, u64)>, Error> {
-        let Some(value) = self.row.value.as_ref().filter(|_| self.key[0] == keys::EXTENT) else { return Ok(None) };
+        let Some(value) = self.row.value.as_ref().filter(|_| self.key[0] == keys::EXTENT) else {
+            return Ok(None);
+        };
         Ok(match rows::decode(&self.key, value)? {
-            ExtentRow { len, source: Source::Blob(range) } => Some((range, len)),
-            ExtentRow { source: Source::Zero | Source::Inline(_), .. } => None,
+            ExtentRow {
+                len,
+                source: Source::Blob(range),
+            } => Some((range, len)),
+            ExtentRow {
+                source: Source::Zero | Source::Inline(_),
+                ..
+            } => None,
         })
     }
 }

@@ -75,8 +75,16 @@ fn inode_from(store: &dyn Store, ino: InodeId, moment: Moment) -> Result<Option<
     let key = keys::inode(ino);
     let found = match past::first_after(store, &key, moment)? {
         Some(Version { until, row, .. }) => row.value.map(|value| (row.since, until, value.to_vec())),
-        None => store.get(&key)?.map(|value| (past::since(&key, &value), Moment::MAX, value)),
+        None => store
+            .get(&key)?
+            .map(|value| (past::since(&key, &value), Moment::MAX, value)),
     };
-    let Some((since, until, value)) = found else { return Ok(None) };
-    Ok(Some(InodeVersion { since, until, has_name: rows::decode::<InodeRow>(&key, &value)?.attr.nlink > 0 }))
+    let Some((since, until, value)) = found else {
+        return Ok(None);
+    };
+    Ok(Some(InodeVersion {
+        since,
+        until,
+        has_name: rows::decode::<InodeRow>(&key, &value)?.attr.nlink > 0,
+    }))
 }

@@ -86,17 +86,30 @@ impl Refusal {
     pub fn reply(self, request: &Request) -> Reply {
         let (error, position) = (OpError::Errno(self.errno), Position::default());
         match request {
-            Request::Update { .. } => {
-                Reply::Updated { outcome: Err(error), position, is_noted: false, elsewhere: Vec::new() }
-            }
-            Request::Read { .. } => Reply::Read { result: Err(error), position },
+            Request::Update { .. } => Reply::Updated {
+                outcome: Err(error),
+                position,
+                is_noted: false,
+                elsewhere: Vec::new(),
+            },
+            Request::Read { .. } => Reply::Read {
+                result: Err(error),
+                position,
+            },
             _ => Reply::Invalid(self.why.into()),
         }
     }
 }
 
 fn require(holds: bool, why: &'static str) -> Result<(), Refusal> {
-    if holds { Ok(()) } else { Err(Refusal { errno: Errno::NotPermitted, why }) }
+    if holds {
+        Ok(())
+    } else {
+        Err(Refusal {
+            errno: Errno::NotPermitted,
+            why,
+        })
+    }
 }
 
 /// A tenant's client that has been accepted.
@@ -119,17 +132,29 @@ pub struct Admission {
 impl Access {
     /// Identifies a client whose certificate names the tenant `name`.
     pub fn admit(&self, name: &str, introduction: &Introduction, now: TimeNs) -> Result<Admission, Denial> {
-        let (tenant, presented) = (self.tenants.get(name).ok_or(Denial::UnknownTenant)?, introduction.secret.hash());
+        let (tenant, presented) = (
+            self.tenants.get(name).ok_or(Denial::UnknownTenant)?,
+            introduction.secret.hash(),
+        );
         let machine = tenant.machines.get(&presented).cloned();
         let grant = match (&machine, tenant.tokens.get(&presented)) {
             (Some(_), _) => tenant.grant.clone(),
-            (None, Some(token)) if now < token.expires => Grant { limits: tenant.grant.limits, ..Grant::default() },
+            (None, Some(token)) if now < token.expires => Grant {
+                limits: tenant.grant.limits,
+                ..Grant::default()
+            },
             (None, Some(_)) => return Err(Denial::Expired),
             (None, None) => return Err(Denial::Revoked),
         };
-        let derive = |purpose: &str| self.secret.derive(&(purpose, name, tenant.epoch, presented, introduction.nonce));
+        let derive = |purpose: &str| {
+            self.secret
+                .derive(&(purpose, name, tenant.epoch, presented, introduction.nonce))
+        };
         let Secret(bytes) = derive("session");
-        let welcome = Welcome { session: SessionId(u64::from_be_bytes(std::array::from_fn(|at| bytes[at]))), grant };
+        let welcome = Welcome {
+            session: SessionId(u64::from_be_bytes(std::array::from_fn(|at| bytes[at]))),
+            grant,
+        };
         Ok(Admission {
             tenant: name.into(),
             machine,
@@ -145,7 +170,11 @@ impl Admission {
     /// The client's name in the audit trail.
     #[must_use]
     pub fn identity(&self) -> String {
-        format!("tenant.{}/{}", self.tenant, self.machine.as_deref().unwrap_or("(token)"))
+        format!(
+            "tenant.{}/{}",
+            self.tenant,
+            self.machine.as_deref().unwrap_or("(token)")
+        )
     }
 
     /// What groups keep with the client's session.
@@ -159,7 +188,10 @@ impl Admission {
             is_root: *owners == Owners::Any,
             overdraft: Amount::ZERO,
         };
-        SessionOwner { identity: self.identity(), scope: Some(scope) }
+        SessionOwner {
+            identity: self.identity(),
+            scope: Some(scope),
+        }
     }
 
     /// Decides on a request. An accepted update is marked as a tenant's, and its moment is cut to `latest`.
@@ -183,17 +215,27 @@ impl Admission {
                 command.payload = codec::mark_as_tenants(&command.payload);
                 Ok(())
             }
-            Request::Key { label, version, voucher } => {
+            Request::Key {
+                label,
+                version,
+                voucher,
+            } => {
                 let is_vouched = voucher
                     .is_some_and(|voucher| voucher.blob.label() == *label && self.voucher(voucher.blob) == voucher);
-                require(grant.may_read(*label) || (is_vouched && version.is_some()), "the key is another subvolume's")
+                require(
+                    grant.may_read(*label) || (is_vouched && version.is_some()),
+                    "the key is another subvolume's",
+                )
             }
             Request::MakeRoom { label, .. } => {
                 require(grant.check_write(*label).is_ok(), "the quota is another subvolume's")
             }
             Request::ReportWriters(writers) => {
                 let is_own = |label: Option<Label>| label.is_some_and(|label| grant.check_write(label).is_ok());
-                require(writers.rows().all(|(site, _)| is_own(site.confined_to)), "the report names another subvolume")
+                require(
+                    writers.rows().all(|(site, _)| is_own(site.confined_to)),
+                    "the report names another subvolume",
+                )
             }
             Request::Members | Request::ReportReads(_) => Ok(()),
             Request::Status
@@ -207,10 +249,16 @@ impl Admission {
     fn check_command(&self, command: &Command) -> Result<(), Refusal> {
         let op = decode(&command.payload)?;
         // The group would refuse it too, but only after it had locked the declared keys.
-        require(op.destinations() == command.destinations, "the update declares a false footprint")?;
+        require(
+            op.destinations() == command.destinations,
+            "the update declares a false footprint",
+        )?;
         self.check_op(&op)?;
         let FsOp::Batch(batch) = op else { return Ok(()) };
-        batch.entries.iter().try_for_each(|entry| self.check_op(&decode(&entry.op)?))
+        batch
+            .entries
+            .iter()
+            .try_for_each(|entry| self.check_op(&decode(&entry.op)?))
     }
 
     fn check_op(&self, op: &FsOp) -> Result<(), Refusal> {
@@ -219,19 +267,31 @@ impl Admission {
                 AccessChange::Join { tenant, token, .. } => *tenant == self.tenant && *token == self.presented,
                 AccessChange::Replace { .. } | AccessChange::Restore(_) => false,
             };
-            return require(matches!(op, FsOp::Access(change) if is_own(change)), "a token allows only joining");
+            return require(
+                matches!(op, FsOp::Access(change) if is_own(change)),
+                "a token allows only joining",
+            );
         }
         self.welcome.check_update(op)
     }
 
     fn voucher(&self, blob: BlobId) -> Voucher {
-        Voucher { blob, proof: self.voucher_key.derive(&blob) }
+        Voucher {
+            blob,
+            proof: self.voucher_key.derive(&blob),
+        }
     }
 
     /// The vouchers that the client needs to read the blobs in a reply.
     #[must_use]
     pub fn vouchers_for(&self, reply: &Reply) -> Vec<Voucher> {
-        let Reply::Read { result: Ok(ReadAnswer::Content { content, .. }), .. } = reply else { return Vec::new() };
+        let Reply::Read {
+            result: Ok(ReadAnswer::Content { content, .. }),
+            ..
+        } = reply
+        else {
+            return Vec::new();
+        };
         content
             .blobs()
             .filter(|blob| !self.welcome.grant.may_read(blob.label()))
@@ -259,23 +319,35 @@ impl Welcome {
         // Replicators would read whatever object a slice names, with the cluster's credentials.
         require(!op.has_slice(), "the update names an object of a source")?;
         for change in op.changes() {
-            let Change::Blob { source, fresh, .. } = change else { continue };
+            let Change::Blob { source, fresh, .. } = change else {
+                continue;
+            };
             let why = "the update names a blob of a subvolume that the tenant may not change";
-            self.grant.check_write(source.blob.id.label()).map_err(|errno| Refusal { errno, why })?;
-            require(!fresh || self.may_put(source.blob.id), "the update names a new blob of another session")?;
+            self.grant
+                .check_write(source.blob.id.label())
+                .map_err(|errno| Refusal { errno, why })?;
+            require(
+                !fresh || self.may_put(source.blob.id),
+                "the update names a new blob of another session",
+            )?;
         }
         let owners = self.grant.owners;
         let checked = match op {
-            FsOp::Create { node, mode, uid, gid, .. } => owners.check_new(node, *mode, *uid, *gid),
+            FsOp::Create {
+                node, mode, uid, gid, ..
+            } => owners.check_new(node, *mode, *uid, *gid),
             FsOp::CreateWritten { mode, uid, gid, .. } | FsOp::CreateNameless { mode, uid, gid, .. } => {
                 owners.check_new(&NewNode::File, *mode, *uid, *gid)
             }
-            FsOp::Rename { mode: RenameMode::Whiteout { uid, gid }, .. } => {
-                owners.check_new(&NewNode::CharDevice { rdev: 0 }, 0, *uid, *gid)
-            }
+            FsOp::Rename {
+                mode: RenameMode::Whiteout { uid, gid },
+                ..
+            } => owners.check_new(&NewNode::CharDevice { rdev: 0 }, 0, *uid, *gid),
             FsOp::SetAttr { node, set } | FsOp::WriteAndSet { node, set, .. } => owners.check_set(node.kind, set),
             FsOp::SetXattr { name, .. } | FsOp::RemoveXattr { name, .. } => owners.check_xattr(name),
-            FsOp::Publish(publish) => publish.new_content().map_or(Ok(()), |content| check_published(owners, content)),
+            FsOp::Publish(publish) => publish
+                .new_content()
+                .map_or(Ok(()), |content| check_published(owners, content)),
             FsOp::Link { .. }
             | FsOp::Unlink { .. }
             | FsOp::Rmdir { .. }
@@ -310,7 +382,10 @@ impl Welcome {
             | FsOp::Register(_)
             | FsOp::Access(_) => return require(false, "tenants may not send this update"),
         };
-        require(checked.is_ok(), "the tenant may not store this owner, mode, kind of file or extended attribute")
+        require(
+            checked.is_ok(),
+            "the tenant may not store this owner, mode, kind of file or extended attribute",
+        )
     }
 }
 
@@ -318,11 +393,17 @@ fn check_published(owners: Owners, content: &NewContent) -> Result<(), Errno> {
     let FinalAttributes { set, xattrs, stamped } = &content.attributes;
     owners.check_new(&NewNode::File, content.mode, content.uid, content.gid)?;
     owners.check_set(FileKind::File, set)?;
-    xattrs.iter().chain(stamped).try_for_each(|(name, _)| owners.check_xattr(name))
+    xattrs
+        .iter()
+        .chain(stamped)
+        .try_for_each(|(name, _)| owners.check_xattr(name))
 }
 
 fn decode(payload: &[u8]) -> Result<FsOp, Refusal> {
-    let invalid = |errno| Refusal { errno, why: "the update is invalid" };
+    let invalid = |errno| Refusal {
+        errno,
+        why: "the update is invalid",
+    };
     let op = codec::decode_op(payload).map_err(|_| invalid(Errno::Malformed))?;
     validate(&op).map(|()| op).map_err(invalid)
 }

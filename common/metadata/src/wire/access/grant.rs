@@ -73,7 +73,10 @@ pub struct TenantLimits {
 
 impl Default for TenantLimits {
     fn default() -> Self {
-        TenantLimits { sessions: 128, requests: 20_000 }
+        TenantLimits {
+            sessions: 128,
+            requests: 20_000,
+        }
     }
 }
 
@@ -106,7 +109,10 @@ impl Grant {
     #[must_use]
     pub fn includes(&self, earlier: &Grant) -> bool {
         self.owners == earlier.owners
-            && earlier.rights.iter().all(|(label, right)| self.rights.get(label) >= Some(right))
+            && earlier
+                .rights
+                .iter()
+                .all(|(label, right)| self.rights.get(label) >= Some(right))
     }
 }
 
@@ -150,7 +156,11 @@ impl Owners {
 
     /// Allows a harmless change to every tenant, and any other change only under `Owners::Any`.
     fn permit(self, is_harmless: bool) -> Result<(), Errno> {
-        if is_harmless || self == Owners::Any { Ok(()) } else { Err(Errno::NotPermitted) }
+        if is_harmless || self == Owners::Any {
+            Ok(())
+        } else {
+            Err(Errno::NotPermitted)
+        }
     }
 }
 

@@ -142,5 +142,7 @@ pub enum AccessChange {
 pub fn is_machine_name(name: &str) -> bool {
     name.len() <= MACHINE_NAME_BYTES_MAX
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }

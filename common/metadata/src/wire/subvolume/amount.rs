@@ -43,7 +43,9 @@ impl Amount {
     /// Bytes and inodes, clamped to the range of `u64`, for display.
     #[must_use]
     pub fn clamped(self) -> (u64, u64) {
-        [self.bytes, self.inodes].map(|count| u64::try_from(count.max(0)).unwrap_or(u64::MAX)).into()
+        [self.bytes, self.inodes]
+            .map(|count| u64::try_from(count.max(0)).unwrap_or(u64::MAX))
+            .into()
     }
 
     /// How far each count is below zero.
@@ -108,7 +110,10 @@ impl Quota {
     /// The amount, with zero where there is no limit.
     #[must_use]
     pub fn limited(self, amount: Amount) -> Amount {
-        Amount::new(self.bytes.map_or(0, |_| amount.bytes), self.inodes.map_or(0, |_| amount.inodes))
+        Amount::new(
+            self.bytes.map_or(0, |_| amount.bytes),
+            self.inodes.map_or(0, |_| amount.inodes),
+        )
     }
 
     /// The limits less `taken`; zero where there is no limit.

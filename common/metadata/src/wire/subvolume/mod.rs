@@ -44,7 +44,10 @@ pub struct Totals {
 
 impl Totals {
     pub(crate) fn merge(&mut self, other: Totals) {
-        *self = Totals { issued: self.issued.max(other.issued), returned: self.returned.max(other.returned) };
+        *self = Totals {
+            issued: self.issued.max(other.issued),
+            returned: self.returned.max(other.returned),
+        };
     }
 
     /// What the account has from the ledger.
@@ -98,15 +101,24 @@ impl Account {
     /// True if the group accepts this growth.
     #[must_use]
     pub fn admits(&self, growth: Amount) -> bool {
-        let room = self.room().zip(self.terms.excess, |room, excess| if excess > 0 { 0 } else { room });
+        let room = self
+            .room()
+            .zip(self.terms.excess, |room, excess| if excess > 0 { 0 } else { room });
         // An account that has not heard from the ledger must assume that bytes and inodes both have a limit.
-        let limited = if self.terms.version == 0 { growth } else { self.terms.quota.limited(growth) };
+        let limited = if self.terms.version == 0 {
+            growth
+        } else {
+            self.terms.quota.limited(growth)
+        };
         room.covers(limited)
     }
 
     /// The usage in all these accounts, and the newest quota that one of them has heard of.
     pub fn total<'a>(all: impl Iterator<Item = &'a Account> + Clone) -> (Amount, Quota) {
-        let newest = all.clone().map(|account| account.terms).max_by_key(|terms| terms.version);
+        let newest = all
+            .clone()
+            .map(|account| account.terms)
+            .max_by_key(|terms| terms.version);
         (all.map(|account| account.used).sum(), newest.unwrap_or_default().quota)
     }
 
@@ -136,11 +148,16 @@ impl Ledger {
     /// The part of the quota that no group holds; zero where there is no limit.
     #[must_use]
     pub fn unissued(&self) -> Amount {
-        self.quota.left(self.groups.values().map(Totals::held).sum::<Amount>() + self.carried)
+        self.quota
+            .left(self.groups.values().map(Totals::held).sum::<Amount>() + self.carried)
     }
 
     fn terms(&self) -> Terms {
-        Terms { version: self.version, quota: self.quota, excess: self.unissued().deficit() }
+        Terms {
+            version: self.version,
+            quota: self.quota,
+            excess: self.unissued().deficit(),
+        }
     }
 }
 
@@ -205,13 +222,16 @@ impl FsOp {
         match self {
             FsOp::Create { parent, .. }
             | FsOp::CreateNameless { parent, .. }
-            | FsOp::Rename { from_parent: parent, mode: RenameMode::Whiteout { .. }, .. } => {
-                Some((*parent, Amount::INODE))
-            }
+            | FsOp::Rename {
+                from_parent: parent,
+                mode: RenameMode::Whiteout { .. },
+                ..
+            } => Some((*parent, Amount::INODE)),
             FsOp::CreateWritten { parent, changes, .. } => Some((*parent, Amount::INODE + growth_by(changes))),
-            FsOp::Publish(publish) => {
-                Some((publish.parent, Amount::INODE + growth_by(&publish.new_content()?.changes)))
-            }
+            FsOp::Publish(publish) => Some((
+                publish.parent,
+                Amount::INODE + growth_by(&publish.new_content()?.changes),
+            )),
             FsOp::Write { node, changes, .. } | FsOp::WriteAndSet { node, changes, .. } => {
                 Some((*node, growth_by(changes)))
             }

@@ -49,7 +49,9 @@ impl Rebalance {
         wanting: Option<(GroupId, Amount)>,
     ) -> Rebalance {
         let held = |group| ledger.groups.get(group).map_or(Amount::ZERO, Totals::held);
-        let unused = accounts.iter().map(|(group, account)| held(group) + account.carried - account.used);
+        let unused = accounts
+            .iter()
+            .map(|(group, account)| held(group) + account.carried - account.used);
         let free = ledger.quota.limited(ledger.unissued() + unused.sum()).max(Amount::ZERO);
 
         // `first` is what the wanting group gets before the rest is divided.
@@ -72,15 +74,28 @@ impl Rebalance {
         groups.sort_by_key(|group| (!is_wanting(*group), !is_active(*group)));
         let count = groups.iter().filter(|group| is_active(**group)).count().max(1) as i128;
         let even = Amount::new((free - first).bytes / count, (free - first).inodes / count);
-        let mut targets: Vec<_> =
-            groups.into_iter().map(|group| (group, if is_active(group) { even } else { Amount::ZERO })).collect();
+        let mut targets: Vec<_> = groups
+            .into_iter()
+            .map(|group| (group, if is_active(group) { even } else { Amount::ZERO }))
+            .collect();
         // The most urgent group gets all that the others do not: `first`, its even part, and the division's remainder.
         if let Some(((_, first), others)) = targets.split_first_mut() {
             *first = free - others.iter().map(|(_, room)| *room).sum();
         }
 
-        let steps: &[Step] = if is_needed { &[Step::Return, Step::Issue, Step::Deliver] } else { &[] };
-        Rebalance { label, ledger, accounts, targets, free, steps: steps.iter() }
+        let steps: &[Step] = if is_needed {
+            &[Step::Return, Step::Issue, Step::Deliver]
+        } else {
+            &[]
+        };
+        Rebalance {
+            label,
+            ledger,
+            accounts,
+            targets,
+            free,
+            steps: steps.iter(),
+        }
     }
 
     /// True if the groups of this round had room for `growth` among them.
@@ -100,10 +115,17 @@ impl Rebalance {
         let (step, label) = (self.steps.next()?, self.label);
         let totals = |group| self.ledger.groups.get(&group).copied().unwrap_or_default();
         let share = |home, keep| {
-            let change = Box::new(ShareChange { terms: self.ledger.terms(), totals: totals(home), keep });
+            let change = Box::new(ShareChange {
+                terms: self.ledger.terms(),
+                totals: totals(home),
+                keep,
+            });
             FsOp::Share { home, label, change }
         };
-        let all = self.targets.iter().map(|&(group, room)| (group, self.accounts[&group], room));
+        let all = self
+            .targets
+            .iter()
+            .map(|&(group, room)| (group, self.accounts[&group], room));
         Some(match step {
             Step::Return => all
                 .filter(|(group, account, room)| {
@@ -111,7 +133,10 @@ impl Rebalance {
                 })
                 .map(|(group, _, room)| share(group, Some(room)))
                 .collect(),
-            Step::Issue => vec![FsOp::Ledger { label, change: LedgerChange::Issue(all.collect()) }],
+            Step::Issue => vec![FsOp::Ledger {
+                label,
+                change: LedgerChange::Issue(all.collect()),
+            }],
             Step::Deliver => all.map(|(group, ..)| share(group, None)).collect(),
         })
     }

@@ -44,19 +44,35 @@ pub struct Planner {
 
 impl Planner {
     pub fn new(groups: u16) -> Self {
-        Planner { groups, refs: BTreeMap::from([(ROOT, super::ROOT)]), blobs: 0, numbers: BTreeMap::new() }
+        Planner {
+            groups,
+            refs: BTreeMap::from([(ROOT, super::ROOT)]),
+            blobs: 0,
+            numbers: BTreeMap::new(),
+        }
     }
 
     /// Notes where the model's nodes live now, and finds whiteouts, of which no outcome tells.
     pub fn follow(&mut self, model: &Model, cluster: &Cluster) {
-        let unknown: Vec<Id> = model.nodes.keys().filter(|id| !self.refs.contains_key(id)).copied().collect();
+        let unknown: Vec<Id> = model
+            .nodes
+            .keys()
+            .filter(|id| !self.refs.contains_key(id))
+            .copied()
+            .collect();
         for id in unknown {
             let place = model.nodes.iter().find_map(|(parent, node)| {
                 let (entry, _) = node.children.iter().find(|(_, child)| **child == id)?;
                 Some((*self.refs.get(parent)?, name(entry)))
             });
             let Some((dir, entry)) = place else { continue };
-            let found = cluster.read(dir.home, &ReadOp::Lookup { parent: dir.ino, name: entry });
+            let found = cluster.read(
+                dir.home,
+                &ReadOp::Lookup {
+                    parent: dir.ino,
+                    name: entry,
+                },
+            );
             // It may not be there yet; what is being born in another group is told by its creation.
             if let Ok(ReadAnswer::Lookup(Some((node, _)))) = found
                 && node.kind == FileKind::CharDevice
@@ -74,8 +90,17 @@ impl Planner {
     }
 
     fn pick(&self, model: &Model, dice: u16, fits: impl Fn(Id) -> bool) -> Option<Id> {
-        let all: Vec<Id> = model.nodes.keys().copied().filter(|id| self.refs.contains_key(id) && fits(*id)).collect();
-        if all.is_empty() { None } else { Some(all[usize::from(dice) % all.len()]) }
+        let all: Vec<Id> = model
+            .nodes
+            .keys()
+            .copied()
+            .filter(|id| self.refs.contains_key(id) && fits(*id))
+            .collect();
+        if all.is_empty() {
+            None
+        } else {
+            Some(all[usize::from(dice) % all.len()])
+        }
     }
 
     fn dir(&self, model: &Model, dice: u16) -> Option<Id> {
@@ -84,8 +109,11 @@ impl Planner {
 
     /// A name that is there, mostly, and what it stands for; or what something else stands for.
     fn entry(&self, model: &Model, a: u16, b: u16, wrong: bool) -> Option<(Id, String, Id)> {
-        let dir =
-            if wrong { self.dir(model, a)? } else { self.pick(model, a, |id| !model.node(id).children.is_empty())? };
+        let dir = if wrong {
+            self.dir(model, a)?
+        } else {
+            self.pick(model, a, |id| !model.node(id).children.is_empty())?
+        };
         let children: Vec<(&String, &Id)> = model.node(dir).children.iter().collect();
         if wrong || children.is_empty() {
             let guess = self.pick(model, b, |id| id != ROOT)?;
@@ -98,7 +126,11 @@ impl Planner {
     pub fn plan(&mut self, model: &Model, dice: Dice) -> Option<Plan> {
         let (kind, a, b, c, d, e) = dice;
         let session = SESSIONS[usize::from(d >> 8) % SESSIONS.len()];
-        let session = if model.sessions.contains(&session) { session } else { *model.sessions.first()? };
+        let session = if model.sessions.contains(&session) {
+            session
+        } else {
+            *model.sessions.first()?
+        };
         let wrong = e % 11 == 0;
         let (op, effect) = match kind % KINDS {
             0..=2 => self.create(model, a, b, c, d)?,
@@ -118,7 +150,11 @@ impl Planner {
             23 => self.accessed(model, (a, b))?,
             _ => self.move_inode(model, (a, b, c), wrong)?,
         };
-        Some(Plan { session: SessionId(session), op, effect })
+        Some(Plan {
+            session: SessionId(session),
+            op,
+            effect,
+        })
     }
 
     fn create(&self, model: &Model, a: u16, b: u16, c: u16, d: u16) -> Option<(FsOp, Effect)> {
@@ -126,14 +162,32 @@ impl Planner {
         let entry = NAMES[usize::from(b) % NAMES.len()];
         let placed = (c % 4 == 0).then_some(d % self.groups);
         let (node, kind, target, rdev) = match b >> 8 & 7 {
-            0..=2 => (NewNode::Directory { placement: placed.map(GroupId) }, FileKind::Directory, "", 0),
-            3 => (NewNode::Symlink { target: name("to/there") }, FileKind::Symlink, "to/there", 0),
+            0..=2 => (
+                NewNode::Directory {
+                    placement: placed.map(GroupId),
+                },
+                FileKind::Directory,
+                "",
+                0,
+            ),
+            3 => (
+                NewNode::Symlink {
+                    target: name("to/there"),
+                },
+                FileKind::Symlink,
+                "to/there",
+                0,
+            ),
             4 => (NewNode::CharDevice { rdev: 7 }, FileKind::CharDevice, "", 7),
             _ => (NewNode::File, FileKind::File, "", 0),
         };
         let placed = placed.filter(|_| kind == FileKind::Directory);
         let wrong = c % 17 == 1;
-        let home = if wrong { d % self.groups } else { placed.unwrap_or(model.node(parent).placement) };
+        let home = if wrong {
+            d % self.groups
+        } else {
+            placed.unwrap_or(model.node(parent).placement)
+        };
         let home = placed.unwrap_or(home);
         let owner = (0o644 | (d & 0o1000), u32::from(d % 3), u32::from(d % 5));
         let op = FsOp::Create {
@@ -163,8 +217,16 @@ impl Planner {
         let home = self.refs[&parent].home;
         let numbers = self.numbers.get_mut(&(SessionId(session), home))?;
         let is_strange = b % 13 == 1;
-        let ino = if is_strange { InodeId::new(home, 1 << 40) } else { InodeId(numbers.next()?) };
-        let edits = if c % 3 == 0 { Vec::new() } else { self.edits((a, b, c, d, e)) };
+        let ino = if is_strange {
+            InodeId::new(home, 1 << 40)
+        } else {
+            InodeId(numbers.next()?)
+        };
+        let edits = if c % 3 == 0 {
+            Vec::new()
+        } else {
+            self.edits((a, b, c, d, e))
+        };
         let owner = (0o640, u32::from(d % 3), u32::from(d % 5));
         let op = FsOp::CreateWritten {
             parent: self.refs[&parent],
@@ -196,22 +258,43 @@ impl Planner {
     fn create_nameless(&self, model: &Model, session: u64, (a, d): (u16, u16)) -> Option<(FsOp, Effect)> {
         let parent = self.dir(model, a)?;
         let owner = (0o666, u32::from(d % 3), u32::from(d % 5));
-        let op = FsOp::CreateNameless { parent: self.refs[&parent], mode: owner.0, uid: owner.1, gid: owner.2 };
-        Some((op, Box::new(move |model: &mut Model, now| model.create_nameless(now, session, parent, owner))))
+        let op = FsOp::CreateNameless {
+            parent: self.refs[&parent],
+            mode: owner.0,
+            uid: owner.1,
+            gid: owner.2,
+        };
+        Some((
+            op,
+            Box::new(move |model: &mut Model, now| model.create_nameless(now, session, parent, owner)),
+        ))
     }
 
     fn accessed(&self, model: &Model, (a, b): (u16, u16)) -> Option<(FsOp, Effect)> {
         let id = self.pick(model, a, |_| true)?;
         let (node, mtime) = (self.refs[&id], model.node(id).mtime - i64::from(b % 3 == 0));
-        let op = FsOp::Accessed { home: node.home, files: vec![(node.ino, TimeNs(mtime))] };
-        Some((op, Box::new(move |model: &mut Model, now| model.accessed(now, id, mtime))))
+        let op = FsOp::Accessed {
+            home: node.home,
+            files: vec![(node.ino, TimeNs(mtime))],
+        };
+        Some((
+            op,
+            Box::new(move |model: &mut Model, now| model.accessed(now, id, mtime)),
+        ))
     }
 
     fn link(&self, model: &Model, a: u16, b: u16, c: u16) -> Option<(FsOp, Effect)> {
         let (parent, node) = (self.dir(model, a)?, self.pick(model, b, |id| id != ROOT)?);
         let entry = NAMES[usize::from(c) % NAMES.len()];
-        let op = FsOp::Link { node: self.refs[&node], parent: self.refs[&parent], name: name(entry) };
-        Some((op, Box::new(move |model: &mut Model, now| model.link(now, node, parent, entry))))
+        let op = FsOp::Link {
+            node: self.refs[&node],
+            parent: self.refs[&parent],
+            name: name(entry),
+        };
+        Some((
+            op,
+            Box::new(move |model: &mut Model, now| model.link(now, node, parent, entry)),
+        ))
     }
 
     fn remove(&self, model: &Model, session: u64, (a, b, c): (u16, u16, u16), wrong: bool) -> Option<(FsOp, Effect)> {
@@ -220,9 +303,19 @@ impl Planner {
         let rmdir = model.is_dir(guess) != (c % 7 == 1);
         let (parent, entry_name, target) = (self.refs[&dir], name(&entry), self.refs[&guess]);
         let op = if rmdir {
-            FsOp::Rmdir { parent, name: entry_name, target, keep_open }
+            FsOp::Rmdir {
+                parent,
+                name: entry_name,
+                target,
+                keep_open,
+            }
         } else {
-            FsOp::Unlink { parent, name: entry_name, target, keep_open }
+            FsOp::Unlink {
+                parent,
+                name: entry_name,
+                target,
+                keep_open,
+            }
         };
         let effect = move |model: &mut Model, now| model.remove(now, session, dir, &entry, guess, rmdir, keep_open);
         Some((op, Box::new(effect)))
@@ -238,10 +331,19 @@ impl Planner {
         let (from_dir, from_name, source) = self.entry(model, a, b, wrong)?;
         let to_dir = self.dir(model, c)?;
         let to_name = NAMES[usize::from(d) % NAMES.len()].to_owned();
-        let mode = [RenameMode::Replace, RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange, WHITEOUT]
-            [e as usize % 5];
+        let mode = [
+            RenameMode::Replace,
+            RenameMode::Replace,
+            RenameMode::NoReplace,
+            RenameMode::Exchange,
+            WHITEOUT,
+        ][e as usize % 5];
         let found = model.node(to_dir).children.get(&to_name).copied();
-        let guess = if e % 13 == 1 { self.pick(model, b, |id| id != ROOT) } else { found };
+        let guess = if e % 13 == 1 {
+            self.pick(model, b, |id| id != ROOT)
+        } else {
+            found
+        };
         if guess.is_some_and(|guess| !self.refs.contains_key(&guess)) {
             return None;
         }
@@ -259,7 +361,10 @@ impl Planner {
             keep_open,
         };
         let effect = move |model: &mut Model, now| {
-            let (from, to) = ((from_dir, from_name.as_str(), source), (to_dir, to_name.as_str(), guess));
+            let (from, to) = (
+                (from_dir, from_name.as_str(), source),
+                (to_dir, to_name.as_str(), guess),
+            );
             model.rename(now, session, from, to, mode, keep_open)
         };
         Some((op, Box::new(effect)))
@@ -292,7 +397,10 @@ impl Planner {
     fn chain(&self, model: &Model, dir: Id) -> Option<Vec<Ancestor>> {
         let step = |id: Id| {
             let parent = model.parent(id)?;
-            Some(Ancestor { dir: *self.refs.get(&id)?, parent: self.refs.get(&parent)?.ino })
+            Some(Ancestor {
+                dir: *self.refs.get(&id)?,
+                parent: self.refs.get(&parent)?.ino,
+            })
         };
         model.chain(dir).into_iter().map(step).collect()
     }
@@ -301,10 +409,18 @@ impl Planner {
         let id = self.pick(model, a, |_| true)?;
         let node = self.refs[&id];
         if b % 3 == 0 {
-            let (atime, mtime, far) = ((c % 2 == 0).then_some(i64::from(c) * 100), i64::from(d) * 100, c % 3 == 0);
+            let (atime, mtime, far) = (
+                (c % 2 == 0).then_some(i64::from(c) * 100),
+                i64::from(d) * 100,
+                c % 3 == 0,
+            );
             let at = |time: i64| SetTime::At(TimeNs(time));
             let modified = if far { SetTime::Next(TimeNs(mtime)) } else { at(mtime) };
-            let set = SetAttr { atime: atime.map(at), mtime: Some(modified), ..SetAttr::default() };
+            let set = SetAttr {
+                atime: atime.map(at),
+                mtime: Some(modified),
+                ..SetAttr::default()
+            };
             let effect = move |model: &mut Model, now| model.set_times(now, id, atime, mtime, far);
             return Some((FsOp::SetAttr { node, set }, Box::new(effect)));
         }
@@ -327,9 +443,15 @@ impl Planner {
     fn truncate(&self, model: &Model, a: u16, b: u16) -> Option<(FsOp, Effect)> {
         let id = self.pick(model, a, |id| model.node(id).kind == FileKind::File || b % 9 == 0)?;
         let size = usize::from(b % 300);
-        let set = SetAttr { size: Some(size as u64), ..SetAttr::default() };
+        let set = SetAttr {
+            size: Some(size as u64),
+            ..SetAttr::default()
+        };
         Some((
-            FsOp::SetAttr { node: self.refs[&id], set },
+            FsOp::SetAttr {
+                node: self.refs[&id],
+                set,
+            },
             Box::new(move |model: &mut Model, now| model.truncate(now, id, size)),
         ))
     }
@@ -365,7 +487,13 @@ impl Planner {
     fn share(&self, model: &Model, (a, b, c): (u16, u16, u16)) -> Option<(FsOp, Effect)> {
         let id = self.pick(model, a, |id| model.node(id).kind == FileKind::File)?;
         let blob = 1 + u64::from(b) % self.blobs.max(1);
-        let edit = Edit::Blob(usize::from(c % 100), 1 + usize::from(c >> 8) % 50, blob, u32::from(c % 50), false);
+        let edit = Edit::Blob(
+            usize::from(c % 100),
+            1 + usize::from(c >> 8) % 50,
+            blob,
+            u32::from(c % 50),
+            false,
+        );
         Some(write(self.refs[&id], id, vec![edit], false, 0, false))
     }
 
@@ -374,23 +502,49 @@ impl Planner {
         let node = self.refs[&id];
         if b % 8 == 1 {
             let key = if b & 256 == 0 { ACCESS } else { DEFAULT };
-            let may: Vec<u16> = (0..if c % 3 == 0 { 3 } else { 5 }).map(|at| c >> (3 * at) & 7).collect();
+            let may: Vec<u16> = (0..if c % 3 == 0 { 3 } else { 5 })
+                .map(|at| c >> (3 * at) & 7)
+                .collect();
             let (name, value) = (name(key), Bytes::from(list(&may)));
-            let op = FsOp::SetXattr { node, name, value, condition: XattrCondition::Any };
-            return Some((op, Box::new(move |model: &mut Model, now| model.set_list(now, id, key, &may))));
+            let op = FsOp::SetXattr {
+                node,
+                name,
+                value,
+                condition: XattrCondition::Any,
+            };
+            return Some((
+                op,
+                Box::new(move |model: &mut Model, now| model.set_list(now, id, key, &may)),
+            ));
         }
         let key = NAMES[usize::from(b) % 3];
         if b % 5 == 0 {
             // Few have it: mostly one of those.
-            let known = self.pick(model, a, |id| model.node(id).xattrs.contains_key(key)).filter(|_| b % 3 > 0);
+            let known = self
+                .pick(model, a, |id| model.node(id).xattrs.contains_key(key))
+                .filter(|_| b % 3 > 0);
             let id = known.unwrap_or(id);
-            let op = FsOp::RemoveXattr { node: self.refs[&id], name: name(key) };
-            return Some((op, Box::new(move |model: &mut Model, now| model.remove_xattr(now, id, key))));
+            let op = FsOp::RemoveXattr {
+                node: self.refs[&id],
+                name: name(key),
+            };
+            return Some((
+                op,
+                Box::new(move |model: &mut Model, now| model.remove_xattr(now, id, key)),
+            ));
         }
         let condition = [XattrCondition::Any, XattrCondition::Create, XattrCondition::Replace][usize::from(c) % 3];
         let value = vec![c as u8; usize::from(c >> 8) % 20];
-        let op = FsOp::SetXattr { node, name: name(key), value: Bytes::from(value.clone()), condition };
-        Some((op, Box::new(move |model: &mut Model, now| model.set_xattr(now, id, key, &value, condition))))
+        let op = FsOp::SetXattr {
+            node,
+            name: name(key),
+            value: Bytes::from(value.clone()),
+            condition,
+        };
+        Some((
+            op,
+            Box::new(move |model: &mut Model, now| model.set_xattr(now, id, key, &value, condition)),
+        ))
     }
 
     fn lock(&self, model: &Model, session: u64, (a, b, c, d): (u16, u16, u16, u16)) -> Option<(FsOp, Effect)> {
@@ -399,16 +553,36 @@ impl Planner {
         let (start, end) = (start.min(end), start.max(end));
         let kind = [None, Some(LockKind::Read), Some(LockKind::Write)][usize::from(c) % 3];
         let (owner, flock) = (u64::from(d % 2), c & 256 != 0);
-        let last = if end == LOCK_POSITIONS - 1 { u64::MAX } else { end as u64 };
-        let range = LockRange { start: start as u64, end: last };
-        let op = FsOp::Lock { node: self.refs[&id], owner, flock, range, kind, pid: 1 };
-        Some((op, Box::new(move |model: &mut Model, _| model.lock(id, (flock, session, owner), (start, end), kind))))
+        let last = if end == LOCK_POSITIONS - 1 {
+            u64::MAX
+        } else {
+            end as u64
+        };
+        let range = LockRange {
+            start: start as u64,
+            end: last,
+        };
+        let op = FsOp::Lock {
+            node: self.refs[&id],
+            owner,
+            flock,
+            range,
+            kind,
+            pid: 1,
+        };
+        Some((
+            op,
+            Box::new(move |model: &mut Model, _| model.lock(id, (flock, session, owner), (start, end), kind)),
+        ))
     }
 
     fn release(&self, model: &Model, session: u64, a: u16) -> Option<(FsOp, Effect)> {
         let id = self.pick(model, a, |id| !model.is_alive(id))?;
         let node = self.refs[&id];
-        let op = FsOp::ReleaseOrphans { home: node.home, inodes: vec![node.ino] };
+        let op = FsOp::ReleaseOrphans {
+            home: node.home,
+            inodes: vec![node.ino],
+        };
         let effect = move |model: &mut Model, _| {
             model.release(session, id);
             Expected::Done(None)
@@ -418,8 +592,14 @@ impl Planner {
 
     fn place(&self, model: &Model, a: u16, b: u16) -> Option<(FsOp, Effect)> {
         let (dir, placement) = (self.dir(model, a)?, b % self.groups);
-        let op = FsOp::SetPlacement { dir: self.refs[&dir], placement: GroupId(placement) };
-        Some((op, Box::new(move |model: &mut Model, now| model.set_placement(now, dir, placement))))
+        let op = FsOp::SetPlacement {
+            dir: self.refs[&dir],
+            placement: GroupId(placement),
+        };
+        Some((
+            op,
+            Box::new(move |model: &mut Model, now| model.set_placement(now, dir, placement)),
+        ))
     }
 
     fn move_inode(&self, model: &Model, (a, b, c): (u16, u16, u16), wrong: bool) -> Option<(FsOp, Effect)> {
@@ -428,9 +608,16 @@ impl Planner {
         if to == model.node(guess).home {
             return None;
         }
-        let op =
-            FsOp::MoveInode { parent: self.refs[&dir], name: name(&entry), node: self.refs[&guess], to: GroupId(to) };
-        Some((op, Box::new(move |model: &mut Model, _| model.move_node(dir, &entry, guess, to))))
+        let op = FsOp::MoveInode {
+            parent: self.refs[&dir],
+            name: name(&entry),
+            node: self.refs[&guess],
+            to: GroupId(to),
+        };
+        Some((
+            op,
+            Box::new(move |model: &mut Model, _| model.move_node(dir, &entry, guess, to)),
+        ))
     }
 }
 
@@ -443,18 +630,36 @@ fn write(node: NodeRef, id: Id, edits: Vec<Edit>, append: bool, size_min: usize,
         mtime: None,
         kill_privileges: kill,
     };
-    (op, Box::new(move |model: &mut Model, now| model.write(now, id, append, &edits, size_min, kill)))
+    (
+        op,
+        Box::new(move |model: &mut Model, now| model.write(now, id, append, &edits, size_min, kill)),
+    )
 }
 
 fn change(edit: &Edit) -> Change {
     let wide = |offset: &usize, len: &usize| (*offset as u64, *len as u64);
     match edit {
-        Edit::Inline(offset, bytes) => Change::Inline { offset: *offset as u64, bytes: Bytes::from(bytes.clone()) },
+        Edit::Inline(offset, bytes) => Change::Inline {
+            offset: *offset as u64,
+            bytes: Bytes::from(bytes.clone()),
+        },
         Edit::Blob(offset, len, blob, start, fresh) => {
             let (offset, len) = wide(offset, len);
-            let blob = BlobId { origin: 0, writer: 1, sequence: *blob };
-            let source = BlobRange { blob: BlobRef::new(blob, BLOB_LEN, 0), start: *start };
-            Change::Blob { offset, len, source, fresh: *fresh }
+            let blob = BlobId {
+                origin: 0,
+                writer: 1,
+                sequence: *blob,
+            };
+            let source = BlobRange {
+                blob: BlobRef::new(blob, BLOB_LEN, 0),
+                start: *start,
+            };
+            Change::Blob {
+                offset,
+                len,
+                source,
+                fresh: *fresh,
+            }
         }
         Edit::Hole(offset, len) => {
             let (offset, len) = wide(offset, len);
@@ -479,9 +684,17 @@ pub fn agree(outcome: &Outcome, expected: &Expected, refs: &mut BTreeMap<Id, Nod
             Ok(Done::Node { attr, .. } | Done::Removed { attr, .. } | Done::Renamed { attr, .. }),
             Expected::Done(Some(id)),
         ) => {
-            let shown = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
+            let shown = NodeRef {
+                ino: attr.ino,
+                kind: attr.kind,
+                home: attr.home,
+            };
             let known = *refs.entry(*id).or_insert(shown);
-            assert_eq!((known.ino, known.kind), (shown.ino, shown.kind), "the inode that was meant");
+            assert_eq!(
+                (known.ino, known.kind),
+                (shown.ino, shown.kind),
+                "the inode that was meant"
+            );
         }
         (Err(OpError::Errno(errno)), Expected::Errno(wanted)) => assert_eq!(errno, wanted),
         (Err(OpError::Exists(dirent)), Expected::Exists(id)) => assert_eq!(*dirent, refs[id]),
@@ -494,7 +707,12 @@ pub fn agree(outcome: &Outcome, expected: &Expected, refs: &mut BTreeMap<Id, Nod
 /// The facts of a refusal must be true.
 pub fn facts_hold(outcome: &Outcome, model: &Model, refs: &BTreeMap<Id, NodeRef>) {
     let Err(OpError::Stale(facts)) = outcome else { return };
-    let id_of = |ino| refs.iter().find(|(_, node)| node.ino == ino).map(|(id, _)| *id).unwrap();
+    let id_of = |ino| {
+        refs.iter()
+            .find(|(_, node)| node.ino == ino)
+            .map(|(id, _)| *id)
+            .unwrap()
+    };
     for fact in facts {
         match fact {
             Fact::Name { parent, name, dirent } => {

@@ -23,7 +23,11 @@ use multicast::ids::{CommandId, GroupId, SessionId, VectorClock};
 use multicast::{Level, Moment};
 
 pub const INLINE_BYTES_MAX: u32 = 64;
-pub const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
+pub const ROOT: NodeRef = NodeRef {
+    ino: InodeId::ROOT,
+    kind: FileKind::Directory,
+    home: GroupId::GLOBAL,
+};
 
 #[derive(Clone)]
 pub struct Cluster {
@@ -103,7 +107,10 @@ impl Cluster {
     /// The group's first suspension.
     pub fn suspend(&mut self, session: SessionId, home: GroupId, lost: u16, substitute: u16) {
         let regions = metadata::wire::suspension::Suspensions([(lost, Some(substitute))].into());
-        let change = metadata::wire::copies::PolicyChange::Suspend { expected: Box::default(), regions };
+        let change = metadata::wire::copies::PolicyChange::Suspend {
+            expected: Box::default(),
+            regions,
+        };
         self.submit(session, &FsOp::Policy { home, change }).unwrap();
     }
 
@@ -114,7 +121,10 @@ impl Cluster {
     pub fn command(&mut self, session: SessionId, op: &FsOp) -> Command {
         self.sequence += 1;
         Command {
-            id: CommandId { session, sequence: self.sequence },
+            id: CommandId {
+                session,
+                sequence: self.sequence,
+            },
             acknowledged_below: 0,
             clock: VectorClock::new(),
             destinations: op.destinations(),
@@ -147,7 +157,10 @@ impl Cluster {
         for told in far {
             self.check_directory(&told);
         }
-        assert!(outcomes.iter().all(|outcome| *outcome == outcomes[0]), "every group answers alike");
+        assert!(
+            outcomes.iter().all(|outcome| *outcome == outcomes[0]),
+            "every group answers alike"
+        );
         outcomes.swap_remove(0)
     }
 
@@ -179,7 +192,15 @@ impl Cluster {
             if after == 0 {
                 self.transfer = self.sequence;
             }
-            match self.submit(session, &FsOp::StageMove { dir, to, transfer: self.transfer, after }) {
+            match self.submit(
+                session,
+                &FsOp::StageMove {
+                    dir,
+                    to,
+                    transfer: self.transfer,
+                    after,
+                },
+            ) {
                 Ok(Done::Staged { end: true, .. }) => return true,
                 Ok(Done::Staged { upto, .. }) => after = upto,
                 Err(OpError::Stale(facts)) if facts.is_empty() => {}
@@ -229,7 +250,9 @@ impl Cluster {
             | FsOp::Link { parent, .. }
             | FsOp::Unlink { parent, .. }
             | FsOp::Rmdir { parent, .. } => vec![*parent],
-            FsOp::Rename { from_parent, to_parent, .. } => vec![*from_parent, *to_parent],
+            FsOp::Rename {
+                from_parent, to_parent, ..
+            } => vec![*from_parent, *to_parent],
             _ => Vec::new(),
         };
         for parent in parents.iter().filter(|parent| parent.home == group) {
@@ -242,7 +265,9 @@ impl Cluster {
     }
 
     fn check_directory(&self, told: &Attr) {
-        let Ok(ReadAnswer::Attr(attr)) = self.read(told.home, &ReadOp::GetAttr { ino: told.ino }) else { panic!() };
+        let Ok(ReadAnswer::Attr(attr)) = self.read(told.home, &ReadOp::GetAttr { ino: told.ino }) else {
+            panic!()
+        };
         assert_eq!(*attr, *told);
     }
 
@@ -262,7 +287,13 @@ impl Cluster {
 
     pub fn lookup(&self, parent: NodeRef, name: &str) -> Option<NodeRef> {
         let name = Bytes::copy_from_slice(name.as_bytes());
-        match self.read(parent.home, &ReadOp::Lookup { parent: parent.ino, name }) {
+        match self.read(
+            parent.home,
+            &ReadOp::Lookup {
+                parent: parent.ino,
+                name,
+            },
+        ) {
             Ok(ReadAnswer::Lookup(found)) => found.map(|(dirent, _)| dirent),
             other => panic!("no lookup in {parent:?}: {other:?}"),
         }
@@ -271,7 +302,14 @@ impl Cluster {
     pub fn check(&self) {
         let stores: BTreeMap<GroupId, &MemStore> = self.stores.iter().map(|(group, store)| (*group, store)).collect();
         let found = metadata::check::check(&stores).unwrap();
-        assert!(found.is_empty(), "{}", found.iter().map(|violation| format!("{violation}\n")).collect::<String>());
+        assert!(
+            found.is_empty(),
+            "{}",
+            found
+                .iter()
+                .map(|violation| format!("{violation}\n"))
+                .collect::<String>()
+        );
     }
 }
 
@@ -279,12 +317,18 @@ impl Cluster {
 impl Cluster {
     pub fn create(&mut self, session: SessionId, parent: NodeRef, name: &str, node: NewNode) -> NodeRef {
         let home = match node {
-            NewNode::Directory { placement: Some(placement) } => placement,
+            NewNode::Directory {
+                placement: Some(placement),
+            } => placement,
             _ => self.attr(parent).placement,
         };
         let done = self.submit(session, &create_op(parent, name, node, home));
         let attr = node_of(&done);
-        NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }
+        NodeRef {
+            ino: attr.ino,
+            kind: attr.kind,
+            home: attr.home,
+        }
     }
 
     pub fn mkdir(&mut self, session: SessionId, parent: NodeRef, name: &str) -> NodeRef {
@@ -292,7 +336,14 @@ impl Cluster {
     }
 
     pub fn mkdir_on(&mut self, session: SessionId, parent: NodeRef, name: &str, group: u16) -> NodeRef {
-        self.create(session, parent, name, NewNode::Directory { placement: Some(GroupId(group)) })
+        self.create(
+            session,
+            parent,
+            name,
+            NewNode::Directory {
+                placement: Some(GroupId(group)),
+            },
+        )
     }
 
     pub fn mkfile(&mut self, session: SessionId, parent: NodeRef, name: &str) -> NodeRef {
@@ -306,11 +357,26 @@ impl Cluster {
 
 pub fn create_op(parent: NodeRef, name: &str, node: NewNode, home: GroupId) -> FsOp {
     let name = Bytes::copy_from_slice(name.as_bytes());
-    FsOp::Create { parent, name, node, mode: 0o644, uid: 1, gid: 2, home }
+    FsOp::Create {
+        parent,
+        name,
+        node,
+        mode: 0o644,
+        uid: 1,
+        gid: 2,
+        home,
+    }
 }
 
 pub fn write_op(node: NodeRef, changes: Vec<Change>) -> FsOp {
-    FsOp::Write { node, at: WriteAt::Offsets, changes, size_min: 0, mtime: None, kill_privileges: false }
+    FsOp::Write {
+        node,
+        at: WriteAt::Offsets,
+        changes,
+        size_min: 0,
+        mtime: None,
+        kill_privileges: false,
+    }
 }
 
 /// The attributes of the inode that an update was about.

@@ -76,7 +76,12 @@ pub const ROOT: Id = 0;
 
 impl Model {
     pub fn new(inline_max: usize) -> Self {
-        let mut model = Model { nodes: BTreeMap::new(), sessions: BTreeSet::new(), next: 1, inline_max };
+        let mut model = Model {
+            nodes: BTreeMap::new(),
+            sessions: BTreeSet::new(),
+            next: 1,
+            inline_max,
+        };
         let root = new_node(FileKind::Directory, 0o755, 0, 0, 0, 0, 1000);
         model.nodes.insert(ROOT, root);
         model
@@ -96,11 +101,17 @@ impl Model {
 
     /// How many names there are of a node.
     pub fn names(&self, id: Id) -> usize {
-        self.nodes.values().map(|node| node.children.values().filter(|child| **child == id).count()).sum()
+        self.nodes
+            .values()
+            .map(|node| node.children.values().filter(|child| **child == id).count())
+            .sum()
     }
 
     pub fn parent(&self, id: Id) -> Option<Id> {
-        self.nodes.iter().find(|(_, node)| node.children.values().any(|child| *child == id)).map(|(parent, _)| *parent)
+        self.nodes
+            .iter()
+            .find(|(_, node)| node.children.values().any(|child| *child == id))
+            .map(|(parent, _)| *parent)
     }
 
     pub fn is_alive(&self, id: Id) -> bool {
@@ -114,7 +125,12 @@ impl Model {
         if !self.is_alive(id) {
             return 0;
         }
-        2 + self.node(id).children.values().filter(|child| self.is_dir(**child)).count() as u32
+        2 + self
+            .node(id)
+            .children
+            .values()
+            .filter(|child| self.is_dir(**child))
+            .count() as u32
     }
 
     /// From a directory up to, without, the root.
@@ -203,7 +219,11 @@ impl Model {
 
     /// What a directory's default list gives to a new node.
     fn inherit(&self, parent: Id, node: &mut Node) {
-        let default = self.node(parent).xattrs.get(DEFAULT).filter(|_| node.kind != FileKind::Symlink);
+        let default = self
+            .node(parent)
+            .xattrs
+            .get(DEFAULT)
+            .filter(|_| node.kind != FileKind::Symlink);
         let Some(default) = default else { return };
         let default_may = may(default);
         let access = with_mode(default_may.clone(), mode_of(&default_may) & node.mode);
@@ -267,7 +287,10 @@ impl Model {
         rmdir: bool,
         keep_open: bool,
     ) -> Expected {
-        if let Err(expected) = self.check_parent(parent).and_then(|()| self.check_entry(parent, name, guess)) {
+        if let Err(expected) = self
+            .check_parent(parent)
+            .and_then(|()| self.check_entry(parent, name, guess))
+        {
             return expected;
         }
         match (rmdir, self.is_dir(guess)) {
@@ -289,7 +312,12 @@ impl Model {
         if self.names(id) > 0 {
             return;
         }
-        let holders = self.sessions.iter().copied().filter(|session| *session != asker || keep_open).collect();
+        let holders = self
+            .sessions
+            .iter()
+            .copied()
+            .filter(|session| *session != asker || keep_open)
+            .collect();
         self.node_mut(id).holders = holders;
         self.reap(id);
     }
@@ -318,8 +346,10 @@ impl Model {
         if found == Some(source) {
             return Expected::Done(Some(source));
         }
-        let (source_home, target_home) =
-            (self.new_home(source, to.0), found.map(|target| self.new_home(target, from.0)));
+        let (source_home, target_home) = (
+            self.new_home(source, to.0),
+            found.map(|target| self.new_home(target, from.0)),
+        );
         self.node_mut(from.0).children.remove(from.1);
         if let RenameMode::Whiteout { uid, gid } = mode {
             let whiteout = new_node(FileKind::CharDevice, 0, uid, gid, 0, self.node(from.0).home, now);
@@ -333,7 +363,9 @@ impl Model {
         self.touch_dir(to.0, now);
         self.touch(source, now);
         self.settle(source, source_home);
-        let Some(target) = found else { return Expected::Done(Some(source)) };
+        let Some(target) = found else {
+            return Expected::Done(Some(source));
+        };
         self.touch(target, now);
         if mode == RenameMode::Exchange {
             self.node_mut(from.0).children.insert(from.1.to_owned(), target);
@@ -403,7 +435,10 @@ impl Model {
     }
 
     pub fn move_node(&mut self, parent: Id, name: &str, guess: Id, to: u16) -> Expected {
-        if let Err(expected) = self.check_parent(parent).and_then(|()| self.check_entry(parent, name, guess)) {
+        if let Err(expected) = self
+            .check_parent(parent)
+            .and_then(|()| self.check_entry(parent, name, guess))
+        {
             return expected;
         }
         let node = self.node(guess);
@@ -494,8 +529,16 @@ impl Model {
             return expected;
         }
         let mut node = self.node(id).clone();
-        let written: usize =
-            edits.iter().map(|edit| if let Edit::Inline(_, bytes) = edit { bytes.len() } else { 0 }).sum();
+        let written: usize = edits
+            .iter()
+            .map(|edit| {
+                if let Edit::Inline(_, bytes) = edit {
+                    bytes.len()
+                } else {
+                    0
+                }
+            })
+            .sum();
         if written > self.inline_max {
             return Expected::Stale;
         }
@@ -529,7 +572,9 @@ impl Model {
     /// True if a file of the group has bytes in the blob.
     pub fn refers(&self, group: u16, blob: u64) -> bool {
         let of_group = self.nodes.values().filter(|node| node.home == group);
-        of_group.flat_map(|node| &node.cells).any(|cell| matches!(cell, Cell::Blob(found, _) if *found == blob))
+        of_group
+            .flat_map(|node| &node.cells)
+            .any(|cell| matches!(cell, Cell::Blob(found, _) if *found == blob))
     }
 
     pub fn set_xattr(&mut self, now: i64, id: Id, name: &str, value: &[u8], condition: XattrCondition) -> Expected {
@@ -638,11 +683,20 @@ const MASK: usize = 3;
 
 /// An access control list: what the owner may, perhaps a user, the owning group, with a user also the mask, and others.
 pub fn list(may: &[u16]) -> Vec<u8> {
-    let tags: &[u16] = if may.len() == 5 { &[1, 2, 4, 16, 32] } else { &[1, 4, 32] };
+    let tags: &[u16] = if may.len() == 5 {
+        &[1, 2, 4, 16, 32]
+    } else {
+        &[1, 4, 32]
+    };
     let mut bytes = vec![2, 0, 0, 0];
     for (tag, may) in tags.iter().zip(may) {
         let id: u32 = if *tag == 2 { 77 } else { u32::MAX };
-        bytes.extend(tag.to_le_bytes().into_iter().chain(may.to_le_bytes()).chain(id.to_le_bytes()));
+        bytes.extend(
+            tag.to_le_bytes()
+                .into_iter()
+                .chain(may.to_le_bytes())
+                .chain(id.to_le_bytes()),
+        );
     }
     bytes
 }

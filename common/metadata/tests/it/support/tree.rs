@@ -36,7 +36,11 @@ pub fn compare(cluster: &Cluster, model: &Model, refs: &BTreeMap<Id, NodeRef>) {
             other => panic!("no usage: {other:?}"),
         })
         .sum();
-    assert_eq!(inodes, model.nodes.len() as u64, "no inode that the model does not know");
+    assert_eq!(
+        inodes,
+        model.nodes.len() as u64,
+        "no inode that the model does not know"
+    );
 }
 
 fn compare_attr(model: &Model, id: Id, attr: &Attr) {
@@ -45,11 +49,25 @@ fn compare_attr(model: &Model, id: Id, attr: &Attr) {
         FileKind::Directory => node.children.len(),
         _ => node.size,
     };
-    let shown = (attr.kind, attr.mode, attr.nlink, attr.uid, attr.gid, attr.rdev, attr.size);
-    let held = (node.kind, node.mode, model.nlink(id), node.uid, node.gid, node.rdev, size as u64);
+    let shown = (
+        attr.kind, attr.mode, attr.nlink, attr.uid, attr.gid, attr.rdev, attr.size,
+    );
+    let held = (
+        node.kind,
+        node.mode,
+        model.nlink(id),
+        node.uid,
+        node.gid,
+        node.rdev,
+        size as u64,
+    );
     assert_eq!(shown, held, "attributes of {id}");
     let shown = [attr.atime, attr.mtime, attr.ctime, attr.btime];
-    assert_eq!(shown, [node.atime, node.mtime, node.ctime, node.btime].map(TimeNs), "times of {id}");
+    assert_eq!(
+        shown,
+        [node.atime, node.mtime, node.ctime, node.btime].map(TimeNs),
+        "times of {id}"
+    );
     assert_eq!(attr.placement, GroupId(node.placement), "placement of {id}");
     assert_eq!(attr.xattrs as usize, node.xattrs.len(), "xattrs of {id}");
     assert_eq!(attr.allocated as usize, allocated(node), "allocated bytes of {id}");
@@ -59,8 +77,15 @@ fn compare_entries(cluster: &Cluster, model: &Model, refs: &BTreeMap<Id, NodeRef
     let mut shown = BTreeMap::new();
     let mut after = 0;
     loop {
-        let op = ReadOp::ReadDir { dir: refs[&dir].ino, after, limit: 3, plus: true };
-        let Ok(ReadAnswer::Entries { entries, end }) = cluster.read(refs[&dir].home, &op) else { panic!("no listing") };
+        let op = ReadOp::ReadDir {
+            dir: refs[&dir].ino,
+            after,
+            limit: 3,
+            plus: true,
+        };
+        let Ok(ReadAnswer::Entries { entries, end }) = cluster.read(refs[&dir].home, &op) else {
+            panic!("no listing")
+        };
         for entry in entries {
             assert!(entry.cookie > after.max(2));
             after = entry.cookie;
@@ -75,8 +100,12 @@ fn compare_entries(cluster: &Cluster, model: &Model, refs: &BTreeMap<Id, NodeRef
             break;
         }
     }
-    let held: BTreeMap<String, NodeRef> =
-        model.node(dir).children.iter().map(|(name, child)| (name.clone(), refs[child])).collect();
+    let held: BTreeMap<String, NodeRef> = model
+        .node(dir)
+        .children
+        .iter()
+        .map(|(name, child)| (name.clone(), refs[child]))
+        .collect();
     assert_eq!(shown, held, "entries of {dir}");
     for (name, child) in held {
         assert_eq!(cluster.lookup(refs[&dir], &name), Some(child));
@@ -89,8 +118,14 @@ fn compare_content(cluster: &Cluster, node_ref: NodeRef, node: &model::Node) {
 
 /// A file's bytes as a client puts them together.
 pub fn read_bytes(cluster: &Cluster, node: NodeRef) -> Vec<u8> {
-    let op = ReadOp::Content { ino: node.ino, offset: 0, len: u64::MAX };
-    let Ok(ReadAnswer::Content { attr, content }) = cluster.read(node.home, &op) else { panic!("no content") };
+    let op = ReadOp::Content {
+        ino: node.ino,
+        offset: 0,
+        len: u64::MAX,
+    };
+    let Ok(ReadAnswer::Content { attr, content }) = cluster.read(node.home, &op) else {
+        panic!("no content")
+    };
     let mut bytes = vec![0u8; attr.size as usize];
     let mut put = |offset: u64, run: &[u8]| {
         let start = offset as usize;
@@ -114,8 +149,9 @@ pub fn read_bytes(cluster: &Cluster, node: NodeRef) -> Vec<u8> {
     }
     for extent in extents {
         if let Some(source) = extent.source {
-            let run: Vec<u8> =
-                (0..extent.len as u32).map(|at| blob_byte(source.blob.id.sequence, source.start + at)).collect();
+            let run: Vec<u8> = (0..extent.len as u32)
+                .map(|at| blob_byte(source.blob.id.sequence, source.start + at))
+                .collect();
             put(extent.offset, &run);
         }
     }
@@ -126,9 +162,18 @@ fn compare_xattrs(cluster: &Cluster, node_ref: NodeRef, node: &model::Node) {
     let Ok(ReadAnswer::Xattrs(names)) = cluster.read(node_ref.home, &ReadOp::ListXattr { ino: node_ref.ino }) else {
         panic!("no list of xattrs")
     };
-    assert_eq!(names, node.xattrs.keys().map(|name| super::name(name)).collect::<Vec<Bytes>>());
+    assert_eq!(
+        names,
+        node.xattrs.keys().map(|name| super::name(name)).collect::<Vec<Bytes>>()
+    );
     for (name, value) in &node.xattrs {
-        let op = ReadOp::GetXattr { ino: node_ref.ino, name: super::name(name) };
-        assert_eq!(cluster.read(node_ref.home, &op), Ok(ReadAnswer::Xattr(Bytes::copy_from_slice(value))));
+        let op = ReadOp::GetXattr {
+            ino: node_ref.ino,
+            name: super::name(name),
+        };
+        assert_eq!(
+            cluster.read(node_ref.home, &op),
+            Ok(ReadAnswer::Xattr(Bytes::copy_from_slice(value)))
+        );
     }
 }

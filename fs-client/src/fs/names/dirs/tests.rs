@@ -24,7 +24,10 @@ async fn directory_of(fs: &Arc<Fs>, count: usize) -> NodeRef {
 
 async fn rename(fs: &Arc<Fs>, dir: NodeRef, name: &Bytes) {
     let new = Bytes::from([name, &b"+"[..]].concat());
-    fs.names().rename((dir, name), (dir, &new), RenameMode::NoReplace).await.unwrap();
+    fs.names()
+        .rename((dir, name), (dir, &new), RenameMode::NoReplace)
+        .await
+        .unwrap();
 }
 
 /// Lists from `offset` to the end as the kernel does, with and without attributes in turn, and calls `each` for every
@@ -52,7 +55,11 @@ fn names(entries: &[DirEntry]) -> Vec<Bytes> {
 async fn check_renaming_pass(cluster: &Arc<MemCluster>, count: usize, by_another_mount: bool) {
     let folder = tempfile::tempdir().unwrap();
     let fs = cluster.fs(folder.path()).await;
-    let renamer = if by_another_mount { cluster.fs(folder.path()).await } else { fs.clone() };
+    let renamer = if by_another_mount {
+        cluster.fs(folder.path()).await
+    } else {
+        fs.clone()
+    };
     let dir = directory_of(&renamer, count).await;
     let open = Directory::new(dir.ino);
     for _ in 0..2 {
@@ -119,7 +126,11 @@ fn end_of_a_small_listing_costs_no_request() {
         let dir = directory_of(&fs, 10).await;
         cluster.trips();
         assert_eq!(list(&fs, &Directory::new(dir.ino), 0, async |_| {}).await.len(), 10);
-        assert_eq!(cluster.trips(), ["GetAttr 0", "ReadDir 0"], "the parent for `..`, and the page");
+        assert_eq!(
+            cluster.trips(),
+            ["GetAttr 0", "ReadDir 0"],
+            "the parent for `..`, and the page"
+        );
     });
 }
 
@@ -129,10 +140,30 @@ fn symlink_of_an_unreachable_group_is_not_listed_shorter_than_its_target() {
         let (cluster, folder) = (MemCluster::new(2), tempfile::tempdir().unwrap());
         let (fs, other) = (cluster.fs(folder.path()).await, cluster.fs(folder.path()).await);
         let dir = directory_of(&other, 0).await;
-        other.volume.update(FsOp::SetPlacement { dir, placement: GroupId(1) }).await.unwrap().unwrap();
-        make(&other, dir, "link", NewNode::Symlink { target: vec![b'x'; SYMLINK_BYTES_MAX].into() }).await;
+        other
+            .volume
+            .update(FsOp::SetPlacement {
+                dir,
+                placement: GroupId(1),
+            })
+            .await
+            .unwrap()
+            .unwrap();
+        make(
+            &other,
+            dir,
+            "link",
+            NewNode::Symlink {
+                target: vec![b'x'; SYMLINK_BYTES_MAX].into(),
+            },
+        )
+        .await;
         cluster.unanswered.lock().insert(GroupId(1));
-        let listed = fs.names().read_dir(&Directory::new(dir.ino), DOT_DOT, true).await.unwrap();
+        let listed = fs
+            .names()
+            .read_dir(&Directory::new(dir.ino), DOT_DOT, true)
+            .await
+            .unwrap();
         assert_eq!(listed[0].attr.as_ref().unwrap().size, SYMLINK_BYTES_MAX as u64);
     });
 }

@@ -33,7 +33,11 @@ impl Volume {
     /// Files that are named by their numbers, each with a flush after every `step` bytes.
     async fn with_files(count: u64, size: u64, step: u64) -> Volume {
         let (bucket, faults) = memory_bucket("b");
-        let volume = Volume { cluster: MemCluster::new(1), bucket, faults };
+        let volume = Volume {
+            cluster: MemCluster::new(1),
+            bucket,
+            faults,
+        };
         let writer = volume.mount(true);
         for name in 0..count {
             let file = make_file(&writer, ROOT, &name.to_string()).await.1;
@@ -68,7 +72,10 @@ async fn read(fs: &Arc<Fs>, name: u64, ranges: impl IntoIterator<Item = (u64, u6
             Some(bytes) => bytes,
             None => fs.reads().read(node, offset, len as u32).await.unwrap(),
         };
-        assert!(bytes == content(offset..offset + len), "wrong bytes at {offset} of {name}");
+        assert!(
+            bytes == content(offset..offset + len),
+            "wrong bytes at {offset} of {name}"
+        );
     }
     fs.close_handle(attr.ino);
     began.elapsed().as_millis() / DELAY.as_millis()
@@ -82,7 +89,10 @@ fn fetched_bytes(fs: &Fs) -> u64 {
 async fn scattered_reads_fetch_blocks_and_a_stream_overlaps_blobs() {
     let volume = Volume::with_files(1, 16 * MIB, 4 * MIB).await;
     let fs = volume.mount(true);
-    assert_eq!(read(&fs, 0, [(0, 16 * KIB), (16 * MIB - 8, 8), (5 * MIB, 512 * KIB)]).await, 3);
+    assert_eq!(
+        read(&fs, 0, [(0, 16 * KIB), (16 * MIB - 8, 8), (5 * MIB, 512 * KIB)]).await,
+        3
+    );
     assert_eq!(fetched_bytes(&fs), 640 * KIB);
     let fs = volume.mount(true);
     assert_eq!(read(&fs, 0, (0..32).map(|at| (at * 512 * KIB, 512 * KIB))).await, 1);
@@ -104,7 +114,10 @@ async fn scan_gets_the_next_files_unless_prefetch_is_off() {
         for name in (0..100).map(|at| at * stride % 100) {
             delays += read(&fs, name, [(0, 100 * KIB)]).await;
         }
-        assert!(expected.contains(&delays), "{delays} delays with prefetch {prefetch} and stride {stride}");
+        assert!(
+            expected.contains(&delays),
+            "{delays} delays with prefetch {prefetch} and stride {stride}"
+        );
         assert_eq!(fetched_bytes(&fs), 100 * 100 * KIB);
     }
 }
@@ -118,7 +131,15 @@ async fn shuffled_epoch_that_exceeds_the_memory_waits_for_few_files() {
         let writer = volume.mount(true);
         let mut dirs = Vec::new();
         for class in 0..classes {
-            dirs.push(node(&make(&writer, ROOT, &class.to_string(), NewNode::Directory { placement: None }).await));
+            dirs.push(node(
+                &make(
+                    &writer,
+                    ROOT,
+                    &class.to_string(),
+                    NewNode::Directory { placement: None },
+                )
+                .await,
+            ));
         }
         let mut files = Vec::new();
         for number in 0..FILES {
@@ -126,14 +147,20 @@ async fn shuffled_epoch_that_exceeds_the_memory_waits_for_few_files() {
             let file = make_file(&writer, dir, &number.to_string()).await.1;
             write(&writer, &file, 0, &picture).await;
             writer.writes().flush(&file).await.unwrap();
-            files.push(node(&writer.names().lookup(dir, &number.to_string().into()).await.unwrap()));
+            files.push(node(
+                &writer.names().lookup(dir, &number.to_string().into()).await.unwrap(),
+            ));
         }
 
         files.shuffle(&mut StdRng::seed_from_u64(1));
 
         let folder = tempfile::tempdir().unwrap();
         let cache = Cache::open(CacheConfig::new(folder.path())).unwrap();
-        let limits = StoreLimits { fetch_bytes_max: 1 << 20, memory_bytes_max: 1 << 18, ..StoreLimits::default() };
+        let limits = StoreLimits {
+            fetch_bytes_max: 1 << 20,
+            memory_bytes_max: 1 << 18,
+            ..StoreLimits::default()
+        };
         let buckets = [(Region(0), volume.bucket.clone())];
         let store = BlobStore::new(Region(0), buckets, Some(cache), Arc::new(Direct), limits).unwrap();
         let fs = Fs::start(volume.cluster.client(), &volume.cluster.config(), Some(store));
@@ -146,7 +173,10 @@ async fn shuffled_epoch_that_exceeds_the_memory_waits_for_few_files() {
             assert!(fs.reads().read(file, 0, picture.len() as u32).await.unwrap() == picture);
         }
         let delays = began.elapsed().as_millis() / DELAY.as_millis();
-        assert!(delays <= 80, "{delays} delays for {FILES} files in {classes} directories");
+        assert!(
+            delays <= 80,
+            "{delays} delays for {FILES} files in {classes} directories"
+        );
         assert_eq!(fetched_bytes(&fs), (FILES * picture.len()) as u64);
     }
 }

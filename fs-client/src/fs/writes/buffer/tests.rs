@@ -48,11 +48,23 @@ impl Pair {
     }
 
     fn freeze(&mut self, named: bool) {
-        let in_memory = self.buffer.segments().filter(|segment| matches!(segment.data, Data::Memory(_)));
-        let Some(offset) = in_memory.max_by_key(|segment| segment.len).map(|segment| segment.offset) else { return };
+        let in_memory = self
+            .buffer
+            .segments()
+            .filter(|segment| matches!(segment.data, Data::Memory(_)));
+        let Some(offset) = in_memory
+            .max_by_key(|segment| segment.len)
+            .map(|segment| segment.offset)
+        else {
+            return;
+        };
         let (chunk, bytes) = self.buffer.freeze(offset).unwrap();
         if named {
-            let blob = BlobId { origin: 0, writer: 1, sequence: self.next_blob };
+            let blob = BlobId {
+                origin: 0,
+                writer: 1,
+                sequence: self.next_blob,
+            };
             self.next_blob += 1;
             let range = BlobRange::from(BlobRef::new(blob, bytes.len() as u32, 0));
             self.blobs.insert(blob, bytes);
@@ -107,7 +119,11 @@ impl Pair {
         expected.resize(to as usize, None);
         assert_eq!(self.seen(0, to), expected);
         assert_eq!(self.seen(to / 3, to / 2), expected[to as usize / 3..to as usize / 2]);
-        let end = self.model.iter().rposition(Option::is_some).map_or(0, |at| at as u64 + 1);
+        let end = self
+            .model
+            .iter()
+            .rposition(Option::is_some)
+            .map_or(0, |at| at as u64 + 1);
         assert_eq!(self.buffer.end(), end);
         let memory: usize = self
             .buffer

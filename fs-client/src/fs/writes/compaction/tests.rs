@@ -12,8 +12,12 @@ use crate::fs::{Fs, Write};
 use crate::testing::MemCluster;
 
 const PAGE: usize = 8 << 10;
-const ALL: Compaction<'_> =
-    Compaction { scope: Scope::All, is_dry_run: false, is_in_use: &|_| true, pace: &|_| Duration::ZERO };
+const ALL: Compaction<'_> = Compaction {
+    scope: Scope::All,
+    is_dry_run: false,
+    is_in_use: &|_| true,
+    pace: &|_| Duration::ZERO,
+};
 
 /// One file in a volume with two regions, and the bytes that it should have.
 struct World {
@@ -36,7 +40,14 @@ impl World {
         let (cluster, buckets) = (MemCluster::new(1), ["near", "far"].map(memory_bucket));
         let writer = mount(&cluster, &buckets);
         let (node, file) = make_file(&writer, ROOT, "f").await;
-        World { cluster, buckets, writer, node, file, content: Vec::new() }
+        World {
+            cluster,
+            buckets,
+            writer,
+            node,
+            file,
+            content: Vec::new(),
+        }
     }
 
     /// A file of 1 MiB in which 40 pages were overwritten one by one.
@@ -64,13 +75,23 @@ impl World {
     /// Compares the content on a new mount, and returns the number of pieces.
     async fn check(&self) -> usize {
         let (fs, mut node) = (self.mount(), self.node);
-        assert!(fs.reads().read(node, 0, 8 << 20).await.unwrap() == self.content, "wrong bytes");
+        assert!(
+            fs.reads().read(node, 0, 8 << 20).await.unwrap() == self.content,
+            "wrong bytes"
+        );
         fs.writes().layout(&mut node, 0).await.unwrap().pieces.len()
     }
 
     async fn garbage(&self) -> usize {
-        let garbage = self.writer.volume.read(self.node.home, ReadOp::Garbage { limit: 1000 }).await.unwrap();
-        let Ok(ReadAnswer::Garbage(blobs)) = garbage else { panic!("{garbage:?}") };
+        let garbage = self
+            .writer
+            .volume
+            .read(self.node.home, ReadOp::Garbage { limit: 1000 })
+            .await
+            .unwrap();
+        let Ok(ReadAnswer::Garbage(blobs)) = garbage else {
+            panic!("{garbage:?}")
+        };
         blobs.len()
     }
 }
@@ -79,18 +100,37 @@ impl World {
 async fn worn_file_becomes_one_piece_with_the_same_attributes() {
     let world = World::worn().await;
     let attr = world.mount().attrs().attr(world.node).await.unwrap();
-    let planned = world.mount().writes().compact(world.node, &Compaction { is_dry_run: true, ..ALL }).await.unwrap();
-    assert_eq!((planned.bytes, planned.pieces, world.check().await), (128 * PAGE as u64, 80, 80));
+    let planned = world
+        .mount()
+        .writes()
+        .compact(
+            world.node,
+            &Compaction {
+                is_dry_run: true,
+                ..ALL
+            },
+        )
+        .await
+        .unwrap();
+    assert_eq!(
+        (planned.bytes, planned.pieces, world.check().await),
+        (128 * PAGE as u64, 80, 80)
+    );
     assert_eq!(world.mount().writes().compact(world.node, &ALL).await.unwrap(), planned);
     assert_eq!((world.check().await, world.garbage().await), (1, 41));
     assert_eq!(world.mount().attrs().attr(world.node).await.unwrap(), attr);
-    assert_eq!(world.mount().writes().compact(world.node, &ALL).await.unwrap(), Compacted::default());
+    assert_eq!(
+        world.mount().writes().compact(world.node, &ALL).await.unwrap(),
+        Compacted::default()
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn write_during_a_compaction_wins_and_the_rest_moves() {
     let mut world = World::worn().await;
-    world.buckets[0].1.next(Operation::Put, [Some(Fault::Delay(Duration::from_secs(1)))]);
+    world.buckets[0]
+        .1
+        .next(Operation::Put, [Some(Fault::Delay(Duration::from_secs(1)))]);
     let (compactor, node) = (world.mount(), world.node);
     let compacting = tokio::spawn(async move { compactor.writes().compact(node, &ALL).await });
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -102,7 +142,16 @@ async fn write_during_a_compaction_wins_and_the_rest_moves() {
 #[tokio::test(start_paused = true)]
 async fn nothing_moves_until_every_region_of_the_policy_has_the_blob() {
     let world = World::worn().await;
-    world.writer.volume.update(FsOp::SetData { home: world.node.home, regions: vec![1] }).await.unwrap().unwrap();
+    world
+        .writer
+        .volume
+        .update(FsOp::SetData {
+            home: world.node.home,
+            regions: vec![1],
+        })
+        .await
+        .unwrap()
+        .unwrap();
     world.buckets[1].1.always(Operation::Put, Some(Fault::Full));
     let error = world.mount().writes().compact(world.node, &ALL).await.unwrap_err();
     assert!(error.to_string().contains("memory://far"), "{error}");
@@ -130,7 +179,12 @@ async fn small_appends_cost_few_uploads_also_if_folding_fails() {
         world.buckets[0].1.next(Operation::Put, [fault]);
         for line in 0..1000_u32 {
             let bytes = [line as u8; 300];
-            let append = Write { offset: 0, bytes: &bytes, append: true, kill_privileges: false };
+            let append = Write {
+                offset: 0,
+                bytes: &bytes,
+                append: true,
+                kill_privileges: false,
+            };
             world.writer.writes().write_settled(&world.file, append).await.unwrap();
             world.writer.writes().flush(&world.file).await.unwrap();
             world.content.extend(bytes);

@@ -8,17 +8,31 @@ use crate::fs::tests::run_paused;
 use crate::fs::{Write, asked_by};
 use crate::testing::{Fate, MemCluster};
 
-const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
+const ROOT: NodeRef = NodeRef {
+    ino: InodeId::ROOT,
+    kind: FileKind::Directory,
+    home: GroupId::GLOBAL,
+};
 
 const AUTHOR: Thread = 1;
 const OTHER: Thread = 2;
 
 fn entry() -> NewEntry {
-    NewEntry { node: NewNode::File, mode: 0o644, umask: 0, uid: 0, gid: 0 }
+    NewEntry {
+        node: NewNode::File,
+        mode: 0o644,
+        umask: 0,
+        uid: 0,
+        gid: 0,
+    }
 }
 
 fn node(attr: &Attr) -> NodeRef {
-    NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }
+    NodeRef {
+        ino: attr.ino,
+        kind: attr.kind,
+        home: attr.home,
+    }
 }
 
 struct Deferred {
@@ -33,7 +47,12 @@ async fn deferred() -> Deferred {
     *cluster.creation.lock() = Creation::Deferred;
     let fs = cluster.fs(folder.path()).await;
     fs.attrs().attr(ROOT).await.unwrap();
-    assert!(fs.writes().draft(AUTHOR, ROOT.ino, &"none".into(), &entry(), true).is_none(), "there are no numbers yet");
+    assert!(
+        fs.writes()
+            .draft(AUTHOR, ROOT.ino, &"none".into(), &entry(), true)
+            .is_none(),
+        "there are no numbers yet"
+    );
     while fs.writes.drafts.numbers.lock()[&ROOT.home].left.is_empty() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -43,12 +62,21 @@ async fn deferred() -> Deferred {
 
 impl Deferred {
     fn open(&self, name: &'static str) -> (NodeRef, Arc<OpenFile>) {
-        let attr = self.fs.writes().draft(AUTHOR, ROOT.ino, &name.into(), &entry(), true).unwrap();
+        let attr = self
+            .fs
+            .writes()
+            .draft(AUTHOR, ROOT.ino, &name.into(), &entry(), true)
+            .unwrap();
         (node(&attr), self.fs.table.file(attr.ino).unwrap())
     }
 
     async fn write(&self, file: &Arc<OpenFile>, offset: u64, bytes: &[u8]) {
-        let write = Write { offset, bytes, append: false, kill_privileges: false };
+        let write = Write {
+            offset,
+            bytes,
+            append: false,
+            kill_privileges: false,
+        };
         self.fs.writes().write_settled(file, write).await.unwrap();
     }
 
@@ -95,7 +123,10 @@ fn file_and_its_first_content_are_one_update() {
         assert_eq!(mount.read("empty").await, Err(Errno::ENOENT));
         mount.fs.writes().flush(&file).await.unwrap();
         assert_eq!(
-            (mount.read("empty").await.unwrap().len(), mount.fs.attrs().attr(empty).await.unwrap().size),
+            (
+                mount.read("empty").await.unwrap().len(),
+                mount.fs.attrs().attr(empty).await.unwrap().size
+            ),
             (0, 0)
         );
     });
@@ -116,20 +147,30 @@ fn questions_that_only_the_metadata_can_answer_bring_a_draft_home() {
         assert_eq!(fs.names().link(node, ROOT, &name("second")).await.unwrap().nlink, 2);
         assert_eq!(mount.read("second").await.unwrap(), "x");
         mount.open("old");
-        fs.names().rename((ROOT, &name("old")), (ROOT, &name("new")), RenameMode::Replace).await.unwrap();
+        fs.names()
+            .rename((ROOT, &name("old")), (ROOT, &name("new")), RenameMode::Replace)
+            .await
+            .unwrap();
         assert_eq!(mount.read("new").await.unwrap(), "");
         mount.open("gone");
         fs.names().remove(ROOT, &name("gone"), false).await.unwrap();
         assert_eq!(mount.read("gone").await, Err(Errno::ENOENT));
         let (node, file) = mount.open("cut");
         mount.write(&file, 0, b"much").await;
-        let set = SetAttr { size: Some(0), mode: Some(0o600), ..SetAttr::default() };
+        let set = SetAttr {
+            size: Some(0),
+            mode: Some(0o600),
+            ..SetAttr::default()
+        };
         assert_eq!(fs.attrs().set_attr(node, set).await.unwrap().mode, 0o600);
         mount.write(&file, 1, b"e").await;
         assert_eq!(fs.attrs().stat(node).await.unwrap().size, 2);
         assert_eq!(mount.read("cut").await.unwrap(), "\0e");
         let (node, _) = mount.open("marked");
-        fs.attrs().set_xattr(node, name("user.x"), name("y"), metadata::wire::op::XattrCondition::Any).await.unwrap();
+        fs.attrs()
+            .set_xattr(node, name("user.x"), name("y"), metadata::wire::op::XattrCondition::Any)
+            .await
+            .unwrap();
         assert_eq!(fs.attrs().xattr(node, name("user.x")).await.unwrap(), "y");
         let taken = fs.names().create(ROOT, &name("marked"), &entry()).await.unwrap();
         assert!(matches!(taken, CreateOutcome::Taken(there) if there.ino == node.ino));
@@ -148,21 +189,39 @@ fn what_is_written_goes_into_the_file_that_has_the_name_by_now() {
         };
         other.table.open(theirs.ino, theirs.kind, theirs.home);
         let open = other.table.file(theirs.ino).unwrap();
-        let write = Write { offset: 0, bytes: b"theirs, and longer", append: false, kill_privileges: false };
+        let write = Write {
+            offset: 0,
+            bytes: b"theirs, and longer",
+            append: false,
+            kill_privileges: false,
+        };
         other.writes().write_settled(&open, write).await.unwrap();
         other.writes().flush(&open).await.unwrap();
         mount.fs.writes().flush(&file).await.unwrap();
         assert_eq!(mount.read("f").await.unwrap(), "mine");
-        assert_eq!(mount.fs.node(draft.ino), node(&theirs), "whoever has it open goes on there");
+        assert_eq!(
+            mount.fs.node(draft.ino),
+            node(&theirs),
+            "whoever has it open goes on there"
+        );
         mount.write(&file, 4, b" too").await;
         mount.fs.writes().flush(&file).await.unwrap();
         assert_eq!(mount.read("f").await.unwrap(), "mine too");
         assert_eq!(other.reads().read(node(&theirs), 0, 100).await.unwrap(), "mine too");
         // `>>` keeps what there is. (Somebody else has changed the directory: it must be known again.)
         mount.fs.attrs().attr(ROOT).await.unwrap();
-        let attr = mount.fs.writes().draft(AUTHOR, ROOT.ino, &"log".into(), &entry(), false).unwrap();
+        let attr = mount
+            .fs
+            .writes()
+            .draft(AUTHOR, ROOT.ino, &"log".into(), &entry(), false)
+            .unwrap();
         let log = mount.fs.table.file(attr.ino).unwrap();
-        let line = |bytes| Write { offset: 0, bytes, append: true, kill_privileges: false };
+        let line = |bytes| Write {
+            offset: 0,
+            bytes,
+            append: true,
+            kill_privileges: false,
+        };
         mount.fs.writes().write_settled(&log, line(b"mine")).await.unwrap();
         let CreateOutcome::New(theirs) = other.names().create(ROOT, &"log".into(), &entry()).await.unwrap() else {
             panic!()
@@ -184,11 +243,17 @@ fn late_open_of_a_replaced_draft_must_look_up_again() {
         let (draft, file) = mount.open("f");
         other.names().create(ROOT, &"f".into(), &entry()).await.unwrap();
         mount.fs.writes().flush(&file).await.unwrap();
-        assert!(!mount.fs.names().is_gone(draft.ino), "a further handle would be redirected like the first");
+        assert!(
+            !mount.fs.names().is_gone(draft.ino),
+            "a further handle would be redirected like the first"
+        );
         mount.fs.close_handle(draft.ino);
         // A second program had found the draft by its name, and opens it only now.
         mount.fs.table.open(draft.ino, draft.kind, draft.home);
-        assert!(mount.fs.names().is_gone(draft.ino), "its writes would go to an inode that does not exist");
+        assert!(
+            mount.fs.names().is_gone(draft.ino),
+            "its writes would go to an inode that does not exist"
+        );
     });
 }
 
@@ -198,19 +263,29 @@ fn what_stands_in_the_way_is_told_by_close() {
         let mount = deferred().await;
         let other = mount.cluster.fs(mount.folder.path()).await;
         let (_, file) = mount.open("d");
-        let directory = NewEntry { node: NewNode::Directory { placement: None }, ..entry() };
+        let directory = NewEntry {
+            node: NewNode::Directory { placement: None },
+            ..entry()
+        };
         other.names().create(ROOT, &"d".into(), &directory).await.unwrap();
         assert_eq!(mount.fs.writes().flush(&file).await, Err(Errno::EEXIST));
         assert!(mount.fs.writes.drafts.is_empty());
         // In a directory that somebody else has removed.
         let there = mount.fs.names().lookup(ROOT, &"d".into()).await.unwrap();
         mount.fs.table.remember(&there);
-        let attr = mount.fs.writes().draft(AUTHOR, there.ino, &"f".into(), &entry(), true).unwrap();
+        let attr = mount
+            .fs
+            .writes()
+            .draft(AUTHOR, there.ino, &"f".into(), &entry(), true)
+            .unwrap();
         let file = mount.fs.table.file(attr.ino).unwrap();
         mount.write(&file, 0, b"x").await;
         other.names().remove(ROOT, &"d".into(), true).await.unwrap();
         assert_eq!(mount.fs.writes().flush(&file).await, Err(Errno::ENOENT));
-        assert_eq!(mount.fs.names().lookup_cached(there.ino, b"f").and_then(Result::ok), None);
+        assert_eq!(
+            mount.fs.names().lookup_cached(there.ino, b"f").and_then(Result::ok),
+            None
+        );
     });
 }
 
@@ -218,9 +293,11 @@ fn what_stands_in_the_way_is_told_by_close() {
 fn draft_comes_into_being_once_whatever_becomes_of_the_answer() {
     run_paused(async {
         let mount = deferred().await;
-        for (name, fate, other) in
-            [("a", Fate::AnswerLost, false), ("b", Fate::Late, true), ("c", Fate::SessionLost, false)]
-        {
+        for (name, fate, other) in [
+            ("a", Fate::AnswerLost, false),
+            ("b", Fate::Late, true),
+            ("c", Fate::SessionLost, false),
+        ] {
             let (node, file) = mount.open(name);
             mount.write(&file, 0, name.as_bytes()).await;
             mount.cluster.doom([fate]);
@@ -268,8 +345,13 @@ fn file_that_stays_open_is_seen_by_others_soon() {
 
 /// What a thread makes: a directory.
 async fn make(fs: &Arc<Fs>, thread: Thread, name: &'static str) {
-    let directory = NewEntry { node: NewNode::Directory { placement: None }, ..entry() };
-    let made = asked_by(thread, fs.names().create(ROOT, &name.into(), &directory)).await.unwrap();
+    let directory = NewEntry {
+        node: NewNode::Directory { placement: None },
+        ..entry()
+    };
+    let made = asked_by(thread, fs.names().create(ROOT, &name.into(), &directory))
+        .await
+        .unwrap();
     assert!(matches!(made, CreateOutcome::New(_)));
 }
 
@@ -343,7 +425,11 @@ fn new_file_is_there_for_others_before_a_long_upload_ends() {
         assert_eq!(other.names().lookup(ROOT, &"f".into()).await.unwrap().size, 0);
         // Another file takes its name: what was written does not go there.
         other.names().create(ROOT, &"new".into(), &entry()).await.unwrap();
-        other.names().rename((ROOT, &"new".into()), (ROOT, &"f".into()), RenameMode::Replace).await.unwrap();
+        other
+            .names()
+            .rename((ROOT, &"new".into()), (ROOT, &"f".into()), RenameMode::Replace)
+            .await
+            .unwrap();
         give_back();
         let _ = flush.await.unwrap();
         assert_eq!(mount.read("f").await.unwrap(), "");
@@ -391,13 +477,23 @@ fn content_of_a_file_whose_name_was_not_answered_for_stays() {
         for append in [false, true] {
             let mount = deferred().await;
             let (_, file) = mount.open("f");
-            let write = Write { offset: 0, bytes: &[7; 100_000], append, kill_privileges: false };
+            let write = Write {
+                offset: 0,
+                bytes: &[7; 100_000],
+                append,
+                kill_privileges: false,
+            };
             mount.fs.writes().write_settled(&file, write).await.unwrap();
             let give_back = mount.without_bucket();
             mount.cluster.doom([Fate::AnswerLost]);
             let (fs, flushed) = (mount.fs.clone(), file.clone());
             let flush = tokio::spawn(async move { fs.writes().flush(&flushed).await });
-            while !mount.cluster.trips().iter().any(|trip| trip.starts_with("CreateWritten")) {
+            while !mount
+                .cluster
+                .trips()
+                .iter()
+                .any(|trip| trip.starts_with("CreateWritten"))
+            {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             give_back();
@@ -414,16 +510,42 @@ fn nothing_is_opened_in_a_directory_that_is_known_to_be_removed() {
     run_paused(async {
         let mount = deferred().await;
         let (fs, name) = (&mount.fs, Bytes::from("d"));
-        let entry_of_dir = NewEntry { node: NewNode::Directory { placement: None }, ..entry() };
+        let entry_of_dir = NewEntry {
+            node: NewNode::Directory { placement: None },
+            ..entry()
+        };
         let CreateOutcome::New(attr) = fs.names().create(ROOT, &name, &entry_of_dir).await.unwrap() else {
             panic!("it is new")
         };
         let dir = node(&attr);
         fs.table.open(dir.ino, dir.kind, dir.home);
-        mount.cluster.fs(mount.folder.path()).await.names().remove(ROOT, &name, true).await.unwrap();
+        mount
+            .cluster
+            .fs(mount.folder.path())
+            .await
+            .names()
+            .remove(ROOT, &name, true)
+            .await
+            .unwrap();
         // Whatever is done with it tells that it has no name any more.
-        fs.attrs().set_attr(dir, SetAttr { mode: Some(0o711), ..SetAttr::default() }).await.unwrap();
-        assert!(fs.writes().draft(AUTHOR, dir.ino, &"f".into(), &entry(), true).is_none());
-        assert_eq!(fs.names().create(dir, &"f".into(), &entry()).await.unwrap_err(), Errno::ENOENT);
+        fs.attrs()
+            .set_attr(
+                dir,
+                SetAttr {
+                    mode: Some(0o711),
+                    ..SetAttr::default()
+                },
+            )
+            .await
+            .unwrap();
+        assert!(
+            fs.writes()
+                .draft(AUTHOR, dir.ino, &"f".into(), &entry(), true)
+                .is_none()
+        );
+        assert_eq!(
+            fs.names().create(dir, &"f".into(), &entry()).await.unwrap_err(),
+            Errno::ENOENT
+        );
     });
 }

@@ -27,7 +27,12 @@ async fn pair() -> Pair {
     let (cluster, folder) = (MemCluster::new(2), tempfile::tempdir().unwrap());
     let plain = cluster.fs(folder.path()).await;
     *cluster.durability.lock() = Durability::Fsync;
-    Pair { journaling: cluster.fs(folder.path()).await, plain, cluster, _folder: folder }
+    Pair {
+        journaling: cluster.fs(folder.path()).await,
+        plain,
+        cluster,
+        _folder: folder,
+    }
 }
 
 /// The journaling file system has a bucket of its own, which fails when told to.
@@ -48,7 +53,12 @@ impl Pair {
     }
 
     async fn committed_size(&self, name: &'static str) -> Option<u64> {
-        self.plain.names().lookup(ROOT, &name.into()).await.ok().map(|attr| attr.size)
+        self.plain
+            .names()
+            .lookup(ROOT, &name.into())
+            .await
+            .ok()
+            .map(|attr| attr.size)
     }
 
     async fn is_committed(&self, dir: NodeRef, name: &'static str) -> bool {
@@ -71,7 +81,9 @@ fn fsync_of_a_clean_file_without_a_data_policy_needs_no_request_even_if_nothing_
         let (new, file) = make_file(fs, ROOT, "clean").await;
         write(fs, &file, 0, b"text").await;
         fs.writes().sync_file(&file, ErrorRecipient::mount()).await.unwrap();
-        fs.volume.cache().forget(new.home, [metadata::wire::footprint::key_inode(new.ino)]);
+        fs.volume
+            .cache()
+            .forget(new.home, [metadata::wire::footprint::key_inode(new.ino)]);
         pair.cluster.trips();
         assert!(!fs.writes().needs_sync(&file));
         fs.writes().sync_file(&file, ErrorRecipient::mount()).await.unwrap();
@@ -91,7 +103,11 @@ fn a_new_tree_is_seen_at_once_and_committed_in_batches() {
             fs.writes().flush(&file).await.unwrap();
             fs.close_handle(new.ino);
             fs.names()
-                .rename((dir, &"tmp".into()), (dir, &number.to_string().into()), RenameMode::Replace)
+                .rename(
+                    (dir, &"tmp".into()),
+                    (dir, &number.to_string().into()),
+                    RenameMode::Replace,
+                )
                 .await
                 .unwrap();
         }
@@ -100,7 +116,12 @@ fn a_new_tree_is_seen_at_once_and_committed_in_batches() {
         assert_eq!(fs.names().list(dir).await.unwrap().len(), 100);
         fs.writes().sync_dir(dir.ino).await.unwrap();
         let trips = pair.cluster.trips();
-        assert!(trips.iter().all(|trip| trip.starts_with("Batch") || trip.starts_with("GetAttr")), "{trips:?}");
+        assert!(
+            trips
+                .iter()
+                .all(|trip| trip.starts_with("Batch") || trip.starts_with("GetAttr")),
+            "{trips:?}"
+        );
         assert_eq!(pair.plain.names().lookup(dir, &"99".into()).await.unwrap(), shown);
         assert_eq!(pair.plain.reads().read(node(&shown), 0, 100).await.unwrap(), "file 99");
     });
@@ -111,13 +132,22 @@ fn another_mount_gets_a_leased_directory_with_all_that_was_answered_there() {
     run_paused(async {
         let pair = pair().await;
         make(&pair.journaling, ROOT, "lock", DIRECTORY).await;
-        let entry = crate::fs::NewEntry { node: DIRECTORY, mode: 0o755, umask: 0, uid: 0, gid: 0 };
+        let entry = crate::fs::NewEntry {
+            node: DIRECTORY,
+            mode: 0o755,
+            umask: 0,
+            uid: 0,
+            gid: 0,
+        };
         let second = pair.plain.names().create(ROOT, &"lock".into(), &entry).await.unwrap();
         assert!(matches!(second, crate::fs::CreateOutcome::Taken(_)), "{second:?}");
         make(&pair.plain, ROOT, "theirs", NewNode::File).await;
         assert!(pair.journaling.names().lookup(ROOT, &"theirs".into()).await.is_ok());
         make(&pair.journaling, ROOT, "shared", NewNode::File).await;
-        assert!(pair.is_committed(ROOT, "shared").await, "a contested directory is not leased again");
+        assert!(
+            pair.is_committed(ROOT, "shared").await,
+            "a contested directory is not leased again"
+        );
     });
 }
 
@@ -125,15 +155,31 @@ fn another_mount_gets_a_leased_directory_with_all_that_was_answered_there() {
 fn a_change_in_another_group_follows_the_entries_before_it() {
     run_paused(async {
         let pair = pair().await;
-        let far = node(&make(&pair.plain, ROOT, "far", NewNode::Directory { placement: Some(GroupId(1)) }).await);
+        let far = node(
+            &make(
+                &pair.plain,
+                ROOT,
+                "far",
+                NewNode::Directory {
+                    placement: Some(GroupId(1)),
+                },
+            )
+            .await,
+        );
         let fs = &pair.journaling;
         make(fs, far, "first", NewNode::File).await;
         make(fs, ROOT, "cause", NewNode::File).await;
         assert!(pair.is_committed(far, "first").await);
         make(fs, far, "effect", NewNode::File).await;
         assert!(pair.is_committed(ROOT, "cause").await);
-        fs.names().rename((far, &"effect".into()), (ROOT, &"moved".into()), RenameMode::Replace).await.unwrap();
-        assert!(pair.is_committed(ROOT, "moved").await, "an update of two groups is never answered early");
+        fs.names()
+            .rename((far, &"effect".into()), (ROOT, &"moved".into()), RenameMode::Replace)
+            .await
+            .unwrap();
+        assert!(
+            pair.is_committed(ROOT, "moved").await,
+            "an update of two groups is never answered early"
+        );
     });
 }
 
@@ -151,7 +197,18 @@ fn a_loss_is_told_to_every_handle_to_the_directory_and_to_its_origin() {
 
         let (next, later) = (fs.next_handle(), fs.next_handle().load(Ordering::Relaxed));
         for (handle, told) in [(1, Err(Errno::EIO)), (2, Err(Errno::EIO)), (1, Ok(())), (later, Ok(()))] {
-            assert_eq!(fs.writes().sync_file(&file, ErrorRecipient { handle, next: next.clone() }).await, told);
+            assert_eq!(
+                fs.writes()
+                    .sync_file(
+                        &file,
+                        ErrorRecipient {
+                            handle,
+                            next: next.clone()
+                        }
+                    )
+                    .await,
+                told
+            );
         }
         assert_eq!(fs.writes().sync_dir(ROOT.ino).await, Err(Errno::EIO));
         assert_eq!(fs.writes().sync_dir(ROOT.ino).await, Ok(()));
@@ -169,7 +226,11 @@ fn fsync_of_a_file_commits_its_name() {
         let (_, file) = make_file(&pair.journaling, ROOT, "synced").await;
         assert!(pair.journaling.writes.journaling.as_ref().unwrap().holds(ROOT));
         assert!(!pair.is_committed(ROOT, "synced").await);
-        pair.journaling.writes().sync_file(&file, ErrorRecipient::mount()).await.unwrap();
+        pair.journaling
+            .writes()
+            .sync_file(&file, ErrorRecipient::mount())
+            .await
+            .unwrap();
         assert!(pair.is_committed(ROOT, "synced").await);
     });
 }
@@ -189,7 +250,17 @@ fn a_loss_stops_every_waiting_call_of_its_origin_and_its_next_write() {
     run_paused(asked_by(std::process::id(), async {
         let pair = pair().await;
         let fs = &pair.journaling;
-        let far = node(&make(&pair.plain, ROOT, "far", NewNode::Directory { placement: Some(GroupId(1)) }).await);
+        let far = node(
+            &make(
+                &pair.plain,
+                ROOT,
+                "far",
+                NewNode::Directory {
+                    placement: Some(GroupId(1)),
+                },
+            )
+            .await,
+        );
         for name in ["one", "two", "manifest"] {
             make(&pair.plain, far, name, NewNode::File).await;
             fs.names().lookup(far, &name.into()).await.unwrap();
@@ -205,7 +276,10 @@ fn a_loss_stops_every_waiting_call_of_its_origin_and_its_next_write() {
         fs.table.open(manifest.ino, manifest.kind, manifest.home);
         let file = fs.table.file(manifest.ino).unwrap();
         write(fs, &file, 0, b"copied").await;
-        assert_eq!(fs.writes().flush_for(&file, ErrorRecipient::mount()).await, Err(Errno::EIO));
+        assert_eq!(
+            fs.writes().flush_for(&file, ErrorRecipient::mount()).await,
+            Err(Errno::EIO)
+        );
         fs.writes().write_back(&file).await.unwrap();
         assert_eq!(pair.plain.attrs().attr(manifest).await.unwrap().size, 0);
     }));
@@ -271,12 +345,21 @@ fn a_full_bucket_refuses_later_changes_and_gets_what_was_closed_when_it_has_room
         for fault in [Fault::Full, Fault::Deny] {
             faults.always(Operation::Put, Some(fault));
             assert_eq!(fs.writes().sync_journals(None).await, Err(Errno::ENOSPC));
-            assert_eq!(fs.names().remove(ROOT, &"compressed".into(), false).await, Err(Errno::ENOSPC));
+            assert_eq!(
+                fs.names().remove(ROOT, &"compressed".into(), false).await,
+                Err(Errno::ENOSPC)
+            );
         }
         assert_eq!(fs.reads().read(compressed, 49_998, 10).await.unwrap(), [7, 7][..]);
         assert_eq!(pair.committed_size("original").await, Some(50_000));
-        let release = metadata::wire::op::FsOp::ReleaseOrphans { home: ROOT.home, inodes: Vec::new() };
-        assert!(fs.volume.update(release).await.is_ok(), "other mounts' removals would free nothing");
+        let release = metadata::wire::op::FsOp::ReleaseOrphans {
+            home: ROOT.home,
+            inodes: Vec::new(),
+        };
+        assert!(
+            fs.volume.update(release).await.is_ok(),
+            "other mounts' removals would free nothing"
+        );
 
         faults.heal();
         while pair.committed_size("original").await.is_some() {

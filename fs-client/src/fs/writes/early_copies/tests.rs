@@ -45,20 +45,42 @@ impl Setup {
             bucket.check().await.unwrap();
         }
         let start = || {
-            let limits = StoreLimits { deadline: Duration::from_secs(2), ..StoreLimits::default() };
+            let limits = StoreLimits {
+                deadline: Duration::from_secs(2),
+                ..StoreLimits::default()
+            };
             let regions = (0..).map(Region).zip(buckets.iter().map(|(bucket, _)| bucket.clone()));
             let store = BlobStore::new(Region(0), regions, None, Arc::new(Direct), limits).unwrap();
             Fs::start(cluster.client(), &cluster.config(), Some(store))
         };
         let observer = start();
-        let dir = make(&observer, ROOT, "synced", NewNode::Directory { placement: None }).await.node();
-        observer.writes().set_inode_policy(dir, &InodePolicy { regions: vec![0, 1, 2], sync: 1 }).await.unwrap();
+        let dir = make(&observer, ROOT, "synced", NewNode::Directory { placement: None })
+            .await
+            .node();
+        observer
+            .writes()
+            .set_inode_policy(
+                dir,
+                &InodePolicy {
+                    regions: vec![0, 1, 2],
+                    sync: 1,
+                },
+            )
+            .await
+            .unwrap();
         *cluster.durability.lock() = durability;
-        Setup { fs: start(), observer, faults: buckets.clone().map(|(_, faults)| faults), dir }
+        Setup {
+            fs: start(),
+            observer,
+            faults: buckets.clone().map(|(_, faults)| faults),
+            dir,
+        }
     }
 
     fn fail(&self, regions: &[usize], fault: Option<Fault>) {
-        regions.iter().for_each(|region| self.faults[*region].always(Operation::Put, fault));
+        regions
+            .iter()
+            .for_each(|region| self.faults[*region].always(Operation::Put, fault));
     }
 
     /// The number of committed blobs of a file, all of which the bucket of this region must have.
@@ -119,7 +141,10 @@ fn diverted_blob_gets_a_second_bucket_under_its_new_name() {
         setup.fail(&[0], Some(Fault::Deny));
         write(&setup.fs, &file, 0, &[7; LEN]).await;
         setup.fs.writes().flush(&file).await.unwrap();
-        assert_eq!([setup.committed_in(node, 1).await, setup.committed_in(node, 2).await], [1, 1]);
+        assert_eq!(
+            [setup.committed_in(node, 1).await, setup.committed_in(node, 2).await],
+            [1, 1]
+        );
     });
 }
 
@@ -147,14 +172,24 @@ fn whole_file_gets_its_name_only_with_a_second_copy() {
             let setup = Setup::new(Durability::Call).await;
             let (parent, name) = (setup.fs.attrs().attr(setup.dir).await.unwrap(), Bytes::from("whole"));
             let publish = async || {
-                let entry = NewEntry { node: NewNode::File, mode: 0o644, umask: 0, uid: 0, gid: 0 };
+                let entry = NewEntry {
+                    node: NewNode::File,
+                    mode: 0o644,
+                    umask: 0,
+                    uid: 0,
+                    gid: 0,
+                };
                 let mut file = setup.fs.writes().unpublished(setup.dir, entry).unwrap();
                 file.write_at(0, &vec![7; len]).await.unwrap();
-                file.publish((&parent, &name), Condition::Always, &FinalAttributes::default()).await
+                file.publish((&parent, &name), Condition::Always, &FinalAttributes::default())
+                    .await
             };
             setup.fail(&[1, 2], Some(Fault::Full));
             assert_eq!(publish().await, Err(Errno::ENOSPC));
-            assert_eq!(setup.observer.names().lookup(setup.dir, &name).await.err(), Some(Errno::ENOENT));
+            assert_eq!(
+                setup.observer.names().lookup(setup.dir, &name).await.err(),
+                Some(Errno::ENOENT)
+            );
             setup.fail(&[2], None);
             let node = publish().await.unwrap().node();
             assert_eq!(setup.committed_in(node, 2).await, 1);
@@ -167,7 +202,18 @@ fn blob_from_the_only_other_region_is_copied_into_the_own_bucket() {
     run_paused(async {
         let setup = Setup::new(Durability::Call).await;
         let (node, file) = make_file(&setup.fs, setup.dir, "file").await;
-        setup.fs.writes().set_inode_policy(node, &InodePolicy { regions: vec![0, 1], sync: 1 }).await.unwrap();
+        setup
+            .fs
+            .writes()
+            .set_inode_policy(
+                node,
+                &InodePolicy {
+                    regions: vec![0, 1],
+                    sync: 1,
+                },
+            )
+            .await
+            .unwrap();
         setup.fail(&[0], Some(Fault::Deny));
         write(&setup.fs, &file, 0, &[7; LEN]).await;
         setup.fs.writes().flush(&file).await.unwrap();

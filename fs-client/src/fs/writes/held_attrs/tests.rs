@@ -29,7 +29,13 @@ async fn new_file() -> NewFile {
     file.is_new.store(true, Ordering::Relaxed);
     write(&fs, &file, 0, b"data").await;
     cluster.trips();
-    NewFile { cluster, folder, fs, node, file }
+    NewFile {
+        cluster,
+        folder,
+        fs,
+        node,
+        file,
+    }
 }
 
 impl NewFile {
@@ -38,20 +44,36 @@ impl NewFile {
     }
 
     fn updates(&self) -> Vec<String> {
-        self.cluster.trips().into_iter().filter(|trip| !trip.starts_with("GetAttr")).collect()
+        self.cluster
+            .trips()
+            .into_iter()
+            .filter(|trip| !trip.starts_with("GetAttr"))
+            .collect()
     }
 
     async fn elsewhere(&self) -> Arc<Attr> {
-        self.cluster.fs(self.folder.path()).await.attrs().attr(self.node).await.unwrap()
+        self.cluster
+            .fs(self.folder.path())
+            .await
+            .attrs()
+            .attr(self.node)
+            .await
+            .unwrap()
     }
 }
 
 fn mode(mode: u16) -> SetAttr {
-    SetAttr { mode: Some(mode), ..SetAttr::default() }
+    SetAttr {
+        mode: Some(mode),
+        ..SetAttr::default()
+    }
 }
 
 fn modified() -> SetAttr {
-    SetAttr { mtime: Some(SetTime::At(THEN)), ..SetAttr::default() }
+    SetAttr {
+        mtime: Some(SetTime::At(THEN)),
+        ..SetAttr::default()
+    }
 }
 
 #[test]
@@ -59,7 +81,13 @@ fn times_owner_and_mode_are_one_update_with_the_data() {
     run_paused(async {
         let new = new_file().await;
         new.set(modified()).await;
-        new.set(SetAttr { uid: Some(7), gid: Some(8), kill_privileges: true, ..SetAttr::default() }).await;
+        new.set(SetAttr {
+            uid: Some(7),
+            gid: Some(8),
+            kill_privileges: true,
+            ..SetAttr::default()
+        })
+        .await;
         let shown = new.set(mode(0o775)).await;
         let wanted = (THEN, 7, 8, 0o775, 4);
         assert_eq!((shown.mtime, shown.uid, shown.gid, shown.mode, shown.size), wanted);
@@ -81,7 +109,11 @@ fn a_change_that_takes_a_right_is_committed_at_once() {
         assert_eq!(new.elsewhere().await.mode, 0o600);
         let new = new_file().await;
         new.set(mode(0o775)).await;
-        new.set(SetAttr { gid: Some(8), ..SetAttr::default() }).await;
+        new.set(SetAttr {
+            gid: Some(8),
+            ..SetAttr::default()
+        })
+        .await;
         assert_eq!(new.elsewhere().await.gid, 8);
     });
 }
@@ -97,12 +129,20 @@ fn later_changes_come_after_the_held_ones() {
 
         let new = new_file().await;
         new.set(mode(0o775)).await;
-        new.set(SetAttr { size: Some(0), ..SetAttr::default() }).await;
+        new.set(SetAttr {
+            size: Some(0),
+            ..SetAttr::default()
+        })
+        .await;
         let seen = new.elsewhere().await;
         assert_eq!((seen.mode, seen.size), (0o775, 0));
 
         let new = new_file().await;
-        new.set(SetAttr { uid: Some(7), ..SetAttr::default() }).await;
+        new.set(SetAttr {
+            uid: Some(7),
+            ..SetAttr::default()
+        })
+        .await;
         new.fs
             .attrs()
             .set_xattr(new.node, "security.capability".into(), "x".into(), XattrCondition::Any)
@@ -120,7 +160,10 @@ fn held_attributes_survive_a_flush_without_an_answer() {
             let new = new_file().await;
             new.set(mode(0o775)).await;
             new.cluster.doom([fate]);
-            assert!(matches!(new.fs.writes().flush(&new.file).await, Err(Errno::ETIMEDOUT | Errno::EIO)));
+            assert!(matches!(
+                new.fs.writes().flush(&new.file).await,
+                Err(Errno::ETIMEDOUT | Errno::EIO)
+            ));
             new.fs.writes().flush(&new.file).await.unwrap();
             let seen = new.elsewhere().await;
             assert_eq!((seen.mode, seen.size), (0o775, 4), "{fate:?}");

@@ -29,7 +29,11 @@ struct World {
 impl World {
     fn new() -> World {
         let (bucket, faults) = memory_bucket("near");
-        World { cluster: MemCluster::new(1), bucket, faults }
+        World {
+            cluster: MemCluster::new(1),
+            bucket,
+            faults,
+        }
     }
 
     fn mount(&self, log_first: bool) -> Arc<Fs> {
@@ -47,7 +51,10 @@ impl World {
         for (number, node) in files.iter().enumerate() {
             assert!(reader.reads().read(*node, 0, 2 * LEN as u32).await.unwrap() == vec![number as u8; LEN]);
             let map = reader.reads().map(*node, 0, 1, true).await.unwrap();
-            tails += map.pieces_behind(0).filter(|piece| matches!(piece.source, Source::Inline(_))).count();
+            tails += map
+                .pieces_behind(0)
+                .filter(|piece| matches!(piece.source, Source::Inline(_)))
+                .count();
         }
         tails
     }
@@ -75,7 +82,12 @@ async fn series_of_small_files_waits_for_few_puts_and_ends_in_blobs_by_one_updat
 
     world.cluster.trips();
     writer.writes().finish_folds().await;
-    let rewrites = world.cluster.trips().into_iter().filter(|trip| trip.starts_with("Rewrite")).count();
+    let rewrites = world
+        .cluster
+        .trips()
+        .into_iter()
+        .filter(|trip| trip.starts_with("Rewrite"))
+        .count();
     assert_eq!((rewrites, world.tails(&files).await), (1, 0));
 }
 
@@ -104,7 +116,17 @@ async fn upload_stops_trying_a_bucket_that_fails_and_names_all_files_that_are_le
 
     let puts_for = async |files: Vec<NodeRef>| {
         let before = world.faults.requests(Operation::Put);
-        let folded = writer.writes().fold_files(files.clone(), Origin { region: 0, substitute: None }, &|_| true).await;
+        let folded = writer
+            .writes()
+            .fold_files(
+                files.clone(),
+                Origin {
+                    region: 0,
+                    substitute: None,
+                },
+                &|_| true,
+            )
+            .await;
         assert_eq!((folded.bytes, folded.failed.len()), (0, files.len()));
         world.faults.requests(Operation::Put) - before
     };

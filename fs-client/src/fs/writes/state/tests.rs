@@ -9,20 +9,48 @@ use super::*;
 
 type State = WriteState<&'static str>;
 
-const BLOB: BlobId = BlobId { origin: 0, writer: 1, sequence: 1 };
+const BLOB: BlobId = BlobId {
+    origin: 0,
+    writer: 1,
+    sequence: 1,
+};
 
 fn write(state: &mut State, offset: u64, bytes: &[u8]) -> bool {
-    state.try_write(Write { offset, bytes, append: false, kill_privileges: false }, Instant::now())
+    state.try_write(
+        Write {
+            offset,
+            bytes,
+            append: false,
+            kill_privileges: false,
+        },
+        Instant::now(),
+    )
 }
 
 fn append(state: &mut State, bytes: &[u8]) -> bool {
-    state.try_write(Write { offset: 0, bytes, append: true, kill_privileges: false }, Instant::now())
+    state.try_write(
+        Write {
+            offset: 0,
+            bytes,
+            append: true,
+            kill_privileges: false,
+        },
+        Instant::now(),
+    )
 }
 
 /// A file whose flush of "old" has just begun. The writer was unprivileged.
 fn flushing(append: bool) -> (State, Delivery) {
     let mut state = State::default();
-    assert!(state.try_write(Write { offset: 0, bytes: b"old", append, kill_privileges: true }, Instant::now()));
+    assert!(state.try_write(
+        Write {
+            offset: 0,
+            bytes: b"old",
+            append,
+            kill_privileges: true
+        },
+        Instant::now()
+    ));
     let delivery = state.begin_flush().unwrap();
     (state, delivery)
 }
@@ -52,7 +80,10 @@ fn retry() -> Result<(), Failure> {
 }
 
 fn no_answer() -> Result<(), Failure> {
-    Err(Failure::InDoubt(Errno::ETIMEDOUT, Arc::new(Update::new(FsOp::ReserveNumbers { home: GroupId::GLOBAL }))))
+    Err(Failure::InDoubt(
+        Errno::ETIMEDOUT,
+        Arc::new(Update::new(FsOp::ReserveNumbers { home: GroupId::GLOBAL })),
+    ))
 }
 
 /// The uncommitted writes as a reader sees them, with dots for gaps.
@@ -60,7 +91,9 @@ fn content(state: &State) -> String {
     let overlay = state.overlay(0, 100);
     let mut content = vec![b'.'; overlay.end as usize];
     for part in overlay.parts {
-        let Overlay::Bytes(offset, bytes) = part else { panic!("not in memory") };
+        let Overlay::Bytes(offset, bytes) = part else {
+            panic!("not in memory")
+        };
         content[offset as usize..][..bytes.len()].copy_from_slice(&bytes);
     }
     String::from_utf8(content).unwrap()
@@ -82,7 +115,12 @@ fn writes_and_appends_exclude_each_other_until_the_file_is_clean() {
 #[test]
 fn newer_writes_win_over_the_batch_and_survive_every_result() {
     let dropped = Err(Failure::Dropped(Errno::ENOSPC));
-    for (result, left) in [(Ok(()), "..NEW"), (dropped, "..NEW"), (retry(), "olNEW"), (no_answer(), "olNEW")] {
+    for (result, left) in [
+        (Ok(()), "..NEW"),
+        (dropped, "..NEW"),
+        (retry(), "olNEW"),
+        (no_answer(), "olNEW"),
+    ] {
         let (mut state, delivery) = flushing(false);
         assert!(write(&mut state, 2, b"NEW"));
         assert_eq!(content(&state), "olNEW");
@@ -177,7 +215,12 @@ fn loss_is_passed_on_once() {
 
 #[test]
 fn writes_are_settled_by_the_flush_that_has_taken_them() {
-    for (result, settled) in [(Ok(()), 1), (Err(Failure::Dropped(Errno::EIO)), 1), (retry(), 0), (no_answer(), 0)] {
+    for (result, settled) in [
+        (Ok(()), 1),
+        (Err(Failure::Dropped(Errno::EIO)), 1),
+        (retry(), 0),
+        (no_answer(), 0),
+    ] {
         let (mut state, delivery) = flushing(false);
         assert!(write(&mut state, 2, b"NEW"));
         finish(&mut state, Delivery { sent: 1, ..delivery }, result);

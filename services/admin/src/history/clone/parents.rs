@@ -15,6 +15,10 @@ pub(super) async fn first_missing<'a>(client: &Client, path: &'a Path) -> Option
             _ => break,
         }
     }
-    let below = path.strip_prefix(missing?).ok()?.iter().map(|name| Bytes::copy_from_slice(name.as_bytes()));
+    let below = path
+        .strip_prefix(missing?)
+        .ok()?
+        .iter()
+        .map(|name| Bytes::copy_from_slice(name.as_bytes()));
     Some((missing?, below.collect()))
 }

@@ -29,13 +29,20 @@ use crate::spread::vital_region;
 
 impl Job<'_> {
     fn enforcer(&self) -> Enforcer<'_> {
-        Enforcer { client: self.client, cluster: self.cluster, progress: self.progress }
+        Enforcer {
+            client: self.client,
+            cluster: self.cluster,
+            progress: self.progress,
+        }
     }
 
     /// Returns the directories whose settings a successor may take over, in order of preference: the directory that it
     /// replaces, then its source if that is restored to its own path.
     fn predecessors(&self, successor: &Successor) -> impl Iterator<Item = InodeId> {
-        successor.replaced.into_iter().chain((self.plan.source == self.plan.target).then_some(successor.source))
+        successor
+            .replaced
+            .into_iter()
+            .chain((self.plan.source == self.plan.target).then_some(successor.source))
     }
 
     /// Protects the copy in each staging directory. Each directory is paired with the group whose policy its copy must
@@ -49,15 +56,24 @@ impl Job<'_> {
         for (staging_dir, group) in staging_dirs {
             let copy = self.copy_in(*staging_dir).await.map_err(|error| self.failure(error))?;
             // A copy without an intent of its own must follow the intent of the tree around it.
-            if let Some(outer) = copy.outer(&registry).filter(|_| registry.intent(copy.attr.ino).is_none()) {
+            if let Some(outer) = copy
+                .outer(&registry)
+                .filter(|_| registry.intent(copy.attr.ino).is_none())
+            {
                 let audit = self.require_no_strays(self.enforcer().enforce(&copy, outer, None).await?)?;
-                trees.note_groups(*staging_dir, &audit.groups).await.map_err(client_failure)?;
+                trees
+                    .note_groups(*staging_dir, &audit.groups)
+                    .await
+                    .map_err(client_failure)?;
             }
 
             // Look the copy up again, because enforcing an intent may have moved it to another group.
             let copy = self.copy_in(*staging_dir).await.map_err(|error| self.failure(error))?;
             if let Some(group) = group {
-                trees.adopt_group_policy(copy.attr.node(), *group).await.map_err(client_failure)?;
+                trees
+                    .adopt_group_policy(copy.attr.node(), *group)
+                    .await
+                    .map_err(client_failure)?;
             }
             if totals.has_sync {
                 self.enforcer().await_synced(&copy).await?;
@@ -80,7 +96,9 @@ impl Job<'_> {
 
     /// Fails if the audit has found an entry that does not follow the intent.
     fn require_no_strays(&self, audit: Audit) -> Result<Audit> {
-        let Some(stray) = audit.strays.first() else { return Ok(audit) };
+        let Some(stray) = audit.strays.first() else {
+            return Ok(audit);
+        };
         let problem = format!(
             "{} is unchanged, because {} cannot get its protection: use `globalfs copy`",
             plain_path(self.plan.target),
@@ -95,20 +113,31 @@ impl Job<'_> {
         let trees = self.client.fs().trees();
         let registry = self.client.registry().await.map_err(client_failure)?;
         for successor in successors.iter().rev() {
-            let Some(old) = self.predecessors(successor).find_map(|old| registry.intent(old)) else { continue };
-            let mut intent = Intent { top: successor.copy, state: IntentState::Applying, ..old.clone() };
+            let Some(old) = self.predecessors(successor).find_map(|old| registry.intent(old)) else {
+                continue;
+            };
+            let mut intent = Intent {
+                top: successor.copy,
+                state: IntentState::Applying,
+                ..old.clone()
+            };
             // An intent that comes back from the past also gains what was asked for while its tree was gone.
             if successor.replaced != Some(old.top.ino) {
                 let copy = trees.find(successor.copy, "/").await.map_err(client_failure)?;
-                let later =
-                    registry.all_intents().filter(|other| other.path == old.path && other.top.kind == old.top.kind);
+                let later = registry
+                    .all_intents()
+                    .filter(|other| other.path == old.path && other.top.kind == old.top.kind);
                 let last = later.max_by_key(|other| registry.version_of(Subject::Tree(other.top.ino)));
                 intent = intents::revived(intent, last, copy.and_then(|copy| copy.outer(&registry)));
             }
 
-            intent.survival.take_if(|survival| self.cluster.deleted_groups.contains(&survival.group));
+            intent
+                .survival
+                .take_if(|survival| self.cluster.deleted_groups.contains(&survival.group));
             if intent.survival.is_some() {
-                self.protect_ancestors(&intent, successors).await.map_err(|error| self.failure(error))?;
+                self.protect_ancestors(&intent, successors)
+                    .await
+                    .map_err(|error| self.failure(error))?;
             }
 
             trees.record(Record::Tree(intent), None).await.map_err(client_failure)?;
@@ -128,7 +157,11 @@ impl Job<'_> {
                 && vital_region(&members.voters(dir.home)).is_some()
             {
                 fs.names()
-                    .move_inode(parent.node(), &fs.trees().name_in(parent, dir.ino).await?, GroupId::GLOBAL)
+                    .move_inode(
+                        parent.node(),
+                        &fs.trees().name_in(parent, dir.ino).await?,
+                        GroupId::GLOBAL,
+                    )
                     .await?;
             }
         }
@@ -151,11 +184,17 @@ impl Job<'_> {
         let pass = |next: &mut Topology, _| {
             for (old, new) in &pairs {
                 let rule = next.rules.iter().find(|rule| rule.directory == old.0).cloned();
-                next.rules.extend(rule.map(|rule| RuleEntry { directory: new.ino.0, home: new.home.0, ..rule }));
+                next.rules.extend(rule.map(|rule| RuleEntry {
+                    directory: new.ino.0,
+                    home: new.home.0,
+                    ..rule
+                }));
             }
             Ok(())
         };
-        topology::change(self.client, &Cluster::load(&self.cluster.file)?, pass).await.map(drop)
+        topology::change(self.client, &Cluster::load(&self.cluster.file)?, pass)
+            .await
+            .map(drop)
     }
 
     /// Runs after the copy has been renamed into place. Records the intents' new paths, and waits until the new name is
@@ -163,9 +202,22 @@ impl Job<'_> {
     pub(super) async fn conclude(&self, totals: &Totals) -> Result {
         let fs = self.client.fs();
         let registry = fs.trees().registry().await.map_err(client_failure)?;
-        let mut policy = fs.writes().inode_policy(self.dir).await.map_err(|errno| self.failure(errno.into()))?;
-        for intent in totals.successors.iter().filter_map(|successor| registry.intent(successor.copy.ino)) {
-            if let Some(found) = fs.trees().find(intent.top, &intent.path).await.map_err(client_failure)? {
+        let mut policy = fs
+            .writes()
+            .inode_policy(self.dir)
+            .await
+            .map_err(|errno| self.failure(errno.into()))?;
+        for intent in totals
+            .successors
+            .iter()
+            .filter_map(|successor| registry.intent(successor.copy.ino))
+        {
+            if let Some(found) = fs
+                .trees()
+                .find(intent.top, &intent.path)
+                .await
+                .map_err(client_failure)?
+            {
                 self.enforcer().revise(intent, relocated(intent, &found)).await?;
             }
         }
@@ -180,8 +232,16 @@ impl Job<'_> {
         }
 
         let mut home = self.dir.home;
-        if let Some(top) = self.lookup(self.dir, &self.name).await?.filter(|top| top.waits_for_copies()) {
-            policy = fs.writes().inode_policy(top.node()).await.map_err(|errno| self.failure(errno.into()))?;
+        if let Some(top) = self
+            .lookup(self.dir, &self.name)
+            .await?
+            .filter(|top| top.waits_for_copies())
+        {
+            policy = fs
+                .writes()
+                .inode_policy(top.node())
+                .await
+                .map_err(|errno| self.failure(errno.into()))?;
             home = top.home;
         }
         self.enforcer().await_replicas(home, &policy).await

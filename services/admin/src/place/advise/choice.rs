@@ -45,7 +45,9 @@ impl Tree {
     ) -> Vec<(InodeId, &str)> {
         let below = |dir: InodeId| self.children.get(&dir).into_iter().flatten().copied();
         let far_from = |dir: InodeId, region: &str| -> u128 {
-            let far = self.counts[&dir].iter().filter(|((of, group), _)| of == region && is_far(of, *group));
+            let far = self.counts[&dir]
+                .iter()
+                .filter(|((of, group), _)| of == region && is_far(of, *group));
             far.map(|(_, updates)| u128::from(*updates)).sum()
         };
         let (mut chosen, mut waiting) = (Vec::new(), Vec::from_iter(below(InodeId::ROOT)));
@@ -83,20 +85,37 @@ mod tests {
         let mut tree = Tree::default();
         for (way, region, updates) in rows {
             let way = Vec::from_iter([InodeId::ROOT].into_iter().chain(way.iter().copied().map(InodeId)));
-            tree.add(&way, &((*region).to_owned(), GroupId(1 + u16::from(*region == "fixed"))), *updates);
+            tree.add(
+                &way,
+                &((*region).to_owned(), GroupId(1 + u16::from(*region == "fixed"))),
+                *updates,
+            );
         }
         let chosen = tree.choose(|region, _| region != "us", |group| group == GroupId(2));
-        chosen.into_iter().map(|(dir, region)| (dir.0, region.to_owned())).collect()
+        chosen
+            .into_iter()
+            .map(|(dir, region)| (dir.0, region.to_owned()))
+            .collect()
     }
 
     #[test]
     fn the_smallest_tree_that_has_a_far_writers_updates_is_chosen() {
         let ap = |dir| vec![(dir, "ap".to_owned())];
-        assert_eq!(chosen(&[(&[10], "ap", 1), (&[10, 11, 12], "ap", 50), (&[10, 11, 13], "ap", 50)]), ap(11));
+        assert_eq!(
+            chosen(&[(&[10], "ap", 1), (&[10, 11, 12], "ap", 50), (&[10, 11, 13], "ap", 50)]),
+            ap(11)
+        );
         assert_eq!(chosen(&[(&[10, 11], "ap", 80), (&[10, 12], "us", 900)]), ap(11));
         assert_eq!(chosen(&[(&[10, 11], "ap", 80), (&[10, 11], "us", 20)]), ap(11));
         assert_eq!(chosen(&[(&[10, 11], "ap", 79), (&[10, 11], "eu", 21)]), []);
-        assert_eq!(chosen(&[(&[], "ap", 80), (&[10], "us", 5), (&[11], "ap", 0)]), [], "the root cannot move");
-        assert_eq!(chosen(&[(&[10], "ap", 500), (&[10, 11], "ap", 500), (&[10, 12], "fixed", 1)]), ap(11));
+        assert_eq!(
+            chosen(&[(&[], "ap", 80), (&[10], "us", 5), (&[11], "ap", 0)]),
+            [],
+            "the root cannot move"
+        );
+        assert_eq!(
+            chosen(&[(&[10], "ap", 500), (&[10, 11], "ap", 500), (&[10, 12], "fixed", 1)]),
+            ap(11)
+        );
     }
 }

@@ -123,34 +123,61 @@ pub async fn report(client: &Client, cluster: &Cluster, plan: Plan) -> Result<Re
     }
     let nodes = status::ask(client, cluster, NODE_TIMEOUT).await;
     if nodes.iter().all(|node| node.answer.is_err()) {
-        return Err(Failure::new(ErrorKind::Unavailable, "no node answers: see `globalfs status`"));
+        return Err(Failure::new(
+            ErrorKind::Unavailable,
+            "no node answers: see `globalfs status`",
+        ));
     }
     Ok(report_with(client, cluster, &nodes, plan).await)
 }
 
 /// The moves of the last hour that save more than [`NOTABLE_SAVING`].
 pub async fn notable(client: &Client, cluster: &Cluster, nodes: &[NodeReport<'_>]) -> Vec<Move> {
-    let plan = Plan { period: Duration::from_secs(3600), saving_min: NOTABLE_SAVING, estimates: false };
+    let plan = Plan {
+        period: Duration::from_secs(3600),
+        saving_min: NOTABLE_SAVING,
+        estimates: false,
+    };
     report_with(client, cluster, nodes, plan).await.moves
 }
 
 async fn report_with(client: &Client, cluster: &Cluster, nodes: &[NodeReport<'_>], plan: Plan) -> Report {
     let (writers, silent_nodes) = gather(client, cluster, nodes, plan.period).await;
-    let uptime_ms = nodes.iter().flat_map(|node| &node.answer).map(|status| status.uptime_ms).max().unwrap_or(0);
+    let uptime_ms = nodes
+        .iter()
+        .flat_map(|node| &node.answer)
+        .map(|status| status.uptime_ms)
+        .max()
+        .unwrap_or(0);
     let seconds = plan.period.as_secs().min(uptime_ms.div_ceil(1000));
-    let mut report =
-        Report { seconds, silent_nodes, older_clients: status::older_clients(cluster, nodes), ..Report::default() };
+    let mut report = Report {
+        seconds,
+        silent_nodes,
+        older_clients: status::older_clients(cluster, nodes),
+        ..Report::default()
+    };
     let views = status::views(cluster, nodes);
     let answers = |group: GroupId| views.iter().any(|view| view.group.id == group && view.has_primary);
-    let rows =
-        Vec::from_iter(writers.rows().filter(|(site, _)| answers(site.group) && cluster.region(&site.region).is_ok()));
+    let rows = Vec::from_iter(
+        writers
+            .rows()
+            .filter(|(site, _)| answers(site.group) && cluster.region(&site.region).is_ok()),
+    );
     if rows.is_empty() {
         return report;
     }
     let distances = Distances::measured(cluster, status::members(cluster, nodes), nodes);
-    let mut adviser = Adviser { client, cluster, distances, directories: BTreeMap::new() };
+    let mut adviser = Adviser {
+        client,
+        cluster,
+        distances,
+        directories: BTreeMap::new(),
+    };
     report.busy_followers = adviser.busy_followers(&rows, seconds);
-    let waiting: f64 = rows.iter().map(|(site, updates)| adviser.waiting(&site.region, site.group, *updates)).sum();
+    let waiting: f64 = rows
+        .iter()
+        .map(|(site, updates)| adviser.waiting(&site.region, site.group, *updates))
+        .sum();
     // That spares `status` all reads in a cluster whose trees are where they are used.
     if plan.saving_min >= NOTABLE_SAVING && waiting < plan.saving_min.as_secs_f64() {
         return report;
@@ -158,24 +185,42 @@ async fn report_with(client: &Client, cluster: &Cluster, nodes: &[NodeReport<'_>
     adviser.read_directories(&rows).await;
     let (mut tree, mut placed, mut names) = (Tree::default(), BTreeMap::<InodeId, Counts>::new(), BTreeMap::new());
     for (site, updates) in rows {
-        let (Some(way), key) = (adviser.way_to(site), (site.region.clone(), site.group)) else { continue };
+        let (Some(way), key) = (adviser.way_to(site), (site.region.clone(), site.group)) else {
+            continue;
+        };
         // The row is listed under the highest directory from which its own inherits the group without a break.
         let top = way.iter().rev().take_while(|dir| dir.placement == site.group).last();
-        top.into_iter().for_each(|top| add(placed.entry(top.ino).or_default(), key.clone(), updates));
+        top.into_iter()
+            .for_each(|top| add(placed.entry(top.ino).or_default(), key.clone(), updates));
         tree.add(&Vec::from_iter(way.iter().map(|dir| dir.ino)), &key, updates);
     }
     for (dir, counts) in &placed {
         report.subtrees.extend(adviser.subtree(*dir, counts, &mut names).await);
     }
     report.subtrees.sort_by(|one, other| one.path.cmp(&other.path));
-    let is_far =
-        |region: &str, group| adviser.distances.update(&[group], region).is_some_and(|cost| cost.round_trips > 0);
-    let is_fixed = |id| cluster.groups.iter().any(|group| group.id == id && !group.survives.is_empty());
+    let is_far = |region: &str, group| {
+        adviser
+            .distances
+            .update(&[group], region)
+            .is_some_and(|cost| cost.round_trips > 0)
+    };
+    let is_fixed = |id| {
+        cluster
+            .groups
+            .iter()
+            .any(|group| group.id == id && !group.survives.is_empty())
+    };
     let mut chosen = Vec::new();
     // Trees that must outlive any region (`place set --survive`) stay, and so do the directories above them.
     let fixed = adviser.ways_to_surviving_trees(nodes).await;
-    for (dir, region) in tree.choose(is_far, is_fixed).into_iter().filter(|(dir, _)| !fixed.contains(dir)) {
-        let Some(to) = own_group(cluster, &adviser.distances.members, region) else { continue };
+    for (dir, region) in tree
+        .choose(is_far, is_fixed)
+        .into_iter()
+        .filter(|(dir, _)| !fixed.contains(dir))
+    {
+        let Some(to) = own_group(cluster, &adviser.distances.members, region) else {
+            continue;
+        };
         let (saves_seconds, costs_seconds) = adviser.savings(&tree.counts[&dir], to.id);
         chosen.extend((saves_seconds >= plan.saving_min.as_secs_f64()).then_some((
             dir,
@@ -186,7 +231,9 @@ async fn report_with(client: &Client, cluster: &Cluster, nodes: &[NodeReport<'_>
     }
     chosen.sort_by(|one, other| other.2.total_cmp(&one.2));
     for (dir, to, saves_seconds, costs_seconds) in chosen.into_iter().take(MOVES_MAX) {
-        let Some((attr, tree)) = adviser.known(dir).zip(adviser.subtree(dir, &tree.counts[&dir], &mut names).await)
+        let Some((attr, tree)) = adviser
+            .known(dir)
+            .zip(adviser.subtree(dir, &tree.counts[&dir], &mut names).await)
         else {
             continue;
         };
@@ -198,7 +245,15 @@ async fn report_with(client: &Client, cluster: &Cluster, nodes: &[NodeReport<'_>
         let command = format!("globalfs --config {config} place set {path} --group {}", to.name);
         let loses_redundancy = vital_region(&adviser.distances.members.voters(attr.placement)).is_none();
         let to = to.name.clone();
-        report.moves.push(Move { tree, to, saves_seconds, costs_seconds, loses_redundancy, takes, command });
+        report.moves.push(Move {
+            tree,
+            to,
+            saves_seconds,
+            costs_seconds,
+            loses_redundancy,
+            takes,
+            command,
+        });
     }
     report
 }
@@ -212,10 +267,17 @@ async fn gather(
 ) -> (Writers, Vec<String>) {
     let ask = async |(node, report): (&Node, &NodeReport<'_>)| {
         report.answer.as_ref().ok()?;
-        timeout(NODE_TIMEOUT, client.node_writers(node.id, period.as_secs())).await.ok()?.ok()?
+        timeout(NODE_TIMEOUT, client.node_writers(node.id, period.as_secs()))
+            .await
+            .ok()?
+            .ok()?
     };
     let (mut all, mut silent) = (Writers::default(), Vec::new());
-    for (node, answer) in cluster.nodes.iter().zip(join_all(cluster.nodes.iter().zip(nodes).map(ask)).await) {
+    for (node, answer) in cluster
+        .nodes
+        .iter()
+        .zip(join_all(cluster.nodes.iter().zip(nodes).map(ask)).await)
+    {
         match answer {
             Some(writers) => all.merge(&writers),
             None => silent.push(node.name.clone()),
@@ -227,7 +289,10 @@ async fn gather(
 impl Adviser<'_> {
     /// The seconds for which a region's updates of a group wait for other regions.
     fn waiting(&self, region: &str, group: GroupId, updates: u64) -> f64 {
-        let cost = self.distances.update(&[group], region).filter(|cost| cost.round_trips > 0);
+        let cost = self
+            .distances
+            .update(&[group], region)
+            .filter(|cost| cost.round_trips > 0);
         cost.map_or(0.0, |cost| cost.ms / 1e3 * updates as f64)
     }
 
@@ -281,7 +346,11 @@ impl Adviser<'_> {
         let mut wanted = BTreeSet::from_iter(named.chain([InodeId::ROOT]));
         while !wanted.is_empty() {
             let read = |ino: InodeId| async move {
-                let found = timeout(NODE_TIMEOUT, client.fs().trees().follow(client.fs().table().directory(ino))).await;
+                let found = timeout(
+                    NODE_TIMEOUT,
+                    client.fs().trees().follow(client.fs().table().directory(ino)),
+                )
+                .await;
                 (
                     ino,
                     found
@@ -291,7 +360,11 @@ impl Adviser<'_> {
                         .filter(|dir| dir.kind == FileKind::Directory && dir.nlink > 0),
                 )
             };
-            let found: Vec<_> = stream::iter(wanted).map(read).buffer_unordered(READS_AT_ONCE).collect().await;
+            let found: Vec<_> = stream::iter(wanted)
+                .map(read)
+                .buffer_unordered(READS_AT_ONCE)
+                .collect()
+                .await;
             wanted = found.iter().filter_map(|(_, dir)| dir.as_ref()?.parent).collect();
             self.directories.extend(found);
             wanted.retain(|ino| !self.directories.contains_key(ino));
@@ -301,7 +374,12 @@ impl Adviser<'_> {
     /// The directories from the root to a row's deepest one that still exists. `None` if the row does not count there:
     /// the directory has moved since, or is not the tenant's.
     fn way_to(&self, site: &Site) -> Option<Vec<&Attr>> {
-        let dir = site.directories.iter().rev().chain([&InodeId::ROOT]).find_map(|dir| self.known(*dir))?;
+        let dir = site
+            .directories
+            .iter()
+            .rev()
+            .chain([&InodeId::ROOT])
+            .find_map(|dir| self.known(*dir))?;
         if dir.placement != site.group || site.confined_to.is_some_and(|label| label != dir.label()) {
             return None;
         }

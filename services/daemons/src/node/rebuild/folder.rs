@@ -41,7 +41,11 @@ pub fn phase(data: &Path) -> Result<Option<Phase>> {
     let text = match fs::read(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(Failure::from(anyhow::Error::from(error).context(path.display().to_string()))),
+        Err(error) => {
+            return Err(Failure::from(
+                anyhow::Error::from(error).context(path.display().to_string()),
+            ));
+        }
     };
     let phase: Option<Phase> = serde_json::from_slice(&text).ok();
     let is_sane = |phase: &Phase| match phase {
@@ -62,7 +66,9 @@ pub fn is_empty(data: &Path) -> bool {
 
 /// Durably decides to set the directory's contents aside. Returns the subdirectory's name.
 pub fn begin_set_aside(data: &Path) -> Result<String> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_secs());
     let into = format!("{ASIDE}{now}");
     save_phase(data, &Phase::SetAside(into.clone()))?;
     Ok(into)
@@ -93,7 +99,9 @@ pub fn prepare(data: &Path) -> Result {
 /// Ends the reset, once the node's membership is known for every group.
 pub fn finish(data: &Path) -> Result {
     let path = data.join(NAME);
-    fs::remove_file(&path).and_then(|()| sync(data)).with_context(|| path.display().to_string())?;
+    fs::remove_file(&path)
+        .and_then(|()| sync(data))
+        .with_context(|| path.display().to_string())?;
     Ok(())
 }
 
@@ -149,7 +157,9 @@ mod tests {
                 fs::create_dir_all(data.join(&into)).unwrap();
                 fs::rename(data.join(name), data.join(&into).join(name)).unwrap();
             }
-            let Some(Phase::SetAside(found)) = phase(data).unwrap() else { panic!("{moved} have moved") };
+            let Some(Phase::SetAside(found)) = phase(data).unwrap() else {
+                panic!("{moved} have moved")
+            };
             let aside = set_aside(data, &found).unwrap();
             assert_eq!(aside, data.join(&into));
             assert!(MOVED.iter().all(|name| aside.join(name).exists()) && is_empty(data));
@@ -176,7 +186,13 @@ mod tests {
     #[test]
     fn file_that_says_anything_else_is_refused() {
         let folder = folder(&MOVED);
-        for text in ["", "\"old_disk\"", "{\"set_aside\":\"../x\"}", "{\"set_aside\":\"damaged-1/../..\"}", "\0\0"] {
+        for text in [
+            "",
+            "\"old_disk\"",
+            "{\"set_aside\":\"../x\"}",
+            "{\"set_aside\":\"damaged-1/../..\"}",
+            "\0\0",
+        ] {
             fs::write(folder.path().join(NAME), text).unwrap();
             assert_eq!(phase(folder.path()).unwrap_err().kind, ErrorKind::Damaged, "{text}");
         }

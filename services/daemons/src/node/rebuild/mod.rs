@@ -69,8 +69,15 @@ pub fn start(
     }
     // Starts the node: with `is_new` as on a new disk, and otherwise as configured.
     let open = |is_new: bool| {
-        let first_start = if is_new { FirstStart::NewDisk } else { config.first_start };
-        partition_replica::Node::start(NodeConfig { first_start, ..config.clone() })
+        let first_start = if is_new {
+            FirstStart::NewDisk
+        } else {
+            config.first_start
+        };
+        partition_replica::Node::start(NodeConfig {
+            first_start,
+            ..config.clone()
+        })
     };
 
     // Damage is known from the marker of the previous run, or shows when the node starts. Without any, this returns.
@@ -105,7 +112,10 @@ pub fn start(
 
 /// Reads the whole directory and returns whether it is undamaged.
 fn is_intact(config: &NodeConfig, progress: &Progress) -> bool {
-    progress.warn(format!("verifying all data in {}, because the node's groups need them", config.data_dir.display()));
+    progress.warn(format!(
+        "verifying all data in {}, because the node's groups need them",
+        config.data_dir.display()
+    ));
     let read = || -> std::result::Result<(), String> {
         let text = |error: Error| error.to_string();
         let mut node = StoppedNode::open(config.clone()).map_err(text)?;
@@ -114,12 +124,19 @@ fn is_intact(config: &NodeConfig, progress: &Progress) -> bool {
             ScanFact::Wrong { what, .. } => Err(metadata::Error::StoreFailed(what)),
             _ => Ok(()),
         };
-        for replica in node.replicas().map_err(text)?.into_iter().filter(|replica| replica.quarantine.is_none()) {
+        for replica in node
+            .replicas()
+            .map_err(text)?
+            .into_iter()
+            .filter(|replica| replica.quarantine.is_none())
+        {
             replica.inspect(&mut see).map_err(|failed| failed.why)?;
         }
         Ok(())
     };
-    read().inspect_err(|why| tracing::warn!(why, "the data directory is still damaged; check the disk")).is_ok()
+    read()
+        .inspect_err(|why| tracing::warn!(why, "the data directory is still damaged; check the disk"))
+        .is_ok()
 }
 
 fn started(
@@ -130,7 +147,9 @@ fn started(
     is_new: bool,
     runtime: &Runtime,
 ) -> Result<RunningNode> {
-    let rejoin = is_new.then(|| Rejoin::begin(cluster, me, data, runtime.handle().clone())).transpose()?;
+    let rejoin = is_new
+        .then(|| Rejoin::begin(cluster, me, data, runtime.handle().clone()))
+        .transpose()?;
     Ok(RunningNode { node, rejoin })
 }
 
@@ -148,12 +167,17 @@ fn discard_state(
     // Hold the lock until the directory is empty: another process would decide the same, and discard the new replicas.
     let _lock = FolderLock::take(data).map_err(start_failure)?;
     if folder::phase(data)? != phase {
-        return Err(Failure::new(ErrorKind::Conflict, "another process has started to rebuild this node"));
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            "another process has started to rebuild this node",
+        ));
     }
-    runtime.block_on(wait_until_dispensable(cluster, me, config)).map_err(|why| {
-        let what = format!("{problem}. The node cannot be rebuilt automatically: {why}");
-        Failure::new(ErrorKind::Damaged, what)
-    })?;
+    runtime
+        .block_on(wait_until_dispensable(cluster, me, config))
+        .map_err(|why| {
+            let what = format!("{problem}. The node cannot be rebuilt automatically: {why}");
+            Failure::new(ErrorKind::Damaged, what)
+        })?;
     let into = folder::begin_set_aside(data)?;
     let aside = folder::set_aside(data, &into)?;
     progress.warn(format!(
@@ -179,7 +203,10 @@ pub fn note_failure(data: &Path, failure: &NodeFailure) {
 }
 
 fn is_damage(error: &Error) -> bool {
-    matches!(error, Error::Corrupt { .. } | Error::CorruptState(_) | Error::DamagedState { .. })
+    matches!(
+        error,
+        Error::Corrupt { .. } | Error::CorruptState(_) | Error::DamagedState { .. }
+    )
 }
 
 /// Maps a node's start error to its exit code.
@@ -190,7 +217,10 @@ pub fn start_failure(error: Error) -> Failure {
         ErrorClass::Corrupt => ErrorKind::Damaged,
         ErrorClass::Fatal => ErrorKind::Other,
     };
-    Failure { kind, error: error.into() }
+    Failure {
+        kind,
+        error: error.into(),
+    }
 }
 
 /// Waits until each of the node's groups works without it. On timeout, returns the obstacle.
@@ -229,7 +259,13 @@ fn groups_on_disk(cluster: &Cluster, me: &Node, inventory: &DiskInventory) -> BT
             None => group.voters == [me.name.as_str()],
         };
         if is_here {
-            groups.insert(group.id.0, HostedGroup { name: group.name.clone(), is_alone });
+            groups.insert(
+                group.id.0,
+                HostedGroup {
+                    name: group.name.clone(),
+                    is_alone,
+                },
+            );
         }
     }
     groups
@@ -258,7 +294,11 @@ fn is_dispensable(
         let is_member = |replica: &&GroupStatus| replica.members.iter().any(|member| member.node == me.id.0);
         let in_replicas = report.status.groups.iter().filter(is_member);
         let in_replicas = in_replicas.map(|replica| (replica.group, replica.name.clone()));
-        let in_directory = report.directory.groups.iter().filter(|known| known.members.member(me.id).is_some());
+        let in_directory = report
+            .directory
+            .groups
+            .iter()
+            .filter(|known| known.members.member(me.id).is_some());
         let in_directory = in_directory.map(|known| (known.group.0, known.group.to_string()));
         for (group, name) in in_replicas.chain(in_directory) {
             groups.entry(group).or_insert(HostedGroup { name, is_alone: false });
@@ -275,7 +315,10 @@ fn only_voter(group: &str) -> String {
 }
 
 fn alone(groups: &BTreeMap<u16, HostedGroup>) -> Option<String> {
-    groups.values().find(|group| group.is_alone).map(|group| only_voter(&group.name))
+    groups
+        .values()
+        .find(|group| group.is_alone)
+        .map(|group| only_voter(&group.name))
 }
 
 /// Fails unless the group has a primary with a quorum that excludes this node.
@@ -288,7 +331,12 @@ fn works_without(
     let Some(primary) = rejoin::primary(group, others) else {
         return Err(format!("group {name} has no primary without this node"));
     };
-    let voters = || primary.members.iter().filter(|member| member.role == MembershipRole::Voter);
+    let voters = || {
+        primary
+            .members
+            .iter()
+            .filter(|member| member.role == MembershipRole::Voter)
+    };
     let up = voters().filter(|voter| {
         voter.node != me.id.0
             && replicas(group, others).any(|(node, replica)| {
@@ -322,19 +370,36 @@ mod tests {
     use admin::init;
 
     fn named(groups: &[u16]) -> BTreeMap<u16, HostedGroup> {
-        groups.iter().map(|&group| (group, HostedGroup { name: format!("g{group}"), is_alone: false })).collect()
+        groups
+            .iter()
+            .map(|&group| {
+                (
+                    group,
+                    HostedGroup {
+                        name: format!("g{group}"),
+                        is_alone: false,
+                    },
+                )
+            })
+            .collect()
     }
 
     #[test]
     fn node_begins_anew_only_if_its_groups_have_a_primary_and_a_quorum_without_it() {
         let may = |others: &[(u32, &str)], voters: &[u32]| {
-            let others = others.iter().map(|(number, role)| node(*number, role, voters)).collect();
+            let others = others
+                .iter()
+                .map(|(number, role)| node(*number, role, voters))
+                .collect();
             is_dispensable(&me(), &BTreeMap::new(), &others).is_ok()
         };
         let (three, five) = ([1, 2, 3], [1, 2, 3, 4, 5]);
         assert!(may(&[(2, "primary"), (3, "follower")], &three));
         assert!(!may(&[(2, "primary")], &three), "the third may be lost, too");
-        assert!(!may(&[(2, "follower"), (3, "follower")], &three), "nobody knows what was committed");
+        assert!(
+            !may(&[(2, "follower"), (3, "follower")], &three),
+            "nobody knows what was committed"
+        );
         assert!(!may(&[(2, "primary"), (3, "follower")], &five));
         assert!(may(&[(2, "primary"), (3, "follower"), (4, "follower")], &five));
         assert!(!may(&[], &three));
@@ -347,13 +412,22 @@ mod tests {
             is_dispensable(&me(), &BTreeMap::new(), &others)
         };
         assert_eq!(with_third(&|_| {}), Ok(()));
-        assert!(with_third(&|third| third.incarnation = "77".into()).is_err(), "another disk than the group knows");
-        assert!(with_third(&|third| third.ballot_round = 7).is_err(), "it knows of a later primary");
+        assert!(
+            with_third(&|third| third.incarnation = "77".into()).is_err(),
+            "another disk than the group knows"
+        );
+        assert!(
+            with_third(&|third| third.ballot_round = 7).is_err(),
+            "it knows of a later primary"
+        );
         let mut behind = good.clone();
         if let Some(report) = behind.get_mut(&2) {
             report.status.groups[0].lag = BTreeMap::from([(3, 2000)]);
         }
-        assert!(is_dispensable(&me(), &BTreeMap::new(), &behind).is_err(), "only this node may have what it lacks");
+        assert!(
+            is_dispensable(&me(), &BTreeMap::new(), &behind).is_err(),
+            "only this node may have what it lacks"
+        );
     }
 
     #[test]
@@ -365,7 +439,10 @@ mod tests {
         if let Some(report) = others.get_mut(&2) {
             report.directory.groups.push(members(1, &[1]));
         }
-        assert!(is_dispensable(&me(), &BTreeMap::new(), &others).is_err(), "another node knows it as a member");
+        assert!(
+            is_dispensable(&me(), &BTreeMap::new(), &others).is_err(),
+            "another node knows it as a member"
+        );
     }
 
     #[test]
@@ -373,9 +450,19 @@ mod tests {
         let of_others = BTreeMap::from([node(2, "primary", &[2])]);
         assert_eq!(is_dispensable(&me(), &named(&[0]), &of_others), Ok(()));
         let stopped = BTreeMap::from([node(2, "follower", &[2])]);
-        assert!(is_dispensable(&me(), &named(&[0]), &stopped).is_err(), "it may have been taken in again since");
-        assert!(is_dispensable(&me(), &BTreeMap::new(), &BTreeMap::new()).is_err(), "nobody to ask");
-        assert_eq!(is_dispensable(&me(), &BTreeMap::new(), &stopped), Ok(()), "it hosts nothing");
+        assert!(
+            is_dispensable(&me(), &named(&[0]), &stopped).is_err(),
+            "it may have been taken in again since"
+        );
+        assert!(
+            is_dispensable(&me(), &BTreeMap::new(), &BTreeMap::new()).is_err(),
+            "nobody to ask"
+        );
+        assert_eq!(
+            is_dispensable(&me(), &BTreeMap::new(), &stopped),
+            Ok(()),
+            "it hosts nothing"
+        );
     }
 
     #[test]
@@ -386,7 +473,9 @@ mod tests {
         let me = cluster.nodes[0].clone();
         let groups = |hosted: &[GroupId], members| {
             let hosted = Ok(hosted.iter().copied().collect());
-            groups_on_disk(&cluster, &me, &DiskInventory { hosted, members }).into_keys().collect::<Vec<u16>>()
+            groups_on_disk(&cluster, &me, &DiskInventory { hosted, members })
+                .into_keys()
+                .collect::<Vec<u16>>()
         };
         let all: Vec<u16> = cluster.groups.iter().map(|group| group.id.0).collect();
         let last = cluster.groups[cluster.groups.len() - 1].id;
@@ -399,7 +488,14 @@ mod tests {
         let known = BTreeMap::from([(last, Membership::genesis(&[me.id]))]);
         assert_eq!(groups(&[], known), [last.0]);
         let unreadable = Err(Error::Stopping);
-        let found = groups_on_disk(&cluster, &me, &DiskInventory { hosted: unreadable, members: BTreeMap::new() });
+        let found = groups_on_disk(
+            &cluster,
+            &me,
+            &DiskInventory {
+                hosted: unreadable,
+                members: BTreeMap::new(),
+            },
+        );
         assert_eq!(found.into_keys().collect::<Vec<u16>>(), all, "it may be any");
     }
 
@@ -435,26 +531,36 @@ mod tests {
         let interrupted: [&dyn Fn(&Path) -> Result; 3] = [&begun, &halfway, &emptied];
         for (at, interrupt) in interrupted.into_iter().enumerate() {
             let place = tempfile::tempdir()?;
-            let cluster = Cluster { wan: None, ..init::create(place.path(), &plan, true).expect("a cluster") };
+            let cluster = Cluster {
+                wan: None,
+                ..init::create(place.path(), &plan, true).expect("a cluster")
+            };
             let me = &cluster.nodes[0];
             let mut config = config_of(&cluster, me)?;
             config.listen.set_port(0);
 
             // A node that shuts down does not wait for a slow disk, and holds its directory until that is done.
             let start_again = || {
-                wait_for(|| match start(&cluster, me, config.clone(), &runtime, &Progress::default()) {
-                    Err(failure) if failure.message().contains("another node process") => None,
-                    started => Some(started),
-                })
+                wait_for(
+                    || match start(&cluster, me, config.clone(), &runtime, &Progress::default()) {
+                        Err(failure) if failure.message().contains("another node process") => None,
+                        started => Some(started),
+                    },
+                )
             };
 
             // A founding node whose log is damaged.
-            partition_replica::Node::start(config.clone()).map_err(start_failure)?.shutdown();
+            partition_replica::Node::start(config.clone())
+                .map_err(start_failure)?
+                .shutdown();
             interrupt(&config.data_dir)?;
             let RunningNode { node, rejoin } = start_again()?;
             assert!(rejoin.is_some(), "{at}: nobody has said what it is to its groups");
             let incarnations = incarnations_of(&node);
-            assert!(!incarnations.is_empty() && incarnations.iter().all(|disk| *disk != "0"), "{at}: {incarnations:?}");
+            assert!(
+                !incarnations.is_empty() && incarnations.iter().all(|disk| *disk != "0"),
+                "{at}: {incarnations:?}"
+            );
             assert_eq!(folder::phase(&config.data_dir)?, Some(Phase::NewDisk));
             node.shutdown();
             // A node that is killed before its groups answer asks again, and keeps its incarnation.

@@ -53,9 +53,21 @@ pub fn client_options(me: &Node) -> ClientOptions {
 /// The reports of the nodes that answer, by node number.
 pub async fn ask(client: &Client, nodes: impl Iterator<Item = &Node>) -> BTreeMap<u32, PeerReport> {
     let ask = nodes.map(|node| async move {
-        let document = tokio::time::timeout(TIMEOUT, client.node_status(node.id)).await.ok()?.ok()?;
-        let directory = tokio::time::timeout(TIMEOUT, client.node_directory(node.id)).await.ok()?.ok()?;
-        Some((node.id.0, PeerReport { status: serde_json::from_slice::<NodeStatus>(&document).ok()?, directory }))
+        let document = tokio::time::timeout(TIMEOUT, client.node_status(node.id))
+            .await
+            .ok()?
+            .ok()?;
+        let directory = tokio::time::timeout(TIMEOUT, client.node_directory(node.id))
+            .await
+            .ok()?
+            .ok()?;
+        Some((
+            node.id.0,
+            PeerReport {
+                status: serde_json::from_slice::<NodeStatus>(&document).ok()?,
+                directory,
+            },
+        ))
     });
     futures::future::join_all(ask).await.into_iter().flatten().collect()
 }
@@ -65,19 +77,25 @@ pub fn replicas(group: u16, reports: &BTreeMap<u32, PeerReport>) -> impl Iterato
     let of_group = move |report: &'_ PeerReport| -> Option<usize> {
         report.status.groups.iter().position(|replica| replica.group == group)
     };
-    reports.iter().filter_map(move |(node, report)| Some((*node, &report.status.groups[of_group(report)?])))
+    reports
+        .iter()
+        .filter_map(move |(node, report)| Some((*node, &report.status.groups[of_group(report)?])))
 }
 
 /// The group's primary. If there are several, the highest ballot wins.
 pub fn primary(group: u16, reports: &BTreeMap<u32, PeerReport>) -> Option<&GroupStatus> {
-    let primaries =
-        replicas(group, reports).map(|(_, replica)| replica).filter(|replica| replica.role == ReplicaRole::Primary);
+    let primaries = replicas(group, reports)
+        .map(|(_, replica)| replica)
+        .filter(|replica| replica.role == ReplicaRole::Primary);
     primaries.max_by_key(|replica| replica.ballot_round)
 }
 
 /// Whether the node belongs to the group; `None` while the group has no primary.
 fn member_state(me: &Node, group: GroupId, reports: &BTreeMap<u32, PeerReport>) -> Option<MemberState> {
-    let is_logged = primary(group.0, reports)?.members.iter().any(|member| member.node == me.id.0);
+    let is_logged = primary(group.0, reports)?
+        .members
+        .iter()
+        .any(|member| member.node == me.id.0);
     // The membership in the primary's log may be uncommitted, so the committed one must agree.
     match newest_members(group, reports)? {
         members if !is_logged && members.member(me.id).is_none() => Some(MemberState::Outside(members.clone())),
@@ -86,7 +104,10 @@ fn member_state(me: &Node, group: GroupId, reports: &BTreeMap<u32, PeerReport>) 
 }
 
 fn newest_members(group: GroupId, reports: &BTreeMap<u32, PeerReport>) -> Option<&Membership> {
-    let known = reports.values().flat_map(|report| &report.directory.groups).filter(|known| known.group == group);
+    let known = reports
+        .values()
+        .flat_map(|report| &report.directory.groups)
+        .filter(|known| known.group == group);
     known.map(|known| &known.members).max_by_key(|members| members.version)
 }
 
@@ -127,13 +148,22 @@ impl Rejoin {
             }
         };
         std::thread::Builder::new().name("newcomer".into()).spawn(ask)?;
-        Ok(Rejoin { data: data.into(), discovered, unknown: Vec::new(), has_all_answers: false, has_failed: false })
+        Ok(Rejoin {
+            data: data.into(),
+            discovered,
+            unknown: Vec::new(),
+            has_all_answers: false,
+            has_failed: false,
+        })
     }
 
     /// Starts and removes replicas according to new answers. Returns true once nothing is left to do.
     pub fn settle(&mut self, name: &str, node: &partition_replica::Node, progress: &Progress) -> Result<bool> {
         let again = std::mem::take(&mut self.unknown).into_iter();
-        for discovered in again.map(|id| Discovery::Group(id, MemberState::Member)).chain(self.discovered.try_iter()) {
+        for discovered in again
+            .map(|id| Discovery::Group(id, MemberState::Member))
+            .chain(self.discovered.try_iter())
+        {
             let is_member = matches!(discovered, Discovery::Group(_, MemberState::Member));
             let (group, done) = match discovered {
                 Discovery::Group(group, MemberState::Member) => (group, node.host(group).map(drop)),
@@ -150,7 +180,9 @@ impl Rejoin {
                 // The node cannot have a replica of a group that it does not know, so there is nothing to remove.
                 Err(Refusal::UnknownGroup) => {}
                 Err(why) => {
-                    progress.warn(format!("node {name} cannot start or remove its replica of group {group}: {why}"));
+                    progress.warn(format!(
+                        "node {name} cannot start or remove its replica of group {group}: {why}"
+                    ));
                     self.has_failed = true;
                 }
             }
@@ -171,7 +203,9 @@ async fn ask_all(client: &Client, cluster: &Cluster, me: &Node, sender: &mpsc::S
     loop {
         // The new disk has no topology, and the file lacks the groups that were created later.
         let topology = topology::fetch(client).await;
-        let cluster = cluster.clone().with_topology(topology.as_ref().unwrap_or(&Topology::default()));
+        let cluster = cluster
+            .clone()
+            .with_topology(topology.as_ref().unwrap_or(&Topology::default()));
         // Include this node: once readmitted, it may be the primary whose answer is needed.
         let reports = ask(client, cluster.nodes.iter()).await;
         for group in cluster.groups.iter().map(|group| group.id) {
@@ -203,12 +237,23 @@ pub mod tests {
     /// Node 1.
     pub fn me() -> Node {
         let text = || "x".to_owned();
-        Node { id: ReplicaId(1), name: text(), region: text(), address: text(), listen: None, data: PathBuf::new() }
+        Node {
+            id: ReplicaId(1),
+            name: text(),
+            region: text(),
+            address: text(),
+            listen: None,
+            data: PathBuf::new(),
+        }
     }
 
     /// A node with a replica of group 0.
     pub fn node(number: u32, role: &str, voters: &[u32]) -> (u32, PeerReport) {
-        let member = |&node: &u32| MemberStatus { node, role: MembershipRole::Voter, incarnation: "0".into() };
+        let member = |&node: &u32| MemberStatus {
+            node,
+            role: MembershipRole::Voter,
+            incarnation: "0".into(),
+        };
         let group = GroupStatus {
             name: "g".into(),
             role: serde_json::from_value(role.into()).expect("a role"),
@@ -216,15 +261,26 @@ pub mod tests {
             incarnation: "0".into(),
             ..GroupStatus::default()
         };
-        let status = NodeStatus { node: number, groups: vec![group], ..NodeStatus::default() };
-        let directory = Directory { groups: vec![members(0, voters)], nodes: Vec::new() };
+        let status = NodeStatus {
+            node: number,
+            groups: vec![group],
+            ..NodeStatus::default()
+        };
+        let directory = Directory {
+            groups: vec![members(0, voters)],
+            nodes: Vec::new(),
+        };
         (number, PeerReport { status, directory })
     }
 
     /// A group's members, as a directory has them.
     pub fn members(group: u16, voters: &[u32]) -> GroupMembers {
         let ids: Vec<ReplicaId> = voters.iter().map(|&voter| ReplicaId(voter)).collect();
-        GroupMembers { group: GroupId(group), members: Membership::genesis(&ids), applied: None }
+        GroupMembers {
+            group: GroupId(group),
+            members: Membership::genesis(&ids),
+            applied: None,
+        }
     }
 
     #[test]
@@ -232,10 +288,17 @@ pub mod tests {
         let member_state =
             |reports: &[(u32, PeerReport)]| member_state(&me(), GroupId(0), &reports.iter().cloned().collect());
         assert_eq!(member_state(&[]), None);
-        assert_eq!(member_state(&[node(2, "follower", &[1, 2])]), None, "it may have changed since");
+        assert_eq!(
+            member_state(&[node(2, "follower", &[1, 2])]),
+            None,
+            "it may have changed since"
+        );
         assert_eq!(member_state(&[node(2, "primary", &[1, 2])]), Some(MemberState::Member));
         let outside = Membership::genesis(&[ReplicaId(2)]);
-        assert_eq!(member_state(&[node(2, "primary", &[2])]), Some(MemberState::Outside(outside)));
+        assert_eq!(
+            member_state(&[node(2, "primary", &[2])]),
+            Some(MemberState::Outside(outside))
+        );
         // An uncommitted removal or addition in the primary's log leaves the node a member.
         let mut removing = node(2, "primary", &[2]);
         removing.1.directory.groups = vec![members(0, &[1, 2])];

@@ -5,7 +5,11 @@ use super::*;
 const A: GroupId = GroupId(0);
 const B: GroupId = GroupId(1);
 const C: GroupId = GroupId(2);
-const BLOB: BlobId = BlobId { origin: 0, writer: 1, sequence: 1 };
+const BLOB: BlobId = BlobId {
+    origin: 0,
+    writer: 1,
+    sequence: 1,
+};
 const EPOCH: u64 = 7;
 
 #[derive(Default)]
@@ -39,7 +43,10 @@ impl Cluster {
         imbalance: &AtomicU64,
         meanwhile: impl Fn(&mut Cluster, usize),
     ) -> Verdict {
-        let view = ClusterView { deleted_groups: self.deleted.clone(), ..view() };
+        let view = ClusterView {
+            deleted_groups: self.deleted.clone(),
+            ..view()
+        };
         let mut decision = Decision::new(view, garbage_of, &[BLOB], imbalance).unwrap();
         self.trace.clear();
         loop {
@@ -64,12 +71,17 @@ impl Cluster {
                 let Group { used, garbage, moves } = self.group(group);
                 let asked = |list: &[BlobId]| blobs.iter().copied().filter(|blob| list.contains(blob)).collect();
                 let verb = if blobs.is_empty() { "sums" } else { "read" };
-                let answer = Answer::Usage { used: asked(used), garbage: asked(garbage), moves: *moves };
+                let answer = Answer::Usage {
+                    used: asked(used),
+                    garbage: asked(garbage),
+                    moves: *moves,
+                };
                 (format!("{verb}{}", group.0), answer)
             }
-            Request::Log { group, blobs } => {
-                (format!("{}{}", if blobs.is_empty() { "log" } else { "retire" }, group.0), Answer::Logged)
-            }
+            Request::Log { group, blobs } => (
+                format!("{}{}", if blobs.is_empty() { "log" } else { "retire" }, group.0),
+                Answer::Logged,
+            ),
             Request::Clock => ("clock".into(), Answer::Clock(self.clock.clone())),
             Request::Quiet => {
                 let quiet = [A, B, C].into_iter().filter(|group| Some(*group) != self.busy);
@@ -82,11 +94,19 @@ impl Cluster {
 }
 
 fn view() -> ClusterView {
-    ClusterView { groups: [A, B].into(), epoch: EPOCH, ..ClusterView::default() }
+    ClusterView {
+        groups: [A, B].into(),
+        epoch: EPOCH,
+        ..ClusterView::default()
+    }
 }
 
 fn delete(free: &[BlobId], handed_over: &[BlobId]) -> Verdict {
-    Verdict::Delete { free: free.to_vec(), handed_over: handed_over.to_vec(), epoch: EPOCH }
+    Verdict::Delete {
+        free: free.to_vec(),
+        handed_over: handed_over.to_vec(),
+        epoch: EPOCH,
+    }
 }
 
 const UNTIL_CONFIRMED: &str = "groups read0 read1 clock retire1 read0 read1 log0 log1 sums0 sums1 clock";
@@ -131,7 +151,10 @@ fn reference_added_before_retirement_keeps_the_blob() {
             cluster.group(B).used.push(BLOB);
         }
     };
-    assert_eq!(Cluster::default().decide_with(Some(A), &AtomicU64::new(0), late_flush), delete(&[], &[]));
+    assert_eq!(
+        Cluster::default().decide_with(Some(A), &AtomicU64::new(0), late_flush),
+        delete(&[], &[])
+    );
 }
 
 /// A file can evade both rounds of reads by moving twice. Its moves may come at any time.
@@ -157,7 +180,10 @@ fn blob_of_a_moving_file_is_never_deleted() {
             }
         };
         let verdict = cluster.decide_with(None, &AtomicU64::new(0), move_file);
-        assert!([delete(&[], &[]), Verdict::FilesMoved].contains(&verdict), "moves at {first}, {second}: {verdict:?}");
+        assert!(
+            [delete(&[], &[]), Verdict::FilesMoved].contains(&verdict),
+            "moves at {first}, {second}: {verdict:?}"
+        );
     }
 }
 
@@ -170,22 +196,37 @@ fn move_between_the_reads_postpones_the_deletion() {
             cluster.group(A).used.push(BLOB);
         }
     };
-    assert_eq!(Cluster::default().decide_with(Some(A), &AtomicU64::new(0), move_file), Verdict::FilesMoved);
+    assert_eq!(
+        Cluster::default().decide_with(Some(A), &AtomicU64::new(0), move_file),
+        Verdict::FilesMoved
+    );
 }
 
 #[test]
 fn permanent_imbalance_is_measured_once() {
     let (mut cluster, imbalance) = (Cluster::default(), AtomicU64::new(0));
     cluster.group(A).moves.departed = 5;
-    assert_eq!(cluster.decide_with(Some(A), &imbalance, |_, _| {}), delete(&[BLOB], &[]));
-    assert_eq!(cluster.trace.join(" "), format!("{UNTIL_CONFIRMED} log0 log1 quiet log0 log1 sums0 sums1"));
-    assert_eq!(cluster.decide_with(Some(A), &imbalance, |_, _| {}), delete(&[BLOB], &[]));
+    assert_eq!(
+        cluster.decide_with(Some(A), &imbalance, |_, _| {}),
+        delete(&[BLOB], &[])
+    );
+    assert_eq!(
+        cluster.trace.join(" "),
+        format!("{UNTIL_CONFIRMED} log0 log1 quiet log0 log1 sums0 sums1")
+    );
+    assert_eq!(
+        cluster.decide_with(Some(A), &imbalance, |_, _| {}),
+        delete(&[BLOB], &[])
+    );
     assert_eq!(cluster.trace.join(" "), UNTIL_CONFIRMED);
 }
 
 #[test]
 fn imbalance_is_not_measured_during_an_unfinished_update() {
-    let mut cluster = Cluster { busy: Some(B), ..Cluster::default() };
+    let mut cluster = Cluster {
+        busy: Some(B),
+        ..Cluster::default()
+    };
     cluster.group(A).moves.departed = 5;
     assert_eq!(cluster.decide(Some(A)), Verdict::FilesMoved);
     assert_eq!(cluster.trace.join(" "), format!("{UNTIL_CONFIRMED} log0 log1 quiet"));
@@ -206,7 +247,10 @@ fn imbalance_is_not_stored_if_the_sums_change() {
 
 #[test]
 fn group_that_only_nodes_know_is_queried() {
-    let mut cluster = Cluster { reported: [C].into(), ..Cluster::default() };
+    let mut cluster = Cluster {
+        reported: [C].into(),
+        ..Cluster::default()
+    };
     cluster.group(C).used.push(BLOB);
     assert_eq!(cluster.decide(Some(A)), delete(&[], &[]));
 }
@@ -219,20 +263,31 @@ fn group_that_only_the_clock_names_prevents_deletion() {
                 cluster.clock.insert(C);
             }
         };
-        assert_eq!(Cluster::default().decide_with(Some(A), &AtomicU64::new(0), learn), Verdict::MissedGroup(C));
+        assert_eq!(
+            Cluster::default().decide_with(Some(A), &AtomicU64::new(0), learn),
+            Verdict::MissedGroup(C)
+        );
     }
 }
 
 #[test]
 fn deleted_group_is_neither_queried_nor_missed() {
-    let mut cluster = Cluster { deleted: [C].into(), reported: [C].into(), clock: [C].into(), ..Cluster::default() };
+    let mut cluster = Cluster {
+        deleted: [C].into(),
+        reported: [C].into(),
+        clock: [C].into(),
+        ..Cluster::default()
+    };
     assert_eq!(cluster.decide(Some(A)), delete(&[BLOB], &[]));
     assert_eq!(cluster.trace.join(" "), UNTIL_CONFIRMED);
 }
 
 #[test]
 fn no_decision_begins_while_a_region_is_lost() {
-    let view = ClusterView { has_lost_region: true, ..view() };
+    let view = ClusterView {
+        has_lost_region: true,
+        ..view()
+    };
     assert!(Decision::new(view, Some(A), &[BLOB], &AtomicU64::new(0)).is_none());
 }
 

@@ -49,16 +49,29 @@ impl Readers {
     /// A replica is idle after `idle_ms` without a read.
     #[must_use]
     pub fn new(idle_ms: u64) -> Readers {
-        Readers { idle_ms, records: BTreeMap::new() }
+        Readers {
+            idle_ms,
+            records: BTreeMap::new(),
+        }
     }
 
     /// Notes a region's reads of a group since the last call. `has_replica` says whether a replica in the region
     /// answers.
     pub fn observe(&mut self, group: GroupId, region: u16, reads: u64, has_replica: bool, now_ms: u64) -> Demand {
-        let fresh = Record { first_ms: now_ms, last_ms: now_ms, reads: 0, idle_since_ms: now_ms };
+        let fresh = Record {
+            first_ms: now_ms,
+            last_ms: now_ms,
+            reads: 0,
+            idle_since_ms: now_ms,
+        };
         let record = self.records.entry((group, region)).or_insert(fresh);
         if record.reads == 0 || now_ms - record.last_ms > STEADY_MS {
-            *record = Record { first_ms: now_ms, last_ms: now_ms, reads: 0, ..*record };
+            *record = Record {
+                first_ms: now_ms,
+                last_ms: now_ms,
+                reads: 0,
+                ..*record
+            };
         }
 
         if reads > 0 {

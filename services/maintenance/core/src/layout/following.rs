@@ -32,7 +32,9 @@ use super::{Demand, Planner, REDUNDANT, Step, View};
 pub fn awaited_regions(registry: &Registry) -> BTreeSet<u16> {
     // An *intent* is the stored form of the protection that was asked for a tree.
     let waiting = registry.intents().filter(|intent| intent.policy.sync > 0);
-    waiting.flat_map(|intent| intent.policy.regions.iter().copied()).collect()
+    waiting
+        .flat_map(|intent| intent.policy.regions.iter().copied())
+        .collect()
 }
 
 impl View {
@@ -40,7 +42,8 @@ impl View {
     fn groups_in(&self, region: u16) -> usize {
         let is_here = |server| self.servers.get(&server).is_some_and(|known| known.region == region);
         let busy = self.groups.iter().filter(|(id, _)| **id != GroupId::GLOBAL);
-        busy.filter(|(_, group)| group.members.members.iter().any(|member| is_here(member.replica))).count()
+        busy.filter(|(_, group)| group.members.members.iter().any(|member| is_here(member.replica)))
+            .count()
     }
 }
 
@@ -48,8 +51,17 @@ impl Planner<'_> {
     /// How much the region reads this group. Without an observation the result is `Occasional`, which neither adds nor
     /// removes a learner. Every path lookup begins in the global group, so the demand for that is always steady.
     fn demand(&self, region: u16) -> Demand {
-        let observed = self.view.demand.get(&(self.id, region)).copied().unwrap_or(Demand::Occasional);
-        if self.id == GroupId::GLOBAL { Demand::Steady } else { observed }
+        let observed = self
+            .view
+            .demand
+            .get(&(self.id, region))
+            .copied()
+            .unwrap_or(Demand::Occasional);
+        if self.id == GroupId::GLOBAL {
+            Demand::Steady
+        } else {
+            observed
+        }
     }
 
     /// The step that adds one learner in a selective region, if the group needs one. Learners for local reads come
@@ -70,7 +82,10 @@ impl Planner<'_> {
     /// it could take over the group. That excludes, for example, read-only mirrors and regions that a failover has
     /// given up.
     fn regions_that_count(&self, members: impl Iterator<Item = ReplicaId>) -> BTreeSet<u16> {
-        members.filter(|member| self.view.servers[member].may_vote).map(|member| self.region(member)).collect()
+        members
+            .filter(|member| self.view.servers[member].may_vote)
+            .map(|member| self.region(member))
+            .collect()
     }
 
     /// The server for a learner that is added for redundancy. `None` if the members that are not lost are in three
@@ -87,7 +102,9 @@ impl Planner<'_> {
         let home = self.region(self.voters[0]);
         let mut others = Vec::from_iter(self.view.selective.difference(&present).copied());
         others.sort_by_cached_key(|region| (self.view.groups_in(*region), region.wrapping_sub(home)));
-        others.into_iter().find_map(|region| self.candidate(region, members, true))
+        others
+            .into_iter()
+            .find_map(|region| self.candidate(region, members, true))
     }
 
     /// The step that removes one idle learner from a selective region, if three other regions have replicas that are up

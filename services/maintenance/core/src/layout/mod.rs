@@ -107,7 +107,9 @@ pub fn plan(view: &View) -> BTreeMap<GroupId, Step> {
     let mut steps = BTreeMap::new();
     let mut future = view.clone();
     for (&id, group) in &view.groups {
-        let Some(step) = Planner::new(&future, id, group).and_then(|planner| planner.next()) else { continue };
+        let Some(step) = Planner::new(&future, id, group).and_then(|planner| planner.next()) else {
+            continue;
+        };
         // Later groups must see this new replica, or all of them would choose the same idle server.
         if matches!(step, Step::Host(_)) {
             future.assume(id, step);
@@ -122,7 +124,10 @@ pub fn settle(view: &mut View) {
     let mut has_changed = true;
     while std::mem::take(&mut has_changed) {
         for group in view.groups.values_mut() {
-            let current = Replica { applied: 1, version: group.members.version };
+            let current = Replica {
+                applied: 1,
+                version: group.members.version,
+            };
             let live = view
                 .servers
                 .iter()
@@ -140,7 +145,10 @@ impl View {
     /// Changes a group's members as the step would. `None` if it changes none.
     fn assume(&mut self, id: GroupId, step: Step) -> Option<()> {
         let change = match step {
-            Step::Host(replica) => MemberChange::AddLearner { replica, incarnation: Incarnation(1) },
+            Step::Host(replica) => MemberChange::AddLearner {
+                replica,
+                incarnation: Incarnation(1),
+            },
             Step::Change(change) => change,
             Step::Await(_) | Step::Unhost(_) => return None,
         };
@@ -157,7 +165,11 @@ impl View {
             let rate = self.rates.get(id).copied().unwrap_or(0).saturating_add(expected);
 
             let hosts = group.members.member(server).is_some();
-            let leads = group.members.voters().next().is_some_and(|first| first.replica == server);
+            let leads = group
+                .members
+                .voters()
+                .next()
+                .is_some_and(|first| first.replica == server);
             rate.saturating_mul(u64::from(hosts) + u64::from(leads))
         };
         self.groups.iter().map(work_for).fold(0, u64::saturating_add)
@@ -165,17 +177,25 @@ impl View {
 
     /// The number of groups of which the server is a member.
     fn load(&self, server: ReplicaId) -> usize {
-        self.groups.values().filter(|group| group.members.member(server).is_some()).count()
+        self.groups
+            .values()
+            .filter(|group| group.members.member(server).is_some())
+            .count()
     }
 
     /// Whether at least half of a region's servers are down, so that they are more likely cut off than dead. Removed
     /// servers do not count, nor do silent ones whose replicas have all been replaced.
     fn is_half_down(&self, region: u16) -> bool {
         let here = || {
-            self.servers.iter().filter(|(_, server)| server.region == region && server.presence != Presence::Removed)
+            self.servers
+                .iter()
+                .filter(|(_, server)| server.region == region && server.presence != Presence::Removed)
         };
         let up = here().filter(|(_, server)| server.presence.is_up()).count();
-        here().filter(|(id, server)| !server.presence.is_up() && self.load(**id) > 0).count() >= up
+        here()
+            .filter(|(id, server)| !server.presence.is_up() && self.load(**id) > 0)
+            .count()
+            >= up
     }
 }
 
@@ -195,11 +215,18 @@ struct Planner<'a> {
 impl<'a> Planner<'a> {
     /// `None` if the group has a member whose server the view does not know yet.
     fn new(view: &'a View, id: GroupId, group: &'a Group) -> Option<Planner<'a>> {
-        group.members.members.iter().try_for_each(|member| view.servers.get(&member.replica).map(drop))?;
+        group
+            .members
+            .members
+            .iter()
+            .try_for_each(|member| view.servers.get(&member.replica).map(drop))?;
         let voters = Vec::from_iter(group.members.voters().map(|voter| voter.replica));
 
         let present = BTreeSet::from_iter(voters.iter().map(|voter| view.servers[voter].region));
-        let able = view.servers.values().filter(|server| server.may_vote && server.presence < Presence::Lost);
+        let able = view
+            .servers
+            .values()
+            .filter(|server| server.may_vote && server.presence < Presence::Lost);
         let possible = &present | &able.map(|server| server.region).collect();
         let spreads = id == GroupId::GLOBAL && possible.len() >= REDUNDANT;
         let regions = match (spreads, group.survives.is_empty()) {
@@ -207,7 +234,14 @@ impl<'a> Planner<'a> {
             (false, true) => Vec::from_iter(present),
             (false, false) => group.survives.clone(),
         };
-        Some(Planner { view, id, group, voters, regions, spreads })
+        Some(Planner {
+            view,
+            id,
+            group,
+            voters,
+            regions,
+            spreads,
+        })
     }
 
     /// The most urgent step: voters come first, then missing learners, then the removal of replicas.
@@ -222,9 +256,17 @@ impl<'a> Planner<'a> {
         }
 
         // The primary promotes a joining member by itself.
-        let is_joining = self.group.members.members.iter().any(|member| member.role == MemberRole::Joining);
+        let is_joining = self
+            .group
+            .members
+            .members
+            .iter()
+            .any(|member| member.role == MemberRole::Joining);
         let of_voters = if is_joining { None } else { self.for_voters() };
-        of_voters.or_else(|| self.add_learner()).or_else(|| self.clean_up()).or_else(|| self.drop_idle_learner())
+        of_voters
+            .or_else(|| self.add_learner())
+            .or_else(|| self.clean_up())
+            .or_else(|| self.drop_idle_learner())
     }
 
     /// The next change of the voters, if they need one.
@@ -244,7 +286,10 @@ impl<'a> Planner<'a> {
             count if count.is_multiple_of(2) => self.grow(1),
             _ => None,
         };
-        self.drop_abandoned().or(step).or_else(|| self.replace()).or_else(|| self.restore_leader())
+        self.drop_abandoned()
+            .or(step)
+            .or_else(|| self.replace())
+            .or_else(|| self.restore_leader())
     }
 
     /// The next step towards `count` more voters, each in a region with the fewest. The first is promoted only when all
@@ -252,16 +297,25 @@ impl<'a> Planner<'a> {
     fn grow(&self, count: usize) -> Option<Step> {
         let mut future = self.voters.clone();
         for _ in 0..count {
-            let fewest = self.regions.iter().map(|region| self.count_in(&future, *region)).min()?;
-            let open = self.regions.iter().filter(|region| self.count_in(&future, **region) == fewest);
+            let fewest = self
+                .regions
+                .iter()
+                .map(|region| self.count_in(&future, *region))
+                .min()?;
+            let open = self
+                .regions
+                .iter()
+                .filter(|region| self.count_in(&future, **region) == fewest);
             let candidates = open.filter_map(|region| self.candidate(*region, &future, true));
             future.push(candidates.min_by_key(|server| !self.is_member(*server))?);
         }
 
         let new = &future[self.voters.len()..];
         // Replicas are started before any is waited for, so that they catch up in parallel.
-        let preparation =
-            new.iter().filter_map(|server| self.prepare(*server)).min_by_key(|step| matches!(step, Step::Await(_)));
+        let preparation = new
+            .iter()
+            .filter_map(|server| self.prepare(*server))
+            .min_by_key(|step| matches!(step, Step::Await(_)));
         // The way from one voter to three must lead through two, although both are then needed for a quorum.
         let is_safe = self.voters.len() == 1 || self.is_no_weaker(&future[..=self.voters.len()]);
         is_safe.then(|| preparation.unwrap_or(Step::Change(MemberChange::Promote { replica: new[0] })))
@@ -269,17 +323,24 @@ impl<'a> Planner<'a> {
 
     /// Removes a voter from a region that has several, the least preferred first.
     fn thin_out(&self) -> Option<Step> {
-        let crowded = self.voters.iter().copied().filter(|voter| self.count_in(&self.voters, self.region(*voter)) > 1);
+        let crowded = self
+            .voters
+            .iter()
+            .copied()
+            .filter(|voter| self.count_in(&self.voters, self.region(*voter)) > 1);
         crowded.rev().find_map(|voter| self.remove_voter(voter))
     }
 
     /// Removes a lost voter once its replacement has caught up as a learner. `grow` then promotes the replacement. In
     /// the other order, the quorum would grow while one voter is dead.
     fn replace(&self) -> Option<Step> {
-        let mut lost =
-            self.voters.iter().filter(|voter| self.presence(**voter) >= Presence::Lost && self.voters.len() % 2 == 1);
+        let mut lost = self
+            .voters
+            .iter()
+            .filter(|voter| self.presence(**voter) >= Presence::Lost && self.voters.len() % 2 == 1);
         lost.find_map(|old| {
-            self.prepare(self.candidate(self.region(*old), &self.voters, true)?).or_else(|| self.remove_voter(*old))
+            self.prepare(self.candidate(self.region(*old), &self.voters, true)?)
+                .or_else(|| self.remove_voter(*old))
         })
     }
 
@@ -287,29 +348,42 @@ impl<'a> Planner<'a> {
     /// quorum larger.
     fn drop_abandoned(&self) -> Option<Step> {
         let is_empty = |region| {
-            self.view.servers.values().all(|server| server.region != region || server.presence == Presence::Removed)
+            self.view
+                .servers
+                .values()
+                .all(|server| server.region != region || server.presence == Presence::Removed)
         };
-        self.voters.iter().filter(|voter| is_empty(self.region(**voter))).find_map(|voter| self.remove_voter(*voter))
+        self.voters
+            .iter()
+            .filter(|voter| is_empty(self.region(**voter)))
+            .find_map(|voter| self.remove_voter(*voter))
     }
 
     /// The step that removes a voter, unless that would weaken the group.
     fn remove_voter(&self, replica: ReplicaId) -> Option<Step> {
         let rest = Vec::from_iter(self.voters.iter().copied().filter(|voter| *voter != replica));
-        self.is_no_weaker(&rest).then_some(Step::Change(MemberChange::Remove { replica }))
+        self.is_no_weaker(&rest)
+            .then_some(Step::Change(MemberChange::Remove { replica }))
     }
 
     /// Makes a voter in the leading region of `survives` the preferred primary again. A replacement there needs this,
     /// because a new voter comes last in the order of preference.
     fn restore_leader(&self) -> Option<Step> {
         let leading = *self.group.survives.first()?;
-        let replica = self.voters.iter().copied().find(|voter| self.region(*voter) == leading)?;
+        let replica = self
+            .voters
+            .iter()
+            .copied()
+            .find(|voter| self.region(*voter) == leading)?;
         (replica != self.voters[0]).then_some(Step::Change(MemberChange::Prefer { replica }))
     }
 
     /// Gives a sole voter a standby in its own region, and one replica to each region that follows.
     fn add_learner(&self) -> Option<Step> {
         let standby = (self.voters.len() == 1).then(|| (self.region(self.voters[0]), 2));
-        let mut wanted = standby.into_iter().chain(self.view.following.iter().map(|region| (*region, 1)));
+        let mut wanted = standby
+            .into_iter()
+            .chain(self.view.following.iter().map(|region| (*region, 1)));
         let needed = wanted.find_map(|(region, count)| self.further_host(region, count));
         needed.map(Step::Host).or_else(|| self.add_selective_learner())
     }
@@ -326,7 +400,10 @@ impl<'a> Planner<'a> {
 
     /// The members whose servers are neither lost nor removed.
     fn kept_members(&self) -> Vec<ReplicaId> {
-        self.members().into_iter().filter(|member| self.presence(*member) < Presence::Lost).collect()
+        self.members()
+            .into_iter()
+            .filter(|member| self.presence(*member) < Presence::Lost)
+            .collect()
     }
 
     /// Removes learners on removed servers, and lost learners that have a replacement. Also repairs what interrupted
@@ -335,7 +412,9 @@ impl<'a> Planner<'a> {
         let members = &self.group.members.members;
         let has_successor = |region| {
             !self.view.is_half_down(region)
-                && members.iter().any(|other| self.region(other.replica) == region && self.has_caught_up(other.replica))
+                && members
+                    .iter()
+                    .any(|other| self.region(other.replica) == region && self.has_caught_up(other.replica))
         };
         let of_learner = |replica| match self.presence(replica) {
             Presence::Lost if !has_successor(self.region(replica)) => None,
@@ -366,9 +445,14 @@ impl<'a> Planner<'a> {
                 && server.presence == Presence::Steady
                 && if must_vote { server.may_vote } else { server.may_host }
         };
-        let free = self.view.servers.iter().filter(|(id, server)| is_fit(server) && !taken.contains(id));
-        let best =
-            free.map(|(id, _)| *id).min_by_key(|id| (!self.is_member(*id), self.view.work(*id), self.view.load(*id)));
+        let free = self
+            .view
+            .servers
+            .iter()
+            .filter(|(id, server)| is_fit(server) && !taken.contains(id));
+        let best = free
+            .map(|(id, _)| *id)
+            .min_by_key(|id| (!self.is_member(*id), self.view.work(*id), self.view.load(*id)));
         best.filter(|_| !self.view.is_half_down(region))
     }
 
@@ -394,13 +478,21 @@ impl<'a> Planner<'a> {
 
     /// Whether a majority of `voters` is live, not counting those that `is_lost` selects.
     fn has_quorum(&self, voters: &[ReplicaId], is_lost: impl Fn(ReplicaId) -> bool) -> bool {
-        2 * voters.iter().filter(|voter| self.is_live(**voter) && !is_lost(**voter)).count() > voters.len()
+        2 * voters
+            .iter()
+            .filter(|voter| self.is_live(**voter) && !is_lost(**voter))
+            .count()
+            > voters.len()
     }
 
     /// Whether the server's replica knows the newest membership, and is close to the most advanced voter.
     fn has_caught_up(&self, server: ReplicaId) -> bool {
-        let end =
-            self.voters.iter().filter_map(|voter| Some(self.group.replicas.get(voter)?.applied)).max().unwrap_or(0);
+        let end = self
+            .voters
+            .iter()
+            .filter_map(|voter| Some(self.group.replicas.get(voter)?.applied))
+            .max()
+            .unwrap_or(0);
         let is_current = |own: &Replica| {
             own.applied > 0 && own.applied + LAG_MAX >= end && own.version == self.group.members.version
         };

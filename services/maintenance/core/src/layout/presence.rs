@@ -56,7 +56,11 @@ impl Watch {
         if answers {
             record.has_answered = true;
             record.silent_since_ms = None;
-            return if now_ms >= record.steady_from_ms { Presence::Steady } else { Presence::Returned };
+            return if now_ms >= record.steady_from_ms {
+                Presence::Steady
+            } else {
+                Presence::Returned
+            };
         }
 
         // A new server is silent until its first start, which is no reason for a probation.

@@ -47,12 +47,23 @@ impl Rates {
         self.0.retain(|id, _| view.groups.contains_key(id));
         for (id, group) in &view.groups {
             // A learner that catches up says nothing about the group's rate.
-            let voters = group.members.voters().filter_map(|voter| group.replicas.get(&voter.replica));
-            let Some(applied) = voters.map(|replica| replica.applied).max() else { continue };
+            let voters = group
+                .members
+                .voters()
+                .filter_map(|voter| group.replicas.get(&voter.replica));
+            let Some(applied) = voters.map(|replica| replica.applied).max() else {
+                continue;
+            };
 
-            let record = self.0.entry(*id).or_insert(Record { seen_ms: now_ms, applied, entries: 0, span_ms: 0 });
+            let record = self.0.entry(*id).or_insert(Record {
+                seen_ms: now_ms,
+                applied,
+                entries: 0,
+                span_ms: 0,
+            });
             record.advance(applied, now_ms);
-            view.rates.insert(*id, record.entries.saturating_mul(1000) / record.span_ms.max(1));
+            view.rates
+                .insert(*id, record.entries.saturating_mul(1000) / record.span_ms.max(1));
         }
     }
 }

@@ -46,12 +46,19 @@ pub fn health(record: Option<&BucketRecord>, probe: Option<&Probe>) -> BucketHea
         Some(Probe::Failed) => BucketHealth::Failing,
         Some(Probe::Unstamped) if record.is_some() => BucketHealth::Unstamped,
         Some(Probe::Unstamped) | None => BucketHealth::Unseen,
-        Some(Probe::Stamped { incarnation, lacks_blobs }) => {
+        Some(Probe::Stamped {
+            incarnation,
+            lacks_blobs,
+        }) => {
             // Without a record, only the sample can tell whether a region's first bucket is still the same.
             let is_known = record.map_or(incarnation.generation == 0, |record| {
                 record.incarnation == *incarnation && !record.needs_scrub
             });
-            if is_known && !lacks_blobs { BucketHealth::Sound } else { BucketHealth::Suspect }
+            if is_known && !lacks_blobs {
+                BucketHealth::Sound
+            } else {
+                BucketHealth::Suspect
+            }
         }
     }
 }
@@ -60,10 +67,16 @@ pub fn health(record: Option<&BucketRecord>, probe: Option<&Probe>) -> BucketHea
 /// that has since been replaced.
 #[must_use]
 pub fn revised(region: u16, record: Option<&BucketRecord>, probe: &Probe) -> Option<BucketRecord> {
-    let Probe::Stamped { incarnation, .. } = probe else { return None };
+    let Probe::Stamped { incarnation, .. } = probe else {
+        return None;
+    };
     if record.is_some_and(|record| record.incarnation.generation > incarnation.generation) {
         return None;
     }
     let needs_scrub = health(record, Some(probe)) == BucketHealth::Suspect;
-    Some(BucketRecord { region, incarnation: incarnation.clone(), needs_scrub })
+    Some(BucketRecord {
+        region,
+        incarnation: incarnation.clone(),
+        needs_scrub,
+    })
 }

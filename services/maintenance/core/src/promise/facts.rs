@@ -93,7 +93,12 @@ impl GroupFacts {
     /// A region without which the voters have no quorum, even if all others run.
     #[must_use]
     pub fn vital_region(&self) -> Option<u16> {
-        let regions = Vec::from_iter(self.members.iter().filter(|member| member.is_voter).map(|member| member.region));
+        let regions = Vec::from_iter(
+            self.members
+                .iter()
+                .filter(|member| member.is_voter)
+                .map(|member| member.region),
+        );
         multicast::membership::vital(&regions).copied()
     }
 }
@@ -101,15 +106,20 @@ impl GroupFacts {
 impl Facts {
     /// The groups whose stored suspensions differ from the topology's, each with what it has stored.
     pub fn outdated_suspensions(&self) -> impl Iterator<Item = (GroupId, &GroupSuspensions)> {
-        let reported =
-            self.groups.iter().filter_map(|(id, group)| Some((*id, &group.obligations.as_ref()?.suspensions)));
+        let reported = self
+            .groups
+            .iter()
+            .filter_map(|(id, group)| Some((*id, &group.obligations.as_ref()?.suspensions)));
         reported.filter(|(_, own)| own.regions != self.suspensions)
     }
 
     /// The groups in which an inode has entered a directory without having that directory's policy.
     pub fn groups_with_uncovered(&self) -> impl Iterator<Item = GroupId> {
         let has_any = |group: &GroupFacts| group.obligations.as_ref().is_some_and(|owed| owed.has_uncovered);
-        self.groups.iter().filter(move |(_, group)| has_any(group)).map(|(id, _)| *id)
+        self.groups
+            .iter()
+            .filter(move |(_, group)| has_any(group))
+            .map(|(id, _)| *id)
     }
 
     /// Whether copies in these regions are left when the bucket in `host` is lost.

@@ -89,7 +89,12 @@ impl Promise {
     pub fn of_tree(intent: &Intent, since: TimeNs) -> Promise {
         Promise {
             policy: intent.policy.clone(),
-            survives: intent.survival.iter().flat_map(|survival| &survival.regions).copied().collect(),
+            survives: intent
+                .survival
+                .iter()
+                .flat_map(|survival| &survival.regions)
+                .copied()
+                .collect(),
             groups: intent.groups.clone(),
             groups_above: intent.groups_above.clone(),
             state: Some(intent.state.clone()),
@@ -101,7 +106,10 @@ impl Promise {
     #[must_use]
     pub fn of_group(group: GroupId, regions: &[u16]) -> Promise {
         Promise {
-            policy: InodePolicy { regions: regions.to_vec(), sync: 0 },
+            policy: InodePolicy {
+                regions: regions.to_vec(),
+                sync: 0,
+            },
             survives: Vec::new(),
             groups: [group].into(),
             groups_above: BTreeSet::new(),
@@ -173,7 +181,10 @@ impl Finding {
 #[must_use]
 pub fn judge(asked: &Promise, facts: &Facts) -> Vec<Finding> {
     // The policy is judged as it is in effect: without suspended regions, and with their substitutes.
-    let promise = &Promise { policy: facts.suspensions.apply(&asked.policy), ..asked.clone() };
+    let promise = &Promise {
+        policy: facts.suspensions.apply(&asked.policy),
+        ..asked.clone()
+    };
     let mut findings = BTreeSet::from_iter(match &promise.state {
         Some(IntentState::Applied) => None,
         Some(IntentState::Applying) => Some(Finding::Applying),
@@ -206,7 +217,12 @@ pub fn breach(promise: &Promise, before: &Facts, after: &Facts) -> Option<Findin
     // host.
     let host = |facts: &Facts, region: &u16| facts.regions.get(region).map(|known| known.bucket_host);
     let leaves = |region: &u16| host(before, region) == Some(*region) && host(after, region) != Some(*region);
-    let moved = promise.policy.regions.iter().any(leaves).then_some(Finding::BucketsShared);
+    let moved = promise
+        .policy
+        .regions
+        .iter()
+        .any(leaves)
+        .then_some(Finding::BucketsShared);
 
     judge(promise, after)
         .into_iter()
@@ -227,17 +243,26 @@ pub fn may_depend_on_silent(promise: &Promise, group: GroupId, silent: usize) ->
 /// effect. Survival does not, because a substitute gets copies but no votes.
 fn of_suspensions(asked: &Promise, in_effect: &InodePolicy, facts: &Facts) -> Vec<Finding> {
     let is_weakened = in_effect.regions.len() < buckets_needed(asked) || facts.suspensions.affect(&asked.survives);
-    let gone = asked.policy.regions.iter().filter(|region| is_weakened && facts.suspensions.0.contains_key(region));
+    let gone = asked
+        .policy
+        .regions
+        .iter()
+        .filter(|region| is_weakened && facts.suspensions.0.contains_key(region));
     let is_outdated = facts
         .outdated_suspensions()
         .any(|(id, own)| asked.groups.contains(&id) && own.regions.apply(&asked.policy) != *in_effect);
-    gone.map(|region| Finding::RegionGone(*region)).chain(is_outdated.then_some(Finding::Applying)).collect()
+    gone.map(|region| Finding::RegionGone(*region))
+        .chain(is_outdated.then_some(Finding::Applying))
+        .collect()
 }
 
 /// The number of distinct buckets that a promise needs: the writer's and `sync` more, at least two, and one for each
 /// region of `survives`; but no more than the policy has regions.
 fn buckets_needed(Promise { policy, survives, .. }: &Promise) -> usize {
-    (usize::from(policy.sync) + 1).max(2).max(survives.len()).min(policy.regions.len())
+    (usize::from(policy.sync) + 1)
+        .max(2)
+        .max(survives.len())
+        .min(policy.regions.len())
 }
 
 /// The findings on the health of the policy's buckets, and on whether enough of them are distinct.
@@ -253,16 +278,26 @@ fn of_buckets(promise: &Promise, facts: &Facts) -> Vec<Finding> {
     };
 
     let hosts = BTreeSet::from_iter(
-        regions.iter().map(|number| facts.regions.get(number).map_or(*number, |region| region.bucket_host)),
+        regions
+            .iter()
+            .map(|number| facts.regions.get(number).map_or(*number, |region| region.bucket_host)),
     );
     let needed = buckets_needed(promise);
-    regions.iter().filter_map(finding).chain((hosts.len() < needed).then_some(Finding::BucketsShared)).collect()
+    regions
+        .iter()
+        .filter_map(finding)
+        .chain((hosts.len() < needed).then_some(Finding::BucketsShared))
+        .collect()
 }
 
 /// The findings on whether the metadata of one group are in the regions that the promise needs.
 fn of_replicas(promise: &Promise, id: GroupId, group: &GroupFacts) -> Vec<Finding> {
     if promise.policy.sync == 0 {
-        let trailing = promise.policy.regions.iter().filter(|region| group.trailing.contains(region));
+        let trailing = promise
+            .policy
+            .regions
+            .iter()
+            .filter(|region| group.trailing.contains(region));
         return trailing.map(|region| Finding::LogOwed(id, *region)).collect();
     }
     if group.members.is_empty() {
@@ -273,14 +308,24 @@ fn of_replicas(promise: &Promise, id: GroupId, group: &GroupFacts) -> Vec<Findin
         if let Some(region) = group.vital_region() {
             return vec![Finding::VitalRegion(id, region)];
         }
-        if group.members.iter().any(|lost| group.fate(|member| member.region == lost.region) != Fate::Continues) {
+        if group
+            .members
+            .iter()
+            .any(|lost| group.fate(|member| member.region == lost.region) != Fate::Continues)
+        {
             return vec![Finding::VotersDown(id)];
         }
     }
 
     // A group above the tree only needs replicas in more than `sync` regions, whichever those are. The tree's own
     // groups need one in each region of the policy, because their updates wait for those regions.
-    let live = BTreeSet::from_iter(group.members.iter().filter(|member| member.is_up).map(|member| member.region));
+    let live = BTreeSet::from_iter(
+        group
+            .members
+            .iter()
+            .filter(|member| member.is_up)
+            .map(|member| member.region),
+    );
     let needed = match promise.groups.contains(&id) {
         true => promise.policy.regions.len(),
         false => (usize::from(promise.policy.sync) + 1).saturating_sub(live.len()),
@@ -301,7 +346,9 @@ fn of_copies(promise: &Promise, id: GroupId, facts: &Facts) -> Vec<Finding> {
     if !promise.groups.contains(&id) {
         return Vec::new();
     }
-    let Some(obligations) = &facts.groups[&id].obligations else { return vec![Finding::GroupUnseen(id)] };
+    let Some(obligations) = &facts.groups[&id].obligations else {
+        return vec![Finding::GroupUnseen(id)];
+    };
 
     // Under `sync`, a blob relies on its original until all its copies are made, and the original may be in any region.
     // So no pending copy is excused while any bucket may have lost blobs.
@@ -312,8 +359,10 @@ fn of_copies(promise: &Promise, id: GroupId, facts: &Facts) -> Vec<Finding> {
 
     // A pending copy is excused only if it is newer than the promise and the last change of suspensions, and within the
     // allowed lag.
-    let due =
-        promise.since.max(obligations.suspensions.since).max(TimeNs(facts.now.0.saturating_sub(facts.lag_max_ns)));
+    let due = promise
+        .since
+        .max(obligations.suspensions.since)
+        .max(TimeNs(facts.now.0.saturating_sub(facts.lag_max_ns)));
     let mut findings =
         Vec::from_iter((obligations.is_scanning || obligations.has_uncovered).then_some(Finding::Applying));
 

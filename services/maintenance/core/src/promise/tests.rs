@@ -11,8 +11,12 @@ const HOME: GroupId = GroupId(1);
 
 /// A group with one running voter for each item of `regions`.
 fn voting_in(regions: &[u16]) -> GroupFacts {
-    let member =
-        |(node, region): (u32, &u16)| Member { node: ReplicaId(node), region: *region, is_voter: true, is_up: true };
+    let member = |(node, region): (u32, &u16)| Member {
+        node: ReplicaId(node),
+        region: *region,
+        is_voter: true,
+        is_up: true,
+    };
     GroupFacts {
         members: (1..).zip(regions).map(member).collect(),
         obligations: Some(Obligations::default()),
@@ -28,10 +32,28 @@ fn sound() -> (Promise, Facts) {
         ..Promise::of_group(HOME, &[0, 1, 2])
     };
     promise.policy.sync = 1;
-    let regions =
-        (0..3).map(|number| (number, RegionFacts { bucket_host: number, bucket: BucketHealth::Sound })).collect();
+    let regions = (0..3)
+        .map(|number| {
+            (
+                number,
+                RegionFacts {
+                    bucket_host: number,
+                    bucket: BucketHealth::Sound,
+                },
+            )
+        })
+        .collect();
     let groups = [GroupId::GLOBAL, HOME].map(|id| (id, voting_in(&[0, 1, 2]))).into();
-    (promise, Facts { now: TimeNs(100), lag_max_ns: 10, regions, groups, ..Facts::default() })
+    (
+        promise,
+        Facts {
+            now: TimeNs(100),
+            lag_max_ns: 10,
+            regions,
+            groups,
+            ..Facts::default()
+        },
+    )
 }
 
 fn home(facts: &mut Facts) -> &mut GroupFacts {
@@ -41,7 +63,11 @@ fn home(facts: &mut Facts) -> &mut GroupFacts {
 /// Adds a pending copy to region 2 that is within the allowed lag.
 fn owe(facts: &mut Facts) -> &mut Debt {
     let debts = &mut home(facts).obligations.as_mut().unwrap().debts;
-    debts.push(Debt { target: 2, since: TimeNs(95), ..Debt::default() });
+    debts.push(Debt {
+        target: 2,
+        since: TimeNs(95),
+        ..Debt::default()
+    });
     &mut debts[0]
 }
 
@@ -55,16 +81,31 @@ fn after(damage: impl FnOnce(&mut Promise, &mut Facts)) -> Vec<Finding> {
 #[test]
 fn only_new_contents_may_wait_for_their_copies() {
     assert_eq!(after(|_, facts| _ = owe(facts)), []);
-    assert_eq!(after(|_, facts| owe(facts).since = TimeNs(89)), [Finding::CopiesOwed(2)]);
-    assert_eq!(after(|_, facts| owe(facts).is_backfill = true), [Finding::CopiesOwed(2)]);
-    assert_eq!(after(|promise, facts| promise.since = owe(facts).since), [Finding::CopiesOwed(2)]);
+    assert_eq!(
+        after(|_, facts| owe(facts).since = TimeNs(89)),
+        [Finding::CopiesOwed(2)]
+    );
+    assert_eq!(
+        after(|_, facts| owe(facts).is_backfill = true),
+        [Finding::CopiesOwed(2)]
+    );
+    assert_eq!(
+        after(|promise, facts| promise.since = owe(facts).since),
+        [Finding::CopiesOwed(2)]
+    );
     assert_eq!(after(|_, facts| owe(facts).has_failed = true), [Finding::CopiesFail(2)]);
 }
 
 #[test]
 fn synced_contents_may_not_wait_while_their_originals_are_in_doubt() {
     let (promise, mut facts) = sound();
-    facts.regions.insert(3, RegionFacts { bucket_host: 3, bucket: BucketHealth::Suspect });
+    facts.regions.insert(
+        3,
+        RegionFacts {
+            bucket_host: 3,
+            bucket: BucketHealth::Suspect,
+        },
+    );
     assert_eq!(judge(&promise, &facts), []);
 
     owe(&mut facts);
@@ -86,13 +127,22 @@ fn whatever_was_not_observed_is_unknown() {
 
 #[test]
 fn survival_needs_its_voters_its_way_and_three_buckets() {
-    assert_eq!(after(|_, facts| *home(facts) = voting_in(&[0, 0, 1, 2])), [Finding::VitalRegion(HOME, 0)]);
-    assert_eq!(after(|_, facts| home(facts).members[2].is_up = false), [Finding::VotersDown(HOME)]);
+    assert_eq!(
+        after(|_, facts| *home(facts) = voting_in(&[0, 0, 1, 2])),
+        [Finding::VitalRegion(HOME, 0)]
+    );
+    assert_eq!(
+        after(|_, facts| home(facts).members[2].is_up = false),
+        [Finding::VotersDown(HOME)]
+    );
     assert_eq!(
         after(|_, facts| _ = facts.groups.insert(GroupId::GLOBAL, voting_in(&[1]))),
         [Finding::VitalRegion(GroupId::GLOBAL, 1)]
     );
-    assert_eq!(after(|_, facts| facts.regions.get_mut(&2).unwrap().bucket_host = 0), [Finding::BucketsShared]);
+    assert_eq!(
+        after(|_, facts| facts.regions.get_mut(&2).unwrap().bucket_host = 0),
+        [Finding::BucketsShared]
+    );
     assert_eq!(after(|_, facts| _ = facts.regions.remove(&1)), [Finding::RegionGone(1)]);
 }
 
@@ -114,8 +164,14 @@ fn one_missing_replica_does_not_hide_another() {
     let mut without_two = without_one.clone();
     *home(&mut without_two) = voting_in(&[0]);
 
-    assert_eq!(judge(&promise, &without_two), [Finding::NoReplica(HOME, 1), Finding::NoReplica(HOME, 2)]);
-    assert_eq!(breach(&promise, &without_one, &without_two), Some(Finding::NoReplica(HOME, 2)));
+    assert_eq!(
+        judge(&promise, &without_two),
+        [Finding::NoReplica(HOME, 1), Finding::NoReplica(HOME, 2)]
+    );
+    assert_eq!(
+        breach(&promise, &without_one, &without_two),
+        Some(Finding::NoReplica(HOME, 2))
+    );
 }
 
 #[test]
@@ -127,7 +183,10 @@ fn group_above_lacks_only_as_many_replicas_as_sync_needs() {
             facts.groups.insert(GroupId::GLOBAL, voting_in(&[0]));
         })
     };
-    let missing = [Finding::NoReplica(GroupId::GLOBAL, 1), Finding::NoReplica(GroupId::GLOBAL, 2)];
+    let missing = [
+        Finding::NoReplica(GroupId::GLOBAL, 1),
+        Finding::NoReplica(GroupId::GLOBAL, 2),
+    ];
     assert_eq!(findings(1), missing[..1]);
     assert_eq!(findings(2), missing);
 }
@@ -142,7 +201,10 @@ fn fate_follows_the_voters_that_are_left() {
 #[test]
 fn suspicion_of_a_bucket_outlasts_a_clean_sample() {
     let probe = |generation, stamp: &str, lacks_blobs| Probe::Stamped {
-        incarnation: BucketIncarnation { generation, stamp: stamp.into() },
+        incarnation: BucketIncarnation {
+            generation,
+            stamp: stamp.into(),
+        },
         lacks_blobs,
     };
     let first = revised(0, None, &probe(0, "a", false)).unwrap();
@@ -151,7 +213,10 @@ fn suspicion_of_a_bucket_outlasts_a_clean_sample() {
 
     for (generation, stamp, lacks_blobs) in [(0, "b", false), (1, "a", false), (0, "a", true)] {
         let next = revised(0, Some(&first), &probe(generation, stamp, lacks_blobs));
-        assert_eq!(health(next.as_ref(), Some(&probe(generation, stamp, false))), BucketHealth::Suspect);
+        assert_eq!(
+            health(next.as_ref(), Some(&probe(generation, stamp, false))),
+            BucketHealth::Suspect
+        );
     }
 }
 
@@ -186,7 +251,14 @@ fn suspended_region_breaks_only_the_promises_that_are_left_too_few() {
             facts.regions.remove(&0);
             facts.suspensions.0.insert(0, substitute);
             if has_reached_group {
-                home(facts).obligations.as_mut().unwrap().suspensions.regions.0.insert(0, substitute);
+                home(facts)
+                    .obligations
+                    .as_mut()
+                    .unwrap()
+                    .suspensions
+                    .regions
+                    .0
+                    .insert(0, substitute);
             }
         })
     };
