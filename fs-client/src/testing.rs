@@ -54,8 +54,6 @@ pub struct MemCluster {
     pub creation: Mutex<Creation>,
     /// When those clients commit changes.
     pub durability: Mutex<Durability>,
-    /// The level that clients are told; `None` for the newest.
-    pub level: Mutex<Option<Level>>,
     /// While set, updates fail as if no quorum answered.
     pub cut: AtomicBool,
     /// While set, reads are not answered.
@@ -148,7 +146,6 @@ impl MemCluster {
             fates: Mutex::default(),
             late: Mutex::default(),
             trips: Mutex::default(),
-            level: Mutex::default(),
         })
     }
 
@@ -488,7 +485,7 @@ impl Volume for MemVolume {
     }
 
     fn level(&self, _group: GroupId) -> Level {
-        self.cluster.level.lock().unwrap_or(Level::NEWEST)
+        Level::NEWEST
     }
 
     fn is_within_reach(&self, _group: GroupId) -> bool {

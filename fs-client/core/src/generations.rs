@@ -31,7 +31,7 @@ const REMEMBERED_UPDATES: u64 = 1 << 15;
 pub(crate) struct Generations {
     /// The newest known generation of each group.
     newest: BTreeMap<GroupId, Generation>,
-    /// The number of each replica's generation. Nodes of older releases announce none.
+    /// The number of each replica's generation.
     of_replicas: BTreeMap<(ReplicaId, GroupId), u64>,
     /// The number of the generation whose members the session knows.
     of_members: BTreeMap<GroupId, u64>,

@@ -17,7 +17,6 @@ use metadata::wire::read::ReadOp;
 use metadata::wire::registry::{Intent, IntentState, Record, Registry, Subject};
 use metadata::wire::types::InodeId;
 use multicast::ids::{GroupId, ReplicaId};
-use multicast::levels::REGISTRY_LEVEL;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
@@ -88,8 +87,7 @@ pub struct TreeChange<'a> {
 }
 
 impl Client {
-    /// The registry, read linearizably, or causally if the global group has no quorum. It is empty while that group's
-    /// level is too low to have a registry.
+    /// The registry, read linearizably, or causally if the global group has no quorum. It is empty for a tenant.
     #[doc(hidden)]
     pub async fn registry(&self) -> Result<Arc<Registry>> {
         Ok(self.registry_and_quorum().await?.0)
@@ -98,10 +96,8 @@ impl Client {
     /// Returns the registry, and `false` if the global group was found to have no quorum.
     async fn registry_and_quorum(&self) -> Result<(Arc<Registry>, bool)> {
         let trees = self.fs.trees();
-        // `has_reached` refreshes the level that this client knows. `has_registry` relies on that level, and is also
-        // false for a tenant, who may not use the registry. Without a registry the quorum is not tested: `true` keeps a
-        // change from warning that its intent went unrecorded.
-        if !self.has_reached(GroupId::GLOBAL, REGISTRY_LEVEL).await? || !trees.has_registry() {
+        // A tenant may not use the registry. `true` keeps its change from warning that the intent went unrecorded.
+        if !trees.has_registry() {
             return Ok((Arc::default(), true));
         }
         match timeout(
@@ -120,7 +116,7 @@ impl Client {
     pub async fn registry_at(&self, node: ReplicaId) -> Result<Arc<Registry>> {
         self.fs
             .trees()
-            .registry_by(|op| self.engine.read_at(node, GroupId::GLOBAL, op, REGISTRY_LEVEL))
+            .registry_by(|op| self.engine.read_at(node, GroupId::GLOBAL, op))
             .await
     }
 

@@ -2,7 +2,6 @@
 //!
 //! Inodes move in batches, each by one command, so an interruption leaves nothing to clean up. Batches commute, even in
 //! one directory, so several are in flight. An inode that a batch cannot take moves *singly*, by a command of its own.
-//! In groups below the level [`MOVES_LEVEL`] all inodes do.
 //!
 //! A file moves only if the command lists all its names. An inode that stays in its old group is *kept*. So a move has
 //! three passes:
@@ -24,7 +23,6 @@ use metadata::wire::read::ListEntry;
 use metadata::wire::types::{FileKind, InodeId, NodeRef};
 use multicast::DESTINATIONS_MAX;
 use multicast::ids::GroupId;
-use multicast::levels::{FILE_TRANSFER_LEVEL, MOVES_LEVEL};
 use tokio::task::JoinSet;
 
 use crate::errno::Errno;
@@ -255,10 +253,10 @@ impl<'a> Mover<'a> {
             });
         }
         while self.batches < BATCHES_MAX
-            && let Some((groups, batch)) = self.take_batch()
+            && let Some(batch) = self.take_batch()
         {
             self.batches += 1;
-            self.steps.spawn(move_batch(self.fs.clone(), groups, batch, self.to));
+            self.steps.spawn(move_batch(self.fs.clone(), batch, self.to));
         }
         while self.singles < SINGLES_MAX
             && let Some(inode) = self.apart.pop_front()
@@ -269,10 +267,10 @@ impl<'a> Mover<'a> {
         }
     }
 
-    /// Takes the next batch from the longest queue, and returns it with the groups that it involves.
-    fn take_batch(&mut self) -> Option<(Vec<GroupId>, Vec<NamedInode>)> {
+    /// Takes the next batch from the longest queue.
+    fn take_batch(&mut self) -> Option<Vec<NamedInode>> {
         self.waiting.retain(|_, queue| !queue.is_empty());
-        let (groups, queue) = self.waiting.iter_mut().max_by_key(|(_, queue)| queue.len())?;
+        let queue = self.waiting.values_mut().max_by_key(|queue| queue.len())?;
         // Half of the slots are kept for full batches while listings are on their way.
         if queue.len() < BATCH_INODES && self.listings > 0 && self.batches >= BATCHES_MAX / 2 {
             return None;
@@ -283,7 +281,7 @@ impl<'a> Mover<'a> {
             names <= MOVED_NAMES_MAX
         };
         let count = queue.iter().take(BATCH_INODES).take_while(fits).count();
-        Some((groups.clone(), queue.drain(..count).collect()))
+        Some(queue.drain(..count).collect())
     }
 
     fn finish(&mut self, step: Step) {
@@ -378,15 +376,10 @@ impl<'a> Mover<'a> {
 }
 
 /// Sends one batch, and returns the fate of each of its inodes.
-async fn move_batch(fs: Arc<Fs>, groups: Vec<GroupId>, mut inodes: Vec<NamedInode>, to: GroupId) -> FsResult<Step> {
+async fn move_batch(fs: Arc<Fs>, mut inodes: Vec<NamedInode>, to: GroupId) -> FsResult<Step> {
     let mut fates = Vec::new();
-    for &group in &groups {
-        // Opening the session also tells this client the group's level.
-        fs.volume.open_session(group).await.map_err(|error| log_errno(&error))?;
-    }
-    let is_possible = groups.iter().all(|group| fs.volume.level(*group) >= MOVES_LEVEL);
     for _ in 0..REFUSALS_MAX {
-        if inodes.is_empty() || !is_possible {
+        if inodes.is_empty() {
             break;
         }
         let op = FsOp::MoveInodes {
@@ -444,13 +437,7 @@ async fn move_in_steps(fs: Arc<Fs>, file: NamedInode, to: GroupId) -> FsResult<b
     let has_all_names = fs.attrs().attr(file.node).await?.nlink as usize == file.names.len();
     let fits = has_all_names && file.names.len() <= MOVED_NAMES_MAX;
     let op = FsOp::MoveInodes { inodes: vec![file], to };
-    let groups = op.destinations();
-    if !fits
-        || groups.len() > DESTINATIONS_MAX
-        || groups
-            .iter()
-            .any(|one| fs.volume.level(one.group) < FILE_TRANSFER_LEVEL)
-    {
+    if !fits || op.destinations().len() > DESTINATIONS_MAX {
         return Ok(false);
     }
 

@@ -1,8 +1,4 @@
 //! Requests to single nodes and groups, for tools that administer a cluster.
-//!
-//! A group's *level* is its feature level, which every member's program must know. Most requests that came with a later
-//! level first call `has_reached`; below that level, a query returns an empty or default answer. Nodes report the
-//! levels to the client, so a read whose answer is ignored serves to wait for a new report.
 
 use bytes::Bytes;
 use metadata::wire::access::Access;
@@ -21,9 +17,6 @@ use metadata::wire::values::Topology;
 use metadata::wire::writers::Writers;
 use multicast::Moment;
 use multicast::ids::{GroupId, Level, ReplicaId};
-use multicast::levels::{
-    ACCESS_LEVEL, COMPACTION_LEVEL, COPIES_LEVEL, HISTORY_LEVEL, IMPORT_LEVEL, LOG_FIRST_LEVEL, TOPOLOGY_LEVEL,
-};
 use std::collections::BTreeMap;
 
 use super::Client;
@@ -58,7 +51,7 @@ impl Client {
     /// The updates that clients have reported to a node in the last `seconds`; `None` if its version keeps none.
     #[doc(hidden)]
     pub async fn node_writers(&self, node: ReplicaId, seconds: u64) -> Result<Option<Writers>> {
-        self.engine.writers_at(node, seconds).await
+        self.engine.writers_at(node, seconds).await.map(Some)
     }
 
     /// Executes a raw update, for maintenance such as the collection of blobs.
@@ -88,9 +81,6 @@ impl Client {
     /// The cluster's topology, if its version is later than `known`. Only operators may change it.
     #[doc(hidden)]
     pub async fn topology(&self, known: u64) -> Result<Option<Topology>> {
-        if !self.has_reached(GroupId::GLOBAL, TOPOLOGY_LEVEL).await? {
-            return Ok(None);
-        }
         match self.query(GroupId::GLOBAL, ReadOp::Topology { known }).await? {
             Ok(ReadAnswer::Topology(found)) => Ok(found),
             _ => Err(Errno::EIO.into()),
@@ -103,7 +93,7 @@ impl Client {
     pub async fn topology_at(&self, node: ReplicaId) -> Result<Option<Topology>> {
         match self
             .engine
-            .read_at(node, GroupId::GLOBAL, ReadOp::Topology { known: 0 }, TOPOLOGY_LEVEL)
+            .read_at(node, GroupId::GLOBAL, ReadOp::Topology { known: 0 })
             .await?
         {
             Ok(ReadAnswer::Topology(found)) => Ok(found),
@@ -114,43 +104,24 @@ impl Client {
     /// A group's data policy and backlogs; `None` below the level of copies.
     #[doc(hidden)]
     pub async fn copies(&self, group: GroupId) -> Result<Option<CopyStatus>> {
-        if !self.has_reached(group, COPIES_LEVEL).await? {
-            return Ok(None);
-        }
         match self.query(group, ReadOp::Copies).await? {
             Ok(ReadAnswer::Copies(status)) => Ok(Some(status)),
             _ => Err(Errno::EIO.into()),
         }
     }
 
-    /// What a group knows of the *sources*, the buckets from which files were imported, by name; nothing below the
-    /// level of imports.
+    /// What a group knows of the *sources*, the buckets from which files were imported, by name.
     #[doc(hidden)]
     pub async fn sources(&self, group: GroupId) -> Result<BTreeMap<String, SourceUse>> {
-        if !self.has_reached(group, IMPORT_LEVEL).await? {
-            return Ok(BTreeMap::new());
-        }
         match self.query(group, ReadOp::Sources).await? {
             Ok(ReadAnswer::Sources(sources)) => Ok(sources.into_iter().collect()),
             _ => Err(Errno::EIO.into()),
         }
     }
 
-    /// The regions of blobs, in their order; `None` for one that the group does not refer to. Below the level of copies
-    /// that is each blob's origin.
+    /// The regions of blobs, in their order; `None` for one that the group does not refer to.
     #[doc(hidden)]
     pub async fn places(&self, group: GroupId, blobs: &[BlobId]) -> Result<Vec<Option<Places>>> {
-        if !self.has_reached(group, COPIES_LEVEL).await? {
-            return Ok(blobs
-                .iter()
-                .map(|blob| {
-                    Some(Places {
-                        stored: vec![blob.origin],
-                        pending: Vec::new(),
-                    })
-                })
-                .collect());
-        }
         let mut all = Vec::new();
         for part in blobs.chunks(BATCH_MAX) {
             all.append(&mut self.fs.writes().places(group, part.to_vec()).await?);
@@ -158,11 +129,9 @@ impl Client {
         Ok(all)
     }
 
-    /// Compacts a file. Fails with `ESTALE` if it is deleted, and with `EOPNOTSUPP` below the level of compaction.
+    /// Compacts a file. Fails with `ESTALE` if it is deleted.
     #[doc(hidden)]
     pub async fn compact(&self, file: NodeRef, how: &Compaction<'_>) -> Result<Compacted> {
-        // This only refreshes the known level, which `compact` checks.
-        self.has_reached(file.home, COMPACTION_LEVEL).await?;
         self.fs.writes().compact(file, how).await
     }
 
@@ -170,27 +139,16 @@ impl Client {
     #[doc(hidden)]
     pub async fn fold_files(
         &self,
-        group: GroupId,
         files: Vec<NodeRef>,
         origin: Origin,
         is_in_use: &(dyn Fn(u16) -> bool + Sync),
     ) -> Folded {
-        match self.has_reached(group, LOG_FIRST_LEVEL).await {
-            Ok(_) => self.fs.writes().fold_files(files, origin, is_in_use).await,
-            Err(error) => Folded {
-                bytes: 0,
-                failed: files.iter().map(|node| node.ino).collect(),
-                error: Some(error),
-            },
-        }
+        self.fs.writes().fold_files(files, origin, is_in_use).await
     }
 
     /// A group's history, with all that it has acknowledged; `None` below the level of history.
     #[doc(hidden)]
     pub async fn history(&self, group: GroupId) -> Result<Option<HistoryStatus>> {
-        if !self.has_reached(group, HISTORY_LEVEL).await? {
-            return Ok(None);
-        }
         match self.engine.read_newest(group, ReadOp::History).await? {
             Ok(ReadAnswer::History(status)) => Ok(Some(*status)),
             _ => Err(Errno::EIO.into()),
@@ -219,13 +177,9 @@ impl Client {
         self.engine.make_room(label, wanting).await
     }
 
-    /// The *access document*, which has the tenants' rights, unless it has the version `known`, or the cluster's level
-    /// has none.
+    /// The *access document*, which has the tenants' rights, unless it has the version `known`.
     #[doc(hidden)]
     pub async fn access(&self, known: u64) -> Result<Option<Access>> {
-        if !self.has_reached(GroupId::GLOBAL, ACCESS_LEVEL).await? {
-            return Ok(None);
-        }
         match self.query(GroupId::GLOBAL, ReadOp::Access { known }).await? {
             Ok(ReadAnswer::Access(found)) => Ok(found.map(|found| *found)),
             other => Err(other.err().as_ref().map_or(Errno::EIO, Errno::from).into()),

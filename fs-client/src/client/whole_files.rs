@@ -7,8 +7,6 @@ use bytes::Bytes;
 use metadata::wire::op::NewNode;
 use metadata::wire::publish::FinalAttributes;
 use metadata::wire::types::{Attr, InodeId};
-use multicast::ids::GroupId;
-use multicast::levels::PUBLISH_LEVEL;
 
 use super::file::{check_is_file, gone_as_stale};
 use super::paths::check_is_directory;
@@ -48,7 +46,6 @@ impl Client {
     /// # }
     /// ```
     pub async fn new_file(&self, path: &str, mode: u16) -> Result<NewFile> {
-        self.check_publish_level().await?;
         let (parent, name) = self.parent_of(path).await?;
         self.check_access(&parent, WRITE | SEARCH).await?;
         let content = self
@@ -92,7 +89,6 @@ impl Client {
     /// The next names of a directory after `after`, in the order of their bytes, with their attributes. The result is
     /// empty at the end. A call costs the same in a directory of any size.
     pub async fn list(&self, path: &str, after: &[u8]) -> Result<Vec<(Bytes, Attr)>> {
-        self.check_publish_level().await?;
         let dir = self.walk(path).await?;
         check_is_directory(&dir)?;
         self.check_access(&dir, READ | SEARCH).await?;
@@ -106,17 +102,6 @@ impl Client {
                 (page, Some(next)) if page.is_empty() => request = next,
                 (page, _) => return Ok(page.into_iter().map(|entry| (entry.name, entry.attr)).collect()),
             }
-        }
-    }
-
-    /// Fails unless the nodes can publish files and list names in their order.
-    #[doc(hidden)]
-    pub async fn check_publish_level(&self) -> Result<()> {
-        match self.has_reached(GroupId::GLOBAL, PUBLISH_LEVEL).await? {
-            true => Ok(()),
-            false => Err(Error::Config(format!(
-                "the cluster is below level {PUBLISH_LEVEL}: upgrade its nodes, and run `globalfs upgrade finish`"
-            ))),
         }
     }
 

@@ -9,17 +9,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::config::topology::CacheEntry;
-use datastore::RelayError;
 use datastore::progress::{self, Meter, Progress};
 use net::{Connection, Endpoint, FrameReceiver, PeerName, codec};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::cache_protocol::{
-    CACHE_CHANNEL, DIALECT_OF_BLOCKS, DIALECT_OF_COPIES, DIALECT_OF_SLICES, Peer, REPLY_BYTES_MAX, Reply, Request,
-    TenantRequest, VERSION,
-};
+use super::cache_protocol::{CACHE_CHANNEL, Peer, REPLY_BYTES_MAX, Reply, Request, TenantRequest, VERSION};
 use crate::tenancy::Tenancy;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -177,26 +173,9 @@ impl Member {
         reply
     }
 
-    /// Sends a request and receives its reply. The request is first adapted to the connection's *dialect*, the newest
-    /// protocol version that both ends know.
+    /// Sends a request and receives its reply.
     async fn call(&self, request: Request, body: Option<Bytes>) -> net::Result<Reply> {
         let connection = self.connect().await?;
-        // An older cache does not know *sources*, the outside buckets from which imported blobs are read. It can still
-        // find such a blob in the cluster's buckets.
-        let request = if connection.dialect() < DIALECT_OF_SLICES {
-            request.without_source()
-        } else {
-            request
-        };
-        let request = match request {
-            Request::GetBlocks { blob, .. } if connection.dialect() < DIALECT_OF_BLOCKS => Request::Get(blob),
-            Request::Copy { .. } if connection.dialect() < DIALECT_OF_COPIES => {
-                let why = format!("cache node {} is too old to copy blobs to other regions", self.name());
-                return Ok(Reply::Refused(RelayError::Failed(why)));
-            }
-            request => request,
-        };
-
         let (sender, mut receiver) = connection.open(CACHE_CHANNEL).await?;
         receiver.limit_frames(REPLY_BYTES_MAX);
         receiver.trust_lengths();
@@ -258,7 +237,7 @@ impl Member {
 async fn receive_reply(receiver: &mut FrameReceiver) -> net::Result<Reply> {
     loop {
         let since = Instant::now();
-        match Reply::decode(&receive_frame(receiver).await?)? {
+        match codec::decode(VERSION, &receive_frame(receiver).await?, REPLY_BYTES_MAX)? {
             Reply::Moving => progress::credit(since),
             reply => return Ok(reply),
         }

@@ -1,6 +1,5 @@
 //! The messages between mounts and the caches that they ask: cache nodes, and *peers*, which are mounts that share their
-//! disk caches. Each request has its own channel, so that a slow fetch holds up no other. A *dialect* is a connection's
-//! protocol version: the newest that both ends know.
+//! disk caches. Each request has its own channel, so that a slow fetch holds up no other.
 //!
 //! A *slice* is a blob whose content was imported from an object in another bucket, its *source*. A tenant reaches
 //! buckets only through cache nodes, which check its requests against the *access document*: the versioned list of all
@@ -12,7 +11,7 @@ use bytes::Bytes;
 use datastore::{BLOB_LEN_BYTES_MAX, BlobRef, BlockTable, Region, RelayError, Warm};
 use metadata::wire::access::{Access, Introduction, Voucher};
 use metadata::wire::types::TimeNs;
-use net::{ChannelKind, codec};
+use net::ChannelKind;
 use serde::{Deserialize, Serialize};
 
 /// The channel of one request and its replies. The arguments are the protocol's number and its version.
@@ -20,12 +19,6 @@ pub const CACHE_CHANNEL: ChannelKind = ChannelKind::new(6, 1);
 /// The channel on which a node lists a region's peers: one [`Subscription`], and then a `Vec<Peer>` after each change.
 pub const PEERS_CHANNEL: ChannelKind = ChannelKind::new(10, 1);
 pub const VERSION: u8 = 1;
-// The lowest dialect that has each feature.
-pub const DIALECT_OF_BLOCKS: u16 = 5;
-pub const DIALECT_OF_COPIES: u16 = 6;
-pub const DIALECT_OF_PROGRESS: u16 = 7;
-pub const DIALECT_OF_SLICES: u16 = 8;
-pub const DIALECT_OF_PEERS: u16 = 8;
 /// The longest request is for a slice, with its object's key.
 pub const REQUEST_BYTES_MAX: usize = 1024;
 pub const REPLY_BYTES_MAX: usize = BLOB_LEN_BYTES_MAX as usize + 256;
@@ -35,7 +28,7 @@ pub enum Request {
     Get(BlobRef),
     Warm(BlobRef, Warm),
     Status,
-    /// The blocks in `start..end`, in bytes. Only where the connection's dialect is [`DIALECT_OF_BLOCKS`] or higher.
+    /// The blocks in `start..end`, in bytes.
     GetBlocks {
         blob: BlobRef,
         start: u32,
@@ -43,9 +36,9 @@ pub enum Request {
     },
     /// Only from tenants. The blob follows in a frame of its own, after [`Reply::Ready`].
     Put(BlobRef),
-    /// Asks for the version of the access document that the node enforces. Needs dialect 5.
+    /// Asks for the version of the access document that the node enforces.
     AccessVersion,
-    /// Puts a blob into another region's bucket. Only from tenants, and with [`DIALECT_OF_COPIES`] or higher.
+    /// Puts a blob into another region's bucket. Only from tenants.
     Copy {
         blob: BlobRef,
         target: Region,
@@ -76,20 +69,6 @@ impl Request {
             | Request::Copy { blob, .. } => Some(blob),
             Request::Status | Request::AccessVersion => None,
         }
-    }
-
-    /// The request for a node that knows no sources. It can still find a slice in the cluster's buckets.
-    #[must_use]
-    pub fn without_source(mut self) -> Request {
-        match &mut self {
-            Request::Get(blob)
-            | Request::Warm(blob, _)
-            | Request::GetBlocks { blob, .. }
-            | Request::Put(blob)
-            | Request::Copy { blob, .. } => *blob = blob.without_source(),
-            Request::Status | Request::AccessVersion => {}
-        }
-        self
     }
 }
 
@@ -139,6 +118,7 @@ impl TenantRequest {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Reply {
+    /// Travels as [`Reply::BlobFollows`] and a further frame.
     Blob(Bytes),
     /// Answers `Request::Warm`, which loads a blob into the cache, looks for it or evicts it. True if the blob is
     /// cached afterwards or, for an eviction, if it was before.
@@ -154,24 +134,10 @@ pub enum Reply {
     /// Instead of `Failed`, for tenants.
     Refused(RelayError),
     AccessVersion(u64),
-    /// The bytes that the request waits for are moving, and another reply follows. Needs [`DIALECT_OF_PROGRESS`].
+    /// The bytes that the request waits for are moving, and another reply follows.
     Moving,
-    /// Instead of `Blob`: the blob follows in a frame of its own, which saves a copy. Needs [`DIALECT_OF_PEERS`].
+    /// The blob follows in a frame of its own, which saves a copy.
     BlobFollows,
-}
-
-impl Reply {
-    /// Decodes a reply. A whole blob is not copied out of its frame.
-    pub fn decode(frame: &Bytes) -> net::Result<Reply> {
-        #[derive(Deserialize)]
-        enum FirstVariant<'a> {
-            Blob(&'a [u8]),
-        }
-        match codec::decode(VERSION, frame, REPLY_BYTES_MAX) {
-            Ok(FirstVariant::Blob(data)) => Ok(Reply::Blob(frame.slice_ref(data))),
-            Err(_) => codec::decode(VERSION, frame, REPLY_BYTES_MAX),
-        }
-    }
 }
 
 /// Asks a node for a region's peers.

@@ -20,7 +20,6 @@ use metadata::wire::outcome::{Errno, OpError};
 use metadata::wire::values;
 use multicast::Level;
 use multicast::ids::{GroupId, ReplicaId};
-use multicast::levels::{REVOCATION_LEVEL, TOPOLOGY_LEVEL};
 use net::Trust;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -263,25 +262,19 @@ pub async fn change(
     mut change: impl FnMut(&mut Topology, Level) -> Result,
 ) -> Result<Topology> {
     let level = client.level(GroupId::GLOBAL).await.map_err(super::client_failure)?;
-    if level < TOPOLOGY_LEVEL {
-        let problem = "the cluster is still at the level of an older release: run `globalfs upgrade finish` first";
-        return Err(Failure::new(ErrorKind::Conflict, problem));
-    }
     loop {
         let present = latest(client, 0).await?.unwrap_or_default();
         let mut next = present
             .with_file(file, level)
             .map_err(|problem| Failure::new(ErrorKind::Config, problem))?;
         change(&mut next, level)?;
-        if level >= REVOCATION_LEVEL {
-            next.note_removed_caches(&present);
-            // This restores revocations that a failover has lost. `identity revoke` reports a full list.
-            next.revoke(
-                Trust::load(&file.authority_file())
-                    .or_kind(ErrorKind::Config)?
-                    .revoked(),
-            );
-        }
+        next.note_removed_caches(&present);
+        // This restores revocations that a failover has lost. `identity revoke` reports a full list.
+        next.revoke(
+            Trust::load(&file.authority_file())
+                .or_kind(ErrorKind::Config)?
+                .revoked(),
+        );
         next.prune_roster();
         if next == present {
             return Ok(present);
@@ -314,5 +307,5 @@ pub async fn change(
 
 /// Whether the cluster's level allows storing a topology.
 pub async fn is_supported(client: &Client) -> Result<bool> {
-    Ok(client.level(GroupId::GLOBAL).await.map_err(super::client_failure)? >= TOPOLOGY_LEVEL)
+    Ok(client.level(GroupId::GLOBAL).await.map_err(super::client_failure)? >= multicast::levels::TOPOLOGY_LEVEL)
 }

@@ -17,7 +17,7 @@ use client_core::session::Expect;
 use metadata::wire::operate::{Directory, GroupMembers, NodeAddress};
 use metadata::wire::protocol::{Reply, Request};
 use metadata::wire::read::{ReadOp, ReadResult};
-use multicast::ids::{GroupId, Level, ReplicaId, VectorClock};
+use multicast::ids::{GroupId, ReplicaId, VectorClock};
 use net::Endpoint;
 use parking_lot::RwLock;
 
@@ -215,18 +215,14 @@ impl Engine {
         }
     }
 
-    /// Reads one node's replica outside the session's causal order. `since` is the level that introduced the read: an
-    /// older node would close the connection.
-    pub async fn read_at(&self, node: ReplicaId, group: GroupId, op: ReadOp, since: Level) -> Result<ReadResult> {
+    /// Reads one node's replica outside the session's causal order.
+    pub async fn read_at(&self, node: ReplicaId, group: GroupId, op: ReadOp) -> Result<ReadResult> {
         let link = self.link(node)?;
         let refused = |why: String| Error::Refused {
             node: link.node.name.clone(),
             why,
         };
         link.connected(Instant::now() + PATIENCE).await.map_err(unanswered)?;
-        if link.dialect().is_some_and(|dialect| dialect < since.0) {
-            return Err(refused("the node's version is too old for this read".into()));
-        }
         let (session, clock) = (self.core().id(), VectorClock::new());
         match self
             .ask_node(

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use client_core::session::Expect;
-use metadata::wire::protocol::{DIALECT_OF_HOLDINGS, HOLDING_INODES_MAX, Holding, Request};
+use metadata::wire::protocol::{HOLDING_INODES_MAX, Holding, Request};
 use metadata::wire::types::InodeId;
 use multicast::ids::{GroupId, LogIndex};
 
@@ -52,9 +52,7 @@ impl Engine {
         for link in voters.into_iter().filter_map(|node| self.links.get(node)) {
             // Starts to connect if need be. A voter that is not connected yet gets a later report.
             link.want();
-            if link.dialect() >= Some(DIALECT_OF_HOLDINGS) {
-                link.post(Request::Holding(holding.clone()), Expect::Other);
-            }
+            link.post(Request::Holding(holding.clone()), Expect::Other);
         }
     }
 }

@@ -30,7 +30,6 @@ use metadata::wire::read::{ReadOp, ReadResult};
 use metadata::wire::subvolume::Label;
 use metadata::wire::types::{Attr, BlobId, InodeId, NodeRef};
 use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId};
-use multicast::levels::JOURNAL_LEVEL;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -44,6 +43,9 @@ use crate::{origin, waiting};
 
 /// At most this many of a journal's lost updates are logged one by one.
 const LOGGED_MAX: usize = 100;
+/// The mount's copy executes entries at [`Level::NEWEST`], and groups from this level on give the same results. Raise
+/// it to any new level that changes what an entry does.
+const OLDEST_MATCHING_LEVEL: Level = Level(8);
 
 /// The metadata as a mount with `durability=fsync` sees them.
 pub struct Journaling {
@@ -319,10 +321,10 @@ impl Journaling {
         (self.on_loss)(loss);
     }
 
-    /// Whether the group is within reach and its level allows journals. A group of a later level than this program
-    /// knows might execute an entry differently from the mount.
+    /// Whether the group is within reach, and is known to execute an entry as the mount's copy does. A group of a later
+    /// level than this program knows might not.
     fn has_journals(&self, group: GroupId) -> bool {
-        (JOURNAL_LEVEL..=Level::NEWEST).contains(&self.level(group)) && self.is_within_reach(group)
+        (OLDEST_MATCHING_LEVEL..=Level::NEWEST).contains(&self.level(group)) && self.is_within_reach(group)
     }
 }
 

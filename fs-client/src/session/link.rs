@@ -298,11 +298,6 @@ impl Link {
         is_sent
     }
 
-    /// The dialect of the connection, if there is one.
-    pub fn dialect(&self) -> Option<u16> {
-        self.state.lock().live.as_ref().map(|live| live.connection.dialect())
-    }
-
     fn not_connected(&self) -> NoReply {
         NoReply::NotSent(format!("node {}: {}", self.node.name, self.state.lock().last_error))
     }

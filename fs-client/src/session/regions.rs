@@ -17,7 +17,7 @@ use client_core::session::Expect;
 use futures::StreamExt;
 use futures::future::{join_all, try_join_all};
 use futures::stream::FuturesUnordered;
-use metadata::wire::protocol::{DIALECT_OF_MIRRORS, Reply, Request};
+use metadata::wire::protocol::{Reply, Request};
 use metadata::wire::read::ReadOp;
 use metadata::wire::types::InodeId;
 use multicast::ids::{GroupId, LogIndex, VectorClock};
@@ -275,7 +275,7 @@ impl Engine {
         let until = Instant::now() + self.config.timeouts.attempt;
         let report = |link: Arc<Link>| async move {
             for inodes in open.chunks(REPORTED_MAX) {
-                if link.connected(until).await.is_ok() && link.dialect() >= Some(DIALECT_OF_MIRRORS) {
+                if link.connected(until).await.is_ok() {
                     let _next_time = link.call(Request::Open(inodes.to_vec()), Expect::Other, until).await;
                 }
             }

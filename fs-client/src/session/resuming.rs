@@ -14,7 +14,6 @@ use client_core::session::Session;
 use metadata::wire::op::FsOp;
 use metadata::wire::types::InodeId;
 use multicast::ids::{Generation, GroupId, SessionId, VectorClock};
-use multicast::levels::JOURNAL_LEVEL;
 use parking_lot::Mutex;
 
 use super::Engine;
@@ -190,7 +189,7 @@ impl Engine {
         self.open_session(home).await?;
 
         // The closing batch ends the previous process's journal, whose leases would otherwise have to time out.
-        if self.config.settings.durability == Durability::Fsync && self.level(home) >= JOURNAL_LEVEL {
+        if self.config.settings.durability == Durability::Fsync {
             let _ = self
                 .update(FsOp::Batch(Journals::closing_batch(
                     home,

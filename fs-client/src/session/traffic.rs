@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use client_core::session::Expect;
-use metadata::wire::protocol::{DIALECT_OF_READS, DIALECT_OF_TRAFFIC, DIALECT_OF_WRITERS, Reply, Request};
+use metadata::wire::protocol::{Reply, Request};
 use metadata::wire::read::ReadOp;
 use metadata::wire::writers::Writers;
 use multicast::ids::{GroupId, ReplicaId};
@@ -77,7 +77,7 @@ impl Engine {
                 if read_bytes == 0 && written_bytes == 0 && !is_due {
                     continue;
                 }
-                if let Some(link) = engine.nearest_link(DIALECT_OF_TRAFFIC) {
+                if let Some(link) = engine.nearest_link() {
                     let (session, label) = (engine.core().id(), config.label.clone());
                     link.post(
                         Request::Traffic {
@@ -97,7 +97,7 @@ impl Engine {
     fn report_reads(&self) {
         let counts = Vec::from_iter(std::mem::take(&mut *self.read_counts.0.lock()));
         if !counts.is_empty()
-            && let Some(link) = self.nearest_link(DIALECT_OF_READS)
+            && let Some(link) = self.nearest_link()
             && link.node.region == self.config.region
         {
             link.post(Request::ReportReads(counts), Expect::Other);
@@ -105,33 +105,24 @@ impl Engine {
     }
 
     /// Takes the counts of updates, and returns their report with the link to send it on. `None` if there are no
-    /// counts, or no connected node understands such reports.
+    /// counts, or no node is connected.
     pub(super) fn writers_report(&self) -> Option<(Arc<Link>, Request)> {
         let report = self
             .update_counts
             .take(&self.config.region, self.config.tenancy.is_some())?;
-        Some((self.nearest_link(DIALECT_OF_WRITERS)?, Request::ReportWriters(report)))
+        Some((self.nearest_link()?, Request::ReportWriters(report)))
     }
 
-    /// A connected node with at least this protocol version, preferably a live one in the client's region.
-    fn nearest_link(&self, dialect: u16) -> Option<Arc<Link>> {
-        let usable = self
-            .links
-            .all()
-            .into_iter()
-            .filter(|link| link.dialect() >= Some(dialect));
-        usable.min_by_key(|link| (!link.may_be_up(), link.node.region != self.config.region))
+    /// A connected node, preferably a live one in the client's region.
+    fn nearest_link(&self) -> Option<Arc<Link>> {
+        let connected = self.links.all().into_iter().filter(|link| link.connection().is_some());
+        connected.min_by_key(|link| (!link.may_be_up(), link.node.region != self.config.region))
     }
 
-    /// The reports that a node has received within the last `seconds`; `None` if its version keeps none.
-    pub(crate) async fn writers_at(&self, node: ReplicaId, seconds: u64) -> Result<Option<Writers>> {
-        // This connects, which settles the dialect.
-        self.ask_node(node, Request::Members).await?;
-        if self.link(node)?.dialect() < Some(DIALECT_OF_WRITERS) {
-            return Ok(None);
-        }
+    /// The reports that a node has received within the last `seconds`.
+    pub(crate) async fn writers_at(&self, node: ReplicaId, seconds: u64) -> Result<Writers> {
         match self.ask_node(node, Request::Writers { seconds }).await? {
-            Reply::Writers(writers) => Ok(Some(writers)),
+            Reply::Writers(writers) => Ok(writers),
             _ => Err(Error::Refused {
                 node: node.to_string(),
                 why: "no counts of updates".into(),

@@ -76,7 +76,6 @@ impl Plan {
         let client = Client::from_config(&cluster.file, options)
             .await
             .map_err(client_failure)?;
-        client.check_publish_level().await.map_err(client_failure)?;
         if self.target.is_in_volume() && client.fs().is_read_only() {
             return Err(Failure::new(
                 ErrorKind::NotPermitted,

@@ -202,7 +202,6 @@ impl Compactor {
         let substitute = cluster.suspensions().0.get(&origin).copied().flatten();
         let folded = client
             .fold_files(
-                home,
                 files,
                 Origin {
                     region: origin,

@@ -2,7 +2,6 @@
 
 use metadata::wire::op::{NewNode, RenameMode, XattrCondition};
 use metadata::wire::types::Attr;
-use multicast::Level;
 
 use super::*;
 use crate::fs::{CreateOutcome, NewEntry};
@@ -100,26 +99,6 @@ async fn a_tree_moves_with_few_requests() {
         }
     );
     assert_eq!(cluster.counts().0 - before, 2 * DIRECTORIES + 1);
-    assert_eq!(left_behind(&cluster).await, 0);
-}
-
-#[tokio::test]
-async fn below_the_level_files_move_with_one_request_each() {
-    let cluster = MemCluster::new(2);
-    *cluster.level.lock() = Some(Level(MOVES_LEVEL.0 - 1));
-    tree(&client(&cluster)).await;
-    cluster.trips();
-    let progress = move_all(&cluster, drop).await.unwrap();
-    assert_eq!(
-        progress,
-        MoveProgress {
-            found: ENTRIES,
-            done: ENTRIES,
-            moved: ENTRIES,
-            kept: 0
-        }
-    );
-    assert_eq!(count(&cluster, "MoveInode"), ENTRIES);
     assert_eq!(left_behind(&cluster).await, 0);
 }
 

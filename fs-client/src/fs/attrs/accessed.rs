@@ -9,7 +9,6 @@ use std::time::{Duration, SystemTime};
 use metadata::wire::op::FsOp;
 use metadata::wire::types::{Attr, FileKind, InodeId, TimeNs};
 use multicast::ids::GroupId;
-use multicast::levels::ATIME_LEVEL;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -89,8 +88,7 @@ pub(super) fn spawn_reporter(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
             let files = std::mem::take(&mut *accessed.files.lock());
             for (home, files) in files {
                 // Access times are not worth waiting for a cut region, or registering a session.
-                let is_there = fs.volume.is_session_open(home) && fs.volume.is_within_reach(home);
-                if !is_there || fs.volume.level(home) < ATIME_LEVEL {
+                if !fs.volume.is_session_open(home) || !fs.volume.is_within_reach(home) {
                     continue;
                 }
                 let (fs, op) = (

@@ -5,7 +5,6 @@ use bytes::Bytes;
 use metadata::wire::acl;
 use metadata::wire::op::{NewNode, SetAttr, UNMASKED};
 use metadata::wire::types::{Attr, NodeRef};
-use multicast::levels::ACL_LEVEL;
 
 use super::Attrs;
 use crate::errno::Errno;
@@ -14,16 +13,6 @@ use crate::fs::{FsResult, NewEntry};
 const SET_GROUP_ID: u16 = 0o2000;
 
 impl Attrs<'_> {
-    /// Refuses an ACL if the group's level does not support it.
-    pub(super) fn check_acl(self, node: NodeRef, name: &[u8]) -> FsResult<()> {
-        let is_acl = name == acl::ACCESS || name == acl::DEFAULT;
-        if is_acl && self.fs.volume.level(node.home) < ACL_LEVEL {
-            Err(Errno::EOPNOTSUPP)
-        } else {
-            Ok(())
-        }
-    }
-
     /// To be called before an xattr is set. An access ACL changes the mode, so it clears the set-group-id bit unless the
     /// caller `may_keep` it. The bit goes first, so that no mount sees it together with the new permissions.
     pub async fn clear_set_group_id_for_acl(
@@ -35,7 +24,6 @@ impl Attrs<'_> {
         if name != acl::ACCESS {
             return Ok(());
         }
-        self.check_acl(node, name)?;
         let attr = self.show(&*self.attr(node).await?);
         if attr.mode & SET_GROUP_ID != 0 && !may_keep(&attr) {
             self.set_attr(
@@ -73,9 +61,6 @@ impl Attrs<'_> {
 
     /// Whether a directory has a default ACL, if the cache knows.
     pub(in crate::fs) fn has_default_acl_cached(self, dir: NodeRef) -> Option<bool> {
-        if self.fs.volume.level(dir.home) < ACL_LEVEL {
-            return Some(false);
-        }
         Some(self.xattr_cached(dir.ino, acl::DEFAULT)?.is_ok())
     }
 }

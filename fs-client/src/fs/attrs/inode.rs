@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use metadata::wire::op::{FsOp, SetAttr, SetTime, XattrCondition};
+use metadata::wire::op::{FsOp, SetAttr, XattrCondition};
 use metadata::wire::outcome::Done;
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use metadata::wire::types::{Attr, FILE_BYTES_MAX, FileKind, InodeId, NodeRef, TimeNs};
-use multicast::levels::NEXT_ERA_LEVEL;
+use metadata::wire::types::{Attr, FILE_BYTES_MAX, FileKind, InodeId, NodeRef};
 
 use super::Attrs;
 use super::changed_files::ChangedFiles;
@@ -216,17 +215,8 @@ impl<'a> Attrs<'a> {
             let mut facts = Facts::new(self.fs.timeouts.deadline);
             loop {
                 let node = facts.at_home(node);
-                let mut set = set.clone();
-                if self.fs.volume.level(node.home) < NEXT_ERA_LEVEL {
-                    // Clamp times that are too late for the group's format.
-                    for time in [&mut set.atime, &mut set.mtime].into_iter().flatten() {
-                        if let SetTime::Next(_) = time {
-                            *time = SetTime::At(TimeNs(i64::MAX));
-                        }
-                    }
-                }
                 let empties = set.size == Some(0);
-                let op = FsOp::SetAttr { node, set };
+                let op = FsOp::SetAttr { node, set: set.clone() };
                 match self.fs.update(op, &mut facts).await? {
                     Some(Done::Node { attr, .. }) => {
                         if empties {
@@ -301,7 +291,6 @@ impl<'a> Attrs<'a> {
     /// setxattr(2).
     pub async fn set_xattr(self, node: NodeRef, name: Bytes, value: Bytes, condition: XattrCondition) -> FsResult<()> {
         check_xattr(&name)?;
-        self.check_acl(node, &name)?;
         if value.len() > XATTR_BYTES_MAX {
             return Err(Errno::E2BIG);
         }

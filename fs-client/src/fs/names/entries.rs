@@ -17,7 +17,6 @@ use metadata::wire::outcome::{Done, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{Attr, Dirent, FileKind, InodeId, NAME_BYTES_MAX, NodeRef, SYMLINK_BYTES_MAX};
 use multicast::ids::GroupId;
-use multicast::levels::WHITEOUT_LEVEL;
 
 use super::Names;
 use super::facts::Facts;
@@ -353,9 +352,6 @@ impl<'a> Names<'a> {
             match (mode, &target) {
                 (RenameMode::NoReplace, Some(_)) if facts.is_first_try() => return Err(Errno::EEXIST),
                 (RenameMode::Exchange, None) => return Err(Errno::ENOENT),
-                (RenameMode::Whiteout { .. }, _) if self.fs.volume.level(from_parent.home) < WHITEOUT_LEVEL => {
-                    return Err(Errno::EINVAL);
-                }
                 // Two names of one inode both stay, but the two were seen at different times: the namespace decides.
                 _ => {}
             }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::Done;
 use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
-use multicast::levels::NAMELESS_LEVEL;
 
 use super::Names;
 use super::entries::gone;
@@ -47,9 +46,6 @@ impl Names<'_> {
         loop {
             let parent = facts.at_home(dir);
             self.fs.ensure_session(parent.home).await;
-            if self.fs.volume.level(parent.home) < NAMELESS_LEVEL {
-                return Err(Errno::EOPNOTSUPP);
-            }
             let mode = self.fs.attrs().mode_in(parent, entry).await.map_err(gone)?;
             let op = FsOp::CreateNameless {
                 parent,

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use metadata::wire::op::NewNode;
 use metadata::wire::types::{InodeId, NodeRef};
 use multicast::ids::GroupId;
-use multicast::levels::YIELD_LEVEL;
 
 use super::Names;
 
@@ -41,13 +40,12 @@ impl Names<'_> {
         else {
             return node.clone();
         };
-        let is_known = |group| self.fs.volume.level(group) >= YIELD_LEVEL;
-        match refusals > 0 && placement != parent.home && is_known(placement) && is_known(parent.home) {
-            true => NewNode::Resharded {
-                placement,
-                offset: refusals as u8,
-            },
-            false => node.clone(),
+        if refusals == 0 || placement == parent.home {
+            return node.clone();
+        }
+        NewNode::Resharded {
+            placement,
+            offset: refusals as u8,
         }
     }
 

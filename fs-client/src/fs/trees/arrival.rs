@@ -25,7 +25,6 @@ use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::registry::{GroupIntent, Intent, IntentState, Record, Subject};
 use metadata::wire::types::{FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
-use multicast::levels::{COPIES_LEVEL, REGISTRY_LEVEL};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -52,8 +51,9 @@ impl<'a> Trees<'a> {
         replaced: Option<NodeRef>,
     ) -> BoxFuture<'a, FsResult<()>> {
         Box::pin(async move {
-            // Tools have no buckets, and protect their results themselves.
-            let is_concerned = self.fs.blobs.is_some() && self.fs.volume.level(to.home) >= REGISTRY_LEVEL;
+            // Tools have no buckets, and protect their results themselves. A directory of a past state, whose home is
+            // the reserved group, takes no names, so its policy must not spread.
+            let is_concerned = self.fs.blobs.is_some() && to.home != GroupId::RESERVED;
             if !is_concerned || from.is_some_and(|from| from.ino == to.ino) || !(Walk::CONTENTS.wants)(node.kind) {
                 return Ok(());
             }
@@ -349,9 +349,6 @@ impl<'a> Trees<'a> {
 
     /// The regions of a group's policy.
     pub async fn group_policy(self, group: GroupId) -> Result<Vec<u16>> {
-        if self.fs.volume.level(group) < COPIES_LEVEL {
-            return Ok(Vec::new());
-        }
         let Ok(ReadAnswer::Copies(status)) = self.fs.volume.read(group, ReadOp::Copies).await? else {
             return Err(Errno::EIO.into());
         };
@@ -401,7 +398,7 @@ impl<'a> Trees<'a> {
     /// tree's new directory, and its policy does not reach inodes that live in other groups.
     pub fn adopt_group_policy(self, top: NodeRef, group: GroupId) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            if top.home == group || self.fs.volume.level(group) < REGISTRY_LEVEL || !(Walk::CONTENTS.wants)(top.kind) {
+            if top.home == group || !(Walk::CONTENTS.wants)(top.kind) {
                 return Ok(());
             }
             let wanted = InodePolicy {

@@ -16,7 +16,6 @@ use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::wire::registry::{Intent, Record, Registry, RegistryChange, Subject};
 use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
-use multicast::levels::{COMMAND_KIND_LEVEL, REGISTRY_LEVEL};
 
 use super::Trees;
 use crate::errno::Errno;
@@ -76,15 +75,10 @@ impl Located {
 }
 
 impl Trees<'_> {
-    /// Whether this client can use the registry. False for a tenant, and until the global group is known to have
-    /// `REGISTRY_LEVEL`.
+    /// Whether this client can use the registry. False for a tenant.
     #[must_use]
     pub fn has_registry(self) -> bool {
-        self.fs.tenancy.is_none() && self.fs.volume.level(GroupId::GLOBAL) >= REGISTRY_LEVEL
-    }
-
-    fn has_command_kinds(self) -> bool {
-        self.fs.volume.level(GroupId::GLOBAL) >= COMMAND_KIND_LEVEL
+        self.fs.tenancy.is_none()
     }
 
     /// The registry, read causally; empty without [one](Self::has_registry).
@@ -107,10 +101,7 @@ impl Trees<'_> {
             let after = registry.entries.keys().next_back().copied();
             // A replica leaves out the page if the version is its own. No page is left out for version 0.
             let version = if after.is_none() { known.version } else { 0 };
-            let op = match self.has_command_kinds() {
-                true => ReadOp::TypedRegistry { known: version, after },
-                false => ReadOp::Registry { known: version, after },
-            };
+            let op = ReadOp::TypedRegistry { known: version, after };
             let Ok(ReadAnswer::Registry(page)) = read(op).await? else {
                 return Err(Errno::EIO.into());
             };
@@ -134,11 +125,6 @@ impl Trees<'_> {
 
     /// Writes a record, if there is a registry. False if its entry no longer has the version `expected`.
     pub async fn record(self, record: Record, expected: Option<u64>) -> Result<bool> {
-        let record = if self.has_command_kinds() {
-            record
-        } else {
-            record.without_kind()
-        };
         self.register(RegistryChange {
             subject: record.subject(),
             expected,

@@ -16,7 +16,6 @@ use metadata::wire::op::FsOp;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{Attr, FileKind, NodeRef};
 use multicast::ids::GroupId;
-use multicast::levels::{ENFORCEMENT_LEVEL, REGISTRY_LEVEL};
 use multicast::safeguard::Safeguard;
 
 use super::arrival::REGISTRY_PATIENCE;
@@ -52,8 +51,8 @@ impl<'a> Trees<'a> {
         };
 
         Box::pin(async move {
-            let is_concerned = self.fs.blobs.is_some() && self.fs.volume.level(to.home) >= REGISTRY_LEVEL;
-            if !is_concerned || from.is_some_and(|from| from.ino == to.ino) || !(Walk::CONTENTS.wants)(node.kind) {
+            let is_tool = self.fs.blobs.is_none();
+            if is_tool || from.is_some_and(|from| from.ino == to.ino) || !(Walk::CONTENTS.wants)(node.kind) {
                 return Ok(());
             }
 
@@ -139,17 +138,9 @@ impl<'a> Trees<'a> {
 
     /// Removes these entries from the uncovered inodes that the group `home` has recorded.
     async fn clear(self, home: GroupId, entries: Vec<Uncovered>) -> Result<()> {
-        if self.fs.volume.level(home) >= ENFORCEMENT_LEVEL {
-            let outcome = self
-                .fs
-                .volume
-                .update(FsOp::Policy {
-                    home,
-                    change: PolicyChange::Covered(entries),
-                })
-                .await?;
-            outcome.map_err(|_| Errno::EIO)?;
-        }
+        let change = PolicyChange::Covered(entries);
+        let outcome = self.fs.volume.update(FsOp::Policy { home, change }).await?;
+        outcome.map_err(|_| Errno::EIO)?;
         Ok(())
     }
 

@@ -20,7 +20,6 @@ use metadata::wire::outcome::{Done, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{BlobRef, NodeRef};
 use metadata::wire::values::Source;
-use multicast::levels::{COMPACTION_LEVEL, LOG_FIRST_LEVEL};
 
 use super::Writes;
 use super::folding::Origin;
@@ -68,7 +67,7 @@ pub(super) struct Upload {
 }
 
 impl<'a> Writes<'a> {
-    /// Compacts a file. Fails with `ESTALE` if it is deleted, and with `EOPNOTSUPP` below level 5.
+    /// Compacts a file. Fails with `ESTALE` if it is deleted.
     pub fn compact(self, node: NodeRef, how: &'a Compaction<'_>) -> BoxFuture<'a, Result<Compacted>> {
         self.compact_from(node, how, None)
     }
@@ -157,10 +156,6 @@ impl<'a> Writes<'a> {
     pub(super) async fn layout(self, node: &mut NodeRef, mut offset: u64) -> Result<Layout> {
         let (mut pieces, mut moves) = (Vec::new(), 0);
         loop {
-            // Not `Fs::ask`: an older node would close the connection on a question that it does not know.
-            if self.fs.volume.level(node.home) < COMPACTION_LEVEL {
-                return Err(Errno::EOPNOTSUPP.into());
-            }
             let page = match self
                 .fs
                 .volume
@@ -188,7 +183,7 @@ impl<'a> Writes<'a> {
     /// Uploads one batch and commits its blob. Returns the number of bytes that have moved.
     async fn rewrite(self, node: NodeRef, batch: &Batch, origin: Option<Origin>) -> Result<u64> {
         let Upload { rewrite, stored } = self.upload_batch(node, batch).await?;
-        let op = match origin.filter(|_| self.fs.volume.level(node.home) >= LOG_FIRST_LEVEL) {
+        let op = match origin {
             Some(origin) => FsOp::RewriteMany {
                 home: node.home,
                 origin: origin.region,

@@ -27,7 +27,6 @@ use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::suspension::Suspensions;
 use metadata::wire::types::{Attr, BlobId, BlobRef, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
-use multicast::levels::{COPIES_LEVEL, SUSPENSION_LEVEL};
 use multicast::safeguard::Safeguard;
 
 use super::Writes;
@@ -86,7 +85,7 @@ impl Writes<'_> {
     /// The policy that writers in the group `home` must meet, given the suspended regions. The mount's topology may be
     /// old, so it only decides whether to ask the group, whose answer includes all of this mount's updates.
     pub(in crate::fs) async fn in_effect(self, policy: InodePolicy, home: GroupId) -> FsResult<InodePolicy> {
-        if !self.state.suspensions.read().affect(&policy.regions) || self.fs.volume.level(home) < SUSPENSION_LEVEL {
+        if !self.state.suspensions.read().affect(&policy.regions) {
             return Ok(policy);
         }
         match self
@@ -142,9 +141,6 @@ impl Writes<'_> {
             Box::pin(async move {
                 let Some(fs) = this.upgrade() else { return Vec::new() };
                 let node = find(&fs);
-                if fs.volume.level(node.home) < COPIES_LEVEL {
-                    return Vec::new();
-                }
                 let mut regions = fs.writes().inode_policy(node).await.unwrap_or_default().regions;
                 if let Ok(Ok(ReadAnswer::Copies(status))) = fs.volume.read(node.home, ReadOp::Copies).await {
                     regions.extend(status.policy.unwrap_or_default().regions);
@@ -163,7 +159,8 @@ impl Writes<'_> {
     /// request.
     pub(super) fn may_wait_for_copies(self, ino: InodeId) -> Option<bool> {
         let home = self.fs.table.home(ino);
-        if self.fs.volume.level(home) < COPIES_LEVEL {
+        // The reserved group is the home of the inodes of past states, which have no updates to wait for.
+        if home == GroupId::RESERVED {
             return Some(false);
         }
 

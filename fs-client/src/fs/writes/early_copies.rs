@@ -252,8 +252,7 @@ impl<'a> Writes<'a> {
                         tracing::warn!(
                             %error,
                             "files with --sync are copied only after their commit, so the loss of this region can damage \
-                             one that is being overwritten; have the operator upgrade the cache nodes, and let them \
-                             write to all buckets"
+                             one that is being overwritten; have the operator let the cache nodes write to all buckets"
                         );
                     });
                     Ok(())

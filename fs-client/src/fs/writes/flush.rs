@@ -566,20 +566,9 @@ impl<'a> Writes<'a> {
                 None => {
                     let node = facts.at_home(self.fs.node(file.ino));
                     self.write_op(file, node, changes.clone(), delivery)
-                        .await
-                        .map_err(Failure::Retry)?
                 }
             };
             let update = Arc::new(Update::fenced(op, self.with_state(file, |state| state.fence())));
-            // The file may have moved to a group that an upgrade has not reached.
-            if update.op.has_tail()
-                && update
-                    .destinations
-                    .iter()
-                    .any(|to| self.fs.volume.level(to.group) < update.op.level())
-            {
-                return Ok(CommitOutcome::NotInline);
-            }
 
             self.with_state(file, |state| state.mark_sent(delivery));
             let settled = self.settle_write(&update, delivery).await;

@@ -16,7 +16,6 @@ use metadata::wire::compaction::{Layout, REWRITES_MAX, Rewrite};
 use metadata::wire::op::FsOp;
 use metadata::wire::types::{InodeId, NodeRef};
 use multicast::ids::GroupId;
-use multicast::levels::LOG_FIRST_LEVEL;
 use parking_lot::Mutex;
 
 use super::Writes;
@@ -148,10 +147,10 @@ impl<'a> Writes<'a> {
         step
     }
 
-    /// Uploads the tail of a file that has only one piece. A file that has got further pieces, or whose group is below
-    /// `LOG_FIRST_LEVEL`, is instead compacted at once, by updates of its own.
+    /// Uploads the tail of a file that has only one piece. A file that has got further pieces is instead compacted at
+    /// once, by updates of its own.
     async fn upload_tails(self, node: NodeRef, layout: &Layout, round: &Round<'_>) -> Result<Step> {
-        if layout.pieces.len() > 1 || self.fs.volume.level(node.home) < LOG_FIRST_LEVEL {
+        if layout.pieces.len() > 1 {
             self.compact_from(node, &round.how, Some(round.origin)).await?;
             return Ok(Step::Finished);
         }

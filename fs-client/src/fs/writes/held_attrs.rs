@@ -9,11 +9,9 @@ use std::sync::atomic::Ordering;
 use metadata::wire::acl;
 use metadata::wire::op::{Change, FsOp, SetAttr, SetTime};
 use metadata::wire::types::{Attr, NodeRef};
-use multicast::levels::WRITE_AND_SET_LEVEL;
 
 use super::Writes;
 use super::state::Delivery;
-use crate::fs::FsResult;
 use crate::fs::file::OpenFile;
 
 const SET_ID: u16 = 0o6000;
@@ -22,10 +20,7 @@ impl Writes<'_> {
     /// Holds a change until the file's first flush, if that is harmless, and returns the attributes as changed. `None`
     /// if the caller must send the change now.
     pub(in crate::fs) fn hold_attrs(self, node: NodeRef, set: &SetAttr) -> Option<Attr> {
-        if !self.state.drafts.are_enabled()
-            || self.fs.is_linearizable()
-            || self.fs.volume.level(node.home) < WRITE_AND_SET_LEVEL
-        {
+        if !self.state.drafts.are_enabled() || self.fs.is_linearizable() {
             return None;
         }
         let file = self
@@ -64,7 +59,7 @@ impl Writes<'_> {
     }
 
     /// The update that commits these changes of a flush, together with the file's held attributes.
-    pub(super) async fn write_op(
+    pub(super) fn write_op(
         self,
         file: &OpenFile,
         node: NodeRef,
@@ -72,27 +67,22 @@ impl Writes<'_> {
         &Delivery {
             at, kill_privileges, ..
         }: &Delivery,
-    ) -> FsResult<FsOp> {
-        let mut mtime = None;
+    ) -> FsOp {
         if let Some(held) = self.with_state(file, |state| state.held().cloned()) {
             let set = SetAttr {
                 kill_privileges: kill_privileges || held.kill_privileges,
                 ..held
             };
-            if self.fs.volume.level(node.home) >= WRITE_AND_SET_LEVEL {
-                return Ok(FsOp::WriteAndSet { node, at, changes, set });
-            }
-            // The file has moved to a group that an upgrade has not reached.
-            mtime = Some(self.fs.attrs().send_attr(node, &set).await?.mtime).filter(|_| set.mtime.is_some());
+            return FsOp::WriteAndSet { node, at, changes, set };
         }
-        Ok(FsOp::Write {
+        FsOp::Write {
             node,
             at,
             changes,
             size_min: 0,
-            mtime,
+            mtime: None,
             kill_privileges,
-        })
+        }
     }
 
     pub(in crate::fs) fn holds_attrs(self, file: &OpenFile) -> bool {

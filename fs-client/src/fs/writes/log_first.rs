@@ -19,7 +19,6 @@ use futures::future::join_all;
 use metadata::wire::compaction::TAIL_BYTES_MAX;
 use metadata::wire::op::Change;
 use metadata::wire::types::NodeRef;
-use multicast::levels::LOG_FIRST_LEVEL;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
@@ -99,7 +98,6 @@ impl Writes<'_> {
         };
         // The budget is asked last, because it counts the file and reserves its bytes.
         let is_admitted = (file.draft().is_some() || is_empty())
-            && self.fs.volume.level(holder.home) >= LOG_FIRST_LEVEL
             && self.fs.volume.has_local_primary(holder.home)
             && self.fs.known_label(holder).is_some_and(|label| !label.is_encrypted())
             && self.may_wait_for_copies(holder.ino) == Some(false)

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use client_core::compaction::Scope;
 use metadata::wire::compaction::{TAIL_BYTES_MAX, TAIL_ROWS_MAX};
-use multicast::levels::COMPACTION_LEVEL;
 
 use super::Writes;
 use super::buffer::Data;
@@ -52,7 +51,6 @@ impl Writes<'_> {
                 .iter()
                 .all(|segment| matches!(segment.data, Data::Frozen { .. }))
             && bytes <= self.fs.limits.inline_bytes_max.into()
-            && self.fs.volume.level(node.home) >= COMPACTION_LEVEL
             && file.draft().is_none()
             && (file.tails.is_synced.load(Ordering::Relaxed) || !is_leased())
     }

@@ -25,7 +25,6 @@ use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 use metadata::wire::values::COOKIE_RESERVED_MAX;
 use multicast::Moment;
 use multicast::ids::GroupId;
-use multicast::levels::HISTORY_LEVEL;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
@@ -84,10 +83,7 @@ fn directory(ino: InodeId, home: GroupId) -> NodeRef {
 impl Engine {
     /// See [`Volume::snapshots_of`](super::Volume::snapshots_of).
     pub(super) async fn snapshots_directory(&self, dir: NodeRef) -> Result<Option<Attr>> {
-        if !self.config.settings.snapshots
-            || self.is_past_inode(dir.ino)
-            || self.core().level(GroupId::GLOBAL) < HISTORY_LEVEL
-        {
+        if !self.config.settings.snapshots || self.is_past_inode(dir.ino) {
             return Ok(None);
         }
         let is_on = self.past.recent.lock().is_on() || {
@@ -270,11 +266,6 @@ impl Engine {
 
     /// Finds the root of a mounted snapshot, by looking up its path at its moment.
     async fn find_root(&self, PastDirectory { names, bookmark }: &PastDirectory) -> Result<PastInode> {
-        // This read only makes the level known: a node reports its groups' levels before its first answer.
-        let _ = self.read_behind(GroupId::GLOBAL, ReadOp::Usage, None).await?;
-        if self.core().level(GroupId::GLOBAL) < HISTORY_LEVEL {
-            return Err(Errno::ENOENT.into());
-        }
         let moment = self.resolve(bookmark.clone()).await?.ok_or(Errno::ENOENT)?;
         let mut dir = directory(InodeId::ROOT, GroupId::GLOBAL);
         for name in names {

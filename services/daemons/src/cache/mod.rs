@@ -24,7 +24,6 @@ use fs_client::connect::cache_member::Member;
 use fs_client::connect::cache_protocol::{Peer, Reply, Request, Subscription, Usage};
 use fs_client::connect::{self, ClientOptions, topology};
 use futures::future::join_all;
-use multicast::levels::COPIES_LEVEL;
 use net::{ClusterCa, Endpoint, Role};
 use tokio::time::timeout;
 
@@ -53,13 +52,7 @@ pub async fn add(client: &Client, file: &Cluster, cluster: &Cluster, entry: &Cac
     let ca = ca.or_kind_with(ErrorKind::Config, || "loading the cluster's certificate authority")?;
     let (certificate, key) = cluster.identity_files(Role::Node, name);
     let mut is_readmitted = false;
-    let add = |next: &mut Topology, level| {
-        if level < COPIES_LEVEL {
-            return Err(Failure::new(
-                ErrorKind::Conflict,
-                format!("cache nodes need level {COPIES_LEVEL}: run `globalfs upgrade finish` first"),
-            ));
-        }
+    let add = |next: &mut Topology, _| {
         // Earlier releases forgot cache nodes in a restore, so scripts add them again.
         if next.restored.is_some() {
             next.caches.retain(|cache| cache.name != *name);

@@ -9,9 +9,7 @@ use std::time::Duration;
 
 use cluster::config::{Cluster, Node};
 use datastore::Region;
-use fs_client::connect::cache_protocol::{
-    DIALECT_OF_PEERS, PEERS_CHANNEL, Peer, REQUEST_BYTES_MAX, Subscription, VERSION,
-};
+use fs_client::connect::cache_protocol::{PEERS_CHANNEL, Peer, REQUEST_BYTES_MAX, Subscription, VERSION};
 use net::{Endpoint, FrameReceiver, FrameSender, Incoming, PeerName, Role, codec};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{sleep, timeout};
@@ -66,12 +64,6 @@ pub(super) struct Subscribed {
 impl Subscribed {
     pub(super) async fn at(node: &Node, endpoint: &Endpoint, subscription: Subscription) -> net::Result<Subscribed> {
         let connection = endpoint.dial(&node.address, &node.name).await?;
-        if connection.dialect() < DIALECT_OF_PEERS {
-            return Err(net::Error::Refused(
-                "the node's release is too old to list mounts".into(),
-            ));
-        }
-
         let (sender, mut receiver) = connection.open(PEERS_CHANNEL).await?;
         receiver.limit_frames(LIST_BYTES_MAX);
         sender.send(codec::encode(VERSION, &subscription)?).await?;

@@ -87,7 +87,7 @@ impl PeerServer {
             return connection.close("malformed request");
         };
 
-        let answer = report_progress(&connection, &sender, self.progress.follow(self.answer(&peer, request))).await;
+        let answer = report_progress(&sender, self.progress.follow(self.answer(&peer, request))).await;
         let (reply, _held) = answer.unwrap_or_else(|why| (Reply::Failed(why), Held::Nothing));
 
         let began = Instant::now();

@@ -1,14 +1,13 @@
 //! What cache nodes and mounts that share their caches have in common: counting and sending their replies.
 //!
-//! The *asker* is the client that has sent the request. A connection's *dialect* is its protocol version; an asker with
-//! an older one does not get the newer kinds of reply.
+//! The *asker* is the client that has sent the request.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use datastore::progress::{self, Progress};
 use datastore::{BlobRef, BlobStore, Cache};
-use fs_client::connect::cache_protocol::{DIALECT_OF_PEERS, DIALECT_OF_PROGRESS, Reply, Usage, VERSION};
+use fs_client::connect::cache_protocol::{Reply, Usage, VERSION};
 use net::{Connection, FrameReceiver, FrameSender, codec};
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -63,7 +62,7 @@ impl CountedStore {
 
 /// Runs `work`, and sends `Reply::Moving` at intervals while its transfers make progress, so that the asker does not
 /// time out.
-pub async fn report_progress<T>(connection: &Connection, sender: &FrameSender, work: impl Future<Output = T>) -> T {
+pub async fn report_progress<T>(sender: &FrameSender, work: impl Future<Output = T>) -> T {
     let progress = Progress::default();
     let mut work = std::pin::pin!(progress.record(work));
     loop {
@@ -73,7 +72,6 @@ pub async fn report_progress<T>(connection: &Connection, sender: &FrameSender, w
         }
 
         if progress.time() > reported
-            && connection.dialect() >= DIALECT_OF_PROGRESS
             && let Ok(frame) = codec::encode(VERSION, &Reply::Moving)
         {
             let _ = sender.try_send(frame);
@@ -86,7 +84,7 @@ pub async fn deliver(reply: Reply, connection: &Connection, sender: &FrameSender
     let delivered = async {
         match reply {
             // The blob goes in a frame of its own, because encoding it would copy its bytes.
-            Reply::Blob(data) if connection.dialect() >= DIALECT_OF_PEERS => {
+            Reply::Blob(data) => {
                 sender.send(codec::encode(VERSION, &Reply::BlobFollows)?).await?;
                 sender.send(data).await?;
             }

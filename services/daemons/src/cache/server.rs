@@ -261,7 +261,7 @@ impl Server {
             Role::Tenant => match codec::decode::<TenantRequest>(VERSION, &frame, REQUEST_BYTES_MAX) {
                 Ok(asked) => {
                     let turn = self.progress.follow(self.tenants.admit(&peer.name, &asked));
-                    let turn = report_progress(&connection, &sender, turn).await;
+                    let turn = report_progress(&sender, turn).await;
                     (Ok(asked.request), turn)
                 }
                 Err(error) => (Err(error), Ok(None)),
@@ -279,7 +279,7 @@ impl Server {
         };
         let room = self.progress.follow(rooms.acquire());
         let _room = if turn.is_ok() {
-            Some(report_progress(&connection, &sender, room).await)
+            Some(report_progress(&sender, room).await)
         } else {
             None
         };
@@ -304,7 +304,7 @@ impl Server {
                     .unwrap_or_else(|error| Reply::Failed(error.to_string())),
             }
         };
-        let reply = report_progress(&connection, &sender, self.progress.record(answer)).await;
+        let reply = report_progress(&sender, self.progress.record(answer)).await;
         deliver(reply, &connection, &sender, &mut receiver).await;
     }
 

@@ -154,8 +154,8 @@ impl Volumes {
             )
             .await;
             let done = work(client, &cluster).await?;
-            // The mount waits until it shows all that this client has done. A failure is ignored: a mount of an older
-            // release takes no token, and catches up when it misses a name.
+            // The mount waits until it shows all that this client has done. The work is done even if that fails, and the
+            // mount then catches up when it misses a name.
             let _ = client
                 .clock_token()
                 .await

@@ -62,12 +62,7 @@ pub(super) fn failed<E: Display + Any>(what: &str) -> impl Fn(E) -> Status {
 
 /// Makes the mount show all that other machines have done in a directory's groups.
 pub(super) fn catch_up(directory: &OwnedFd) -> rustix::io::Result<()> {
-    let ask = |attribute: &str| rustix::fs::fgetxattr(directory, attribute, &mut [0_u8; 1][..]).map(drop);
-    match ask(&Control::CatchUp.attribute()) {
-        // A mount of an older release can only ask all groups.
-        Err(Errno::NODATA | Errno::OPNOTSUPP) => ask(fs_fuse::SYNC_ATTRIBUTE),
-        asked => asked,
-    }
+    rustix::fs::fgetxattr(directory, Control::CatchUp.attribute(), &mut [0_u8; 1][..]).map(drop)
 }
 
 pub(super) fn require(is_given: bool, what: &str) -> Result<()> {
@@ -92,7 +87,7 @@ pub(super) fn path_of(directory: &OwnedFd) -> PathBuf {
     format!("/proc/self/fd/{}", directory.as_raw_fd()).into()
 }
 
-/// True if the mount's process answers. An older release refuses the request, which is an answer too.
+/// True if the mount's process answers. A refusal is an answer too.
 pub(super) fn is_served(entry: &MountEntry) -> bool {
     !matches!(
         entry.ask(Control::Process, ANSWER_TIMEOUT),

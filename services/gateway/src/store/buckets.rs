@@ -12,7 +12,6 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use cluster::error::{ErrorKind, Failure};
-use fs_client::connect::client_failure;
 use fs_client::fs::{Named, Names, NewEntry, PageRequest};
 use fs_client::{Attr, Client, Errno, FileKind};
 use metadata::wire::op::NewNode;
@@ -87,7 +86,6 @@ pub struct Bucket {
 impl Store {
     /// Checks the directories, and creates the parent of buckets if only that is missing.
     pub async fn open(client: Client, exports: Exports, is_causal: bool) -> cluster::error::Result<Store> {
-        client.check_publish_level().await.map_err(client_failure)?;
         if let Some(parent) = &exports.parent
             && client.stat(parent).await.is_err()
         {

@@ -8,7 +8,8 @@ use datastore::faulty::{Fault, Faults, Operation, memory_bucket};
 use datastore::{Direct, Owner, StoreLimits};
 use metadata::wire::op::NewNode;
 use metadata::wire::publish::FinalAttributes;
-use metadata::wire::types::BLOB_BYTES_MAX;
+use metadata::wire::types::{BLOB_BYTES_MAX, InodeId};
+use multicast::ids::GroupId;
 
 use super::*;
 use crate::config::Durability;
@@ -93,6 +94,26 @@ impl Setup {
         }
         blobs.len()
     }
+}
+
+/// A client reaches the inodes of past states through the reserved group, which takes no update.
+#[test]
+fn past_states_neither_pass_their_policy_on_nor_wait_for_copies() {
+    run_paused(async {
+        let setup = Setup::new(Durability::Call).await;
+        let (outsider, _file) = make_file(&setup.fs, ROOT, "outsider").await;
+        let past = NodeRef {
+            ino: InodeId::new(GroupId::RESERVED, 1),
+            home: GroupId::RESERVED,
+            ..setup.dir
+        };
+        assert_eq!(setup.fs.trees().admit(outsider, Some(ROOT), past, None).await, Ok(()));
+        assert_eq!(
+            setup.fs.writes().inode_policy(outsider).await,
+            Ok(InodePolicy::default())
+        );
+        assert_eq!(setup.fs.writes().may_wait_for_copies(past.ino), Some(false));
+    });
 }
 
 #[test]
