@@ -49,7 +49,6 @@ pub struct MountReport {
     /// Files that are open.
     pub open_files: u64,
     /// How often the mount's process was replaced, by a reload or after a crash.
-    #[serde(default)]
     pub restarts: u64,
 }
 

@@ -80,16 +80,16 @@ impl Fs {
 
     /// Buffers the kept writes again, and notes the loss of all others.
     fn resume_writes(self: &Arc<Self>) {
-        let (mut lost, mut journaled, mut kept) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut lost = BTreeSet::new();
+        let mut journaled = BTreeSet::new();
+        let mut kept = BTreeMap::<_, Vec<_>>::new();
         for record in self.handover().inherited() {
             match record {
-                Record::Unsaved(ino) => _ = lost.insert(ino, Errno::EIO),
-                // Records of format 2 do not say who has heard of the loss, nor by which call.
-                Record::Loss { ino, errno, .. } => _ = lost.insert(ino, Errno(errno)),
+                Record::Unsaved(ino) => _ = lost.insert(ino),
                 Record::Handle {
                     ino, is_broken: true, ..
                 } if !self.losses().has(ino) => {
-                    lost.insert(ino, Errno::EIO);
+                    lost.insert(ino);
                 }
                 Record::JournaledInode(ino) => _ = journaled.insert(ino),
                 Record::Kept { ino, number, .. } => kept.entry(ino).or_default().push((number, record)),
@@ -106,14 +106,14 @@ impl Fs {
         for (ino, mut pieces) in kept {
             pieces.sort_by_key(|(number, _)| *number);
             // Writes that follow lost ones would leave a gap.
-            if lost.contains_key(&ino) || journaled.contains(&ino) || !self.write_again(ino, &pieces) {
-                lost.insert(ino, Errno::EIO);
+            if lost.contains(&ino) || journaled.contains(&ino) || !self.write_again(ino, &pieces) {
+                lost.insert(ino);
             }
         }
 
-        for (ino, errno) in lost {
+        for ino in lost {
             for ino in std::iter::once(ino).chain(self.table.stands_for(ino)) {
-                self.losses().note(ino, errno);
+                self.losses().note(ino, Errno::EIO);
                 if !self.table.is_open(ino) {
                     self.losses().note_closed(ino, false);
                 }

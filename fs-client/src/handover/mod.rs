@@ -17,7 +17,7 @@ use std::{fmt, io};
 use parking_lot::Mutex;
 
 pub(crate) use kept::KeptWrites;
-pub use record::{FORMAT, Record, Series};
+pub use record::{FORMAT, OLDEST_FORMAT, Record, Series};
 pub use slots::SLOT_BYTES;
 use slots::Slots;
 

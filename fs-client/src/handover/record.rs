@@ -10,8 +10,10 @@ use multicast::ids::{Generation, GroupId, LogIndex};
 use serde::{Deserialize, Serialize};
 
 /// The version of the records. Raise it when a record or a negotiated FUSE capability is added. A process reads its own
-/// format and all lower ones.
+/// format and the lower ones down to [`OLDEST_FORMAT`].
 pub const FORMAT: u32 = 5;
+/// The format of the previous release, whose mounts can be reloaded into this program.
+pub const OLDEST_FORMAT: u32 = 5;
 
 /// One fact. Add variants only at the end, and change none.
 ///
@@ -68,8 +70,8 @@ pub enum Record {
     Lock { ino: InodeId, owner: u64, handle: u64 },
     /// An open file has data that exist only in the process, or a directory has the name of such a file.
     Unsaved(InodeId),
-    /// A flush has dropped data of an open file, and `reported` handles have been told. Only in format 2 and below.
-    Loss { ino: InodeId, errno: i32, reported: usize },
+    /// No process writes this. It keeps the numbers of the variants below.
+    Vacant,
     /// A journal has a change of this inode that is not committed.
     JournaledInode(InodeId),
     /// A journal has lost a change of this inode, and no `fsync` has reported the loss.

@@ -11,9 +11,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use fs_client::{
-    Attr, Bytes, Change, ChangeBatch, ChangeKind, Client, ClientConfig, ClockToken, Condition, ConnectOptions, Cursor,
-    Errno, Error, ErrorClass, Explanation, Feed, File, FileKind, GroupId, InodePolicy, InvalidCursor, InvalidToken,
-    ListEntry, MoveProgress, NewFile, OpenOptions, Placed, Reader, Result, SessionResume, User, VectorClock,
+    Attr, Bytes, Change, ChangeBatch, ChangeKind, Client, ClockToken, Condition, ConnectOptions, Cursor, Errno, Error,
+    ErrorClass, Explanation, Feed, File, FileKind, GroupId, InodePolicy, InvalidCursor, InvalidToken, ListEntry,
+    MoveProgress, NewFile, OpenOptions, Placed, Reader, Result, User, VectorClock,
 };
 
 /// A call gives this, and can be spawned on any thread.
@@ -222,43 +222,4 @@ fn traits() {
     let _ = (InvalidCursor, InvalidToken, Errno::EIO.to_string());
     let _ = (serde_json::from_str::<(Cursor, ClockToken, VectorClock, Attr, ListEntry, InodePolicy)>(""))
         .map(|all| serde_json::to_string(&all));
-}
-
-/// The second release has documented these. They are hidden since, and stay.
-fn hidden_methods(client: &Client) {
-    let _: fn(ClientConfig, net::Endpoint, Option<datastore::BlobStore>) -> Result<Client> = Client::connect;
-    let _: fn(&Client) -> bool = Client::has_heard;
-    let _: fn(&Client, bool) = Client::set_read_only;
-    let _: fn(&Client, &[GroupId]) = Client::forget_groups;
-    let _: fn(&Client) -> SessionResume = Client::past;
-    gives::<Bytes>(client.node_status(multicast::ids::ReplicaId(0)));
-}
-
-/// These take and give types of internal crates, whose modules are not promised. So only their names are compared.
-#[test]
-fn hidden_methods_of_the_client_keep_their_signatures() {
-    fn name<T>() -> String {
-        let parts = std::any::type_name::<T>().split_inclusive(['<', '(', '[', ' ']);
-        parts.map(|part| part.rsplit("::").next().unwrap()).collect()
-    }
-    fn one<A, R>(_: impl AsyncFn(&Client, A) -> Result<R>) -> String {
-        name::<fn(A) -> R>()
-    }
-    fn two<A, B, R>(_: impl AsyncFn(&Client, A, B) -> Result<R>) -> String {
-        name::<fn(A, B) -> R>()
-    }
-    fn with_slice<A, B, R>(_: impl AsyncFn(&Client, A, &[B]) -> Result<R>) -> String {
-        name::<fn(A, Box<[B]>) -> R>().replace("Box<", "&").replace("]>", "]")
-    }
-    assert_eq!(two(Client::operate), "fn(ReplicaId, Operation) -> Reply");
-    assert_eq!(one(Client::node_directory), "fn(ReplicaId) -> Directory");
-    assert_eq!(one(Client::update), "fn(FsOp) -> Result<Done, OpError>");
-    assert_eq!(two(Client::query), "fn(GroupId, ReadOp) -> Result<ReadAnswer, OpError>");
-    assert_eq!(one(Client::level), "fn(GroupId) -> Level");
-    assert_eq!(one(Client::topology), "fn(u64) -> Option<Topology>");
-    assert_eq!(one(Client::copies), "fn(GroupId) -> Option<CopyStatus>");
-    assert_eq!(
-        with_slice(Client::places),
-        "fn(GroupId, &[BlobId]) -> Vec<Option<Places>>"
-    );
 }

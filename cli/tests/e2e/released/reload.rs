@@ -1,5 +1,5 @@
-//! A release's mounts can be reloaded into this program. Their keeper stays the old process for as long as they last,
-//! and the first new worker starts from the records of an old one.
+//! The previous release's mounts can be reloaded into this program, whose first worker starts from the records of an old
+//! one. A keeper stays the same process for as long as its mount lasts, so it may be of any release that had keepers.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -68,7 +68,7 @@ assert os.pread(removed.fileno(), 300_000, 0) == bytes(range(256)) * 1000
     }
 }
 
-/// Does what the keepers of 6f4ab90, 9d3daff1 and 9f7c643c do, with the same arguments and bytes.
+/// Does what the keepers of all releases from 6f4ab90 to bb2cc854 do, with the same arguments and bytes.
 struct Keeper {
     config: PathBuf,
     point: PathBuf,
@@ -125,6 +125,14 @@ impl Keeper {
         )
     }
 
+    /// What a worker with records of this format asks of the installed program, before it gives way.
+    fn check_handover(&self, format: u32) -> Command {
+        let mut check = Command::new(binary());
+        check.args(["mount", "--region", "us", "--config"]).arg(&self.config);
+        check.arg(&self.point).arg(format!("--check-handover={format}"));
+        check
+    }
+
     /// Keeps descriptors until a message begins with `start`, and returns that.
     fn expect(&mut self, socket: &OwnedFd, start: &str) -> Value {
         let (mut text, mut space) = (
@@ -176,7 +184,7 @@ fn workers_take_over_under_a_keeper_of_the_third_release() {
     let cluster = Cluster::up(Options::default().regions(&["us"]));
     let (config, point) = (cluster.data().join("cluster.toml"), mount_point(&cluster));
     let mut keeper = Keeper {
-        config: config.clone(),
+        config,
         point: point.clone(),
         descriptors: BTreeMap::new(),
     };
@@ -185,25 +193,17 @@ fn workers_take_over_under_a_keeper_of_the_third_release() {
     keeper.expect(&socket, r#""Alive""#);
     let program = Program::start(&point);
 
-    // What an old worker asks of the installed program, before it gives way.
-    for format in ["--check-handover=2", "--check-handover=3", "--check-handover=4"] {
-        let mut check = Command::new(binary());
-        check
-            .args(["mount", "--region", "us", "--config"])
-            .arg(&config)
-            .arg(&point)
-            .arg(format);
-        run_ok(check, HANG);
+    run_ok(keeper.check_handover(5), HANG);
+    // A worker shows the first line of a refusal, and goes on serving.
+    for format in 2..5 {
+        let refusal = run(keeper.check_handover(format), HANG);
+        let said = String::from_utf8_lossy(&refusal.stderr);
+        assert!(!refusal.status.success(), "format {format}");
+        assert!(
+            said.lines().next().unwrap().contains("unmount and mount again"),
+            "{said}"
+        );
     }
-    // Workers up to format 3 have ignored this variable, and a live mount must not become a snapshot under its programs.
-    let mut check = Command::new(binary());
-    check
-        .args(["mount", "--region", "us", "--config"])
-        .arg(config)
-        .arg(&point)
-        .arg("--check-handover=3");
-    check.env("GLOBALFS_SNAPSHOT", "/us@v1");
-    assert!(String::from_utf8_lossy(&run(check, HANG).stderr).contains("shows the live volume"));
 
     await_settled(&point);
     ask(&point, "system.globalfs.reload");
@@ -244,12 +244,13 @@ fn inherit(memory: &[u8]) -> (Handover, Vec<String>) {
     )
 }
 
-/// The memory is that of a worker with one locked file. Its free slots have remains of earlier records.
+/// The memory is that of a worker with `durability=fsync` and one locked file, which has an unflushed write. Its free
+/// slots have remains of earlier records.
 #[test]
-fn memory_of_a_worker_of_the_third_release_is_read() {
-    let (handover, records) = inherit(&fs::read(Path::new(RELEASED).join("6f4ab90-worker.bin")).unwrap());
-    assert_eq!(records.len(), 14, "{records:#?}");
-    assert_eq!(handover.inherited_request(), 28);
+fn memory_of_a_worker_of_the_previous_release_is_read() {
+    let (handover, records) = inherit(&fs::read(Path::new(RELEASED).join("bb2cc854-worker.bin")).unwrap());
+    assert_eq!(records.len(), 18, "{records:#?}");
+    assert_eq!(handover.inherited_request(), 26);
     // The old worker has issued numbers below this one.
     assert!(handover.first_number() >= 1 << 44);
 }
@@ -295,10 +296,11 @@ fn commands_can_talk_to_released_workers() {
     ] {
         assert_eq!(control.attribute(), format!("system.globalfs.{attribute}"));
     }
+    // `reload` must get as far as the refusal with a worker that is too old.
     let process = r#"{"pid":21013,"version":"0.1.0","generation":0,"is_settled":true,"problem":null}"#;
     assert!(serde_json::from_str::<ProcessReport>(process).unwrap().is_settled);
-    let fourth = r#"{"pid":7,"version":"0.2.0","generation":0,"is_settled":true,"problem":null,"is_snapshot":true}"#;
-    assert!(serde_json::from_str::<ProcessReport>(fourth).unwrap().is_snapshot);
+    let previous = r#"{"pid":7,"version":"0.4.0","generation":0,"is_settled":true,"problem":null,"is_snapshot":true}"#;
+    assert!(serde_json::from_str::<ProcessReport>(previous).unwrap().is_snapshot);
     let commit = r#"{"pid":21013,"patience":{"secs":25,"nanos":0},"uncommitted":null}"#;
     assert_eq!(
         serde_json::from_str::<CommitReport>(commit).unwrap().patience.as_secs(),
@@ -307,7 +309,7 @@ fn commands_can_talk_to_released_workers() {
 }
 
 #[test]
-#[ignore = "needs the binary of a release, in GLOBALFS_RELEASED"]
+#[ignore = "needs the binary of the previous release, in GLOBALFS_RELEASED"]
 fn mount_of_a_released_binary_reloads_into_this_one() {
     let released = std::env::var_os("GLOBALFS_RELEASED").expect("GLOBALFS_RELEASED names the binary of a release");
     // The release could not use a cluster that was founded at a later level.

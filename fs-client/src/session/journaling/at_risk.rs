@@ -23,22 +23,20 @@ impl AtRisk {
         let (mut inodes, mut origins) = (BTreeSet::new(), BTreeSet::new());
 
         // Whether the next commit of the whole mount must report a loss.
-        let mut owes_loss = None;
+        let mut owes_loss = false;
         for record in handover.inherited() {
             match record {
                 Record::JournaledInode(ino) => {
                     inodes.insert(ino);
-                    owes_loss = Some(true);
+                    owes_loss = true;
                 }
                 Record::LostInode(ino) => _ = inodes.insert(ino),
-                Record::JournalOwes(owes) => owes_loss = owes_loss.max(Some(owes)),
+                Record::JournalOwes(owes) => owes_loss |= owes,
                 Record::JournaledOrigin(origin) => _ = origins.insert(Origin(origin)),
                 _ => {}
             }
         }
 
-        // An older release, with format 2 of the records, writes no `JournalOwes`. Any inode then means a loss.
-        let owes_loss = owes_loss.unwrap_or(!inodes.is_empty());
         journals.resume(handover.first_number(), inodes, origins, owes_loss);
         let at_risk = AtRisk(Mutex::new(RecordList::new(handover)));
         at_risk.refresh(journals);

@@ -9,7 +9,7 @@ use anyhow::Context;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::text::plain;
 use fs_client::ClockToken;
-use fs_client::handover::FORMAT;
+use fs_client::handover::{FORMAT, OLDEST_FORMAT};
 use fs_fuse::mounts::{self, MountEntry};
 use fs_fuse::{CLOCK_ATTRIBUTE, Control, ProcessReport};
 use rustix::io::Errno;
@@ -93,22 +93,17 @@ pub fn check(plan: &Plan, format: u32) -> Result {
             "it is an older release; unmount and mount again instead",
         ));
     }
-    // Earlier releases have ignored `GLOBALFS_SNAPSHOT`, which sets `root`. The new worker would inherit the variable,
-    // and so turn a live mount into one of a snapshot.
-    if plan.client_options.settings.root.is_some() && !may_show_snapshot(&mounts::ours_at(&plan.point)?, format) {
-        let problem = "it shows the live volume, but was started with GLOBALFS_SNAPSHOT; unmount and mount again";
-        return Err(Failure::new(ErrorKind::Conflict, problem));
+    if format < OLDEST_FORMAT {
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            "the mount runs a release that is too old to be reloaded into it; unmount and mount again instead",
+        ));
     }
-    // The running worker is asked, because the records of format 2 do not name their cluster. It refuses a clock token
-    // of another cluster with `EINVAL`.
+    // This process does not have the records, which name the cluster. So it asks the running worker, which refuses a
+    // clock token of another cluster with `EINVAL`.
     let attribute = format!("{CLOCK_ATTRIBUTE}.{}", ClockToken::of_cluster(plan.fingerprint()?));
     match rustix::fs::getxattr(&plan.point, attribute, &mut [0_u8; 0][..]) {
         Err(Errno::INVAL) => Err(Failure::new(ErrorKind::Conflict, OTHER_CLUSTER)),
         _ => Ok(()),
     }
-}
-
-/// Whether the mount may be one of a snapshot. A worker of format 2 does not say so, so any read-only mount counts.
-fn may_show_snapshot(entry: &MountEntry, format: u32) -> bool {
-    entry.is_snapshot() || (format <= 2 && entry.is_read_only)
 }
