@@ -12,24 +12,21 @@
 use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use fs_client::fs::LockRequest;
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, INodeNo, KernelConfig, LockOwner, OpenFlags,
-    Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
-    ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask,
-    TimeOrNow, WriteFlags,
+    AccessFlags, CopyFileRangeFlags, FallocateFlags, FileHandle, FileType, Filesystem, INodeNo, KernelConfig,
+    LockOwner, LockType, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCopyFileRange, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs,
+    ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, SecurityContext, StatxMask, Whence, WriteFlags, XattrFlags,
 };
 use metadata::wire::op::{LockRange, NewNode, SetAttr};
 use metadata::wire::types::InodeId;
 
 use crate::answers::{reply_data, reply_empty, reply_xattr};
 use crate::attrs::{reply_attr, reply_statfs, reply_statx};
-use crate::convert::{
-    lock_kind, name as to_name, new_entry, new_node, permissions, rename_mode, set_time, xattr_condition,
-};
+use crate::convert::{lock_kind, name as to_name, new_entry, new_node, rename_mode, set_time, xattr_condition};
 use crate::counts::RequestKind;
 use crate::names::KernelName;
 use crate::opening::Caller;
@@ -87,15 +84,7 @@ impl Filesystem for FuseFilesystem {
         self.get_attr(req, number, fh, move |attr| reply_attr(attr, reply));
     }
 
-    fn statx(
-        &self,
-        req: &Request,
-        number: INodeNo,
-        fh: Option<FileHandle>,
-        _flags: u32,
-        _mask: StatxMask,
-        reply: ReplyStatx,
-    ) {
+    fn statx(&self, req: &Request, number: INodeNo, fh: Option<FileHandle>, _mask: StatxMask, reply: ReplyStatx) {
         let number = self.number(number);
         let _span = self.begin(RequestKind::GetAttr, req, number);
         self.get_attr(req, number, fh, move |attr| reply_statx(attr, reply));
@@ -105,18 +94,8 @@ impl Filesystem for FuseFilesystem {
         &self,
         req: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: fuser::SetAttr,
         fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
         drops_privileges: bool,
         reply: ReplyAttr,
     ) {
@@ -124,17 +103,16 @@ impl Filesystem for FuseFilesystem {
         let _span = self.begin(RequestKind::SetAttr, req, ino);
         refuse_if_ending!(self, reply);
         let fence = match self.fence(ino, fh) {
-            Ok(fence) => fence.filter(|_| size.is_some()),
+            Ok(fence) => fence.filter(|_| changes.size.is_some()),
             Err(error) => return reply.error(errno(error)),
         };
-        let (mode, atime, mtime) = (mode.map(permissions), atime.map(set_time), mtime.map(set_time));
         let set = SetAttr {
-            mode,
-            uid,
-            gid,
-            size,
-            atime,
-            mtime,
+            mode: changes.mode.map(|mode| mode.bits()),
+            uid: changes.uid,
+            gid: changes.gid,
+            size: changes.size,
+            atime: changes.atime.map(set_time),
+            mtime: changes.mtime.map(set_time),
             kill_privileges: drops_privileges,
         };
         self.set_attr(req, ino, set, fence, reply);
@@ -154,16 +132,18 @@ impl Filesystem for FuseFilesystem {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let parent = self.number(parent);
         let _span = self.begin_at(RequestKind::Make, req, parent, name);
         refuse_if_ending!(self, reply);
-        match new_node(mode, rdev) {
+        match new_node(kind, rdev) {
             Ok(node) => self.make(req, parent, name, new_entry(node, mode, umask, owner), reply),
             Err(error) => reply.error(errno(error)),
         }
@@ -174,9 +154,10 @@ impl Filesystem for FuseFilesystem {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let parent = self.number(parent);
@@ -207,6 +188,7 @@ impl Filesystem for FuseFilesystem {
         link_name: &OsStr,
         target: &Path,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let parent = self.number(parent);
@@ -215,7 +197,14 @@ impl Filesystem for FuseFilesystem {
         let node = NewNode::Symlink {
             target: to_name(target.as_os_str()),
         };
-        self.make(req, parent, link_name, new_entry(node, 0o777, 0, owner), reply);
+        let everybody = Mode::S_IRWXU | Mode::S_IRWXG | Mode::S_IRWXO;
+        self.make(
+            req,
+            parent,
+            link_name,
+            new_entry(node, everybody, Mode::empty(), owner),
+            reply,
+        );
     }
 
     fn rename(
@@ -270,11 +259,12 @@ impl Filesystem for FuseFilesystem {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         drops_privileges: bool,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let parent = self.number(parent);
@@ -282,24 +272,31 @@ impl Filesystem for FuseFilesystem {
         refuse_if_ending!(self, reply);
         let entry = new_entry(NewNode::File, mode, umask, owner);
         let caller = Caller::of(req).dropping(drops_privileges);
-        self.create_file(req, KernelName { parent, name }, entry, flags, caller, reply);
+        self.create_file(req, KernelName { parent, name }, entry, flags.0, caller, reply);
     }
 
     fn tmpfile(
         &self,
         req: &Request,
         parent: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _drops_privileges: bool,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let parent = self.number(parent);
         let _span = self.begin(RequestKind::Create, req, parent);
         refuse_if_ending!(self, reply);
-        self.create_nameless(req, parent, new_entry(NewNode::File, mode, umask, owner), flags, reply);
+        self.create_nameless(
+            req,
+            parent,
+            new_entry(NewNode::File, mode, umask, owner),
+            flags.0,
+            reply,
+        );
     }
 
     fn read(
@@ -428,8 +425,9 @@ impl Filesystem for FuseFilesystem {
         ino: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
+        _drops_set_group_id: bool,
         reply: ReplyEmpty,
     ) {
         let ino = self.number(ino);
@@ -479,28 +477,20 @@ impl Filesystem for FuseFilesystem {
         lock_owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
-        pid: u32,
+        lock_type: LockType,
         reply: ReplyLock,
     ) {
         let ino = self.number(ino);
         let _span = self.begin(RequestKind::Lock, req, ino);
-        let (owner, range) = (lock_owner.0, LockRange { start, end });
-        match lock_kind(typ) {
-            Ok(kind) => self.test_lock(
-                req,
-                ino,
-                LockRequest {
-                    owner,
-                    handle: fh.0,
-                    pid,
-                    range,
-                    kind,
-                },
-                reply,
-            ),
-            Err(error) => reply.error(errno(error)),
-        }
+        let request = LockRequest {
+            owner: lock_owner.0,
+            handle: fh.0,
+            // A test takes no lock, so it has no holder to name.
+            pid: 0,
+            range: LockRange { start, end },
+            kind: lock_kind(lock_type),
+        };
+        self.test_lock(req, ino, request, reply);
     }
 
     fn setlk(
@@ -511,30 +501,21 @@ impl Filesystem for FuseFilesystem {
         lock_owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
+        lock_type: LockType,
         pid: u32,
         sleep: bool,
         reply: ReplyEmpty,
     ) {
         let ino = self.number(ino);
         let _span = self.begin(RequestKind::Lock, req, ino);
-        let (owner, range) = (lock_owner.0, LockRange { start, end });
-        match lock_kind(typ) {
-            Ok(kind) => self.set_lock(
-                req,
-                ino,
-                LockRequest {
-                    owner,
-                    handle: fh.0,
-                    pid,
-                    range,
-                    kind,
-                },
-                sleep,
-                reply,
-            ),
-            Err(error) => reply.error(errno(error)),
-        }
+        let request = LockRequest {
+            owner: lock_owner.0,
+            handle: fh.0,
+            pid,
+            range: LockRange { start, end },
+            kind: lock_kind(lock_type),
+        };
+        self.set_lock(req, ino, request, sleep, reply);
     }
 
     fn fallocate(
@@ -544,7 +525,7 @@ impl Filesystem for FuseFilesystem {
         fh: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let _span = self.begin(RequestKind::Other, req, ino);
@@ -552,7 +533,7 @@ impl Filesystem for FuseFilesystem {
         self.allocate(req, FileOffset { ino, fh, offset }, length, mode, reply);
     }
 
-    fn lseek(&self, req: &Request, ino: INodeNo, _fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+    fn lseek(&self, req: &Request, ino: INodeNo, _fh: FileHandle, offset: u64, whence: Whence, reply: ReplyLseek) {
         let _span = self.begin(RequestKind::Other, req, ino);
         self.seek(req, ino, offset, whence, reply);
     }
@@ -568,7 +549,7 @@ impl Filesystem for FuseFilesystem {
         offset_out: u64,
         len: u64,
         _flags: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         let _span = self.begin(RequestKind::Other, req, ino_out);
         refuse_if_ending!(self, reply);

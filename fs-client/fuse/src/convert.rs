@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use fs_client::Errno;
 use fs_client::fs::{Fs, NewEntry};
-use fuser::{FileAttr, FileType, INodeNo, Owner, RenameFlags, TimeOrNow};
+use fuser::{FileAttr, FileType, INodeNo, LockType, Mode, Owner, RenameFlags, TimeOrNow, XattrFlags};
 use metadata::wire::op::{LockKind, NewNode, RenameMode, SetTime, XattrCondition};
 use metadata::wire::types::{Attr, FileKind, TimeNs};
 
@@ -105,31 +105,26 @@ pub fn set_time(time: TimeOrNow) -> SetTime {
 }
 
 /// The kind, mode and owner of an inode to create.
-pub fn new_entry(node: NewNode, mode: u32, umask: u32, owner: Owner) -> NewEntry {
+pub fn new_entry(node: NewNode, mode: Mode, umask: Mode, owner: Owner) -> NewEntry {
     NewEntry {
         node,
-        mode: permissions(mode),
-        umask: permissions(umask),
+        mode: mode.bits(),
+        umask: umask.bits(),
         uid: owner.uid,
         gid: owner.gid,
     }
 }
 
 /// The kind of inode that mknod(2) asks for.
-pub fn new_node(mode: u32, rdev: u32) -> Result<NewNode, Errno> {
-    match mode & libc::S_IFMT {
-        0 | libc::S_IFREG => Ok(NewNode::File),
-        libc::S_IFIFO => Ok(NewNode::Fifo),
-        libc::S_IFSOCK => Ok(NewNode::Socket),
-        libc::S_IFCHR => Ok(NewNode::CharDevice { rdev }),
-        libc::S_IFBLK => Ok(NewNode::BlockDevice { rdev }),
-        _ => Err(Errno::EINVAL),
+pub fn new_node(kind: FileType, rdev: u32) -> Result<NewNode, Errno> {
+    match kind {
+        FileType::RegularFile => Ok(NewNode::File),
+        FileType::NamedPipe => Ok(NewNode::Fifo),
+        FileType::Socket => Ok(NewNode::Socket),
+        FileType::CharDevice => Ok(NewNode::CharDevice { rdev }),
+        FileType::BlockDevice => Ok(NewNode::BlockDevice { rdev }),
+        FileType::Directory | FileType::Symlink => Err(Errno::EINVAL),
     }
-}
-
-pub fn permissions(mode: u32) -> u16 {
-    // Masked: fits.
-    (mode & 0o7777) as u16
 }
 
 pub fn name(name: &std::ffi::OsStr) -> Bytes {
@@ -142,33 +137,32 @@ pub fn rename_mode(flags: RenameFlags, owner: Option<Owner>) -> Result<RenameMod
         _ if flags.is_empty() => Ok(RenameMode::Replace),
         _ if flags == RenameFlags::RENAME_NOREPLACE => Ok(RenameMode::NoReplace),
         _ if flags == RenameFlags::RENAME_EXCHANGE => Ok(RenameMode::Exchange),
-        Some(Owner { uid, gid }) if flags == RenameFlags::RENAME_WHITEOUT => Ok(RenameMode::Whiteout { uid, gid }),
+        Some(Owner { uid, gid, .. }) if flags == RenameFlags::RENAME_WHITEOUT => Ok(RenameMode::Whiteout { uid, gid }),
         _ => Err(Errno::EINVAL),
     }
 }
 
-pub fn xattr_condition(flags: i32) -> XattrCondition {
+pub fn xattr_condition(flags: XattrFlags) -> XattrCondition {
     match flags {
-        libc::XATTR_CREATE => XattrCondition::Create,
-        libc::XATTR_REPLACE => XattrCondition::Replace,
+        XattrFlags::XATTR_CREATE => XattrCondition::Create,
+        XattrFlags::XATTR_REPLACE => XattrCondition::Replace,
         _ => XattrCondition::Any,
     }
 }
 
 /// A lock's kind; `None` unlocks.
-pub fn lock_kind(kind: i32) -> Result<Option<LockKind>, Errno> {
-    match kind {
-        libc::F_RDLCK => Ok(Some(LockKind::Read)),
-        libc::F_WRLCK => Ok(Some(LockKind::Write)),
-        libc::F_UNLCK => Ok(None),
-        _ => Err(Errno::EINVAL),
+pub fn lock_kind(lock_type: LockType) -> Option<LockKind> {
+    match lock_type {
+        LockType::Read => Some(LockKind::Read),
+        LockType::Write => Some(LockKind::Write),
+        LockType::Unlock => None,
     }
 }
 
-pub fn lock_number(kind: LockKind) -> i32 {
+pub fn lock_type(kind: LockKind) -> LockType {
     match kind {
-        LockKind::Read => libc::F_RDLCK,
-        LockKind::Write => libc::F_WRLCK,
+        LockKind::Read => LockType::Read,
+        LockKind::Write => LockType::Write,
     }
 }
 
@@ -205,8 +199,8 @@ mod tests {
 
     #[test]
     fn mode_of_a_directory_is_no_node() {
-        assert_eq!(new_node(libc::S_IFIFO | 0o600, 0), Ok(NewNode::Fifo));
-        assert_eq!(new_node(libc::S_IFCHR, 7), Ok(NewNode::CharDevice { rdev: 7 }));
-        assert_eq!(new_node(libc::S_IFDIR, 0), Err(Errno::EINVAL));
+        assert_eq!(new_node(FileType::NamedPipe, 0), Ok(NewNode::Fifo));
+        assert_eq!(new_node(FileType::CharDevice, 7), Ok(NewNode::CharDevice { rdev: 7 }));
+        assert_eq!(new_node(FileType::Directory, 0), Err(Errno::EINVAL));
     }
 }

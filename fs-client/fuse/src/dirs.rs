@@ -126,8 +126,7 @@ impl FuseFilesystem {
                         .lease(&fs, &caches, thread)
                     };
 
-                    let is_full =
-                        reply.add_with_ttls(shown.ino, entry.offset, name, &attr_ttl, &name_ttl, &shown, GENERATION);
+                    let is_full = reply.add_with_ttls(entry.offset, name, &attr_ttl, &name_ttl, &shown, GENERATION);
                     // The kernel does not get this entry, so take back the lookup that was counted for it.
                     if is_full {
                         if !dot {

@@ -5,11 +5,11 @@
 
 use fs_client::fencing::Fence;
 use fs_client::fs::{FsResult, LockRequest};
-use fuser::{FileHandle, INodeNo, ReplyEmpty, ReplyLock, Request};
+use fuser::{FileHandle, INodeNo, LockType, ReplyEmpty, ReplyLock, Request};
 use metadata::wire::types::InodeId;
 
 use crate::answers::reply_empty;
-use crate::convert::lock_number;
+use crate::convert::lock_type;
 use crate::opening::OpenHandle;
 use crate::signals::has_signal;
 use crate::{FuseFilesystem, errno};
@@ -50,11 +50,11 @@ impl FuseFilesystem {
                 .await
         };
         self.answer_to(req, work, move |found| match found {
-            Ok(None) => reply.locked(request.range.start, request.range.end, libc::F_UNLCK, 0),
+            Ok(None) => reply.locked(request.range.start, request.range.end, LockType::Unlock, 0),
             // A process of another mount means nothing here.
             Ok(Some(held)) => {
                 let pid = if held.session == fs.session() { held.pid } else { 0 };
-                reply.locked(held.range.start, held.range.end, lock_number(held.kind), pid);
+                reply.locked(held.range.start, held.range.end, lock_type(held.kind), pid);
             }
             Err(error) => reply.error(errno(error)),
         });

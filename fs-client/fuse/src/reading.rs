@@ -7,10 +7,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fs_client::Errno;
 use fs_client::fs::file::OpenFile;
 use fs_client::fs::{Fs, FsResult};
-use fuser::{INodeNo, ReplyData, ReplyLseek, Request};
+use fuser::{INodeNo, ReplyData, ReplyLseek, Request, Whence};
 use metadata::wire::types::NodeRef;
 
 use crate::answers::reply_data;
@@ -101,16 +100,8 @@ impl FuseFilesystem {
         self.answer_to_reader(req, size as usize, work, move |bytes| reply_data(bytes, reply));
     }
 
-    pub(super) fn seek(&self, req: &Request, ino: INodeNo, offset: i64, whence: i32, reply: ReplyLseek) {
-        let hole = match whence {
-            libc::SEEK_DATA => false,
-            libc::SEEK_HOLE => true,
-            // The kernel does the others itself.
-            _ => return reply.error(errno(Errno::EINVAL)),
-        };
-        let Ok(offset) = u64::try_from(offset) else {
-            return reply.error(errno(Errno::ENXIO));
-        };
+    pub(super) fn seek(&self, req: &Request, ino: INodeNo, offset: u64, whence: Whence, reply: ReplyLseek) {
+        let hole = whence == Whence::Hole;
         let ino = self.ino(ino);
         let fs = self.fs.clone();
         let work = async move {
@@ -119,7 +110,7 @@ impl FuseFilesystem {
                 .await
         };
         self.answer_to(req, work, move |found| match found {
-            Ok(found) => reply.offset(i64::try_from(found).unwrap_or(i64::MAX)),
+            Ok(found) => reply.offset(found),
             Err(error) => reply.error(errno(error)),
         });
     }

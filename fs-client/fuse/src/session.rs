@@ -55,9 +55,15 @@ pub(crate) struct FuseSession {
 
 /// Negotiates capabilities. Returns those that the kernel lacks; the mount works without them.
 ///
-/// `FUSE_ASYNC_DIO` must stay off. With it the kernel sends all pieces of one direct write at once, and nothing tells
-/// which piece of an append is the first.
+/// A successor takes the result of this function for what its connection has negotiated, although another release may
+/// have done that. So no capability that changes the layout of requests may be added here.
 pub(crate) fn configure(config: &mut KernelConfig, has_locks: bool) -> InitFlags {
+    // The kernel would send all pieces of one direct write at once, and nothing tells which piece of an append is the
+    // first.
+    config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
+    // It lengthens the header of setxattr, which a successor would then misread on a connection without it.
+    config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
+
     let mut missing = InitFlags::empty();
     let wanted = [
         // Attributes are fetched before each read, and pages dropped when they have changed.

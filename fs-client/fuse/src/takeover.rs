@@ -75,10 +75,8 @@ impl Kernel {
         found.ok_or_else(|| io::Error::other("the previous process has not recorded the FUSE handshake"))
     }
 
-    /// Starts a session on an inherited device. fuser starts a session only with a handshake, which the kernel does not
-    /// repeat. So fuser gets a copy of the handshake through a socket, and the device then takes the socket's place.
-    #[allow(unsafe_code)]
-    pub fn resume<F: Filesystem>(self, filesystem: F, device: &OwnedFd, config: Config) -> io::Result<Session<F>> {
+    /// The request with which this kernel has begun the handshake.
+    fn init_request(self) -> Vec<u8> {
         // `fuse_in_header`, and `fuse_init_in` from the eleventh word on.
         let (mut init, flags) = ([0_u32; 26], self.capabilities);
         (init[0], init[1]) = (size_of_val(&init) as u32, FUSE_INIT);
@@ -94,8 +92,15 @@ impl Kernel {
             (flags | extended) as u32,
             (flags >> 32) as u32,
         ]);
+        init.map(u32::to_ne_bytes).concat()
+    }
+
+    /// Starts a session on an inherited device. fuser starts a session only with a handshake, which the kernel does not
+    /// repeat. So fuser gets a copy of the handshake through a socket, and the device then takes the socket's place.
+    #[allow(unsafe_code)]
+    pub fn resume<F: Filesystem>(self, filesystem: F, device: &OwnedFd, config: Config) -> io::Result<Session<F>> {
         let (kernel, socket) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-        rustix::io::write(&kernel, init.map(u32::to_ne_bytes).as_flattened())?;
+        rustix::io::write(&kernel, &self.init_request())?;
         let session = Session::from_fd(filesystem, socket, config.acl, config)?;
         // SAFETY: both descriptors stay open and keep their owners, and no thread uses the session yet.
         if unsafe { libc::dup3(device.as_raw_fd(), session.as_fd().as_raw_fd(), libc::O_CLOEXEC) } < 0 {
@@ -157,4 +162,69 @@ pub(crate) fn invalidate(fs: &Arc<Fs>, device: Device, pages: Arc<Pages>) -> io:
     // Wait until the thread has done the attributes and drops `progress`, or until it stalls.
     while steps.recv_timeout(STALL_TIMEOUT).is_ok() {}
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use fuser::{InitFlags, KernelConfig, MountOption, Request, SessionACL};
+
+    use super::*;
+    use crate::session::configure;
+
+    struct OnlyHandshake;
+
+    impl Filesystem for OnlyHandshake {
+        fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+            configure(config, true);
+            Ok(())
+        }
+    }
+
+    /// The capabilities that a mount accepts from a kernel that offers all of them.
+    fn negotiated() -> InitFlags {
+        let generous = Kernel {
+            minor: 45,
+            capabilities: InitFlags::all().bits(),
+            can_resend: true,
+        };
+        let (kernel, socket) =
+            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None).unwrap();
+        rustix::io::write(&kernel, &generous.init_request()).unwrap();
+        let mut config = Config::default();
+        config.mount_options = vec![MountOption::DefaultPermissions];
+        let _session = Session::from_fd(OnlyHandshake, socket, SessionACL::All, config).unwrap();
+
+        let mut reply = [0; 80];
+        rustix::io::read(&kernel, &mut reply).unwrap();
+        // After the four words of `fuse_out_header`, `fuse_init_out` has the flags in its fourth and ninth word.
+        let (words, _) = reply.as_chunks::<4>();
+        let low = u64::from(u32::from_ne_bytes(words[7]));
+        let high = u64::from(u32::from_ne_bytes(words[12]));
+        InitFlags::from_bits_retain(high << 32 | low)
+    }
+
+    /// fuser adds capabilities by default, and a new version of it may add more.
+    #[test]
+    fn handshake_negotiates_what_an_inherited_connection_has() {
+        let released = InitFlags::FUSE_ASYNC_READ
+            | InitFlags::FUSE_BIG_WRITES
+            | InitFlags::FUSE_MAX_PAGES
+            | InitFlags::FUSE_INIT_EXT
+            | InitFlags::FUSE_AUTO_INVAL_DATA
+            | InitFlags::FUSE_PARALLEL_DIROPS
+            | InitFlags::FUSE_DO_READDIRPLUS
+            | InitFlags::FUSE_READDIRPLUS_AUTO
+            | InitFlags::FUSE_CACHE_SYMLINKS
+            | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP
+            | InitFlags::FUSE_POSIX_ACL
+            | InitFlags::FUSE_DONT_MASK
+            | InitFlags::FUSE_HANDLE_KILLPRIV_V2
+            | InitFlags::FUSE_EXPORT_SUPPORT
+            | InitFlags::FUSE_ALLOW_IDMAP
+            | InitFlags::FUSE_HAS_EXPIRE_ONLY
+            | InitFlags::FUSE_POSIX_LOCKS
+            | InitFlags::FUSE_FLOCK_LOCKS;
+        assert_eq!(negotiated(), released);
+    }
 }

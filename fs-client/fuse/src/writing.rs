@@ -16,7 +16,9 @@ use fs_client::fs::Padding;
 use fs_client::fs::file::{ErrorRecipient, OpenFile};
 use fs_client::fs::{Fs, FsResult, Write, WriteOutcome};
 use fs_client::handover::{Record, Recorded};
-use fuser::{FileHandle, INodeNo, OpenFlags, ReplyEmpty, ReplyWrite, Request, WriteFlags};
+use fuser::{
+    FallocateFlags, FileHandle, INodeNo, OpenFlags, ReplyCopyFileRange, ReplyEmpty, ReplyWrite, Request, WriteFlags,
+};
 use metadata::wire::types::InodeId;
 
 use crate::answers::reply_empty;
@@ -182,7 +184,7 @@ impl FuseFilesystem {
         });
     }
 
-    pub(super) fn allocate(&self, req: &Request, at: FileOffset, length: u64, mode: i32, reply: ReplyEmpty) {
+    pub(super) fn allocate(&self, req: &Request, at: FileOffset, length: u64, mode: FallocateFlags, reply: ReplyEmpty) {
         let FileOffset { ino, fh, offset } = at;
         let fence = match self.fence(ino, fh) {
             Ok(fence) => fence,
@@ -194,22 +196,29 @@ impl FuseFilesystem {
         };
         let (fs, kill) = (self.fs.clone(), Caller::of(req).is_unprivileged());
         let work = async move {
-            let end = if mode & libc::FALLOC_FL_KEEP_SIZE == 0 {
-                offset.saturating_add(length)
-            } else {
+            let end = if mode.contains(FallocateFlags::FALLOC_FL_KEEP_SIZE) {
                 0
+            } else {
+                offset.saturating_add(length)
             };
             extending(
                 Some(&file),
                 end,
-                fs.writes().allocate(&file, offset, length, mode, kill),
+                fs.writes().allocate(&file, offset, length, mode.bits(), kill),
             )
             .await
         };
         self.answer_anyway(req, fenced(fence, work), move |allocated| reply_empty(allocated, reply));
     }
 
-    pub(super) fn copy_range(&self, req: &Request, from: FileOffset, to: FileOffset, len: u64, reply: ReplyWrite) {
+    pub(super) fn copy_range(
+        &self,
+        req: &Request,
+        from: FileOffset,
+        to: FileOffset,
+        len: u64,
+        reply: ReplyCopyFileRange,
+    ) {
         let fence = match self.check_handle(from.ino, from.fh).and(self.fence(to.ino, to.fh)) {
             Ok(fence) => fence,
             Err(error) => return reply.error(errno(error)),
@@ -227,7 +236,7 @@ impl FuseFilesystem {
             extending(Some(&target), to.offset.saturating_add(len), copying).await
         };
         self.answer_anyway(req, fenced(fence, work), move |copied| match copied {
-            Ok(copied) => reply.written(u32::try_from(copied).unwrap_or(u32::MAX)),
+            Ok(copied) => reply.copied(copied),
             Err(error) => reply.error(errno(error)),
         });
     }

@@ -175,6 +175,11 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 fn service(stores: &Arc<Stores>, keys: &Keys) -> S3Service {
     let mut config = S3Config::default();
     config.xml_max_body_size = XML_BYTES_MAX;
+    // `receive` limits uploads, with a message that says what to do. They pass through the route `Lenient`, too.
+    config.put_object_max_size = None;
+    config.custom_route_max_body_size = None;
+    // The limits on a body follow from its method and parameters, so `x-id` must not select another operation.
+    config.operation_id_routing = false;
     let (api, config) = (
         Api::new(stores.clone()),
         Arc::new(StaticConfigProvider::new(Arc::new(config))),

@@ -42,6 +42,7 @@ pub async fn create_bucket(view: View, request: S3Request<CreateBucketInput>) ->
     }
     answer(CreateBucketOutput {
         location: Some(format!("/{}", request.input.bucket)),
+        bucket_arn: None,
     })
 }
 
@@ -187,6 +188,7 @@ pub async fn list_buckets(view: View, request: S3Request<ListBucketsInput>) -> A
         name: Some(bucket.name),
         creation_date: Some(timestamp(bucket.root.btime.0)),
         bucket_region: None,
+        bucket_arn: None,
     });
     answer(ListBucketsOutput {
         buckets: Some(buckets.collect()),
