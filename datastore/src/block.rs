@@ -22,7 +22,7 @@ const DIGITS: usize = 8;
 /// What appending a full block does to each bit of a checksum. A CRC is linear, so the effect on a whole checksum is
 /// the XOR of the entries for its set bits. `crc32c_combine` would derive this anew for every block.
 static SHIFT: LazyLock<[u32; 32]> =
-    LazyLock::new(|| std::array::from_fn(|bit| crc32c::crc32c_combine(1 << bit, 0, BLOCK_BYTES as usize)));
+    LazyLock::new(|| std::array::from_fn(|bit| checksum::crc32c_combine(1 << bit, 0, BLOCK_BYTES as usize)));
 
 /// True if a blob of this length is stored with a table.
 pub(crate) fn has_blocks(len_bytes: usize) -> bool {
@@ -41,7 +41,7 @@ pub struct BlockTable(Arc<[u32]>);
 
 impl BlockTable {
     pub(crate) fn of(blob: &[u8]) -> BlockTable {
-        BlockTable(blob.chunks(BLOCK_BYTES as usize).map(crc32c::crc32c).collect())
+        BlockTable(blob.chunks(BLOCK_BYTES as usize).map(checksum::crc32c).collect())
     }
 
     pub(crate) fn encode(&self) -> String {
@@ -79,7 +79,7 @@ impl BlockTable {
         let before = full.iter().fold(0, |sum, block| shift(sum) ^ block);
         let whole = match blob.len_bytes % BLOCK_BYTES {
             0 => shift(before) ^ last,
-            rest => crc32c::crc32c_combine(before, *last, rest as usize),
+            rest => checksum::crc32c_combine(before, *last, rest as usize),
         };
         whole == blob.crc32c
     }
@@ -89,7 +89,7 @@ impl BlockTable {
         let mut blocks = data
             .chunks(BLOCK_BYTES as usize)
             .zip((range.start / BLOCK_BYTES) as usize..);
-        data.len() == range.len() && blocks.all(|(block, at)| self.0.get(at) == Some(&crc32c::crc32c(block)))
+        data.len() == range.len() && blocks.all(|(block, at)| self.0.get(at) == Some(&checksum::crc32c(block)))
     }
 }
 

@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The product's crates: name, directory, and the crates that it may use.
-const CRATES: [(&str, &str, &[&str]); 21] = [
+const CRATES: [(&str, &str, &[&str]); 22] = [
     ("multicast", "multicast", &[]),
-    ("blob", "common/blob", &[]),
-    ("datastore", "datastore", &["blob"]),
+    ("checksum", "common/checksum", &[]),
+    ("blob", "common/blob", &["checksum"]),
+    ("datastore", "datastore", &["checksum", "blob"]),
     ("net", "common/net", &[]),
     ("metadata", "common/metadata", &["multicast", "blob"]),
     (
@@ -21,7 +22,7 @@ const CRATES: [(&str, &str, &[&str]); 21] = [
     (
         "partition-replica",
         "partition-replica",
-        &["multicast", "metadata", "net", "replica"],
+        &["multicast", "checksum", "metadata", "net", "replica"],
     ),
     ("client-core", "fs-client/core", &["multicast", "metadata"]),
     (

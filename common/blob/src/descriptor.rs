@@ -71,7 +71,7 @@ impl BlobRef {
         Some(BlobRef::new(
             id,
             u32::try_from(object.len()).ok()?,
-            crc32c::crc32c(object),
+            checksum::crc32c(object),
         ))
     }
 
@@ -82,7 +82,7 @@ impl BlobRef {
         let content_len = rest.min(CONTENT_BYTES_MAX.into()) as u32;
 
         // Any checksum would do. This one differs between blobs, so an object under the wrong name fails its check.
-        let crc32c = crc32c::crc32c(id.to_string().as_bytes());
+        let crc32c = checksum::crc32c(id.to_string().as_bytes());
         BlobRef {
             id,
             len_bytes: content_len + TRAILER_BYTES,
@@ -125,7 +125,7 @@ impl BlobRef {
     /// Whether these bytes are the blob's object.
     #[must_use]
     pub fn matches(&self, object: &[u8]) -> bool {
-        object.len() as u64 == u64::from(self.len_bytes) && crc32c::crc32c(object) == self.crc32c
+        object.len() as u64 == u64::from(self.len_bytes) && checksum::crc32c(object) == self.crc32c
     }
 
     /// True if its content can only be read with a key.

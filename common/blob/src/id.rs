@@ -65,7 +65,7 @@ impl BlobId {
         name[..2].copy_from_slice(&self.origin.to_be_bytes());
         name[2..10].copy_from_slice(&self.writer.to_be_bytes());
         name[10..].copy_from_slice(&self.sequence.to_be_bytes());
-        (crc32c::crc32c(&name) >> 24) as u8
+        (checksum::crc32c(&name) >> 24) as u8
     }
 
     /// The object's path in every bucket, for example `blobs/fd/0001-000000000000002a-0000000000000007`.

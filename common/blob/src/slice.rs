@@ -62,7 +62,7 @@ pub fn trailer(content: &[u8], crc32c: u32) -> [u8; TRAILER_BYTES as usize] {
         _ => (register ^ POLYNOMIAL) << 1 | 1,
     };
     let before_shifts = (0..32).fold(!crc32c, undo_shift);
-    let after_content = !crc32c::crc32c(content);
+    let after_content = !checksum::crc32c(content);
     (before_shifts ^ after_content).to_le_bytes()
 }
 
@@ -76,7 +76,7 @@ mod tests {
         #[test]
         fn trailer_gives_any_content_any_checksum(content: Vec<u8>, wanted: u32) {
             let object = [&content[..], &trailer(&content, wanted)].concat();
-            prop_assert_eq!(crc32c::crc32c(&object), wanted);
+            prop_assert_eq!(checksum::crc32c(&object), wanted);
         }
     }
 }

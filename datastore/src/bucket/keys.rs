@@ -121,6 +121,6 @@ impl BucketKeys {
     pub fn checksum(&self) -> Option<u32> {
         self.identity
             .as_ref()
-            .map(|identity| crc32c::crc32c(identity.as_bytes()))
+            .map(|identity| checksum::crc32c(identity.as_bytes()))
     }
 }

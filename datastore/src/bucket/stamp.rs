@@ -164,7 +164,7 @@ impl Stamp {
     /// One line of JSON, then a line with its checksum.
     pub(crate) fn encode(&self) -> serde_json::Result<String> {
         let line = serde_json::to_string(self)?;
-        let crc32c = crc32c::crc32c(line.as_bytes());
+        let crc32c = checksum::crc32c(line.as_bytes());
         Ok(format!("{line}\ncrc32c {crc32c:08x}\n"))
     }
 
@@ -174,7 +174,7 @@ impl Stamp {
         };
         let text = std::str::from_utf8(bytes).map_err(|_| damaged())?;
         let (line, checksum) = text.split_once('\n').ok_or_else(damaged)?;
-        if checksum.trim_end() != format!("crc32c {:08x}", crc32c::crc32c(line.as_bytes())) {
+        if checksum.trim_end() != format!("crc32c {:08x}", checksum::crc32c(line.as_bytes())) {
             return Err(damaged());
         }
         let head: Head = serde_json::from_str(line).map_err(|_| damaged())?;

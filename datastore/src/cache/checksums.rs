@@ -48,7 +48,7 @@ impl Checksums {
     /// `blob` must have been verified as a whole.
     pub(super) fn of(blob: &[u8], chunk_bytes: usize) -> Checksums {
         Checksums {
-            sums: blob.chunks(chunk_bytes).map(crc32c::crc32c).collect(),
+            sums: blob.chunks(chunk_bytes).map(checksum::crc32c).collect(),
             chunk_bytes,
             blob_bytes: blob.len(),
         }
@@ -75,7 +75,7 @@ impl Checksums {
                 let chunk = position / self.chunk_bytes;
                 let chunk_end = ((chunk + 1) * self.chunk_bytes).min(self.blob_bytes);
                 let (piece, rest) = part.split_at(part.len().min(chunk_end - position));
-                (part, position, sum) = (rest, position + piece.len(), crc32c::crc32c_append(sum, piece));
+                (part, position, sum) = (rest, position + piece.len(), checksum::crc32c_append(sum, piece));
                 if position == chunk_end && std::mem::take(&mut sum) != self.sums[chunk] {
                     return Err(io::Error::new(
                         ErrorKind::InvalidData,

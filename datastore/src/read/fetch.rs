@@ -323,7 +323,7 @@ impl StoreInner {
             backend.bucket.note_read();
             return Ok(data);
         }
-        let found = crc32c::crc32c(&data);
+        let found = checksum::crc32c(&data);
         let reason = format!(
             "the bucket returned data with checksum {found:08x} instead of {:08x}",
             blob.crc32c

@@ -157,10 +157,10 @@ async fn receive_rows(
         match next(connection, receiver).await? {
             ToReceiver::Begin { .. } => return Err("the state transfer has a second header".into()),
             ToReceiver::Rows { crc, rows } => {
-                if crc32c::crc32c(&rows) != crc {
+                if checksum::crc32c(&rows) != crc {
                     return Err("a chunk of the state transfer has a wrong checksum".into());
                 }
-                all = crc32c::crc32c_append(all, &rows);
+                all = checksum::crc32c_append(all, &rows);
                 let len = rows.len();
                 let rows = unpack(rows).ok_or("a chunk of the state transfer is malformed")?;
 

@@ -165,8 +165,8 @@ async fn send_rows(
         }
 
         let rows = chunk.split().freeze();
-        all = crc32c::crc32c_append(all, &rows);
-        let (crc, len) = (crc32c::crc32c(&rows), rows.len());
+        all = checksum::crc32c_append(all, &rows);
+        let (crc, len) = (checksum::crc32c(&rows), rows.len());
         send_frame(connection, sender, &ToReceiver::Rows { crc, rows }).await?;
         guard.progress.add(in_chunk, len);
         count += std::mem::take(&mut in_chunk);

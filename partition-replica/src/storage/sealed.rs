@@ -16,7 +16,7 @@ const SEAL: &str = "crc32c ";
 pub fn write(path: &Path, content: &impl Serialize) -> Result<()> {
     let mut text = serde_json::to_string_pretty(content).map_err(|error| Error::State(error.to_string()))?;
     text.push('\n');
-    let crc = crc32c::crc32c(text.as_bytes());
+    let crc = checksum::crc32c(text.as_bytes());
     text.push_str(&format!("{SEAL}{crc:08x}\n"));
     net::replace_file(path, &path.with_extension("new"), text.as_bytes(), None).map_err(Error::file(path))
 }
@@ -42,7 +42,7 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
         .rfind(SEAL)
         .map(|at| text.split_at(at))
         .ok_or_else(|| damaged("the checksum is missing".into()))?;
-    if seal != format!("{SEAL}{:08x}\n", crc32c::crc32c(content.as_bytes())) {
+    if seal != format!("{SEAL}{:08x}\n", checksum::crc32c(content.as_bytes())) {
         return Err(damaged("checksum mismatch".into()));
     }
     serde_json::from_str(content)

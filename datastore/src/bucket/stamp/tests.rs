@@ -60,7 +60,7 @@ fn stamp_golden() {
     };
     let line = "{\"layout\":1,\"cluster\":\"prod\",\"authority\":\"0000000000000000000000000000000000000000000000000000000000000004\",\
                 \"region\":1,\"region_name\":\"eu\",\"id\":\"55555555555555555555555555555555\"}";
-    let expected = format!("{line}\ncrc32c {:08x}\n", crc32c::crc32c(line.as_bytes()));
+    let expected = format!("{line}\ncrc32c {:08x}\n", checksum::crc32c(line.as_bytes()));
     assert_eq!(stamp.encode().unwrap(), expected);
     assert_eq!(Stamp::decode(expected.as_bytes()).unwrap(), stamp);
 }
@@ -78,7 +78,7 @@ fn damaged_or_newer_stamp_differs_from_a_foreign_one() {
     }
     assert!(owner.objection(b"").unwrap().contains("damaged"));
     let line = "{\"layout\":7,\"unheard\":\"of\"}";
-    let later = format!("{line}\ncrc32c {:08x}\n", crc32c::crc32c(line.as_bytes()));
+    let later = format!("{line}\ncrc32c {:08x}\n", checksum::crc32c(line.as_bytes()));
     assert!(owner.objection(later.as_bytes()).unwrap().contains("layout 7"));
 }
 

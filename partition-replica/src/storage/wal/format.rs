@@ -265,7 +265,7 @@ impl SegmentHeader {
         bytes.put_u64_le(self.number);
         bytes.put_u64_le(self.salt);
         bytes.put_u64_le(self.stamp);
-        let crc = crc32c::crc32c(&bytes);
+        let crc = checksum::crc32c(&bytes);
         bytes.put_u32_le(crc);
         bytes
     }
@@ -287,7 +287,7 @@ impl SegmentHeader {
         }
         let word = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("eight bytes"));
         let crc = u32::from_le_bytes(header[32..36].try_into().expect("four bytes"));
-        if crc != crc32c::crc32c(&header[..32]) {
+        if crc != checksum::crc32c(&header[..32]) {
             return Err("the segment header has a wrong checksum".into());
         }
         Ok(SegmentHeader {
@@ -353,14 +353,14 @@ impl BatchHeader {
 }
 
 fn checksum(salt: u64, number: u64, records: &[u8]) -> u32 {
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&salt.to_le_bytes()), &number.to_le_bytes());
-    crc32c::crc32c_append(crc, records)
+    let crc = checksum::crc32c_append(checksum::crc32c(&salt.to_le_bytes()), &number.to_le_bytes());
+    checksum::crc32c_append(crc, records)
 }
 
 /// The checksum of all header fields but itself.
 fn header_checksum(salt: u64, header: &[u8]) -> u32 {
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&salt.to_le_bytes()), &header[..12]);
-    crc32c::crc32c_append(crc, &header[16..BATCH_HEADER_LEN])
+    let crc = checksum::crc32c_append(checksum::crc32c(&salt.to_le_bytes()), &header[..12]);
+    checksum::crc32c_append(crc, &header[16..BATCH_HEADER_LEN])
 }
 
 /// The next multiple of [`ALIGNMENT`].

@@ -60,7 +60,7 @@ impl Position {
             segment,
             offset,
             len: bytes.len() as u32,
-            crc32c: crc32c::crc32c(bytes),
+            crc32c: checksum::crc32c(bytes),
         }
     }
 }

@@ -143,7 +143,7 @@ impl Segment {
         self.file
             .read_at(u64::from(position.offset), &mut bytes)
             .map_err(|source| Error::LogFailed { file: name(), source })?;
-        if crc32c::crc32c(&bytes) != position.crc32c {
+        if checksum::crc32c(&bytes) != position.crc32c {
             let problem = "a log entry is corrupt".into();
             return Err(Error::Corrupt {
                 file: name(),
