@@ -9,7 +9,6 @@
 //! Only [`workers`] start a runtime, and only if asked. Every `async` function must be polled inside a tokio runtime
 //! with time (and I/O, for buckets over the network) enabled.
 
-mod backoff;
 mod block;
 mod bucket;
 mod cache;

@@ -7,11 +7,11 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use backoff::Backoff;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until};
 
-use crate::backoff::Backoff;
 use crate::progress::{Progress, timeout_at};
 use crate::read::ahead::ReadAhead;
 use crate::store::StoreInner;
@@ -139,7 +139,7 @@ impl StoreInner {
                     });
                 }
             };
-            let next = Instant::now() + backoff.next_pause();
+            let next = Instant::now() + backoff.next_pause(rand::random());
             if next >= deadline + progress.time() {
                 break;
             }

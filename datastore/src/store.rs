@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use backoff::Backoff;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use object_store::path::Path;
@@ -16,7 +17,6 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::backoff::Backoff;
 use crate::bucket::backend::{Backend, Backends};
 use crate::bucket::failure::{Failure, FailureKind};
 use crate::cache::Purpose;
@@ -534,7 +534,7 @@ impl StoreInner {
                 | FailureKind::OverQuota => false,
             };
 
-            let next = Instant::now() + backoff.next_pause();
+            let next = Instant::now() + backoff.next_pause(rand::random());
             let is_exhausted = attempts >= SHARED_ATTEMPTS_MAX && next >= started + self.limits.deadline;
             if !again || next >= until() || is_exhausted {
                 if state.overwrite && !is_copy {

@@ -7,8 +7,8 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
-use client_core::backoff::Backoff;
 use client_core::call::Call;
+use client_core::pauses::CallPauses;
 use client_core::session::{ConnectionId, Expect, Session, SessionConfig};
 use multicast::ids::{CommandId, GroupId, ReplicaId, SessionId};
 
@@ -61,7 +61,7 @@ pub struct Pending {
     /// A registration that `call` waits for.
     pub registration: Option<Call>,
     /// The pauses between attempts.
-    pub backoff: Backoff,
+    pub pauses: CallPauses,
     /// The id under which an update was last sent.
     pub command: Option<CommandId>,
 }

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use client_core::backoff::Backoff;
 use client_core::call::{Call, CallError, NoReply, Retry, Step};
+use client_core::pauses::CallPauses;
 use client_core::pending::Update;
 use client_core::session::Expect;
 use metadata::wire::op::FsOp;
@@ -125,7 +125,7 @@ impl World {
                 Call::update(coordinator.unwrap_or(GroupId::GLOBAL), update)
             }
         };
-        let (group, since, backoff) = (call.group(), self.now, Backoff::default());
+        let (group, since, pauses) = (call.group(), self.now, CallPauses::default());
         if self.rnd.chance(50) {
             self.refresh_members(number, group);
         }
@@ -136,7 +136,7 @@ impl World {
             attempt: 0,
             call,
             registration: None,
-            backoff,
+            pauses,
             command: None,
         };
         self.clients[number].pending.insert(id, pending);
@@ -308,7 +308,7 @@ impl World {
             pending.current().group(),
             pending.current().take_hints(),
         );
-        let pause = pending.backoff.pause(retry.at_once, self.rnd.next() as u16);
+        let pause = pending.pauses.pause(retry.at_once, self.rnd.next() as u16);
         if let (Some(Bug::RetryUnderNewSequence), Ask::Update(op)) = (self.bug, &pending.ask) {
             pending.call = Call::update(pending.group, Update::new(FsOp::clone(op)));
         }

@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use client_core::backoff::Backoff;
 use client_core::call::{Call, CallError, NoReply, Retry, Step};
+use client_core::pauses::CallPauses;
 use client_core::session::{ConnectionId, Expect};
 use metadata::wire::codec;
 use metadata::wire::protocol::{Holding, Reply, Request, ToClient, ToNode};
@@ -39,7 +39,7 @@ pub struct Calling {
     call: Call,
     /// The registration of the session that must finish before `call` continues.
     registration: Option<Call>,
-    backoff: Backoff,
+    pauses: CallPauses,
 }
 
 impl Calling {
@@ -54,7 +54,7 @@ impl World<'_> {
         self.clients[at].calling = Some(Calling {
             call,
             registration: None,
-            backoff: Backoff::default(),
+            pauses: CallPauses::default(),
         });
         self.attempt(at);
     }
@@ -219,7 +219,7 @@ impl World<'_> {
         }
     }
 
-    /// Schedules the next attempt of an application's call after its backoff.
+    /// Schedules the next attempt of an application's call after its pause.
     fn retry(&mut self, at: usize, retry: &Retry) {
         let (mount, attempt) = (self.clients[at].mount, self.clients[at].attempt);
         let Some(calling) = &mut self.clients[at].calling else {
@@ -227,7 +227,7 @@ impl World<'_> {
         };
         let (hints, pause) = (
             calling.current().take_hints(),
-            calling.backoff.pause(retry.at_once, self.random.next() as u16),
+            calling.pauses.pause(retry.at_once, self.random.next() as u16),
         );
         if let Some(group) = hints.new_primary_of {
             self.choose_stream(mount, group);

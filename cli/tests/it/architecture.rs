@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The product's crates: name, directory, and the crates that it may use.
-const CRATES: [(&str, &str, &[&str]); 22] = [
+const CRATES: [(&str, &str, &[&str]); 23] = [
     ("multicast", "multicast", &[]),
+    ("backoff", "common/backoff", &[]),
     ("checksum", "common/checksum", &[]),
     ("blob", "common/blob", &["checksum"]),
-    ("datastore", "datastore", &["checksum", "blob"]),
+    ("datastore", "datastore", &["backoff", "checksum", "blob"]),
     ("net", "common/net", &[]),
     ("metadata", "common/metadata", &["multicast", "blob"]),
     (
@@ -24,7 +25,7 @@ const CRATES: [(&str, &str, &[&str]); 22] = [
         "partition-replica",
         &["multicast", "checksum", "metadata", "net", "replica"],
     ),
-    ("client-core", "fs-client/core", &["multicast", "metadata"]),
+    ("client-core", "fs-client/core", &["multicast", "backoff", "metadata"]),
     (
         "fs-client",
         "fs-client",

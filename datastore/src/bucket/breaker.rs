@@ -6,8 +6,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::backoff::jitter;
-
 /// Consecutive failures that open the breaker.
 const FAILURES_MAX: u32 = 3;
 /// The first pause; doubles while the bucket keeps failing.
@@ -124,7 +122,7 @@ impl Permit<'_> {
         // Requests that were in flight when the breaker opened must not prolong the pause.
         let first = state.open_until.is_none();
         if state.failures >= FAILURES_MAX && (first || self.probe) {
-            state.open_until = Some(Instant::now() + jitter(state.pause));
+            state.open_until = Some(Instant::now() + backoff::shortened(state.pause, rand::random()));
             state.pause = (state.pause * 2).min(PAUSE_MAX);
         }
     }

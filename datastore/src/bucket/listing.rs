@@ -1,6 +1,7 @@
 //! Lists a bucket's blobs. They are spread over 256 *shards*, sub-folders that are listed concurrently, because a
 //! request returns only a thousand names. After an error, a shard's listing resumes where it stopped.
 
+use backoff::Backoff;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use object_store::path::Path;
@@ -8,7 +9,6 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::backend::Backend;
 use super::failure::{Failure, FailureKind};
-use crate::backoff::Backoff;
 use crate::store::{StoreInner, bucket_error};
 use crate::{BlobId, BlobStore, Error, ListedObject, Region, Result};
 
@@ -97,7 +97,7 @@ impl Listing {
                 Err(failure) => failure,
             };
             self.objects = None;
-            let next = Instant::now() + backoff.next_pause();
+            let next = Instant::now() + backoff.next_pause(rand::random());
 
             // An unsorted listing cannot resume, and a restart would yield objects twice.
             let can_go_on = self.last.is_none() || backend.bucket.lists_in_order();

@@ -44,6 +44,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
+use backoff::Backoff;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -53,7 +54,6 @@ use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use crate::backoff::Backoff;
 use crate::bucket::clouds::ServerTraits;
 use crate::bucket::failure::{Failure, FailureKind, ignore_missing};
 use crate::bucket::hedge::Hedges;
@@ -401,7 +401,7 @@ impl Bucket {
                 return Err(self.unusable(step, failure));
             }
             attempts += 1;
-            tokio::time::sleep(backoff.next_pause()).await;
+            tokio::time::sleep(backoff.next_pause(rand::random())).await;
         }
     }
 

@@ -12,6 +12,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use backoff::Backoff;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared as SharedFuture};
@@ -21,7 +22,6 @@ use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep_until};
 
 use super::sources::{Holder, KnownSource};
-use crate::backoff::Backoff;
 use crate::bucket::backend::Backend;
 use crate::bucket::breaker::Admission;
 use crate::bucket::failure::{Failure, FailureKind};
@@ -242,7 +242,7 @@ impl StoreInner {
             let now = Instant::now();
             let next = match wait_until {
                 Some(until) if !asked => until,
-                _ => now + backoff.next_pause(),
+                _ => now + backoff.next_pause(rand::random()),
             };
             if next >= deadline + progress.time() || !candidates.iter().any(Candidate::is_worth_trying) {
                 return Err(get_error(blob, &candidates, self.unusable_source(blob)));

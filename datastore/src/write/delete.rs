@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use backoff::Backoff;
 use futures::future::{BoxFuture, join_all};
 use futures::{StreamExt, stream};
 use object_store::path::Path;
 use tokio::time::Instant;
 
-use crate::backoff::Backoff;
 use crate::bucket::DELETIONS_AT_ONCE;
 use crate::bucket::backend::Backend;
 use crate::bucket::failure::{Failure, FailureKind};
@@ -123,7 +123,7 @@ impl StoreInner {
             match deleted {
                 Err(failure) if failure.kind == FailureKind::Transient && attempts < DELETE_ATTEMPTS_MAX => {
                     attempts += 1;
-                    tokio::time::sleep(backoff.next_pause()).await;
+                    tokio::time::sleep(backoff.next_pause(rand::random())).await;
                 }
                 other => return other,
             }

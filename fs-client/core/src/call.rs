@@ -5,7 +5,7 @@
 //! 1. [`Call::poll`] names the next [`Step`].
 //! 2. The driver sends [`Call::request`] to that node.
 //! 3. It reports the result to [`Call::handle_reply`] or [`Call::handle_failure`], and acts on [`Call::take_hints`].
-//! 4. After a [`Retry`] it pauses as its [`Backoff`](crate::backoff::Backoff) says.
+//! 4. After a [`Retry`] it pauses as its [`CallPauses`](crate::pauses::CallPauses) say.
 //!
 //! An update keeps its command id over all attempts, so it executes once. It gets a new id only if the session has
 //! expired and no attempt can have been logged.

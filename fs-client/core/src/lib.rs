@@ -14,7 +14,6 @@
 //! * [`changes`]: what differs between two past states, for diffs, the trash and the change feed.
 
 pub mod append_only_map;
-pub mod backoff;
 pub mod cache;
 pub mod call;
 pub mod changes;
@@ -30,6 +29,7 @@ pub mod journal;
 pub mod listings;
 pub mod log_first;
 pub mod multi_group;
+pub mod pauses;
 pub mod pending;
 pub mod progress;
 pub mod route;

@@ -33,7 +33,7 @@ const EXAMPLES_MIN: usize = 3;
 const COVERED_SHARE: u64 = 3;
 /// A sequential stream reads at least one in this many of the bytes that it passes.
 const SPARSENESS_MAX: u64 = 4;
-/// After this many files that were wrongly guessed to be read whole, [`Backoff`] stops the guessing.
+/// After this many files that were wrongly guessed to be read whole, [`WholeFileGuesses`] stops the guessing.
 const WRONG_GUESSES_MAX: u8 = 4;
 
 /// The streams of one open file.
@@ -47,7 +47,7 @@ pub struct Streams {
     scattered_bytes: u64,
     /// A step has had `wants_rest` set already.
     has_wanted_rest: bool,
-    /// A reader from the start is not guessed to want the whole file; see [`Backoff`].
+    /// A reader from the start is not guessed to want the whole file; see [`WholeFileGuesses`].
     is_cautious: bool,
     /// The bytes that all streams have read.
     read_bytes: u64,
@@ -58,11 +58,11 @@ pub struct Streams {
 /// A reader at a file's start is taken to want all of it, which is wrong for a program that looks at each file's header.
 /// After a few such files, a client fetches no further ahead than was read, until the guess would have been right again.
 #[derive(Debug, Default)]
-pub struct Backoff {
+pub struct WholeFileGuesses {
     wrong_guesses: u8,
 }
 
-impl Backoff {
+impl WholeFileGuesses {
     /// Call it before a read at a file's start.
     pub fn prepare(&self, streams: &mut Streams) {
         streams.is_cautious = self.wrong_guesses >= WRONG_GUESSES_MAX;
@@ -286,13 +286,13 @@ mod tests {
     #[test]
     fn reader_of_headers_gets_nothing_ahead_until_it_reads_a_file_whole() {
         for (size, header) in [(MIB, 4 * KIB), (99 * MIB, 256 * KIB)] {
-            let mut backoff = Backoff::default();
+            let mut guesses = WholeFileGuesses::default();
             let gets_ahead = [header, header, header, header, header, size, header].map(|len| {
                 let mut streams = Streams::default();
-                backoff.prepare(&mut streams);
+                guesses.prepare(&mut streams);
                 let first = streams.read(0..header, size, 12 * MIB, false);
                 streams.read(header..len, size, 12 * MIB, false);
-                backoff.learn(&streams);
+                guesses.learn(&streams);
                 first.is_sequential || !first.ahead.is_empty()
             });
             assert_eq!(gets_ahead, [true, true, true, true, false, false, true]);

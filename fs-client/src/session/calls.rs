@@ -9,8 +9,8 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use client_core::backoff::Backoff;
 use client_core::call::{Call, CallError, Hints, NoReply, Step};
+use client_core::pauses::CallPauses;
 use client_core::pending::Update;
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::Outcome;
@@ -214,7 +214,7 @@ impl Engine {
             let (session, group, started) = (self.core(), call.group(), waiting::since());
             let deadline = started + patience;
             let fatal = |error| self.error(group, error);
-            let mut backoff = Backoff::default();
+            let mut pauses = CallPauses::default();
             let mut why = None;
             while Instant::now() < deadline {
                 self.check_admitted()?;
@@ -245,8 +245,8 @@ impl Engine {
                 self.act_on(call.take_hints());
 
                 why = Some(retry.why);
-                let pause = backoff.pause(retry.at_once, random() as u16);
-                if Instant::now() + backoff.longest() >= deadline {
+                let pause = pauses.pause(retry.at_once, random() as u16);
+                if Instant::now() + pauses.longest() >= deadline {
                     // No time is left for another attempt, but the call must not fail early: only a whole deadline of
                     // silence lets later calls fail at once.
                     tokio::time::sleep_until(deadline.into()).await;

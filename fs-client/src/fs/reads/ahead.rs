@@ -64,7 +64,7 @@ impl Reads<'_> {
         let mut streams = file.streams.lock();
         if read.start == 0 {
             // If recent readers have wanted only their files' headers, this makes the new stream fetch less ahead.
-            self.state.backoff.lock().prepare(&mut streams);
+            self.state.guesses.lock().prepare(&mut streams);
         }
         let step = streams.read(read.clone(), size, window, is_expected_whole);
 
@@ -112,7 +112,7 @@ impl Reads<'_> {
     /// The last handle of a file is closed: learns whether reading ahead from its start was worthwhile.
     pub(in crate::fs) fn close_file(self, file: &OpenFile) {
         let streams = file.streams.lock();
-        self.state.backoff.lock().learn(&streams);
+        self.state.guesses.lock().learn(&streams);
     }
 
     /// Fetches all blobs of the map while the file is open, if they are free: they come from within the region, and the

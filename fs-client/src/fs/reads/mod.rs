@@ -22,7 +22,7 @@ pub(super) struct State {
     /// `None` if the mount does not prefetch for directories.
     scans: Option<ahead::Scans>,
     /// Limits read-ahead at the start of files after programs have read only the headers of several.
-    backoff: parking_lot::Mutex<client_core::streams::Backoff>,
+    guesses: parking_lot::Mutex<client_core::streams::WholeFileGuesses>,
 }
 
 impl State {
@@ -30,7 +30,7 @@ impl State {
         State {
             missed: content::FailedFetches::default(),
             scans: config.settings.prefetch.then(ahead::Scans::new),
-            backoff: Default::default(),
+            guesses: Default::default(),
         }
     }
 }
