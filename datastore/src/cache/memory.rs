@@ -4,9 +4,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use lru::LruCache;
 use tokio::time::Instant;
 
-use super::lru::Lru;
 use crate::Part;
 
 /// A blob that was fetched and not read to its end is kept for its reader for this long after its last use.
@@ -18,9 +18,9 @@ const UNREAD_TIMEOUT_WITH_DISK: Duration = Duration::from_secs(2);
 /// however recent: prefetched blobs arrive in any order and would otherwise evict those being read.
 pub(crate) struct MemoryCache {
     /// Blobs not yet read to their end, with the time of their last use.
-    blobs: Lru<Part, (Instant, Bytes)>,
+    blobs: LruCache<Part, (Instant, Bytes)>,
     /// Blobs that were read to their end, written by this process, or unused for [`UNREAD_TIMEOUT`].
-    read: Lru<Part, Bytes>,
+    read: LruCache<Part, Bytes>,
     /// The total length of the blobs in `blobs` and `read`.
     bytes: usize,
     /// The total length of the blobs in `read`.
@@ -37,8 +37,8 @@ impl MemoryCache {
             UNREAD_TIMEOUT
         };
         MemoryCache {
-            blobs: Lru::new(),
-            read: Lru::new(),
+            blobs: LruCache::unbounded(),
+            read: LruCache::unbounded(),
             bytes: 0,
             read_bytes: 0,
             bytes_max,
@@ -52,7 +52,7 @@ impl MemoryCache {
         if let Some(data) = self.read.get(part) {
             return Some(slice(data));
         }
-        let (used, data) = self.blobs.get(part)?;
+        let (used, data) = self.blobs.get_mut(part)?;
         *used = Instant::now();
         let found = slice(data);
         // An imported blob ends with a few bytes that only fix its checksum (the *trailer*), and that nobody reads. So
@@ -64,12 +64,12 @@ impl MemoryCache {
     }
 
     pub(crate) fn contains(&self, part: &Part) -> bool {
-        self.blobs.peek(part).is_some() || self.read.peek(part).is_some()
+        self.blobs.contains(part) || self.read.contains(part)
     }
 
     /// Bytes of blobs that are still to be read. Expires those unused for [`UNREAD_TIMEOUT`] first.
     pub(crate) fn unread_bytes(&mut self) -> usize {
-        while let Some((part, (used, _))) = self.blobs.oldest()
+        while let Some((part, (used, _))) = self.blobs.peek_lru()
             && used.elapsed() > self.unread_timeout
         {
             let part = *part;
@@ -84,7 +84,7 @@ impl MemoryCache {
             return;
         }
         self.bytes += data.len();
-        self.blobs.insert(part, (Instant::now(), data));
+        self.blobs.put(part, (Instant::now(), data));
         if !is_wanted {
             self.mark_read(&part);
         }
@@ -93,7 +93,7 @@ impl MemoryCache {
 
     pub(crate) fn remove(&mut self, part: &Part) {
         self.mark_read(part);
-        let len = self.read.remove(part).map_or(0, |data| data.len());
+        let len = self.read.pop(part).map_or(0, |data| data.len());
         self.bytes -= len;
         self.read_bytes -= len;
     }
@@ -102,22 +102,22 @@ impl MemoryCache {
     pub(crate) fn trim(&mut self, spare_bytes: usize) {
         let bytes_max = self.bytes_max + spare_bytes;
         while (self.bytes > bytes_max || self.read_bytes > self.bytes_max)
-            && let Some((_, data)) = self.read.pop_oldest()
+            && let Some((_, data)) = self.read.pop_lru()
         {
             self.bytes -= data.len();
             self.read_bytes -= data.len();
         }
         while self.bytes > bytes_max
-            && let Some((_, (_, data))) = self.blobs.pop_oldest()
+            && let Some((_, (_, data))) = self.blobs.pop_lru()
         {
             self.bytes -= data.len();
         }
     }
 
     fn mark_read(&mut self, part: &Part) {
-        if let Some((_, data)) = self.blobs.remove(part) {
+        if let Some((_, data)) = self.blobs.pop(part) {
             self.read_bytes += data.len();
-            self.read.insert(*part, data);
+            self.read.put(*part, data);
         }
     }
 }

@@ -12,7 +12,6 @@ mod capacity;
 mod checksums;
 mod direct_reads;
 mod directory;
-pub(crate) mod lru;
 pub(crate) mod memory;
 mod policy;
 mod rebuild;
@@ -31,6 +30,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
+use lru::LruCache;
 use parking_lot::Mutex;
 use rustix::fs::{fstatvfs, statvfs};
 
@@ -39,7 +39,6 @@ use self::checksums::{Checksums, Source};
 use self::directory::{Directory, LockFile};
 use self::policy::{Policy, Queue};
 use crate::block::{BLOCK_BYTES, PartId, has_blocks};
-use crate::cache::lru::Lru;
 use crate::{BLOB_LEN_BYTES_MAX, BlobId, Error, Part, Result};
 
 /// When the disk is full, the capacity divided by this is evicted.
@@ -158,7 +157,7 @@ struct Index {
     policy: Policy,
     opened_at: Instant,
     block_bytes: u32,
-    open: Lru<PartId, Arc<File>>,
+    open: LruCache<PartId, Arc<File>>,
     status: CacheStatus,
 }
 
@@ -199,7 +198,7 @@ impl Cache {
                     policy: Policy::new(),
                     opened_at: Instant::now(),
                     block_bytes,
-                    open: Lru::new(),
+                    open: LruCache::unbounded(),
                     status: CacheStatus::default(),
                 }),
                 lock: Mutex::new(lock),
@@ -318,7 +317,7 @@ impl Cache {
         let file = file.inspect_err(|_| self.shared.index.lock().status.bytes -= len)?;
         let checksums = Some(self.checksums_of(data));
         self.with_index(|index, victims| {
-            index.open.remove(&part.id());
+            index.open.pop(&part.id());
             index.keep_open(part.id(), Arc::new(file), config);
             index.add(Entry { part: *part, checksums }, queue, config, victims);
         });
@@ -585,7 +584,7 @@ impl Index {
     }
 
     fn forget(&mut self, id: &PartId, victims: &mut Vec<Part>) {
-        self.open.remove(id);
+        self.open.pop(id);
         if let Some(entry) = self.blobs.remove(id) {
             self.policy.remove(id);
             self.status.bytes -= u64::from(footprint(&entry.part, self.block_bytes));
@@ -601,10 +600,10 @@ impl Index {
 
     fn keep_open(&mut self, id: PartId, file: Arc<File>, config: &CacheConfig) {
         if self.open.get(&id).is_none() {
-            self.open.insert(id, file);
+            self.open.put(id, file);
         }
         while self.open.len() > config.open_files_max {
-            self.open.pop_oldest();
+            self.open.pop_lru();
         }
     }
 }

@@ -15,7 +15,8 @@
 
 use std::time::Duration;
 
-use super::lru::Lru;
+use lru::LruCache;
+
 use crate::block::PartId;
 
 /// Arriving parts may always fill the cache's size divided by this, so that they last until they are read.
@@ -53,11 +54,11 @@ struct Resident {
 
 #[derive(Debug)]
 pub(super) struct Policy {
-    queues: [Lru<PartId, Resident>; 3],
+    queues: [LruCache<PartId, Resident>; 3],
     /// The size of each queue. Like `queues`, it is indexed by `Queue`.
     bytes: [u64; 3],
     /// Evicted parts, with the tick of their last use.
-    ghosts: Lru<PartId, u64>,
+    ghosts: LruCache<PartId, u64>,
     /// The logical clock: it counts arrivals and passes.
     tick: u64,
     /// The last tick at which a part was read that was at least three quarters as old as the oldest. Such a read shows
@@ -68,9 +69,9 @@ pub(super) struct Policy {
 impl Policy {
     pub(super) fn new() -> Policy {
         Policy {
-            queues: QUEUES.map(|_| Lru::new()),
+            queues: QUEUES.map(|_| LruCache::unbounded()),
             bytes: [0; 3],
-            ghosts: Lru::new(),
+            ghosts: LruCache::unbounded(),
             tick: 0,
             old_read_tick: 0,
         }
@@ -87,10 +88,10 @@ impl Policy {
 
     pub(super) fn insert(&mut self, id: PartId, bytes: u32, queue: Queue, now: Duration) {
         self.remove(&id);
-        self.ghosts.remove(&id);
+        self.ghosts.pop(&id);
         self.tick += 1;
         self.bytes[queue as usize] += u64::from(bytes);
-        self.queues[queue as usize].insert(
+        self.queues[queue as usize].put(
             id,
             Resident {
                 bytes,
@@ -105,7 +106,7 @@ impl Policy {
     pub(super) fn read(&mut self, id: &PartId, is_at_start: bool, now: Duration) {
         let Some(queue) = self.queue_of(id) else { return };
         let oldest_age = self.tick - self.oldest_tick();
-        let Some(resident) = self.queues[queue as usize].get(id) else {
+        let Some(resident) = self.queues[queue as usize].get_mut(id) else {
             return;
         };
         if queue != Queue::Overflow && 4 * (self.tick - resident.tick) >= 3 * oldest_age {
@@ -125,7 +126,7 @@ impl Policy {
 
     pub(super) fn remove(&mut self, id: &PartId) {
         for (queue, bytes) in self.queues.iter_mut().zip(&mut self.bytes) {
-            *bytes -= queue.remove(id).map_or(0, |resident| u64::from(resident.bytes));
+            *bytes -= queue.pop(id).map_or(0, |resident| u64::from(resident.bytes));
         }
     }
 
@@ -146,11 +147,11 @@ impl Policy {
         };
         let (id, tick) = self.oldest(sources).or_else(|| self.oldest(&QUEUES))?;
 
-        let parts: usize = self.queues.iter().map(Lru::len).sum();
+        let parts: usize = self.queues.iter().map(LruCache::len).sum();
         self.remove(&id);
-        self.ghosts.insert(id, tick);
+        self.ghosts.put(id, tick);
         while self.ghosts.len() > GHOSTS_MAX.min(parts * GHOSTS_PER_PART) {
-            self.ghosts.pop_oldest();
+            self.ghosts.pop_lru();
         }
         Some(id)
     }
@@ -161,7 +162,7 @@ impl Policy {
         let in_queues: u64 = self.bytes.iter().sum();
         let is_refused = queue == Queue::Overflow && total_bytes >= in_queues + total_bytes / TRANSIT_SHARE;
         if is_refused {
-            self.ghosts.insert(*id, self.tick);
+            self.ghosts.put(*id, self.tick);
         }
         is_refused
     }
@@ -175,19 +176,21 @@ impl Policy {
     /// Whether the queue is empty, or its oldest part has not been used for `IDLE_MAX`.
     fn is_idle(&self, queue: Queue, now: Duration) -> bool {
         self.queues[queue as usize]
-            .oldest()
+            .peek_lru()
             .is_none_or(|(_, oldest)| now.saturating_sub(oldest.used_at) >= IDLE_MAX)
     }
 
     fn queue_of(&self, id: &PartId) -> Option<Queue> {
         QUEUES
             .into_iter()
-            .find(|queue| self.queues[*queue as usize].peek(id).is_some())
+            .find(|queue| self.queues[*queue as usize].contains(id))
     }
 
     /// The least recently used part of these queues, with the tick of that use.
     fn oldest(&self, queues: &[Queue]) -> Option<(PartId, u64)> {
-        let heads = queues.iter().filter_map(|queue| self.queues[*queue as usize].oldest());
+        let heads = queues
+            .iter()
+            .filter_map(|queue| self.queues[*queue as usize].peek_lru());
         heads
             .map(|(id, resident)| (*id, resident.tick))
             .min_by_key(|(_, tick)| *tick)

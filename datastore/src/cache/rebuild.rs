@@ -8,8 +8,9 @@
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Weak};
 
+use lru::LruCache;
+
 use super::directory::Listing;
-use super::lru::Lru;
 use super::policy::{Policy, Queue};
 use super::{BLOBS_MIN, Cache, CacheInner, Entry, footprint};
 
@@ -42,7 +43,7 @@ impl Cache {
         }
 
         self.with_index(|index, _| {
-            index.open = Lru::new();
+            index.open = LruCache::unbounded();
             index.policy = Policy::new();
             let forgotten = index
                 .blobs

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use lru::LruCache;
 use object_store::path::Path;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -28,7 +29,6 @@ use crate::bucket::breaker::Admission;
 use crate::bucket::failure::{Failure, FailureKind};
 use crate::bucket::source::Source;
 use crate::cache::Purpose;
-use crate::cache::lru::Lru;
 use crate::progress::timeout_at;
 use crate::store::StoreInner;
 use crate::{BlobRef, BlobStore, BlockTable, FULL_BLOB_BYTES, Part, Result, SharedData, workers};
@@ -74,7 +74,7 @@ impl Drop for BlockFlightGuard {
 
 /// The blobs that were recently read in blocks.
 pub(crate) struct History {
-    blobs: Mutex<Lru<BlobRef, BlobHistory>>,
+    blobs: Mutex<LruCache<BlobRef, BlobHistory>>,
     blobs_max: usize,
 }
 
@@ -93,18 +93,18 @@ impl History {
     pub(crate) fn new(cache_bytes: u64) -> History {
         let blobs_max = (cache_bytes / u64::from(FULL_BLOB_BYTES)).clamp(BLOBS_MIN, BLOBS_MAX) as usize;
         History {
-            blobs: Mutex::new(Lru::new()),
+            blobs: Mutex::new(LruCache::unbounded()),
             blobs_max,
         }
     }
 
     fn with<T>(&self, blob: &BlobRef, change: impl FnOnce(&mut BlobHistory) -> T) -> T {
         let mut blobs = self.blobs.lock();
-        let mut history = blobs.remove(blob).unwrap_or_default();
+        let mut history = blobs.pop(blob).unwrap_or_default();
         let result = change(&mut history);
-        blobs.insert(blob.clone(), history);
+        blobs.put(blob.clone(), history);
         if blobs.len() > self.blobs_max {
-            blobs.pop_oldest();
+            blobs.pop_lru();
         }
         result
     }

@@ -7,10 +7,10 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use lru::LruCache;
 use tokio::time::Instant;
 
 use crate::block::BLOCK_BYTES;
-use crate::cache::lru::Lru;
 use crate::{BlobId, BlobRef};
 
 /// Guesses may always cause this many unread bytes.
@@ -26,7 +26,7 @@ const BLOBS_MAX: usize = 32_768;
 
 pub(crate) struct Usage {
     /// For each blob, a bit for each block that was fetched and not read.
-    unread: Lru<BlobId, u128>,
+    unread: LruCache<BlobId, u128>,
     /// The unread bytes since the start. Unlike the recent counts, this one does not decay.
     pub(crate) unread_bytes: u64,
     recent_unread_bytes: u64,
@@ -39,7 +39,7 @@ pub(crate) struct Usage {
 impl Usage {
     pub(crate) fn new() -> Usage {
         Usage {
-            unread: Lru::new(),
+            unread: LruCache::unbounded(),
             unread_bytes: 0,
             recent_unread_bytes: 0,
             recent_read_bytes: 0,
@@ -50,10 +50,10 @@ impl Usage {
 
     pub(crate) fn fetched(&mut self, blob: &BlobRef, range: &Range<u32>) {
         self.age();
-        let earlier = self.unread.remove(&blob.id).unwrap_or(0);
-        self.unread.insert(blob.id, earlier | blocks_of(range));
+        let earlier = self.unread.pop(&blob.id).unwrap_or(0);
+        self.unread.put(blob.id, earlier | blocks_of(range));
         if self.unread.len() > BLOBS_MAX {
-            self.unread.pop_oldest();
+            self.unread.pop_lru();
         }
 
         self.unread_bytes += range.len() as u64;
@@ -62,13 +62,13 @@ impl Usage {
 
     /// Notes a read. A whole block counts as read as soon as any of its bytes is.
     pub(crate) fn read(&mut self, blob: &BlobRef, range: &Range<u32>) {
-        let Some(unread) = self.unread.get(&blob.id) else {
+        let Some(unread) = self.unread.get_mut(&blob.id) else {
             return;
         };
         let fresh = *unread & blocks_of(range);
         *unread &= !fresh;
         if *unread == 0 {
-            self.unread.remove(&blob.id);
+            self.unread.pop(&blob.id);
         }
 
         // The blob's last block may be short, so what lies beyond the blob's end is subtracted.
