@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use backoff::Backoff;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -28,7 +29,7 @@ struct State {
     open_until: Option<Instant>,
     /// A probe is in flight; no other request is admitted until it ends.
     probing: bool,
-    pause: Duration,
+    backoff: Backoff,
 }
 
 /// The result of [`Breaker::admit`].
@@ -46,7 +47,7 @@ impl Breaker {
             answered: None,
             open_until: None,
             probing: false,
-            pause: PAUSE_FIRST,
+            backoff: Backoff::new(PAUSE_FIRST, PAUSE_MAX),
         };
         Breaker {
             state: Mutex::new(state),
@@ -108,7 +109,7 @@ impl Permit<'_> {
         state.failures = 0;
         state.answered = Some(Instant::now());
         state.open_until = None;
-        state.pause = PAUSE_FIRST;
+        state.backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
     }
 
     /// Records a missing answer or a server error. A timeout (`slow`) is costly and opens the breaker at once, unless
@@ -122,8 +123,7 @@ impl Permit<'_> {
         // Requests that were in flight when the breaker opened must not prolong the pause.
         let first = state.open_until.is_none();
         if state.failures >= FAILURES_MAX && (first || self.probe) {
-            state.open_until = Some(Instant::now() + backoff::shortened(state.pause, rand::random()));
-            state.pause = (state.pause * 2).min(PAUSE_MAX);
+            state.open_until = Some(Instant::now() + state.backoff.next_pause(rand::random()));
         }
     }
 }
