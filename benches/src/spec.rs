@@ -26,8 +26,23 @@ pub(crate) fn following(follow: Follow) -> &'static str {
 }
 
 /// One application's operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    strum::EnumIter,
+    strum::EnumString,
+    strum::IntoStaticStr,
+)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum Op {
     /// Open and read a small file that this mount has not read before: a lookup, then a read of the content.
     Read,
@@ -52,47 +67,30 @@ pub enum Op {
 }
 
 impl Op {
-    /// All operations.
-    pub const ALL: [Op; 10] = [
-        Op::Read,
-        Op::Reread,
-        Op::Stat,
-        Op::Create,
-        Op::Write,
-        Op::Mkdir,
-        Op::Chmod,
-        Op::Rename,
-        Op::Unlink,
-        Op::Move,
-    ];
-
     /// Its name on the command line and in files.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Op::Read => "read",
-            Op::Reread => "reread",
-            Op::Stat => "stat",
-            Op::Create => "create",
-            Op::Write => "write",
-            Op::Mkdir => "mkdir",
-            Op::Chmod => "chmod",
-            Op::Rename => "rename",
-            Op::Unlink => "unlink",
-            Op::Move => "move",
-        }
-    }
-
-    /// The inverse of [`Op::name`].
-    #[must_use]
-    pub fn by_name(name: &str) -> Option<Op> {
-        Op::ALL.into_iter().find(|op| op.name() == name)
+        self.into()
     }
 }
 
 /// The subtree of an operation, relative to the application's region.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    strum::EnumString,
+    strum::IntoStaticStr,
+)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum Scope {
     /// The own region's.
     Local,
@@ -108,26 +106,14 @@ impl Scope {
     /// The name in options and reports.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Scope::Local => "local",
-            Scope::Remote => "remote",
-            Scope::Global => "global",
-            Scope::Cross => "cross",
-        }
-    }
-
-    /// The inverse of [`Scope::name`].
-    #[must_use]
-    pub fn by_name(name: &str) -> Option<Scope> {
-        [Scope::Local, Scope::Remote, Scope::Global, Scope::Cross]
-            .into_iter()
-            .find(|scope| scope.name() == name)
+        self.into()
     }
 }
 
 /// How commands are ordered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum Ordering {
     /// Only commands that conflict wait for each other.
     ConflictAware,
@@ -142,17 +128,14 @@ impl Ordering {
     /// The name in files and reports.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Ordering::ConflictAware => "conflict-aware",
-            Ordering::Classic => "classic",
-            Ordering::DeterministicMerge => "deterministic-merge",
-        }
+        self.into()
     }
 }
 
 /// A fault injected 10 s into the measured time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum Fault {
     /// No fault.
     None,
@@ -168,12 +151,7 @@ impl Fault {
     /// The name in files and reports.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Fault::None => "none",
-            Fault::PrimaryDies => "primary-dies",
-            Fault::RegionCut => "region-cut",
-            Fault::RegionDies => "region-dies",
-        }
+        self.into()
     }
 }
 

@@ -452,8 +452,9 @@ impl GroupStatus {
 }
 
 /// What a replica is doing.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum ReplicaRole {
     /// Leads the group.
     Primary,
@@ -471,6 +472,7 @@ pub enum ReplicaRole {
     Late,
     /// A role that only a newer version knows.
     #[serde(untagged)]
+    #[strum(default)]
     Unknown(String),
 }
 
@@ -480,24 +482,10 @@ impl Default for ReplicaRole {
     }
 }
 
-impl fmt::Display for ReplicaRole {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Primary => "primary",
-            Self::Recovering => "recovering",
-            Self::Follower => "follower",
-            Self::Candidate => "candidate",
-            Self::Quarantined => "quarantined",
-            Self::Halted => "halted",
-            Self::Late => "late",
-            Self::Unknown(name) => name,
-        })
-    }
-}
-
 /// A member's role in its group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum MembershipRole {
     /// Counts for the quorum.
     Voter,
@@ -507,23 +495,13 @@ pub enum MembershipRole {
     Joining,
     /// A role that only a newer version knows.
     #[serde(untagged)]
+    #[strum(default)]
     Unknown(String),
 }
 
 impl Default for MembershipRole {
     fn default() -> Self {
         Self::Unknown(String::new())
-    }
-}
-
-impl fmt::Display for MembershipRole {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Voter => "voter",
-            Self::Learner => "learner",
-            Self::Joining => "joining",
-            Self::Unknown(name) => name,
-        })
     }
 }
 

@@ -300,6 +300,8 @@ impl Drop for ScratchDir {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use strum::IntoEnumIterator;
+
     use super::*;
 
     fn plan(dirs: Vec<PathBuf>) -> Plan {
@@ -309,7 +311,7 @@ mod tests {
             time: test_tier::HANG,
             count: 7,
             size: (2 << 20) + 5,
-            workloads: Workload::ALL.to_vec(),
+            workloads: Workload::iter().collect(),
             together: false,
             is_verbose: false,
         }

@@ -16,8 +16,9 @@ const SEQUENTIAL_LEN: usize = 1 << 20;
 const TREE_DIRS: u64 = 10;
 const TREE_FILES: u64 = 10;
 
-/// A kind of work.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A kind of work. The kinds run in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumIter, strum::EnumString, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Workload {
     /// create + write 1 KiB + close.
     Create,
@@ -36,54 +37,19 @@ pub enum Workload {
     /// unlink.
     Unlink,
     /// Write a large file, 1 MiB at a time, and sync it.
+    #[strum(serialize = "seq-write")]
     SequentialWrite,
     /// Read a large file, 1 MiB at a time.
+    #[strum(serialize = "seq-read")]
     SequentialRead,
     /// Make and remove a tree of 10 directories with 10 small files each.
     Tree,
 }
 
 impl Workload {
-    /// All, in the order in which they run.
-    pub const ALL: [Workload; 11] = [
-        Workload::Create,
-        Workload::Read,
-        Workload::Stat,
-        Workload::Readdir,
-        Workload::Rename,
-        Workload::RenameAcross,
-        Workload::Append,
-        Workload::Unlink,
-        Workload::SequentialWrite,
-        Workload::SequentialRead,
-        Workload::Tree,
-    ];
-
     /// Its name on the command line.
     pub fn name(self) -> &'static str {
-        match self {
-            Workload::Create => "create",
-            Workload::Read => "read",
-            Workload::Stat => "stat",
-            Workload::Readdir => "readdir",
-            Workload::Rename => "rename",
-            Workload::RenameAcross => "rename-across",
-            Workload::Append => "append",
-            Workload::Unlink => "unlink",
-            Workload::SequentialWrite => "seq-write",
-            Workload::SequentialRead => "seq-read",
-            Workload::Tree => "tree",
-        }
-    }
-
-    /// All names.
-    pub fn names() -> [&'static str; 11] {
-        Workload::ALL.map(Workload::name)
-    }
-
-    /// Parses a name from the command line.
-    pub fn by_name(name: &str) -> Option<Workload> {
-        Workload::ALL.into_iter().find(|workload| workload.name() == name)
+        self.into()
     }
 
     /// True if throughput is also reported in bytes.

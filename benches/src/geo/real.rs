@@ -16,6 +16,7 @@ use std::{fs, io};
 use anyhow::{Context, anyhow};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
+use strum::IntoEnumIterator;
 
 use super::measurements::{Case, Measurement, Measurements};
 use super::op::{MAKERS, in_parallel, make_all, needs_another_author, perform};
@@ -241,12 +242,7 @@ fn cases(plan: &RealPlan) -> Vec<Case> {
         .map(|(op, scope)| (op, scope, LOADED))
         .collect();
     for scope in [Scope::Local, Scope::Remote, Scope::Global] {
-        cases.extend(
-            Op::ALL
-                .into_iter()
-                .filter(|&op| op != Op::Move)
-                .map(|op| (op, scope, 1)),
-        );
+        cases.extend(Op::iter().filter(|&op| op != Op::Move).map(|op| (op, scope, 1)));
     }
     cases.push((Op::Move, Scope::Cross, 1));
     cases.retain(|&(op, scope, _)| {

@@ -6,6 +6,7 @@ use geo_bench::costs::Calibration;
 use geo_bench::spec::{Experiment, Fault, Follow, Op, Ordering, Point, Scope};
 use geo_bench::stats::Outcome;
 use geo_bench::sweep::{Settings, run};
+use strum::IntoEnumIterator;
 
 fn played(point: &Point, seed: u64) -> Outcome {
     geo_bench::world::play(point, &Calibration::checked_in(), seed, &|| false)
@@ -86,7 +87,7 @@ fn updates_cost_no_distance_at_home_and_one_round_trip_elsewhere() {
 
 #[test]
 fn every_operation_works_everywhere() {
-    for op in Op::ALL {
+    for op in Op::iter() {
         for scope in [Scope::Local, Scope::Remote, Scope::Global] {
             if op == Op::Move {
                 continue;

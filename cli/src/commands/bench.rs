@@ -11,6 +11,7 @@ use cluster::hint;
 use cluster::units::{ByteSize, TimeSpan};
 use geo_bench::fs::{self, Plan, Report, Workload};
 use serde_json::json;
+use strum::IntoEnumIterator;
 
 use super::{bench_geo, bench_multicast};
 use crate::args::OutputArgs;
@@ -61,7 +62,7 @@ file systems. Latencies are in microseconds. `pace` is the time that a small fix
 and `taken` is the share of CPU time that the host of a virtual machine stole. Rows with a different pace or much \
 stolen time are not comparable.
 
-Workloads: {}", Workload::names().join(", ")))]
+Workloads: {}", Vec::from_iter(Workload::iter().map(Workload::name)).join(", ")))]
 struct FsArgs {
     /// Directories to work in
     #[arg(required = true)]
@@ -144,13 +145,13 @@ fn plan(args: &FsArgs) -> Result<Plan> {
         let unknown = || {
             usage(format!(
                 "unknown workload {name:?}{}",
-                hint::suggestion(name, Workload::names())
+                hint::suggestion(name, Workload::iter().map(Workload::name))
             ))
         };
-        workloads.push(Workload::by_name(name).ok_or_else(unknown)?);
+        workloads.push(name.parse::<Workload>().map_err(|_| unknown())?);
     }
     if workloads.is_empty() {
-        workloads = Workload::ALL.to_vec();
+        workloads = Workload::iter().collect();
     }
 
     for dir in &args.dirs {

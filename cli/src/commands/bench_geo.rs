@@ -17,6 +17,7 @@ use geo_bench::geo::real::{self, RealPlan, RepeatPlan};
 use geo_bench::geo::{self, GeoPlan};
 use geo_bench::report::{MEDIAN_TOLERANCE, Report, Section, Validation, compare, scaling};
 use geo_bench::spec::{Experiment, Figure, Op, Ordering, Point, Scope, Sweep};
+use strum::IntoEnumIterator;
 
 use crate::args::OutputArgs;
 use crate::exit::Exit;
@@ -253,9 +254,12 @@ fn experiments(args: &GeoArgs) -> Result<Vec<Experiment>> {
     } else {
         asked
     };
-    let elsewhere = Scope::by_name(&args.elsewhere).filter(|scope| matches!(scope, Scope::Remote | Scope::Global));
-    let elsewhere =
-        elsewhere.ok_or_else(|| usage(format!("--elsewhere {}: must be remote or global", args.elsewhere)))?;
+    let Ok(elsewhere @ (Scope::Remote | Scope::Global)) = args.elsewhere.parse() else {
+        return Err(usage(format!(
+            "--elsewhere {}: must be remote or global",
+            args.elsewhere
+        )));
+    };
 
     let base = Point {
         size: usize::try_from(args.size.0).unwrap_or(usize::MAX),
@@ -311,13 +315,13 @@ fn ops(args: &GeoArgs) -> Result<Vec<Op>> {
     let unknown = |name: &String| {
         let problem = format!(
             "unknown operation {name:?}{}",
-            hint::suggestion(name, Op::ALL.map(Op::name))
+            hint::suggestion(name, Op::iter().map(Op::name))
         );
         Failure::new(ErrorKind::InvalidInput, problem)
     };
     args.ops
         .iter()
-        .map(|name| Op::by_name(name).ok_or_else(|| unknown(name)))
+        .map(|name| name.parse::<Op>().map_err(|_| unknown(name)))
         .collect()
 }
 

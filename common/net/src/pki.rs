@@ -38,7 +38,8 @@ const VALID_FROM_YEAR: i32 = 2020;
 const PEM_BYTES_MAX: u64 = 256 << 10;
 
 /// What a certificate entitles its holder to be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "lowercase")]
 pub enum Role {
     /// A process that hosts replicas; accepts connections.
     Node,
@@ -77,17 +78,6 @@ impl PeerName {
     }
 }
 
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Role::Node => "node",
-            Role::Client => "client",
-            Role::Tenant => "tenant",
-            Role::Joiner => "joiner",
-        })
-    }
-}
-
 impl fmt::Display for PeerName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.{DOMAIN}", self.role, self.name)
@@ -99,12 +89,8 @@ impl FromStr for PeerName {
 
     fn from_str(text: &str) -> Result<Self> {
         let mut parts = text.splitn(3, '.');
-        let role = match parts.next() {
-            Some("node") => Role::Node,
-            Some("client") => Role::Client,
-            Some("tenant") => Role::Tenant,
-            Some("joiner") => Role::Joiner,
-            _ => return Err(Error::Invalid(format!("{text:?} names no node, client or tenant"))),
+        let Some(Ok(role)) = parts.next().map(Role::from_str) else {
+            return Err(Error::Invalid(format!("{text:?} names no node, client or tenant")));
         };
         let (Some(name), Some(DOMAIN)) = (parts.next(), parts.next()) else {
             return Err(Error::Invalid(format!(

@@ -106,7 +106,8 @@ impl CertificateInfo {
 }
 
 /// The status of a certificate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum CertificateStatus {
     /// The certificate is trusted.
     Valid,
@@ -115,18 +116,8 @@ pub enum CertificateStatus {
     /// The certificate has expired or is not yet valid.
     Expired,
     /// No trusted authority has issued the certificate.
+    #[strum(serialize = "issued by an untrusted authority")]
     Unknown,
-}
-
-impl fmt::Display for CertificateStatus {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            CertificateStatus::Valid => "valid",
-            CertificateStatus::Revoked => "revoked",
-            CertificateStatus::Expired => "expired",
-            CertificateStatus::Unknown => "issued by an untrusted authority",
-        })
-    }
 }
 
 /// The authorities that a cluster's members trust, and the certificates that were revoked.

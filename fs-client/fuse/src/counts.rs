@@ -1,7 +1,10 @@
 //! The kinds of requests that the kernel sends through FUSE, their properties, and a counter for each.
 
+use strum::{EnumCount, VariantNames};
+
 /// A kind of request.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, EnumCount, strum::IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "lowercase")]
 pub enum RequestKind {
     Lookup,
     Forget,
@@ -27,16 +30,10 @@ pub enum RequestKind {
     Other,
 }
 
-/// The names of the kinds, in the order of `RequestKind`.
-pub const NAMES: [&str; 20] = [
-    "lookup", "forget", "getattr", "setattr", "create", "make", "remove", "rename", "link", "open", "read", "write",
-    "flush", "release", "fsync", "opendir", "readdir", "xattr", "lock", "other",
-];
-
 impl RequestKind {
     /// The name in logs and spans.
     pub fn name(self) -> &'static str {
-        NAMES[self as usize]
+        self.into()
     }
 
     /// True if the calling thread waits for the answer. False if the kernel may send such a request in the background.
@@ -64,11 +61,11 @@ impl RequestKind {
 }
 
 /// One counter for each [`RequestKind`].
-pub type Counts = fs_client::counts::Counts<{ NAMES.len() }>;
+pub type Counts = fs_client::counts::Counts<{ RequestKind::COUNT }>;
 
 /// All counters at zero.
 pub fn counts() -> Counts {
-    Counts::new(NAMES)
+    Counts::new(std::array::from_fn(|kind| RequestKind::VARIANTS[kind]))
 }
 
 impl From<RequestKind> for usize {

@@ -15,10 +15,11 @@ use fs_client::fs::Fs;
 use fuser::{ReplyXattr, Request};
 use metadata::wire::types::InodeId;
 use net::latency::Meter;
+use strum::{EnumCount, VariantNames};
 
 use crate::FuseFilesystem;
 use crate::answers::reply_xattr;
-use crate::counts::{NAMES, RequestKind};
+use crate::counts::RequestKind;
 use crate::gate::Pending;
 use crate::signals::is_owner_or_root;
 
@@ -29,7 +30,7 @@ thread_local! {
 /// The requests of one mount.
 #[derive(Debug, Default)]
 pub struct Requests {
-    meters: [Meter; NAMES.len()],
+    meters: [Meter; RequestKind::COUNT],
     /// The latest ones.
     pub log: AccessLog,
 }
@@ -37,7 +38,7 @@ pub struct Requests {
 impl Requests {
     /// All totals of the mount.
     pub fn report(&self, fs: &Arc<Fs>) -> MountReport {
-        let readings = NAMES
+        let readings = RequestKind::VARIANTS
             .iter()
             .zip(&self.meters)
             .map(|(name, meter)| ((*name).to_owned(), meter.read()));

@@ -5,25 +5,24 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The groups of which a region has a replica. Files write it as `false`, `true` or `"auto"`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
 pub enum Follow {
     /// Only the groups of which an operator has put a replica there.
+    #[strum(serialize = "false")]
     Nothing,
     /// Every group.
+    #[strum(serialize = "true")]
     All,
     /// The groups that the servers of `globalfs setup` choose, by what the region reads. In a cluster that is not of
     /// `setup` or has at most three regions, and in a read-only region, this means every group.
+    #[strum(serialize = "auto")]
     Auto,
 }
 
 impl Follow {
     /// The value's name on the command line.
     pub fn name(self) -> &'static str {
-        match self {
-            Follow::Nothing => "false",
-            Follow::All => "true",
-            Follow::Auto => "auto",
-        }
+        self.into()
     }
 }
 

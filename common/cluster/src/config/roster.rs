@@ -52,28 +52,20 @@ pub struct Roster {
 }
 
 /// What a key may be used for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "lowercase")]
 pub enum Kind {
     /// A node, a client and an operator. It gets all secrets.
     Server,
     /// A client. It gets the buckets' keys.
     Client,
     /// A node or cache node whose files were copied by hand. It gets no secrets.
+    #[strum(serialize = "node, by hand")]
     IssuedNode,
     /// A client whose files were copied by hand. It gets no secrets.
+    #[strum(serialize = "client, by hand")]
     IssuedClient,
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Kind::Server => "server",
-            Kind::Client => "client",
-            Kind::IssuedNode => "node, by hand",
-            Kind::IssuedClient => "client, by hand",
-        })
-    }
 }
 
 /// A machine on the roster: the holder of one key.

@@ -72,7 +72,8 @@ pub struct Recorder {
 }
 
 /// The periods by which snapshots are scheduled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Period {
     /// At the start of each hour.
     Hourly,
@@ -89,11 +90,7 @@ impl Period {
     /// The word by which users know it.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Period::Hourly => "hourly",
-            Period::Daily => "daily",
-            Period::Weekly => "weekly",
-        }
+        self.into()
     }
 
     pub(crate) fn seconds(self) -> u32 {

@@ -34,17 +34,21 @@ impl Fs {
 
 /// A setting that is attached to a directory's inode, and that a new directory of the same name would lack. Code that
 /// removes or replaces a directory which the user has not named must spare each of these, pass it on, or report it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Setting {
     /// The directory is a subvolume's root, with the quota, the encryption and the tenants' rights.
     Subvolume,
     /// The directory's entries live in another group than its parent's.
     Placement,
     /// The directory's data policy is not its parent's.
+    #[strum(serialize = "data policy")]
     Policy,
     /// The directory has a rule of `place auto`.
+    #[strum(serialize = "rule of `place auto`")]
     Rule,
     /// The registry has an intent for the directory.
+    #[strum(serialize = "promise")]
     Intent,
 }
 
@@ -52,13 +56,7 @@ impl Setting {
     /// The setting's name in messages.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Setting::Subvolume => "subvolume",
-            Setting::Placement => "placement",
-            Setting::Policy => "data policy",
-            Setting::Rule => "rule of `place auto`",
-            Setting::Intent => "promise",
-        }
+        self.into()
     }
 }
 

@@ -65,7 +65,8 @@ impl Kind {
 }
 
 /// The directory that an action names, relative to the promised tree. That directory is the cell's *target*.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Place {
     Tree,
     Parent,
@@ -76,11 +77,7 @@ impl Place {
     pub const ALL: [Place; 3] = [Place::Tree, Place::Parent, Place::Child];
 
     pub fn name(self) -> &'static str {
-        match self {
-            Place::Tree => "tree",
-            Place::Parent => "parent",
-            Place::Child => "child",
-        }
+        self.into()
     }
 }
 

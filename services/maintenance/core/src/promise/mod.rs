@@ -31,7 +31,8 @@ pub use bucket::BucketHealth;
 pub use facts::{Facts, Fate, GroupFacts, Member, RegionFacts};
 
 /// The judgement of a promise, the best first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Verdict {
     /// The promise holds now.
     Kept,
@@ -56,12 +57,7 @@ impl Verdict {
     /// Its name in JSON and in metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Verdict::Kept => "kept",
-            Verdict::Repairing => "repairing",
-            Verdict::Unknown => "unknown",
-            Verdict::Broken => "broken",
-        }
+        self.into()
     }
 }
 
