@@ -73,11 +73,7 @@ impl S3Access for Keys {
 
         let access_key = match request.extensions_mut().remove() {
             Some(Verified(access_key)) => access_key,
-            None => {
-                let access_key = request.credentials().ok_or_else(unsigned)?.access_key.clone();
-                supported::check_signed_headers(request.uri(), request.headers())?;
-                access_key
-            }
+            None => request.credentials().ok_or_else(unsigned)?.access_key.clone(),
         };
         let key = self.get(trace.access_key.get_or_init(|| access_key))?;
 

@@ -15,7 +15,7 @@ use s3s::service::S3Service;
 use s3s::{Body, S3Error, S3Request, S3Response, S3Result, s3_error};
 
 use super::access::{Verified, unsigned};
-use super::supported::{check_signed_headers, is_of_signature};
+use super::supported::is_of_signature;
 use crate::s3::{CONTENT_HEADERS, Withheld, parameters};
 
 /// The route. It holds the second service, which has no such route.
@@ -30,7 +30,6 @@ impl S3Route for Lenient {
 
     async fn check_access(&self, request: &mut S3Request<Body>) -> S3Result<()> {
         let access_key = request.credentials.as_ref().ok_or_else(unsigned)?.access_key.clone();
-        check_signed_headers(&request.uri, &request.headers)?;
         request.extensions.insert(Verified(access_key));
         Ok(())
     }
@@ -90,24 +89,27 @@ fn is_header(parameter: &str, value: &str) -> bool {
 fn is_odd(name: &HeaderName, value: &HeaderValue) -> bool {
     let text = value.to_str().ok();
     match name.as_str() {
-        "expires" | "if-modified-since" | "if-unmodified-since" => {
-            text.is_none_or(|text| Timestamp::parse(TimestampFormat::HttpDate, text).is_err())
-        }
+        "if-modified-since" | "if-unmodified-since" => !text.is_some_and(is_date),
         "if-match" | "if-none-match" => ETagCondition::parse_http_header(value.as_bytes()).is_err(),
         "range" => text.is_none_or(|text| Range::parse(text).is_err()),
         name => text.is_none() && CONTENT_HEADERS.contains(&name),
     }
 }
 
+fn is_date(text: &str) -> bool {
+    Timestamp::parse(TimestampFormat::HttpDate, text).is_ok()
+}
+
 /// Like `is_odd`, for a `response-*` parameter, which sets a header of the response, such as a download's name.
 fn is_odd_override(parameter: &str, value: &str) -> bool {
-    let Some(name) = parameter
-        .strip_prefix("response-")
-        .filter(|name| CONTENT_HEADERS.contains(name))
-    else {
+    let Ok(header) = HeaderValue::from_bytes(value.as_bytes()) else {
         return false;
     };
-    matches!((name.parse(), HeaderValue::from_bytes(value.as_bytes())), (Ok(name), Ok(value)) if is_odd(&name, &value))
+    match parameter.strip_prefix("response-") {
+        Some("expires") => !is_date(value),
+        Some(name) => CONTENT_HEADERS.contains(&name) && header.to_str().is_err(),
+        None => false,
+    }
 }
 
 /// Moves the parameters that stand for headers into `headers`. Returns the rest of the URI, without the signature and

@@ -355,11 +355,6 @@ impl Shared {
             .filter(|xml| !xml.is_empty())
             .map(escape_controls)
         {
-            let xml = if operation == "GetObjectAttributes" {
-                unquote_etag(xml)
-            } else {
-                xml
-            };
             let xml = identify_error(xml, &request_id);
             response.headers_mut().insert(CONTENT_LENGTH, xml.len().into());
             *response.body_mut() = xml.into();
@@ -466,15 +461,6 @@ fn identify_error(xml: Bytes, request_id: &str) -> Bytes {
     };
     [start, b"<RequestId>", request_id.as_bytes(), b"</RequestId></Error>"]
         .concat()
-        .into()
-}
-
-/// Removes the quotes around the ETag. S3 has none in the response to `GetObjectAttributes`, but `s3s` always adds
-/// them.
-fn unquote_etag(xml: Bytes) -> Bytes {
-    String::from_utf8_lossy(&xml)
-        .replace("<ETag>\"", "<ETag>")
-        .replace("\"</ETag>", "</ETag>")
         .into()
 }
 

@@ -5,7 +5,7 @@ use hyper::{HeaderMap, Method, Uri};
 
 use crate::checksum::{self, Algorithm};
 use crate::error::{Result, refuse};
-use crate::s3::{parameter, parameters};
+use crate::s3::{is_implemented, parameter, parameters};
 
 const PRESIGNED_SECONDS_MAX: u64 = 7 * 24 * 3600;
 
@@ -82,39 +82,13 @@ pub fn check_authentication(method: &Method, uri: &Uri, headers: &HeaderMap) -> 
     Ok(())
 }
 
-/// Requires the signature to cover all `x-amz-*` headers but `x-amz-content-sha256`. Otherwise the holder of a
-/// presigned PUT could add `x-amz-copy-source`, and copy any object.
-pub fn check_signed_headers(uri: &Uri, headers: &HeaderMap) -> Result {
-    let signed = match parameter(uri, "X-Amz-Signature") {
-        Some(_) => parameter(uri, "X-Amz-SignedHeaders"),
-        None => headers.get(AUTHORIZATION).and_then(|value| {
-            Some(
-                value
-                    .to_str()
-                    .ok()?
-                    .rsplit_once("SignedHeaders=")?
-                    .1
-                    .split(',')
-                    .next()?
-                    .trim()
-                    .into(),
-            )
-        }),
-    };
-    let is_signed = |name: &str| {
-        signed
-            .as_deref()
-            .is_some_and(|list| list.split(';').any(|signed| signed == name))
-    };
-    let mut names = headers.keys().map(|name| name.as_str());
-    match names.find(|name| name.starts_with("x-amz-") && *name != "x-amz-content-sha256" && !is_signed(name)) {
-        Some(name) => refuse!(AccessDenied, "the header {name} must be among the signed ones"),
-        None => Ok(()),
-    }
-}
-
-/// Refuses the headers and parameters that ask for features which the gateway lacks.
+/// Refuses the operations, headers and parameters that ask for features which the gateway lacks.
 pub fn check_features(operation: &str, uri: &Uri, headers: &HeaderMap) -> Result {
+    // `s3s` would first read and parse the request, and answer a mistake in it with 400.
+    if !is_implemented(operation) {
+        refuse!(NotImplemented, "the gateway lacks the operation {operation}");
+    }
+
     for (name, value) in headers {
         let is_given = |harmless: &&str| value.as_bytes().eq_ignore_ascii_case(harmless.as_bytes());
         if FEATURES

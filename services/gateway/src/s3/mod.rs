@@ -1,4 +1,4 @@
-//! The S3 operations, as an implementation of the trait `s3s::S3`. `s3s` answers all others with 501.
+//! The S3 operations, as an implementation of the trait `s3s::S3`. All others get 501.
 
 mod buckets;
 mod description;
@@ -98,6 +98,11 @@ pub async fn without_http(
 /// of `Api`, which is passed as a further argument.
 macro_rules! operations {
     ($($module:ident::$name:ident($input:ty $(, $state:ident)?) -> $output:ty;)*) => {
+        /// True if the gateway has the operation with this name, such as `PutObject`.
+        pub fn is_implemented(operation: &str) -> bool {
+            [$(stringify!($input)),*].iter().any(|input| input.strip_suffix("Input") == Some(operation))
+        }
+
         #[async_trait::async_trait]
         impl S3 for Api {
             $(async fn $name(&self, mut request: S3Request<$input>) -> S3Result<S3Response<$output>> {

@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures::StreamExt;
 use hyper::StatusCode;
 use s3s::dto::StreamingBlob;
-use s3s::{S3Error, S3Request, s3_error};
+use s3s::stream::aws_chunked_stream::AwsChunkedStreamError;
+use s3s::stream::upload_stream::UploadStreamError;
+use s3s::{S3Error, S3Request, StdError, s3_error};
 
 use crate::checksum::{Algorithm, Verifier};
 use crate::error::{Result, custom, refuse};
@@ -89,7 +91,7 @@ pub async fn receive<T: Sync>(
     let mut verifier = Verifier::new(&request.headers, algorithm)?;
     let mut body = body.unwrap_or_else(|| s3s::Body::empty().into());
     while let Some(bytes) = body.next().await {
-        let bytes = bytes.map_err(|error| classify(&error.to_string()))?;
+        let bytes = bytes.map_err(|error| classify(&error))?;
         check_size(draft.len + bytes.len() as u64)?;
         verifier.update(&bytes);
         draft.write(&bytes).await?;
@@ -114,12 +116,12 @@ pub async fn receive<T: Sync>(
     })
 }
 
-/// Translates an error of the body's stream. It goes by the text, because `s3s` does not export the errors' types.
-fn classify(error: &str) -> S3Error {
-    if error.contains("Sha256Mismatch") {
+/// Translates an error of the body's stream.
+fn classify(error: &StdError) -> S3Error {
+    if matches!(error.downcast_ref(), Some(UploadStreamError::Sha256Mismatch)) {
         let message = "the body does not match x-amz-content-sha256, so nothing was stored: send it again";
         custom(StatusCode::BAD_REQUEST, "XAmzContentSHA256Mismatch", message)
-    } else if error.contains("SignatureMismatch") {
+    } else if matches!(error.downcast_ref(), Some(AwsChunkedStreamError::SignatureMismatch)) {
         s3_error!(
             SignatureDoesNotMatch,
             "a chunk of the body has a wrong signature, so nothing was stored"
