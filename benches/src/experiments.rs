@@ -29,7 +29,7 @@ pub fn all() -> Result<Vec<Experiment>> {
 /// # Errors
 /// If there is neither, or the file is invalid.
 pub fn find(name: &str) -> Result<Experiment> {
-    // Earlier releases knew the scaling figure only by its letter.
+    // The scaling figure has a name besides its letter.
     let name = if name == "scaling" { "h" } else { name };
     if let Some(found) = all()?.into_iter().find(|experiment| experiment.name == name) {
         return Ok(found);

@@ -136,7 +136,6 @@ pub enum Command {
     /// Write the manual pages
     Man(commands::man::ManArgs),
     /// Write a completion script for a shell
-    #[command(alias = "completions")]
     Completion(commands::completion::CompletionArgs),
     /// Show the version
     Version(commands::version::VersionArgs),
@@ -309,9 +308,7 @@ mod tests {
 
     fn is_spelled(option: &Arg, name: &str) -> bool {
         match name.strip_prefix("--") {
-            Some(long) => {
-                option.get_long() == Some(long) || option.get_all_aliases().is_some_and(|names| names.contains(&long))
-            }
+            Some(long) => option.get_long() == Some(long),
             None => option.get_short() == name.chars().nth(1),
         }
     }

@@ -160,9 +160,6 @@ pub struct CalibrateArgs {
     /// A directory on the disk that will hold logs
     #[arg(long, value_name = "DIR", default_value = ".")]
     disk: PathBuf,
-    /// Accepted for compatibility: calibration never starts a cluster
-    #[arg(long, hide = true)]
-    no_mount: bool,
     /// Repeat all measurements N times and use medians
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=100))]
     rounds: u16,

@@ -41,7 +41,7 @@ pub struct WatchArgs {
     #[arg(long, value_name = "CURSOR", conflicts_with = "cursor")]
     after: Option<Cursor>,
     /// Print one JSON object per change, and one at the end of each batch
-    #[arg(long, alias = "json")]
+    #[arg(long)]
     json_lines: bool,
     /// How long to wait for nodes before saying so
     #[arg(long, value_name = "TIME", default_value = "30s")]

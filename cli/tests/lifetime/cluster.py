@@ -39,7 +39,7 @@ class Cluster:
         """A name that nothing has had."""
         return f"{prefix}{next(self._numbers)}"
 
-    def found(self, regions: Sequence[str] = ("us", "eu", "ap"), level: int | None = None) -> None:
+    def found(self, regions: Sequence[str] = ("us", "eu", "ap")) -> None:
         self.buckets = {region: self.site.root / "buckets" / region for region in regions}
         (self.operator.folder / "tls").rmdir()
         self.operator.run(
@@ -49,7 +49,7 @@ class Cluster:
         text = re.sub(r"127\.0\.0\.1:\d+", lambda _: self.site.address(), config.read_text())
         for key, value in SETTINGS.items():
             text = re.sub(rf"(?m)^{key} = .*", f'{key} = "{value}"', text)
-        config.write_text(re.sub(r"(?m)^level = .*", f"level = {level}", text) if level else text)
+        config.write_text(text)
         self.save_keys()
         self.found_nodes()
 

@@ -65,9 +65,6 @@ def restore(life: Life, *, expects_losses: bool = False) -> None:
         cluster.found_nodes()
     named = set(re.findall(r"\w+", " ".join(losses)))
     life.model.snapshots = {name: tree for name, tree in life.model.snapshots.items() if name not in named}
-    # Releases up to level 5 leave this to the operator; `place apply` does it since.
-    if life.operator.ask("upgrade status")["newest"] <= 5:
-        operator.run("quota repair", "/")
     life.image = []
     failures = len(life.failures)
     life.check_all(Rule.KEPT if verified.returncode else Rule.FORETOLD)

@@ -32,7 +32,7 @@ class EnrolledCluster(Cluster):
         shell.cluster = self
         self.operator = shell
 
-    def found(self, regions: Sequence[str] = ("us", "eu", "ap"), level: int | None = None) -> None:
+    def found(self, regions: Sequence[str] = ("us", "eu", "ap")) -> None:
         self.buckets = {region: self.site.root / "buckets" / region for region in regions}
         self.set_up(regions[0], "--bucket", self.buckets[regions[0]])
         for region in regions[1:]:

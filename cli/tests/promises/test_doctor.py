@@ -9,7 +9,6 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
-from lifetime.cluster import Cluster
 from lifetime.failures import eventually
 
 HEALTH = Path(__file__).parents[3] / "services/health/src"
@@ -162,32 +161,6 @@ def test_doctor_follows_interrupted_commands(cluster):
     shutil.rmtree(folder / "blobs")
     assert "/orders/0" in run("region risk", "us", codes=(5,)).stdout
     eventually("the nodes to refill the bucket", lambda: len(list(cluster.buckets["ap"].glob("blobs/*/*"))) == 3)
-
-
-@pytest.mark.long
-def test_doctor_derives_the_promises_of_an_older_level(sites):
-    cluster = Cluster(sites())
-    cluster.found(level=6)
-    mount = fill(cluster, "/orders", "/us/synced", "/us/loose")
-    cluster.operator.run("place set", "/orders", "--survive", "us,eu,ap")
-    cluster.operator.run("data set", "/us/synced", "--regions", "us,eu", "--sync", 1)
-    mount.local("/us/loose").rename(mount.local("/us/synced/moved"))
-
-    mend(cluster, "not recorded yet", "upgrade finish")
-    assert "/us/synced/moved lack the protection" in cluster.site.said
-    mend(cluster, "lack the protection", "data set")
-    cluster.operator.run("data status", "--wait")
-    cluster.operator.run("doctor")
-    promises = promised(cluster)
-    assert promises == {"/orders": "outlives any region", "/us/synced": "has copies in us, eu with --sync 1"}
-
-    cluster.operator.run("backup on", "--key-saved")
-    for machine in [mount, *cluster.nodes.values()]:
-        cluster.destroy(machine)
-    cluster.operator.run("backup restore", "--yes", "--keys", "tls/content.keys")
-    cluster.found_nodes()
-    cluster.operator.insist("doctor")
-    assert promised(cluster) == promises
 
 
 @pytest.mark.long

@@ -5,15 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::config::Cluster;
-use cluster::error::{ErrorKind, Failure, Result};
+use cluster::error::Result;
 use cluster::progress::Progress;
 use fs_client::connect;
 use fs_client::fs::{Compaction, Scope, Visit, Walk};
-use fs_client::{Client, Errno, Error};
+use fs_client::{Client, Error};
 
 use maintenance::compactor::is_in_use;
 use metadata::wire::types::FileKind;
-use multicast::levels::COMPACTION_LEVEL;
 use serde::Serialize;
 
 use crate::promises::shown;
@@ -97,19 +96,13 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         at_once: FILES_AT_ONCE,
         ..Walk::CONTENTS
     };
-    match client
+    client
         .fs()
         .trees()
         .walk(walk, (top.node(), plan.path.into()), compact, shown(&counter))
         .await
-    {
-        Ok(_) => Ok(report.take()),
-        Err(Error::Posix(Errno::EOPNOTSUPP)) => {
-            let problem = format!("compaction needs level {COMPACTION_LEVEL}: run `globalfs upgrade finish` first");
-            Err(Failure::new(ErrorKind::Conflict, problem))
-        }
-        Err(error) => Err(connect::path_failure(plan.path, error)),
-    }
+        .map_err(|error| connect::path_failure(plan.path, error))?;
+    Ok(report.take())
 }
 
 impl Report {

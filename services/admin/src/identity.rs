@@ -21,7 +21,6 @@ use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::process;
 use cluster::progress::Progress;
 use fs_client::connect::{self, ClientOptions, topology};
-use multicast::levels::REVOCATION_LEVEL;
 use net::pki::describe;
 use net::{CertificateInfo, CertificateStatus, ClusterCa, Fingerprint, PeerName, PrivateKey, Role, Serial, Trust};
 use serde_json::{Value, json};
@@ -401,12 +400,7 @@ fn publish(file: &Cluster, revoked: &[(Serial, String)], progress: &Progress) ->
         .chain(trust.revoked())
         .collect();
     let mut has_room = true;
-    let add = |next: &mut Topology, level| {
-        if level < REVOCATION_LEVEL {
-            let problem =
-                format!("publishing a revocation requires level {REVOCATION_LEVEL}; see `globalfs upgrade status`");
-            return Err(Failure::new(ErrorKind::Conflict, problem));
-        }
+    let add = |next: &mut Topology, _| {
         has_room = next.revoke(serials.iter().copied());
 
         // A key that is off the roster opens nothing, however many others were revoked.

@@ -24,8 +24,7 @@ use maintenance_core::promise::Member;
 use metadata::wire::operate::{Operated, Operation, Refusal};
 use metadata::wire::protocol::Reply;
 use metadata::wire::registry::CommandKind;
-use multicast::ids::{GroupId, Incarnation, Level, ReplicaId};
-use multicast::levels::{GENERATION_LEVEL, REGISTRY_LEVEL};
+use multicast::ids::{GroupId, Incarnation, ReplicaId};
 use multicast::{ChangeRefused, MemberChange, MemberRole, Membership};
 use partition_replica::status::{GroupStatus, MembershipRole, NodeStatus, ReplicaRole};
 use tokio::time::Instant;
@@ -221,7 +220,7 @@ impl Operator<'_> {
         let until = Instant::now() + RETRY_TIMEOUT;
         loop {
             let primary = self.primary(group).await?;
-            let request = match checked_version.filter(|_| primary.status.level >= REGISTRY_LEVEL.0) {
+            let request = match checked_version {
                 Some(version) => Operation::ChangeFrom {
                     group: group.id,
                     version,
@@ -334,17 +333,8 @@ impl Operator<'_> {
         .await
     }
 
-    /// As `unhost`, for a replica that a failover has left behind, which its node protects from level 8 on.
-    pub(crate) async fn discard(
-        &self,
-        group: &Group,
-        node: ReplicaId,
-        level: Level,
-        members: Membership,
-    ) -> Result<bool> {
-        if level < GENERATION_LEVEL {
-            return self.unhost(group, node, members).await;
-        }
+    /// As `unhost`, for a replica that a failover has left behind, which its node protects from `unhost`.
+    pub(crate) async fn discard(&self, group: &Group, node: ReplicaId, members: Membership) -> Result<bool> {
         self.end_replica(
             group,
             node,
@@ -570,17 +560,6 @@ impl Operator<'_> {
         self.assess()
             .await
             .breaches(|facts| change(&mut facts.groups.entry(group.id).or_default().members))
-    }
-
-    /// Fails below the level that `what` needs.
-    pub(crate) async fn require_level(&self, group: GroupId, level: Level, what: &str) -> Result {
-        if self.client.level(group).await.map_err(client_failure)? >= level {
-            return Ok(());
-        }
-        Err(Failure::new(
-            ErrorKind::Conflict,
-            format!("{what} needs level {level}: run `globalfs upgrade finish` first"),
-        ))
     }
 
     /// Removes the member and deletes its replica. Returns false if the node is unreachable, so that the replica

@@ -34,19 +34,14 @@ pub(crate) struct PendingRemoval {
 }
 
 impl PendingRemoval {
-    /// Announces the node's removal. Returns `None` if the cluster is too old to have a topology.
-    pub(crate) async fn announce(client: &Client, file: &Cluster, node: &Node) -> Result<Option<PendingRemoval>> {
-        if !topology::is_supported(client).await? {
-            return Ok(None);
-        }
-
-        let mut pending = None;
-        let announce = |next: &mut Topology, _| {
-            pending = Some(PendingRemoval::enter(next, &node.name));
+    /// Announces the node's removal.
+    pub(crate) async fn announce(client: &Client, file: &Cluster, node: &Node) -> Result<PendingRemoval> {
+        let mut announced = topology::change(client, file, |next, _| {
+            PendingRemoval::enter(next, &node.name);
             Ok(())
-        };
-        topology::change(client, file, announce).await?;
-        Ok(pending)
+        })
+        .await?;
+        Ok(PendingRemoval::enter(&mut announced, &node.name))
     }
 
     /// Adds the announcement to the topology, or adopts an existing one for the same node.
@@ -119,7 +114,7 @@ fn is_removed(topology: &Topology, name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use cluster::config::topology::GroupEntry;
-    use multicast::levels::TOPOLOGY_LEVEL;
+    use multicast::Level;
 
     use super::*;
     use crate::init;
@@ -130,7 +125,7 @@ mod tests {
         let plan = init::plan_of_one_machine(&["eu".into()], 2)?;
         let cluster = init::create(folder.path(), &plan, true)?;
         let topology = &mut Topology::default()
-            .with_file(&cluster, TOPOLOGY_LEVEL)
+            .with_file(&cluster, Level::NEWEST)
             .expect("a valid file");
         let first = PendingRemoval::enter(topology, "eu-2");
         cancel(topology, "eu-2")?;
@@ -151,7 +146,7 @@ mod tests {
         let plan = init::plan_of_one_machine(&["eu".into()], 3)?;
         let cluster = init::create(folder.path(), &plan, true)?;
         let topology = &mut Topology::default()
-            .with_file(&cluster, TOPOLOGY_LEVEL)
+            .with_file(&cluster, Level::NEWEST)
             .expect("a valid file");
         topology.groups.push(GroupEntry {
             name: "new".into(),

@@ -326,9 +326,6 @@ impl Steward {
 /// Writes the revisions, where `None` erases the intent. They run concurrently, because one rename may have moved
 /// thousands of trees. An intent that has changed since `known` is left to the next round.
 async fn revise_all(client: &Client, known: &Registry, revisions: Vec<(Subject, Option<Intent>)>) -> Result {
-    // A new client learns the group's level by this read.
-    client.registry().await.map_err(client_failure)?;
-
     let trees = client.fs().trees();
     let write = async |(subject, next)| {
         let version = Some(known.version_of(subject));

@@ -186,7 +186,6 @@ fn step(path: &Path, action: Warm, offset: u64) -> std::result::Result<Warmed, S
         Ok(len) => Warmed::decode(&value[..len]).ok_or_else(|| "the mount sent an invalid reply".into()),
         // The file was removed meanwhile.
         Err(Errno::NOENT | Errno::STALE) => Ok(Warmed::default()),
-        Err(Errno::NODATA) => Err("the mount runs an older version of globalfs: remount it".into()),
         Err(errno) => Err(errno.to_string()),
     }
 }

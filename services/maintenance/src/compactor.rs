@@ -24,7 +24,6 @@ use metadata::rows::compaction::{self, Listed};
 use metadata::wire::op::FsOp;
 use metadata::wire::types::{FileKind, InodeId, NodeRef, TimeNs};
 use multicast::ids::GroupId;
-use multicast::levels::COMPACTION_LEVEL;
 use multicast::safeguard::Safeguard;
 use partition_replica::LedGroup;
 use partition_replica::status::CompactorStatus;
@@ -138,7 +137,7 @@ impl Compactor {
             sleep(INTERVAL).await;
             self.postponed.retain(|_, until| *until > Instant::now());
             let groups = self.groups.borrow().clone();
-            for group in groups.iter().filter(|group| group.level >= COMPACTION_LEVEL) {
+            for group in &groups {
                 self.upload_logged(group).await;
                 self.compact_marked(group).await;
                 self.compact_old(group).await;

@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use fs_client::Client;
 use metadata::wire::registry::{RecordedCommand, Registry};
-use multicast::ids::GroupId;
-use multicast::levels::REGISTRY_LEVEL;
 use tokio::sync::watch;
 
 use crate::replicator::age;
@@ -18,15 +16,13 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// A command that has not rewritten its record for this long counts as interrupted.
 pub const SILENCE_MAX: Duration = Duration::from_secs(8);
 
-/// The newest registry; `None` until it has been read, and while `global` is below the level that introduces it.
+/// The newest registry; `None` until it has been read.
 pub type Feed = watch::Receiver<Option<Arc<Registry>>>;
 
 /// Polls the registry for ever.
 pub async fn follow(client: Client, feed: watch::Sender<Option<Arc<Registry>>>) {
     loop {
-        if let Ok(true) = client.has_reached(GroupId::GLOBAL, REGISTRY_LEVEL).await
-            && let Ok(registry) = client.fs().trees().registry().await
-        {
+        if let Ok(registry) = client.fs().trees().registry().await {
             feed.send_replace(Some(registry));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

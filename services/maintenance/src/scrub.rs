@@ -25,7 +25,6 @@ use metadata::wire::op::FsOp;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{BlobId, BlobRef};
 use multicast::ids::GroupId;
-use multicast::levels::COPIES_LEVEL;
 use serde::{Deserialize, Serialize};
 
 use crate::spill::Spill;
@@ -136,12 +135,6 @@ impl Findings {
 impl Scrub<'_> {
     /// Does the remaining shards, and calls `save` after each.
     pub async fn run(&self, findings: &mut Findings, mut save: impl FnMut(&Findings)) -> Result {
-        for group in &self.cluster.groups {
-            if self.client.level(group.id).await.map_err(client_failure)? < COPIES_LEVEL {
-                let problem = format!("a scrub needs level {COPIES_LEVEL}: run `globalfs upgrade finish` first");
-                return Err(Failure::new(ErrorKind::Conflict, problem));
-            }
-        }
         // In an unmounted disk or another region's bucket everything would look lost.
         self.store
             .confirm(self.bucket())

@@ -14,7 +14,7 @@ use partition_replica::inspect;
 
 /// A node that accepts no connection within this time counts as down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The reason with which nodes of all releases close the connection, before any fact, if they have no room for a survey.
+/// The reason with which nodes close the connection, before any fact, if they have no room for a survey.
 const BUSY: &str = "too many inspections";
 const BUSY_PAUSE: Duration = Duration::from_millis(250);
 const BUSY_TIMEOUT: Duration = Duration::from_secs(60);

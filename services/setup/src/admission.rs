@@ -42,7 +42,7 @@ pub struct Application {
     /// For a client that has joined before: its old key's signature of the new key. The old entry leaves the roster.
     #[serde(default)]
     pub succession: Option<Succession>,
-    /// False for older releases, which send no heartbeats and would therefore expire while they run.
+    /// Always true. Without it, a server of bb2cc854 refuses a token whose clients expire.
     #[serde(default)]
     pub sends_heartbeats: bool,
     /// The applicant has joined with this token before, as a machine of an autoscaling fleet does again at each boot.
@@ -107,11 +107,6 @@ pub fn admit(topology: &mut Topology, token_id: &str, application: &Application,
     let token = open_token(topology, token_id, now_s)?;
     token.uses_left -= 1;
     let token = token.clone();
-    if token.absence_max_s.is_some() && !application.sends_heartbeats {
-        return Err(conflict(
-            "this token makes clients that expire: install a newer release on this machine".into(),
-        ));
-    }
 
     let region = &application.region;
     let key = application.key.id().to_string();

@@ -61,7 +61,6 @@ async fn as_operator<T>(cluster: &Cluster, work: impl AsyncFnOnce(&Client) -> Re
 /// The topology as a quorum of `global` has it. Unlike `topology::fetch` alone, this waits long enough if the first
 /// server that it asks is dead.
 async fn agreed_topology(client: &Client) -> Result<Topology> {
-    client.level(GroupId::GLOBAL).await.map_err(client_failure)?;
-    client.registry().await.map_err(client_failure)?;
+    client.catch_up_with(GroupId::GLOBAL).await.map_err(client_failure)?;
     topology::fetch(client).await
 }

@@ -281,7 +281,7 @@ async fn try_everywhere(
                 return Err(Failure::new(ErrorKind::Config, problem));
             }
             None => operator.progress.warn(format!(
-                "server {name} has not tried the bucket, because it is down or of an older release"
+                "server {name} has not tried the bucket, because it does not answer"
             )),
         }
     }

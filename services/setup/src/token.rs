@@ -11,9 +11,8 @@ use admin::{identity, packed, roster};
 use cluster::config::Cluster;
 use cluster::config::roster::{Kind, Roster, TOKENS_MAX, Token, short};
 use cluster::error::{ErrorKind, Failure, Result};
-use fs_client::connect::{client_failure, enrolment};
-use fs_client::{Client, GroupId};
-use multicast::levels::ENFORCEMENT_LEVEL;
+use fs_client::Client;
+use fs_client::connect::enrolment;
 use serde::{Deserialize, Serialize};
 
 use crate::since_epoch;
@@ -96,7 +95,7 @@ pub async fn issue(client: &Client, cluster: &Cluster, plan: &Plan<'_>) -> Resul
         ));
     }
     if let Some(absence_max) = plan.absence_max {
-        check_expiry(client, absence_max).await?;
+        check_expiry(absence_max)?;
     }
 
     let own = cluster
@@ -154,18 +153,12 @@ pub async fn issue(client: &Client, cluster: &Cluster, plan: &Plan<'_>) -> Resul
 }
 
 /// Fails if clients cannot be made to expire after `absence_max`.
-async fn check_expiry(client: &Client, absence_max: Duration) -> Result {
+fn check_expiry(absence_max: Duration) -> Result {
     if absence_max < ABSENCE_MIN {
         return Err(Failure::new(
             ErrorKind::InvalidInput,
             format!("--expire-after must be at least {ABSENCE_MIN:?}"),
         ));
-    }
-
-    // An older server would drop the expiry when it writes the roster back.
-    if client.level(GroupId::GLOBAL).await.map_err(client_failure)? < ENFORCEMENT_LEVEL {
-        let problem = format!("--expire-after needs level {ENFORCEMENT_LEVEL}: run `globalfs upgrade finish` first");
-        return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     Ok(())
 }

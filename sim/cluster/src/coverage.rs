@@ -71,7 +71,7 @@ const WITHOUT_CELLS: Reasons = &[
         "its planner weakens no group: see sim/src/layout.rs",
         "setup, group auto",
     ),
-    ("it needs an older release: see test_doctor.py", "upgrade finish"),
+    ("it needs an older release", "upgrade finish"),
 ];
 
 /// The full names of all commands below `command` that have no subcommands, such as `data set`.

@@ -125,12 +125,6 @@ fn print(report: &Report) {
             report.silent_nodes.join(", ")
         );
     }
-    if !report.older_clients.is_empty() {
-        say!(
-            "these clients are too old to report their updates: {}",
-            report.older_clients.join(", ")
-        );
-    }
 }
 
 fn print_moves(moves: &[Move]) {

@@ -109,10 +109,6 @@ pub async fn run(
                 None => "give them more in the remaining regions with `globalfs group add-voter`",
             };
             tell!("these groups have one voter now: {}; {remedy}", names.join(", "));
-            tell!(
-                "if any mounts are of older releases, remount them: they may hang, show files that are gone, or \
-                 report success for the fsync of a lost write"
-            );
         }
         for why in unfenced {
             tell!(

@@ -215,10 +215,7 @@ async fn set_bucket(
                 )
             }
         }
-        say!(
-            "mounts that are cut off or of an older release still write to the old bucket: remount them, then repeat \
-             this command"
-        );
+        say!("mounts that are cut off still write to the old bucket: remount them, then repeat this command");
     }
     Ok(exit)
 }

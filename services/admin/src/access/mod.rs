@@ -19,7 +19,6 @@ use metadata::wire::access::{Access, AccessChange, Secret};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Errno, OpError};
 use metadata::wire::subvolume::Label;
-use multicast::levels::ACCESS_LEVEL;
 use partition_replica::NodeStatus;
 use tokio::time::{sleep, timeout};
 
@@ -29,12 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The present document.
 pub(crate) async fn read(client: &Client) -> Result<Access> {
-    // Only the side effects of this read matter: it shows whether the cluster's level is high enough, and it brings the
-    // client up to date.
-    if client.history(GroupId::GLOBAL).await.map_err(client_failure)?.is_none() {
-        let problem = format!("tenants and encryption need level {ACCESS_LEVEL}: run `globalfs upgrade finish` first");
-        return Err(Failure::new(ErrorKind::Conflict, problem));
-    }
+    // This read is linearizable, so the one after it sees all that the group has acknowledged.
+    client.history(GroupId::GLOBAL).await.map_err(client_failure)?;
     // The argument is the version that the caller has already. No stored document has version 0.
     Ok(client.access(0).await.map_err(client_failure)?.unwrap_or_default())
 }

@@ -12,10 +12,9 @@ use metadata::wire::copies::{CopyStatus, PolicyChange};
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Errno, OpError};
 use multicast::ids::GroupId;
-use multicast::levels::ENFORCEMENT_LEVEL;
 use serde::Serialize;
 
-/// A group's policy and its backlogs of copies to make. Both are empty if its level is too low for copies.
+/// A group's policy and its backlogs of copies to make.
 async fn copies(client: &Client, group: &Group) -> Result<CopyStatus> {
     Ok(client
         .copies(group.id)
@@ -37,17 +36,10 @@ async fn stored_regions(client: &Client, group: &Group) -> Result<Option<Vec<u16
 
 /// Replaces a group's policy. Returns false, and changes nothing, if that is no longer the `expected` one.
 async fn replace_policy(client: &Client, group: &Group, expected: Option<Vec<u16>>, regions: &[u16]) -> Result<bool> {
-    let home = group.id;
-    let op = match client.level(home).await.map_err(connect::client_failure)? >= ENFORCEMENT_LEVEL {
-        true => FsOp::Policy {
-            home,
-            change: PolicyChange::Replace {
-                expected,
-                regions: regions.to_vec(),
-            },
-        },
-        false => FsOp::SetData {
-            home,
+    let op = FsOp::Policy {
+        home: group.id,
+        change: PolicyChange::Replace {
+            expected,
             regions: regions.to_vec(),
         },
     };

@@ -26,7 +26,6 @@ use metadata::wire::copies::InodePolicy;
 use metadata::wire::registry::CommandKind;
 use metadata::wire::types::{Attr, FileKind, NodeRef};
 use multicast::ids::GroupId;
-use multicast::levels::COPIES_LEVEL;
 
 use super::{GroupPolicy, copies, group_regions, replace_policy, stored_regions};
 use crate::follow;
@@ -232,17 +231,6 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
 
     // For whole groups, the inodes are visited only if they have policies of their own, or are to get some.
     let walks = !is_whole || !intent.policy.regions.is_empty() || plan.sync > 0 || old != InodePolicy::default();
-    // A tree may reach into any group.
-    for group in cluster
-        .groups
-        .iter()
-        .filter(|group| walks || groups.iter().any(|whole| whole.id == group.id))
-    {
-        if client.level(group.id).await.map_err(connect::client_failure)? < COPIES_LEVEL {
-            let problem = format!("copies need level {COPIES_LEVEL}: run `globalfs upgrade finish` first");
-            return Err(Failure::new(ErrorKind::Conflict, problem));
-        }
-    }
 
     // An edit keeps the path's `sync`, and is refused if it leaves too few buckets for that.
     let sync = if matches!(change, Change::Edit { .. }) {

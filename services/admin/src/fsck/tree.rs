@@ -25,7 +25,6 @@ use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::repair::{Repair, found_name};
 use metadata::wire::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
-use multicast::levels::REPAIR_LEVEL;
 use partition_replica::inspect;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -201,11 +200,6 @@ async fn repair(operator: &Operator<'_>, due: &Due, copies: Vec<Attr>) -> Result
 
     let repair = due.repair(copies, lost_found_dir);
     let op = FsOp::Repair(Box::new(repair.clone()));
-    for destination in op.destinations() {
-        operator
-            .require_level(destination.group, REPAIR_LEVEL, "repairing names")
-            .await?;
-    }
     let outcome = operator.client.update(op).await.map_err(client_failure)?;
     Ok(outcome.is_ok().then_some(repair))
 }

@@ -239,8 +239,7 @@ What may be lost:
   - every update of group {group} that was acknowledged and did not reach {from}: a voter may lack a few, and a
     learner lacks all within its lag;
   - this group's part of multi-group updates that other groups have already executed: those are repaired and listed;
-  - snapshots lose those updates too;
-  - mounts of older releases that have seen lost updates may hang or show files that are gone: remount them.
+  - snapshots lose those updates too.
 Members that follow: {kept}. Voters that are given up: {given_up}.
 Those voters must never run again with their old disks; updates that only they have are lost."
     )

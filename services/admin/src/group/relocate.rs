@@ -12,7 +12,6 @@ use fs_client::connect::{client_failure, topology};
 use maintenance_core::promise::Member;
 use metadata::wire::registry::{CommandKind, Intent, Record};
 use multicast::ids::GroupId;
-use multicast::levels::MOVES_LEVEL;
 use serde::Serialize;
 
 use crate::operator::Operator;
@@ -46,7 +45,6 @@ pub async fn run(
         ));
     }
     let members = operator.members(group).await?;
-    operator.require_level(group.id, MOVES_LEVEL, "moving a group").await?;
     let (old, mut new) = (
         operator.voters_of(&members),
         operator.candidates(Some(&members), region).await,

@@ -10,7 +10,6 @@ use cluster::error::{ErrorKind, Failure, Result};
 use metadata::wire::operate::{Operated, Operation, Refusal};
 use metadata::wire::protocol::Reply;
 use multicast::ids::{LogIndex, ReplicaId};
-use multicast::levels::SKIP_LEVEL;
 use partition_replica::status::{GroupStatus, HaltStatus, ReplicaRole};
 use tokio::time::Instant;
 
@@ -167,12 +166,6 @@ fn warning(
             "  - the update is lost even if an unreachable member ({}) has executed and acknowledged it; start those \
              members first if you can",
             absent.join(", ")
-        ));
-    }
-    if voter.level < SKIP_LEVEL.0 {
-        lines.push(format!(
-            "  - the group rises to level {}, so its nodes cannot be downgraded",
-            SKIP_LEVEL.0
         ));
     }
     lines.join("\n")

@@ -43,7 +43,6 @@ use super::past::Past;
 use super::replaced::{Replaced, STAGING_PREFIX, Site};
 use super::tree_copy::{COPY, Subvolumes, Totals, TreeCopy, make_staging_dir};
 use super::{of_group, snapshots, undo};
-use crate::spread::surviving_group;
 use crate::subvolume::{self, remove_tree};
 use crate::tenant;
 use crate::unfinished::Unfinished;
@@ -139,7 +138,6 @@ async fn run_along(
         progress,
         dir: dir.node(),
         is_in_subvolume: dir.label().is_subvolume(),
-        surviving_group: surviving_group(cluster, &dir).map(|group| group.id),
         name,
         hash,
     };
@@ -194,8 +192,6 @@ struct Job<'a> {
     /// The target's directory.
     dir: NodeRef,
     is_in_subvolume: bool,
-    /// The group of the tree of `place set --survive` that contains `dir`, if there is one.
-    surviving_group: Option<GroupId>,
     /// The target's name in `dir`.
     name: Bytes,
     /// Identifies the target among all names.
@@ -349,47 +345,12 @@ impl Job<'_> {
             false => self.copy_in_place(past, &sites, &replaced).await,
         };
         if let Ok((totals, _)) = &copied {
-            if !self.client.fs().trees().has_registry() {
-                self.keep_surviving(&replaced).await?;
-            }
             // This waits until the new name is as durable as `fsync` would make it.
             self.conclude(totals).await?;
         } else if !sites.is_empty() && !is_unavailable(&copied) && self.check_lock().await.is_ok() {
             self.clear(&sites).await;
         }
         copied
-    }
-
-    /// For clusters whose level has no *registry* yet (the rows of `global` that record each tree's protection): moves
-    /// a copy that is to outlive any region to its surviving group, after the copy has got its name.
-    async fn keep_surviving(&self, replaced: &Replaced) -> Result {
-        let Job { client, cluster, .. } = *self;
-        let around = self.surviving_group.map(|group| (self.plan.target.to_owned(), group));
-        for (path, group) in around.map_or_else(|| replaced.surviving(cluster), |around| vec![around]) {
-            let moved = match (path.to_str(), client.stat_bytes(path.as_os_str().as_bytes()).await) {
-                (_, Err(fs_client::Error::Posix(Errno::ENOENT))) => continue,
-                (Some(path), Ok(top)) if top.kind == FileKind::Directory => client
-                    .move_tree(path, group, drop)
-                    .await
-                    .is_ok_and(|moved| moved.kept == 0),
-                _ => {
-                    path == self.plan.target
-                        && client
-                            .fs()
-                            .names()
-                            .move_inode(self.dir, &self.name, group)
-                            .await
-                            .is_ok()
-                }
-            };
-            if !moved {
-                let (path, group) = (plain_path(&path), cluster.group_name(group));
-                let problem =
-                    format!("{path} is copied, but not all on group {group}: repeat `globalfs place set --survive`");
-                return Err(Failure::new(ErrorKind::Incomplete, problem));
-            }
-        }
-        Ok(())
     }
 
     /// Builds the copy in the staging directory, and publishes it by a rename or, if the target exists, by an exchange.

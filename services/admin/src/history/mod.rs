@@ -33,7 +33,6 @@ use metadata::wire::history::{CatalogChange, HistoryStatus, Period, Retention, S
 use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Errno, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
-use multicast::levels::HISTORY_LEVEL;
 use serde::Serialize;
 
 /// The shortest window, which a snapshot's moment must not leave while its command runs.
@@ -247,10 +246,8 @@ pub(crate) async fn check_unused(client: &Client, group: &Group) -> Result {
 }
 
 pub(crate) async fn of_group(client: &Client, group: GroupId) -> Result<HistoryStatus> {
-    client.history(group).await.map_err(client_failure)?.ok_or_else(|| {
-        let problem = format!("history needs level {HISTORY_LEVEL}: run `globalfs upgrade finish` first");
-        Failure::new(ErrorKind::Conflict, problem)
-    })
+    let status = client.history(group).await.map_err(client_failure)?;
+    status.ok_or_else(|| client_failure(fs_client::Errno::EIO.into()))
 }
 
 async fn send(client: &Client, group: &Group, retention: &Retention) -> Result {

@@ -5,7 +5,6 @@ use metadata::wire::outcome::{self, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{InodeId, NodeRef};
 use multicast::Moment;
-use multicast::levels::LOG_FIRST_LEVEL;
 
 /// The volume at a moment that history keeps.
 #[derive(Clone, Copy)]
@@ -79,9 +78,6 @@ impl Past<'_> {
 
     /// If the file's contents were still only in the log, waiting to become a blob, returns the region that wrote them.
     pub(super) async fn logged_origin(self, file: &Attr) -> Result<Option<u16>> {
-        if !self.client.has_reached(file.home, LOG_FIRST_LEVEL).await? {
-            return Ok(None);
-        }
         match self.read(file.home, ReadOp::Logged { ino: file.ino }).await? {
             ReadAnswer::Logged(logged) => Ok(logged.map(|logged| logged.origin)),
             _ => Err(Errno::EIO.into()),

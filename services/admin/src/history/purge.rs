@@ -26,7 +26,6 @@ use metadata::wire::types::{BlobId, InodeId};
 use metadata::wire::validate::BATCH_MAX;
 use multicast::Moment;
 use multicast::ids::LogIndex;
-use multicast::levels::PAST_REFERENCES_LEVEL;
 use tokio::time::{Instant, sleep};
 
 use super::{of_group, snapshots};
@@ -154,11 +153,6 @@ impl Purge<'_> {
                 obstacle.kind,
                 format!("a purge needs all nodes, but {}", obstacle.message()),
             ));
-        }
-        let is_old = |group| survey.level(group).is_some_and(|level| level < PAST_REFERENCES_LEVEL.0);
-        if self.operator.cluster.groups.iter().any(is_old) {
-            let problem = format!("a purge needs level {PAST_REFERENCES_LEVEL}: run `globalfs upgrade finish` first");
-            return Err(Failure::new(ErrorKind::Conflict, problem));
         }
         Ok(())
     }

@@ -10,14 +10,13 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::time::Instant;
 
-use std::ffi::OsString;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use cluster::config::Cluster;
 use cluster::text::escaped;
 use fs_client::fs::{Setting, Visit, Walk};
-use fs_client::{Attr, Bytes, Client, FileKind, GroupId, InodePolicy, Result};
+use fs_client::{Attr, Bytes, Client, FileKind, InodePolicy, Result};
 
 use metadata::wire::access::Access;
 
@@ -367,17 +366,6 @@ impl Replaced {
             }));
         }
         Ok(losses)
-    }
-
-    /// The tops of the trees of `place set --survive`, each with its group.
-    pub(super) fn surviving(&self, cluster: &Cluster) -> Vec<(PathBuf, GroupId)> {
-        let group = |node: &Node| surviving_group(cluster, &node.attr).map(|group| group.id);
-        let tops = self
-            .nodes
-            .iter()
-            .filter(|node| node.parent.is_none_or(|parent| group(&self.nodes[parent]).is_none()));
-        tops.filter_map(|node| Some((OsString::from_vec(self.bytes_of_path(node)).into(), group(node)?)))
-            .collect()
     }
 
     fn path_of(&self, node: &Node) -> String {

@@ -69,13 +69,10 @@ pub fn publish_topology(file: &Cluster, node: &str, progress: &Progress) -> Resu
     };
     let known = topology::current(file.clone());
     let telling = connect::with_client(&known, &client_options, async |client| {
-        if topology::is_supported(client).await? {
-            topology::change(client, &file, |next, _| {
-                roster::list_issued(next, &file, Role::Node, node)
-            })
-            .await?;
-        }
-        Ok(())
+        topology::change(client, &file, |next, _| {
+            roster::list_issued(next, &file, Role::Node, node)
+        })
+        .await
     });
     if let Err(failure) = process::runtime()?.block_on(telling) {
         let problem = failure.message();
@@ -229,14 +226,6 @@ async fn publish_address(
     address: &str,
     listen: Option<&str>,
 ) -> Result {
-    operator
-        .require_level(
-            multicast::ids::GroupId::GLOBAL,
-            multicast::levels::REGISTRY_LEVEL,
-            "a change of address",
-        )
-        .await?;
-
     let publish = |next: &mut Topology, _| {
         for entry in next.nodes.iter_mut().filter(|entry| entry.name == node.name) {
             entry
@@ -374,12 +363,12 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
 }
 
 /// Commits the announced removal to the topology, if the `quorums` that the checks relied on still hold, and marks the
-/// node in the file. `pending` is `None` in a cluster that is too old to have a topology.
+/// node in the file.
 async fn mark_removed(
     operator: &Operator<'_>,
     file: &Cluster,
     node: &Node,
-    pending: Option<PendingRemoval>,
+    pending: PendingRemoval,
     quorums: &roster::Quorums,
 ) -> Result {
     // The node's region was given up in a failover. This is only a warning, because a stolen server must be locked out.
@@ -394,13 +383,12 @@ async fn mark_removed(
         ));
     }
 
-    if let Some(pending) = pending {
-        let mark = |next: &mut Topology, _| {
-            pending.commit(next, operator.cluster)?;
-            quorums.check(next)
-        };
-        topology::change(operator.client, file, mark).await?;
-    }
+    let mark = |next: &mut Topology, _| {
+        pending.commit(next, operator.cluster)?;
+        quorums.check(next)
+    };
+    topology::change(operator.client, file, mark).await?;
+
     let _lock = lock(&file.file)?;
     let text = read(&file.file)?;
     // A node that was added from another machine is not in this file, and a server's may name no other.

@@ -13,7 +13,6 @@ use fs_client::{Client, Errno, Error};
 use health::names::region_names;
 use metadata::wire::types::{Attr, FileKind};
 use multicast::ids::GroupId;
-use multicast::levels::RULES_LEVEL;
 
 use super::{check_replicas, give_share, make_directory};
 use crate::promises::Enforcer;
@@ -48,10 +47,6 @@ pub struct Report {
 
 /// Sets or removes a directory's rule, and drops those of removed directories. Existing directories stay where they are.
 pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: &Progress) -> Result<Report> {
-    if client.level(GroupId::GLOBAL).await.map_err(connect::client_failure)? < RULES_LEVEL {
-        let problem = format!("automatic placement needs level {RULES_LEVEL}: run `globalfs upgrade finish` first");
-        return Err(Failure::new(ErrorKind::Conflict, problem));
-    }
     let chosen = if plan.depth.is_some() {
         choose_groups(client, cluster, plan.regions).await?
     } else {

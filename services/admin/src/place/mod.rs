@@ -35,7 +35,6 @@ use metadata::wire::types::{Attr, InodeId};
 
 use crate::operator::Operator;
 use crate::promises::Enforcer;
-use crate::spread::surviving_group;
 use crate::subvolume::quota;
 use crate::unfinished::Unfinished;
 use crate::{data, follow};
@@ -84,13 +83,6 @@ pub async fn set(
     let dir = &change.top.attr;
     if dir.kind != FileKind::Directory {
         return Err(connect::path_failure(path, Errno::ENOTDIR.into()));
-    }
-    if !client.fs().trees().has_registry() && group.survives.is_empty() && surviving_group(cluster, dir).is_some() {
-        progress.warn(format!(
-            "{} outlives any region now, but on group {} it will not",
-            plain(path),
-            group.name
-        ));
     }
     // Without a move, the group gets only the new entries of the directory itself, which is at depth 0.
     let new_entries_depth = (!moves).then_some(0);
@@ -344,12 +336,8 @@ async fn give_share(client: &Client, dir: &Attr, group: &Group, progress: &Progr
 /// line for each.
 pub async fn apply(client: &Client, file: &Cluster, client_options: &ClientOptions, progress: &Progress) -> Result {
     // `topology::change` itself publishes what the file adds. Its closure is for further edits, and there are none.
-    let cluster = &match topology::is_supported(client).await? {
-        true => file
-            .clone()
-            .with_topology(&topology::change(client, file, |_, _| Ok(())).await?),
-        false => file.clone(),
-    };
+    let published = topology::change(client, file, |_, _| Ok(())).await?;
+    let cluster = &file.clone().with_topology(&published);
     let operator = Operator {
         cluster,
         client,

@@ -22,7 +22,6 @@ use health::status;
 use metadata::wire::registry::{CommandKind, Intent, IntentState, Survival};
 use multicast::Membership;
 use multicast::ids::GroupId;
-use multicast::levels::SURVIVAL_LEVEL;
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -72,9 +71,6 @@ pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'
         ..
     } = *operator;
     let regions = check_regions(cluster, plan.regions)?;
-    operator
-        .require_level(GroupId::GLOBAL, SURVIVAL_LEVEL, "--survive")
-        .await?;
     let marked = cluster
         .groups
         .iter()
@@ -89,13 +85,6 @@ pub async fn set(operator: &Operator<'_>, options: &ClientOptions, plan: &Plan<'
     let members = status::members(cluster, &nodes);
     check_tree(operator, &members, plan.path, known).await?;
     let voters = choose_voters(operator, known, &regions).await?;
-    let older = status::older_clients(cluster, &nodes);
-    if !older.is_empty() {
-        progress.warn(format!(
-            "upgrade these clients, or what they write may not outlive their region: {}",
-            older.join(", ")
-        ));
-    }
 
     // Price updates as if the chosen voters were a group already, under a reserved id.
     let spread = Membership {
@@ -181,7 +170,7 @@ async fn protect(
     survival: &Survival,
     borders_known: Instant,
 ) -> Result<u64> {
-    let Enforcer { client, progress, .. } = *enforcer;
+    let progress = enforcer.progress;
     let failed = |error| connect::path_failure(path, error);
     let widen = |old: &InodePolicy| {
         intents::surviving_policy(
@@ -208,32 +197,23 @@ async fn protect(
         progress.step("waiting for mounts to learn of the tree's border");
         tokio::time::sleep_until(borders_known).await;
     }
-    let has_registry = client.fs().trees().has_registry();
     let mut moved = report.progress.moved;
     let mut strays = Vec::new();
     for top in change.rewritten() {
-        let audit = if has_registry {
-            enforcer.settle(top, Some(options)).await?
-        } else {
-            enforcer.enforce(&change.top, &intent, Some(options)).await?
-        };
+        let audit = enforcer.settle(top, Some(options)).await?;
         moved += audit.moved;
         strays.extend(audit.strays.iter().map(|stray| plain(stray)));
     }
 
     if strays.is_empty() {
-        if has_registry {
-            enforcer.await_kept(intent.top.ino, group.id).await?
-        } else {
-            enforcer.await_synced(&change.top).await?
-        }
+        enforcer.await_kept(intent.top.ino, group.id).await?;
         return Ok(moved);
     }
     strays.iter().for_each(|path| progress.output(path));
     let problem = format!(
         "{} does not outlive every region yet, because entries such as {} could not move: they have names outside it or \
          locks, or are large and keep being overwritten; remove the other names, end the locks or pause the writers, \
-         and repeat the command. Files over 4 GiB also need `globalfs upgrade finish`",
+         and repeat the command",
         plain(path),
         strays[0]
     );
@@ -284,7 +264,6 @@ async fn check_tree(operator: &Operator<'_>, members: &Members<'_>, path: &str, 
     }
     if let Some(group) = group {
         super::check(path, group, true)?;
-        operator.require_level(group.id, SURVIVAL_LEVEL, "--survive").await?;
     }
     for above in Path::new(path).ancestors().skip(1).filter_map(Path::to_str) {
         let home = estimate::directory(operator.client, above).await?.home;
@@ -346,11 +325,7 @@ async fn spread_group(
 ) -> Result<Cluster> {
     let (file, name) = (Cluster::load(&operator.cluster.file)?, &report.group);
     // A group that was founded on the first voter may be left from an interrupted run.
-    let is_begun = |group: &Group| {
-        (is_resumed || !operator.client.fs().trees().has_registry())
-            && group.survives.is_empty()
-            && group.voters == report.voters[..1]
-    };
+    let is_begun = |group: &Group| is_resumed && group.survives.is_empty() && group.voters == report.voters[..1];
     let cluster = &match operator.cluster.group(name).map_or(true, is_begun) {
         true => founding::found(operator, &file, name, &report.voters, true).await?,
         false => operator.cluster.clone(),

@@ -223,13 +223,7 @@ impl Enforcer<'_> {
         let judging = async {
             let mut nodes = probe_buckets(client, cluster, true).await;
             loop {
-                let mut assessment = Assessment::make(client, cluster, &nodes).await;
-                // Ignore writers of older releases: the command has warned of them, and cannot change them.
-                assessment.promises.iter_mut().for_each(|one| {
-                    one.findings
-                        .retain(|finding| *finding != maintenance_core::promise::Finding::OlderWriters)
-                });
-
+                let assessment = Assessment::make(client, cluster, &nodes).await;
                 let judged = assessment.of_tree(top);
                 let verdict = judged.map_or(Verdict::Unknown, |judged| Verdict::of(&judged.findings));
                 let report = judged.map_or("the tree's promise cannot be read".into(), |judged| {

@@ -13,7 +13,6 @@ use metadata::wire::copies::PolicyChange;
 use metadata::wire::op::FsOp;
 use metadata::wire::registry::{Intent, IntentState};
 use metadata::wire::suspension::GroupSuspensions;
-use multicast::levels::SUSPENSION_LEVEL;
 
 use super::Enforcer;
 
@@ -63,11 +62,8 @@ impl Enforcer<'_> {
         join_all(updates).await.into_iter().collect()
     }
 
-    /// Replaces one group's suspensions if they are still `old`. Skips a group whose level has no suspensions.
+    /// Replaces one group's suspensions if they are still `old`.
     async fn suspend_in(&self, home: GroupId, old: &GroupSuspensions, facts: &Facts) -> Result {
-        if self.client.level(home).await.map_err(client_failure)? < SUSPENSION_LEVEL {
-            return Ok(());
-        }
         let change = PolicyChange::Suspend {
             expected: Box::new(old.clone()),
             regions: facts.suspensions.clone(),

@@ -10,7 +10,7 @@ use datastore::BucketConfig;
 use fs_client::Client;
 use fs_client::connect::{self, topology};
 
-use super::{base, check_access};
+use super::base;
 
 /// The settings of a region to add.
 pub struct NewRegion<'a> {
@@ -87,8 +87,7 @@ pub async fn run(client: &Client, file: &Cluster, cluster: &Cluster, new: NewReg
         closing: false,
         removed: false,
     };
-    let add = |next: &mut Topology, level| {
-        check_access(access, level)?;
+    let add = |next: &mut Topology, _| {
         // A region's number is its position in this list. The bucket may be stamped with `number` already, so the
         // region cannot take another.
         if next.regions.len() != usize::from(number) {

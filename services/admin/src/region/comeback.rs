@@ -26,7 +26,7 @@ use metadata::wire::outcome::OpError;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{Attr, FileKind, InodeId, TimeNs};
 use multicast::Membership;
-use multicast::ids::{GroupId, Level};
+use multicast::ids::GroupId;
 use multicast::safeguard::Safeguard;
 use partition_replica::status::{GroupStatus, ReplicaRole};
 use serde::Serialize;
@@ -498,11 +498,8 @@ async fn rejoin<'a>(
     groups: impl Iterator<Item = (&'a Standing<'a>, Membership)>,
 ) -> Result<Option<String>> {
     for (Standing { group, inside, .. }, members) in groups {
-        for (node, replica) in inside {
-            if !operator
-                .discard(group, node.id, Level(replica.level), members.clone())
-                .await?
-            {
+        for (node, _) in inside {
+            if !operator.discard(group, node.id, members.clone()).await? {
                 return Err(Failure::new(
                     ErrorKind::Unavailable,
                     format!("{} does not answer: run the command again", node.name),

@@ -23,7 +23,6 @@ use fs_client::connect::{self, ClientOptions, topology};
 use maintenance::succession;
 use metadata::wire::registry::CommandKind;
 use multicast::ids::GroupId;
-use multicast::levels::COPIES_LEVEL;
 use partition_replica::status::{MembershipRole, ReplicaRole};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -195,7 +194,7 @@ pub async fn run<'a>(
         next.epoch = next.epoch.max(epoch);
         for entry in next.regions.iter_mut().filter(|entry| entry.name == region.name) {
             let lost = entry.lost.get_or_insert_default();
-            lost.is_suspended = plan.suspension.is_possible;
+            lost.is_suspended = true;
             // Another run may have named one since this plan was made.
             lost.substitute = plan.named_substitute.or(lost.substitute);
             for one in plan.forced() {
@@ -355,8 +354,8 @@ fn hears_lost_primary(
             .is_some_and(|(_, best)| best.primary.is_some() && best.silence_ms < recover::SILENCE_MIN_MS)
 }
 
-/// Refuses the failover if `global` could not continue, if a replica outside does not report the length of its log, if
-/// a group's level is too low, or if a group that would be forced still hears its primary.
+/// Refuses the failover if `global` could not continue, if a replica outside does not report the length of its log, or
+/// if a group that would be forced still hears its primary.
 fn check(standings: &[Standing<'_>], region: &Region) -> Result {
     let refuse = |kind, problem: String| Err(Failure::new(kind, format!("{problem}; nothing was changed")));
     for standing @ Standing {
@@ -394,12 +393,6 @@ fn check(standings: &[Standing<'_>], region: &Region) -> Result {
             return refuse(
                 ErrorKind::Unavailable,
                 format!("group {name} needs voters elsewhere that are down: {remedy}"),
-            );
-        }
-        if best.level < COPIES_LEVEL.0 {
-            return refuse(
-                ErrorKind::Conflict,
-                format!("a failover needs level {COPIES_LEVEL}: use `globalfs group recover`"),
             );
         }
         if hears_lost_primary(standing) {
@@ -467,6 +460,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use cluster::config::Group;
     use cluster::config::topology::{GroupEntry, NodeEntry};
+    use multicast::Level;
 
     use super::*;
     use crate::init;
@@ -475,7 +469,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let plan = init::plan_of_one_machine(&["us".into(), "eu".into()], 1).unwrap();
         let cluster = init::create(folder.path(), &plan, false).unwrap();
-        let topology = Topology::default().with_file(&cluster, COPIES_LEVEL).unwrap();
+        let topology = Topology::default().with_file(&cluster, Level::NEWEST).unwrap();
         (cluster, Topology { version: 1, ..topology })
     }
 
@@ -486,7 +480,7 @@ mod tests {
             name: "unpublished".into(),
             ..file.groups[0].clone()
         });
-        let current = stored.with_file(&file, COPIES_LEVEL).unwrap();
+        let current = stored.with_file(&file, Level::NEWEST).unwrap();
 
         let planned = file.with_topology(&stored);
         assert!(planned.group("unpublished").is_err());

@@ -16,11 +16,9 @@ pub mod suspension;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::config::{self, Access, Cluster, Region};
+use cluster::config::{self, Cluster, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use datastore::BucketConfig;
-use multicast::Level;
-use multicast::levels::COPIES_LEVEL;
 
 /// Time for mounts to notice a change of their region, and to flush.
 const GRACE: Duration = Duration::from_secs(15);
@@ -69,15 +67,4 @@ fn fate_of<'a>(bucket: &BucketConfig, cluster: &'a Cluster, leaving: &[&Region])
         ),
     };
     (fate, users)
-}
-
-/// Refuses a read-only region (a mirror) below the level that enforces it: older nodes would let a mirror write.
-fn check_access(access: Access, level: Level) -> Result {
-    if access == Access::Read && level < COPIES_LEVEL {
-        return Err(Failure::new(
-            ErrorKind::Conflict,
-            format!("mirrors need level {COPIES_LEVEL}: run `globalfs upgrade finish` first"),
-        ));
-    }
-    Ok(())
 }

@@ -9,10 +9,8 @@ use std::cell::Cell;
 use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, Result};
-use fs_client::connect::{self, ClientOptions, topology};
+use fs_client::connect::{ClientOptions, topology};
 use metadata::wire::registry::CommandKind;
-use multicast::ids::GroupId;
-use multicast::levels::COPIES_LEVEL;
 
 use super::{GRACE, fate_of, risk};
 use crate::data;
@@ -71,63 +69,55 @@ pub async fn run<'a>(
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
         let mut usage = usage::scan(operator, client_options, Location::Bucket(region.number)).await?;
-        // With copies, other regions may have its blobs, and it may have the last copy of theirs.
-        let has_copies = operator
-            .client
-            .level(GroupId::GLOBAL)
-            .await
-            .map_err(connect::client_failure)?
-            >= COPIES_LEVEL;
-        if has_copies {
-            let risk = risk::assess_departure(operator, client_options, region, &[]).await?;
-            if !risk.policies.is_empty() {
-                let named = Usage {
-                    count: risk.policies.len() as u64,
-                    paths: risk.policies,
-                    ..Usage::default()
-                };
-                let what = format!("region {name} is in the data policy of");
-                return Err(named.refuse(operator.progress, &what, &leave_out));
-            }
-            let count = risk.paths.len().max(usize::from(risk.blobs.len() > risk.past.blobs)) as u64;
-            loses_history.set(risk.past.blobs > 0);
-            if count == 0 && risk.past.blobs > 0 && !gives_up_history {
-                let copying = if host.lost.is_some() {
-                    ""
-                } else {
-                    "copy them with `globalfs data set / --add REGION`, "
-                };
-                let doubt = risk
-                    .problems
-                    .first()
-                    .map(|problem| format!(", but {problem}"))
-                    .unwrap_or_default();
-                let problem = format!(
-                    "region {name} has the only copy of {}{doubt}: {copying}delete any such snapshots and let \
-                     history's window pass, or give them up with --force; nothing was removed",
-                    risk.past.describe()
-                );
-                return Err(Failure::new(ErrorKind::Conflict, problem));
-            }
-            if let Some(problem) = risk.problems.first().filter(|_| risk.unconfirmed > 0) {
-                let problem = format!(
-                    "{} blobs may need region {name}: {problem}; nothing was removed",
-                    risk.unconfirmed
-                );
-                return Err(Failure::new(ErrorKind::Conflict, problem));
-            }
-            usage = Usage {
-                count,
-                paths: risk.paths,
-                ..usage
+        // Other regions may have its blobs, and it may have the last copy of theirs.
+        let risk = risk::assess_departure(operator, client_options, region, &[]).await?;
+        if !risk.policies.is_empty() {
+            let named = Usage {
+                count: risk.policies.len() as u64,
+                paths: risk.policies,
+                ..Usage::default()
             };
-            // A bucket that could not be listed may have the copies, so nobody must be told to delete anything.
-            if let Some(problem) = risk.problems.first().filter(|_| count > 0) {
-                let problem = format!("{count} files may need region {name}, but {problem}; nothing was removed");
-                return Err(Failure::new(ErrorKind::Conflict, problem));
-            }
-            risk.problems.iter().for_each(|problem| operator.progress.warn(problem));
+            let what = format!("region {name} is in the data policy of");
+            return Err(named.refuse(operator.progress, &what, &leave_out));
         }
+        let count = risk.paths.len().max(usize::from(risk.blobs.len() > risk.past.blobs)) as u64;
+        loses_history.set(risk.past.blobs > 0);
+        if count == 0 && risk.past.blobs > 0 && !gives_up_history {
+            let copying = if host.lost.is_some() {
+                ""
+            } else {
+                "copy them with `globalfs data set / --add REGION`, "
+            };
+            let doubt = risk
+                .problems
+                .first()
+                .map(|problem| format!(", but {problem}"))
+                .unwrap_or_default();
+            let problem = format!(
+                "region {name} has the only copy of {}{doubt}: {copying}delete any such snapshots and let \
+                     history's window pass, or give them up with --force; nothing was removed",
+                risk.past.describe()
+            );
+            return Err(Failure::new(ErrorKind::Conflict, problem));
+        }
+        if let Some(problem) = risk.problems.first().filter(|_| risk.unconfirmed > 0) {
+            let problem = format!(
+                "{} blobs may need region {name}: {problem}; nothing was removed",
+                risk.unconfirmed
+            );
+            return Err(Failure::new(ErrorKind::Conflict, problem));
+        }
+        usage = Usage {
+            count,
+            paths: risk.paths,
+            ..usage
+        };
+        // A bucket that could not be listed may have the copies, so nobody must be told to delete anything.
+        if let Some(problem) = risk.problems.first().filter(|_| count > 0) {
+            let problem = format!("{count} files may need region {name}, but {problem}; nothing was removed");
+            return Err(Failure::new(ErrorKind::Conflict, problem));
+        }
+        risk.problems.iter().for_each(|problem| operator.progress.warn(problem));
         let remedy = match host.lost {
             Some(_) => "copy their blobs from a backup into another region's bucket, or delete them",
             None => {

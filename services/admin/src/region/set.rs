@@ -25,11 +25,9 @@ use metadata::wire::copies::PolicyChange;
 use metadata::wire::op::FsOp;
 use metadata::wire::registry::CommandKind;
 use metadata::wire::types::BlobId;
-use multicast::ids::{GroupId, Level};
-use multicast::levels::{ENFORCEMENT_LEVEL, REGISTRY_LEVEL, REPLACEMENT_LEVEL};
 
 use super::rescue::rescue;
-use super::{GRACE, base, check_access, chosen_bucket, fate_of, risk, shown};
+use super::{GRACE, base, chosen_bucket, fate_of, risk, shown};
 use crate::operator::Operator;
 use crate::usage::{self, Location};
 use crate::{backup, config_file};
@@ -40,10 +38,7 @@ const POLL_WAIT: Duration = Duration::from_secs(2);
 /// Makes a region a read-only mirror, or lets it write.
 pub async fn access(client: &Client, file: &Cluster, region: &Region, access: Access) -> Result {
     let is_overridden = |own: &Region| own.access.is_some_and(|own| own != access);
-    let set = |entry: &mut RegionEntry, level| {
-        entry.access = access;
-        check_access(access, level)
-    };
+    let set = |entry: &mut RegionEntry| entry.access = access;
     change(client, file, region, ("access", is_overridden), set).await?;
 
     tokio::time::sleep(POLL_WAIT).await;
@@ -59,10 +54,7 @@ pub async fn follow(operator: &Operator<'_>, file: &Cluster, region: &Region, fo
     }
 
     let is_overridden = |own: &Region| own.follow.is_some_and(|own| own != follow);
-    let set = |entry: &mut RegionEntry, _| {
-        entry.set_following(follow);
-        Ok(())
-    };
+    let set = |entry: &mut RegionEntry| entry.set_following(follow);
     if follow != Follow::All {
         warn_of_waiting_writers(operator, region).await?;
     }
@@ -103,16 +95,7 @@ pub async fn cloud(client: &Client, file: &Cluster, region: &Region, name: &str)
         .or_kind(ErrorKind::InvalidInput)?;
 
     let is_overridden = |own: &Region| own.cloud.is_some() && own.cloud != cloud;
-    let set = |entry: &mut RegionEntry, level| {
-        entry.cloud.clone_from(&cloud);
-        // An older program would write the topology back without it.
-        let problem = format!("clouds need level {REGISTRY_LEVEL}: run `globalfs upgrade finish` first");
-        if level < REGISTRY_LEVEL {
-            Err(Failure::new(ErrorKind::Conflict, problem))
-        } else {
-            Ok(())
-        }
-    };
+    let set = |entry: &mut RegionEntry| entry.cloud.clone_from(&cloud);
     change(client, file, region, ("cloud", is_overridden), set).await
 }
 
@@ -123,7 +106,7 @@ async fn change(
     file: &Cluster,
     Region { name, .. }: &Region,
     (key, is_overridden): (&str, impl Fn(&Region) -> bool),
-    set: impl Fn(&mut RegionEntry, Level) -> Result,
+    set: impl Fn(&mut RegionEntry),
 ) -> Result {
     if file.region(name).is_ok_and(is_overridden) {
         let problem = format!(
@@ -133,11 +116,11 @@ async fn change(
         return Err(Failure::new(ErrorKind::Config, problem));
     }
 
-    let set = |next: &mut Topology, level| {
-        next.regions
-            .iter_mut()
-            .filter(|known| known.name == *name)
-            .try_for_each(|entry| set(entry, level))
+    let set = |next: &mut Topology, _| {
+        for entry in next.regions.iter_mut().filter(|entry| entry.name == *name) {
+            set(entry);
+        }
+        Ok(())
     };
     topology::change(client, file, set).await.map(drop)
 }
@@ -175,9 +158,6 @@ pub async fn bucket(
     new: &NewBucket<'_>,
 ) -> Result<Switched> {
     let (cluster, client, name) = (operator.cluster, operator.client, &region.name);
-    operator
-        .require_level(GroupId::GLOBAL, REPLACEMENT_LEVEL, "a change of bucket")
-        .await?;
     if !region.is_in_use() {
         return Err(Failure::new(
             ErrorKind::Conflict,
@@ -325,14 +305,6 @@ pub async fn bucket(
 async fn void_claims(operator: &Operator<'_>, regions: &[&Region]) -> Result {
     let client = operator.client;
     for group in &operator.cluster.groups {
-        if !client
-            .has_reached(group.id, ENFORCEMENT_LEVEL)
-            .await
-            .map_err(connect::client_failure)?
-        {
-            continue;
-        }
-
         for region in regions {
             let op = FsOp::Policy {
                 home: group.id,

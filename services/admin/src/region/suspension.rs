@@ -13,7 +13,6 @@ use cluster::error::{ErrorKind, Failure, Result};
 use cluster::text::counted;
 use health::promises::{Assessment, Judged};
 use multicast::ids::GroupId;
-use multicast::levels::SUSPENSION_LEVEL;
 use serde::Serialize;
 
 use super::risk::Standing;
@@ -27,8 +26,6 @@ const REDISCOVERY_TIME: Duration = Duration::from_secs(3);
 
 /// The part of a failover's plan that concerns policies.
 pub struct Suspension<'a> {
-    /// False if a group's level is too low to suspend a region.
-    pub is_possible: bool,
     /// The region that gets the lost one's copies.
     pub substitute: Option<&'a Region>,
     /// One for each promise that names the lost region.
@@ -81,10 +78,6 @@ impl<'a> Suspension<'a> {
         lost: &Region,
         named: Option<&str>,
     ) -> Result<Suspension<'a>> {
-        let is_possible = standings
-            .iter()
-            .filter_map(|one| one.outside.first())
-            .all(|(_, best)| best.level >= SUSPENSION_LEVEL.0);
         let before = cluster.suspensions();
         let earlier = before
             .0
@@ -121,8 +114,7 @@ impl<'a> Suspension<'a> {
             let sync = usize::from(policy.sync);
             let answering = regions.iter().filter(|region| !is_silent(region)).count();
             let needed = regions.len().min(sync + 1);
-            // Without suspensions, writers still count the lost region, so `sync + 1` other buckets must be left.
-            let can_sync = (is_possible || buckets > sync) && answering >= needed;
+            let can_sync = answering >= needed;
 
             let has_substitute = substitute.is_some_and(|one| regions.iter().any(|region| region.number == one.number));
             let needs_substitute = sync > 0 && has_substitute && answering == needed;
@@ -143,11 +135,7 @@ impl<'a> Suspension<'a> {
         };
 
         let promises = assessment.promises.iter().filter(is_concerned).map(planned).collect();
-        let plan = Suspension {
-            is_possible,
-            substitute,
-            promises,
-        };
+        let plan = Suspension { substitute, promises };
         named
             .map_or(Ok(()), |named| plan.check_substitute(cluster, lost, named))
             .map(|()| plan)
@@ -157,12 +145,6 @@ impl<'a> Suspension<'a> {
     fn check_substitute(&self, cluster: &Cluster, lost: &Region, substitute: &Region) -> Result {
         let name = &substitute.name;
         let refuse = |kind, problem: String| Err(Failure::new(kind, format!("{problem}; nothing was changed")));
-        if !self.is_possible {
-            return refuse(
-                ErrorKind::Conflict,
-                format!("--substitute needs level {SUSPENSION_LEVEL}: fail over without it"),
-            );
-        }
         if !substitute.is_in_use() || cluster.sharing_bucket(lost).contains(&substitute.number) {
             return refuse(
                 ErrorKind::InvalidInput,

@@ -27,7 +27,6 @@ use metadata::wire::op::FsOp;
 use metadata::wire::outcome::{Errno, OpError};
 use metadata::wire::sources::{SOURCES_MAX, SourceChange, SourceState};
 use metadata::wire::types::BlobRef;
-use multicast::levels::IMPORT_LEVEL;
 
 use crate::operator::{Operator, STATUS_TIMEOUT};
 
@@ -46,16 +45,6 @@ pub fn find<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a SourceEntry> {
 /// Adds a source, brings a removed one back, or gives one other settings. Returns the cluster with that change.
 pub async fn register(operator: &Operator<'_>, name: &str, bucket: &BucketConfig) -> Result<Cluster> {
     let cluster = operator.cluster;
-    // A file may move to any group, so all groups must be at a level that supports slices.
-    operator
-        .require_level(GroupId::GLOBAL, IMPORT_LEVEL, "an import")
-        .await?;
-    if !cluster.sources.contains_key(name) {
-        for group in &cluster.groups {
-            operator.require_level(group.id, IMPORT_LEVEL, "an import").await?;
-        }
-    }
-
     let base = cluster.file.parent().unwrap_or(&cluster.file);
     let wanted = portable(base, bucket);
     // The caller has compared its settings with these.

@@ -30,7 +30,6 @@ use metadata::wire::outcome::{self, OpError};
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::subvolume::{ACCOUNTS_MAX, Account, Label, LedgerChange, Quota};
 use metadata::wire::types::NodeRef;
-use multicast::levels::SUBVOLUME_LEVEL;
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -132,12 +131,6 @@ pub async fn obstacle(client: &Client, path: impl AsRef<Path>) -> Result<Option<
             plain_path(path)
         );
         return Ok(Some(Failure::new(ErrorKind::InvalidInput, problem)));
-    }
-    for group in [GroupId::GLOBAL, parent.home, parent.placement] {
-        if client.level(group).await.map_err(client_failure)? < SUBVOLUME_LEVEL {
-            let problem = format!("subvolumes need level {SUBVOLUME_LEVEL}: run `globalfs upgrade finish` first");
-            return Ok(Some(Failure::new(ErrorKind::Conflict, problem)));
-        }
     }
     Ok(None)
 }
@@ -371,9 +364,11 @@ async fn in_use(
 }
 
 async fn accounts_of(client: &Client, group: &Group) -> Option<Vec<(Label, Account)>> {
-    // This read brings the client up to date, and tells whether the group's level supports the read of accounts below.
-    let is_upgraded = timeout(PATIENCE, client.history(group.id)).await.ok()?.ok()?.is_some();
-    let (mut all, mut next) = (Vec::new(), is_upgraded.then_some(Label::NONE));
+    // This read is linearizable, so the ones after it see all that the group has acknowledged.
+    timeout(PATIENCE, client.history(group.id)).await.ok()?.ok()?;
+
+    let mut all = Vec::new();
+    let mut next = Some(Label::NONE);
     while let Some(from) = next {
         let ReadAnswer::Accounts(page) = client.query(group.id, ReadOp::Accounts { from }).await.ok()?.ok()? else {
             return None;

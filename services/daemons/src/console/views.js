@@ -198,7 +198,7 @@ function placementTree({ placements, depth }) {
 const writers = ({ updates }) => Object.entries(updates).sort((one, other) => other[1] - one[1]).map(([region, all]) => `${region} ${count(all)}`).join(', ');
 const showWaiting = seconds => seconds < 0.001 ? null : span(1000 * seconds);
 
-function traffic({ seconds, subtrees, silent_nodes, older_clients }) {
+function traffic({ seconds, subtrees, silent_nodes }) {
   return [
     trafficMap(regions(), nodesOf, subtrees),
     html('p', { class: 'faint' }, `Updates in the last ${span(1000 * seconds)}: `, mark('good', '■ near'), ', from the subtree’s own region, and ',
@@ -207,7 +207,6 @@ function traffic({ seconds, subtrees, silent_nodes, older_clients }) {
       subtrees.toSorted((one, other) => other.waiting_seconds - one.waiting_seconds).slice(0, ROWS_MAX)
         .map(tree => [tree.path, tree.group, tree.region, writers(tree), showWaiting(tree.waiting_seconds)]), 'No client has reported an update.'),
     silent_nodes.length ? note(`The counts of these nodes are missing: ${silent_nodes.join(', ')}.`, 'warn') : null,
-    older_clients.length ? html('p', { class: 'warn' }, `These clients are too old to report: ${older_clients.join(', ')}.`) : null,
   ];
 }
 

@@ -341,15 +341,8 @@ fn of_backup(cluster: &Cluster, groups: &[GroupView<'_>], gap: Option<String>) -
 /// Whether the history could bring back files that were removed by mistake.
 async fn of_history(client: &Client) -> Point {
     const TOPIC: &str = "After an rm -r";
-    let asking = async {
-        client
-            .has_reached(GroupId::GLOBAL, multicast::levels::HISTORY_LEVEL)
-            .await
-            .ok()
-            .filter(|has_reached| *has_reached)?;
-        client.query(GroupId::GLOBAL, ReadOp::History).await.ok()?.ok()
-    };
-    let Ok(Some(ReadAnswer::History(history))) = timeout(READ_TIMEOUT, asking).await else {
+    let asking = client.query(GroupId::GLOBAL, ReadOp::History);
+    let Ok(Ok(Ok(ReadAnswer::History(history)))) = timeout(READ_TIMEOUT, asking).await else {
         return Point::warning(
             TOPIC,
             "unknown, because group global does not report on history",

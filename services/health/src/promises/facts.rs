@@ -17,7 +17,6 @@ use metadata::wire::protocol::Reply;
 use metadata::wire::registry::Registry;
 use metadata::wire::types::TimeNs;
 use multicast::ids::{GroupId, ReplicaId};
-use multicast::levels::REGISTRY_LEVEL;
 use partition_replica::status::{MemberStatus, MembershipRole, NodeStatus};
 use tokio::time::{sleep, timeout};
 
@@ -64,7 +63,6 @@ pub(super) fn observe(cluster: &Cluster, nodes: &[NodeReport<'_>], registry: Opt
             .map(|view| (view.group.id, of_group(cluster, nodes, view)))
             .collect(),
         suspensions: cluster.suspensions(),
-        has_older_writers: !status::older_clients(cluster, nodes).is_empty(),
         silent_regions: cluster
             .regions
             .iter()
@@ -247,10 +245,7 @@ pub async fn probe_buckets<'a>(client: &Client, cluster: &'a Cluster, samples: b
     };
 
     let mut nodes = status::ask(client, cluster, NODE_TIMEOUT).await;
-    let capable = nodes
-        .iter_mut()
-        .flat_map(|node| &mut node.answer)
-        .filter(|status| status.newest_level >= REGISTRY_LEVEL.0);
-    join_all(capable.map(refresh)).await;
+    let statuses = nodes.iter_mut().flat_map(|node| &mut node.answer);
+    join_all(statuses.map(refresh)).await;
     nodes
 }

@@ -346,17 +346,13 @@ async fn read_registry(client: &Client, nodes: &[NodeReport<'_>]) -> Option<Arc<
                 .find(|replica| replica.group == GroupId::GLOBAL.0)?,
         ))
     });
-    let (node, best) = replicas.max_by_key(|(_, replica)| {
+    let (node, _) = replicas.max_by_key(|(_, replica)| {
         (
             replica.role == ReplicaRole::Primary,
             replica.ballot_round,
             replica.applied_index,
         )
     })?;
-    // Below this level there is no registry, which is the same as an empty one.
-    if best.level < REGISTRY_LEVEL.0 {
-        return Some(Arc::default());
-    }
     timeout(REGISTRY_TIMEOUT, client.registry_at(ReplicaId(node)))
         .await
         .ok()?

@@ -232,14 +232,13 @@ fn remedy_for_one(
             ])
         }
         (Finding::CopiesFail(_), _) => Remedy::advice("`globalfs data status` names the files and the reasons."),
-        (Finding::OlderWriters, _) => Remedy::advice("Upgrade them; `globalfs reload` does that for a running mount."),
         (Finding::Uncovered(_) | Finding::TreeUnseen, Holder::Group(_)) => Remedy::command(&["upgrade", "finish"]),
         (Finding::LogOwed(..), _) => {
             Remedy::advice("It catches up by itself; `globalfs status` shows its lag and its link.")
         }
         (Finding::BucketUnseen(_), _) => Remedy::advice("If that lasts for minutes, check the nodes of its region."),
         (Finding::VotersDown(_) | Finding::ReplicaDown(..) | Finding::GroupUnseen(_) | Finding::TreeUnseen, _) => {
-            Remedy::advice("Start the nodes that are down, and upgrade those of an earlier release.")
+            Remedy::advice("Start the nodes that are down.")
         }
         (Finding::Applying | Finding::BucketSuspect(_) | Finding::CopiesOwed(_), _) => {
             Remedy::advice("The nodes finish that by themselves. To wait for them, run")

@@ -118,7 +118,6 @@ pub(super) fn reason(cluster: &Cluster, finding: &Finding) -> String {
         Finding::GroupUnseen(id) => format!("no primary of group {} reports on its copies", group(id)),
         Finding::BucketUnseen(of) => format!("no node has confirmed the bucket of {}", region(of)),
         Finding::TreeUnseen => "its directory could not be examined".into(),
-        Finding::OlderWriters => "what older clients write may not outlive their region".into(),
         Finding::Applying => "the protection has not reached all files or regions".into(),
         Finding::BucketSuspect(of) => {
             format!(

@@ -52,10 +52,7 @@ pub fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(Stri
             view.group.name,
             span(ahead_ms)
         );
-        Some((
-            what,
-            "Check the nodes' clocks. Below level 5, the group's file times do not advance until the clocks catch up.",
-        ))
+        Some((what, "Check the nodes' clocks."))
     });
     set.chain(ahead).collect()
 }

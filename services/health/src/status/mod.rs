@@ -20,7 +20,7 @@ pub mod space;
 
 pub mod voters;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cluster::config::{Cluster, Group};
@@ -307,19 +307,6 @@ pub fn quarantined<'a>(node: &'a NodeReport<'_>) -> Vec<(&'a str, &'a str)> {
     groups
         .filter_map(|group| Some((group.name.as_str(), group.quarantine.as_deref()?)))
         .collect()
-}
-
-/// The labels of the live sessions whose version is older than `place set --survive`.
-pub fn older_clients(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> Vec<String> {
-    let sessions = nodes
-        .iter()
-        .flat_map(|node| &node.answer)
-        .flat_map(|status| &status.sessions);
-    let alive = sessions.filter(|session| u128::from(session.silence_ms) < cluster.timeouts.session.as_millis());
-    let labels = alive
-        .filter(|session| session.is_older)
-        .map(|session| cluster::text::plain(&session.label));
-    Vec::from_iter(BTreeSet::from_iter(labels))
 }
 
 /// The name of the group's primary, if it answers.

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 pub struct Report {
     /// The node's name.
     pub node: String,
-    /// The founding ids in its replica; `None` from a release that does not know them.
+    /// The founding ids in its replica; `None` if that cannot be read.
     pub ids: Option<BTreeSet<u64>>,
     /// The node is the primary of `global`.
     pub is_primary: bool,
@@ -78,8 +78,7 @@ impl Founding {
         })
     }
 
-    /// The text with which this founding claims a bucket; `None` until a node of a release that draws ids has led
-    /// `global`.
+    /// The text with which this founding claims a bucket; `None` if no node has reported an id.
     #[must_use]
     pub fn claim(&self) -> Option<String> {
         self.ids.first().map(|id| format!("{id:x}"))

@@ -23,7 +23,6 @@ use metadata::wire::history::CatalogChange;
 use metadata::wire::op::FsOp;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use multicast::ids::GroupId;
-use multicast::levels::QUIET_LEVEL;
 use multicast::{Moment, Record};
 use partition_replica::backup::LogPosition;
 use partition_replica::{LedGroup, Records};
@@ -56,20 +55,17 @@ impl News {
     }
 }
 
-/// What the global group knows; nothing before its upgrade.
-pub(crate) async fn fetch(client: &Client) -> Result<Option<Activity>> {
-    if client.level(GroupId::GLOBAL).await.map_err(client_failure)? < QUIET_LEVEL {
-        return Ok(None);
-    }
+/// What the global group knows of the groups' quiet spans.
+pub(crate) async fn fetch(client: &Client) -> Result<Activity> {
     match client
         .query(GroupId::GLOBAL, ReadOp::Activity)
         .await
         .map_err(client_failure)?
     {
-        Ok(ReadAnswer::Activity(activity)) => Ok(Some(*activity)),
+        Ok(ReadAnswer::Activity(activity)) => Ok(*activity),
         _ => Err(Failure::new(
             ErrorKind::Other,
-            "the global group cannot report on the backup: upgrade all nodes",
+            "the global group cannot report on the backup: see `globalfs status`",
         )),
     }
 }
@@ -84,9 +80,12 @@ pub(super) async fn watch(
     is_current: watch::Receiver<bool>,
     news: watch::Sender<News>,
 ) {
-    // `before` has the position and the snapshots of the previous round, and `since` begins the quiet span.
-    // `is_understood` is true while the global group accepts reports, which it cannot before its upgrade.
-    let (mut before, mut since, mut is_understood) = (None::<(LogPosition, _)>, Moment::ZERO, false);
+    // The position and the snapshots of the previous round.
+    let mut before = None::<(LogPosition, _)>;
+    // The beginning of the quiet span.
+    let mut since = Moment::ZERO;
+    // Reports begin once the global group has answered a read, and pause again when one fails.
+    let mut global_answers = false;
     while let Some(position) = group.position().await {
         let began = Instant::now();
         // Scheduled snapshots are taken by beats, which count as idle records, so the snapshots are compared too.
@@ -101,7 +100,7 @@ pub(super) async fn watch(
             // The span begins anew. The position is read again, because the snapshots were read after `position`.
             since = group.position().await.map_or(position.moment, |later| later.moment);
         }
-        if is_understood {
+        if global_answers {
             let groups = present.borrow().groups.iter().map(|group| group.id).collect();
             let change = CatalogChange::Quiet {
                 group: group.id,
@@ -111,8 +110,8 @@ pub(super) async fn watch(
                 },
                 groups,
             };
-            is_understood = matches!(client.update(FsOp::Catalog(change)).await, Ok(Ok(_)));
-            if is_understood && let Ok(Some(activity)) = fetch(&client).await {
+            global_answers = matches!(client.update(FsOp::Catalog(change)).await, Ok(Ok(_)));
+            if global_answers && let Ok(activity) = fetch(&client).await {
                 let known = news.borrow().clone();
                 let has_grown = activity.backed_up.until > known.activity.backed_up.until;
                 let advanced = has_grown.then_some(began).or(known.advanced);
@@ -123,9 +122,9 @@ pub(super) async fn watch(
                 });
             }
         } else if let Ok(activity) = fetch(&client).await {
-            is_understood = activity.is_some();
+            global_answers = true;
             news.send_replace(News {
-                activity: activity.unwrap_or_default(),
+                activity,
                 is_known: true,
                 advanced: None,
             });
@@ -136,7 +135,7 @@ pub(super) async fn watch(
         before = Some((position, snapshots));
         sleep_until(
             began
-                + if is_busy || !is_understood {
+                + if is_busy || !global_answers {
                     SEGMENT_INTERVAL
                 } else {
                     INTERVAL

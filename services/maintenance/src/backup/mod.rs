@@ -166,7 +166,7 @@ pub async fn progress(client: &Client) -> Result<Option<Backup>> {
         Ok(ReadAnswer::Backup(backup)) => Ok(backup.map(|backup| *backup)),
         _ => Err(Failure::new(
             ErrorKind::Other,
-            "the global group cannot report on the backup: upgrade all nodes",
+            "the global group cannot report on the backup: see `globalfs status`",
         )),
     }
 }

@@ -13,7 +13,6 @@ use metadata::wire::copies::BlobSample;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::BlobId;
 use multicast::ids::GroupId;
-use multicast::levels::REGISTRY_LEVEL;
 use rand::seq::SliceRandom;
 use tokio::time::timeout;
 
@@ -36,18 +35,9 @@ pub async fn draw(client: &Client, cluster: &Cluster, group: GroupId) -> Option<
         };
         Some((region.number, sample))
     };
-    let drawing = async {
-        client
-            .has_reached(group, REGISTRY_LEVEL)
-            .await
-            .ok()
-            .filter(|has_reached| *has_reached)?;
-        join_all(cluster.regions.iter().chain(&cluster.removed_regions).map(of_origin))
-            .await
-            .into_iter()
-            .collect()
-    };
-    timeout(GROUP_TIMEOUT, drawing).await.ok()?
+    let origins = cluster.regions.iter().chain(&cluster.removed_regions);
+    let samples = timeout(GROUP_TIMEOUT, join_all(origins.map(of_origin))).await.ok()?;
+    samples.into_iter().collect()
 }
 
 /// Checks up to `count` blobs that the groups have recorded in the bucket, and returns whether any is missing.

@@ -71,11 +71,7 @@ impl BackupGuard {
         let (deadline, mut present) = (Instant::now() + PATIENCE, None);
         while let Some(progress) = backup::progress(client).await? {
             // An idle cluster's backup is written rarely, but is complete up to the end of the idle time.
-            let unchanged_until = backup::activity::fetch(client)
-                .await?
-                .unwrap_or_default()
-                .backed_up
-                .until;
+            let unchanged_until = backup::activity::fetch(client).await?.backed_up.until;
             if progress.point.max(unchanged_until) >= *present.get_or_insert_with(|| client.clock().moment()) {
                 *self.own_advances.lock() = Some(Instant::now());
                 break;

@@ -149,7 +149,7 @@ impl Claim {
 
         let remedy = match founding.claim() {
             Some(text) => format!("write `{text}` into the bucket's object `{}`", self.name),
-            None => "upgrade all nodes".into(),
+            None => "start the voters of group global, whose primary knows the claim to write".into(),
         };
         let problem = format!(
             "bucket {url} {objection}, so nothing is deleted. If a node was started with --found a second time, stop \

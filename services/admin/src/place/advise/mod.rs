@@ -103,8 +103,8 @@ pub struct Report {
     pub busy_followers: BTreeMap<String, u64>,
     /// The nodes whose counts are missing.
     pub silent_nodes: Vec<String>,
-    /// The clients that are too old to report.
-    pub older_clients: Vec<String>,
+    /// Always empty, because all clients report. Scripts may read this field of `--json`.
+    pub older_clients: [String; 0],
 }
 
 struct Adviser<'a> {
@@ -153,7 +153,6 @@ async fn report_with(client: &Client, cluster: &Cluster, nodes: &[NodeReport<'_>
     let mut report = Report {
         seconds,
         silent_nodes,
-        older_clients: status::older_clients(cluster, nodes),
         ..Report::default()
     };
     let views = status::views(cluster, nodes);

@@ -20,8 +20,6 @@ pub struct Facts {
     pub regions: BTreeMap<u16, RegionFacts>,
     /// All groups.
     pub groups: BTreeMap<GroupId, GroupFacts>,
-    /// A connected client runs an older release, which commits a write before its blobs are in other regions.
-    pub has_older_writers: bool,
     /// The regions in which no node answers.
     pub silent_regions: BTreeSet<u16>,
     /// The regions that failovers have *suspended*, according to the topology: they stay in the data policies, but no

@@ -145,8 +145,6 @@ pub enum Finding {
     BucketUnseen(u16),
     /// The tree's top could not be read.
     TreeUnseen,
-    /// Clients are connected that commit before they copy.
-    OlderWriters,
     /// The protection has not reached all inodes.
     Applying,
     /// The region's bucket is new or lacks blobs, so its recorded copies do not count.
@@ -165,9 +163,7 @@ impl Finding {
             Finding::Applying | Finding::BucketSuspect(_) | Finding::CopiesOwed(_) | Finding::LogOwed(..) => {
                 Verdict::Repairing
             }
-            Finding::GroupUnseen(_) | Finding::BucketUnseen(_) | Finding::TreeUnseen | Finding::OlderWriters => {
-                Verdict::Unknown
-            }
+            Finding::GroupUnseen(_) | Finding::BucketUnseen(_) | Finding::TreeUnseen => Verdict::Unknown,
             _ => Verdict::Broken,
         }
     }
@@ -187,9 +183,6 @@ pub fn judge(asked: &Promise, facts: &Facts) -> Vec<Finding> {
         Some(IntentState::Blocked(path) | IntentState::Disputed(path)) => Some(Finding::Uncovered(path.clone())),
         Some(IntentState::Removed) | None => Some(Finding::TreeUnseen),
     });
-    if promise.policy.sync > 0 && facts.has_older_writers {
-        findings.insert(Finding::OlderWriters);
-    }
 
     findings.extend(of_suspensions(asked, &promise.policy, facts));
     findings.extend(of_buckets(promise, facts));

@@ -119,7 +119,6 @@ fn whatever_was_not_observed_is_unknown() {
         after(|_, facts| home(facts).obligations = None),
         after(|_, facts| _ = facts.groups.insert(GroupId::GLOBAL, GroupFacts::default())),
         after(|_, facts| facts.regions.get_mut(&1).unwrap().bucket = BucketHealth::Unseen),
-        after(|_, facts| facts.has_older_writers = true),
     ] {
         assert_eq!(Verdict::of(&findings), Verdict::Unknown, "{findings:?}");
     }
