@@ -367,7 +367,7 @@ fn check(standings: &[Standing<'_>], region: &Region) -> Result {
     } in standings
     {
         let name = &group.name;
-        let Some((node, best)) = outside.first() else {
+        let Some((node, _)) = outside.first() else {
             if group.id == GroupId::GLOBAL {
                 return refuse(
                     ErrorKind::Unavailable,
