@@ -152,11 +152,11 @@ impl Client {
             return Err(Errno::EPERM.into());
         }
         let names = names_of(path.as_bytes())?;
-        let status = self
-            .history(GroupId::GLOBAL)
-            .await?
-            .filter(|status| status.catalog.is_complete);
-        let horizon = status.ok_or(Errno::EOPNOTSUPP)?.retention.horizon;
+        let status = self.history(GroupId::GLOBAL).await?;
+        if !status.catalog.is_complete {
+            return Err(Errno::EOPNOTSUPP.into());
+        }
+        let horizon = status.retention.horizon;
         let feed = xxh3_64(&[&self.engine.clock_token().cluster[..], &names.join(&b'/')].concat());
         let cursor = match cursor {
             Some(cursor) if cursor.feed != feed => return Err(Errno::EINVAL.into()),
@@ -253,12 +253,7 @@ impl Client {
             if latest > known {
                 return Ok(latest);
             }
-            if !is_kept
-                && self
-                    .history(GroupId::GLOBAL)
-                    .await?
-                    .is_none_or(|status| !status.retention.is_on)
-            {
+            if !is_kept && !self.history(GroupId::GLOBAL).await?.retention.is_on {
                 return Err(Errno::ESTALE.into());
             }
             tokio::time::sleep(POLL_INTERVAL).await;

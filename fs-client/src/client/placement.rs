@@ -192,7 +192,7 @@ impl Client {
             let mut known = known.lock().await;
             if let Entry::Vacant(entry) = known.entry(group) {
                 let status = self.copies(group).await.map_err(|error| log_errno(&error))?;
-                entry.insert(status.and_then(|status| status.policy).unwrap_or_default().regions);
+                entry.insert(status.policy.unwrap_or_default().regions);
             }
             Ok::<_, Errno>(known[&group].clone())
         };

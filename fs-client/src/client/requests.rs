@@ -11,7 +11,7 @@ use metadata::wire::protocol::Reply;
 use metadata::wire::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::wire::sources::SourceUse;
 use metadata::wire::subvolume::{Amount, Label, Room};
-use metadata::wire::types::{BlobId, InodeId, NodeRef};
+use metadata::wire::types::{BlobId, NodeRef};
 use metadata::wire::validate::BATCH_MAX;
 use metadata::wire::values::Topology;
 use metadata::wire::writers::Writers;
@@ -48,10 +48,10 @@ impl Client {
         self.engine.node_directory(node).await
     }
 
-    /// The updates that clients have reported to a node in the last `seconds`; `None` if its version keeps none.
+    /// The updates that clients have reported to a node in the last `seconds`.
     #[doc(hidden)]
-    pub async fn node_writers(&self, node: ReplicaId, seconds: u64) -> Result<Option<Writers>> {
-        self.engine.writers_at(node, seconds).await.map(Some)
+    pub async fn node_writers(&self, node: ReplicaId, seconds: u64) -> Result<Writers> {
+        self.engine.writers_at(node, seconds).await
     }
 
     /// Executes a raw update, for maintenance such as the collection of blobs.
@@ -101,11 +101,11 @@ impl Client {
         }
     }
 
-    /// A group's data policy and backlogs; `None` below the level of copies.
+    /// A group's data policy and backlogs.
     #[doc(hidden)]
-    pub async fn copies(&self, group: GroupId) -> Result<Option<CopyStatus>> {
+    pub async fn copies(&self, group: GroupId) -> Result<CopyStatus> {
         match self.query(group, ReadOp::Copies).await? {
-            Ok(ReadAnswer::Copies(status)) => Ok(Some(status)),
+            Ok(ReadAnswer::Copies(status)) => Ok(status),
             _ => Err(Errno::EIO.into()),
         }
     }
@@ -146,11 +146,11 @@ impl Client {
         self.fs.writes().fold_files(files, origin, is_in_use).await
     }
 
-    /// A group's history, with all that it has acknowledged; `None` below the level of history.
+    /// A group's history, with all that it has acknowledged.
     #[doc(hidden)]
-    pub async fn history(&self, group: GroupId) -> Result<Option<HistoryStatus>> {
+    pub async fn history(&self, group: GroupId) -> Result<HistoryStatus> {
         match self.engine.read_newest(group, ReadOp::History).await? {
-            Ok(ReadAnswer::History(status)) => Ok(Some(*status)),
+            Ok(ReadAnswer::History(status)) => Ok(*status),
             _ => Err(Errno::EIO.into()),
         }
     }
@@ -190,19 +190,5 @@ impl Client {
     #[doc(hidden)]
     pub fn advance_moment(&self, moment: Moment) {
         self.engine.advance_moment(moment);
-    }
-
-    /// Whether the group's level is at least `level`. Unlike [`Client::level`], this opens no session.
-    #[doc(hidden)]
-    pub async fn has_reached(&self, group: GroupId, level: Level) -> Result<bool> {
-        if self.engine.level(group) < level {
-            // The known level may be outdated, or not reported yet.
-            self.engine.ask_levels();
-            let _ = self
-                .engine
-                .read_behind(group, ReadOp::GetAttr { ino: InodeId::ROOT }, None)
-                .await?;
-        }
-        Ok(self.engine.level(group) >= level)
     }
 }

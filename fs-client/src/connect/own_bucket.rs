@@ -247,7 +247,7 @@ async fn has_copies(cluster: &Cluster, client_options: &ClientOptions) -> Result
     };
     let client = super::connect(cluster, client_options)?;
     let asked: FuturesUnordered<_> = cluster.groups.iter().map(|group| client.copies(group.id)).collect();
-    let found = asked.any(|status| std::future::ready(status.ok().flatten().is_some_and(involves_own)));
+    let found = asked.any(|status| std::future::ready(status.is_ok_and(involves_own)));
     let found = timeout(PATIENCE, found).await.unwrap_or(false);
     if let Err(error) = client.close().await {
         tracing::debug!(%error, "cannot close the client's sessions");

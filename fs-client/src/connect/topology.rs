@@ -304,8 +304,3 @@ pub async fn change(
         }
     }
 }
-
-/// Whether the cluster's level allows storing a topology.
-pub async fn is_supported(client: &Client) -> Result<bool> {
-    Ok(client.level(GroupId::GLOBAL).await.map_err(super::client_failure)? >= multicast::levels::TOPOLOGY_LEVEL)
-}

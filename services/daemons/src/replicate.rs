@@ -76,7 +76,7 @@ pub(crate) fn start(
         loop {
             let cluster = present.borrow().clone();
             let polls = cluster.groups.iter().map(|group| async {
-                if let Ok(Ok(Some(status))) = tokio::time::timeout(POLL_TIMEOUT, client.copies(group.id)).await {
+                if let Ok(Ok(status)) = tokio::time::timeout(POLL_TIMEOUT, client.copies(group.id)).await {
                     // `false`: this replicator does not stand in for other regions that have none at work.
                     replicator.consider(&cluster, group.id, &status, false);
                 }

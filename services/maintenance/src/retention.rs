@@ -55,7 +55,7 @@ pub async fn distribute(client: Client, cluster: watch::Receiver<Cluster>, led: 
         }
         // The retention is read again through the client, which thus learns the global group's moment and passes it on.
         // After a wrong clock, the other groups catch up only in this way.
-        let Ok(Some(status)) = client.history(GroupId::GLOBAL).await else {
+        let Ok(status) = client.history(GroupId::GLOBAL).await else {
             continue;
         };
         let results = join_all(behind.iter().map(|&home| send(&client, home, &status.retention))).await;

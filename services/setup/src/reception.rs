@@ -271,7 +271,6 @@ impl Applicant<'_> {
             .copies(GroupId::GLOBAL)
             .await
             .map_err(client_failure)?
-            .unwrap_or_default()
             .policy;
         let targets = region_names(cluster, &policy.unwrap_or_default().regions).join(" and ");
         // `copies` has two regions if the join starts copies between the existing region and the new one.

@@ -25,14 +25,13 @@ use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use datastore::{Bucket, BucketConfig};
 use fs_client::bookmark::format_time;
-use fs_client::connect::{self, client_failure, topology};
+use fs_client::connect::{self, topology};
 use fs_client::{Client, GroupId};
 use futures::future::try_join_all;
 use health::status;
 use maintenance::backup::archive::bucket_failure;
 use maintenance::backup::{archive, names, records};
 use maintenance::ownership;
-use metadata::wire::backup::Backup;
 use metadata::wire::history::CatalogChange;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -70,7 +69,7 @@ pub struct Report {
 /// Asks the global group for the progress, and all nodes for their problems.
 pub async fn status(client: &Client, cluster: &Cluster) -> Result<Report> {
     let (progress, nodes) = (
-        progress_of(client).await?,
+        maintenance::backup::progress(client).await?,
         status::ask(client, cluster, STATUS_TIMEOUT).await,
     );
     let (views, key) = (
@@ -148,7 +147,8 @@ pub(crate) async fn follow_move(client: &Client, file: &Cluster, bucket: &Bucket
 
 /// Switches the backup on, and history with it, and waits until it can be restored. It can be repeated.
 pub async fn switch_on(client: &Client, cluster: &Cluster, is_key_saved: bool, progress: &Progress) -> Result {
-    progress_of(client).await?;
+    // No key file is created for a cluster that does not answer.
+    maintenance::backup::progress(client).await?;
     let file = cluster.key_file();
     let is_new = cluster.backup_key.is_none() && !file.exists();
     if is_new {
@@ -210,12 +210,8 @@ pub async fn switch_on(client: &Client, cluster: &Cluster, is_key_saved: bool, p
 
 /// Waits until all groups have a backup, if that is on.
 pub(crate) async fn await_first(client: &Client, cluster: &Cluster, progress: &Progress) -> Result {
-    // A cluster whose level is too low for history has no backup, and `progress_of` would fail there.
-    if cluster.backup_key.is_none() && client.history(GroupId::GLOBAL).await.map_err(client_failure)?.is_none() {
-        return Ok(());
-    }
     let (mut counter, mut fine) = (None, Instant::now());
-    while let Some(backup) = progress_of(client).await? {
+    while let Some(backup) = maintenance::backup::progress(client).await? {
         let done = cluster
             .groups
             .iter()
@@ -247,7 +243,6 @@ pub(crate) async fn await_first(client: &Client, cluster: &Cluster, progress: &P
 
 /// Switches the backup off and deletes it: its blobs would soon be gone anyway. History stays on.
 pub async fn switch_off(client: &Client, cluster: &Cluster, progress: &Progress) -> Result {
-    progress_of(client).await?;
     set_key(client, cluster, None).await?;
     history::change(client, CatalogChange::SetBackup(false))
         .await?
@@ -299,11 +294,4 @@ async fn buckets(cluster: &Cluster) -> Result<Vec<(&Region, Bucket)>> {
     let is_wanted = |region: &&Region| region.is_in_use() && places.insert(config::place_of(&region.bucket));
     let open = async |region| Ok((region, connect::open_bucket(cluster, region).await?));
     try_join_all(cluster.regions.iter().filter(is_wanted).map(open)).await
-}
-
-/// How far the groups' backups have come, according to the global group. `None` if the backup is off.
-async fn progress_of(client: &Client) -> Result<Option<Backup>> {
-    // This fails with advice to upgrade if the cluster's level is too low for history.
-    history::of_group(client, GroupId::GLOBAL).await?;
-    maintenance::backup::progress(client).await
 }

@@ -16,17 +16,13 @@ use serde::Serialize;
 
 /// A group's policy and its backlogs of copies to make.
 async fn copies(client: &Client, group: &Group) -> Result<CopyStatus> {
-    Ok(client
-        .copies(group.id)
-        .await
-        .map_err(connect::client_failure)?
-        .unwrap_or_default())
+    client.copies(group.id).await.map_err(connect::client_failure)
 }
 
 /// The regions of a group's policy.
 pub(crate) async fn group_regions(client: &Client, group: GroupId) -> Result<Vec<u16>> {
     let status = client.copies(group).await.map_err(connect::client_failure)?;
-    Ok(status.and_then(|status| status.policy).unwrap_or_default().regions)
+    Ok(status.policy.unwrap_or_default().regions)
 }
 
 /// The regions of a group's policy, or `None` if no policy was ever set.

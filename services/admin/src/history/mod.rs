@@ -225,29 +225,27 @@ async fn has_backup(client: &Client) -> Result<bool> {
 
 /// Makes a new group keep history if the others do, before it holds any file.
 pub(crate) async fn inherit(client: &Client, group: &Group) -> Result {
-    match client.history(GroupId::GLOBAL).await.map_err(client_failure)? {
-        Some(status) if status.retention.is_on => send(client, group, &status.retention).await,
-        _ => Ok(()),
+    let status = of_group(client, GroupId::GLOBAL).await?;
+    if status.retention.is_on {
+        send(client, group, &status.retention).await?;
     }
+    Ok(())
 }
 
 /// Fails if a group has past rows, which snapshots or the window may need.
 pub(crate) async fn check_unused(client: &Client, group: &Group) -> Result {
-    match client.history(group.id).await.map_err(client_failure)? {
-        Some(status) if status.recorder.rows > 0 => {
-            let problem = format!(
-                "group {} holds files of snapshots or of the history window: delete the snapshots from when it had files, and wait until `globalfs history status` shows no rows for it; nothing was removed",
-                group.name
-            );
-            Err(Failure::new(ErrorKind::Conflict, problem))
-        }
-        _ => Ok(()),
+    if of_group(client, group.id).await?.recorder.rows > 0 {
+        let problem = format!(
+            "group {} holds files of snapshots or of the history window: delete the snapshots from when it had files, and wait until `globalfs history status` shows no rows for it; nothing was removed",
+            group.name
+        );
+        return Err(Failure::new(ErrorKind::Conflict, problem));
     }
+    Ok(())
 }
 
 pub(crate) async fn of_group(client: &Client, group: GroupId) -> Result<HistoryStatus> {
-    let status = client.history(group).await.map_err(client_failure)?;
-    status.ok_or_else(|| client_failure(fs_client::Errno::EIO.into()))
+    client.history(group).await.map_err(client_failure)
 }
 
 async fn send(client: &Client, group: &Group, retention: &Retention) -> Result {

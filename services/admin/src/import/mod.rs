@@ -210,12 +210,7 @@ async fn regions_that_get_copies(operator: &Operator<'_>, prepared: &Prepared) -
     let of_group = operator.client.copies(top.placement).await.map_err(client_failure)?;
 
     let mut regions = BTreeSet::from_iter(own.regions);
-    regions.extend(
-        of_group
-            .and_then(|status| status.policy)
-            .into_iter()
-            .flat_map(|policy| policy.regions),
-    );
+    regions.extend(of_group.policy.into_iter().flat_map(|policy| policy.regions));
     let state = operator.cluster.sources.get(&prepared.name).map(|source| source.state);
     // The origin gets the bytes too if writers wait for copies (`sync`), or if the source's adoption has begun.
     if own.sync > 0 || state.is_some_and(|state| state != SourceState::Open) {

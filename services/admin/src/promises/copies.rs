@@ -186,14 +186,7 @@ impl Enforcer<'_> {
             sleep(4 * POLL_INTERVAL).await;
             let (groups, mut count) = state();
             for group in groups {
-                let backlogs = self
-                    .client
-                    .copies(group)
-                    .await
-                    .ok()
-                    .flatten()
-                    .unwrap_or_default()
-                    .backlogs;
+                let backlogs = self.client.copies(group).await.unwrap_or_default().backlogs;
                 let working = backlogs
                     .iter()
                     .filter(|(_, backlog)| backlog.queue(Queue::Failed).count == 0 && backlog.pending() > 0);

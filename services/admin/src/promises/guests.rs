@@ -51,7 +51,7 @@ impl Enforcer<'_> {
                 timeout(TIMEOUT, self.client.copies(id))
                     .await
                     .ok()?
-                    .ok()??
+                    .ok()?
                     .policy
                     .unwrap_or_default()
                     .regions,

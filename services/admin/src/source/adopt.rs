@@ -179,9 +179,7 @@ fn check_progress(operator: &Operator<'_>, left: &SourceReport, backlog: Backlog
 async fn tend_copies(operator: &Operator<'_>, cluster: &Cluster, store: &BlobStore, name: &str) -> Result<Backlog> {
     let mut backlog = Backlog::default();
     for group in &cluster.groups {
-        let Some(status) = operator.client.copies(group.id).await.map_err(client_failure)? else {
-            continue;
-        };
+        let status = operator.client.copies(group.id).await.map_err(client_failure)?;
         backlog.is_scanning |= status.policy.is_some_and(|policy| policy.unscanned.is_some());
 
         // An adoption is a copy to the slice's own origin.

@@ -252,7 +252,7 @@ async fn losses(client: &Client, path: &str, label: Label, has_files: bool) -> V
     let undo = match history
         .ok()
         .and_then(|history| history.ok())
-        .map(|status| status?.catalog.window_s)
+        .map(|status| status.catalog.window_s)
     {
         Some(Some(window)) => {
             format!(

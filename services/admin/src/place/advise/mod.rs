@@ -269,7 +269,7 @@ async fn gather(
         timeout(NODE_TIMEOUT, client.node_writers(node.id, period.as_secs()))
             .await
             .ok()?
-            .ok()?
+            .ok()
     };
     let (mut all, mut silent) = (Writers::default(), Vec::new());
     for (node, answer) in cluster
