@@ -570,7 +570,9 @@ mod tests {
                      subdir=/app,tenant=acme,as_user=7:8,only_me,symfollow,nosymfollow,remount,comment=any";
         let spellings = "memory=1G,cache_size=1.5Gi,replicate=10mb,deadline=1m30s";
         let locks = "lost_locks=error,lost_locks=ignore";
-        let lists = [valued, more, flags, ignored, later, spellings, locks];
+        let sixth_release = "log_first=on,log_first=off,read_ahead=1MiB,share_cache=on,share_cache=off,\
+                             share_cache=4500,share_cache=10.0.0.1:4500";
+        let lists = [valued, more, flags, ignored, later, spellings, locks, sixth_release];
         for option in lists.into_iter().flat_map(|list| list.split(',')) {
             parse(option).unwrap_or_else(|problem| panic!("{option}: {problem}"));
         }

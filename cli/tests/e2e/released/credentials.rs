@@ -13,7 +13,12 @@ use crate::common::cluster::{Cluster, Service, run_ok};
 
 #[test]
 fn configuration_with_every_released_key_is_understood() {
-    for name in ["6f4ab90-cluster.toml", "9d3daff1-cluster.toml", "9f7c643c-cluster.toml"] {
+    for name in [
+        "6f4ab90-cluster.toml",
+        "9d3daff1-cluster.toml",
+        "9f7c643c-cluster.toml",
+        "bb2cc854-cluster.toml",
+    ] {
         let file = cluster::config::Cluster::load(&Path::new(RELEASED).join(name)).unwrap();
         assert_eq!(file.region_names(), ["us", "eu", "ap"]);
         assert_eq!(

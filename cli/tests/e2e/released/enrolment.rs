@@ -1,6 +1,6 @@
 //! What `setup`, `join` and `token` have written: the machines' directories, tokens and the recovery file.
 //!
-//! The archive has an encrypted cluster with the servers `us-1` to `us-3` and the client `app`. Its bucket is on an S3
+//! Each archive has an encrypted cluster with the servers `us-1` to `us-3` and the client `app`. Its bucket is on an S3
 //! server, so that the machines have keys for it, and no absolute path.
 
 use std::fs;
@@ -21,21 +21,45 @@ use super::volumes::check_listing;
 use crate::common::cloud::Cloud;
 use crate::common::cluster::eventually;
 
-/// The archive names this port and the next three. Neither `globalfs up` nor the kernel hands them out.
-const BUCKET_ADDRESS: &str = "127.0.0.1:14700";
-const NEW_SERVER_ADDRESS: &str = "127.0.0.1:14704";
+/// An archive, and the port of its bucket. Its servers have the next three ports, and a new server gets the fourth.
+/// Neither `globalfs up` nor the kernel hands them out.
+struct Archive {
+    name: &'static str,
+    bucket_port: u16,
+}
+
+impl Archive {
+    fn new_server_address(&self) -> String {
+        format!("127.0.0.1:{}", self.bucket_port + 4)
+    }
+}
+
+const FIFTH: Archive = Archive {
+    name: "9f7c643c-setup",
+    bucket_port: 14700,
+};
+const SIXTH: Archive = Archive {
+    name: "bb2cc854-setup",
+    bucket_port: 14710,
+};
 const SERVERS: [&str; 3] = ["us-1", "us-2", "us-3"];
 
 /// One test, because both clusters need the same ports.
 #[test]
 fn machines_tokens_and_recovery_file_of_the_fifth_release_work() {
-    machines_go_on("9f7c643c-setup");
-    recovery_file_restores("9f7c643c-setup");
+    machines_go_on(&FIFTH);
+    recovery_file_restores(&FIFTH);
 }
 
-fn machines_go_on(archive: &str) {
-    let mut machines = Machines::in_folder(unpack(archive));
-    let _bucket = serve_bucket(&machines.folder);
+#[test]
+fn machines_tokens_and_recovery_file_of_the_sixth_release_work() {
+    machines_go_on(&SIXTH);
+    recovery_file_restores(&SIXTH);
+}
+
+fn machines_go_on(archive: &Archive) {
+    let mut machines = Machines::in_folder(unpack(archive.name));
+    let _bucket = serve_bucket(&machines.folder, archive.bucket_port);
     for server in SERVERS {
         machines.start(server, &["join"], None);
     }
@@ -48,7 +72,11 @@ fn machines_go_on(archive: &str) {
 
     machines.ask("us-3", "upgrade finish");
     prolong_tokens(&machines);
-    machines.start("us-4", &["join", "--address", NEW_SERVER_ADDRESS], Some("server.token"));
+    machines.start(
+        "us-4",
+        &["join", "--address", &archive.new_server_address()],
+        Some("server.token"),
+    );
     let newcomer = machines.mount("newcomer", Some("client.token"));
     check_tree(&machines, &newcomer, "upgraded and joined");
 
@@ -63,16 +91,22 @@ fn machines_go_on(archive: &str) {
 }
 
 /// The bucket and the recovery file alone give the same volume.
-fn recovery_file_restores(archive: &str) {
-    let mut machines = Machines::in_folder(unpack(archive));
-    let _bucket = serve_bucket(&machines.folder);
+fn recovery_file_restores(archive: &Archive) {
+    let mut machines = Machines::in_folder(unpack(archive.name));
+    let _bucket = serve_bucket(&machines.folder, archive.bucket_port);
     for lost in SERVERS.into_iter().chain(["app"]) {
         fs::remove_dir_all(machines.folder.join(lost)).unwrap();
     }
 
     machines.start(
         "restored",
-        &["setup", "--restore", "recovery", "--address", NEW_SERVER_ADDRESS],
+        &[
+            "setup",
+            "--restore",
+            "recovery",
+            "--address",
+            &archive.new_server_address(),
+        ],
         None,
     );
     fs::write(
@@ -90,13 +124,13 @@ fn check_tree(machines: &Machines, point: &Path, when: &str) {
 }
 
 /// Serves the archive's bucket at its old address, until the result is dropped.
-fn serve_bucket(folder: &Path) -> (Runtime, Cloud) {
+fn serve_bucket(folder: &Path, port: u16) -> (Runtime, Cloud) {
     let cloud = Cloud::start(folder, "cloud");
     let bucket = cluster::config::bucket_option(&cloud.table).unwrap();
     let address = bucket.endpoint.unwrap().replace("http://", "");
 
     let runtime = Runtime::new().unwrap();
-    let listener = runtime.block_on(TcpListener::bind(BUCKET_ADDRESS)).unwrap();
+    let listener = runtime.block_on(TcpListener::bind(("127.0.0.1", port))).unwrap();
     runtime.spawn(async move {
         while let Ok((mut near, _)) = listener.accept().await {
             let address = address.clone();

@@ -214,6 +214,7 @@ fn released_fields_and_metrics_are_still_told() {
     check_commands_on_files(&cluster, &mut recorded);
     check_administration(&cluster, &mut recorded);
     check_placement(&cluster, &mut recorded);
+    check_imports(&cluster, &mut recorded);
     cluster.stop();
     recorded.run(&cluster, "fsck", "");
     check_enrolment(&mut recorded);
@@ -467,6 +468,21 @@ fn check_placement(cluster: &Cluster, recorded: &mut Recorded) {
     ] {
         recorded.run(cluster, command, arguments);
     }
+}
+
+fn check_imports(cluster: &Cluster, recorded: &mut Recorded) {
+    let lake = Cloud::start(cluster.folder(), "lake");
+    fs::create_dir(lake.folder.join("set")).unwrap();
+    // This server lists no ETags, without which only empty objects can be imported.
+    fs::write(lake.folder.join("set/object"), "").unwrap();
+    let endpoint = cluster::config::bucket_option(&lake.table).unwrap().endpoint.unwrap();
+
+    let access = format!("--endpoint {endpoint} --keys @/lake.keys --bucket-region us-east-1");
+    let import = format!("s3://data/set /us/imported --name lake --region us {access}");
+    recorded.run(cluster, "import", &import);
+    recorded.run(cluster, "source list", "");
+    recorded.run(cluster, "source adopt", "lake");
+    recorded.run(cluster, "source remove", "lake");
 }
 
 /// The commands that need a cluster of `globalfs setup`.
