@@ -44,7 +44,6 @@ use crate::command::Command;
 use crate::config::{Config, Regions, StakeOf};
 use crate::error::Error;
 use crate::ids::{Ballot, CommandId, GroupId, Level, LogIndex, ReplicaId};
-use crate::levels::PACING_LEVEL;
 use crate::log::Replicator;
 use crate::machine::Machine;
 use crate::membership::{ChangeRefused, Membership};
@@ -171,9 +170,9 @@ impl Core {
         }
     }
 
-    /// Raises the group's feature level, and returns the index from which it holds. The caller must ensure that every
-    /// member's program knows `level`, because a program that does not can read the log no further. Logs nothing if the
-    /// group is at that level or above.
+    /// Raises the group's feature level, and returns the index from which it holds. The caller must ensure that the
+    /// record reaches no program that does not know `level`, which would execute the later entries differently. Logs
+    /// nothing if the group is at that level or above.
     ///
     /// # Errors
     /// Unless this replica is a primary that takes commands. Nothing was logged then.
@@ -229,7 +228,7 @@ impl Core {
     }
 
     /// Lets this halted voter campaign for a few election timeouts. If it wins, it logs a [`Record::Skip`] and raises
-    /// the group to [`crate::levels::SKIP_LEVEL`]. The caller must ensure that every member's program knows that level.
+    /// the group to [`crate::levels::SKIP_LEVEL`].
     ///
     /// **Unsafe** if another replica has executed the entry: its effect is lost, even if it was acknowledged.
     ///
@@ -436,9 +435,7 @@ impl Core {
     /// A read on this replica waits for entries that have not arrived. A learner then asks to get them without delay.
     pub fn handle_waiting_reader(&mut self, now: Time) {
         self.see_time(now);
-        if self.order().level() >= PACING_LEVEL {
-            self.log.report_waiting_reader();
-        }
+        self.log.report_waiting_reader();
     }
 
     /// Repeats the messages that a forced membership needs, in this group or another. Call it about once a second.
@@ -480,10 +477,9 @@ impl Core {
 
     /// The driver's next action.
     pub fn poll_output(&mut self) -> Option<Output> {
-        let level = self.order().level();
         self.outputs
             .pop_front()
-            .or_else(|| self.log.poll_output(level))
+            .or_else(|| self.log.poll_output())
             .or_else(|| self.report_progress())
     }
 

@@ -1,21 +1,28 @@
-//! What each [`Level`] adds. A *level* is a group's feature version. Replicas of different releases must compute the
+//! The [`Level`] of each feature. A *level* is a group's feature version. Replicas of different releases must compute the
 //! same state from one log, so a group uses a feature only once an upgrade has raised it to the feature's level.
 //!
 //! The table is in this crate, the lowest that needs it, although most entries concern the crates above. Their terms
 //! are defined in `docs/glossary.md` and `docs/internals/terms.md`. A *forced* group is one whose membership an
 //! operator has replaced without a quorum, which may lose log entries.
 //!
-//! Levels 1 to 7 are released and frozen: a change to what one of them does would make replicas diverge. All that is
-//! new until the next release shares level 8. The first entry of a level also raises [`Level::NEWEST`], and with it the
-//! newest *dialect* (the protocol version of connections) and the newest format of node data.
+//! Levels 1 to 8 are released and frozen: a change to what one of them does would make replicas diverge. All that is
+//! new until the next release shares level 9. The first entry of a level also raises [`Level::NEWEST`] and
+//! [`Level::PREVIOUS`], and with them the *dialects* (the protocol versions of connections) and the newest format of
+//! node data.
+//!
+//! Nodes serve no group below [`Level::PREVIOUS`], so only the code that writes, executes or migrates a log checks the
+//! levels up to that one.
 
 use crate::ids::Level;
 
 impl Level {
     /// The level of the first release, commit 9ab002d.
     pub const FIRST: Level = Level(1);
+    /// The level of the previous release, the only one beside which this program runs. Nodes raise a group that is
+    /// below it before they serve the group to anybody.
+    pub const PREVIOUS: Level = Level(8);
     /// The highest level that this program knows.
-    pub const NEWEST: Level = Level(8);
+    pub const NEWEST: Level = Level(9);
 }
 
 // Level 2, released by commit 6f1e936.
@@ -51,8 +58,6 @@ pub const COPIES_LEVEL: Level = Level(4);
 
 /// A log may hold [`Record::Skip`](crate::Record::Skip).
 pub const SKIP_LEVEL: Level = Level(5);
-/// All nodes know [`Message::DependsOn`](crate::Message::DependsOn).
-pub const DEPENDS_ON_LEVEL: Level = Level(5);
 /// The primary decides who holds a removed inode, and work without a footprint leaves the inodes of prepared commands
 /// alone.
 pub const HOLDERS_LEVEL: Level = Level(5);
@@ -60,10 +65,6 @@ pub const HOLDERS_LEVEL: Level = Level(5);
 pub const RENEWAL_LEVEL: Level = Level(5);
 /// A group checks that it does not have an arriving inode.
 pub const ABSENCE_LEVEL: Level = Level(5);
-/// The topology has revocations and removed cache nodes, and older programs may not change it.
-pub const REVOCATION_LEVEL: Level = Level(5);
-/// A region's bucket can be replaced. Older nodes would keep using the old one.
-pub const REPLACEMENT_LEVEL: Level = Level(5);
 /// Tails (small writes to large files that stay in the metadata at first), candidates for compaction, and rewrites.
 pub const COMPACTION_LEVEL: Level = Level(5);
 /// Beats (a log record each second), and with them history, snapshots, diffs, the backup and file times that recover
@@ -86,20 +87,13 @@ pub const LOST_NUMBERS_LEVEL: Level = Level(6);
 pub const OLD_CALENDAR_LEVEL: Level = Level(6);
 /// Groups report since when they are idle, so that the backup can rest.
 pub const QUIET_LEVEL: Level = Level(6);
-/// The topology has the rules of `place auto`, which older programs would drop.
-pub const RULES_LEVEL: Level = Level(6);
 /// Inodes move in batches, and voters can be demoted and reordered.
 pub const MOVES_LEVEL: Level = Level(6);
-/// The topology marks the groups of `place set --survive`, which older programs would drop.
-pub const SURVIVAL_LEVEL: Level = Level(6);
 
 // Level 7, released by commit 9f7c643c.
 
 /// A log may hold [`Record::Yield`](crate::Record::Yield), and a new directory may choose the counter of its number.
 pub const YIELD_LEVEL: Level = Level(7);
-/// Contributions wait until their entries are in a second region, and all nodes know
-/// [`Message::Relayed`](crate::Message::Relayed).
-pub const SPREAD_LEVEL: Level = Level(7);
 /// Files of any size move between groups.
 pub const FILE_TRANSFER_LEVEL: Level = Level(7);
 /// A running cluster can repair the commands that a forced membership has left half done.
@@ -107,7 +101,7 @@ pub const REPAIR_LEVEL: Level = Level(7);
 /// The global group has the registry of promises, buckets and unfinished commands, and groups sample their blobs.
 pub const REGISTRY_LEVEL: Level = Level(7);
 
-// Level 8, not released yet.
+// Level 8, released by commit bb2cc854.
 
 /// The record of an unfinished command states its kind.
 pub const COMMAND_KIND_LEVEL: Level = Level(8);
@@ -116,14 +110,13 @@ pub const GENERATION_LEVEL: Level = Level(8);
 /// Groups record the inodes that enter a directory without its policy, a pending copy keeps its age through a move, and
 /// a change of a group's policy names the one that it replaces.
 pub const ENFORCEMENT_LEVEL: Level = Level(8);
-/// Groups suspend lost regions in their policies, and copy to their substitutes.
-pub const SUSPENSION_LEVEL: Level = Level(8);
-/// Clients of this dialect hear which invalidated files have kept their content.
-pub const SAME_CONTENT_LEVEL: Level = Level(8);
 /// An empty file takes a tail beyond the inline limit, with its writer's region. One update rewrites many files, and
 /// history keeps no tail that was a file's only piece.
 pub const LOG_FIRST_LEVEL: Level = Level(8);
-/// Appends to learners are paced, and all nodes know [`Message::ReaderWaits`](crate::Message::ReaderWaits).
-pub const PACING_LEVEL: Level = Level(8);
 /// Extents may refer to slices of imported objects, and groups record which of those their origins lack.
 pub const IMPORT_LEVEL: Level = Level(8);
+
+// Level 9, not released yet.
+
+/// Every cluster has a roster, which may admit all machines that its authority has certified.
+pub const PLANNER_LEVEL: Level = Level(9);

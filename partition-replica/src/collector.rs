@@ -90,7 +90,7 @@ impl Collector {
                     return;
                 }
                 let id = group.id;
-                if group.view.primary() != Some(shared.config.number) {
+                if group.view.primary() != Some(shared.config.number) || !group.has_served_level() {
                     self.schedules.remove(&id);
                     self.refused.remove(&id);
                 } else if let Err(why) = self.collect(id, &group) {

@@ -8,11 +8,11 @@
 //! * `request_log`: debug events that follow one request through the node.
 
 pub mod backup;
-pub mod compatibility;
 pub mod config;
 mod copy;
 pub mod disk_inventory;
 pub mod error;
+pub mod founding_id;
 mod identity;
 pub mod inspect;
 pub mod ordering_only;

@@ -12,8 +12,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use metadata::wire::operate::Refusal;
-use multicast::Membership;
 use multicast::ids::{GroupId, Incarnation};
+use multicast::{Level, Membership};
 use parking_lot::{Mutex, RwLock};
 use replica::{ReplicaConfig, ReplicaCore};
 use tokio::task::AbortHandle;
@@ -60,9 +60,21 @@ impl Replicas {
     pub fn all(&self) -> Vec<Arc<ReplicaHandle>> {
         self.0.read().values().cloned().collect()
     }
+
+    /// The highest level that any replica has applied.
+    pub fn highest_level(&self) -> Level {
+        let replicas = self.0.read();
+        let levels = replicas.values().map(|replica| replica.view.level());
+        levels.max().unwrap_or(Level::FIRST)
+    }
 }
 
 impl ReplicaHandle {
+    /// False while the state is at a level that clients and services do not know: see [`replica::upgrade`].
+    pub fn has_served_level(&self) -> bool {
+        self.view.level() >= Level::PREVIOUS
+    }
+
     pub fn report(&self) -> mpsc::Receiver<GroupStatus> {
         let (report, reported) = mpsc::channel();
         self.mailbox

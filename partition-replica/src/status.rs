@@ -12,6 +12,7 @@
 
 mod observations;
 mod ordering;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,7 +21,6 @@ use metadata::Store;
 use metadata::rows::copies;
 use metadata::wire::copies::Queue;
 use metadata::wire::types::BlobId;
-use multicast::Level;
 use multicast::membership::MemberRole;
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +28,7 @@ use crate::storage::wal::LogRetention;
 
 pub use observations::{BucketReport, LayoutReport, Observations, ProbeRequests};
 pub(crate) use ordering::of_core;
+pub use upgrade::{OlderClient, UpgradeObstacle};
 
 /// The status of one node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -52,10 +53,9 @@ pub struct NodeStatus {
     pub storage: StorageStatus,
     /// Links to other nodes, by name.
     pub peers: BTreeMap<String, PeerStatus>,
-    /// The highest level that the node supports. The first release omits it.
-    #[serde(default = "first_level")]
+    /// The highest level that the node supports.
     pub newest_level: u16,
-    /// The disk's incarnation: `0` if it was formatted when the cluster was founded. Older versions omit it.
+    /// The disk's incarnation: `0` if it was formatted when the cluster was founded.
     #[serde(default)]
     pub disk: Option<String>,
     /// The hosted replicas.
@@ -84,6 +84,12 @@ pub struct NodeStatus {
     /// The sessions that were opened at this node and not closed.
     #[serde(default)]
     pub sessions: Vec<SessionStatus>,
+    /// The connected clients that run the previous release.
+    #[serde(default)]
+    pub older_clients: Vec<OlderClient>,
+    /// Set while the node serves nobody, because other nodes keep its groups from raising their levels.
+    #[serde(default)]
+    pub upgrade_obstacle: Option<UpgradeObstacle>,
     /// How the node's clock compares with others.
     #[serde(default)]
     pub clock: ClockStatus,
@@ -100,8 +106,8 @@ pub struct NodeStatus {
     /// its start.
     #[serde(default)]
     pub refused_clones: Vec<RefusedClone>,
-    /// The [founding ids](crate::compatibility::founding_id) in the node's replica of `global`, in hexadecimal. These
-    /// random numbers distinguish clusters that were founded from the same files. Older versions omit them.
+    /// The [founding ids](crate::founding_id) in the node's replica of `global`, in hexadecimal. These
+    /// random numbers distinguish clusters that were founded from the same files.
     #[serde(default)]
     pub founding_ids: Option<Vec<String>>,
     /// When the disk was formatted, in Unix time. Unknown if an older version did that.
@@ -160,7 +166,7 @@ pub struct SessionStatus {
     pub label: String,
     /// The time since the last keep-alive.
     pub silence_ms: u64,
-    /// The client's version is older than `place set --survive`, and commits before its blobs are copied.
+    /// Always false: the releases that it once marked cannot connect. `status --json` has published the field.
     #[serde(default)]
     pub is_older: bool,
 }
@@ -252,10 +258,6 @@ pub struct BucketStatus {
     pub region: String,
     /// Why mounts cannot use it, if so.
     pub problem: Option<String>,
-}
-
-fn first_level() -> u16 {
-    Level::FIRST.0
 }
 
 /// Collection of blobs that nothing refers to.
@@ -352,7 +354,6 @@ pub struct GroupStatus {
     #[serde(default)]
     pub incarnation: String,
     /// The group's level, which determines what its log may hold; see `globalfs upgrade`.
-    #[serde(default = "first_level")]
     pub level: u16,
     /// Last log entry here.
     pub last_index: u64,
@@ -366,7 +367,7 @@ pub struct GroupStatus {
     #[serde(default)]
     pub has_written_last: bool,
     /// The ballot's round, its owner and the index of the last unapplied entry with a client's command; all zero if
-    /// there is none. Older releases do not report it.
+    /// there is none.
     #[serde(default)]
     pub last_unapplied_command: Option<(u64, Option<u32>, u64)>,
     /// The highest index known here to be committed.
@@ -419,7 +420,7 @@ pub struct GroupStatus {
     /// Deleted inodes and closed sessions whose rows are still being removed in steps.
     #[serde(default)]
     pub removals_left: u64,
-    /// The bytes of the group's files without their holes, as `df` counts them. Older versions omit it.
+    /// The bytes of the group's files without their holes, as `df` counts them.
     #[serde(default)]
     pub used_bytes: Option<u64>,
     /// Only in the global group, while the backup is on.
@@ -437,8 +438,7 @@ pub struct GroupStatus {
     /// One entry for each region that gets copies of the group's blobs, or has got some.
     #[serde(default)]
     pub missing_copies: Vec<MissingCopies>,
-    /// The group's data policy and pending copies, for the check of whether promised protection exists. `None` from an
-    /// older node.
+    /// The group's data policy and pending copies, for the check of whether promised protection exists.
     #[serde(default)]
     pub obligations: Option<metadata::wire::copies::Obligations>,
 }

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ::replica::upgrade::Readiness;
 use multicast::core::RoleName;
 use multicast::ids::{GroupId, Incarnation, ReplicaId};
 use multicast::{Config, Core, Level, MemberChange, MemberRole, Membership};
@@ -250,17 +251,19 @@ impl World {
         changed.is_ok()
     }
 
-    /// An upgrade is finished, one group after the other.
+    /// Lets the primaries raise old levels, as nodes do. Until a group's turn has come, its primary stands for the
+    /// release that has written the old entries, so the clients also meet groups of different levels.
     fn raise_levels(&mut self) {
         let groups: Vec<GroupId> = self.options.groups.keys().copied().collect();
         let begin = self.options.faults_until_ms * MS / 3;
         for (at, group) in (1..).zip(groups) {
-            let Some((primary, core)) = self.primary_of(group) else {
+            let Some((primary, _)) = self.primary_of(group) else {
                 continue;
             };
-            if core.order().level() >= Level::NEWEST || self.now < begin + at * MAINTAIN_NS {
+            if self.now < begin + at * MAINTAIN_NS {
                 continue;
             }
+            let readiness = self.readiness(primary);
             let now = self.now;
             let Some(node) = self.nodes.get_mut(&primary) else {
                 continue;
@@ -269,11 +272,23 @@ impl World {
             let Some(live) = node.replicas.get_mut(&group).and_then(|replica| replica.live.as_mut()) else {
                 continue;
             };
-            let raised = live.core.raise_level(time, Level::NEWEST);
-            self.trace.line(now, || {
-                format!("operator at {group}/{primary}: raises the level: {raised:?}")
-            });
-            self.wake((group, primary));
+            if live.core.handle_readiness(time, &readiness) {
+                self.trace.line(now, || format!("{group}/{primary} raises the level"));
+                self.wake((group, primary));
+            }
+        }
+    }
+
+    /// What a node knows about the cluster's readiness for the newest level.
+    fn readiness(&self, node: ReplicaId) -> Readiness {
+        let replicas = self.nodes[&node].replicas.values();
+        let running = replicas.filter_map(|replica| replica.live.as_ref());
+        let levels = running.map(|live| live.ordering().order().level());
+        let stopped = self.nodes.values().filter(|other| !other.up);
+        Readiness {
+            highest_level: levels.max().unwrap_or(Level::FIRST),
+            older_nodes: Vec::new(),
+            missing_nodes: stopped.map(|other| other.id).collect(),
         }
     }
 

@@ -4,11 +4,12 @@
 use std::time::Duration;
 
 use admin::operator::Operator;
-use admin::upgrade::{self, Survey};
+use admin::upgrade::{self, ConnectedClient, Survey};
 use clap::{Args, Subcommand};
 use cluster::config::Cluster;
 use cluster::error::Result;
 use cluster::process;
+use cluster::text::plain;
 use fs_client::connect::ClientOptions;
 use multicast::Level;
 use serde_json::json;
@@ -28,9 +29,12 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
   globalfs upgrade status
   globalfs upgrade finish
 
-Install the new version and restart the nodes, one at a time. Then run `globalfs reload` where there are mounts. \
-Until `finish`, the cluster behaves as with the old version, and any node or mount can be rolled back. Afterwards new \
-features work, and the old version refuses the nodes' data. `finish` requires client.admin.key.")]
+From the previous release: install the new version and restart the nodes, one at a time. Then run `globalfs reload` \
+where there are mounts, and restart gateways, cache nodes and programs that use a library. Until `finish`, the cluster \
+behaves as with the old version, and any node or mount can be rolled back. Afterwards new features work, and the nodes \
+refuse all programs of the old version. `finish` requires client.admin.key.
+
+From an earlier release: stop all mounts and nodes, and start them with the new version. The nodes finish by themselves.")]
 pub struct UpgradeArgs {
     #[command(subcommand)]
     action: Action,
@@ -38,15 +42,19 @@ pub struct UpgradeArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show the newest level that each node supports, and each group's level
+    /// Show the level that each node supports, each group's level, and the clients of the previous release
     #[command(after_help = "Examples:\n  globalfs upgrade status\n  globalfs upgrade status --json | jq .can_finish")]
     Status {
         #[command(flatten)]
         output: OutputArgs,
     },
     /// Raise all groups to the newest level. This cannot be undone
-    #[command(after_help = "Examples:\n  globalfs upgrade finish")]
+    #[command(after_help = "Examples:\n  globalfs upgrade finish\n  globalfs upgrade finish --force")]
     Finish {
+        /// Go on although clients of the previous release are connected, or nodes do not answer. Both are refused
+        /// until they run the new version, and those clients lose the changes that they have not committed
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         output: OutputArgs,
     },
@@ -70,7 +78,7 @@ pub fn run(globals: &Globals, args: &UpgradeArgs) -> Result<Exit> {
         };
         match args.action {
             Action::Status { output } => status(&operator, output.json).await,
-            Action::Finish { output } => finish(&operator, output.json).await,
+            Action::Finish { force, output } => finish(&operator, force, output.json).await,
         }
     };
     runtime.block_on(tool::with_client(&cluster, &client_options, work))
@@ -89,12 +97,16 @@ async fn status(operator: &Operator<'_>, json: bool) -> Result<Exit> {
     })
 }
 
-async fn finish(operator: &Operator<'_>, json: bool) -> Result<Exit> {
-    upgrade::finish(operator).await?;
+async fn finish(operator: &Operator<'_>, force: bool, json: bool) -> Result<Exit> {
+    if force {
+        upgrade::force(operator).await?;
+    } else {
+        upgrade::finish(operator).await?;
+    }
     match json {
         true => say!("{}", json!({ "schema": 1, "level": Level::NEWEST.0 })),
         false => say!(
-            "all groups are at level {}: older versions can no longer open this cluster",
+            "all groups are at level {}: older versions can no longer open or use this cluster",
             Level::NEWEST
         ),
     }
@@ -117,11 +129,37 @@ fn show(cluster: &Cluster, survey: &Survey<'_>) {
         groups.row(vec![group.name.clone(), cell(survey.level(group), "no primary")]);
     }
     say_all(&format!("{}\n{}\n", nodes.render(), groups.render()));
-    match (survey.is_finished(), survey.obstacle()) {
-        (true, _) => say!("the upgrade to level {newest} is finished"),
-        (false, None) => {
-            say!("every node supports level {newest}: once all mounts are upgraded, run `globalfs upgrade finish`")
-        }
-        (false, Some(obstacle)) => say!("the upgrade cannot be finished yet: {}", obstacle.message()),
+    show_older_clients(survey);
+
+    if survey.is_finished() {
+        say!("the upgrade to level {newest} is finished");
+    } else if let Some(awaited) = survey.awaited_nodes() {
+        say!("{awaited}");
+    } else if let Some(obstacle) = survey.obstacle() {
+        say!("the upgrade cannot be finished yet: {}", obstacle.message());
+    } else {
+        say!("every node and every connected client supports level {newest}: run `globalfs upgrade finish`");
+    }
+}
+
+fn show_older_clients(survey: &Survey<'_>) {
+    let clients = survey.older_clients();
+    if clients.is_empty() {
+        return;
+    }
+
+    let mut table = Table::new(["OLDER CLIENT", "CERTIFICATE", "ADDRESS", "CONNECTED TO"]);
+    for ConnectedClient { client, nodes } in clients {
+        let label = plain(client.label.as_deref().unwrap_or("-"));
+        table.row(vec![
+            label,
+            plain(&client.certificate),
+            client.address,
+            nodes.join(", "),
+        ]);
+    }
+    say_all(&format!("{}\n", table.render()));
+    if survey.is_beyond_rollback() {
+        say!("the nodes refuse these clients: reload or restart them with the new version");
     }
 }

@@ -114,6 +114,8 @@ pub struct Tuning {
     pub mtu_bytes_max: u16,
     /// Send and receive buffer of the socket; beyond the system's limit only as root. Default 8 MiB.
     pub socket_buffer_bytes: usize,
+    /// The newest dialect to offer. Tests lower it to play the previous release. Default [`crate::NEWEST_DIALECT`].
+    pub newest_dialect: u16,
 }
 
 impl Default for Tuning {
@@ -128,6 +130,7 @@ impl Default for Tuning {
             initial_rtt: Duration::from_millis(150),
             mtu_bytes_max: 6400,
             socket_buffer_bytes: 8 << 20,
+            newest_dialect: tls::NEWEST_DIALECT,
         }
     }
 }
@@ -396,7 +399,7 @@ impl Endpoint {
         shared.has_heard.fetch_or(!is_silent, Ordering::Relaxed);
         let transport = answer
             .map_err(|_| failed(format!("no answer within {limit:?}{tcp_failure}")))?
-            .map_err(|error| failed(format!("{error}{tcp_failure}")))?;
+            .map_err(|error| failed(tls::handshake_problem(&error) + &tcp_failure))?;
         let peer = shared.verified_peer(&transport).map_err(failed)?;
         if peer != *expected {
             transport.close(REFUSED, b"unexpected node identity");
@@ -553,7 +556,7 @@ impl Connection {
         PublicKey::of(self.transport.peer_chain().ok()?.first()?).ok()
     }
 
-    /// The reason, if the peer has closed the connection because it does not accept this side's certificate.
+    /// The reason, if the peer has closed the connection because it does not accept this side's certificate or release.
     pub fn refusal(&self) -> Option<String> {
         let quinn::ConnectionError::ApplicationClosed(close) = self.transport.close_reason()? else {
             return None;
@@ -652,6 +655,11 @@ impl Connection {
         self.transport.close(CLOSED, reason.as_bytes());
     }
 
+    /// As [`Connection::close`], with a reason that the peer gets from [`Connection::refusal`].
+    pub fn refuse(&self, reason: &str) {
+        self.transport.close(REFUSED, reason.as_bytes());
+    }
+
     /// Whether both are handles of one connection.
     pub fn is_same(&self, other: &Connection) -> bool {
         Arc::ptr_eq(&self.transport, &other.transport)
@@ -698,18 +706,23 @@ fn configs(
     tuning: &Tuning,
 ) -> Result<(ClientConfig, Option<ServerConfig>)> {
     let transport = transport(limits, tuning)?;
-    let mut client = ClientConfig::new(Arc::new(tls::client(identity)?));
+    let mut client = ClientConfig::new(Arc::new(tls::client(identity, tuning.newest_dialect)?));
     client.transport_config(transport.clone());
     let server = if accepts {
-        Some(server_config(identity, limits, transport)?)
+        Some(server_config(identity, limits, tuning, transport)?)
     } else {
         None
     };
     Ok((client, server))
 }
 
-fn server_config(identity: &Identity, limits: &Limits, transport: Arc<TransportConfig>) -> Result<ServerConfig> {
-    let mut config = ServerConfig::with_crypto(Arc::new(tls::server(identity)?));
+fn server_config(
+    identity: &Identity,
+    limits: &Limits,
+    tuning: &Tuning,
+    transport: Arc<TransportConfig>,
+) -> Result<ServerConfig> {
+    let mut config = ServerConfig::with_crypto(Arc::new(tls::server(identity, tuning.newest_dialect)?));
     config.transport_config(transport);
     config.max_incoming(limits.handshakes_max);
     // Buffer at most one flight of packets for a handshake that is not yet accepted.

@@ -53,7 +53,7 @@ pub use line_meter::LineUse;
 pub use link::{LinkConfig, LinkReceiver, LinkStatus, PeerLink};
 pub use pki::{ClusterCa, Fingerprint, Identity, PeerName, Role};
 pub use runtime::runtime;
-pub use tls::{NEWEST_DIALECT, accept_https};
+pub use tls::{NEWEST_DIALECT, PREVIOUS_DIALECT, accept_https};
 pub use trust::{CertificateInfo, CertificateStatus, Serial, Trust};
 
 /// A well-mixed function of a counter: enough randomness for pauses and emulated losses.

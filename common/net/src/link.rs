@@ -30,8 +30,9 @@ use crate::{
 
 /// The number of lanes in each direction. Keys that differ by a multiple of this number share a lane.
 const LANES: usize = 16;
-/// The first dialect with lanes.
-const LANES_DIALECT: u16 = 6;
+/// Why a link has no connection to a peer below its [required dialect](PeerLink::require_dialect). Both ends show it.
+const OUTDATED: &str = "the cluster's upgrade is finished, and one of the two nodes still runs the previous release of \
+                        globalfs: restart it with the new one";
 
 /// How a [`PeerLink`] behaves.
 #[derive(Clone, Debug)]
@@ -140,6 +141,8 @@ struct State {
     receivers: Vec<FrameReceiver>,
     /// There is no [`LinkReceiver`] any more.
     unread: bool,
+    /// See [`PeerLink::require_dialect`].
+    dialect_min: u16,
 }
 
 impl PeerLink {
@@ -163,7 +166,7 @@ impl PeerLink {
     }
 
     /// Takes over a channel opened by the peer, in place of the one before. False, and the connection is
-    /// closed, if the peer is not this link's node.
+    /// closed, if the peer is not this link's node, or lacks the required dialect.
     pub fn attach(&self, incoming: Incoming) -> bool {
         let Incoming {
             peer,
@@ -181,7 +184,9 @@ impl PeerLink {
             connection.close("unexpected node identity");
             return false;
         }
-        self.shared.become_connected(sender, receiver, &connection);
+        if self.shared.become_connected(sender, receiver, &connection).is_err() {
+            return false;
+        }
         let (shared, mut ended) = (self.shared.clone(), self._alive.subscribe());
         tokio::spawn(async move {
             tokio::select! {
@@ -198,7 +203,7 @@ impl PeerLink {
         self.send_in(None, frame)
     }
 
-    /// As [`PeerLink::send`], but in order only with the frames of the same key. An older peer gets all in one order.
+    /// As [`PeerLink::send`], but in order only with the frames of the same key.
     pub fn send_bulk(&self, key: usize, frame: Bytes) -> bool {
         self.send_in(Some(key % LANES), frame)
     }
@@ -207,11 +212,11 @@ impl PeerLink {
         let mut state = self.shared.state.lock();
         let State { current, lanes, .. } = &mut *state;
         let sender = current.as_ref().map(|(channel, connection)| match lane {
-            Some(lane) if connection.dialect() >= LANES_DIALECT => &*lanes[lane].get_or_insert_with(|| {
+            Some(lane) => &*lanes[lane].get_or_insert_with(|| {
                 let _inside = self.shared.runtime.enter();
                 connection.open_lane()
             }),
-            _ => channel,
+            None => channel,
         });
         let frame = match sender {
             None => frame,
@@ -234,6 +239,17 @@ impl PeerLink {
     /// began while it was down would go on for seconds.
     pub fn redial(&self) {
         self.shared.redial.notify_waiters();
+    }
+
+    /// Ends the connection if its dialect is below this one, and takes no such connection from now on.
+    pub fn require_dialect(&self, dialect: u16) {
+        let mut state = self.shared.state.lock();
+        state.dialect_min = state.dialect_min.max(dialect);
+        if let Some((_, connection)) = &state.current
+            && connection.dialect() < dialect
+        {
+            connection.refuse(OUTDATED);
+        }
     }
 
     /// The node at the other end.
@@ -345,8 +361,14 @@ impl Drop for LinkReceiver {
 }
 
 impl LinkInner {
-    fn become_connected(&self, sender: FrameSender, receiver: FrameReceiver, connection: &Connection) {
+    fn become_connected(&self, sender: FrameSender, receiver: FrameReceiver, connection: &Connection) -> Result<()> {
         let mut state = self.state.lock();
+        if connection.dialect() < state.dialect_min {
+            state.last_error = Some(OUTDATED.into());
+            connection.refuse(OUTDATED);
+            return Err(Error::Refused(OUTDATED.into()));
+        }
+
         state.backlog_bytes = 0;
         for frame in std::mem::take(&mut state.backlog) {
             if sender.try_send(frame).is_err() {
@@ -365,6 +387,7 @@ impl LinkInner {
         }
         self.next.notify_one();
         tracing::info!(peer = self.node, address = %connection.remote_address(), "link connected");
+        Ok(())
     }
 
     /// Takes the peer's lanes and measures the line, until the connection is gone.
@@ -498,7 +521,7 @@ async fn establish(shared: &LinkInner, endpoint: &Endpoint, address: &str, kind:
         Ok::<_, Error>((sender, receiver))
     };
     let (sender, receiver) = tokio::time::timeout(timeout, open).await.map_err(late)??;
-    shared.become_connected(sender, receiver, &connection);
+    shared.become_connected(sender, receiver, &connection)?;
     Ok(connection)
 }
 

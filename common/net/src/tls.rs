@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
+    AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig,
+    SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     client::{Resumption, WebPkiServerVerifier, verify_server_name},
     crypto::CryptoProvider,
@@ -27,28 +28,43 @@ use crate::{
 
 /// The newest dialect (set of messages) that this program speaks. Each side offers all its dialects in the handshake,
 /// so agreeing on the highest common one costs no round trip.
-pub const NEWEST_DIALECT: u16 = 8;
+pub const NEWEST_DIALECT: u16 = 9;
+/// The dialect of the previous release. Programs that are older than that fail in the handshake.
+pub const PREVIOUS_DIALECT: u16 = 8;
 
 const ALPN: &[u8] = b"globalfs/";
 const TUNNEL_ALPN: &[u8] = b"globalfs-tunnel/1";
 
 /// The ALPN names, highest first: the acceptor picks the first that the peer also offers.
-fn dialects() -> Vec<Vec<u8>> {
-    (1..=NEWEST_DIALECT)
+fn dialects(newest: u16) -> Vec<Vec<u8>> {
+    (PREVIOUS_DIALECT..=newest)
         .rev()
         .map(|dialect| [ALPN, dialect.to_string().as_bytes()].concat())
         .collect()
 }
 
-/// The dialect of a connection, from the ALPN name that the handshake has agreed on. Without a valid name it is the
-/// first dialect.
+/// The dialect of a connection, from the ALPN name that the handshake has agreed on. QUIC has no handshake without
+/// one.
 pub(crate) fn dialect(agreed: Option<&[u8]>) -> u16 {
     let number = agreed.and_then(|agreed| std::str::from_utf8(agreed.strip_prefix(ALPN)?).ok()?.parse().ok());
-    number.unwrap_or(1)
+    number.unwrap_or(PREVIOUS_DIALECT)
 }
 
-pub(crate) fn client(identity: &Identity) -> Result<QuicClientConfig> {
-    QuicClientConfig::try_from(client_config(identity, dialects())?).map_err(|error| Error::Invalid(error.to_string()))
+/// Why a handshake has failed, in words for an operator.
+pub(crate) fn handshake_problem(error: &quinn::ConnectionError) -> String {
+    let no_common_dialect = quinn::TransportErrorCode::crypto(AlertDescription::NoApplicationProtocol.into());
+    match error {
+        quinn::ConnectionError::ConnectionClosed(close) if close.error_code == no_common_dialect => {
+            "its release of globalfs is too far from this one to work with it: install the same release on both machines"
+                .into()
+        }
+        _ => error.to_string(),
+    }
+}
+
+pub(crate) fn client(identity: &Identity, newest_dialect: u16) -> Result<QuicClientConfig> {
+    QuicClientConfig::try_from(client_config(identity, dialects(newest_dialect))?)
+        .map_err(|error| Error::Invalid(error.to_string()))
 }
 
 pub(crate) fn tunnel_connector(identity: &Identity) -> Result<TlsConnector> {
@@ -71,8 +87,9 @@ fn client_config(identity: &Identity, protocols: Vec<Vec<u8>>) -> Result<ClientC
     Ok(config)
 }
 
-pub(crate) fn server(identity: &Identity) -> Result<QuicServerConfig> {
-    QuicServerConfig::try_from(server_config(identity, dialects())?).map_err(|error| Error::Invalid(error.to_string()))
+pub(crate) fn server(identity: &Identity, newest_dialect: u16) -> Result<QuicServerConfig> {
+    QuicServerConfig::try_from(server_config(identity, dialects(newest_dialect))?)
+        .map_err(|error| Error::Invalid(error.to_string()))
 }
 
 /// Secures a browser's connection to a node. The browser needs a certificate of the cluster that is not revoked.
@@ -254,15 +271,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dialects_are_offered_from_the_newest_to_that_of_the_first_release() {
-        let offered = dialects();
-        assert_eq!(
-            offered.last().map(Vec::as_slice),
-            Some(&b"globalfs/1"[..]),
-            "the first release's protocol is offered last"
-        );
-        let numbers: Vec<u16> = offered.iter().map(|offered| dialect(Some(offered))).collect();
-        assert_eq!(numbers, (1..=NEWEST_DIALECT).rev().collect::<Vec<_>>());
-        assert_eq!((dialect(None), dialect(Some(b"globalfs/x"))), (1, 1));
+    fn only_this_release_and_the_previous_one_are_offered() {
+        let offered = dialects(NEWEST_DIALECT);
+        assert_eq!(offered, [b"globalfs/9", b"globalfs/8"]);
+
+        let numbers: Vec<u16> = offered.iter().map(|name| dialect(Some(name))).collect();
+        assert_eq!(numbers, [NEWEST_DIALECT, PREVIOUS_DIALECT]);
     }
 }

@@ -79,8 +79,6 @@ pub(crate) struct Replicator {
     fetched: Option<(Position, Position)>,
     auto_replace: bool,
     founding_level: Level,
-    /// The group's level when outputs were last polled.
-    level: Level,
     timing: Timing,
     limits: Limits,
     random: Random,
@@ -196,7 +194,6 @@ impl Replicator {
             fetched: None,
             auto_replace: config.auto_replace,
             founding_level: config.founding_level,
-            level: order.level(),
             timing: config.timing,
             limits: config.limits,
             random: Random::new(config.seed),
@@ -391,9 +388,7 @@ impl Replicator {
     }
 
     /// The driver's next action. Newly appended entries form one batch for the disk and one for each follower.
-    /// `level` is the group's.
-    pub(crate) fn poll_output(&mut self, level: Level) -> Option<Output> {
-        self.level = level;
+    pub(crate) fn poll_output(&mut self) -> Option<Output> {
         if self.outputs.is_empty() {
             self.send_appends();
             let last = self.entries.last().index;

@@ -18,8 +18,7 @@ use super::pacing::Pace;
 use super::{ReadPurpose, Replicator, Role};
 use crate::config::Timing;
 use crate::core::{DeferrableInputs, FollowerStatus};
-use crate::ids::{Ballot, Incarnation, Level, LogIndex, ReplicaId};
-use crate::levels::PACING_LEVEL;
+use crate::ids::{Ballot, Incarnation, LogIndex, ReplicaId};
 use crate::membership::{Member, MemberRole};
 use crate::message::Message;
 use crate::output::{Event, Output};
@@ -156,12 +155,12 @@ impl Follower {
     }
 
     /// Decides for how long the entries up to `last` are held back.
-    fn gather(&mut self, last: LogIndex, now: Time, timing: &Timing, level: Level) {
+    fn gather(&mut self, last: LogIndex, now: Time, timing: &Timing) {
         let is_learner = self.member.role == MemberRole::Learner;
         let after_last_append = |pause_ms| self.served.map(|served| served.after_ms(pause_ms));
         let until = if is_learner && self.unacknowledged.len() >= LEARNER_APPENDS {
             after_last_append(timing.learner_ms)
-        } else if is_learner && level >= PACING_LEVEL {
+        } else if is_learner {
             self.pace.next_append(now, timing)
         } else {
             after_last_append(timing.spare_ms).filter(|_| self.is_spare)
@@ -427,7 +426,7 @@ impl Replicator {
         // Decide whose entries are gathered. None are during a hand-over, or while a command waits for them.
         let is_handing_over = primary.handing_over.is_some();
         for follower in &mut primary.followers {
-            follower.gather(last, self.now, &self.timing, self.level);
+            follower.gather(last, self.now, &self.timing);
             follower.gathering = follower
                 .gathering
                 .filter(|_| !is_handing_over && follower.next > primary.urgent_through);

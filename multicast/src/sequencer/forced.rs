@@ -16,7 +16,6 @@ use super::exchange::answer_rejected;
 use super::peers::Peer;
 use super::{CallContext, Sequencer};
 use crate::ids::{CommandId, GroupId, LogIndex, ReplicaId};
-use crate::levels::DEPENDS_ON_LEVEL;
 use crate::message::{Message, UNASKED};
 use crate::order::CommandStatus;
 use crate::record::{Record, Refusal, Rejection};
@@ -89,9 +88,6 @@ impl Sequencer {
 
     /// Tells each forced group the index on which this state depends, until that group reports having reached it.
     pub(crate) fn report_dependencies(&self, cx: &mut CallContext<'_>) {
-        if cx.order.level() < DEPENDS_ON_LEVEL {
-            return;
-        }
         for (&group, peer) in self.peers.iter().filter(|(_, peer)| peer.was_forced()) {
             let index = cx.order.depends_on().index(group);
             for voter in peer.voters().into_iter().filter(|_| index > peer.reached_by_members) {

@@ -26,7 +26,6 @@ use super::multi::{MultiCommand, Stage};
 use super::{CallContext, Sequencer};
 use crate::config::{Config, Stake};
 use crate::ids::{CommandId, GroupId, LogIndex, ReplicaId};
-use crate::levels::SPREAD_LEVEL;
 use crate::membership::Membership;
 use crate::message::{Facts, Message};
 use crate::order::OrderState;
@@ -226,12 +225,10 @@ fn has_quorum_near(config: &Config, members: &Membership, node: ReplicaId) -> bo
 }
 
 /// The longest log of a far member, and the time of the last answer from one. `None` if no fact has to wait: the group
-/// has no far member, or its level is too low.
+/// has no far member.
 fn far_progress(cx: &CallContext<'_>) -> Option<(LogIndex, Time)> {
     let regions = &cx.config.regions;
-    let own = regions
-        .get(&cx.config.replica)
-        .filter(|_| cx.order.level() >= SPREAD_LEVEL)?;
+    let own = regions.get(&cx.config.replica)?;
     cx.log
         .best_of(|replica| regions.get(&replica).is_some_and(|region| region != own))
 }
@@ -246,11 +243,10 @@ pub(crate) fn relay(
 ) -> Vec<Output> {
     let region_of = |replica| config.regions.get(&replica);
     let own = region_of(config.replica);
-    let Some(prepared) = order
-        .prepared()
-        .get(id)
-        .filter(|_| own.is_some() && order.level() >= SPREAD_LEVEL)
-    else {
+    if own.is_none() {
+        return Vec::new();
+    }
+    let Some(prepared) = order.prepared().get(id) else {
         return Vec::new();
     };
 

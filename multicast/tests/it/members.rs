@@ -7,7 +7,6 @@ use bytes::Bytes;
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::core::SessionChange;
 use multicast::ids::{CommandId, GroupId, Incarnation, ReplicaId, SessionId, VectorClock};
-use multicast::levels::PACING_LEVEL;
 use multicast::{ChangeRefused, Entry, Event, ForceRefused, Level, MemberChange, MemberRole, Message, Record};
 
 use crate::harness::sim::{Address, MS, Options, Sim};
@@ -184,11 +183,13 @@ fn a_far_learner_gets_few_appends_under_load() {
 }
 
 /// The appends with entries that a near learner gets for so many commits, one per millisecond.
-fn appends_to_near_learner(level: multicast::Level, commits: u64, is_read: bool) -> u64 {
+fn appends_to_near_learner(is_paced: bool, commits: u64, is_read: bool) -> u64 {
     let mut sim = cluster(&[1], 1, |options| {
         options.near_us = 100;
         options.steady = true;
-        options.founding_level = level;
+        if !is_paced {
+            options.pace_ms = 0;
+        }
     });
     let [primary, learner] = [0, 1].map(|at| replica(&sim, at));
     add_learner(&mut sim, learner);
@@ -197,10 +198,6 @@ fn appends_to_near_learner(level: multicast::Level, commits: u64, is_read: bool)
     let appends = Arc::new(AtomicU64::new(0));
     let counted = appends.clone();
     sim.filter = Some(Box::new(move |_, _, message| {
-        assert!(
-            level >= PACING_LEVEL || *message != Message::ReaderWaits,
-            "an older node would disconnect"
-        );
         let has_entries = matches!(message, Message::Append { entries, .. } if !entries.is_empty());
         counted.fetch_add(has_entries.into(), Ordering::Relaxed);
         false
@@ -220,15 +217,14 @@ fn appends_to_near_learner(level: multicast::Level, commits: u64, is_read: bool)
 
 #[test]
 fn near_learner_is_paced_after_a_burst_unless_its_readers_wait() {
-    let older = multicast::Level(PACING_LEVEL.0 - 1);
     assert_eq!(
-        appends_to_near_learner(PACING_LEVEL, 10, false),
-        appends_to_near_learner(older, 10, false)
+        appends_to_near_learner(true, 10, false),
+        appends_to_near_learner(false, 10, false)
     );
 
-    let unpaced = appends_to_near_learner(older, 3_000, true);
-    let paced = appends_to_near_learner(PACING_LEVEL, 3_000, false);
-    let read = appends_to_near_learner(PACING_LEVEL, 3_000, true);
+    let unpaced = appends_to_near_learner(false, 3_000, false);
+    let paced = appends_to_near_learner(true, 3_000, false);
+    let read = appends_to_near_learner(true, 3_000, true);
     assert!(
         paced < 330 && unpaced > 1_000 && 100 * read > 98 * unpaced,
         "{paced} {read} {unpaced}"
@@ -237,7 +233,7 @@ fn near_learner_is_paced_after_a_burst_unless_its_readers_wait() {
 
 #[test]
 fn primary_that_has_logged_its_demotion_reports_no_reader_to_itself() {
-    let mut sim = cluster(&[3], 0, |options| options.founding_level = PACING_LEVEL);
+    let mut sim = cluster(&[3], 0, |_| {});
     let primary = sim.primary(A).unwrap();
     sim.filter = Some(Box::new(|from, to, message| {
         assert_ne!(from, to, "{message:?}");

@@ -15,8 +15,13 @@ const B: GroupId = GroupId(1);
 const C: GroupId = GroupId(2);
 
 /// Group A has its voter in one region, and its learner beside group B. Returns those two.
-fn followed(level: Level) -> (Sim, Address, Address) {
-    let mut sim = cluster(&[1, 1], 1, |options| options.founding_level = level);
+fn followed() -> (Sim, Address, Address) {
+    followed_from("us")
+}
+
+/// As [`followed`], with all but the voter of A in that region. The voter is in "ap".
+fn followed_from(region: &str) -> (Sim, Address, Address) {
+    let mut sim = cluster(&[1, 1], 1, |options| options.founding_level = Level::NEWEST);
     let voter = replica(&sim, 0);
     let learner = replica(&sim, 1);
     add_learner(&mut sim, learner);
@@ -24,7 +29,7 @@ fn followed(level: Level) -> (Sim, Address, Address) {
     let all = Vec::from_iter(sim.nodes.keys().copied());
     let regions: Regions = all
         .iter()
-        .map(|(_, id)| (*id, if *id == voter.1 { "ap" } else { "us" }.into()))
+        .map(|(_, id)| (*id, if *id == voter.1 { "ap" } else { region }.into()))
         .collect();
     for address in all {
         sim.force(address, |core, _| core.set_regions(regions.clone()));
@@ -47,8 +52,8 @@ fn executes_in_b(sim: &mut Sim, sequence: u64, within_ms: u64) -> bool {
 }
 
 /// Whether A and B have executed a command with the same verdict, after A has lost all but so many of its entries.
-fn is_whole_after_failover(level: Level, kept: u64) -> bool {
-    let (mut sim, voter, learner) = followed(level);
+fn is_whole_after_failover(learner_region: &str, kept: u64) -> bool {
+    let (mut sim, voter, learner) = followed_from(learner_region);
     let last = sim.core(learner).status().last.0 + kept;
     sim.filter = Some(Box::new(move |_, to, message| {
         let Message::Append { previous, entries, .. } = message else {
@@ -75,17 +80,17 @@ fn is_whole_after_failover(level: Level, kept: u64) -> bool {
 #[test]
 fn failover_keeps_every_command_that_another_group_has_executed() {
     for kept in 0..3 {
-        assert!(is_whole_after_failover(Level::NEWEST, kept), "with {kept} entries");
+        assert!(is_whole_after_failover("us", kept), "with {kept} entries");
         assert!(
-            !is_whole_after_failover(Level(6), kept),
-            "level 6 does not wait for the learner, with {kept} entries"
+            !is_whole_after_failover("ap", kept),
+            "nothing waits for a learner in the same region, with {kept} entries"
         );
     }
 }
 
 #[test]
 fn group_takes_nothing_over_while_its_far_learner_is_dead() {
-    let (mut sim, _, learner) = followed(Level::NEWEST);
+    let (mut sim, _, learner) = followed();
     sim.crash(learner);
     assert!(!executes_in_b(&mut sim, 1, 20_000));
 
@@ -96,7 +101,7 @@ fn group_takes_nothing_over_while_its_far_learner_is_dead() {
 
 #[test]
 fn dead_learner_stops_no_other_command_of_several_groups() {
-    let (mut sim, voter, learner) = followed(Level::NEWEST);
+    let (mut sim, voter, learner) = followed();
     sim.force(voter, |core, _| core.set_stake(|_, _| Stake::Agreement));
     sim.crash(learner);
 
@@ -107,7 +112,7 @@ fn dead_learner_stops_no_other_command_of_several_groups() {
 
 #[test]
 fn command_with_nothing_at_stake_waits_for_no_learner() {
-    let (mut sim, voter, learner) = followed(Level::NEWEST);
+    let (mut sim, voter, learner) = followed();
     sim.force(voter, |core, _| core.set_stake(|_, _| Stake::Nothing));
     sim.cut(voter, learner);
     assert!(executes_in_b(&mut sim, 1, 300));
@@ -115,7 +120,7 @@ fn command_with_nothing_at_stake_waits_for_no_learner() {
 
 #[test]
 fn forced_group_vetoes_a_command_whose_contribution_it_may_have_lost() {
-    let (mut sim, voter, learner) = followed(Level::NEWEST);
+    let (mut sim, voter, learner) = followed();
     sim.force(learner, |core, _| core.allow_overtaking());
     let command = write(1, &[A, B]);
     sim.cut_groups(A, B);

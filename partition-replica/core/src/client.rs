@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use metadata::wire::access::SessionOwner;
 use metadata::wire::protocol::{Event, Reply};
+use multicast::Level;
 
 /// A client's connection.
 pub trait Connection {
@@ -18,10 +19,9 @@ pub trait Connection {
         None
     }
 
-    /// True if the client keeps a file's cached pages when an event says that the content is unchanged. False if its
-    /// release does not know [`Event::same_content`].
-    fn keeps_pages(&self) -> bool {
-        true
+    /// The newest level that the client's program knows.
+    fn level(&self) -> Level {
+        Level::NEWEST
     }
 
     /// The owner of the sessions that the client opens.
@@ -43,8 +43,8 @@ impl<C: Connection> Connection for Arc<C> {
         C::tenant(self)
     }
 
-    fn keeps_pages(&self) -> bool {
-        C::keeps_pages(self)
+    fn level(&self) -> Level {
+        C::level(self)
     }
 
     fn owner(&self) -> Option<SessionOwner> {
@@ -97,8 +97,12 @@ pub(crate) mod tests {
             (self.0 >= 1000).then_some("acme")
         }
 
-        fn keeps_pages(&self) -> bool {
-            *self != OLDER_RELEASE
+        fn level(&self) -> Level {
+            if *self == OLDER_RELEASE {
+                Level::PREVIOUS
+            } else {
+                Level::NEWEST
+            }
         }
     }
 

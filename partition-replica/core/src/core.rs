@@ -16,19 +16,19 @@
 mod batches;
 mod beats;
 mod halt;
+mod levels;
 mod quarantine;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use metadata::wire::footprint::key_inode;
-use metadata::wire::protocol::Reply;
+use metadata::wire::protocol::{OUTDATED, Reply};
 use metadata::wire::types::InodeId;
 use metadata::{Error, Store};
 use multicast::command::Command;
 use multicast::core::{Core, SessionChange};
 use multicast::ids::{GroupId, Incarnation, LogIndex, ReplicaId, SessionId};
-use multicast::levels::ACCESS_LEVEL;
 use multicast::{
     ChangeRefused, Decline, Entry, Event, ForceRefused, InstallRefused, Level, MemberChange, Membership, Message,
     OrderState, Time, Writes,
@@ -170,6 +170,8 @@ pub struct ReplicaCore<T: Ticket> {
     undecided: Option<Undecided>,
     /// Finds the multi-group commands that stay unfinished for too long after their `Commit`.
     stalls: StallTimer,
+    /// The highest level that this primary has logged in its ballot. It may not be applied yet.
+    logged_level: Level,
 }
 
 impl<T: Ticket> ReplicaCore<T> {
@@ -207,6 +209,7 @@ impl<T: Ticket> ReplicaCore<T> {
             progress_next: Time::default(),
             undecided: None,
             stalls: StallTimer::default(),
+            logged_level: Level::FIRST,
         }
     }
 
@@ -301,14 +304,6 @@ impl<T: Ticket> ReplicaCore<T> {
         self.ordering.change_membership(now, change)
     }
 
-    /// An operator raises the group's level: see [`Core::raise_level`].
-    ///
-    /// # Errors
-    /// If nothing was logged.
-    pub fn raise_level(&mut self, now: Time, level: Level) -> Result<LogIndex, ChangeRefused> {
-        self.ordering.raise_level(now, level)
-    }
-
     /// An operator gives up the group's lost voters: see [`Core::force_membership`].
     ///
     /// # Errors
@@ -362,10 +357,7 @@ impl<T: Ticket> ReplicaCore<T> {
     /// Opens or closes a client's session.
     pub fn handle_session(&mut self, now: Time, change: SessionChange, ticket: T) {
         let Some(ticket) = self.admit(ticket) else { return };
-        let owner = ticket
-            .client()
-            .owner()
-            .filter(|_| self.ordering.order().level() >= ACCESS_LEVEL);
+        let owner = ticket.client().owner();
         let (SessionChange::Open(session) | SessionChange::Close(session)) = change;
         self.waiting.add_session(now, session, ticket);
         self.ordering
@@ -395,18 +387,19 @@ impl<T: Ticket> ReplicaCore<T> {
         self.quarantine.is_some() || self.halted().is_some()
     }
 
-    /// Returns the ticket, unless the replica is quarantined or halted; then it sends the client elsewhere.
+    /// Returns the ticket, unless it has answered it: a quarantined or halted replica sends the client elsewhere, and
+    /// none serves a client that does not know the level at which its request would execute.
     fn admit(&mut self, ticket: T) -> Option<T> {
-        if !self.needs_copy() {
-            return Some(ticket);
+        if self.needs_copy() {
+            let group = self.config.group;
+            self.waiting.reply(ticket, Reply::UnknownGroup { group });
+            return None;
         }
-        self.waiting.reply(
-            ticket,
-            Reply::UnknownGroup {
-                group: self.config.group,
-            },
-        );
-        None
+        if ticket.client().level() < self.next_level() {
+            self.waiting.reply(ticket, Reply::Invalid(OUTDATED.into()));
+            return None;
+        }
+        Some(ticket)
     }
 
     /// Appends the read barrier and fires due timers. Called after all inputs of a turn.
@@ -603,6 +596,7 @@ impl<T: Ticket> ReplicaCore<T> {
             Event::BecameFollower { primary } => {
                 self.undecided = None;
                 self.ready_since = None;
+                self.logged_level = Level::FIRST;
                 let group = self.config.group;
                 self.waiting.reject_all(|| Reply::NotPrimary { group, primary });
                 for (_, read) in self.barriers.drain(..) {

@@ -6,6 +6,7 @@
 //!   cached.
 //! * [`Subscriptions`]: the keys that each session may have cached, and their invalidation.
 //! * [`identity`]: which process may speak for a node.
+//! * [`upgrade`]: when a group raises its level without an operator.
 //!
 //! A node runs the core on a thread and puts the rest behind locks, so that reads bypass that thread; the simulator
 //! holds everything as plain values. Neither driver decides anything.
@@ -22,19 +23,18 @@ pub mod garbage;
 pub mod identity;
 mod leases;
 mod locks;
-mod older_waits;
 mod orphans;
 mod parked;
 mod reads;
 mod replies;
 mod subscriptions;
+pub mod upgrade;
 
 pub use crate::core::{DIGEST_INTERVAL, LogEvent, Output, ReplicaConfig, ReplicaCore};
 pub use apply::{AppliedBatch, Apply, Plain};
 pub use client::{ClientMessage, Connection, Ticket};
 pub use leases::Leases;
 pub use locks::Locks;
-pub use older_waits::OlderWaits;
 pub use orphans::HOLDING_PATIENCE_MS;
 pub use parked::{ParkedReads, Watch};
 pub use reads::{PendingRead, StateHeader, Verdict};

@@ -321,7 +321,7 @@ impl<C: Connection> Subscriptions<C> {
                 ..Event::quiet(self.group, header.applied)
             };
             for &key in &event.invalidated {
-                if same_content.binary_search(&key).is_ok() && subscriber.client.keeps_pages() {
+                if same_content.binary_search(&key).is_ok() {
                     // The client keeps the file's pages, so it must hear of the next write.
                     self.readers.insert(key, *session);
                     event.same_content.push(key);
@@ -444,7 +444,7 @@ impl<C: Connection> Subscriptions<C> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::tests::{OLDER_RELEASE, Peer};
+    use crate::client::tests::Peer;
 
     const GROUP: GroupId = GroupId(1);
     const ONE: Peer = Peer(1);
@@ -474,12 +474,10 @@ mod tests {
     }
 
     #[test]
-    fn file_with_the_same_content_stays_subscribed_for_a_client_that_keeps_its_pages() {
+    fn file_with_the_same_content_stays_subscribed() {
         let mut subscriptions = Subscriptions::new(GROUP, 100);
-        for (session, client) in [(1, ONE), (2, OLDER_RELEASE)] {
-            subscriptions.subscribe(SessionId(session), client);
-            note(&mut subscriptions, session, client, &[Key(7), Key(8)]);
-        }
+        subscriptions.subscribe(SessionId(1), ONE);
+        note(&mut subscriptions, 1, ONE, &[Key(7), Key(8)]);
 
         let mut told = Vec::new();
         let mut tell = |_: &Peer, event: Event| told.push((event.invalidated.len(), event.same_content));
@@ -491,10 +489,10 @@ mod tests {
             Vec::new(),
             &mut tell,
         );
-        assert_eq!(told, [(2, vec![Key(7)]), (2, vec![])]);
+        assert_eq!(told, [(2, vec![Key(7)])]);
 
         let told = publish(&mut subscriptions, 2, &[Key(7), Key(8)]);
-        assert_eq!(told, [(1, 2, vec![Key(7)], false), (OLDER_RELEASE.0, 2, vec![], false)]);
+        assert_eq!(told, [(1, 2, vec![Key(7)], false)]);
         assert_eq!(subscriptions.keys(), 0);
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use metadata::wire::operate::{Operated, Refusal};
 use metadata::wire::protocol::Reply;
 use multicast::ids::{Ballot, GroupId, Incarnation, LogIndex, ReplicaId};
-use multicast::{Entry, Event, InstallRefused, Time, Writes};
+use multicast::{Entry, Event, InstallRefused, Level, Time, Writes};
 use net::Endpoint;
 use parking_lot::Mutex;
 use replica::{Leases, LogEvent, Output, ReplicaCore};
@@ -272,6 +272,11 @@ impl Driver {
                 let raised = self.unless_quarantined(|core| core.raise_level(now, level).map_err(Refusal::Change));
                 ticket.reply(Reply::Operated(raised.map_or_else(Operated::Refused, Operated::Logged)));
             }
+            Input::Readiness(readiness) => {
+                if core.handle_readiness(now, &readiness) {
+                    tracing::info!(group = %self.parts.group, level = %Level::NEWEST, "raising the group's level");
+                }
+            }
             Input::Skip { index, ticket } => {
                 let begun = core.skip_entry(now, index);
                 ticket.reply(Reply::Operated(
@@ -332,7 +337,7 @@ impl Driver {
                 Output::ReadLog { from, bytes_max } => self.read_log(from, bytes_max)?,
                 Output::TransferState { to, incarnation } => self.send_copy(now, to, incarnation),
                 Output::Serve(read) => _ = self.parts.view.serve(read),
-                Output::Primary(primary) => self.parts.view.set_primary(primary, primary == Some(self.parts.me.0)),
+                Output::Primary(primary) => self.parts.view.set_primary(primary),
                 Output::Progress => {
                     let core = &mut self.parts.core;
                     self.parts.view.advance(|header, subscriptions| {

@@ -18,6 +18,7 @@ use multicast::ids::{GroupId, Incarnation, LogIndex, ReplicaId};
 use multicast::message::Message;
 use multicast::{InstallRefused, Level, MemberChange, Membership};
 use parking_lot::{Condvar, Mutex};
+use replica::upgrade::Readiness;
 use tokio::sync::Notify;
 use tokio::sync::oneshot::Sender;
 
@@ -106,8 +107,10 @@ pub enum Input {
         named: (ReplicaId, Incarnation),
         ticket: Ticket,
     },
-    /// An operator raises the group's level; all members support the new one.
+    /// An operator raises the group's level.
     RaiseLevel { level: Level, ticket: Ticket },
+    /// The group may be due to raise its level by itself.
+    Readiness(Readiness),
     /// An operator has the group skip the entry at which this replica is halted.
     Skip { index: LogIndex, ticket: Ticket },
     /// The correction of the node's clock has changed.
@@ -174,6 +177,7 @@ impl Input {
             | Input::Force { .. }
             | Input::Rebuild { .. }
             | Input::RaiseLevel { .. }
+            | Input::Readiness(_)
             | Input::Skip { .. }
             | Input::ClockCorrected
             | Input::Members { .. }

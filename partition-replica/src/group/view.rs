@@ -11,7 +11,7 @@
 //! only if it was committed at or before `effects`: the client cannot know of the results of a later one.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicUsize, Ordering};
 
 use metadata::Store;
 use metadata::read::answer::{garbage_last, numbered_garbage};
@@ -22,10 +22,9 @@ use metadata::wire::protocol::{Event, Reply, ToClient};
 use metadata::wire::types::BlobId;
 use multicast::command::Key;
 use multicast::ids::{GroupId, ReplicaId, SessionId};
-use multicast::levels::GENERATION_LEVEL;
-use multicast::{Moment, Time};
+use multicast::{Level, Moment, Time};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use replica::{ClientMessage, OlderWaits, ParkedReads, StateHeader, Subscriptions, Verdict};
+use replica::{ClientMessage, ParkedReads, StateHeader, Subscriptions, Verdict};
 use tokio::sync::Notify;
 
 use super::long_reads::{Job, LongReads, ROWS_AT_ONCE, RowLimitedStore};
@@ -53,6 +52,8 @@ pub struct View {
     clock: Clock,
     /// Describes the current state. Its lock also guards the rows in `state`.
     header: RwLock<StateHeader>,
+    /// The level in `header`, readable without its lock.
+    level: AtomicU16,
     /// Locked only while `header` is.
     subscriptions: Mutex<Subscriptions<Arc<Client>>>,
     parked: Mutex<ParkedReads<Ticket>>,
@@ -60,9 +61,6 @@ pub struct View {
     parked_count: AtomicUsize,
     /// No waiting read is reported before this time.
     next_lag_report: Mutex<Time>,
-    /// The indexes that clients of older releases wait for. Such clients cannot tell that a failover has given an index
-    /// to another entry.
-    older_waits: Mutex<OlderWaits>,
     /// A read of more rows than this is a long read.
     rows_at_once: usize,
     pub(super) long_reads: LongReads,
@@ -77,12 +75,12 @@ impl View {
             group,
             state,
             clock,
+            level: AtomicU16::new(header.level.0),
             header: RwLock::new(header),
             subscriptions: Mutex::new(Subscriptions::new(group, limits.interest_keys_max)),
             parked: Mutex::new(ParkedReads::new(limits.parked_reads_max)),
             parked_count: AtomicUsize::new(0),
             next_lag_report: Mutex::default(),
-            older_waits: Mutex::default(),
             rows_at_once: ROWS_AT_ONCE,
             long_reads: LongReads::new(limits.parked_reads_max),
             progress: Notify::new(),
@@ -93,13 +91,8 @@ impl View {
     /// reads are served afterwards, by another task.
     pub fn advance<R>(&self, step: impl FnOnce(&mut StateHeader, &mut Subscriptions<Arc<Client>>) -> R) -> R {
         let mut header = self.header.write();
-        let generation = header.generation.number;
-        let applied = header.applied;
         let result = step(&mut header, &mut self.subscriptions.lock());
-        // A new generation means a failover: from index `fork` on, the log may differ from what clients have seen.
-        if let Some(fork) = header.generation.fork_from(generation) {
-            self.older_waits.lock().note_fork(self.clock.now(), fork, applied);
-        }
+        self.level.store(header.level.0, Ordering::Release);
         drop(header);
         if self.parked_count.load(Ordering::Acquire) > 0 {
             self.progress.notify_one();
@@ -107,10 +100,9 @@ impl View {
         result
     }
 
-    /// Publishes the group's primary. `is_primary` is true if the primary is this replica.
-    pub fn set_primary(&self, primary: Option<ReplicaId>, is_primary: bool) {
+    /// Publishes the group's primary.
+    pub fn set_primary(&self, primary: Option<ReplicaId>) {
         self.advance(|header, _| header.primary = primary);
-        self.older_waits.lock().note_role(self.clock.now(), is_primary);
     }
 
     /// Closes the view: refuses further reads and ends all subscriptions. The header's name for a closed view is
@@ -149,6 +141,11 @@ impl View {
     /// The header of the current state.
     pub fn header(&self) -> StateHeader {
         self.header.read().clone()
+    }
+
+    /// The level of the current state.
+    pub fn level(&self) -> Level {
+        Level(self.level.load(Ordering::Acquire))
     }
 
     /// The moment of the current state.
@@ -226,17 +223,6 @@ impl View {
     fn answer(&self, read: PendingRead, header: &StateHeader) -> Option<PendingRead> {
         if let Some(refusal) = header.refusal(self.group) {
             read.ticket.reply(refusal);
-            return None;
-        }
-        if !read.ticket.client().knows(GENERATION_LEVEL)
-            && self.older_waits.lock().refuses(self.clock.now(), &read, header)
-        {
-            // Any other refusal would only send the client to the next replica.
-            let why = format!(
-                "a failover of group {} has discarded updates that this mount has seen: mount it again",
-                self.group
-            );
-            read.ticket.reply(Reply::Invalid(why));
             return None;
         }
         let keys = read.op.keys();
@@ -611,41 +597,6 @@ pub(super) mod tests {
             }
             assert!(begun.elapsed() < HANG);
         }
-    }
-
-    #[test]
-    fn older_clients_wait_is_not_confirmed_by_the_next_generation() {
-        let Fixture { view, .. } = &fixture(&Limits::default());
-        let older = Client::test_of_level(1, multicast::Level(7));
-        let wait = |request, index| PendingRead {
-            op: ReadOp::Usage,
-            ..read(&older, request, index, later())
-        };
-        // The client has been waiting since long before this read.
-        view.older_waits.lock().refuses(Time(0), &wait(0, 4), &view.header());
-        view.serve(wait(1, 4));
-
-        view.advance(|header, _| {
-            header.generation = multicast::ids::Generation {
-                number: 1,
-                first: LogIndex(4),
-            }
-        });
-        advance(view, 5, &[], &[]);
-        view.serve_parked();
-        view.serve(wait(2, 4));
-        let refusals = taken(&older);
-        assert_eq!(refusals.len(), 2);
-        assert!(
-            refusals.iter().all(|reply| reply.contains("has discarded updates")),
-            "{refusals:?}"
-        );
-
-        view.serve(PendingRead {
-            session: SessionId(2),
-            ..wait(3, 5)
-        });
-        assert_eq!(taken(&older), ["read 3 at 5"]);
     }
 
     #[test]

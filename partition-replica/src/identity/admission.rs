@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use multicast::ids::ReplicaId;
 use net::{ChannelKind, Connection, Endpoint, Incoming, Role};
-use replica::identity::{Admission, Answer, Question, Refusal, Starts, Step};
+use replica::identity::{Admission, Answer, Question, Starts, Step};
 use tokio::net::lookup_host;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -23,8 +23,6 @@ use crate::error::Result;
 
 /// Carries one [`Question`] with the caller's [`Starts`], and its [`Answer`].
 pub const ADMISSION_CHANNEL: ChannelKind = ChannelKind::new(8, 1);
-/// The first dialect (protocol version) that has the admission channel.
-pub const ADMISSION_DIALECT: u16 = 7;
 /// How long a starting node waits for an answer. A node that is down delays the start of every other by this time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a caller may keep its connection.
@@ -164,10 +162,6 @@ async fn ask(
         Some(connection) => connection,
         None => endpoint.dial(&node.address, &node.name).await.ok()?,
     };
-    if connection.dialect() < ADMISSION_DIALECT {
-        // An older release is no witness. But if it answers at this node's own address, it is another process.
-        return (node.number == identities.me.number).then_some((node.number, connection, Err(Refusal::Running)));
-    }
 
     let frame = Bytes::from(postcard::to_allocvec(&(question, identities.starts())).ok()?);
     let (sender, mut receiver) = connection.open(ADMISSION_CHANNEL).await.ok()?;

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use metadata::check::ScanFact;
 use metadata::check::survey::Survey;
-use metadata::wire::protocol::DIALECT_OF_MIRRORS;
 use multicast::ids::GroupId;
 use net::{Connection, FrameReceiver, codec};
 
@@ -34,7 +33,7 @@ pub async fn ask(
 /// As [`ask`], for a [survey](metadata::check::survey): a listing of names and file contents that checks nothing.
 ///
 /// # Errors
-/// As for [`ask`], and if the node's program knows no surveys.
+/// As for [`ask`].
 pub async fn survey(
     connection: &Connection,
     group: GroupId,
@@ -42,10 +41,7 @@ pub async fn survey(
     see: &mut impl FnMut(ScanFact) -> Result<(), metadata::Error>,
     begin: impl FnOnce(&StatePosition),
 ) -> Result<StatePosition, Failed> {
-    let done = match connection.dialect() < DIALECT_OF_MIRRORS {
-        true => Err(Failed::new("the node runs an older version: upgrade it first")),
-        false => exchange(connection, ToNode::Survey { group, asked }, see, begin).await,
-    };
+    let done = exchange(connection, ToNode::Survey { group, asked }, see, begin).await;
     connection.close("done");
     done
 }

@@ -2,13 +2,12 @@
 //!
 //! An inspection scans one replica's rows as of one log index, for `fsck`. The node sends that position, then the
 //! findings in batches at the client's pace, and finally `End` or `Failed`. A *survey* lists names and file contents
-//! without checking them. A connection's *dialect* is the highest protocol version that both sides speak.
+//! without checking them.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use metadata::check::{ScanFact, check_group};
-use metadata::wire::protocol::DIALECT_OF_PAST_PIECES;
 use net::{Connection, FrameSender, Incoming, codec};
 use tokio::runtime::Handle;
 
@@ -122,25 +121,10 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
         rows: replica.state.rows_estimate(),
     }))?;
 
-    // An older client would fail in the middle of the facts, or would report as lost the contents of imported files
-    // that are still only in the bucket from which they were imported.
-    let has_imports = metadata::rows::sources::all(&read_view).is_ok_and(|sources| !sources.is_empty());
-    // The dialect is compared with a feature level: imports came with the same number in both.
-    if has_imports && responder.connection.dialect() < multicast::levels::IMPORT_LEVEL.0 {
-        return Err(Failed::new(
-            "the cluster has imported files, which this version of globalfs cannot check: upgrade it",
-        ));
-    }
-
     let mut batch = Batch::default();
     // The error of a failed send. The scan's callback cannot return that type, so it is kept here.
     let mut over = None;
-    let knows_past = responder.connection.dialect() >= DIALECT_OF_PAST_PIECES;
     let mut see = |seen: ScanFact| {
-        // An older client could not decode this kind of finding.
-        if !knows_past && matches!(seen, ScanFact::Past { .. }) {
-            return Ok(());
-        }
         batch.add(&seen, facts);
         if batch.is_full()
             && let Err(failed) = responder.send(&ToAsker::ScanFact(batch.take()))

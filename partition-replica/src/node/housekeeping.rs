@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use multicast::ids::GroupId;
 
+use super::upgrade::Upgrade;
 use super::{NodeContext, lease_ms};
 use crate::error::{NodeFailure, Result};
 use crate::group::mailbox::Input;
@@ -38,6 +39,7 @@ impl NodeContext {
         let mut flushing: Option<ScopedJoinHandle<'_, Result<()>>> = None;
         let mut last_flush = Instant::now();
         let mut last_alarm: Option<Instant> = None;
+        let mut upgrade = Upgrade::new(self);
         while !self.stop_signal.wait(HOUSEKEEPING_INTERVAL) {
             let flushed = flushing
                 .take_if(|flushing| flushing.is_finished())
@@ -86,10 +88,7 @@ impl NodeContext {
                 }
             }
 
-            let level = self.replicas.all().iter().map(|group| group.view.header().level).max();
-            if let Err(error) = self.folder.note_level(level.unwrap_or_default()) {
-                tracing::warn!(%error, "cannot record the new data format; check the disk, and do not downgrade");
-            }
+            upgrade.advance(self);
             self.wal.mark();
             self.identities.save_witness_if_due();
             self.audit.sync();

@@ -6,6 +6,7 @@ mod led;
 mod purge;
 mod report;
 mod stop_signal;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -45,6 +46,7 @@ use crate::server::accept;
 use crate::server::access::AccessControl;
 use crate::server::client::Clients;
 use crate::server::generations::Generations;
+use crate::server::older_clients::OlderClients;
 use crate::server::peers::Router;
 use crate::server::session_labels::SessionLabels;
 use crate::status::{
@@ -101,6 +103,7 @@ pub(crate) struct NodeContext {
     pub identities: Arc<Identities>,
     pub nodes: Arc<Nodes>,
     pub clients: Clients,
+    pub older_clients: OlderClients,
     /// See [`Node::set_superseded`].
     pub superseded: RwLock<Option<String>>,
     /// See [`Node::set_fenced_groups`].
@@ -239,6 +242,7 @@ impl Node {
             identities,
             nodes: copy_transport.nodes.clone(),
             clients: Clients::new(config.limits.clients_max),
+            older_clients: OlderClients::default(),
             superseded: RwLock::new(config.superseded.clone()),
             fenced_groups: RwLock::new(config.fenced_groups.clone()),
             config,
@@ -427,18 +431,19 @@ impl Node {
         let own = Some(self.shared.config.number);
         let groups = self.shared.replicas.all().into_iter();
         groups
+            .filter(|group| group.has_served_level())
             .filter_map(|group| Some((group.id, group.view.copies()?, group.view.primary() == own)))
             .collect()
     }
 
-    /// The states of the groups of which this node is the primary.
+    /// The states of the groups of which this node is the primary, once they have a level that services know.
     #[must_use]
     pub fn led_groups(&self) -> Vec<LedGroup> {
         let own = Some(self.shared.config.number);
         let led = |group: Arc<ReplicaHandle>| {
             let header = group.view.header();
             let (replica, wal) = (Arc::downgrade(&group), Arc::downgrade(&self.shared.wal));
-            (header.primary == own && !header.is_quarantined).then_some(LedGroup {
+            (header.primary == own && !header.is_quarantined && group.has_served_level()).then_some(LedGroup {
                 id: group.id,
                 level: header.level,
                 replica,
@@ -461,6 +466,7 @@ impl Node {
             opened.extend(info.map(|info| self.shared.open(&info, incarnation)).transpose()?);
         }
         for (group, _) in &opened {
+            self.shared.router.require_level(group.view.level());
             self.shared.router.open(group.id, group.mailbox.clone());
         }
         for (group, driver) in opened {

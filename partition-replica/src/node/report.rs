@@ -78,6 +78,8 @@ impl NodeContext {
             backup: self.backup.lock().clone(),
             requests: self.clients.readings(),
             sessions: self.labels.list(),
+            older_clients: self.older_clients.list(),
+            upgrade_obstacle: self.upgrade_obstacle(),
             traffic: *self.traffic.lock(),
             group_reads: self.group_reads.lock().clone(),
             refused_clones: self.identities.refused_clones(),
@@ -98,7 +100,7 @@ impl NodeContext {
             .replicas
             .get(GroupId::GLOBAL)
             .filter(|global| !global.view.is_closed())?;
-        let ids = global.view.with_state(crate::compatibility::founding_id::read)?;
+        let ids = global.view.with_state(crate::founding_id::read)?;
         Some(ids.iter().map(|id| format!("{id:x}")).collect())
     }
 

@@ -5,19 +5,20 @@
 //! only certain subvolumes; it gets only the client channel. A *joiner* holds just a token, and gets only the channels
 //! that other parts of the process serve.
 //!
-//! A *dialect* is a connection's protocol version. A *clone* is a process that runs on a copy of a node's disk.
+//! After an upgrade, programs of the previous release get only the client channel, on which each request tells them so.
 
 use std::sync::Arc;
 
 use metadata::wire::codec;
-use metadata::wire::protocol::{CLIENT_CHANNEL_KIND, CLIENT_PROTOCOL_VERSION};
+use metadata::wire::protocol::{CLIENT_CHANNEL_KIND, CLIENT_PROTOCOL_VERSION, OUTDATED};
+use multicast::Level;
 use net::{Endpoint, Incoming, Role};
 
 use super::client::Client;
 use super::peers::{KNOCK_CHANNEL, PEER_CHANNEL};
-use super::{access, requests};
+use super::{access, levels, requests};
 use crate::copy::{self, COPY_CHANNEL};
-use crate::identity::admission::{self, ADMISSION_CHANNEL, ADMISSION_DIALECT};
+use crate::identity::admission::{self, ADMISSION_CHANNEL};
 use crate::inspect::{self, INSPECT_CHANNEL};
 use crate::node::NodeContext;
 
@@ -33,6 +34,10 @@ pub async fn accept(endpoint: Endpoint, waiting: Vec<Incoming>, shared: Arc<Node
 
 fn dispatch(incoming: Incoming, shared: &Arc<NodeContext>) {
     let (role, kind) = (incoming.peer.role, incoming.kind);
+    if kind.kind != CLIENT_CHANNEL_KIND && levels::is_outdated(shared, Level(incoming.connection.dialect())) {
+        return incoming.connection.refuse(OUTDATED);
+    }
+
     // Other parts of the process serve some kinds of channel: see `Node::delegate`.
     let delegate = shared
         .delegates
@@ -72,18 +77,6 @@ fn accept_peer(incoming: Incoming, shared: &NodeContext) {
         .named(&incoming.peer.name)
         .and_then(|node| shared.router.link(node.number))
     {
-        // A clone of a disk from before an upgrade sends no marks, by which clones are recognised. So an older peer is
-        // refused while a newer one is connected as that node. After a real downgrade the newer connection ends in
-        // seconds.
-        Some(link)
-            if incoming.connection.dialect() < ADMISSION_DIALECT
-                && link.status().dialect >= Some(ADMISSION_DIALECT) =>
-        {
-            refuse(
-                &incoming,
-                "a newer release is connected as this node, so the peer may be a clone",
-            );
-        }
         // The node with the smaller name dials, so that there is one connection for both directions.
         Some(link) if incoming.peer.name < shared.name => {
             link.attach(incoming);
@@ -127,6 +120,10 @@ fn accept_client(mut incoming: Incoming, shared: &Arc<NodeContext>) {
         let Incoming {
             receiver, connection, ..
         } = incoming;
+        // A node's own services are upgraded with it.
+        if !access::is_member(&shared, &client) {
+            shared.older_clients.add(&client, connection.remote_address());
+        }
         client.follow_generations(&shared.generations);
         client.send_levels(&shared.replicas);
         tokio::select! {
@@ -135,6 +132,7 @@ fn accept_client(mut incoming: Incoming, shared: &Arc<NodeContext>) {
             _ = connection.closed() => {}
         }
         client.cut_off();
+        shared.older_clients.remove(&client);
         for group in shared.replicas.all() {
             group.view.unsubscribe(&client);
         }

@@ -19,8 +19,6 @@ use metadata::wire::codec;
 use metadata::wire::operate::OPERATOR;
 use metadata::wire::protocol::{Reply, Request, ToClient};
 use multicast::Level;
-use multicast::levels::IMPORT_LEVEL;
-use multicast::levels::{ACCESS_LEVEL, GENERATION_LEVEL, SAME_CONTENT_LEVEL};
 use net::latency::{Meter, Reading};
 use net::{Connection, FrameSender, PeerName, Role, TrySendError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -30,11 +28,9 @@ use super::generations::{Announcer, Generations};
 use crate::replicas::Replicas;
 use crate::request_log;
 
-/// From this dialect on a client knows [`ToClient::Levels`].
-const DIALECT_OF_LEVELS: u16 = 2;
 const _: () = assert!(
-    net::NEWEST_DIALECT == Level::NEWEST.0,
-    "the newest level and the newest dialect have the same number"
+    net::NEWEST_DIALECT == Level::NEWEST.0 && net::PREVIOUS_DIALECT == Level::PREVIOUS.0,
+    "a release's level and its dialect have the same number"
 );
 
 /// A connected client. All messages to it go through one queue, in the order in which they were pushed.
@@ -46,7 +42,7 @@ pub struct Client {
     budget: Arc<Budget>,
     /// The client's rights, if it is a tenant's.
     admission: Option<Admission>,
-    /// Tells the client of new generations, which failovers begin. Unset if the client is too old to know them.
+    /// Tells the client of new generations, which failovers begin. Unset for a client inside this node.
     announcer: OnceLock<Announcer>,
 }
 
@@ -68,7 +64,7 @@ enum Outlet {
     /// A client inside this node, which needs only replies.
     Local(SyncSender<Reply>),
     #[cfg(test)]
-    Test(parking_lot::Mutex<Vec<ToClient>>, Level),
+    Test(parking_lot::Mutex<Vec<ToClient>>),
 }
 
 /// A client's limits for each class of requests in flight.
@@ -144,13 +140,11 @@ impl Client {
             .map_or_else(|| format!("{}.{}", self.peer.role, self.peer.name), Admission::identity)
     }
 
-    /// What the client may read. That also depends on whether its release knows imported files and encryption.
+    /// What the client may read.
     pub fn viewer(&self) -> Viewer<'_> {
         match &self.admission {
             Some(admission) => Viewer::Tenant(&admission.welcome.grant),
-            None if self.knows(IMPORT_LEVEL) => Viewer::Trusted,
-            None if self.knows(ACCESS_LEVEL) => Viewer::WithoutSources,
-            None => Viewer::Outdated,
+            None => Viewer::Trusted,
         }
     }
 
@@ -161,29 +155,13 @@ impl Client {
         })
     }
 
-    /// False if the client's program is older than this level.
-    pub fn knows(&self, level: Level) -> bool {
-        match &self.outlet {
-            Outlet::Channel { connection, .. } => connection.dialect() >= level.0,
-            Outlet::Local(_) => true,
-            #[cfg(test)]
-            Outlet::Test(_, newest) => *newest >= level,
-        }
-    }
-
     /// True if the client has the operator certificate, which allows changing memberships.
     pub fn is_operator(&self) -> bool {
         self.peer.role == Role::Client && self.peer.name == OPERATOR
     }
 
-    /// Sends the levels of the hosted groups, if the client's dialect has that message.
+    /// Sends the levels of the hosted groups.
     pub fn send_levels(&self, replicas: &Replicas) {
-        let Outlet::Channel { connection, .. } = &self.outlet else {
-            return;
-        };
-        if connection.dialect() < DIALECT_OF_LEVELS {
-            return;
-        }
         let levels = replicas.all().into_iter().map(|group| (group.id, group.view.header()));
         let readable = levels.filter(|(_, header)| !header.is_quarantined);
         self.push(&ToClient::Levels(
@@ -193,9 +171,7 @@ impl Client {
 
     /// From now on, tells the client of each new generation before anything else.
     pub fn follow_generations(&self, generations: &Arc<Generations>) {
-        if self.knows(GENERATION_LEVEL) {
-            self.announcer.get_or_init(|| Announcer::new(generations.clone()));
-        }
+        self.announcer.get_or_init(|| Announcer::new(generations.clone()));
     }
 
     /// Queues a message. A client whose queue is full is disconnected, since it could not recover from a gap.
@@ -251,7 +227,7 @@ impl Client {
                 }
             }
             #[cfg(test)]
-            Outlet::Test(messages, _) => {
+            Outlet::Test(messages) => {
                 let _held = first();
                 messages.lock().push(message.clone());
             }
@@ -272,7 +248,7 @@ impl Client {
             Outlet::Channel { sender, .. } => sender.queued(),
             Outlet::Local(_) => (0, 0),
             #[cfg(test)]
-            Outlet::Test(messages, _) => (messages.lock().len(), 0),
+            Outlet::Test(messages) => (messages.lock().len(), 0),
         }
     }
 
@@ -439,8 +415,13 @@ impl replica::Connection for Client {
         Some(&self.admission()?.tenant)
     }
 
-    fn keeps_pages(&self) -> bool {
-        self.knows(SAME_CONTENT_LEVEL)
+    fn level(&self) -> Level {
+        match &self.outlet {
+            Outlet::Channel { connection, .. } => Level(connection.dialect()),
+            Outlet::Local(_) => Level::NEWEST,
+            #[cfg(test)]
+            Outlet::Test(_) => Level::NEWEST,
+        }
     }
 
     fn owner(&self) -> Option<SessionOwner> {
@@ -526,18 +507,13 @@ impl Drop for Ticket {
 impl Client {
     /// A client whose messages are kept.
     pub fn test(number: u64) -> Arc<Client> {
-        Client::test_of_level(number, Level::NEWEST)
-    }
-
-    /// A test client of a release that knows no level after `newest`.
-    pub fn test_of_level(number: u64, newest: Level) -> Arc<Client> {
         Client::over(
             number,
             PeerName {
                 role: Role::Client,
                 name: "test".into(),
             },
-            Outlet::Test(parking_lot::Mutex::default(), newest),
+            Outlet::Test(parking_lot::Mutex::default()),
             None,
         )
     }
@@ -545,7 +521,7 @@ impl Client {
     /// The messages pushed since the last call.
     pub fn taken(&self) -> Vec<ToClient> {
         match &self.outlet {
-            Outlet::Test(messages, _) => std::mem::take(&mut *messages.lock()),
+            Outlet::Test(messages) => std::mem::take(&mut *messages.lock()),
             Outlet::Channel { .. } | Outlet::Local(_) => Vec::new(),
         }
     }

@@ -5,6 +5,8 @@ pub mod access;
 mod budget;
 pub mod client;
 pub mod generations;
+mod levels;
+pub mod older_clients;
 mod operate;
 pub mod peers;
 mod requests;

@@ -3,9 +3,8 @@
 //! Requests for a replica's protocol, such as a change of members, go into that replica's mailbox with their `Ticket`,
 //! through which the client gets the reply. Requests that need the disk run on a blocking thread.
 //!
-//! A group's *level* is its feature version, which determines what its log may contain. A link's *dialect* is the
-//! newest level that both of its ends know. To *force* a group is to make one replica its only voter, without
-//! consensus.
+//! A group's *level* is its feature version, which determines what its log may contain. To *force* a group is to
+//! make one replica its only voter, without consensus.
 
 use std::sync::Arc;
 
@@ -14,7 +13,6 @@ use metadata::wire::operate::{Directory, GroupMembers, NodeAddress, Operated, Op
 use metadata::wire::protocol::Reply;
 use multicast::Level;
 use multicast::ids::GroupId;
-use multicast::levels::{GENERATION_LEVEL, SKIP_LEVEL};
 
 use super::client::Ticket;
 use crate::group::mailbox::Input;
@@ -109,23 +107,21 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
                 ticket,
             });
         }
-        (Operation::RaiseLevel { level, .. }, Some(replica)) => match level_blocker(shared, group, level) {
-            Some(problem) => refuse(ticket, Refusal::Failed(problem)),
-            None => {
-                tracing::info!(%group, %level, "an operator is raising the group's level");
-                replica.mailbox.push(Input::RaiseLevel { level, ticket });
+        (operation @ (Operation::RaiseLevel { level, .. } | Operation::ForceLevel { level, .. }), Some(replica)) => {
+            let is_forced = matches!(operation, Operation::ForceLevel { .. });
+            if let Some(problem) = level_blocker(shared, group, level, is_forced) {
+                return refuse(ticket, Refusal::Failed(problem));
             }
-        },
+            tracing::info!(%group, %level, is_forced, "an operator is raising the group's level");
+            // An unreachable member may return with its old program at any time.
+            if is_forced {
+                shared.router.require_level(level);
+            }
+            replica.mailbox.push(Input::RaiseLevel { level, ticket });
+        }
         (Operation::Skip { index, .. }, Some(replica)) => {
-            // A skip in a group below `SKIP_LEVEL` raises its level, so all members must support that level.
-            let is_raised = replica.view.header().level < SKIP_LEVEL;
-            match is_raised.then(|| level_blocker(shared, group, SKIP_LEVEL)).flatten() {
-                Some(problem) => refuse(ticket, Refusal::Failed(problem)),
-                None => {
-                    tracing::warn!(%group, index = index.0, "an operator is making the group skip an entry");
-                    replica.mailbox.push(Input::Skip { index, ticket });
-                }
-            }
+            tracing::warn!(%group, index = index.0, "an operator is making the group skip an entry");
+            replica.mailbox.push(Input::Skip { index, ticket });
         }
         (
             Operation::Change { .. }
@@ -134,7 +130,8 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
             | Operation::Force { .. }
             | Operation::Rebuild { .. }
             | Operation::Leftovers { .. }
-            | Operation::RaiseLevel { .. },
+            | Operation::RaiseLevel { .. }
+            | Operation::ForceLevel { .. },
             None,
         ) => ticket.reply(Reply::UnknownGroup { group }),
         (Operation::Leftovers { from, .. }, Some(replica)) => on_disk(shared, ticket, move |_| {
@@ -178,11 +175,10 @@ fn protects_old_replica(shared: &NodeContext, operation: &Operation) -> Option<S
         Operation::Host { .. } | Operation::Rebuild { .. } => shared.router.members().of(group)?.times_forced(),
         _ => return None,
     };
-    // Below that level, `region return` may be of a release that knows no `Discard`.
-    let knows_discard = shared.replicas.get(group)?.view.header().level >= GENERATION_LEVEL;
+    let has_replica = shared.replicas.get(group).is_some();
     let is_given_up = shared.nodes.is_lost(shared.config.number) || shared.superseded.read().is_some();
 
-    (knows_discard && is_given_up && shared.generations.of(group).number < forces).then(|| {
+    (has_replica && is_given_up && shared.generations.of(group).number < forces).then(|| {
         "its replica is from before a failover, and may have updates that no other node has: save or discard them with \
          `globalfs region return` first"
             .into()
@@ -207,38 +203,27 @@ fn on_disk(
     });
 }
 
-/// The reason why the group cannot be raised to `level`, if any: a member that does not support it could not read the
-/// log any further.
-fn level_blocker(shared: &NodeContext, group: GroupId, level: Level) -> Option<String> {
+/// The reason why the group cannot be raised to `level`, if any: the raise would shut out a member that does not
+/// support it. With `is_forced`, unreachable members are no reason.
+fn level_blocker(shared: &NodeContext, group: GroupId, level: Level, is_forced: bool) -> Option<String> {
     if level > Level::NEWEST {
         return Some(format!("this node's version supports no level above {}", Level::NEWEST));
     }
-    let members = directory(shared)
-        .groups
-        .into_iter()
-        .find(|found| found.group == group)?
-        .members;
-    members
-        .members
-        .iter()
-        .filter(|member| member.replica != shared.config.number)
-        .find_map(|member| {
-            let name = shared
-                .nodes
-                .get(member.replica)
-                .map_or_else(|| member.replica.to_string(), |node| node.name);
-            match shared
-                .router
-                .link(member.replica)
-                .and_then(|link| link.status().dialect)
-            {
-                Some(dialect) if dialect >= level.0 => None,
-                Some(_) => Some(format!(
+    for member in &shared.router.members().of(group)?.members {
+        let name = shared.name_of_node(member.replica);
+        match shared.level_of_node(member.replica) {
+            Some(supported) if supported < level => {
+                return Some(format!(
                     "{name} runs a version that does not support level {level}: upgrade it first"
-                )),
-                None => Some(format!(
-                    "{name} is unreachable, so the levels that it supports are unknown: start it first"
-                )),
+                ));
             }
-        })
+            None if !is_forced => {
+                return Some(format!(
+                    "{name} is unreachable, so the levels that it supports are unknown: start it first"
+                ));
+            }
+            _ => {}
+        }
+    }
+    None
 }

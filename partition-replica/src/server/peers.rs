@@ -9,23 +9,25 @@
 
 mod clocks;
 mod marks;
+mod node_messages;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use multicast::Membership;
 use multicast::ids::{GroupId, ReplicaId};
 use multicast::message::Message;
 use multicast::node_clocks::NodeClocks;
+use multicast::{Level, Membership};
 use net::{ChannelKind, LinkReceiver, PeerLink};
 use parking_lot::{Mutex, RwLock};
 use replica::identity::Mark;
 
 use self::marks::{Held, NOTICE};
+use self::node_messages::{MARK, encode_mark};
 use crate::clock::Clock;
-use crate::compatibility::peer_messages::{MARK, encode_mark};
 use crate::group::mailbox::{Burst, Input, Mailbox};
 use crate::identity::Identities;
 use crate::members::Members;
@@ -115,6 +117,8 @@ pub struct Router {
     own: ReplicaId,
     mailboxes: RwLock<BTreeMap<GroupId, Arc<Mailbox>>>,
     links: RwLock<BTreeMap<ReplicaId, Arc<PeerLink>>>,
+    /// See [`Router::require_level`]. It changes only under the lock of `links`.
+    dialect_min: AtomicU16,
     members: Members,
     /// Running lookups of unknown groups.
     asked: Mutex<BTreeMap<GroupId, MemberLookup>>,
@@ -143,6 +147,7 @@ impl Router {
             own,
             mailboxes,
             links,
+            dialect_min: AtomicU16::new(0),
             members,
             asked,
             clock,
@@ -153,8 +158,21 @@ impl Router {
 
     /// Registers the link to a node.
     pub fn connect(&self, node: ReplicaId, link: PeerLink) {
-        self.links.write().insert(node, Arc::new(link));
+        let mut links = self.links.write();
+        link.require_dialect(self.dialect_min.load(Ordering::Relaxed));
+        links.insert(node, Arc::new(link));
+        drop(links);
         self.ask_for_clock(node);
+    }
+
+    /// From now on, exchanges no messages with nodes whose programs do not know this level. They would accept the
+    /// record that raises it, and then execute the log differently.
+    pub fn require_level(&self, level: Level) {
+        let links = self.links.read();
+        self.dialect_min.fetch_max(level.0, Ordering::Relaxed);
+        for link in links.values() {
+            link.require_dialect(level.0);
+        }
     }
 
     /// Drops the link to a node that was removed from the cluster.

@@ -23,7 +23,7 @@ use serde_json::json;
 
 use super::access::{self, EXPENSIVE_REQUEST};
 use super::client::{Client, InFlightMax, RequestClass, Ticket};
-use super::operate;
+use super::{levels, operate};
 use crate::config::Limits;
 use crate::group::mailbox::{Burst, Input};
 use crate::group::view::PendingRead;
@@ -99,7 +99,7 @@ pub async fn serve(shared: &Arc<NodeContext>, client: &Arc<Client>, mut receiver
             match ticket.map(|ticket| ticket.timed(shared.clients.meter(&message.body), frame.len())) {
                 // A tenant may have been revoked while its request waited.
                 Some(_) if client.is_cut_off() => return,
-                Some(ticket) => match access::refusal(shared, client, &mut message.body) {
+                Some(ticket) => match refusal(shared, client, &mut message.body) {
                     Some(refusal) => ticket.reply(refusal),
                     None => handle(shared, message.body, ticket, &mut burst),
                 },
@@ -112,6 +112,11 @@ pub async fn serve(shared: &Arc<NodeContext>, client: &Arc<Client>, mut receiver
         drop(burst);
         tokio::task::yield_now().await;
     }
+}
+
+/// The reply to a request that this client may not send now, or `None` if the request may proceed.
+fn refusal(shared: &NodeContext, client: &Client, request: &mut Request) -> Option<Reply> {
+    levels::refusal(shared, client, request).or_else(|| access::refusal(shared, client, request))
 }
 
 /// Backpressure: waits until the client's send queue is at most half full. Replies to its requests in flight fit into
@@ -219,6 +224,7 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
     match request {
         Request::OpenSession { group, session, label } => {
             let label = shared.labels.on_open(session, ticket.client(), &label);
+            shared.older_clients.describe(ticket.client(), &label);
             tracing::info!(%group, %session, label, peer = ticket.client().name(), "opening a session");
             shared.audit.note(|| {
                 let (identity, session) = (ticket.client().identity(), session.to_string());
@@ -348,7 +354,8 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
             read_bytes,
             written_bytes,
         } => {
-            shared.labels.on_open(session, ticket.client(), &label);
+            let label = shared.labels.on_open(session, ticket.client(), &label);
+            shared.older_clients.describe(ticket.client(), &label);
             shared.traffic.lock().add(read_bytes, written_bytes);
             ticket.reply(Reply::Alive);
         }
@@ -411,16 +418,7 @@ fn objection(shared: &NodeContext, client: &Client, command: &Command) -> Option
     if touches(command, key_records()) && !(client.is_operator() || access::is_member(shared, client)) {
         return Some("the client's certificate does not allow recording commands or buckets");
     }
-    // An older client would write the topology back without the parts that it does not know, such as cache nodes or
-    // revocations.
-    let level = || {
-        shared
-            .replicas
-            .get(GroupId::GLOBAL)
-            .map(|global| global.view.header().level)
-    };
-    let is_outdated = touches(command, key_topology()) && level().is_some_and(|level| !client.knows(level));
-    is_outdated.then_some("the client's version is too old to change the topology; upgrade it")
+    None
 }
 
 /// True if the command declares this key of the global group in its footprint. An update with a false footprint is

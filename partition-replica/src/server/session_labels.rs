@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use multicast::ids::SessionId;
-use multicast::levels::SURVIVAL_LEVEL;
 use parking_lot::Mutex;
 
 use super::client::Client;
@@ -25,18 +24,14 @@ struct SessionOwner {
     client: String,
     label: String,
     heard: Instant,
-    /// The client's release is from before `SURVIVAL_LEVEL`.
-    is_older: bool,
 }
 
 impl SessionOwner {
     fn new(client: &Client, label: String) -> SessionOwner {
-        let is_older = !client.knows(SURVIVAL_LEVEL);
         SessionOwner {
             client: client.name().to_owned(),
             label,
             heard: Instant::now(),
-            is_older,
         }
     }
 }
@@ -57,9 +52,7 @@ impl SessionLabels {
 
     /// Records the client of a session that is unknown here; another node may have its label.
     pub fn on_keep_alive(&self, session: SessionId, client: &Client) {
-        // A mount that replaces its worker process (a reload) keeps the session, and may change its release.
-        let renew =
-            |owner: &mut SessionOwner| (owner.heard, owner.is_older) = (Instant::now(), !client.knows(SURVIVAL_LEVEL));
+        let renew = |owner: &mut SessionOwner| owner.heard = Instant::now();
         let is_known = self.sessions.lock().get_mut(&session).map(renew).is_some();
         if !is_known {
             self.put(session, SessionOwner::new(client, String::new()));
@@ -91,7 +84,7 @@ impl SessionLabels {
             client: owner.client.clone(),
             label: owner.label.clone(),
             silence_ms: owner.heard.elapsed().as_millis() as u64,
-            is_older: owner.is_older,
+            is_older: false,
         };
         let mut all: Vec<_> = self
             .sessions

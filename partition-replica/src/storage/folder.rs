@@ -27,7 +27,7 @@ use crate::storage::wal;
 /// read.
 const FORMAT: u32 = 5;
 /// The newest format that this program opens.
-const FORMAT_MAX: u32 = 12;
+const FORMAT_MAX: u32 = 13;
 const _: () = assert!(
     matches!(
         (

@@ -6,11 +6,9 @@ use metadata::wire::outcome::{Errno, OpError};
 use metadata::wire::protocol::{Reply, Request, ToClient};
 use metadata::wire::read::ReadOp;
 use metadata::wire::types::NodeRef;
-use multicast::Level;
 use multicast::command::Command;
 use multicast::ids::{GroupId, LogIndex, ReplicaId};
 use partition_replica::status::{HaltStatus, ReplicaRole};
-use partition_replica::{Limits, NodeConfig};
 
 use crate::client::Client;
 use crate::cluster::{Cluster, flushing_timeouts, wait_until};
@@ -211,24 +209,9 @@ fn entry_that_panics_everywhere_halts_only_its_group_until_it_is_skipped() {
     }
 }
 
-/// The cluster is at the level of the last release, as it is when a new program is installed to get it going again.
 #[test]
 fn skipped_contribution_is_refused_by_all_destinations_and_unlocks_their_keys() {
-    let limits = Limits {
-        state_memory_bytes: 16 << 20,
-        log_segment_bytes: 24 << 20,
-        ..Limits::default()
-    };
-    let cluster = Cluster::stopped(flushing_timeouts(), limits, 0);
-    for node in 1..=3 {
-        cluster.start_configured(
-            node,
-            NodeConfig {
-                founding_level: Level(4),
-                ..cluster.config(node)
-            },
-        );
-    }
+    let cluster = Cluster::start_with(flushing_timeouts());
     let mut client = Client::open(&cluster, 1);
     let (dir, far) = (
         client.placed_directory(&cluster, GROUP.0),
@@ -250,5 +233,4 @@ fn skipped_contribution_is_refused_by_all_destinations_and_unlocks_their_keys() 
     assert_eq!(client.submit(&cluster, &link).0, Err(SKIPPED));
     client.create(&cluster, far, "link", NewNode::File, far.home);
     cluster.check_digests();
-    assert!(cluster.statuses(GROUP).values().all(|status| status.level == 5));
 }

@@ -17,3 +17,4 @@ mod measure;
 mod members;
 mod reads;
 mod tenants;
+mod upgrades;

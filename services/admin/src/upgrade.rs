@@ -1,18 +1,19 @@
-//! Raises the groups' level once all nodes support it.
+//! Finishes an upgrade: raises the groups' level once all nodes and clients support it.
 //!
-//! A group's *level* is its feature version: what its log may contain, and what the records do.
+//! A group's *level* is its feature version: what its log may contain, and what the records do. From the raise on, the
+//! nodes refuse every program of the previous release. So the operator first learns which of those are still connected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cluster::config::Group;
+use cluster::config::{Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
-use fs_client::connect::client_failure;
+use cluster::text::plain;
 use metadata::wire::operate::{Operated, Operation, Refusal};
 use metadata::wire::protocol::Reply;
 use multicast::Level;
-use multicast::ids::{GroupId, ReplicaId};
-use partition_replica::status::NodeStatus;
+use multicast::ids::ReplicaId;
+use partition_replica::status::{NodeStatus, OlderClient, UpgradeObstacle};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -22,6 +23,36 @@ use crate::promises::Enforcer;
 /// How long a group may take to raise its level: an election may be in progress.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(200);
+/// A node takes 5 s to notice that a client has ended without closing its connection.
+const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// A program of the previous release, with the nodes to which it is connected.
+pub struct ConnectedClient {
+    /// What the nodes know about it.
+    pub client: OlderClient,
+    /// The names of those nodes.
+    pub nodes: Vec<String>,
+}
+
+impl ConnectedClient {
+    /// The client in a message.
+    fn description(&self) -> String {
+        let origin = format!("{} at {}", plain(&self.client.certificate), self.client.address);
+        match &self.client.label {
+            Some(label) => format!("{} ({origin})", plain(label)),
+            None => origin,
+        }
+    }
+
+    fn to_json(&self) -> Value {
+        json!({
+            "certificate": self.client.certificate,
+            "address": self.client.address,
+            "label": self.client.label,
+            "nodes": self.nodes,
+        })
+    }
+}
 
 /// The statuses of all nodes that answer.
 pub struct Survey<'a> {
@@ -58,29 +89,93 @@ impl<'a> Survey<'a> {
         primary_of(group.id, statuses).map(|primary| primary.status.level)
     }
 
-    /// Why the upgrade cannot be finished now, if it cannot.
+    /// The programs of the previous release that are connected. Nodes of that release report none.
+    pub fn older_clients(&self) -> Vec<ConnectedClient> {
+        // A program reaches all nodes from one address, and only some of them may have heard its label.
+        let mut by_address: BTreeMap<&str, ConnectedClient> = BTreeMap::new();
+        for status in self.nodes.values() {
+            for client in &status.older_clients {
+                let connected = by_address.entry(&client.address).or_insert_with(|| ConnectedClient {
+                    client: client.clone(),
+                    nodes: Vec::new(),
+                });
+                connected.nodes.push(status.name.clone());
+                if client.label.is_some() {
+                    connected.client.label.clone_from(&client.label);
+                }
+            }
+        }
+        by_address.into_values().collect()
+    }
+
+    /// What keeps the groups of an earlier release from raising their levels by themselves, if anything does.
+    pub fn awaited_nodes(&self) -> Option<&UpgradeObstacle> {
+        self.nodes.values().find_map(|status| status.upgrade_obstacle.as_ref())
+    }
+
+    /// Why the upgrade cannot be finished now without force, if it cannot.
     pub fn obstacle(&self) -> Option<Failure> {
-        self.operator
-            .cluster
+        self.older_node_obstacle()
+            .or_else(|| self.silent_node_obstacle())
+            .or_else(|| self.client_obstacle())
+    }
+
+    fn older_node_obstacle(&self) -> Option<Failure> {
+        let older = self
             .nodes
-            .iter()
-            .find_map(|node| match self.knows(node.id) {
-                None => {
-                    let problem = format!(
-                        "node {} does not answer, so its version is unknown: start it, or remove it from the cluster",
-                        node.name
-                    );
-                    Some(Failure::new(ErrorKind::Unavailable, problem))
-                }
-                Some(known) if known < Level::NEWEST.0 => {
-                    let problem = format!(
-                        "node {} still runs an older version: install the new one and restart the node",
-                        node.name
-                    );
-                    Some(Failure::new(ErrorKind::Conflict, problem))
-                }
-                Some(_) => None,
-            })
+            .values()
+            .find(|status| status.newest_level < Level::NEWEST.0)?;
+        // Restarting the nodes one by one would take a cluster below the previous level out of service.
+        let problem = match self.awaited_nodes() {
+            Some(obstacle) => obstacle.to_string(),
+            None => format!(
+                "node {} still runs an older version: install the new one and restart the node",
+                older.name
+            ),
+        };
+        Some(Failure::new(ErrorKind::Conflict, problem))
+    }
+
+    /// The first node that has not answered.
+    pub fn silent_node(&self) -> Option<&Node> {
+        let mut nodes = self.operator.cluster.nodes.iter();
+        nodes.find(|node| self.knows(node.id).is_none())
+    }
+
+    fn silent_node_obstacle(&self) -> Option<Failure> {
+        let silent = self.silent_node()?;
+        let problem = format!(
+            "node {} does not answer, so its version is unknown: start it with this version, or go on without it by \
+             `globalfs upgrade finish --force`",
+            silent.name
+        );
+        Some(Failure::new(ErrorKind::Unavailable, problem))
+    }
+
+    fn client_obstacle(&self) -> Option<Failure> {
+        if self.is_beyond_rollback() {
+            return None;
+        }
+        let clients = self.older_clients_in_words()?;
+        let problem = format!(
+            "these programs still run the previous release: {clients}. Reload or restart them with the new one. \
+             `globalfs upgrade finish --force` cuts them off, and they lose the changes that they have not committed"
+        );
+        Some(Failure::new(ErrorKind::Conflict, problem))
+    }
+
+    fn older_clients_in_words(&self) -> Option<String> {
+        let descriptions: Vec<String> = self.older_clients().iter().map(ConnectedClient::description).collect();
+        if descriptions.is_empty() {
+            return None;
+        }
+        Some(descriptions.join(", "))
+    }
+
+    /// Whether any replica is at the newest level. Nodes then refuse the previous release already.
+    pub fn is_beyond_rollback(&self) -> bool {
+        let mut replicas = self.nodes.values().flat_map(|status| &status.groups);
+        replicas.any(|replica| replica.level >= Level::NEWEST.0)
     }
 
     /// Whether all groups are at the newest level.
@@ -109,27 +204,91 @@ impl<'a> Survey<'a> {
             "can_finish": self.obstacle().is_none(),
             "nodes": nodes.collect::<Vec<_>>(),
             "groups": groups.collect::<Vec<_>>(),
+            "older_clients": self.older_clients().iter().map(ConnectedClient::to_json).collect::<Vec<_>>(),
+            "obstacle": self.obstacle().map(|obstacle| obstacle.message()),
         })
     }
 }
 
-/// Raises all groups to the newest level, provided that every node supports it. Then records the promises of older
-/// releases, and warns of those that are broken.
+/// Raises all groups to the newest level, provided that every node and every connected client supports it. Then warns
+/// of the promises that are broken.
 pub async fn finish(operator: &Operator<'_>) -> Result {
-    if let Some(obstacle) = Survey::make(operator).await.obstacle() {
+    let survey = survey_after_departures(operator).await;
+    if let Some(obstacle) = survey.obstacle() {
         return Err(obstacle);
     }
+
+    let level = Level::NEWEST;
     for group in &operator.cluster.groups {
-        raise(operator, group).await?;
+        raise(operator, group, Operation::RaiseLevel { group: group.id, level }).await?;
+    }
+    warn_of_refused_clients(&Survey::make(operator).await);
+    check_promises(operator).await
+}
+
+/// As [`finish`], although clients of the previous release are connected, or nodes do not answer.
+pub async fn force(operator: &Operator<'_>) -> Result {
+    let survey = Survey::make(operator).await;
+    if survey.is_empty() {
+        let problem = "no node answers: start the nodes with this version, and see `globalfs status`";
+        return Err(Failure::new(ErrorKind::Unavailable, problem));
+    }
+    if let Some(obstacle) = survey.older_node_obstacle() {
+        return Err(obstacle);
     }
 
+    // Without its quorum a group has no primary, and waiting for one would only hold up the others.
+    let level = Level::NEWEST;
+    let mut passed_over = Vec::new();
+    for group in &operator.cluster.groups {
+        if survey.silent_node().is_some() && survey.level(group).is_none() {
+            passed_over.push(group.name.as_str());
+        } else {
+            raise(operator, group, Operation::ForceLevel { group: group.id, level }).await?;
+        }
+    }
+    warn_of_refused_clients(&survey);
+
+    if !passed_over.is_empty() {
+        let problem = format!(
+            "these groups have no primary, and keep their level: {}. All others are at level {level}. Start the missing \
+             nodes, or see `globalfs group recover --help`, and then repeat this command",
+            passed_over.join(", ")
+        );
+        return Err(Failure::new(ErrorKind::Incomplete, problem));
+    }
+    check_promises(operator).await
+}
+
+/// A survey that lists no client which had ended before the command began.
+async fn survey_after_departures<'a>(operator: &'a Operator<'a>) -> Survey<'a> {
+    let until = Instant::now() + DEPARTURE_TIMEOUT;
+    loop {
+        let survey = Survey::make(operator).await;
+        if survey.client_obstacle().is_none() || Instant::now() >= until {
+            return survey;
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Without force, these are the clients that have connected between the survey and the raise.
+fn warn_of_refused_clients(survey: &Survey<'_>) {
+    if let Some(clients) = survey.older_clients_in_words() {
+        survey.operator.progress.warn(format!(
+            "these programs run the previous release, and are refused until you reload or restart them: {clients}"
+        ));
+    }
+}
+
+/// Records the promises of older releases, unless the nodes have done so, and warns of those that are broken.
+async fn check_promises(operator: &Operator<'_>) -> Result {
     let Operator {
         client,
         cluster,
         progress,
         ..
     } = *operator;
-    client.level(GroupId::GLOBAL).await.map_err(client_failure)?;
     Enforcer {
         client,
         cluster,
@@ -150,7 +309,7 @@ pub async fn finish(operator: &Operator<'_>) -> Result {
 }
 
 /// Repeats the request until the primary reports the new level: another primary may discard a logged record.
-async fn raise(operator: &Operator<'_>, group: &Group) -> Result {
+async fn raise(operator: &Operator<'_>, group: &Group, operation: Operation) -> Result {
     let until = Instant::now() + RETRY_TIMEOUT;
     let mut problem = String::new();
     loop {
@@ -165,11 +324,7 @@ async fn raise(operator: &Operator<'_>, group: &Group) -> Result {
             );
             return Err(Failure::new(ErrorKind::Unavailable, problem));
         }
-        let operation = Operation::RaiseLevel {
-            group: group.id,
-            level: Level::NEWEST,
-        };
-        match operator.client.operate(primary.node, operation).await {
+        match operator.client.operate(primary.node, operation.clone()).await {
             Ok(Reply::Operated(Operated::Logged(_))) => {
                 "the change of level has not been committed".clone_into(&mut problem)
             }

@@ -7,6 +7,7 @@ mod library;
 mod machines;
 mod output;
 mod reload;
+mod upgrades;
 mod volumes;
 
 use std::fs;

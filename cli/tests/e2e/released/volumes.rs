@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
-use serde_json::Value;
+use multicast::Level;
 use test_tier::HANG;
 
-use super::{json, unpack};
+use super::{json, unpack, upgrades};
 use crate::common::cluster::{Cluster, Options, REGIONS, binary, eventually, run_ok};
 
 /// A release, and how its `globalfs up` made a cluster.
@@ -22,7 +22,7 @@ struct Release {
     members: usize,
     /// It has the snapshot `v1`, the encrypted subvolume `/eu/secret`, and a backup.
     has_history: bool,
-    /// The subjects of the promises that it has recorded.
+    /// The subjects of the promises that it has recorded, or that follow from its policies.
     promises: &'static [&'static str],
 }
 
@@ -57,6 +57,13 @@ const FOURTH: Release = Release {
 const FIFTH: Release = Release {
     commit: "9f7c643c",
     level: 7,
+    members: 3,
+    has_history: true,
+    promises: &["/eu/shared", "/orders", "group us"],
+};
+const SIXTH: Release = Release {
+    commit: "bb2cc854",
+    level: 8,
     members: 3,
     has_history: true,
     promises: &["/eu/shared", "/orders", "group us"],
@@ -177,27 +184,35 @@ fn members(cluster: &Cluster) -> usize {
 }
 
 fn check_promises(cluster: &Cluster, release: &Release) {
-    if release.promises.is_empty() {
-        return;
-    }
-
-    let report = json(cluster, "doctor");
+    // The nodes derive those of a release that has recorded none.
+    let report = eventually("the promises to be recorded", || {
+        let output = cluster.globalfs(&["doctor", "--json"]);
+        let report = String::from_utf8(output.stdout).unwrap();
+        if !output.status.success() || report.contains("not recorded yet") {
+            eprintln!("{report}");
+            return None;
+        }
+        serde_json::from_str::<serde_json::Value>(&report).ok()
+    });
     let promises = report["promises"].as_array().unwrap().iter();
     let told: Vec<_> = promises.map(|promise| promise["subject"].as_str().unwrap()).collect();
     assert_eq!(told, release.promises, "{report}");
 }
 
+/// The previous release's volume waits for the operator. All earlier ones have raised themselves.
 fn upgrade(cluster: &Cluster, release: &Release) {
-    let newest = u64::from(multicast::Level::NEWEST.0);
-    // The latest release has nothing to finish until there is a newer level.
-    let is_behind = newest > release.level;
     let told = eventually("all nodes to support the newest level", || {
-        Some(json(cluster, "upgrade status")).filter(|told| told["can_finish"] == true || told["finished"] == true)
+        Some(json(cluster, "upgrade status")).filter(|told| told["can_finish"] == true)
     });
-    assert_eq!(told["finished"], Value::Bool(!is_behind), "{told}");
+    if release.level == u64::from(Level::PREVIOUS.0) {
+        assert_eq!(told["finished"], false, "{told}");
+        assert_eq!(level(cluster), release.level, "the old program could still go on");
+        json(cluster, "upgrade finish");
+    }
 
-    json(cluster, "upgrade finish");
-    eventually("the newest level", || (level(cluster) == newest).then_some(()));
+    eventually("the newest level", || {
+        Some(json(cluster, "upgrade status")).filter(|told| told["finished"] == true)
+    });
     json(cluster, "upgrade finish");
 }
 
@@ -216,12 +231,7 @@ fn volume_opens(release: &Release, state: &str) {
     };
     let mut cluster = Cluster::up_in(Options::default(), folder);
     check(&cluster, "opened", "eu");
-    assert_eq!(
-        level(&cluster),
-        release.level,
-        "the program alone changes nothing: the old one could still go on"
-    );
-    assert_eq!(members(&cluster), release.members, "nor does it add learners");
+    assert_eq!(members(&cluster), release.members, "the program adds no learners");
     check_promises(&cluster, release);
     let changed = cluster.path("us", "us");
     fs::write(changed.join("new"), "new").unwrap();
@@ -272,6 +282,7 @@ fn backup_restores(release: &Release, state: &str) {
     let cluster = Cluster::up_in(Options::default(), folder);
     check_tree(&cluster, &cluster.mount("us"), "expected.txt", "restored");
     check_snapshot_and_encryption(&cluster, "restored");
+    check_promises(&cluster, release);
 }
 
 #[test]
@@ -317,13 +328,28 @@ fn killed_volume_of_the_fourth_release_opens_and_restores() {
     backup_restores(&FOURTH, "killed");
 }
 
+/// One test, because both clusters need the same ports.
 #[test]
-fn stopped_volume_of_the_fifth_release_opens_and_upgrades() {
+fn stopped_volume_of_the_fifth_release_upgrades_also_without_a_node() {
     volume_opens(&FIFTH, "stopped");
+    upgrades::missing_node_is_named_and_can_be_passed_over("9f7c643c-stopped");
 }
 
 #[test]
 fn killed_volume_of_the_fifth_release_opens_and_restores() {
     volume_opens(&FIFTH, "killed");
     backup_restores(&FIFTH, "killed");
+}
+
+/// One test, because both clusters need the same ports.
+#[test]
+fn stopped_volume_of_the_sixth_release_upgrades_also_past_an_older_client() {
+    volume_opens(&SIXTH, "stopped");
+    upgrades::older_client_holds_up_the_finish_and_is_refused_afterwards("bb2cc854-stopped");
+}
+
+#[test]
+fn killed_volume_of_the_sixth_release_opens_and_restores() {
+    volume_opens(&SIXTH, "killed");
+    backup_restores(&SIXTH, "killed");
 }

@@ -31,10 +31,6 @@ const FORBIDDEN: ReadResult = Err(OpError::Errno(Errno::Forbidden));
 pub enum Viewer<'a> {
     /// A client that may read everything.
     Trusted,
-    /// A trusted client whose release could not decode slices, so it gets them without their sources.
-    WithoutSources,
-    /// As `WithoutSources`, and its release would take encrypted blobs for a file's bytes, so it is refused their content.
-    Outdated,
     /// A tenant with this grant.
     Tenant(&'a Grant),
 }
@@ -44,13 +40,6 @@ impl Viewer<'_> {
     pub(crate) fn read(self, store: &dyn Store, group: GroupId, op: &ReadOp) -> Result<ReadResult, Error> {
         let mut result = match self {
             Viewer::Trusted => return read_rows(store, group, op),
-            Viewer::WithoutSources => read_rows(store, group, op)?,
-            Viewer::Outdated => match read_rows(store, group, op)? {
-                Ok(ReadAnswer::Content { attr, .. }) if attr.label().is_encrypted() => {
-                    Err(OpError::Errno(Errno::AccessDenied))
-                }
-                result => result,
-            },
             Viewer::Tenant(grant) => TenantReader { store, group, grant }.read(op)?,
         };
         result.iter_mut().for_each(ReadAnswer::hide_sources);

@@ -11,7 +11,7 @@
 //! 3. When all holdings have passed the removal, the primary logs a [`Decision`] for many inodes at once. It deletes
 //!    those that nobody has listed. The others get holders, which release them as on lower levels.
 //!
-//! A session that sends no holding in time, because it is cut off or of an older release, becomes a holder of all
+//! A session that sends no holding in time, because it is cut off or has too many open files, becomes a holder of all
 //! inodes in the decision.
 
 use multicast::ids::{LogIndex, SessionId};

@@ -1,8 +1,7 @@
 //! Operator requests to a node, and their results. Most query or change the members of groups. The others repair a
 //! replica, raise a group's level, list or purge the remains of deleted data, or probe the buckets.
 //!
-//! A *level* is a group's feature version, and a *dialect* is a connection's protocol version. An *incarnation*
-//! distinguishes a replica from earlier ones on the same node.
+//! A *level* is a group's feature version. An *incarnation* distinguishes a replica from earlier ones on the same node.
 
 use multicast::ids::{GroupId, Incarnation, Level, LogIndex, ReplicaId};
 use multicast::membership::{ChangeRefused, ForceRefused, MemberChange, Membership};
@@ -107,7 +106,7 @@ pub enum Operation {
         /// The entry.
         index: LogIndex,
     },
-    /// Asks what the node's replica has not deleted yet. Requires dialect 6, as does `Purge`.
+    /// Asks what the node's replica has not deleted yet.
     Leftovers {
         /// The group.
         group: GroupId,
@@ -120,12 +119,12 @@ pub enum Operation {
         /// For each group, a committed entry.
         through: Vec<(GroupId, LogIndex)>,
     },
-    /// Has the node probe all buckets now. Any client but a tenant may ask a node that knows level 7.
+    /// Has the node probe all buckets now. Any client but a tenant may ask for that.
     ProbeBuckets {
         /// Also look for a sample of the blobs.
         samples: bool,
     },
-    /// As [`Operation::Change`], unless the members have changed since it was planned. Requires dialect 7.
+    /// As [`Operation::Change`], unless the members have changed since it was planned.
     ChangeFrom {
         /// The group.
         group: GroupId,
@@ -134,12 +133,20 @@ pub enum Operation {
         /// The change to make.
         change: MemberChange,
     },
-    /// As [`Operation::Unhost`], also for a replica that a failover has left behind. Requires dialect 8.
+    /// As [`Operation::Unhost`], also for a replica that a failover has left behind.
     Discard {
         /// The group.
         group: GroupId,
         /// Its present members.
         members: Membership,
+    },
+    /// As [`Operation::RaiseLevel`], also while members are unreachable. They are refused if they return with a program
+    /// that does not know the level. Only for nodes that support level 9.
+    ForceLevel {
+        /// The group.
+        group: GroupId,
+        /// The level.
+        level: Level,
     },
 }
 
@@ -177,6 +184,7 @@ impl Operation {
             | Operation::Rebuild { group, .. }
             | Operation::Skip { group, .. }
             | Operation::Leftovers { group, .. }
+            | Operation::ForceLevel { group, .. }
             | Operation::RaiseLevel { group, .. } => group,
             Operation::Purge { .. } | Operation::ProbeBuckets { .. } => GroupId::GLOBAL,
         }

@@ -2,8 +2,8 @@
 //!
 //! The order of a node's messages matters: a [`ToClient::Event`] precedes every reply that depends on it.
 //!
-//! A connection's *dialect* is its protocol version: the newest that both ends know. A *stream* is the sequence of
-//! events in which a replica tells a subscribed client its progress and the keys that have changed.
+//! A *stream* is the sequence of events in which a replica tells a subscribed client its progress and the keys that
+//! have changed.
 
 use bytes::Bytes;
 use multicast::Elsewhere;
@@ -24,19 +24,6 @@ pub const CLIENT_PROTOCOL_VERSION: u16 = 6;
 /// The net channel kind of this protocol.
 pub const CLIENT_CHANNEL_KIND: u8 = 1;
 
-/// From this dialect on a node knows [`Request::Open`].
-pub const DIALECT_OF_MIRRORS: u16 = 4;
-/// From this dialect on a node knows [`Request::Holding`].
-pub const DIALECT_OF_HOLDINGS: u16 = 5;
-/// From this dialect on a node knows [`Request::Traffic`].
-pub const DIALECT_OF_TRAFFIC: u16 = 5;
-/// From this dialect on a node knows [`Request::ReportWriters`].
-pub const DIALECT_OF_WRITERS: u16 = 6;
-/// From this dialect on a node knows [`Request::ReportReads`].
-pub const DIALECT_OF_READS: u16 = 7;
-/// From this dialect on a survey distinguishes past versions of files from present ones.
-pub const DIALECT_OF_PAST_PIECES: u16 = 6;
-
 /// A session with more open inodes sends no [`Holding`], and releases each removed inode by an update.
 pub const HOLDING_INODES_MAX: usize = 1 << 16;
 
@@ -44,9 +31,13 @@ pub const HOLDING_INODES_MAX: usize = 1 << 16;
 /// reopened its session since first sending it.
 pub const STALE: &str = "the client has acknowledged this sequence already";
 
-/// The text of [`Reply::Unavailable`] for an update that a replica has accepted, and that may still execute. Nodes of
-/// all releases send these words.
+/// The text of [`Reply::Unavailable`] for an update that a replica has accepted, and that may still execute. Clients
+/// compare the words.
 pub const STILL_PENDING: &str = "the update waits for others";
+
+/// The text of [`Reply::Invalid`] for a client whose program does not know the cluster's level.
+pub const OUTDATED: &str = "the cluster was upgraded, and no longer serves this release of globalfs: install the new \
+                            one on this machine, then run `globalfs reload` for mounts, and restart other programs";
 
 /// A message from a client to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,12 +107,11 @@ pub enum Request {
     /// An operator's request.
     Operate(Operation),
     /// A mount without a session has these files open; its region's node keeps them for a while. Answered by
-    /// [`Reply::Alive`]. Only where the connection's dialect is [`DIALECT_OF_MIRRORS`] or higher.
+    /// [`Reply::Alive`].
     Open(Vec<InodeId>),
-    /// Tells a voter which removed files the session may need. Answered by [`Reply::Alive`]. Only where the
-    /// connection's dialect is [`DIALECT_OF_HOLDINGS`] or higher.
+    /// Tells a voter which removed files the session may need. Answered by [`Reply::Alive`].
     Holding(Holding),
-    /// The first request on a tenant's channel. This and the next two need dialect 5.
+    /// The first request on a tenant's channel.
     Introduce(Introduction),
     /// A key of an encrypted subvolume.
     Key {
@@ -152,7 +142,7 @@ pub enum Request {
         /// Bytes written.
         written_bytes: u64,
     },
-    /// A client's updates since its last report. This and the next need [`DIALECT_OF_WRITERS`].
+    /// A client's updates since its last report.
     ReportWriters(Writers),
     /// The sum of the reports that this node has received.
     Writers {
@@ -189,13 +179,12 @@ pub enum ToClient {
     /// A group's log has been applied up to `index` here.
     Event(Event),
     /// The levels of the groups that have replicas here. Sent first on a connection, and again before each `Alive`.
-    /// Only where the connection's dialect is 2 or higher.
     Levels(Vec<(GroupId, Level)>),
     /// Vouchers, with which a tenant proves that its files use blobs of another subvolume, as clones do. Sent before
     /// the reply that names these blobs.
     Vouchers(Vec<Voucher>),
     /// The generations of this node's replicas, before anything else from them. A forced change of membership begins a
-    /// new generation, which may reuse log indexes. Only where the connection's dialect is 8 or higher.
+    /// new generation, which may reuse log indexes.
     Generations(Vec<(GroupId, Generation)>),
 }
 
@@ -209,7 +198,7 @@ pub struct Event {
     /// Keys that the client has read and that have changed; it must drop them from its cache.
     pub invalidated: Vec<Key>,
     /// Those of `invalidated`, ascending, whose files have the same content, size and home as before. They stay
-    /// subscribed, so the client may keep those files' pages. Only for clients of dialect 8; the
+    /// subscribed, so the client may keep those files' pages. The
     /// [codec](crate::wire::codec::encode_to_client) appends the list to the message.
     #[serde(skip)]
     pub same_content: Vec<Key>,

@@ -3,6 +3,7 @@
 use metadata::read::answer::read_as;
 use metadata::read::viewer::Viewer;
 use metadata::rows::copies;
+use metadata::wire::access::{Grant, Right};
 use metadata::wire::copies::{Claim, CopyReport, Direction, PolicyChange};
 use metadata::wire::op::{Change, FsOp, SetAttr};
 use metadata::wire::outcome::{Done, Errno, OpError, Outcome};
@@ -339,14 +340,18 @@ fn shared_slice_counts_once_and_until_its_last_reference() {
 }
 
 #[test]
-fn older_client_gets_no_source_and_cannot_share_the_slice() {
+fn tenant_gets_no_source_and_cannot_share_the_slice() {
     let (mut cluster, file) = with_import();
     let read = ReadOp::Content {
         ino: file.ino,
         offset: 0,
         len: SIZE,
     };
-    let answer = read_as(&cluster.stores[&HERE], HERE, &read, Viewer::WithoutSources).unwrap();
+    let grant = Grant {
+        rights: [(slice(1).id.label(), Right::Write)].into(),
+        ..Grant::default()
+    };
+    let answer = read_as(&cluster.stores[&HERE], HERE, &read, Viewer::Tenant(&grant)).unwrap();
     let Ok(ReadAnswer::Content {
         content: Content::Extents { mut extents, .. },
         ..

@@ -1670,6 +1670,11 @@ fn golden() -> String {
     };
     let read = postcard::to_allocvec(&(ReadOp::Logged { ino: InodeId(3) }, ReadAnswer::Logged(Some(file)))).unwrap();
     writeln!(text, "logged {}", hex(&read)).unwrap();
+    let forced = Operation::ForceLevel {
+        group: GroupId(1),
+        level: Level(9),
+    };
+    writeln!(text, "forced level {}", hex(&postcard::to_allocvec(&forced).unwrap())).unwrap();
     text
 }
 

@@ -59,6 +59,8 @@ pub struct Options {
     /// Logs are cut when they have more entries.
     pub log_entries_max: u64,
     pub founding_level: multicast::Level,
+    /// See [`Timing::pace_ms`].
+    pub pace_ms: u64,
 }
 
 impl Options {
@@ -102,6 +104,7 @@ impl Options {
             auto_replace: true,
             log_entries_max: 16 << 20,
             founding_level: multicast::Level::FIRST,
+            pace_ms: Timing::default().pace_ms,
         }
     }
 
@@ -142,6 +145,7 @@ impl Options {
             auto_replace: true,
             log_entries_max: 16 << 20,
             founding_level: multicast::Level::FIRST,
+            pace_ms: Timing::default().pace_ms,
         }
     }
 }
@@ -313,6 +317,7 @@ impl Sim {
                 };
                 config.timing = Timing {
                     return_ms: 3_000,
+                    pace_ms: options.pace_ms,
                     ..Timing::default()
                 };
                 let skew = 1_000_000 * MS + rnd.below(options.skew_ms * MS + 1);

@@ -8,8 +8,8 @@ use multicast::Time;
 use multicast::ids::{GroupId, ReplicaId};
 use multicast::message::Message;
 
+use super::node_messages::{CLOCK_ANSWER, CLOCK_QUESTION};
 use super::{Outbox, Router};
-use crate::compatibility::peer_messages::{CLOCK_ANSWER, CLOCK_QUESTION};
 use crate::group::mailbox::Input;
 
 impl Router {

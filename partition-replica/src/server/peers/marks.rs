@@ -5,8 +5,7 @@
 //! repeated in the frame when it has changed. Messages are delivered only if this node has registered that process.
 //!
 //! A process normally registers when it starts. If this node was unreachable then, it holds the process's frames, and
-//! exchanges [`Notice`]s with it to register it now. A notice only ever answers a mark or another notice, so older
-//! releases, which send no marks, get none.
+//! exchanges [`Notice`]s with it to register it now.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -18,7 +17,7 @@ use replica::identity::{Question, Refusal, Starts};
 use serde::{Deserialize, Serialize};
 
 use super::Router;
-use crate::compatibility::peer_messages::{MARK, decode_mark};
+use super::node_messages::{MARK, decode_mark};
 
 /// The first byte of a frame that holds a [`Notice`].
 pub(super) const NOTICE: u8 = 2;

@@ -16,7 +16,7 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::Context;
 use bytes::Bytes;
-use cluster::config::{Cluster, KEY_FILE, TOOL_CLIENT};
+use cluster::config::{Cluster, Group, KEY_FILE, TOOL_CLIENT};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use datastore::Bucket;
@@ -27,9 +27,8 @@ use maintenance::backup::names::Lineage;
 use metadata::rows::backup;
 use metadata::rows::store::{BatchStore, Overlay};
 use metadata::wire::access::{Access, Secret};
-use multicast::OrderState;
 use multicast::ids::GroupId;
-use multicast::levels::HISTORY_LEVEL;
+use multicast::{Level, OrderState};
 use net::{CertificateStatus, Role};
 
 use super::rebuild::{self, Findings, Plan, Rebuilt, rebuild};
@@ -353,8 +352,7 @@ async fn upload(
         let is_near = |region: &str| cluster.voters(group).any(|voter| voter.region == region);
         let has_near = archives.iter().any(|(region, _)| is_near(region));
         for (_, archive) in archives.iter().filter(|(region, _)| !has_near || is_near(region)) {
-            let level = group.founded.map_or(HISTORY_LEVEL, |founded| founded.level);
-            let order = OrderState::restored(group.id, level, rebuilt.target.founding_moment());
+            let order = OrderState::restored(group.id, restored_level(group), rebuilt.target.founding_moment());
             let state = rebuilt.states[&group.id].clone();
             let write = archive.put_checkpoint(
                 (
@@ -374,4 +372,15 @@ async fn upload(
         counter.advance(1);
     }
     Ok(())
+}
+
+/// The level at which a restored group begins. Nodes serve none below the previous release's, and would wait for each
+/// other to raise it, whereas a restore is often begun with a few. No log record is needed: all replicas load one state.
+///
+/// The topology keeps the level of the backup, which tells the nodes what they have yet to migrate.
+fn restored_level(group: &Group) -> Level {
+    match group.founded {
+        Some(founded) if founded.level >= Level::PREVIOUS => founded.level,
+        _ => Level::NEWEST,
+    }
 }

@@ -10,7 +10,6 @@ use cluster::config::{Cluster, Region, place_of};
 use cluster::error::{ErrorKind, Failure, Result};
 use datastore::BucketConfig;
 use multicast::ids::{GroupId, Level, ReplicaId};
-use multicast::levels::HISTORY_LEVEL;
 
 use crate::config_file;
 
@@ -26,7 +25,7 @@ pub(super) fn topology(
         .groups
         .iter()
         .map(|group| Level(group.level))
-        .fold(HISTORY_LEVEL, Level::max);
+        .fold(Level::FIRST, Level::max);
     let emptied = Topology {
         nodes: Vec::new(),
         revoked: BTreeSet::new(),

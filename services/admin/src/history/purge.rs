@@ -148,11 +148,12 @@ struct Purge<'a> {
 impl Purge<'_> {
     async fn check_nodes(&self) -> Result {
         let survey = Survey::make(self.operator).await;
-        if let Some(obstacle) = survey.obstacle() {
-            return Err(Failure::new(
-                obstacle.kind,
-                format!("a purge needs all nodes, but {}", obstacle.message()),
-            ));
+        if let Some(node) = survey.silent_node() {
+            let problem = format!(
+                "a purge needs all nodes, but node {} does not answer: start it, or remove it from the cluster",
+                node.name
+            );
+            return Err(Failure::new(ErrorKind::Unavailable, problem));
         }
         Ok(())
     }

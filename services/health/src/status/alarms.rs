@@ -70,6 +70,17 @@ fn superseded(nodes: &[NodeReport<'_>]) -> Vec<Alarm> {
         .collect()
 }
 
+/// The nodes for which the groups of an earlier release wait before they raise their levels.
+fn awaited_upgrade(nodes: &[NodeReport<'_>]) -> Option<Alarm> {
+    let mut statuses = nodes.iter().flat_map(|node| &node.answer);
+    let obstacle = statuses.find_map(|status| status.upgrade_obstacle.as_ref())?;
+    Some(Alarm {
+        is_problem: true,
+        what: obstacle.problem(),
+        action: obstacle.remedy(),
+    })
+}
+
 /// The findings that are not about promises.
 pub(crate) fn of_machines(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<Alarm> {
     list(cluster, nodes, groups, voters::alarms(cluster, groups))
@@ -107,6 +118,7 @@ fn list(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>], o
         .alarms(cluster)
         .into_iter()
         .chain(superseded(nodes))
+        .chain(awaited_upgrade(nodes))
         .chain(halts)
         .chain(problems)
         .chain(clones::alarms(cluster, nodes))

@@ -15,7 +15,7 @@ use fs_client::connect::{self, ClientOptions, client_failure};
 use maintenance_core::ownership::Founding;
 use multicast::ids::GroupId;
 use partition_replica::LedGroup;
-use partition_replica::compatibility::founding_id;
+use partition_replica::founding_id;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;

@@ -25,7 +25,7 @@ use metadata::wire::read::{ReadAnswer, ReadOp};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 use partition_replica::NodeStatus;
-use partition_replica::compatibility::founding_id;
+use partition_replica::founding_id;
 use partition_replica::status::ReplicaRole;
 use tokio::time::timeout;
 

@@ -68,7 +68,7 @@ impl Namespace<'_> {
     }
 
     /// Refuses the import of a slice from a closed source. Also refuses to share an unadopted slice by a descriptor
-    /// that lacks its source, which is the form that older clients and tenants get: nobody could read the new extent.
+    /// that lacks its source, which is the form that tenants get: nobody could read the new extent.
     /// `is_fresh` says that the blob is new with this update, and not shared from an existing extent.
     pub(super) fn check_slice(&self, blob: &BlobRef, is_fresh: bool) -> OpResult<()> {
         match blob.slice() {

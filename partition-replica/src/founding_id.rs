@@ -1,9 +1,8 @@
 //! The random number that tells two clusters apart that were founded from the same files and certificates.
 //!
-//! A `cluster.toml` may *found* (first start) a cluster at any feature level, even one that predates this id, so the id
-//! cannot have a kind of row of its own. It borrows one that all levels have. When the group `global` is told that a
-//! blob was deleted, it records the blob's writer as *retired*. So the id is stored as the writer of a made-up deleted
-//! blob, in a region that cannot exist. Every level keeps these rows for ever, and shows them to no mount.
+//! Releases have stored the id in a kind of row that all their levels had, and buckets are claimed with it. When the
+//! group `global` is told that a blob was deleted, it records the blob's writer as *retired*. So the id is stored as the
+//! writer of a made-up deleted blob, in a region that cannot exist. These rows stay for ever, and no mount sees them.
 //!
 //! An id has 24 bits that are all set, the low 8 bits of the number of the cluster's restore, and 32 random bits.
 
