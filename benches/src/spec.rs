@@ -166,7 +166,7 @@ pub struct Point {
     /// Voters of each region's group, all in that region, on as many machines.
     pub voters: usize,
     /// The groups that each region follows: all (`true`, as after `globalfs init`), those that the servers choose
-    /// (`"auto"`, as after `globalfs setup`), or none (`false`).
+    /// (`"auto"`, the default of clusters), or none (`false`).
     pub follow: Follow,
     /// Applications in each region, each with one operation under way.
     pub clients: usize,

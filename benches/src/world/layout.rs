@@ -2,7 +2,7 @@
 //! learners (non-voting replicas) that a real cluster would add.
 //!
 //! The `Point`, which has the settings of the run, decides on the learners. With `Follow::All` each region gets a
-//! replica of every group. With `Follow::Auto` the *planner* chooses them, as on the servers of `globalfs setup`.
+//! replica of every group. With `Follow::Auto` the *planner* chooses them, as in a real cluster.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -48,7 +48,7 @@ impl Layout {
             cluster: "lab".into(),
             regions: (0..point.regions).map(region).collect(),
             buckets: Vec::new(),
-            follow: point.follow == Follow::All,
+            follow: Follow::from(point.follow == Follow::All),
             wan_file: None,
             limits: Limits::default(),
             volume: Volume::default(),

@@ -104,7 +104,7 @@ pub struct GeoArgs {
     /// The regions have no learners of each other's groups, as after `init --no-follow`
     #[arg(long)]
     no_follow: bool,
-    /// The planner chooses the learners, as in a cluster of `setup`
+    /// The planner chooses the learners, as in a cluster by default
     #[arg(long, conflicts_with_all = ["no_follow", "real"])]
     follow_auto: bool,
     /// Applications in each region

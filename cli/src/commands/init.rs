@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use admin::init::{self, Layout};
 use clap::Args;
-use cluster::config::template;
+use cluster::config::{Follow, template};
 use cluster::error::Result;
 use serde_json::json;
 
@@ -22,7 +22,10 @@ use crate::output::{say, tell};
   globalfs init ./cluster --nodes-per-region 3 --listen '{node}.example.com' --bucket 's3://my-bucket-{region}'
 
 Then check the addresses and buckets in cluster.toml, copy it with tls/ca.crt and each machine's own certificate \
-and key to the machines, and run `globalfs node` and `globalfs mount` there.")]
+and key to the machines, and tls/content.keys to the nodes. Run `globalfs node` and `globalfs mount` there.
+
+The cluster is the same as that of `globalfs setup`, with history and the backup. Only its machines get their \
+certificates from you instead of joining with tokens, so no server needs the authority's key.")]
 pub struct InitArgs {
     /// The directory to write to; created if missing
     dir: PathBuf,
@@ -64,7 +67,7 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
         hosts: args.listen.clone(),
         buckets: args.bucket.clone(),
         port: args.port,
-        follow: !args.no_follow,
+        follow: if args.no_follow { Follow::Nothing } else { Follow::Auto },
     })?;
     // `false`: the nodes are not marked for their first start, so each needs `--found` then.
     let cluster = if args.encrypt {
@@ -113,6 +116,10 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
         );
     }
 
+    say!(
+        "give every node {}, and keep a copy away from them and the buckets: the backup is lost without it",
+        cluster.key_file().display()
+    );
     let name = &cluster.nodes[0].name;
     say!(
         "next, the first time on each machine: globalfs node --config {} --name {name} --found",
@@ -120,18 +127,6 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
     );
     say!(
         "once the nodes run: globalfs place apply --config {}",
-        cluster.file.display()
-    );
-    say!(
-        "give the nodes {}, and keep a copy away from them and the buckets",
-        cluster.key_file().display()
-    );
-    say!(
-        "then, before the first real file: globalfs backup on --config {} --key-saved",
-        cluster.file.display()
-    );
-    say!(
-        "and, to be able to undo mistakes: globalfs history on --config {} --window 1d",
         cluster.file.display()
     );
     Ok(Exit::Done)

@@ -15,6 +15,7 @@ mod cut;
 mod damage;
 mod destroying;
 mod failover;
+mod founding;
 mod fsck;
 mod growing;
 mod help;

@@ -251,7 +251,7 @@ fn up_refuses_what_cannot_work_before_it_starts_anything() {
     assert!(stderr(&output).contains("us,eu,ap"), "{}", stderr(&output));
     let output = up(&["--no-follow"]);
     assert!(
-        output.status.code() == Some(9) && stderr(&output).contains("follow = true"),
+        output.status.code() == Some(9) && stderr(&output).contains("without `follow = false`"),
         "{}",
         stderr(&output)
     );

@@ -30,7 +30,6 @@ class Bench:
         self._start()
         self._each(lambda cell: cell.prepare(self, f"c{self.cells.index(cell):03}"))
         self.operator.run("data status", "--wait")
-        self.operator.run("backup on", "--key-saved")
         self.operator.run("snapshot create", "/", "before")
         self.mount.catch_up()
 

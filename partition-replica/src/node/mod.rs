@@ -8,7 +8,7 @@ mod report;
 mod stop_signal;
 mod upgrade;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -138,6 +138,8 @@ pub(crate) struct NodeContext {
     /// The request of the last finished purge. Locked during one.
     purged: Mutex<Vec<(GroupId, LogIndex)>>,
     pub mirrors: Arc<Mirrors>,
+    /// The nodes whose own certificates have an operator's rights.
+    pub planning_nodes: RwLock<BTreeSet<String>>,
     pub access: Arc<AccessControl>,
     pub audit: Arc<Audit>,
     /// See [`Node::delegate`].
@@ -272,6 +274,7 @@ impl Node {
             compactor: Mutex::default(),
             backup: Mutex::default(),
             mirrors: Arc::default(),
+            planning_nodes: RwLock::default(),
             access: Arc::new(AccessControl::new(clock)),
             audit,
             delegates: Mutex::default(),
@@ -373,6 +376,11 @@ impl Node {
     /// Names the certificates of read-only mirrors, each with its region's number.
     pub fn set_read_only(&self, certificates: BTreeMap<net::PeerName, u16>) {
         self.shared.mirrors.set_read_only(certificates);
+    }
+
+    /// Names the nodes that may run the planner with their own certificates, and so get an operator's rights.
+    pub fn set_planning_nodes(&self, names: BTreeSet<String>) {
+        *self.shared.planning_nodes.write() = names;
     }
 
     /// Tells whether a mount without a session has lately reported a file as open.

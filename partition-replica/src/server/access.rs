@@ -12,6 +12,7 @@ use std::time::Duration;
 use metadata::rows::sessions::has_room_for_session;
 use metadata::wire::access::{Access, Denial, Introduction, KeyVersion, Secret};
 use metadata::wire::codec;
+use metadata::wire::operate::OPERATOR;
 use metadata::wire::protocol::{Reply, Request, ToClient, ToNode};
 use metadata::wire::subvolume::{Amount, Label, Room};
 use metadata::wire::types::TimeNs;
@@ -269,6 +270,16 @@ pub(super) fn refusal(shared: &NodeContext, client: &Client, request: &mut Reque
 /// True for a node that hosts replicas. Cache nodes have certificates of the same role.
 pub(super) fn is_member(shared: &NodeContext, client: &Client) -> bool {
     client.peer().role == Role::Node && shared.nodes.named(client.name()).is_some()
+}
+
+/// Whether the client may change members and the topology: it has the operator's certificate, or is a node that may run
+/// the planner.
+pub(super) fn is_operator(shared: &NodeContext, client: &Client) -> bool {
+    match client.peer().role {
+        Role::Client => client.name() == OPERATOR,
+        Role::Node => shared.planning_nodes.read().contains(client.name()),
+        _ => false,
+    }
 }
 
 fn not_yet(why: impl Into<String>) -> Reply {

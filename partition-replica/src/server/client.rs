@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 use metadata::read::viewer::Viewer;
 use metadata::wire::access::{Admission, SessionOwner};
 use metadata::wire::codec;
-use metadata::wire::operate::OPERATOR;
 use metadata::wire::protocol::{Reply, Request, ToClient};
 use multicast::Level;
 use net::latency::{Meter, Reading};
@@ -153,11 +152,6 @@ impl Client {
         self.admission().map_or(Duration::ZERO, |tenant| {
             self.budget.spend(requests, tenant.welcome.grant.limits.requests)
         })
-    }
-
-    /// True if the client has the operator certificate, which allows changing memberships.
-    pub fn is_operator(&self) -> bool {
-        self.peer.role == Role::Client && self.peer.name == OPERATOR
     }
 
     /// Sends the levels of the hosted groups.

@@ -1,4 +1,4 @@
-//! Membership queries and operators' requests. Every change requires the operator certificate.
+//! Membership queries and operators' requests. Every change requires an operator's rights.
 //!
 //! Requests for a replica's protocol, such as a change of members, go into that replica's mailbox with their `Ticket`,
 //! through which the client gets the reply. Requests that need the disk run on a blocking thread.
@@ -14,6 +14,7 @@ use metadata::wire::protocol::Reply;
 use multicast::Level;
 use multicast::ids::GroupId;
 
+use super::access;
 use super::client::Ticket;
 use crate::group::mailbox::Input;
 use crate::node::NodeContext;
@@ -49,7 +50,7 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
     let refuse = |ticket: Ticket, why| ticket.reply(Reply::Operated(Operated::Refused(why)));
     // Any client but a tenant may ask for a probe. Only a tenant's client has an admission.
     let is_harmless = matches!(operation, Operation::ProbeBuckets { .. }) && ticket.client().admission().is_none();
-    if !ticket.client().is_operator() && !is_harmless {
+    if !access::is_operator(shared, ticket.client()) && !is_harmless {
         tracing::warn!(
             peer = ticket.client().name(),
             ?operation,

@@ -405,17 +405,19 @@ fn handle(shared: &Arc<NodeContext>, request: Request, mut ticket: Ticket, burst
 
 /// The reason why this client may not send this command; `None` if it may.
 fn objection(shared: &NodeContext, client: &Client, command: &Command) -> Option<&'static str> {
-    if !client.is_operator() && (touches(command, key_topology()) || !shared.mirrors.allows(client.peer(), command)) {
+    if !access::is_operator(shared, client)
+        && (touches(command, key_topology()) || !shared.mirrors.allows(client.peer(), command))
+    {
         return Some("the client's certificate does not allow this update");
     }
     // A tenant's command has passed `access::refusal`, so if it touches this key, it is the join of a machine.
     if touches(command, key_access())
-        && !(client.is_operator() || access::is_member(shared, client) || client.admission().is_some())
+        && !(access::is_operator(shared, client) || access::is_member(shared, client) || client.admission().is_some())
     {
         return Some("the client's certificate does not allow changing tenants or keys");
     }
     // Operators run the command lines that `status` prints from these records.
-    if touches(command, key_records()) && !(client.is_operator() || access::is_member(shared, client)) {
+    if touches(command, key_records()) && !(access::is_operator(shared, client) || access::is_member(shared, client)) {
         return Some("the client's certificate does not allow recording commands or buckets");
     }
     None

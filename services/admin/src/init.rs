@@ -12,7 +12,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use cluster::config::template::{self, Plan};
-use cluster::config::{self, Cluster, Limits, TOOL_CLIENT, Volume};
+use cluster::config::{self, Cluster, Follow, Limits, TOOL_CLIENT, Volume};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::{BucketConfig, Keyring};
 use multicast::Level;
@@ -38,8 +38,8 @@ pub struct Layout {
     pub buckets: Vec<String>,
     /// The port of the first node on each host.
     pub port: u16,
-    /// Every region gets a replica of every group.
-    pub follow: bool,
+    /// The groups of which each region gets a replica.
+    pub follow: Follow,
 }
 
 /// Gives each node an address and each region a bucket.
@@ -303,7 +303,7 @@ pub fn plan_of_one_machine(regions: &[String], nodes_per_region: u16) -> Result<
         cluster: "globalfs".into(),
         regions,
         buckets: Vec::new(),
-        follow: true,
+        follow: Follow::Auto,
         wan_file: Some("net.wan".into()),
         limits: template::limits_of_one_machine(),
         volume: new_volume(),

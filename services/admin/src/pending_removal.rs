@@ -10,7 +10,7 @@
 //! The founding voter of a new group is named in the topology itself. That update cancels the announcement, and a
 //! removal fails if its checks have not seen the group.
 //!
-//! This does not cover `node remove --lost` in a cluster with a roster, where the node's replicas do not block the
+//! This does not cover `node remove --lost` without a drain, where the node's replicas do not block the
 //! removal.
 
 use std::time::Duration;

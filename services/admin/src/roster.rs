@@ -1,9 +1,9 @@
 //! Reads and edits the [roster](cluster::config::roster) for operators' commands, and checks that a node can be
 //! removed.
 //!
-//! Only a cluster of `globalfs setup` has a roster. It is the part of the topology that lists the accepted machines and
-//! tokens. It also restricts the *planner*, the task that chooses the members of groups: a *pinned* group has members
-//! that an operator has chosen, and a *drained* server gets no replicas.
+//! The roster is the part of the topology that lists the accepted machines and tokens, if machines join by tokens. It
+//! also restricts the *planner*, the task that chooses the members of groups: a *pinned* group has members that an
+//! operator has chosen, and a *drained* server gets no replicas.
 
 use std::time::Duration;
 
@@ -24,25 +24,24 @@ use tokio::time::timeout;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn no_roster() -> Failure {
-    let problem = "this needs a cluster of `globalfs setup`; in one of `init` or `up`, see `globalfs node add` and `globalfs identity issue`, and copy the files";
+    let problem =
+        "the planner has not begun: see `globalfs status`, and after an upgrade run `globalfs upgrade finish`";
     Failure::new(ErrorKind::Conflict, problem)
 }
 
-/// Returns the roster. Fails if the cluster has none, or if `cluster` lacks it because no server has answered.
+/// Returns the roster of a cluster whose machines join by tokens. Fails in any other, or if `cluster` lacks the roster
+/// because no server has answered.
 pub fn of(cluster: &Cluster) -> Result<&Roster> {
-    let silence = || {
-        Failure::new(
-            ErrorKind::Unavailable,
-            "no server answers with the cluster's roster: see `globalfs status`",
-        )
-    };
-    cluster.roster.as_deref().ok_or_else(|| {
-        if cluster.enrolment.is_some() {
-            silence()
-        } else {
-            no_roster()
-        }
-    })
+    if let Some(roster) = cluster.token_roster() {
+        return Ok(roster);
+    }
+    if cluster.enrolment.is_some() {
+        let problem = "no server answers with the cluster's roster: see `globalfs status`";
+        return Err(Failure::new(ErrorKind::Unavailable, problem));
+    }
+    let problem = "this needs a cluster of `globalfs setup`. In this one you hand out certificates and keys yourself: \
+                   see `globalfs node add` and `globalfs identity issue`";
+    Err(Failure::new(ErrorKind::Conflict, problem))
 }
 
 /// Edits the roster, and returns the cluster with the result.
@@ -74,11 +73,7 @@ pub async fn note(client: &Client, cluster: &Cluster, edit: impl Fn(&mut Roster)
 /// Pins a group, so that the planner does not undo an operator's change of its members. A failure is only a warning,
 /// because members must be changeable while `global` is down.
 pub(crate) async fn pin(client: &Client, cluster: &Cluster, Group { name, .. }: &Group, progress: &Progress) {
-    if cluster
-        .roster
-        .as_ref()
-        .is_none_or(|roster| roster.pinned.contains(name))
-    {
+    if !cluster.is_planned(name) {
         return;
     }
 
@@ -99,20 +94,20 @@ pub(crate) async fn pin(client: &Client, cluster: &Cluster, Group { name, .. }: 
 
 /// Unpins a group. Without a `group`, unpins all groups and lets all drained servers get replicas again.
 pub async fn release(client: &Client, cluster: &Cluster, group: Option<&Group>) -> Result {
-    of(cluster)?;
     let forget = |roster: &mut Roster| {
         roster
             .pinned
             .retain(|pinned| group.is_some_and(|group| group.name != *pinned));
         roster.drained.retain(|_| group.is_some());
+        Ok(())
     };
-    note(client, cluster, forget).await
+    change(client, cluster, forget).await.map(drop)
 }
 
-/// Adds a certificate to the roster, if there is one. The certificate was issued into this machine's directory, and
+/// Adds a certificate to the roster, if that lists keys. The certificate was issued into this machine's directory, and
 /// will be copied to another machine.
 pub fn list_issued(topology: &mut Topology, cluster: &Cluster, role: Role, name: &str) -> Result {
-    let Some(roster) = &mut topology.roster else {
+    let Some(roster) = topology.roster.as_mut().filter(|roster| roster.admits_by_token()) else {
         return Ok(());
     };
     let (_, facts, _) = net::pki::describe(
@@ -154,10 +149,7 @@ pub async fn check_dispensable(
     );
     for group in &cluster.groups {
         let voters = members.voters(group.id);
-        if voters.iter().any(|voter| voter.id == node.id)
-            && must_be_replaced
-            && of(cluster)?.pinned.contains(&group.name)
-        {
+        if voters.iter().any(|voter| voter.id == node.id) && must_be_replaced && !cluster.is_planned(&group.name) {
             let problem = format!(
                 "nothing was changed, because you have chosen the voters of group {0}, and {1} is one of them. Run \
                  `globalfs group auto {0}` first, or use a plain token and `globalfs group replace`",

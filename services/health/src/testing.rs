@@ -18,7 +18,7 @@ pub fn cluster(nodes_per_region: u16) -> Cluster {
         cluster: "test".into(),
         regions: (0..).zip(["us", "eu", "ap"]).map(region).collect(),
         buckets: Vec::new(),
-        follow: true,
+        follow: cluster::config::Follow::All,
         wan_file: None,
         limits: Limits::default(),
         volume: Volume::default(),

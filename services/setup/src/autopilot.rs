@@ -10,15 +10,16 @@
 //! No plan is stored, so a new leader just starts with its own observations. A change of members names the version of
 //! the membership that it rests on, so a deposed leader changes nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use admin::operator::Operator;
 use cluster::config::roster::Roster;
+use cluster::config::topology::Topology;
 use cluster::config::{self, Cluster, Node};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
-use fs_client::connect::{ClientOptions, client_failure, connect, topology};
+use fs_client::connect::{ClientOptions, client_failure, connect, topology, with_client};
 use fs_client::{Client, GroupId};
 use futures::future::join_all;
 use health::names::node_name;
@@ -31,10 +32,10 @@ use multicast::MemberChange;
 use multicast::ids::ReplicaId;
 use partition_replica::status::LayoutReport;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::demand::DemandPoll;
-use crate::{DEADLINE, as_operator, chores, expiry, new_address, recovery};
+use crate::{DEADLINE, chores, expiry, first_roster, new_address, recovery};
 
 /// The pause after a round that has changed something.
 const BUSY_PAUSE: Duration = Duration::from_millis(200);
@@ -46,11 +47,11 @@ const IDLE_PAUSE: Duration = Duration::from_secs(5);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A chore that takes longer is interrupted and goes on in the next round, so that it holds up no repair.
 const CHORE_TIMEOUT: Duration = Duration::from_secs(300);
-/// A command stops waiting for a planner that has been failing or absent for this long.
-const STALL_MAX: Duration = Duration::from_secs(90);
 
 /// One server's part in the layout.
 pub struct Autopilot {
+    /// The node on which this autopilot runs.
+    pub node: Node,
     /// The cluster as it is now.
     pub present: watch::Receiver<Cluster>,
     /// Whether the server leads the global group.
@@ -68,16 +69,18 @@ struct Term {
     demand: DemandPoll,
     /// How many log entries are executed per second, as the measure of load.
     rates: Rates,
+    /// The topology as the last round has left it, until the node has learned of it.
+    own_topology: Option<Topology>,
     /// A client without sessions that polls the nodes, and the addresses with which it was created.
     observer: Option<(Client, Vec<(ReplicaId, String)>)>,
 }
 
 impl Term {
     /// Asks all nodes for their replicas. Creates a new observer if the nodes or their addresses have changed.
-    async fn poll_nodes(&mut self, cluster: &Cluster) -> BTreeMap<ReplicaId, Directory> {
+    async fn poll_nodes(&mut self, cluster: &Cluster, own: &Node) -> BTreeMap<ReplicaId, Directory> {
         let nodes = Vec::from_iter(cluster.nodes.iter().map(|node| (node.id, node.address.clone())));
         if self.observer.as_ref().is_none_or(|(_, known)| *known != nodes) {
-            let client = ClientOptions::tool(cluster, None, DEADLINE).and_then(|options| connect(cluster, &options));
+            let client = client_options(cluster, own).and_then(|options| connect(cluster, &options));
             let client =
                 client.inspect_err(|failure| tracing::warn!(problem = failure.message(), "cannot observe the servers"));
             self.observer = client.ok().map(|client| (client, nodes));
@@ -91,9 +94,13 @@ impl Term {
 }
 
 impl Autopilot {
-    /// Works until the process ends. Besides the layout, this keeps the server's recovery file up to date, removes
-    /// expired clients, and makes a new address of the server known.
+    /// Works until the process ends. On a server that has joined by a token, this also keeps the recovery file up to
+    /// date, removes expired clients, and makes a new address of the server known.
     pub async fn run(self) {
+        if !self.present.borrow().is_server() {
+            return self.plan_for_ever().await;
+        }
+
         let expiring = expiry::run(self.present.clone(), self.leads.clone());
         let announcing = new_address::announce(self.present.clone());
         tokio::select! {
@@ -109,24 +116,22 @@ impl Autopilot {
         let mut term = Term::default();
         let mut saved_edition = None;
         loop {
-            let cluster = &self.present.borrow_and_update().clone();
-            if let Err(failure) = Box::pin(new_address::publish(cluster)).await {
-                tracing::warn!(
-                    problem = failure.message(),
-                    "cannot publish this server's new address yet; `globalfs join --address` corrects a wrong one"
-                );
+            let mut cluster = self.present.borrow_and_update().clone();
+            if cluster.is_server() {
+                update_own_files(&cluster, &mut saved_edition).await;
             }
 
-            if cluster.roster.is_some() && saved_edition != Some(cluster.recovery_edition()) {
-                let updated = recovery::update(cluster).await;
-                let updated = updated.inspect_err(|failure| {
-                    tracing::warn!(problem = failure.message(), "cannot update the recovery file")
-                });
-                saved_edition = updated.ok().map(|()| cluster.recovery_edition());
+            // The node learns of a change only with its next poll, so each of a series of chores would wait for that.
+            let present_rank = (cluster.epoch, cluster.topology_version);
+            term.own_topology.take_if(|topology| topology.rank() <= present_rank);
+            if let Some(topology) = &term.own_topology
+                && let Ok(file) = Cluster::load(&cluster.file)
+            {
+                cluster = file.with_topology(topology);
             }
 
             let pause = if *self.leads.borrow() {
-                self.round(cluster, &mut term, began.elapsed()).await
+                self.round(&cluster, &mut term, began.elapsed()).await
             } else {
                 term = Term::default();
                 self.report.send_replace(None);
@@ -138,26 +143,53 @@ impl Autopilot {
         }
     }
 
-    /// Runs one round, and returns the pause before the next. `now` is the time since the autopilot started.
-    async fn round(&self, cluster: &Cluster, term: &mut Term, now: Duration) -> Duration {
-        // A new or restored cluster has no roster yet: its first server writes one.
-        let Some(roster) = &cluster.roster else {
-            let begun = as_operator(cluster, async |client| {
-                chores::begin(client, &Cluster::load(&cluster.file)?).await
+    /// Runs `work` with an operator's rights, and then notes the topology that it has left.
+    async fn act<T>(
+        &self,
+        cluster: &Cluster,
+        term: &mut Term,
+        work: impl AsyncFnOnce(&Client) -> Result<T>,
+    ) -> Result<T> {
+        let options = client_options(cluster, &self.node)?;
+        with_client(cluster, &options, async |client| {
+            let outcome = work(client).await?;
+            term.own_topology = topology::fetch(client).await.ok();
+            Ok(outcome)
+        })
+        .await
+    }
+
+    /// Writes the roster of a cluster that has none, and returns the pause before the next round.
+    async fn begin(&self, cluster: &Cluster, term: &mut Term) -> Duration {
+        let written = self
+            .act(cluster, term, async |client| {
+                first_roster::write(client, &Cluster::load(&cluster.file)?).await
             })
             .await;
-            self.report.send_replace(Some(LayoutReport {
-                problem: begun.err().map(|failure| failure.message()),
-                ..LayoutReport::default()
-            }));
-            return WAITING_PAUSE;
+        self.report.send_replace(Some(LayoutReport {
+            problem: written.as_ref().err().map(Failure::message),
+            ..LayoutReport::default()
+        }));
+        match written {
+            Ok(true) => BUSY_PAUSE,
+            Ok(false) => IDLE_PAUSE,
+            Err(_) => WAITING_PAUSE,
+        }
+    }
+
+    /// Runs one round, and returns the pause before the next. `now` is the time since the autopilot started.
+    async fn round(&self, cluster: &Cluster, term: &mut Term, now: Duration) -> Duration {
+        let Some(roster) = &cluster.roster else {
+            return self.begin(cluster, term).await;
         };
 
-        let answers = term.poll_nodes(cluster).await;
+        let answers = term.poll_nodes(cluster, &self.node).await;
         let mut view = observe(cluster, roster, &answers, &mut term.watch, now);
         term.rates.complete(&mut view, now.as_millis() as u64);
         if let Some((client, _)) = &term.observer {
-            term.demand.complete(&mut view, client, cluster, now).await;
+            term.demand
+                .complete(&mut view, client, cluster, self.node.id, now)
+                .await;
         }
 
         let steps = plan(&view);
@@ -217,7 +249,7 @@ impl Autopilot {
         let done = if is_idle {
             Ok(if is_calm { IDLE_PAUSE } else { WAITING_PAUSE })
         } else {
-            as_operator(cluster, work).await
+            self.act(cluster, term, work).await
         };
 
         let problem = done.as_ref().err().map(Failure::message);
@@ -229,6 +261,38 @@ impl Autopilot {
         });
         done.unwrap_or(WAITING_PAUSE)
     }
+}
+
+/// How the planner connects. A server that has joined by a token has an operator's certificate. Where the operator hands
+/// out the certificates, no node has one, and the nodes grant each other those rights instead.
+fn client_options(cluster: &Cluster, own: &Node) -> Result<ClientOptions> {
+    if cluster.is_server() {
+        ClientOptions::tool(cluster, None, DEADLINE)
+    } else {
+        Ok(ClientOptions::of_node(own, "planner", DEADLINE))
+    }
+}
+
+/// Publishes a new address of this server, and writes its recovery file unless that has the `saved_edition`.
+async fn update_own_files(cluster: &Cluster, saved_edition: &mut Option<u64>) {
+    if let Err(failure) = Box::pin(new_address::publish(cluster)).await {
+        tracing::warn!(
+            problem = failure.message(),
+            "cannot publish this server's new address yet; `globalfs join --address` corrects a wrong one"
+        );
+    }
+
+    let edition = cluster.recovery_edition();
+    if cluster.roster.is_none() || *saved_edition == Some(edition) {
+        return;
+    }
+    *saved_edition = match recovery::update(cluster).await {
+        Ok(()) => Some(edition),
+        Err(failure) => {
+            tracing::warn!(problem = failure.message(), "cannot update the recovery file");
+            None
+        }
+    };
 }
 
 /// Each answering node's `Directory`: what it knows of the groups. Nodes of a lost region are not asked, so that they
@@ -287,7 +351,7 @@ fn observe(
             false => Presence::Removed,
         };
         let may_host = region.is_in_use() && !roster.drained.contains(&node.name);
-        let may_vote = may_host && !region.is_read_only() && roster.is_server(&node.name);
+        let may_vote = may_host && !region.is_read_only() && roster.may_vote(&node.name);
         view.servers.insert(
             node.id,
             Server {
@@ -451,61 +515,4 @@ fn describe(cluster: &Cluster, group: GroupId, step: Step) -> String {
         node_name(cluster, node.0),
         cluster.group_name(group)
     )
-}
-
-/// Waits until the planner has seen this server, and has nothing left to do. Returns the cluster with its topology.
-pub async fn await_layout(file: &Cluster, progress: &Progress) -> Result<Cluster> {
-    let cluster = as_operator(&config::contacts::with_saved(file), async |client| {
-        watch_planner(client, file, progress).await
-    })
-    .await?;
-    recovery::update(&cluster).await.map(|()| cluster)
-}
-
-/// Polls the leader's report for `await_layout`, and shows each new step. Gives up after `STALL_MAX` in which the
-/// planner has not seen this server or has only reported problems.
-async fn watch_planner(client: &Client, file: &Cluster, progress: &Progress) -> Result<Cluster> {
-    let name = file.own_name().to_owned();
-    let mut cluster = file.clone();
-    let mut told = BTreeSet::new();
-    let mut advanced = Instant::now();
-    loop {
-        let statuses = Operator {
-            cluster: &cluster,
-            client,
-            timeout: DEADLINE,
-            progress,
-        }
-        .statuses()
-        .await;
-        let report = statuses
-            .into_iter()
-            .find_map(|(_, status)| status.observations.layout)
-            .unwrap_or_default();
-        if let Ok(topology) = topology::newest(client, &cluster, DEADLINE).await {
-            cluster = file.clone().with_topology(&topology);
-        }
-
-        let is_seen = report.servers.contains(&name);
-        if is_seen && report.steps.is_empty() && cluster.roster.is_some() {
-            return Ok(cluster);
-        }
-        report
-            .steps
-            .iter()
-            .filter(|step| told.insert((*step).clone()))
-            .for_each(|step| progress.step(step));
-        if is_seen && report.problem.is_none() {
-            advanced = Instant::now();
-        } else if advanced.elapsed() > STALL_MAX {
-            let why = report
-                .problem
-                .unwrap_or_else(|| "the primary of group global does not hear from it".into());
-            return Err(Failure::new(
-                ErrorKind::Incomplete,
-                format!("{name} has started, but is not ready: {why}; see `globalfs doctor`, and repeat this command"),
-            ));
-        }
-        sleep(WAITING_PAUSE / 2).await;
-    }
 }

@@ -1,6 +1,6 @@
 //! Runs *chores*: work that outlasts the command that asked for it, and is therefore recorded in the roster.
 //!
-//! Chores apply the defaults of `setup`, bring a new or returned region into service, and repair quotas after a
+//! Chores apply the defaults of a new cluster, bring a new or returned region into service, and repair quotas after a
 //! restore. The autopilot runs each one when it is due. A chore leaves the roster only after it has succeeded, so each
 //! must be safe to repeat.
 //!
@@ -11,45 +11,16 @@ use admin::group::{founding, relocate};
 use admin::operator::Operator;
 use admin::subvolume::quota;
 use admin::{backup, data, history, place, roster};
-use cluster::config::roster::{Chore, Roster};
+use cluster::config::roster::Chore;
 use cluster::config::topology::Topology;
-use cluster::config::{Cluster, Follow, Node, Region};
-use cluster::error::Result;
-use fs_client::Client;
+use cluster::config::{Cluster, Node, Region};
+use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::{client_failure, topology};
 use maintenance_core::layout::{Presence, View};
 use metadata::wire::types::InodeId;
-use net::Role;
 
 /// A group moves back to its region once this many servers are ready there, or all if the region has fewer.
 const REDUNDANT_VOTERS: usize = 3;
-
-/// Gives a new or restored cluster its roster, with this server on it.
-pub async fn begin(client: &Client, file: &Cluster) -> Result {
-    let Some(own) = &file.enrolment else { return Ok(()) };
-    let key = file.identity(Role::Node, &own.machine.name)?.facts()?.serial;
-    let chores = match file.volume.restored {
-        Some(_) => vec![Chore::RepairQuotas],
-        None => vec![Chore::CreateRegionGroup(own.region.clone()), Chore::ApplyDefaults],
-    };
-    let first = Roster {
-        machines: [(key.to_string(), own.machine.clone())].into(),
-        secrets: file.home().versions(),
-        chores,
-        ..Roster::default()
-    };
-
-    let publish = |next: &mut Topology, _| {
-        if next.roster.is_none() {
-            next.roster = Some(first.clone());
-            if next.restored.is_none() {
-                next.regions[0].set_following(Follow::Auto);
-            }
-        }
-        Ok(())
-    };
-    topology::change(client, file, publish).await.map(drop)
-}
 
 /// The servers of a region that may vote and answer steadily.
 fn ready_in<'a>(cluster: &'a Cluster, view: &View, region: &str) -> Vec<&'a Node> {
@@ -88,7 +59,7 @@ pub fn is_due(chore: &Chore, cluster: &Cluster, view: &View) -> bool {
             // Wait for several servers, so that the group does not depend on the first one that is up.
             ready_in(cluster, view, region).len() >= cluster.nodes.iter().filter(may_vote).count().min(REDUNDANT_VOTERS)
         }
-        Chore::ApplyDefaults | Chore::RepairQuotas => true,
+        Chore::ApplyDefaults | Chore::StartBackup | Chore::RepairQuotas => true,
     }
 }
 
@@ -101,19 +72,8 @@ pub async fn run(operator: &Operator<'_>, chore: &Chore, view: &View) -> Result 
         ..
     } = *operator;
     match chore {
-        Chore::ApplyDefaults => {
-            let rule = place::auto::Plan {
-                path: "/",
-                regions: &[],
-                depth: Some(1),
-                creates: false,
-                is_dry_run: false,
-            };
-            place::auto::set(client, cluster, &rule, progress).await?;
-            history::switch_on(client, cluster, None, progress).await?;
-            // `true`: do not ask the operator to confirm that the backup's key is saved.
-            backup::switch_on(client, cluster, true, progress).await?;
-        }
+        Chore::ApplyDefaults => apply_defaults(operator).await?,
+        Chore::StartBackup => start_backup(operator).await?,
         Chore::CreateRegionGroup(region) => create_region_group(operator, cluster.region(region)?, view).await?,
         Chore::Copy(add) => {
             let plan = data::set::Plan {
@@ -131,6 +91,47 @@ pub async fn run(operator: &Operator<'_>, chore: &Chore, view: &View) -> Result 
         Chore::RepairQuotas => quota::repair(client, cluster, progress).await?,
     }
     roster::note(client, cluster, |roster| roster.finish(chore)).await
+}
+
+/// Switches history on, and keeps each new top-level directory in its creator's region.
+async fn apply_defaults(operator: &Operator<'_>) -> Result {
+    let Operator {
+        client,
+        cluster,
+        progress,
+        ..
+    } = *operator;
+    history::switch_on(client, cluster, None, progress).await?;
+
+    // An operator who has written the file's groups by hand may have left no region a group of its own.
+    if !place::auto::has_regional_group(client, cluster).await {
+        return Ok(());
+    }
+    let rule = place::auto::Plan {
+        path: "/",
+        regions: &[],
+        depth: Some(1),
+        creates: false,
+        is_dry_run: false,
+    };
+    place::auto::set(client, cluster, &rule, progress).await.map(drop)
+}
+
+/// Switches the backup on, with the key that the cluster was founded with.
+async fn start_backup(operator: &Operator<'_>) -> Result {
+    // `backup::switch_on` would make a missing key. Only this node would have that one, and be lost together with it.
+    let key_file = operator.cluster.key_file();
+    if !key_file.exists() {
+        let problem = format!(
+            "the node that leads group global lacks {}: copy that file to every node, or run `globalfs backup off`",
+            key_file.display()
+        );
+        return Err(Failure::new(ErrorKind::Config, problem));
+    }
+
+    // The command that has written the key has told the operator to save it.
+    let is_key_saved = true;
+    backup::switch_on(operator.client, operator.cluster, is_key_saved, operator.progress).await
 }
 
 /// Moves a group back to its region, which has returned after a failover. Does nothing if the region is gone again, or

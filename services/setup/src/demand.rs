@@ -33,16 +33,19 @@ pub(crate) struct DemandPoll {
 
 impl DemandPoll {
     /// Fills in [`View::demand`]. If the promises cannot be read, it stays empty, so that no learner is dropped.
-    pub(crate) async fn complete(&mut self, view: &mut View, client: &Client, cluster: &Cluster, now: Duration) {
-        let Some(own) = cluster
-            .node(cluster.own_name())
-            .ok()
-            .filter(|_| !view.selective.is_empty())
-        else {
+    pub(crate) async fn complete(
+        &mut self,
+        view: &mut View,
+        client: &Client,
+        cluster: &Cluster,
+        own: ReplicaId,
+        now: Duration,
+    ) {
+        if view.selective.is_empty() {
             *self = DemandPoll::default();
             return;
-        };
-        let Ok(Ok(registry)) = timeout(REGISTRY_TIMEOUT, client.registry_at(own.id)).await else {
+        }
+        let Ok(Ok(registry)) = timeout(REGISTRY_TIMEOUT, client.registry_at(own)).await else {
             tracing::warn!(
                 "cannot read the promises from group global, so learners do not follow reads; see `globalfs status`"
             );

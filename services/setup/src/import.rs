@@ -32,7 +32,7 @@ pub async fn run(operator: &Operator<'_>, mut plan: Plan, own_region: &str) -> R
         check_replacement(cluster, &plan, &prepared, |known| *known == prepared.bucket)?;
         return import::run(operator, &plan, &prepared).await;
     };
-    if cluster.roster.is_none() && file.metadata().is_ok_and(|found| !found.is_file()) {
+    if cluster.token_roster().is_none() && file.metadata().is_ok_and(|found| !found.is_file()) {
         let problem = format!(
             "--keys: all machines will read {} again, so it must be a file",
             plain_path(&file)
@@ -47,7 +47,7 @@ pub async fn run(operator: &Operator<'_>, mut plan: Plan, own_region: &str) -> R
     plan.access = candidate.config.clone();
     let mut prepared = import::prepare(operator, &plan, own_region).await?;
 
-    if cluster.roster.is_none() {
+    if cluster.token_roster().is_none() {
         let file = file
             .canonicalize()
             .or_kind_with(ErrorKind::Config, || plain_path(&file))?;

@@ -1,4 +1,4 @@
-//! Clusters that run themselves: `globalfs setup`, `token` and `join`, and the servers' part in them.
+//! How a cluster runs itself, and how machines get into it by `globalfs setup`, `token` and `join`.
 //!
 //! Adding a machine takes many steps, and a command can be interrupted at any of them. So a command only writes its
 //! machine's directory and the [roster](cluster::config::roster). The [`Autopilot`] on the servers does the rest, and
@@ -20,6 +20,7 @@ mod chores;
 mod demand;
 mod expiry;
 mod files;
+mod first_roster;
 pub mod found;
 pub mod import;
 pub mod join;
@@ -31,6 +32,7 @@ pub mod rehearsal;
 pub mod rotation;
 pub mod secrets;
 pub mod token;
+mod waiting;
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -40,10 +42,11 @@ use cluster::error::Result;
 use fs_client::connect::{ClientOptions, client_failure, topology, with_client};
 use fs_client::{Client, GroupId};
 
-pub use autopilot::{Autopilot, await_layout};
+pub use autopilot::Autopilot;
 pub use checks::Site;
 pub use files::STARTING;
 pub use reception::Reception;
+pub use waiting::{await_defaults, await_layout};
 
 /// How long a request to the cluster may wait.
 const DEADLINE: Duration = Duration::from_secs(10);

@@ -180,7 +180,7 @@ pub async fn prepare_bucket(
         progress,
         ..
     } = *operator;
-    if cluster.roster.is_none() && keys.is_none() {
+    if cluster.token_roster().is_none() && keys.is_none() {
         return Ok((option.into(), None));
     }
     roster::of(cluster)?;

@@ -184,6 +184,7 @@ fn add(roster: &mut Roster, id: &str, token: &Token, now: u64) -> Result {
 
 /// Ends the token with this short id. The machines that have joined with it stay.
 pub async fn revoke(client: &Client, cluster: &Cluster, id: &str) -> Result {
+    roster::of(cluster)?;
     let end = |roster: &mut Roster| {
         let found = roster.tokens.iter_mut().find(|(known, _)| short(known) == id);
         // The argument may be a pasted token, so the message leaves it out.

@@ -44,11 +44,11 @@ const WITHOUT_CELLS: Reasons = &[
     ),
     (
         "it only adds",
-        "node add, region add, region follow, group add-learner, place apply, data scrub, source adopt",
+        "node add, region add, region follow, group add-learner, place apply, data scrub, source adopt, backup on",
     ),
     (
         "every cluster of the table runs it",
-        "init, group create, subvolume create, backup on",
+        "init, group create, subvolume create",
     ),
     (
         "it ends the protection that it names, and no other",

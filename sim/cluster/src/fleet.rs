@@ -1,6 +1,6 @@
 //! The servers and buckets of a simulated cluster, set up with the commands that the manual gives.
 //!
-//! A cluster is made in one of two ways, and most methods handle both. With `setup`, machines join by tokens. With
+//! Machines get into a cluster in one of two ways, and most methods handle both. With `setup`, machines join by tokens. With
 //! `init`, an operator's machine holds the certificate authority, and the files are copied from there to each machine.
 //!
 //! A `Host` runs `globalfs` command lines: `start` does not wait, and takes the standard input as its second argument.

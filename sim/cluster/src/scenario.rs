@@ -53,7 +53,6 @@ fn new_primary_during_rest() -> Checked {
     let us_bucket = &fleet.buckets[0];
     let eu_bucket = &fleet.buckets[1];
     let eu_server = &fleet.servers[1];
-    fleet.operator().must("backup on --key-saved")?;
 
     // Stop well into a rest, when the last segments are much older than a restore may lose.
     sleep(Duration::from_mins(1));
@@ -164,7 +163,6 @@ fn late_substitute() -> Checked {
 /// Only `global` could say that the backup is off. A restore would lose what the other groups commit meanwhile.
 fn verify_without_global() -> Checked {
     let fleet = Fleet::init(2, "")?;
-    fleet.operator().must("backup on --key-saved")?;
     fleet.operator().must("group remove-learner global eu-1")?;
 
     note("", "the backup is switched off, but its objects stay");

@@ -84,7 +84,7 @@ Files that have stayed because of their hard links move to the group of one of t
     #[command(after_help = "Examples:
   globalfs group remove-learner eu us-1
 
-In a region with `follow = true`, the next `globalfs place apply`, `group create` or `up` adds a learner again.")]
+In a region that follows the group, the next `globalfs place apply`, `group create` or `up` adds a learner again.")]
     RemoveLearner(Change),
     /// Make a learner a voter, once it has caught up
     #[command(after_help = "Examples:\n  globalfs group promote eu us-1")]
@@ -112,7 +112,7 @@ In a region with `follow = true`, the next `globalfs place apply`, `group create
     /// Move a whole group to another region, by changing its voters
     #[command(after_help = relocate::HELP)]
     Move(relocate::MoveArgs),
-    /// Let the servers of `globalfs setup` choose a group's members again
+    /// Let the servers choose a group's members again
     #[command(
         after_help = "Examples:\n  globalfs group auto eu\n  globalfs group auto         all groups, and drained servers get replicas again"
     )]

@@ -13,7 +13,7 @@ use admin::place::{self, auto};
 use admin::rules;
 use clap::{Args, Subcommand};
 use cluster::config::Cluster;
-use cluster::error::Result;
+use cluster::error::{ErrorKind, Result};
 use cluster::process;
 use cluster::text::plain;
 use cluster::units::TimeSpan;
@@ -142,11 +142,22 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
             let client_options = ClientOptions::tool(&file, region.as_deref(), args.deadline.0)?;
             let known = connect::topology::current(file.clone());
             runtime.block_on(connect::with_client(&known, &client_options, async |client| {
-                place::apply(client, &file, &client_options, &on_terminal(false)).await?;
-                Ok(Exit::Done)
+                apply(client, &file, &client_options).await
             }))
         }
     }
+}
+
+/// Waits for a new cluster's defaults, and then adds what the file asks for. A missing backup must not keep the
+/// directories from being placed, so it is reported last.
+async fn apply(client: &Client, file: &Cluster, client_options: &ClientOptions) -> Result<Exit> {
+    let progress = on_terminal(false);
+    let defaults = match setup::await_defaults(client, file, &progress).await {
+        Err(failure) if failure.kind != ErrorKind::Incomplete => return Err(failure),
+        awaited => awaited,
+    };
+    place::apply(client, file, client_options, &progress).await?;
+    defaults.map(|()| Exit::Done)
 }
 
 async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> Result<Exit> {

@@ -111,14 +111,10 @@ fn show(cluster: &Cluster, region: &Region, updates: &[Update], has_returned: bo
     tell!("{name} is back: start its mounts. The nodes scrub its bucket and restore its copies; see `globalfs doctor`");
     tell!("if you have taken {name} out of a data policy by hand, add it again with `globalfs data set`");
     for group in comeback::displaced_groups(cluster, region) {
-        // The servers of `globalfs setup` move a group themselves, unless an operator has chosen its members.
-        match cluster
-            .roster
-            .as_ref()
-            .is_some_and(|roster| !roster.pinned.contains(group))
-        {
-            true => tell!("the servers move group {group} back"),
-            false => tell!("`globalfs group move {group} --to {name}` moves group {group} back"),
+        if cluster.is_planned(group) {
+            tell!("the servers move group {group} back");
+        } else {
+            tell!("`globalfs group move {group} --to {name}` moves group {group} back");
         }
     }
 }

@@ -103,10 +103,10 @@ pub async fn run(
             );
         }
         if !names.is_empty() {
-            // Only a cluster of `globalfs setup` has a roster, and its servers choose the members themselves.
-            let remedy = match operator.cluster.roster {
-                Some(_) => "the servers add more where they can, which `globalfs status` shows",
-                None => "give them more in the remaining regions with `globalfs group add-voter`",
+            let remedy = if names.iter().all(|name| operator.cluster.is_planned(name)) {
+                "the servers add more where they can, which `globalfs status` shows"
+            } else {
+                "give those whose members you choose more in the remaining regions with `globalfs group add-voter`"
             };
             tell!("these groups have one voter now: {}; {remedy}", names.join(", "));
         }

@@ -80,8 +80,8 @@ their learners.")]
         /// Skip the bucket check, for example if this machine cannot reach the bucket
         #[arg(long)]
         no_check: bool,
-        /// Give the region a replica of every group [default: as the other regions, but after `setup` only of the
-        /// groups that it reads]
+        /// Give the region a replica of every group [default: of the groups that it reads, or of none if no other
+        /// region follows]
         #[arg(long, conflicts_with = "no_follow")]
         follow: bool,
         /// Give the region no learners

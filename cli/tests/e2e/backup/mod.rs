@@ -40,7 +40,7 @@ fn has_passed(cluster: &Cluster, time: SystemTime) -> bool {
 }
 
 /// Waits until the backup has all that was acknowledged so far.
-fn await_backup(cluster: &Cluster) {
+pub fn await_backup(cluster: &Cluster) {
     let now = SystemTime::now();
     eventually("the backup to pass the present", || {
         has_passed(cluster, now).then_some(())

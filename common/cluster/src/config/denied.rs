@@ -73,9 +73,10 @@ impl Learnt {
     }
 
     fn learn(&mut self, topology: &Topology) {
+        let restricting_roster = topology.roster.clone().filter(Roster::admits_by_token);
         self.merge(Learnt {
             cluster: String::new(),
-            roster: topology.roster.clone().map(|roster| (topology.rank(), roster)),
+            roster: restricting_roster.map(|roster| (topology.rank(), roster)),
             revoked: topology.revoked.clone(),
             removed_nodes: topology
                 .nodes

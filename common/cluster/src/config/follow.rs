@@ -13,8 +13,8 @@ pub enum Follow {
     /// Every group.
     #[strum(serialize = "true")]
     All,
-    /// The groups that the servers of `globalfs setup` choose, by what the region reads. In a cluster that is not of
-    /// `setup` or has at most three regions, and in a read-only region, this means every group.
+    /// The groups that the servers choose, by what the region reads. In a cluster of at most three regions, and in a
+    /// read-only region, this means every group.
     #[strum(serialize = "auto")]
     Auto,
 }

@@ -73,7 +73,7 @@ pub struct Cluster {
     pub tenant: Option<String>,
     /// Set if `setup` or `join` has made the file's directory for a server or a client.
     pub enrolment: Option<home::Enrolment>,
-    /// The machines and tokens that a cluster of `setup` accepts; only the topology has them.
+    /// The accepted machines and the planner's settings. Only the topology has them, from the planner's first round on.
     pub roster: Option<Arc<roster::Roster>>,
     /// The regions, ordered by number.
     pub regions: Vec<Region>,
@@ -139,9 +139,9 @@ pub struct Region {
     pub bucket: BucketConfig,
     /// The `follow` setting: the groups of which it has a replica. `None` if the file leaves it to the topology.
     pub follow: Option<Follow>,
-    /// The region gets only the learners that the *planner* chooses, the task with which the servers of `setup` decide
-    /// on the members of groups. That needs [`Follow::Auto`], a cluster of `setup` with more than three regions, and a
-    /// region that is not read-only.
+    /// The region gets only the learners that the *planner* chooses, the task with which the servers decide on the
+    /// members of groups. That needs [`Follow::Auto`], a cluster with more than three regions, and a region that is not
+    /// read-only.
     pub is_selective: bool,
     /// The name of its cloud. Traffic between the regions of one cloud costs less.
     pub cloud: Option<String>,
@@ -287,7 +287,7 @@ pub struct Timeouts {
     pub scrub: Duration,
     /// How far a region may be behind a group before that is reported as a problem.
     pub lag: Duration,
-    /// How long a server of `setup` may be silent before a spare gets its replicas.
+    /// How long a server may be silent before a spare gets its replicas.
     pub replace: Duration,
     /// How long a region with `follow = "auto"` keeps a learner that it does not read.
     pub unfollow: Duration,
@@ -388,6 +388,37 @@ impl Cluster {
         self.enrolment
             .as_ref()
             .is_some_and(|own| own.machine.kind == roster::Kind::Server)
+    }
+
+    /// The roster, if machines join by tokens.
+    pub fn token_roster(&self) -> Option<&roster::Roster> {
+        self.roster.as_deref().filter(|roster| roster.admits_by_token())
+    }
+
+    /// Whether the planner chooses the members of this group.
+    pub fn is_planned(&self, group: &str) -> bool {
+        self.roster
+            .as_ref()
+            .is_some_and(|roster| !roster.pinned.contains(group))
+    }
+
+    /// The nodes whose own certificates have an operator's rights, which the planner needs.
+    ///
+    /// These are the nodes that could lead `global`, and so decide on everything anyway. A server that has joined by a
+    /// token has an operator's certificate instead, and a node that was added to such a cluster by hand never leads.
+    pub fn planning_nodes(&self) -> BTreeSet<String> {
+        if self.enrolment.is_some() || self.token_roster().is_some() {
+            return BTreeSet::new();
+        }
+
+        let mut names = BTreeSet::new();
+        for region in &self.regions {
+            if region.is_in_use() && !region.is_read_only() {
+                let nodes = self.nodes.iter().filter(|node| node.region == region.name);
+                names.extend(nodes.map(|node| node.name.clone()));
+            }
+        }
+        names
     }
 
     /// A checksum of the secrets and buckets that a restore needs. When it changes, a saved recovery file is out of

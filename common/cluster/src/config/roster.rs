@@ -1,8 +1,10 @@
-//! The roster: the machines and join tokens that a cluster accepts. It is a part of the *topology*, the record of its
-//! configuration that the cluster itself stores. Only clusters of `globalfs setup` have a roster.
+//! The roster: the machines that a cluster accepts, and what its servers are to do by themselves. It is a part of the
+//! *topology*, the record of its configuration that the cluster itself stores.
 //!
-//! Every server of such a cluster can issue certificates, and a removed server keeps that ability. A valid certificate
-//! therefore proves too little: a peer is accepted only if its key is listed here.
+//! Clusters differ only in their [`Admission`]. Where machines join by tokens, every server can issue certificates, and
+//! a removed server keeps that ability. A valid certificate therefore proves too little: a peer is accepted only if its
+//! key is listed here. Where the operator hands out the certificates, only the operator can issue one, so no list is
+//! needed.
 //!
 //! A *secret* is a file of keys that machines pass to each other directly. Tenants can read the topology, so the roster
 //! contains no secret, and nothing with which a machine could prove that it has one.
@@ -23,11 +25,25 @@ pub const TOKENS_MAX: usize = 200;
 /// The version of each secret, by its path in a machine's directory.
 pub type Versions = BTreeMap<String, u64>;
 
+/// How a machine gets into a cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Admission {
+    /// It joins with a token, and the roster lists its key. `globalfs setup` founds such a cluster.
+    #[default]
+    ByToken,
+    /// The operator gives it a certificate and the secrets, so the roster has no machines, tokens or secrets.
+    /// `globalfs init` and `globalfs up` found such a cluster.
+    ByHand,
+}
+
 /// The machines and tokens of a cluster, and the settings of its *planner*, the task with which the servers choose the
 /// members of groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Roster {
+    /// How machines get into the cluster.
+    pub admission: Admission,
     /// The machines, by the [id](net::PublicKey::id) of their keys.
     pub machines: BTreeMap<String, Machine>,
     /// The tokens, by the id of their keys.
@@ -37,7 +53,7 @@ pub struct Roster {
     /// By region: the checksums of the bucket keys that the region has replaced, and that other regions may still use.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub retired_keys: BTreeMap<String, BTreeSet<u32>>,
-    /// What the servers have yet to do for `setup` and `join`, in order.
+    /// What the servers have yet to do, in order.
     pub chores: Vec<Chore>,
     /// The groups that are to move back after a failover, each with the region that has returned. They are stored
     /// apart from `chores`, where older programs would reject them.
@@ -155,9 +171,11 @@ impl Token {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Chore {
-    /// Switch history and the backup on, and keep each new top-level directory in its creator's region.
+    /// Switch history on, and keep each new top-level directory in its creator's region. `StartBackup` follows.
     #[serde(rename = "found")]
     ApplyDefaults,
+    /// Switch the backup on.
+    StartBackup,
     /// Give this region a group of its own.
     #[serde(rename = "open")]
     CreateRegionGroup(String),
@@ -179,7 +197,8 @@ pub enum Chore {
 impl fmt::Display for Chore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Chore::ApplyDefaults => write!(f, "switching history and the backup on"),
+            Chore::ApplyDefaults => write!(f, "switching history on"),
+            Chore::StartBackup => write!(f, "switching the backup on"),
             Chore::CreateRegionGroup(region) => write!(f, "preparing region {region}"),
             Chore::Copy(regions) => write!(f, "starting the copies between {}", regions.join(" and ")),
             Chore::MoveBack { group, region } => write!(f, "moving group {group} back to {region}"),
@@ -208,8 +227,31 @@ impl Roster {
     pub fn finish(&mut self, chore: &Chore) {
         match chore {
             Chore::MoveBack { group, .. } => _ = self.displaced.remove(group),
+            // The backup can be held up for long, by a node without its key. As a chore of its own, it does not make
+            // the servers apply the other defaults again, over what an operator has set since.
+            Chore::ApplyDefaults => {
+                for pending in self.chores.iter_mut().filter(|pending| *pending == chore) {
+                    *pending = Chore::StartBackup;
+                }
+            }
             _ => self.chores.retain(|other| other != chore),
         }
+    }
+
+    /// Whether history or the backup of a new cluster has yet to be switched on.
+    pub fn lacks_defaults(&self) -> bool {
+        self.chores.contains(&Chore::ApplyDefaults) || self.chores.contains(&Chore::StartBackup)
+    }
+
+    /// Whether machines join by tokens, so that only the listed keys are accepted.
+    pub fn admits_by_token(&self) -> bool {
+        self.admission == Admission::ByToken
+    }
+
+    /// Whether the planner may make this node a voter. Among servers that have joined, a node whose files were copied
+    /// by hand lacks the secrets that the primary of `global` needs.
+    pub fn may_vote(&self, node: &str) -> bool {
+        !self.admits_by_token() || self.is_server(node)
     }
 
     /// Whether the node of this name is a full server, and not one whose files were copied by hand.

@@ -4,8 +4,9 @@ use std::fmt::Write;
 use std::net::IpAddr;
 
 use datastore::BucketConfig;
+use multicast::ids::GroupId;
 
-use super::{Limits, Timeouts, Volume};
+use super::{Cluster, Follow, Group, Limits, Timeouts, Volume};
 use crate::units::{ByteSize, TimeSpan};
 
 /// A group has 1, 3 or 5 voters.
@@ -26,8 +27,9 @@ pub struct Plan {
     pub regions: Vec<(String, Vec<String>)>,
     /// The buckets, in the order of the regions; empty if none is chosen.
     pub buckets: Vec<BucketConfig>,
-    /// Whether every region is to have a replica of every group.
-    pub follow: bool,
+    /// The `follow` setting of every region. `Auto` is the default, and is not written, because a file's value
+    /// could not be changed by a command.
+    pub follow: Follow,
     /// The path of the file that describes an emulated network, if there is to be one.
     pub wan_file: Option<String>,
     /// The `[limits]` section.
@@ -56,21 +58,44 @@ impl Plan {
     }
 }
 
+/// A region as far as the first voters depend on it.
+struct RegionSize<'a> {
+    name: &'a str,
+    nodes: usize,
+}
+
+/// Whether a group of this file has the voters that `globalfs init` gives it. Otherwise an operator has chosen them.
+pub fn has_default_voters(file: &Cluster, group: &Group) -> bool {
+    let mut sizes = Vec::new();
+    for region in &file.regions {
+        let nodes = file.nodes.iter().filter(|node| node.region == region.name);
+        sizes.push(RegionSize {
+            name: &region.name,
+            nodes: nodes.count(),
+        });
+    }
+
+    if group.id == GroupId::GLOBAL {
+        return group.voters == global_voters(&sizes);
+    }
+    let own_region = sizes.iter().find(|region| region.name == group.name);
+    own_region.is_some_and(|region| group.voters == region_voters(region.name, region.nodes))
+}
+
 /// The global group's voters: one per region, at most [`VOTERS_MAX`]. To make an even number odd, the first region gets
 /// two if it has the nodes; otherwise the last region gets none. A sole region has the voters of its own group.
-fn global_voters(plan: &Plan) -> Vec<String> {
-    if let [(region, nodes)] = &plan.regions[..] {
-        return region_voters(region, nodes.len());
+fn global_voters(regions: &[RegionSize<'_>]) -> Vec<String> {
+    if let [sole] = regions {
+        return region_voters(sole.name, sole.nodes);
     }
-    let mut voters: Vec<String> = plan
-        .regions
+    let mut voters: Vec<String> = regions
         .iter()
         .take(VOTERS_MAX)
-        .map(|(region, _)| node_name(region, 1))
+        .map(|region| node_name(region.name, 1))
         .collect();
     if voters.len().is_multiple_of(2) {
-        match plan.regions.first() {
-            Some((region, nodes)) if nodes.len() > 1 => voters.push(node_name(region, 2)),
+        match regions.first() {
+            Some(first) if first.nodes > 1 => voters.push(node_name(first.name, 2)),
             _ => drop(voters.pop()),
         }
     }
@@ -183,11 +208,11 @@ fn regions(out: &mut String, plan: &Plan) {
     put!(out, "#");
     put!(
         out,
-        "# With `follow = true`, `globalfs place apply` gives a region a learner of each group that has no replica"
+        "# A region gets replicas of other regions' groups, so that its mounts read nearby. `follow = false` keeps"
     );
     put!(
         out,
-        "# there. Its mounts then read all metadata nearby, and every update crosses to the region once."
+        "# them out, and `follow = true` asks for all of them, however many regions there are."
     );
     put!(out, "# With `access = \"read\"` a region is a read-only mirror.");
     for (at, (region, _)) in plan.regions.iter().enumerate() {
@@ -201,7 +226,9 @@ fn regions(out: &mut String, plan: &Plan) {
         } else {
             put!(out, "bucket = {{ url = \"{}\" }}", BucketConfig::UNCHOSEN);
         }
-        put!(out, "follow = {}", plan.follow);
+        if plan.follow != Follow::Auto {
+            put!(out, "follow = {}", plan.follow.name());
+        }
     }
     put!(out, "");
 }
@@ -260,10 +287,18 @@ fn groups(out: &mut String, plan: &Plan) {
         out,
         "# 1, 3 or 5 voters; a majority of them must be up for updates. The first one is the preferred primary."
     );
+    put!(
+        out,
+        "# The nodes replace and add members by themselves, except in a group whose voters you change here."
+    );
     put!(out, "");
     put!(out, "[[group]]");
     put!(out, "name = \"global\"");
-    put!(out, "voters = {:?}", global_voters(plan));
+    let sizes = Vec::from_iter(plan.regions.iter().map(|(name, addresses)| RegionSize {
+        name,
+        nodes: addresses.len(),
+    }));
+    put!(out, "voters = {:?}", global_voters(&sizes));
     for (region, addresses) in &plan.regions {
         put!(out, "");
         put!(out, "[[group]]");
@@ -396,7 +431,6 @@ fn rest(out: &mut String, plan: &Plan) {
         "# Bytes per second that a node copies between buckets (see `globalfs data set`); 0 turns it off."
     );
     put!(out, "replicate = \"{}\"", limits.replicate);
-    // As a comment, because older releases refuse a file with this key.
     put!(
         out,
         "# Bytes per second that a node rewrites to compact files (see `globalfs compact`); 0 turns it off."

@@ -19,7 +19,7 @@ fn plan(per_region: usize) -> Plan {
             .map(|region| ((*region).to_owned(), addresses()))
             .collect(),
         buckets: Vec::new(),
-        follow: true,
+        follow: Follow::All,
         wan_file: Some("net.wan".into()),
         limits: Limits::default(),
         volume: Volume::default(),

@@ -31,7 +31,7 @@ const FILE_NAME: &str = "topology";
 /// Room for 6,000 serial numbers. The rest of the document must stay changeable however many are revoked.
 const REVOKED_BYTES_MAX: usize = TOPOLOGY_BYTES_MAX / 2;
 
-/// The *planner*, with which the servers of `setup` choose the members of groups, keeps each group in at least this
+/// The *planner*, with which the servers choose the members of groups, keeps each group in at least this
 /// many regions. In a cluster with no more, `follow = "auto"` therefore means a replica of every group.
 const FULLY_FOLLOWING_MAX: usize = 3;
 
@@ -69,7 +69,7 @@ pub struct Topology {
     /// The rules of `place auto`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<RuleEntry>,
-    /// The machines and join tokens that the cluster accepts. Only clusters of `setup` have this list.
+    /// The accepted machines and the planner's settings. `None` until the planner's first round.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roster: Option<Roster>,
     /// The nodes that `node remove` is checking, each with the version at which that began.
@@ -391,6 +391,10 @@ impl Topology {
                     level: level.0,
                     ..GroupEntry::default()
                 };
+                // Whoever has added the group to the file has chosen its voters.
+                if let Some(roster) = &mut next.roster {
+                    roster.pinned.insert(group.name.clone());
+                }
                 next.groups.push(group);
             }
         }
@@ -490,7 +494,7 @@ impl Cluster {
         let base = self.file.parent().unwrap_or(Path::new("/")).to_owned();
 
         let region_count = topology.regions.iter().filter(|entry| !entry.removed).count();
-        // Only a cluster of `setup`, which has a roster, runs the planner.
+        // Without a roster, the planner has not begun.
         let has_choice = topology.roster.is_some() && region_count > FULLY_FOLLOWING_MAX;
         let region = |(number, entry): (u16, &RegionEntry)| {
             let own = self.regions.iter().find(|region| region.name == entry.name);
@@ -659,6 +663,7 @@ pub fn portable(base: &Path, bucket: &BucketConfig) -> BucketConfig {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::config::roster::Admission;
     use crate::config::template::Plan;
     use crate::config::{Limits, template};
 
@@ -672,7 +677,7 @@ mod tests {
                 .map(|(at, region)| ((*region).to_owned(), address(at)))
                 .collect(),
             buckets: Vec::new(),
-            follow: true,
+            follow: Follow::All,
             wan_file: None,
             limits: Limits::default(),
             volume: Volume::default(),
@@ -689,6 +694,37 @@ mod tests {
 
     fn names<'a>(names: impl Iterator<Item = &'a String>) -> String {
         names.cloned().collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn only_nodes_that_could_lead_a_cluster_without_tokens_may_plan() {
+        let file = file(&["us", "eu", "ap"]);
+        let planning = |topology: &Topology| names(file.clone().with_topology(topology).planning_nodes().iter());
+        let mut topology = first(&file);
+        topology.roster = Some(Roster {
+            admission: Admission::ByHand,
+            ..Roster::default()
+        });
+        assert_eq!(planning(&topology), "ap-1 eu-1 us-1");
+
+        topology.regions[1].access = Access::Read;
+        topology.regions[2].lost = Some(Lost::default());
+        assert_eq!(planning(&topology), "us-1");
+
+        topology.roster = Some(Roster::default());
+        assert_eq!(
+            planning(&topology),
+            "",
+            "servers that have joined use the admin's certificate"
+        );
+    }
+
+    #[test]
+    fn group_that_is_added_to_the_file_keeps_its_voters() {
+        let mut topology = first(&file(&["us"]));
+        topology.roster = Some(Roster::default());
+        let next = topology.with_file(&file(&["us", "eu"]), Level::NEWEST).unwrap();
+        assert_eq!(names(next.roster.unwrap().pinned.iter()), "eu");
     }
 
     #[test]

@@ -20,6 +20,7 @@ mod target;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use cluster::config::roster::Chore;
 use cluster::config::{self, Cluster, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
@@ -281,6 +282,12 @@ pub async fn switch_off(client: &Client, cluster: &Cluster, progress: &Progress)
 async fn set_key(client: &Client, cluster: &Cluster, key: Option<String>) -> Result {
     let set = |next: &mut config::topology::Topology, _| {
         next.backup_key.clone_from(&key);
+        // The servers must not switch on what an operator has switched off.
+        if key.is_none()
+            && let Some(roster) = &mut next.roster
+        {
+            roster.finish(&Chore::StartBackup);
+        }
         Ok(())
     };
     topology::change(client, &Cluster::load(&cluster.file)?, set)

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use cluster::config::roster::{Chore, Roster};
 use cluster::config::topology::{GroupEntry, Topology, portable};
 use cluster::config::{Cluster, Region, place_of};
 use cluster::error::{ErrorKind, Failure, Result};
@@ -30,7 +31,7 @@ pub(super) fn topology(
         nodes: Vec::new(),
         revoked: BTreeSet::new(),
         removed_caches: BTreeSet::new(),
-        roster: None,
+        roster: old.roster.as_ref().and_then(restored_roster),
         ..old.clone()
     };
     let mut next = emptied
@@ -90,6 +91,11 @@ pub(super) fn topology(
             .map(|own| own.voters.clone())
             .unwrap_or_default();
         let edited = Some(&of_file).filter(|own| **own != group.voters);
+        if let Some(roster) = &mut next.roster
+            && edited.is_some_and(|own| !own.is_empty())
+        {
+            roster.pinned.insert(group.name.clone());
+        }
         let is_whole = |names: &&Vec<String>| !names.is_empty() && names.iter().all(is_present);
 
         // Take the first list whose nodes are all present: the file's voters if the operator has edited them, then the
@@ -124,6 +130,20 @@ pub(super) fn topology(
         };
     }
     Ok(next)
+}
+
+/// What outlasts a restore: the groups whose members an operator has chosen. A roster that lists keys is void, because
+/// the restore makes a new authority, and the first server writes another.
+fn restored_roster(old: &Roster) -> Option<Roster> {
+    if old.admits_by_token() {
+        return None;
+    }
+    Some(Roster {
+        admission: old.admission,
+        pinned: old.pinned.clone(),
+        chores: vec![Chore::RepairQuotas],
+        ..Roster::default()
+    })
 }
 
 /// The text of `cluster.toml` for that cluster, whose processes must find a bucket or a voter before they know its

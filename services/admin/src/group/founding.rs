@@ -49,7 +49,30 @@ pub async fn create(
             &["group", "create", name, "--on", &voters.join(",")],
         )
         .await;
-    command.run(found(operator, file, name, voters, waits)).await
+    let founding = async {
+        let cluster = found(operator, file, name, voters, waits).await?;
+        let group = cluster.group(name)?;
+        if would_planner_add_voters(&cluster, voters)? {
+            operator.pin(group).await;
+        }
+        Ok(cluster)
+    };
+    // The planner rests while the command is recorded, so it changes nothing before the group is pinned.
+    command.run(founding).await
+}
+
+/// Whether the planner would overrule this choice of voters: it makes an even number odd, and gives a sole voter two
+/// more where the region has the nodes.
+fn would_planner_add_voters(cluster: &Cluster, voters: &[String]) -> Result<bool> {
+    let [sole] = voters else {
+        return Ok(voters.len().is_multiple_of(2));
+    };
+    let region = &cluster.node(sole)?.region;
+    let neighbours = cluster
+        .nodes
+        .iter()
+        .filter(|node| node.region == *region && node.name != *sole);
+    Ok(neighbours.count() >= 2)
 }
 
 /// As [`create`], within another command.

@@ -92,7 +92,7 @@ pub async fn run(
         return Ok(report);
     }
     operator.progress.confirm(losses).await?;
-    // In a cluster of `globalfs setup`, the planner chooses the members of groups, and could undo this move. Pinning
+    // The planner chooses the members of groups, and could undo this move. Pinning
     // `global` prevents that. The planner keeps any other group where its voters are.
     if group.id == GroupId::GLOBAL {
         operator.pin(group).await;

@@ -5,7 +5,7 @@
 //! and then published to the topology. A new address or a removal goes to the topology first. A removed node keeps its
 //! entry, so that its name and number are never used again.
 //!
-//! A cluster of `globalfs setup` also has a *roster* of the accepted machines. There, the *planner* chooses the members
+//! The *roster* has the accepted machines, if they join by tokens. The *planner* chooses the members
 //! of all groups except the *pinned* ones, whose members an operator has chosen.
 
 mod departure;
@@ -286,8 +286,11 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
     // global group is down, the checks below have the better advice, so they fail first.
     let pending = PendingRemoval::announce(operator.client, file, node).await;
 
-    // A stolen server must be locked out at once. The planner gives its replicas to others.
-    if is_lost && operator.cluster.roster.is_some() {
+    // A lost node is locked out at once, and the planner gives its replicas to others. In a pinned group nobody would,
+    // so there the node is drained first, unless it is a server that has all keys and may be stolen.
+    let roster = operator.cluster.roster.as_deref();
+    let needs_no_drain = roster.filter(|roster| roster.admits_by_token() || roster.pinned.is_empty());
+    if is_lost && let Some(roster) = needs_no_drain {
         // Each group must keep a quorum without the node. `false`: a pinned group is no obstacle, and only gets the
         // warning below.
         let checked = roster::check_dispensable(operator.client, operator.cluster, node, false);
@@ -301,7 +304,7 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
                 node.name, node.region
             ));
         }
-        for group in &roster::of(operator.cluster)?.pinned {
+        for group in &roster.pinned {
             operator.progress.warn(format!(
                 "you choose the members of group {group}: if {} is one, use `globalfs group replace` or `group auto`",
                 node.name

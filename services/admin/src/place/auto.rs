@@ -45,6 +45,11 @@ pub struct Report {
     pub kept_regions: Vec<String>,
 }
 
+/// Whether any region has a group of its own, which a rule could name.
+pub async fn has_regional_group(client: &Client, cluster: &Cluster) -> bool {
+    choose_groups(client, cluster, &[]).await.is_ok()
+}
+
 /// Sets or removes a directory's rule, and drops those of removed directories. Existing directories stay where they are.
 pub async fn set(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: &Progress) -> Result<Report> {
     let chosen = if plan.depth.is_some() {

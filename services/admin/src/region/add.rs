@@ -53,8 +53,8 @@ pub async fn run(client: &Client, file: &Cluster, cluster: &Cluster, new: NewReg
         .filter(|region| region.is_in_use())
         .filter_map(|region| region.follow);
     let usual = match of_others.max().unwrap_or(Follow::Nothing) {
-        // In a cluster of `globalfs setup`, a region may follow everything only because writers wait for it. The new
-        // region does not inherit that, and lets the planner choose its groups.
+        // A region may follow everything only because writers wait for it. The new region does not inherit that,
+        // and lets the planner choose its groups.
         Follow::All if cluster.roster.is_some() => Follow::Auto,
         usual => usual,
     };

@@ -47,12 +47,6 @@ pub async fn access(client: &Client, file: &Cluster, region: &Region, access: Ac
 
 /// Sets the groups of which a region is to have replicas.
 pub async fn follow(operator: &Operator<'_>, file: &Cluster, region: &Region, follow: Follow) -> Result {
-    if follow == Follow::Auto && file.enrolment.is_none() {
-        let problem = "--follow auto needs the planner, which only clusters of `globalfs setup` have: choose the groups \
-                       with `globalfs region follow`";
-        return Err(Failure::new(ErrorKind::Conflict, problem));
-    }
-
     let is_overridden = |own: &Region| own.follow.is_some_and(|own| own != follow);
     let set = |entry: &mut RegionEntry| entry.set_following(follow);
     if follow != Follow::All {
@@ -60,10 +54,12 @@ pub async fn follow(operator: &Operator<'_>, file: &Cluster, region: &Region, fo
     }
     change(operator.client, file, region, ("follow", is_overridden), set).await?;
 
-    if follow == Follow::All && file.enrolment.is_none() {
+    let cluster = operator.cluster;
+    let is_all_planned = cluster.groups.iter().all(|group| cluster.is_planned(&group.name));
+    if follow != Follow::Nothing && !is_all_planned {
         operator
             .progress
-            .warn("`globalfs place apply` adds the missing learners");
+            .warn("`globalfs place apply` adds the missing learners of the groups whose members you have chosen");
     }
     Ok(())
 }

@@ -129,7 +129,7 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
             ..EndpointConfig::node(listen, identity)
         })
         .or_kind(ErrorKind::Conflict)?;
-        if accepts_tcp || cluster.roster.is_some() {
+        if accepts_tcp || cluster.token_roster().is_some() {
             endpoint.listen_tcp().or_kind(ErrorKind::Conflict)?;
         }
         for endpoint in [&endpoint, &dialling] {

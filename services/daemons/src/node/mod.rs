@@ -128,6 +128,7 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     node.learn_groups(Vec::new(), &cluster.deleted_groups)
         .map_err(rebuild::start_failure)?;
     node.set_read_only(cluster.read_only_certificates());
+    node.set_planning_nodes(cluster.planning_nodes());
     // Install handlers only now: a start can take long, and a signal may safely abort it.
     let mut signals = runtime.block_on(async { process::signals() })?;
     let report_sweep = collect(&cluster, me, &mut node, &runtime, &data)?;

@@ -18,6 +18,7 @@ use cluster::progress::Progress;
 use fs_client::Client;
 use fs_client::connect::renewal::{self, CertificateWatcher};
 use fs_client::connect::{self, ClientOptions, topology};
+use futures::future::OptionFuture;
 use maintenance::bucket_watch::{Reports, Watch};
 use maintenance::compactor::Compactor;
 use maintenance::registry::{self, Feed};
@@ -101,11 +102,7 @@ pub fn start(
         Some(tell_lost_regions(setup)),
         Some(feed_watchdog()),
         Some(report_tunnels()),
-        setup
-            .cluster
-            .is_server()
-            .then(|| run_cluster(setup, node))
-            .transpose()?,
+        Some(run_cluster(setup, node)?),
         Some(hold_orphans(setup, node, endpoint.clone())),
         (setup.cluster.limits.replicate.0 > 0).then(|| replicate(setup)),
         (setup.cluster.limits.compact.0 > 0)
@@ -203,6 +200,7 @@ fn follow_topology(setup: &Setup<'_>, live: LiveConfig, client: Client) -> Task 
         if let Ok((cluster, topology)) = changes.try_recv() {
             learn(node, &cluster, &topology, &data).map_err(rebuild::start_failure)?;
             node.set_read_only(cluster.read_only_certificates());
+            node.set_planning_nodes(cluster.planning_nodes());
             present.send_replace(cluster);
         }
         Ok(())
@@ -408,25 +406,30 @@ fn keep_promises(setup: &Setup<'_>, client: Client, registry: Feed) -> Result<Ta
     }))
 }
 
-/// Admits machines, and lays out the replicas while this node leads the global group, on a thread.
+/// Lays out the replicas while this node leads the global group, on a thread. A server that has joined by a token also
+/// admits other machines.
 fn run_cluster(setup: &Setup<'_>, node: &Node) -> Result<Task> {
-    let (service, channels) = tokio::sync::mpsc::channel(ENROLMENT_QUEUE_LEN);
-    node.delegate(connect::enrolment::CHANNEL, service);
-
     let leads = watch::Sender::default();
     let (report, reports) = watch::channel(None);
-    let present = setup.present.subscribe();
     let autopilot = Autopilot {
-        present: present.clone(),
+        node: setup.me.clone(),
+        present: setup.present.subscribe(),
         leads: leads.subscribe(),
         report,
     };
+
+    let mut enrolment_channels = None;
+    if setup.cluster.is_server() {
+        let (service, channels) = tokio::sync::mpsc::channel(ENROLMENT_QUEUE_LEN);
+        node.delegate(connect::enrolment::CHANNEL, service);
+        enrolment_channels = Some(channels);
+    }
+
+    let present = setup.present.subscribe();
     let handle = setup.runtime.handle().clone();
     let run = move || {
-        handle.block_on(futures::future::join(
-            Box::pin(autopilot.run()),
-            Box::pin(Reception::run(present, channels)),
-        ))
+        let reception = OptionFuture::from(enrolment_channels.map(|channels| Reception::run(present, channels)));
+        handle.block_on(futures::future::join(Box::pin(autopilot.run()), Box::pin(reception)))
     };
     std::thread::Builder::new()
         .name("autopilot".into())

@@ -1,8 +1,9 @@
 //! An embedded cluster on this machine: nodes and mounts as child processes that are kept running.
 //!
 //! `globalfs up` starts the nodes, then one mount per region, and last the gateway. It also *places* the directories
-//! that the configuration lists: it creates each so that its contents live in the chosen group. The same step adds the
-//! *learners*, replicas without a vote from which a region reads the groups of other regions.
+//! that the configuration lists: it creates each so that its contents live in the chosen group. The same step waits until
+//! the nodes have switched history and the backup on, and have added the *learners*, replicas without a vote from which
+//! a region reads the groups of other regions.
 
 mod prepare;
 
@@ -272,7 +273,7 @@ async fn place_all(cluster: &Cluster, program: &Program) -> Result {
     loop {
         let output = place(cluster, &["apply"]).await?;
         let last_error = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        // The cluster works without the learners that are missing.
+        // The cluster works without the learners or the backup that are missing.
         if output.status.code().and_then(program.error_kind) == Some(ErrorKind::Incomplete) {
             program.progress.notice(last_error);
             return Ok(());

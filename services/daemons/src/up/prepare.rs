@@ -5,7 +5,7 @@ use std::fs;
 use admin::init;
 use anyhow::Context;
 use cluster::config::template::Plan;
-use cluster::config::{Cluster, Region};
+use cluster::config::{Cluster, Follow};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::progress::Progress;
 use datastore::BucketConfig;
@@ -31,15 +31,9 @@ pub fn cluster(layout: &Layout, plan: &UpPlan) -> Result<Cluster> {
             matrix(wanted, &regions)?;
         }
         let template = init::plan_of_one_machine(&regions, plan.nodes_per_region.unwrap_or(1))?;
+        let follow = if plan.no_follow { Follow::Nothing } else { Follow::Auto };
         // `true` marks the nodes for their first start. Otherwise their empty disks would count as lost ones.
-        return init::create(
-            &layout.data,
-            &Plan {
-                follow: !plan.no_follow,
-                ..template
-            },
-            true,
-        );
+        return init::create(&layout.data, &Plan { follow, ..template }, true);
     }
     let mut cluster = Cluster::load(&file)?;
     // The bucket of a region that `region add` has made is only in the topology.
@@ -71,8 +65,13 @@ pub fn cluster(layout: &Layout, plan: &UpPlan) -> Result<Cluster> {
     {
         return conflict("--nodes-per-region", format!("{} nodes", cluster.nodes.len()));
     }
-    if plan.no_follow && cluster.regions.iter().any(Region::follows) {
-        return conflict("--no-follow", "regions with `follow = true`".into());
+    if plan.no_follow
+        && added
+            .regions
+            .iter()
+            .any(|region| region.follow != Some(Follow::Nothing))
+    {
+        return conflict("--no-follow", "regions without `follow = false`".into());
     }
     // `globalfs init` wrote the configuration, and no node has run yet.
     if cluster

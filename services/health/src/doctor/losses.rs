@@ -16,6 +16,7 @@ use multicast::ids::GroupId;
 use super::Point;
 use crate::names::{region_name, region_names};
 use crate::promises::{Remedy, some_of};
+use crate::status::voters::more_servers;
 
 /// The fewest voters, or regions, that keep a quorum when one of them is lost.
 const REDUNDANT: usize = 3;
@@ -144,7 +145,7 @@ impl Losses<'_> {
 
     /// The command that adds a region.
     fn new_region(&self) -> &'static str {
-        if self.cluster.roster.is_some() {
+        if self.cluster.token_roster().is_some() {
             "globalfs join --region NAME --bucket URL"
         } else {
             "globalfs region add"
@@ -180,7 +181,7 @@ impl Losses<'_> {
 
         let mut remedy = Remedy::default();
         for id in fates.keys() {
-            match self.new_voters(&self.facts.groups[id]) {
+            match self.new_voters(*id) {
                 Ok(nodes) => {
                     remedy = nodes.iter().fold(remedy, |remedy, node| {
                         remedy.then(&["group", "add-voter", &self.cluster.group_name(*id), &node.name])
@@ -197,15 +198,15 @@ impl Losses<'_> {
     }
 
     /// The nodes in a group's own regions that would bring it to three voters, or else advice for the operator.
-    fn new_voters(&self, group: &GroupFacts) -> Result<Vec<&Node>, &'static str> {
+    fn new_voters(&self, id: GroupId) -> Result<Vec<&Node>, &'static str> {
+        let group = &self.facts.groups[&id];
         let voters = Vec::from_iter(group.members.iter().filter(|member| member.is_voter));
         if voters.is_empty() || voters.iter().any(|voter| !voter.is_up) {
             return Err("Start or replace the nodes that are down.");
         }
 
-        // In a cluster of `setup`, the planner chooses the voters.
-        if self.cluster.roster.is_some() {
-            return Err(crate::status::voters::action(self.cluster));
+        if self.cluster.is_planned(&self.cluster.group_name(id)) {
+            return Err(more_servers(self.cluster));
         }
 
         let is_near = |node: &&Node| {
@@ -221,7 +222,7 @@ impl Losses<'_> {
             .filter(|node| voters.iter().all(|voter| voter.node != node.id));
         let new = Vec::from_iter(free.take(REDUNDANT.saturating_sub(voters.len())));
         if voters.len() + new.len() < REDUNDANT {
-            Err("Give each region three servers with `globalfs node add`.")
+            Err(more_servers(self.cluster))
         } else {
             Ok(new)
         }

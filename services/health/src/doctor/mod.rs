@@ -4,8 +4,8 @@
 //! (the protection that was asked for trees and groups) are kept, what each kind of failure would cost, whether the
 //! backup and the history could undo a disaster or a mistake, and what is wrong with the machines now.
 //!
-//! A *source* is an outside bucket whose objects were imported as files. Only a cluster that `setup` has made has a
-//! *roster*, the list of its machines. That also has the *chores*, work that the servers have yet to do.
+//! A *source* is an outside bucket whose objects were imported as files. The cluster's *roster* lists the machines that
+//! have joined by tokens, and the *chores*, work that the servers have yet to do.
 
 mod losses;
 
@@ -292,7 +292,7 @@ fn of_backup(cluster: &Cluster, groups: &[GroupView<'_>], gap: Option<String>) -
         return Point::concern(TOPIC, (true, gap, Remedy::default()));
     }
 
-    let saved = if cluster.roster.is_some() {
+    let saved = if cluster.token_roster().is_some() {
         "the recovery file"
     } else {
         "content.keys"
@@ -300,8 +300,7 @@ fn of_backup(cluster: &Cluster, groups: &[GroupView<'_>], gap: Option<String>) -
     match backup::age(groups) {
         Some(_)
             if cluster
-                .roster
-                .as_ref()
+                .token_roster()
                 .is_some_and(|roster| roster.verified != cluster.recovery_edition()) =>
         {
             Point::warning(
@@ -424,7 +423,7 @@ fn of_machines(
         (
             &chores,
             "the servers have not finished",
-            "Start or join that region's servers.",
+            "Start the servers that are down, or add some to that region.",
         ),
         (
             &pinned,

@@ -237,7 +237,7 @@ mod tests {
             cluster: "demo".into(),
             regions,
             buckets: Vec::new(),
-            follow: true,
+            follow: cluster::config::Follow::All,
             wan_file: None,
             limits: Limits::default(),
             volume: Volume::default(),

@@ -22,8 +22,7 @@ const WAIT_MS_MAX: u64 = 10_000;
 
 /// What to do about a node that does not answer.
 pub fn down_action(cluster: &Cluster) -> &'static str {
-    // Only a cluster that `setup` has made has a roster, and its servers are managed by other commands.
-    if cluster.roster.is_some() {
+    if cluster.token_roster().is_some() {
         return "Start it, and check that its port is open. If it is lost, join another with `globalfs token server \
                 --replaces NAME`, or leave its replicas to a spare with `globalfs node remove NAME --lost`.";
     }

@@ -30,18 +30,19 @@ pub fn summary(cluster: &Cluster, groups: &[GroupView<'_>]) -> Option<Alarm> {
     (!single.is_empty()).then(|| Alarm {
         is_problem,
         what: sentence(&single),
-        action: action(cluster).into(),
+        action: action(cluster, &single).into(),
     })
 }
 
 /// A warning about the groups with two voters, which need both.
 pub fn pairs(cluster: &Cluster, groups: &[GroupView<'_>]) -> Option<Alarm> {
-    let names = Vec::from_iter(
+    let pairs = Vec::from_iter(
         groups
             .iter()
             .filter(|view| view.voters.len() == 2)
-            .map(|view| view.group.name.as_str()),
+            .map(|view| view.group),
     );
+    let names = Vec::from_iter(pairs.iter().map(|group| group.name.as_str()));
     let what = format!(
         "these groups have two voters, and stop if either fails: {}",
         names.join(", ")
@@ -49,14 +50,25 @@ pub fn pairs(cluster: &Cluster, groups: &[GroupView<'_>]) -> Option<Alarm> {
     (!names.is_empty()).then(|| Alarm {
         is_problem: false,
         what,
-        action: action(cluster).into(),
+        action: action(cluster, &pairs).into(),
     })
 }
 
-pub(crate) fn action(cluster: &Cluster) -> &'static str {
-    match cluster.roster {
-        Some(_) => "Give each region three servers with `globalfs token server` and `globalfs join`.",
-        None => "Give each group three voters with `globalfs group add-voter`.",
+/// How the planner gets the servers that three voters need.
+pub(crate) fn more_servers(cluster: &Cluster) -> &'static str {
+    if cluster.token_roster().is_some() {
+        "Give each region three servers with `globalfs token server` and `globalfs join`."
+    } else {
+        "Give each region three servers with `globalfs node add`."
+    }
+}
+
+/// What to do about these groups, which have too few voters.
+fn action(cluster: &Cluster, groups: &[&Group]) -> &'static str {
+    if groups.iter().all(|group| cluster.is_planned(&group.name)) {
+        more_servers(cluster)
+    } else {
+        "Give each group three voters with `globalfs group add-voter`."
     }
 }
 
@@ -103,7 +115,7 @@ fn alarms_of(cluster: &Cluster, single: &[&Group]) -> Vec<Alarm> {
         .map(|(is_problem, groups)| Alarm {
             is_problem,
             what: sentence(&groups),
-            action: action(cluster).into(),
+            action: action(cluster, &groups).into(),
         })
         .collect()
 }

@@ -107,7 +107,7 @@ pub fn drop_lost_regions(world: &World) -> Checked {
     Ok(())
 }
 
-/// After a region's return, the servers of `setup` restore every promise and finish their moves without a command.
+/// After a region's return, the servers restore every promise and finish their moves without a command.
 pub fn heals_alone(world: &World) -> Checked {
     eventually(REPAIR_TIME, || {
         let report = doctor(world)?;

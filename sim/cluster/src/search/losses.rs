@@ -90,7 +90,7 @@ pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
             .iter()
             .zip(servers)
             .try_for_each(|(region, servers)| bring_back(world, *region, servers))?;
-        if was_kept && is_first_loss && world.fleet.authority.is_none() {
+        if was_kept && is_first_loss {
             checks::heals_alone(world)?;
         }
     }
@@ -99,10 +99,10 @@ pub fn lose_regions(world: &mut World, random: &mut Rnd) -> Checked {
 
 /// Every promised tree must take writes without a further command, unless the failover has said otherwise. Then
 /// `doctor`'s remedy must suffice. That may be needed only where no planner adds a learner which was down during the
-/// failover: in a cluster of `init`, or in a group whose members an operator has chosen.
+/// failover: in a group whose members an operator has chosen.
 fn expect_writes(world: &mut World) -> Checked {
     let written = work::write_promised_trees(world);
-    let lacks_planner = world.fleet.authority.is_some() || world.model.lock().has_pinned_group;
+    let lacks_planner = world.model.lock().has_pinned_group;
     let may_need_remedy = lacks_planner && world.model.lock().was_warned_of_failing_writes;
     if written.is_ok() || !may_need_remedy {
         return written;

@@ -81,9 +81,7 @@ impl World {
             }
             Fleet::set_up(&sizes, &timeouts, random.chance(300))?
         } else {
-            let fleet = Fleet::init(count, &timeouts)?;
-            fleet.operator().must("backup on --key-saved")?;
-            fleet
+            Fleet::init(count, &timeouts)?
         };
 
         let mut mounts = Vec::new();

@@ -76,7 +76,6 @@ impl Bench {
     pub fn prepare<'b>(&self, cells: Vec<Cell<'b>>) -> Checked<Vec<Cell<'b>>> {
         let cells = each(cells, Cell::prepare);
         self.operator.must("data status --wait")?;
-        self.operator.must("backup on --key-saved")?;
         self.operator.must("snapshot create / before")?;
         self.mount.catch_up()?;
         Ok(cells)

@@ -107,6 +107,11 @@ impl Cluster {
         await_ready(node, &self.spawn_node(node, &["--initialise"]));
     }
 
+    /// Starts a node for the cluster's first time.
+    pub fn found_node(&self, node: &str) {
+        await_ready(node, &self.spawn_node(node, &["--found"]));
+    }
+
     /// Starts a node that has run before.
     pub fn start_node(&self, node: &str) {
         await_ready(node, &self.spawn_node(node, &[]));

@@ -1,4 +1,4 @@
-//! The planner: chooses the members of groups as servers join, fail and leave, in a cluster that `setup` has made.
+//! The planner: chooses the members of groups as servers join, fail and leave.
 //!
 //! The goal is three voters for each group where there are enough servers, voters in three regions for `global`, and a
 //! learner (a replica without a vote) in each region that follows a group. In each round the caller gathers a `View` of
