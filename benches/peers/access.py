@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
 
+import protection
 import s3_options
 from access_patterns import pieces, read_files, write_files
 from figures import Figures, compare, timed
@@ -88,6 +89,7 @@ def audit(chosen: argparse.Namespace) -> Figures:
         command = [chosen.globalfs, "--config", config]
         start(config.with_name("node.log"), *command, "node", "--name", "near-1", "--found", *option)
         run(*command, "place", "apply")
+        protection.switch_on(chosen.globalfs, config)
         roots[name] = mount(chosen.globalfs, config, config.with_name("mount"), "subdir=/near")
     yield from updates(roots, chosen.scale)
 

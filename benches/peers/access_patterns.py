@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
+import protection
 from processes import Failed
 from s3_systems import MIB, Cost, GlobalFS, System
 
@@ -174,6 +175,14 @@ def database(system: System, scale: float) -> Rows:
     idle(system, scale)
     yield "read that database", system.measure(read)
     yield "its size in the bucket", Cost(system.stored_mib() - stored_before)
+    if not isinstance(system, GlobalFS):
+        return
+
+    # History holds the replaced pages for a day, whereas JuiceFS has no trash here.
+    protection.switch_off(system.binary, system.config)
+    idle(system, scale)
+    yield "the same without history", Cost(system.stored_mib() - stored_before)
+    protection.switch_on(system.binary, system.config)
 
 
 WORKLOADS: dict[str, Callable[[System, float], Rows]] = {

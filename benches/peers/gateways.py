@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
+import protection
 import s3_options
 from figures import Figures, compare, expect, long_run, peak_mib, timed
 from processes import run, start, wait_for
@@ -168,6 +169,7 @@ class Setup:
         options = ["--data", data, "--regions", "near,far", "--no-follow", "--wan", wan]
         cluster = start(self.chosen.inside / "up.log", self.ours.binary, "up", *options)
         wait_for("the cluster of two regions", (data / "mnt/far/far").is_dir)
+        protection.switch_on(self.ours.binary, data / "cluster.toml")
         for column, region in {"near": "near", "over 140 ms": "far"}.items():
             copy = [self.ours.binary, "--config", data / "cluster.toml", "copy", "--region", region, tree]
             yield (

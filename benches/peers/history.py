@@ -18,6 +18,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import protection
 import s3_options
 from figures import Figures, compare, expect, long_run, peak_mib, timed
 from processes import run, start, wait_for
@@ -53,10 +54,15 @@ def updates(chosen: argparse.Namespace) -> Figures:
         clusters.append(start(log, binary, "up", "--data", data, "--regions", "near"))
         roots[name] = data / "mnt/near/near"
         wait_for(f"the cluster for {name}", roots[name].is_dir)
+        if name == "100 snapshots":
+            protection.switch_backup_off(binary, data / "cluster.toml")
+        elif name == "and backup":
+            protection.switch_on(binary, data / "cluster.toml")
+        else:
+            protection.switch_off(binary, data / "cluster.toml")
     for name in ["100 snapshots", "and backup"]:
         for number in range(100):
             run(chosen.globalfs, "snapshot", "create", roots[name], f"s{number}")
-    run(chosen.globalfs, "backup", "on", roots["and backup"], "--key-saved")
     seconds = {(row, name): 0.0 for row in UPDATES for name in roots}
     turns, per_turn = round(200 * chosen.scale), 50
     for row, update in UPDATES.items():
@@ -133,9 +139,9 @@ def tree_of_globalfs(system: GlobalFS, doublings: int) -> Figures:
     command = [system.binary, "--config", system.config]
     with system.mounted() as (root, _):
         files = plant(root / "tree")
-        system.command("history", "on", "/")
         yield f"snapshot of {FIRST_FILES:,} files, ms", name, snapshot_ms(system, "small")
         yield from double(system, root / "tree", doublings)
+        protection.switch_backup_off(system.binary, system.config)
         yield f"back up {total}, s", name, timed(long_run, *command, "backup", "on", "--key-saved")
         yield from changes(system, files)
         yield f"snapshot of {total}, ms", name, snapshot_ms(system, "large")
@@ -176,7 +182,7 @@ def regions(chosen: argparse.Namespace) -> Figures:
     data = chosen.inside / "regions"
     cluster = start(chosen.inside / "regions.log", chosen.globalfs, "up", "--data", data, "--wan", "geo3")
     wait_for("the cluster of three regions", (data / "mnt/us/us").is_dir)
-    run(chosen.globalfs, "history", "on", data / "mnt/us")
+    protection.switch_on(chosen.globalfs, data / "cluster.toml")
     seconds = [timed(run, chosen.globalfs, "snapshot", "create", data / "mnt/us", f"s{number}") for number in range(7)]
     yield "snapshot over `geo3`, s", "GlobalFS", statistics.median(seconds)
     cluster.terminate()
@@ -188,5 +194,5 @@ PARTS = {"updates": updates, "regions": regions, "tree": tree}
 
 if __name__ == "__main__":
     parser = s3_options.parser("history", __doc__, EXAMPLES, PARTS, "the updates and the tree's doublings (at most 14)")
-    parser.add_argument("--before", type=s3_options.executable, metavar="BINARY", help="another build of globalfs")
+    parser.add_argument("--before", type=s3_options.executable, metavar="BINARY", help="another build, without history")
     sys.exit(s3_options.main(parser, lambda chosen: compare(chosen, PARTS, chosen)))

@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import protection
 import s3_options
 from access_patterns import write_files
 from network import FAR_ADDRESS, NEAR_ADDRESS, Line, connect_far_site
@@ -69,6 +70,7 @@ class Sites:
         for site in self.prefix:
             self.serve(site, "node", "--name", f"{site}-1", "--found", *options)
         wait_for("the nodes", lambda: self.command("place", "apply") is not None)
+        protection.switch_on(self.binary, self.config)
         self.near, self.far = self.mount("near", "near", "near"), self.mount("far", "far", "far")
         # It depends on no update, and so shows what the far replica has.
         self.watcher = self.mount("watcher", "far", "far")
@@ -174,12 +176,18 @@ def cache_node(sites: Sites, visitor: Path) -> dict[str, float]:
 
 
 def copies(sites: Sites, name: str) -> float:
-    """The far region fetches over TCP, and the near bucket's congestion control decides."""
+    """The far region fetches over TCP, and the near bucket's congestion control decides.
+
+    A policy also sends its group's backup across the line, which would count as copies and load the later lines.
+    """
+    protection.switch_off(sites.binary, sites.config)
     write_files(["copied"], 160 * MIB, sites.near / name)
     sites.command("data", "set", f"/near/{name}/copied", "--regions", "near,far")
     rate = sites.rates()[1]
+    sites.command("data", "set", f"/near/{name}/copied", "--none")
     (sites.near / name / "copied").unlink()
     await_silence(sites.line)
+    protection.switch_on(sites.binary, sites.config)
     return rate
 
 

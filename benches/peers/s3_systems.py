@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import protection
 from processes import run, start, wait_for
 
 MIB = 1 << 20
@@ -85,7 +86,9 @@ class System(ABC):
             return dict(json.load(response))
 
     def stored_mib(self) -> float:
-        sizes = run("find", self.bucket, "-ignore_readdir_race", "-type", "f", "-printf", "%s\\n")
+        """Of file contents. The backup of the metadata is left out, because JuiceFS makes none here."""
+        without_backup = ["-path", self.bucket / "meta", "-prune", "-o"]
+        sizes = run("find", self.bucket, "-ignore_readdir_race", *without_backup, "-type", "f", "-printf", "%s\\n")
         return sum(map(int, sizes.split())) / MIB
 
     @contextlib.contextmanager
@@ -116,7 +119,10 @@ class System(ABC):
 
 
 class GlobalFS(System):
-    """One node, whose collector deletes unused blobs after 10 s. The sweep is off: its listings belong to no row."""
+    """One node with history and the backup, whose requests count in the rows.
+
+    Its collector deletes blobs 10 s after they have left history. The sweep is off: its listings belong to no row.
+    """
 
     name, port = "GlobalFS", 9001
     cache_ports = itertools.count(9003)
@@ -129,6 +135,7 @@ class GlobalFS(System):
         for key, value in {"collect": '"10s"', "sweep_rate": "0"}.items():
             self.config.write_text(re.sub(rf"(?m)^(# )?{key} = .*", f"{key} = {value}", self.config.read_text()))
         self.found()
+        protection.switch_on(self.binary, self.config)
 
     def found(self, timeout: float = 120) -> None:
         self.node = self.serve("node", "--name", "near-1", "--found")

@@ -18,6 +18,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import protection
 import s3_options
 from access_patterns import cpu_seconds, pieces, read_files, write_files
 from figures import Figures, compare, expect, peak_mib, timed
@@ -48,7 +49,6 @@ def grow(system: GlobalFS, doublings: int) -> Figures:
         for number in range(FIRST_FILES):
             (directory := root / "tree" / str(number % DIRECTORIES)).mkdir(parents=True, exist_ok=True)
             run("cp", root / "shard", directory / str(number // DIRECTORIES))
-        system.command("history", "on", "/", "--window", "1m")
         for number in range(doublings):
             figures = list(step(system, "clone half of them", "clone", root / "tree", root / "copy"))
             (root / "copy").rename(root / f"tree/copy-{number}")
@@ -75,7 +75,8 @@ def reads(system: GlobalFS, doublings: int) -> Figures:
 
 
 def mirror(system: GlobalFS) -> Figures:
-    system.command("region", "add", "far", "--bucket-of", "near", "--access", "read")
+    # Otherwise the planner would add the learner before the command that is timed.
+    system.command("region", "add", "far", "--bucket-of", "near", "--access", "read", "--no-follow")
     system.command("node", "add", "far-1", "--region", "far", "--address", "127.0.0.1:4500")
     node = system.serve("node", "--name", "far-1", "--initialise")
     wait_for("the mirror's node", lambda: system.command("status"))
@@ -112,6 +113,7 @@ def volume(chosen: argparse.Namespace) -> Figures:
     yield from reads(system, doublings)
     yield from step(system, "`fsck --online`", "fsck", "--online")
     yield from mirror(system)
+    protection.switch_backup_off(system.binary, system.config)
     yield "`backup on`", "s", next(step(system, "backup", "backup", "on", "--key-saved"))[2]
     yield from step(system, "`backup verify`", "backup", "verify", "--scratch", system.directory)
     yield from restore(system)

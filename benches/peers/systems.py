@@ -6,6 +6,7 @@ import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
+import protection
 from network import NEAR_ADDRESS
 from processes import run, start, wait_for
 
@@ -48,7 +49,7 @@ def local(setting):
 
 
 def globalfs(setting):
-    """Three voters near, and a learner far away.
+    """Three voters near, and a learner far away, with history and the backup.
 
     The distance is that of its own emulation, which also delays requests to the other site's bucket, a folder.
     """
@@ -57,6 +58,7 @@ def globalfs(setting):
     cluster = ["--data", folder / "data", "--regions", "near,far", "--nodes-per-region", 3]
     start(folder / "up.log", binary, "up", *cluster, "--wan", folder / "distance", "--mount", folder / "unused")
     wait_for("GlobalFS", lambda: "ready:" in (folder / "up.log").read_text())
+    protection.switch_on(binary, folder / "data/cluster.toml")
     mounted = []
     for mode in ("call", "fsync"):
         points = [folder / f"{mode}-{point}" for point in ("near", "neighbour", "far")]

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+import protection
 import s3_options
 from access_patterns import cpu_seconds
 from figures import Figures, compare, timed
@@ -49,8 +50,9 @@ class Cluster:
         root = data / "mnt/us/us"
         wait_for(f"the cluster in {data}", lambda: "ready" in data.with_suffix(".log").read_text())
         if is_protected:
-            run(binary, "history", "on", root)
-            run(binary, "backup", "on", root, "--key-saved")
+            protection.switch_on(binary, data / "cluster.toml")
+        else:
+            protection.switch_off(binary, data / "cluster.toml")
 
         self.directories = [root / str(program) for program in range(PROGRAMS)]
         for directory in self.directories:
@@ -91,7 +93,7 @@ def take_turns(is_protected: bool, chosen: argparse.Namespace) -> Figures:
     yield from ((row, column, statistics.median(figures)) for (row, column), figures in samples.items())
 
 
-# "protected" has history and the backup, as after `globalfs setup`.
+# "protected" has history and the backup, as by default. "plain" has neither.
 PARTS = {"plain": partial(take_turns, False), "protected": partial(take_turns, True)}
 
 if __name__ == "__main__":
