@@ -120,7 +120,7 @@ def test_a_shutdown_loses_nothing(host):
 
 
 def test_the_node_owns_what_mounts_put_into_a_folder_bucket(host):
-    owners = host.sh("find /etc/globalfs/buckets/eu -printf '%u\n'").split()
+    owners = host.sh("find /etc/globalfs/buckets/eu -ignore_readdir_race -printf '%u\n'").split()
     assert len(owners) > 400 and set(owners) == {"globalfs"}
 
 

@@ -11,6 +11,7 @@ import socket
 import subprocess
 import time
 from contextlib import contextmanager, suppress
+from datetime import datetime
 from pathlib import Path
 
 import boto3
@@ -79,7 +80,13 @@ def fails(number):
 
 
 def files_with(text, directory):
-    return [path for path in directory.rglob("*") if path.is_file() and text in path.read_bytes()]
+    matches = []
+    for path in directory.rglob("*"):
+        # The backup replaces its objects meanwhile.
+        with suppress(FileNotFoundError):
+            if path.is_file() and text in path.read_bytes():
+                matches.append(path)
+    return matches
 
 
 def fsx(file):
@@ -159,7 +166,6 @@ class Cluster:
             shutil.copy(self.operator / "tls/content.keys", machine / "tls")
             self.nodes[name] = machine, self.spawn(machine, *NODE, name, "--found")
         self.insist("place", "apply")
-        self.command("history", "on", "/")
         self.key = self.json(
             "gateway", "key", "add", "test", "--keys", self.operator / "gateway.keys", "--owner", "7:8"
         )
@@ -207,6 +213,22 @@ class Cluster:
 
     def json(self, *arguments):
         return json.loads(self.command(*arguments, "--json").stdout)
+
+    def switch_history_off(self) -> None:
+        """With the backup, which needs it."""
+        self.command("backup", "off", "--yes")
+        self.command("history", "off", "--yes")
+
+    def await_backup(self) -> None:
+        """Until a restore would bring back all that was acknowledged."""
+        now = time.time()
+        command = [BINARY, "--config", self.operator / "cluster.toml", "backup", "status", "--json"]
+
+        def has_passed() -> bool:
+            reached = json.loads(subprocess.run(command, capture_output=True, check=False).stdout)["restorable_to"]
+            return reached is not None and datetime.fromisoformat(reached).timestamp() > now + 1
+
+        eventually("the backup to advance", has_passed)
 
     def mounted(self, path):
         """A path in the mount, which has then seen all that was acknowledged anywhere."""

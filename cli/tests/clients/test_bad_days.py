@@ -51,8 +51,9 @@ def test_no_increment_is_lost_while_the_primary_is_killed(cluster):
                 has_won = wins(s3.put_object, Bucket="shared", Key="counter", Body=new, IfMatch=old["ETag"])
             done.append(new)
 
-    cluster.mounted("/shared").mkdir()
-    (cluster.mount / "shared/counter").write_text("0")
+    # Only this group has a quorum without its primary.
+    cluster.command("place", "set", "/shared", "--group", "global")
+    cluster.mounted("/shared/counter").write_text("0")
     primary = next(group["primary"] for group in cluster.status()["groups"] if group["name"] == "global")
     export = ["--bucket", "shared=/shared"]
     with Gateway(cluster, "eu", *export) as one, Gateway(cluster, "us", *export) as other, ThreadPoolExecutor() as pool:

@@ -180,6 +180,7 @@ def test_copies_reach_every_cloud_and_a_scrub_repairs_them(cluster, clouds):
 
 
 def test_removed_files_leave_every_cloud(cluster, clouds):
+    cluster.switch_history_off()
     before = blobs(clouds, "us")
     with cluster.mounting("cache_size=0", region="eu") as mount:
         for number in range(40):
@@ -192,7 +193,7 @@ def test_removed_files_leave_every_cloud(cluster, clouds):
 
 
 def test_idle_backup_rests_stays_young_and_keeps_a_restore_away(cluster, clouds):
-    # Only now, because its history would hold removed files for a minute.
+    # The test before has switched it off.
     cluster.command("backup", "on", "--key-saved")
     await_rest(clouds)
     assert cluster.json("backup", "status")["problems"] == []

@@ -60,13 +60,12 @@ def test_buckets_backup_and_caches_have_only_ciphertext(cluster, path):
     (cluster.mounted(path) / "large").write_bytes(CONTENT)
     (cluster.mounted(path) / "inline").write_bytes(MARKER)
     cluster.command("data", "status", "--wait")
-    cluster.command("backup", "on", "--key-saved")
+    cluster.await_backup()
     cluster.command("data", "scrub", "--content")
     with cluster.mounting(f"subvolume={path}") as mount, (mount / "large").open("rb") as file:
         for at in [16383, 4 * MIB - 1, len(CONTENT) - 5, *random.Random(1).sample(range(len(CONTENT)), 20)]:
             assert os.pread(file.fileno(), 20_000, at) == CONTENT[at : at + 20_000]
         assert file.read() == CONTENT
-    cluster.command("backup", "off", "--yes")
     cluster.command("cache", "remove", "eu-c1")
     process.terminate()
     process.wait()
@@ -176,7 +175,7 @@ def test_encrypted_cluster_comes_back_from_its_backup(tmp_path):
         cluster.command("subvolume", "rekey", "/")
         for file in files:
             cluster.mounted(file).write_bytes(CONTENT[:MIB])
-        cluster.command("backup", "on", "--key-saved")
+        cluster.await_backup()
         assert files_with(MARKER, tmp_path / "buckets") == []
         for process in reversed(cluster.processes):
             process.terminate()

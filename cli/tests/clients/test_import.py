@@ -282,7 +282,7 @@ def test_import_deletes_nothing_if_its_source_is_adopted_meanwhile(cluster, lake
 def test_import_deletes_nothing_that_is_adopted_while_it_deletes(own_lake):
     lake, cluster = own_lake, own_lake.cluster
     # The past versions, whose objects are gone, would hold up the adoption.
-    cluster.command("history", "off", "--yes")
+    cluster.switch_history_off()
     names = [*lake.put({f"{number}": b"old" for number in range(8)})]
     files = lake.put({"kept": b"kept"})
     lake.run_import()
@@ -544,7 +544,6 @@ def test_files_snapshots_clones_and_a_restore_outlive_an_adopted_source(tmp_path
         lake, table, parquet = (Lake(cluster, front), pyarrow.table({"number": range(100_000)}), io.BytesIO())
         pyarrow.parquet.write_table(table, parquet)
         files = lake.put({"model": os.urandom(9 * MIB), "data/0.parquet": parquet.getvalue(), "moved": b"moved"})
-        cluster.command("backup", "on", "--key-saved")
         lake.run_import()
         assert pyarrow.parquet.read_table(lake.files("data")) == table
 
@@ -584,7 +583,7 @@ def test_files_snapshots_clones_and_a_restore_outlive_an_adopted_source(tmp_path
 def move_file_with_one_copy(lake, region):
     """Leaves /us/file with its only bytes in the region's bucket, which no policy of its new group names."""
     cluster = lake.cluster
-    cluster.command("history", "off", "--yes")
+    cluster.switch_history_off()
     cluster.command("data", "set", "/eu", "--regions", region)
     content = lake.put({"file": os.urandom(5000), "unmoved": b"unmoved"})["file"]
     lake.run_import()
@@ -668,7 +667,7 @@ def test_leftover_in_another_bucket_does_not_stand_in_for_a_lost_adoption(cluste
 
 def test_file_that_moves_to_a_group_which_was_read_already_keeps_its_source_from_removal(own_lake, servers):
     cluster = own_lake.cluster
-    cluster.command("history", "off", "--yes")
+    cluster.switch_history_off()
     # The groups are read in the order us, eu, ap. These files make the second take long enough to be seen.
     own_lake.put({f"{number // 500}/{number}": b"x" for number in range(12_000)})
     own_lake.run_import()

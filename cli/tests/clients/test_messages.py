@@ -15,6 +15,7 @@ def test_a_silent_group_and_a_silent_node_are_named(cluster):
         assert "from group ap " in cluster.command("data", "list", code=4).stderr
         assert "no answer from ap-1" in cluster.command("group", "remove-learner", "us", "eu-1").stderr
     cluster.command("group", "add-learner", "us", "eu-1")
+    cluster.command("group", "auto", "us")
 
 
 def test_a_tenant_without_its_certificate_is_told_to_join(cluster, tmp_path):

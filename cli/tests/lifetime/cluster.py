@@ -71,6 +71,11 @@ class Cluster:
 
         eventually("the backup to advance", has_passed)
 
+    def switch_history_off(self) -> None:
+        """With the backup, which needs it."""
+        self.operator.run("backup off", "--yes")
+        self.operator.run("history off", "/")
+
     def save_keys(self) -> None:
         self.saved_keys.append((self.operator.folder / "tls/content.keys").read_bytes())
 
@@ -126,12 +131,8 @@ class Cluster:
         new.ready()
 
     def spread_global(self) -> None:
-        voters = self.members("voter")["global"]
-        for region in self.regions():
-            nodes = [node.name for node in self.nodes_in(region)]
-            if len(voters) < 3 and not set(nodes) & set(voters):
-                self.operator.run("group add-voter", "global", nodes[0])
-                voters.append(nodes[0])
+        self.operator.run("group auto", "global")
+        eventually("global to have three voters", lambda: len(self.members("voter")["global"]) >= 3)
 
     def new_bucket(self) -> tuple[Path, str]:
         """Returns its folder and its settings."""

@@ -18,8 +18,8 @@ def set_up(life: Life) -> None:
     life.cluster.found()
     operator = life.operator
     operator.run("data set", "/", "--regions", ",".join(life.random.sample(life.cluster.regions(), 2)))
+    # With the default of a day, nothing would leave the window during a life.
     operator.run("history on", "/", "--window", "1m")
-    operator.run("backup on", "--key-saved")
     operator.run("snapshot create", "/", FIRST_SNAPSHOT)
     life.model.snapshots[FIRST_SNAPSHOT] = {}
     operator.run("subvolume create", "/eu/vault", "--bytes", QUOTA, "--encrypt", "--key-saved")
@@ -85,7 +85,6 @@ def delete_everything_and_wait(life: Life) -> None:
 @step(0)
 def delete_everything_and_switch_off(life: Life) -> None:
     delete_everything(life)
-    life.operator.run("backup off", "--yes")
-    life.operator.run("history off", "/")
+    life.cluster.switch_history_off()
     await_room(life, PATIENCE)
     life.operator.run("purge", "--discard-uploads")

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from .cluster import SETTINGS, Cluster, M
-from .failures import PATIENCE, eventually
+from .failures import PATIENCE
 from .machines import ANY_CODE, Machine, Site
 from .services import Cache, Node
 
@@ -82,10 +82,6 @@ class EnrolledCluster(Cluster):
 
     def replace_disk(self, old: Node) -> None:
         self.join(self.token("--replaces", old.name))
-
-    def spread_global(self) -> None:
-        self.operator.run("group auto", "global")
-        eventually("global to have three voters", lambda: len(self.members("voter")["global"]) >= 3)
 
     def save_keys(self) -> None:
         self.saved_keys.append((self.operator.home / "recovery").read_bytes())

@@ -195,6 +195,16 @@ def give_up_a_region_that_returns(life: Life) -> None:
     life.check_all()
 
 
+def remove_lost_node(life: Life, name: str) -> None:
+    """The planner replaces it, except in groups whose members an earlier step has chosen."""
+    removal = life.operator.run("node remove", name, "--lost", codes=(0, 9))
+    if removal.returncode:
+        life.operator.run("node drain", name, "--shrink")
+        life.operator.run("node remove", name, "--lost")
+    elif "group auto" in removal.stderr:
+        life.operator.run("group auto")
+
+
 @step(1.5, is_slow=True, lowers=("policy", "schedule", "window"))
 def lose_a_region(life: Life) -> None:
     """With its bucket, and for good."""
@@ -221,8 +231,7 @@ def lose_a_region(life: Life) -> None:
     if synced := [path for area, path in last.items() if path in lost and life.has("policy", area, "sync")]:
         life.report(Failure(Rule.KEPT, "a failover loses a file with --sync", "\n".join(synced)))
     for node in nodes:
-        life.operator.run("node drain", node.name, "--shrink")
-        life.operator.run("node remove", node.name, "--lost")
+        remove_lost_node(life, node.name)
     forget_caches(life, region)
     with life.cluster.visit(life.random.choice(life.cluster.regions())) as mount:
         for path in lost:

@@ -50,6 +50,8 @@ class Cell:
             run("place set", self.parent, "--group", "us")
             run("data set", self.tree, "--tree", "--regions", "us,eu", "--sync", int(self.kind == "sync"))
         elif self.kind == "survive":
+            # The way to the tree must outlive the writer's region too.
+            run("place set", self.parent, "--group", "global")
             run("place set", self.tree, "--survive", "us,eu,ap")
         elif self.kind == "group":
             run("group create", name, "--on", "ap-1")

@@ -58,6 +58,7 @@ def test_sample_runs_every_kind_of_remedy():
 
 @pytest.mark.long
 def test_doctor_leads_a_bare_cluster_to_safety(cluster):
+    cluster.switch_history_off()
     fill(cluster, "/us/work")
     run = cluster.operator.run
     assert len(run("doctor").stdout.splitlines()) <= 24
@@ -228,7 +229,7 @@ def test_doctor_backs_up_what_enters_a_group(cluster):
     mount.local("/us/guest").rename(mount.local("/ap/guest"))
     content = mount.local("/ap/guest/0").read_bytes()
     cluster.operator.run("data status", "--wait")
-    cluster.operator.run("backup on", "--key-saved")
+    cluster.await_backup()
 
     for machine in [mount, *cluster.nodes.values()]:
         cluster.destroy(machine)

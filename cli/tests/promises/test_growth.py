@@ -17,11 +17,13 @@ def test_growth_outlives_the_first_server(sites):
     run = cluster.operator.run
     stale = cluster.install(Mount, "laptop", "us", "client.laptop")
     wiped = cluster.install(Node, "us-1", "us", "node.us-1")
-    second, third = [cluster.add_node("us") for _ in range(2)]
+    second = cluster.add_node("us")
     for group in cluster.groups():
         run("group add-voter", group, second)
         assert "two voters" in run("status").stdout
-        run("group add-voter", group, third)
+    run("group auto")
+    cluster.add_node("us")
+    eventually("three voters", lambda: all(len(voters) == 3 for voters in cluster.members("voter").values()))
     stale.run("status")
 
     cluster.destroy(cluster.nodes["us-1"])

@@ -113,7 +113,6 @@ def test_backup_has_the_way_to_a_group_and_doctor_misses_it(cluster):
     run = cluster.operator.run
     run("place set", "/us/inner", "--group", "ap")
     run("data set", "/us/inner", "--regions", "eu")
-    run("backup on", "--key-saved")
 
     def groups(region):
         return {path.name for path in cluster.buckets[region].glob("meta/*")}
