@@ -42,7 +42,7 @@ fn threads_of_a_mount_read_each_others_writes() {
     for (region, home) in [("us", "us"), ("us", "eu"), ("ap", ""), ("eu", "us")] {
         let directory = cluster.path(region, format!("{home}/own-{region}"));
         eprintln!("{}", directory.display());
-        fs::create_dir(&directory).unwrap();
+        cluster.create_dir_in_parents_group(&directory);
         thread::scope(|scope| {
             for pair in 0..3 {
                 let (tell, told) = mpsc::sync_channel::<u64>(0);
@@ -157,7 +157,7 @@ fn pictures_and_pages(cluster: &Cluster, writer: &'static str, pictures: &str, p
     let what = format!("pictures in /{pictures}, page in /{pages}, written on {writer}");
     let gallery = format!("{pictures}/gallery-{writer}-{pages}");
     let page = format!("{pages}/page-{writer}-{pictures}");
-    fs::create_dir(cluster.path(writer, &gallery)).unwrap();
+    cluster.create_dir_in_parents_group(&cluster.path(writer, &gallery));
     publish(&cluster.path(writer, &page), 0);
     cluster.sync_all();
     let stop = AtomicBool::new(false);
@@ -246,7 +246,7 @@ fn causality_passes_through_other_mounts() {
         let chain = [("us", first), ("eu", second), ("ap", third)];
         let name = |step: usize| PathBuf::from(chain[step].1).join(format!("chain-{step}-{first}-{second}-{third}"));
         for step in 0..3 {
-            fs::create_dir(cluster.path("us", name(step))).unwrap();
+            cluster.create_dir_in_parents_group(&cluster.path("us", name(step)));
         }
         cluster.sync_all();
         let rounds: usize = pick(4, 10);

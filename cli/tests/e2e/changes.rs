@@ -89,8 +89,6 @@ fn diff_and_trash_name_what_happened_and_the_trash_gives_the_time_to_restore() {
         fs::write(app.join(file), file).unwrap();
     }
     fs::write(far.join("guest"), "guest").unwrap();
-    assert_eq!(failure(&cluster, &["trash", "list", "/"]).0, 9);
-    cluster.globalfs_ok(&["history", "on", "/"]);
     cluster.globalfs_ok(&["snapshot", "create", "/", "v1"]);
     let source = summary(&app.join("src"));
     sleep(Duration::from_secs(2));
@@ -157,8 +155,6 @@ fn feed_resumes_without_gap_or_duplicate_and_waits_for_a_group_that_is_down() {
     let app = cluster.path("ap", "eu/app");
     fs::create_dir(&app).unwrap();
     cluster.sync_all();
-    assert_eq!(failure(&cluster, &["watch", "/eu/app"]).0, 9);
-    cluster.globalfs_ok(&["history", "on", "/"]);
     let watcher = Watcher::start(&cluster, &["--cursor", "position"]);
     let created = |numbers: std::ops::Range<u32>| Vec::from_iter(numbers.map(|number| format!("created {number:02}")));
     (0..20).for_each(|number| fs::create_dir(app.join(format!("{number:02}"))).unwrap());
@@ -190,7 +186,9 @@ fn feed_resumes_without_gap_or_duplicate_and_waits_for_a_group_that_is_down() {
         let (code, message) = failure(&cluster, &["watch", path, "--after", cursor]);
         assert!(code == 2 && message.contains(words), "{code} {message}");
     }
-    cluster.globalfs_ok(&["history", "off", "/"]);
+    cluster.switch_history_off();
+    assert_eq!(failure(&cluster, &["watch", "/eu/app"]).0, 9);
+    assert_eq!(failure(&cluster, &["trash", "list", "/"]).0, 9);
     cluster.globalfs_ok(&["history", "on", "/"]);
     let (code, message) = failure(&cluster, &["watch", "/eu/app", "--after", &cursors[0]]);
     assert!(code == 9 && message.contains("left the window"), "{code} {message}");
@@ -199,7 +197,6 @@ fn feed_resumes_without_gap_or_duplicate_and_waits_for_a_group_that_is_down() {
 #[test]
 fn library_feed_gives_a_token_with_which_a_far_mount_sees_the_change() {
     let cluster = Cluster::up(Options::wan("geo3-fast"));
-    cluster.globalfs_ok(&["history", "on", "/"]);
     let (config, file) = (cluster.data().join("cluster.toml"), cluster.path("eu", "eu/result"));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     // A task, because programs need the futures to be `Send`.

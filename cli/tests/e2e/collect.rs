@@ -62,6 +62,7 @@ fn check(cluster: &Cluster, files: &BTreeMap<String, Vec<u8>>) {
 #[test]
 fn buckets_shrink_to_what_is_referenced_also_when_a_node_is_killed() {
     let cluster = Cluster::with(Options::default().patient(), &[("collect", "\"2s\"")]);
+    cluster.switch_history_off();
     let mut random = Random::new(7);
     let mut files = BTreeMap::new();
     let mut write = |path: &str, region: &str, files: &mut BTreeMap<String, Vec<u8>>| {
@@ -118,6 +119,7 @@ fn buckets_shrink_to_what_is_referenced_also_when_a_node_is_killed() {
 fn a_blob_that_has_moved_stays_for_the_grace_period_of_its_last_group() {
     const GRACE: Duration = Duration::from_secs(6);
     let cluster = Cluster::with(Options::default(), &[("collect", "\"6s\"")]);
+    cluster.switch_history_off();
     for (from, to) in [("us/up", "eu/up"), ("eu/down", "us/down")] {
         fs::write(cluster.path("us", from), vec![1; 100_000]).unwrap();
         fs::rename(cluster.path("us", from), cluster.path("us", to)).unwrap();
@@ -209,6 +211,7 @@ fn sweep_deletes_old_strays_in_every_bucket_by_default_and_neither_young_ones_no
 #[test]
 fn collection_goes_on_after_a_group_through_which_a_file_has_passed_is_deleted() {
     let cluster = Cluster::with(Options::default(), &[("collect", "\"1s\"")]);
+    cluster.switch_history_off();
     fs::create_dir(cluster.path("us", "us/dir")).unwrap();
     for name in ["kept", "removed"] {
         fs::write(cluster.path("us", "us/dir").join(name), Random::fresh().bytes(BLOB)).unwrap();

@@ -96,6 +96,7 @@ fn synced_appends_share_few_blobs_and_survive_a_crash() {
 #[test]
 fn nodes_compact_a_file_by_themselves_although_they_are_killed() {
     let cluster = Cluster::with(Options::default().patient(), &[("collect", "\"2s\"")]);
+    cluster.switch_history_off();
     let path = cluster.path("us", "us/db");
     let mut database = Database::create(&path, 256);
     for _ in 0..3 {

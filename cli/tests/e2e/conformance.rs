@@ -67,7 +67,7 @@ fn short_cluster(name: &str, options: Options) -> Cluster {
 fn pjdfstest(cluster: &Cluster, parent: &Path) {
     let directory = parent.join("pjdfstest");
     check_length(&directory);
-    fs::create_dir(&directory).unwrap();
+    cluster.create_dir_in_parents_group(&directory);
     fs::set_permissions(&directory, Permissions::from_mode(0o777)).unwrap();
     let expected: Vec<_> = EXPECTED_FAILURES.iter().map(|(name, _)| format!("{name:?}")).collect();
     let config = cluster.folder().join("pjdfstest.toml");

@@ -193,6 +193,7 @@ fn restored_subvolume_keeps_its_quota_tenant_and_mounts_and_the_restore_can_be_u
     shows(&whole.join("us/all/team"), &["note", "src"]);
     fs::remove_file(whole.join("us/all/team/note")).unwrap();
 
+    site.0.switch_backup_off();
     site.ends("history off", 9, "snapshot delete");
     assert_eq!(site.json("snapshot list")["snapshots"].as_array().unwrap().len(), 6);
     site.ok("snapshot delete / v1");

@@ -79,7 +79,7 @@ fn disturb(cluster: &Cluster, region: &str, stop: &AtomicBool) -> u64 {
 fn cluster_in_use_is_clean_and_so_are_its_folders_after_a_stop() {
     let mut cluster = Cluster::up(Options::default());
     for home in ["us/", "eu/", "ap/", ""] {
-        fs::create_dir(cluster.path("us", format!("{home}work"))).unwrap();
+        cluster.create_dir_in_parents_group(&cluster.path("us", format!("{home}work")));
     }
     cluster.sync_all();
     let stop = AtomicBool::new(false);

@@ -69,6 +69,8 @@ fn token_carries_unflushed_writes_to_a_far_mount() {
 #[test]
 fn removed_tree_stays_in_its_snapshot_until_that_is_deleted() {
     let cluster = Cluster::with(Options::default().separate(), &[("collect", "\"1s\"")]);
+    // The first snapshot is to switch it on, and the last one to be all that keeps the blobs.
+    cluster.switch_history_off();
     let (app, large) = (cluster.path("eu", "eu/app"), Random::new(45).bytes(9 << 20));
     fs::create_dir_all(app.join("src")).unwrap();
     fs::write(app.join("src/main"), "one").unwrap();
@@ -191,7 +193,6 @@ fn removed_tree_stays_in_its_snapshot_until_that_is_deleted() {
 fn second_before_a_deletion_can_be_copied_back_and_named() {
     let cluster = Cluster::up(Options::default().separate());
     let home = cluster.path("eu", "eu");
-    cluster.globalfs_ok(&["history", "on", "/", "--window", "1h"]);
     fs::create_dir(home.join("app")).unwrap();
     let content = Random::new(7).bytes(300_000);
     fs::write(home.join("app/data"), &content).unwrap();
@@ -235,7 +236,6 @@ fn each_snapshot_has_every_file_once_while_regions_move_them_under_kills_and_cut
         fs::write(pool("eu", "eu").join(format!("f{number}")), vec![number as u8; 6000]).unwrap();
     }
     cluster.sync_all();
-    cluster.globalfs_ok(&["history", "on", "/"]);
     let (stop, mut taken) = (AtomicBool::new(false), Vec::new());
     scope(|threads| {
         let _stop = StopAtEnd(&stop);
@@ -309,7 +309,6 @@ fn each_snapshot_has_every_file_once_while_regions_move_them_under_kills_and_cut
 #[test]
 fn update_after_an_outage_is_not_in_the_seconds_of_that_outage() {
     let cluster = Cluster::up(Options::default().separate());
-    cluster.globalfs_ok(&["history", "on", "/"]);
     let home = cluster.path("eu", "eu");
     fs::write(home.join("before"), "").unwrap();
     cluster.kill(&cluster.process(&Part::Node("eu-1".into())));
@@ -397,7 +396,7 @@ fn restore_and_clone_give_the_whole_tree_and_share_its_blobs() {
 
     // The copy must outlive all history.
     cluster.globalfs_ok(&["snapshot", "delete", app_text, "v1"]);
-    cluster.globalfs_ok(&["history", "off", app_text]);
+    cluster.switch_history_off();
     fs::remove_dir_all(&clone).unwrap();
     sleep(Duration::from_secs(10));
     assert!(attributes(&cluster.seen("us", &app)) == before);
@@ -438,7 +437,6 @@ fn clones_of_one_target_take_turns_and_remove_what_a_killed_one_has_left() {
 #[test]
 fn new_group_keeps_history_and_cannot_be_deleted_with_it() {
     let cluster = Cluster::up(Options::wan("none").separate().regions(&["us"]));
-    cluster.globalfs_ok(&["history", "on", "/"]);
     cluster.globalfs_ok(&["group", "create", "late", "--on", "us-1"]);
     let dir = cluster.path("us", "dir");
     fs::create_dir(&dir).unwrap();
@@ -457,7 +455,6 @@ fn new_group_keeps_history_and_cannot_be_deleted_with_it() {
 #[test]
 fn trash_lists_what_is_known_while_a_region_is_down() {
     let cluster = Cluster::up(Options::wan("none").separate().regions(&["us", "eu", "ap"]));
-    cluster.globalfs_ok(&["history", "on", "/"]);
     let files = ["eu/near", "ap/far"].map(|path| cluster.path("eu", path));
     files.iter().for_each(|file| fs::write(file, "x").unwrap());
     let time = next_second();

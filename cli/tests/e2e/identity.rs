@@ -174,9 +174,10 @@ fn first_server_that_is_founded_again_deletes_nothing_of_the_live_cluster() {
     let (blob, _) = old_blob(&cluster);
     for name in ["us-2", "us-3"] {
         cluster.add_node(name, "us");
-        for group in ["global", "us"] {
-            cluster.globalfs_ok(&["group", "add-voter", group, name]);
-        }
+    }
+    for group in ["global", "us"] {
+        cluster.await_role(group, "us-2", "voter");
+        cluster.await_role(group, "us-3", "voter");
     }
 
     cluster.terminate(&node("us-1"));
@@ -198,6 +199,8 @@ fn first_server_that_is_founded_again_deletes_nothing_of_the_live_cluster() {
 #[test]
 fn new_founding_sweeps_a_used_bucket_without_a_claim_only_when_told_to() {
     let mut cluster = Cluster::with(us(1), &[("stray", "\"1m\"")]);
+    // A backup of the earlier founding would stop the sweep whatever the claim says.
+    cluster.switch_backup_off();
     let (blob, claim) = old_blob(&cluster);
     cluster.lose_machines();
     fs::remove_file(&claim).unwrap();

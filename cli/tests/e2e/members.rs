@@ -11,13 +11,22 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::common::cluster::machines::free_address;
-use crate::common::cluster::{Cluster, Options, Part, Service, at_best, eventually, objects_with, run, succeeded};
+use crate::common::cluster::{
+    Cluster, Options, Part, REGIONS, Service, at_best, eventually, objects_with, run, succeeded,
+};
 use crate::common::files::{create, exists, names, text};
 use crate::history::catch_up;
 
-/// Every region's second node hosts nothing at first: a region's group has one voter, `global` one in each region.
+/// Every region's second node hosts nothing at first: a region's group has one voter, `global` one in each region. The
+/// operator has removed the planner's standby learners, and so chooses the members of the regions' groups from then on.
 fn cluster(wan: &str) -> Cluster {
-    Cluster::up(Options::wan(wan).separate().nodes_per_region(2).no_follow())
+    let cluster = Cluster::up(Options::wan(wan).separate().nodes_per_region(2).no_follow());
+    for group in REGIONS {
+        let standby = format!("{group}-2");
+        cluster.await_role(group, &standby, "learner");
+        cluster.globalfs_ok(&["group", "remove-learner", group, &standby]);
+    }
+    cluster
 }
 
 /// A writer makes so many at least.
@@ -101,24 +110,6 @@ fn refused(cluster: &Cluster, arguments: &[&str]) -> (i32, String) {
     )
 }
 
-/// Node → role of a group's members, as `globalfs group list` has them.
-fn members(cluster: &Cluster, group: &str) -> BTreeMap<String, String> {
-    let output = cluster.globalfs(&["group", "list", group, "--json"]);
-    let listed: Value = serde_json::from_slice(&output.stdout).unwrap();
-    let member = |member: &Value| {
-        Some((
-            member["node"].as_str()?.to_owned(),
-            member["role"].as_str().filter(|role| *role != "none")?.to_owned(),
-        ))
-    };
-    listed["groups"][0]["members"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .filter_map(member)
-        .collect()
-}
-
 fn roles(expected: &[(&str, &str)]) -> BTreeMap<String, String> {
     expected
         .iter()
@@ -182,10 +173,7 @@ fn learner_in_another_region_is_read_there_while_that_is_cut_off_and_leaves_noth
     assert!(said.contains("ap-2 is a learner of group us"), "{said}");
     let (code, why) = refused(&cluster, &["group", "add-learner", "us", "ap-2"]);
     assert!(code == 9 && why.contains("already"), "{code} {why}");
-    assert_eq!(
-        members(&cluster, "us"),
-        roles(&[("us-1", "voter"), ("ap-2", "learner")])
-    );
+    assert_eq!(cluster.members("us"), roles(&[("us-1", "voter"), ("ap-2", "learner")]));
     let made = writer.end();
     let newest = mount_as(&cluster, "ap", made.last().unwrap());
     eventually("the newest file in ap", || {
@@ -217,10 +205,7 @@ fn learner_in_another_region_is_read_there_while_that_is_cut_off_and_leaves_noth
     cluster.heal();
     cluster.stop();
     cluster.start();
-    assert_eq!(
-        members(&cluster, "us"),
-        roles(&[("us-1", "voter"), ("ap-2", "learner")])
-    );
+    assert_eq!(cluster.members("us"), roles(&[("us-1", "voter"), ("ap-2", "learner")]));
     create(&cluster.mount("us").join("us/after"), b"after").unwrap();
     eventually("the learner to follow again", || {
         exists(&cluster.mount("ap").join("us/after")).then_some(())
@@ -229,7 +214,7 @@ fn learner_in_another_region_is_read_there_while_that_is_cut_off_and_leaves_noth
     let (code, why) = refused(&cluster, &["group", "remove-voter", "us", "ap-2"]);
     assert!(code == 9 && why.contains("remove-learner"), "{code} {why}");
     cluster.globalfs_ok(&["group", "remove-learner", "us", "ap-2"]);
-    assert_eq!(members(&cluster, "us"), roles(&[("us-1", "voter")]));
+    assert_eq!(cluster.members("us"), roles(&[("us-1", "voter")]));
     assert_eq!(replica(&cluster, "ap-2", "us"), None);
     check_from(&cluster, "ap", &made);
 }
@@ -253,7 +238,7 @@ fn region_follows_the_groups_that_it_lacks_once() {
     assert!(code == 3 && why.contains("mars"), "{code} {why}");
     assert_eq!(follow(&["us"]), ["us"]);
     assert_eq!(
-        members(&cluster, "us"),
+        cluster.members("us"),
         roles(&[("us-1", "voter"), ("ap-2", "learner")]),
         "on the idle node"
     );
@@ -264,7 +249,7 @@ fn region_follows_the_groups_that_it_lacks_once() {
 
 /// The groups of which each region has a learner.
 fn followed(cluster: &Cluster) -> [Vec<&'static str>; 3] {
-    let all = ["global", "us", "eu", "ap"].map(|group| (group, members(cluster, group)));
+    let all = ["global", "us", "eu", "ap"].map(|group| (group, cluster.members(group)));
     ["us", "eu", "ap"].map(|region| {
         let is_learner = |(node, role): &(&String, &String)| node.starts_with(region) && *role == "learner";
         all.iter()
@@ -273,11 +258,18 @@ fn followed(cluster: &Cluster) -> [Vec<&'static str>; 3] {
     })
 }
 
+/// The node of a region that is a member of a group.
+fn member_in(cluster: &Cluster, region: &str, group: &str) -> String {
+    let mut nodes = cluster.members(group).into_keys();
+    nodes.find(|node| node.starts_with(region)).unwrap()
+}
+
 #[test]
 fn regions_of_a_new_cluster_follow_every_group_while_nodes_come_and_go() {
     let cluster = Cluster::up(Options::wan("geo3-fast").separate().nodes_per_region(2));
-    let everything = [["eu", "ap"], ["us", "ap"], ["us", "eu"]];
-    assert_eq!(followed(&cluster), everything);
+    // A region's learner of its own group is the sole voter's standby.
+    assert_eq!(followed(&cluster), [REGIONS; 3]);
+    let in_ap = member_in(&cluster, "ap", "us");
     let explained: Value = serde_json::from_str(&cluster.globalfs_ok(&["explain", "/us", "--json"])).unwrap();
     assert_eq!(explained["followed_in"], serde_json::json!(["eu", "ap"]));
 
@@ -286,7 +278,7 @@ fn regions_of_a_new_cluster_follow_every_group_while_nodes_come_and_go() {
     cluster.sync("us", "ap");
     eventually("the mount in ap to use the learner", || {
         exists(&cluster.path("ap", "us/absent"));
-        let learner = replica(&cluster, "ap-2", "us")?;
+        let learner = replica(&cluster, &in_ap, "us")?;
         let has_all = learner["applied_index"] == replica(&cluster, "us-1", "us")?["applied_index"];
         (has_all && learner["subscribers"].as_u64()? > 0).then_some(())
     });
@@ -296,26 +288,24 @@ fn regions_of_a_new_cluster_follow_every_group_while_nodes_come_and_go() {
 
     // A missing learner is shown and added again, unless the file says otherwise.
     let of_ap = || cluster.status()["regions"][2].clone();
-    cluster.globalfs_ok(&["group", "remove-learner", "us", "ap-2"]);
+    cluster.globalfs_ok(&["group", "remove-learner", "us", &in_ap]);
     assert_eq!(
         of_ap(),
         serde_json::json!({ "name": "ap", "follow": true, "mirror": false, "missing": ["us"] })
     );
     let file = cluster.data().join("cluster.toml");
     let following = text(&file);
-    fs::write(&file, following.replace("\nfollow = true", "\nfollow = false")).unwrap();
+    fs::write(&file, following.replace("[[region]]\n", "[[region]]\nfollow = false\n")).unwrap();
     cluster.globalfs_ok(&["place", "apply"]);
     assert_eq!(
         of_ap(),
         serde_json::json!({ "name": "ap", "follow": false, "mirror": false, "missing": [] })
     );
-    assert_eq!(followed(&cluster)[2], ["eu"]);
+    assert_eq!(followed(&cluster)[2], ["eu", "ap"]);
     fs::write(&file, following).unwrap();
-    assert!(
-        cluster
-            .globalfs_ok(&["place", "apply"])
-            .contains("ap-2 is a learner of group us")
-    );
+    let said = cluster.globalfs_ok(&["place", "apply"]);
+    let in_ap = member_in(&cluster, "ap", "us");
+    assert!(said.contains(&format!("{in_ap} is a learner of group us")), "{said}");
 
     // Learners stay in their region.
     cluster.globalfs_ok(&["node", "drain", "us-2"]);
@@ -323,15 +313,20 @@ fn regions_of_a_new_cluster_follow_every_group_while_nodes_come_and_go() {
     let (code, why) = refused(&cluster, &["node", "remove", "eu-2"]);
     assert!(code == 4 && why.contains("--lost"), "{code} {why}");
     assert_eq!(
-        members(&cluster, "us")["eu-2"],
+        cluster.members("eu")["eu-2"],
         "learner",
         "a refused command changes nothing"
     );
     cluster.globalfs_ok(&["node", "remove", "eu-2", "--lost"]);
-    assert_eq!(followed(&cluster), everything);
+    assert_eq!(followed(&cluster), [&["eu", "ap"][..], &["us", "ap"], &REGIONS]);
     assert_eq!(
-        members(&cluster, "ap"),
-        roles(&[("ap-1", "voter"), ("us-1", "learner"), ("eu-1", "learner")])
+        cluster.members("ap"),
+        roles(&[
+            ("ap-1", "voter"),
+            ("ap-2", "learner"),
+            ("us-1", "learner"),
+            ("eu-1", "learner")
+        ])
     );
 
     // A region that is down does not keep the others from following a new group.
@@ -339,26 +334,24 @@ fn regions_of_a_new_cluster_follow_every_group_while_nodes_come_and_go() {
     let created = cluster.globalfs(&["group", "create", "new", "--on", "us-1"]);
     succeeded(&["group", "create"], &created);
     assert!(String::from_utf8_lossy(&created.stderr).contains("region ap has no learner of group new"));
-    assert_eq!(
-        members(&cluster, "new"),
-        roles(&[("us-1", "voter"), ("eu-1", "learner")])
-    );
+    assert_eq!(cluster.members("new"), roles(&[("us-1", "voter"), ("eu-1", "learner")]));
 }
 
 #[test]
 fn voters_are_replaced_by_fresh_nodes_while_mounts_write_and_everything_restarts() {
     let mut cluster = cluster("lan3");
+    cluster.create_dir_in_parents_group(&cluster.path("us", "root"));
     let writers = [
         Writer::start(cluster.mount("us").join("us/work")),
         Writer::start(cluster.mount("us").join("root")),
     ];
     cluster.globalfs_ok(&["group", "replace", "us", "us-1", "us-2"]);
-    assert_eq!(members(&cluster, "us"), roles(&[("us-2", "voter")]));
+    assert_eq!(cluster.members("us"), roles(&[("us-2", "voter")]));
     for (old, new) in [("us-1", "us-2"), ("eu-1", "eu-2"), ("ap-1", "ap-2")] {
         cluster.globalfs_ok(&["group", "replace", "global", old, new]);
     }
     assert_eq!(
-        members(&cluster, "global"),
+        cluster.members("global"),
         roles(&[("us-2", "voter"), ("eu-2", "voter"), ("ap-2", "voter")])
     );
     let made: Vec<PathBuf> = writers.into_iter().flat_map(Writer::end).collect();
@@ -377,7 +370,7 @@ fn voters_are_replaced_by_fresh_nodes_while_mounts_write_and_everything_restarts
     )
     .unwrap();
     assert_eq!(
-        members(&cluster, "global"),
+        cluster.members("global"),
         roles(&[("us-2", "voter"), ("eu-2", "voter"), ("ap-2", "voter")])
     );
     check_digests(&cluster);
@@ -396,7 +389,7 @@ fn voter_is_removed_while_another_is_down_only_if_a_quorum_is_left() {
     );
     cluster.globalfs_ok(&["group", "promote", "eu", "us-2"]);
     assert_eq!(
-        members(&cluster, "eu"),
+        cluster.members("eu"),
         roles(&[("eu-1", "voter"), ("eu-2", "voter"), ("us-2", "voter")])
     );
     let (code, why) = refused(&cluster, &["group", "recover", "eu", "--from", "eu-1", "--yes"]);
@@ -407,12 +400,12 @@ fn voter_is_removed_while_another_is_down_only_if_a_quorum_is_left() {
     let (code, why) = refused(&cluster, &["group", "remove-voter", "eu", "us-2"]);
     assert!(code == 4 && why.contains("would stall"), "{code} {why}");
     cluster.globalfs_ok(&["group", "remove-voter", "eu", "eu-2"]);
-    assert_eq!(members(&cluster, "eu"), roles(&[("eu-1", "voter"), ("us-2", "voter")]));
+    assert_eq!(cluster.members("eu"), roles(&[("eu-1", "voter"), ("us-2", "voter")]));
     cluster.release_supervisor();
     eventually("eu-2 to be back", || replica(&cluster, "eu-2", "eu").map(drop));
     // It comes back as nobody; the same command again deletes what it has.
     std::thread::sleep(Duration::from_secs(3));
-    assert_eq!(members(&cluster, "eu"), roles(&[("eu-1", "voter"), ("us-2", "voter")]));
+    assert_eq!(cluster.members("eu"), roles(&[("eu-1", "voter"), ("us-2", "voter")]));
     cluster.globalfs_ok(&["group", "remove-voter", "eu", "eu-2"]);
     assert_eq!(replica(&cluster, "eu-2", "eu"), None);
     let made = writer.end();
@@ -446,7 +439,7 @@ fn group_whose_region_is_lost_goes_on_from_its_learner_when_an_operator_says_so(
     );
     assert!(code == 9 && why.contains("ap-2 is not a member"), "{code} {why}");
     cluster.globalfs_ok(&["group", "recover", "us", "--from", "eu-2", "--yes"]);
-    assert_eq!(members(&cluster, "us"), roles(&[("eu-2", "voter")]));
+    assert_eq!(cluster.members("us"), roles(&[("eu-2", "voter")]));
     check(&in_eu);
     let folder = cluster.mount("eu").join("us/work");
     eventually("the group to take updates again", || {
@@ -454,7 +447,7 @@ fn group_whose_region_is_lost_goes_on_from_its_learner_when_an_operator_says_so(
     });
     // The region is built anew, and takes part again.
     cluster.globalfs_ok(&["group", "add-voter", "us", "ap-2"]);
-    assert_eq!(members(&cluster, "us"), roles(&[("eu-2", "voter"), ("ap-2", "voter")]));
+    assert_eq!(cluster.members("us"), roles(&[("eu-2", "voter"), ("ap-2", "voter")]));
     create(&folder.join("with two"), b"x").unwrap();
     check_digests(&cluster);
 }
@@ -481,6 +474,7 @@ fn is_voter_anew(cluster: &Cluster, node: &str, group: &str) -> Option<()> {
 #[test]
 fn damaged_nodes_are_what_their_groups_say_and_not_what_the_configuration_says() {
     let mut cluster = cluster("lan3");
+    cluster.create_dir_in_parents_group(&cluster.path("us", "root"));
     let writers = [
         Writer::start(cluster.mount("us").join("us/work")),
         Writer::start(cluster.mount("us").join("root")),
@@ -501,7 +495,7 @@ fn damaged_nodes_are_what_their_groups_say_and_not_what_the_configuration_says()
         });
     }
     assert_eq!(
-        members(&cluster, "us"),
+        cluster.members("us"),
         roles(&[("us-2", "voter"), ("eu-2", "voter"), ("ap-2", "voter")])
     );
     eventually("us-1 to end what only the configuration gives it", || {
@@ -579,11 +573,8 @@ fn node_on_a_new_disk_gets_back_what_operators_had_given_it_and_nothing_else() {
             replica(&cluster, node, "global").or(replica(&cluster, node, "us"))
         });
     }
-    assert_eq!(
-        members(&cluster, "us"),
-        roles(&[("us-1", "voter"), ("eu-2", "learner")])
-    );
-    assert_eq!(members(&cluster, "eu"), roles(&[("eu-2", "voter"), ("us-2", "voter")]));
+    assert_eq!(cluster.members("us"), roles(&[("us-1", "voter"), ("eu-2", "learner")]));
+    assert_eq!(cluster.members("eu"), roles(&[("eu-2", "voter"), ("us-2", "voter")]));
     check_from(&cluster, "eu", &made);
     check_digests(&cluster);
 }
@@ -601,22 +592,22 @@ fn node_is_added_to_a_running_cluster_drained_and_removed() {
     let node = start_node(&cluster, "eu-3");
     let writer = Writer::start(cluster.mount("us").join("eu/work"));
     cluster.globalfs_ok(&["group", "replace", "eu", "eu-1", "eu-3"]);
-    assert_eq!(members(&cluster, "eu"), roles(&[("eu-3", "voter")]));
+    assert_eq!(cluster.members("eu"), roles(&[("eu-3", "voter")]));
     cluster.globalfs_ok(&["group", "add-learner", "us", "eu-3"]);
     let (code, why) = refused(&cluster, &["node", "remove", "eu-3"]);
     assert!(code == 9 && why.contains("drain it first"), "{code} {why}");
     cluster.globalfs_ok(&["node", "drain", "eu-3", "--to", "eu-2"]);
-    assert_eq!(members(&cluster, "eu"), roles(&[("eu-2", "voter")]));
-    assert_eq!(members(&cluster, "us"), roles(&[("us-1", "voter")]));
+    assert_eq!(cluster.members("eu"), roles(&[("eu-2", "voter")]));
+    assert_eq!(cluster.members("us"), roles(&[("us-1", "voter")]));
     // The one that is to take the place votes already: an earlier command was interrupted.
     cluster.globalfs_ok(&["group", "add-voter", "eu", "eu-1"]);
     cluster.globalfs_ok(&["node", "drain", "eu-2", "--to", "eu-1"]);
-    assert_eq!(members(&cluster, "eu"), roles(&[("eu-1", "voter")]));
+    assert_eq!(cluster.members("eu"), roles(&[("eu-1", "voter")]));
     cluster.globalfs_ok(&["node", "remove", "eu-3"]);
     drop(node);
     cluster.globalfs_ok(&["group", "add-voter", "eu", "eu-2"]);
     cluster.globalfs_ok(&["node", "drain", "eu-1"]);
-    assert_eq!(members(&cluster, "eu"), roles(&[("eu-2", "voter")]));
+    assert_eq!(cluster.members("eu"), roles(&[("eu-2", "voter")]));
     let made = writer.end();
     check_from(&cluster, "eu", &made);
     let (code, why) = refused(&cluster, &["group", "add-learner", "eu", "eu-3"]);
@@ -633,7 +624,7 @@ fn voter_is_replaced_in_a_group_that_cannot_have_more() {
     }
     let voters = |nodes: [&str; 7]| roles(&nodes.map(|node| (node, "voter")));
     assert_eq!(
-        members(&cluster, "us"),
+        cluster.members("us"),
         voters(["us-1", "us-2", "us-3", "eu-1", "eu-2", "ap-1", "ap-2"])
     );
     let (code, said) = refused(&cluster, &["group", "add-voter", "us", "ap-3"]);
@@ -642,7 +633,7 @@ fn voter_is_replaced_in_a_group_that_cannot_have_more() {
     assert!(code == 9 && said.contains("nothing was changed"), "{code}: {said}");
     cluster.globalfs_ok(&["group", "replace", "us", "ap-2", "ap-3"]);
     assert_eq!(
-        members(&cluster, "us"),
+        cluster.members("us"),
         voters(["us-1", "us-2", "us-3", "eu-1", "eu-2", "ap-1", "ap-3"])
     );
     // Half done: the old one has gone, the new one only follows.
@@ -650,7 +641,7 @@ fn voter_is_replaced_in_a_group_that_cannot_have_more() {
     cluster.globalfs_ok(&["group", "add-learner", "us", "ap-2"]);
     cluster.globalfs_ok(&["group", "replace", "us", "eu-2", "ap-2"]);
     assert_eq!(
-        members(&cluster, "us"),
+        cluster.members("us"),
         voters(["us-1", "us-2", "us-3", "eu-1", "ap-1", "ap-2", "ap-3"])
     );
     check(&writer.end());
@@ -720,10 +711,10 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
         ("eu-1", "learner"),
         ("ap-1", "learner"),
     ]);
-    assert_eq!(members(&cluster, "sa"), of_sa);
+    assert_eq!(cluster.members("sa"), of_sa);
     for group in ["global", "us", "eu", "ap"] {
         assert_eq!(
-            members(&cluster, group)["sa-1"],
+            cluster.members(group)["sa-1"],
             "learner",
             "the new region follows {group}"
         );
@@ -752,6 +743,8 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
     let (code, why) = refused(&cluster, &["group", "delete", "sa"]);
     assert!(code == 9 && why.contains("/sa is placed on group sa"), "{code} {why}");
     cluster.globalfs_ok(&["place", "set", "/sa", "--group", "eu"]);
+    // The group and the region can go only when the window has nothing of theirs.
+    cluster.switch_history_off();
     // Killed at one moment after another: the group is what it was once it is created again, until it is gone.
     let mut patience = Duration::from_millis(250);
     while run(cluster.command(&["group", "delete", "sa"]), patience)
@@ -764,7 +757,7 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
             break;
         }
         succeeded(&["group", "create"], &again);
-        assert_eq!(members(&cluster, "sa"), of_sa);
+        assert_eq!(cluster.members("sa"), of_sa);
         patience += (patience / 2).max(Duration::from_millis(250));
     }
     eventually("the group to be gone", || {
@@ -777,7 +770,7 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
     assert!(code == 9 && why.contains("sa-1"), "{code} {why}");
     cluster.globalfs_ok(&["node", "remove", "sa-1"]);
     assert!(
-        !members(&cluster, "us").contains_key("sa-1"),
+        !cluster.members("us").contains_key("sa-1"),
         "its learners have gone with it"
     );
     drop(node);

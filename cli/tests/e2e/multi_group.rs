@@ -36,7 +36,7 @@ fn moving_files_shows_one_name_at_any_time() {
         let what = format!("from /{from} to /{to} by {mover}");
         let directories = [from, to].map(|home| format!("{home}/files-{mover}-{from}-{to}-{}", home.len()));
         for directory in &directories {
-            fs::create_dir(cluster.path(mover, directory)).unwrap();
+            cluster.create_dir_in_parents_group(&cluster.path(mover, directory));
         }
         for n in 0..FILES {
             create(
@@ -259,6 +259,7 @@ fn concurrent_directory_moves_never_make_a_loop_or_lose_a_tree() {
             let base = cluster.path("us", "");
             let [p, q] = [(p_home, "p"), (q_home, "q")].map(|(home, name)| {
                 let path = Path::new(home).join(format!("{name}-of-{p_home}-{q_home}-{round}"));
+                cluster.create_dir_in_parents_group(&base.join(&path));
                 fs::create_dir_all(base.join(&path).join("deep/deeper")).unwrap();
                 create(&base.join(&path).join("deep/mark"), name.as_bytes()).unwrap();
                 path
@@ -400,7 +401,7 @@ fn races_between_groups_have_one_outcome() {
     const ROUNDS: usize = 10;
     let cluster = Cluster::up(Options::wan("geo3-fast"));
     for directory in ["us/races", "eu/races", "races"] {
-        fs::create_dir(cluster.path("us", directory)).unwrap();
+        cluster.create_dir_in_parents_group(&cluster.path("us", directory));
     }
     cluster.sync_all();
     let race = |first: &(dyn Fn() -> io::Result<()> + Sync), second: &(dyn Fn() -> io::Result<()> + Sync)| {

@@ -115,7 +115,7 @@ fn linearizable_mounts_see_at_once_what_was_done_elsewhere() {
     for home in ["us", "eu", "ap"] {
         fs::create_dir(cluster.path("us", format!("{home}/new"))).unwrap();
     }
-    fs::create_dir(cluster.path("us", "new")).unwrap();
+    cluster.create_dir_in_parents_group(&cluster.path("us", "new"));
     for (home, other) in [("us/new", "eu/new"), ("eu/new", "us/new"), ("new", "ap/new")] {
         eprintln!("{home}");
         let started = Instant::now();

@@ -72,8 +72,6 @@ fn no_file_of_the_cluster_has_a_purged_secret() {
         output
     };
     cluster.globalfs_ok(&["data", "set", "/", "--regions", "us, eu"]);
-    cluster.globalfs_ok(&["history", "on", "/", "--window", "1w"]);
-    cluster.globalfs_ok(&["backup", "on", "--key-saved"]);
     let mut random = Random::new(11);
     let [small, large, kept] = [1000, 300_000, 1000].map(|len| random.bytes(len));
     for (name, content) in [("small", &small), ("large", &large), ("kept", &kept)] {
@@ -119,7 +117,7 @@ fn no_file_of_the_cluster_has_a_purged_secret() {
         });
     }
     assert!(succeeded(&["purge"], &purge(0)).contains("after"));
-    cluster.globalfs_ok(&["backup", "off", "--yes"]);
+    cluster.switch_backup_off();
     cluster.globalfs_ok(&["backup", "on", "--key-saved"]);
     for mount in ["mount-us", "mount-eu"] {
         fs::remove_dir_all(cluster.machine(mount, &[]).config().with_file_name("cache")).unwrap();
@@ -150,6 +148,7 @@ fn purge_names_a_removed_file_that_stays_open() {
         Options::wan("none").separate().regions(&["us"]),
         &[("session", "\"10s\"")],
     );
+    cluster.switch_history_off();
     let (path, secret) = (cluster.path("us", "us/secret"), Random::new(12).bytes(1000));
     create(&path, &secret).unwrap();
     let file = File::open(&path).unwrap();

@@ -13,7 +13,7 @@ fn fill(cluster: &Cluster, run: u64) {
     let mut random = Random::new(run);
     for (region, home) in [("us", "us"), ("eu", "us"), ("ap", "")] {
         let directory = cluster.path(region, format!("{home}/run-{run}-{region}"));
-        fs::create_dir(&directory).unwrap();
+        cluster.create_dir_in_parents_group(&directory);
         create(&directory.join("small"), format!("small {run}").as_bytes()).unwrap();
         let large = random.bytes(5 << 20);
         create(&directory.join("large"), &large).unwrap();

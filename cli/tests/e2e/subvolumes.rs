@@ -190,6 +190,7 @@ fn bad_input_changes_nothing_and_a_deleted_group_leaves_its_share() {
     write(&team.join("second"), MIB).unwrap();
     cluster.sync_all();
     run(&cluster, "place set /eu/team --group us");
+    cluster.switch_history_off();
     cluster.globalfs_ok(&words("group delete extra"));
     assert_eq!(fill(&team, MIB), 2 * MIB);
     sync_reports_loss(&cluster, "eu");

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use test_tier::HANG;
 
-use super::{RESTORE, await_backup, fails, objects, switch_on};
+use super::{RESTORE, await_backup, fails, objects};
 use crate::collect::blobs;
 use crate::common::cluster::machines::free_address;
 use crate::common::cluster::{Cluster, Options, Part, Service, eventually, run_ok};
@@ -63,7 +63,6 @@ fn files_of_the_first_day_lead_to_the_new_bucket_and_the_missing_key_is_named() 
         cluster.data().join("cluster.toml"),
         cluster.data().join("tls/content.keys"),
     );
-    switch_on(&cluster);
     cluster.globalfs_ok(&["subvolume", "create", "/us/vault", "--encrypt", "--key-saved"]);
     let (first_file, first_keys) = (text(&file), cluster.folder().join("first.keys"));
     fs::copy(&keys, &first_keys).unwrap();
@@ -110,7 +109,6 @@ fn files_of_the_first_day_lead_to_the_new_bucket_and_the_missing_key_is_named() 
 fn region_that_is_down_costs_the_other_nothing_and_is_named() {
     let mut cluster = Cluster::up(in_regions(&["us", "eu"]));
     fs::write(cluster.path("eu", "eu/early"), "early").unwrap();
-    switch_on(&cluster);
     await_backup(&cluster);
     cluster.process(&Part::Node("eu-1".into())).signal(Signal::STOP);
     let (code, said) = outcome(&cluster, &["backup", "verify"]);
@@ -150,7 +148,7 @@ fn region_that_is_down_costs_the_other_nothing_and_is_named() {
 fn name_of_a_file_that_a_stalled_backup_lacks_is_a_named_loss_and_leads_to_no_other_file() {
     let mut cluster = Cluster::up(in_regions(&["us", "eu"]));
     fs::write(cluster.path("us", "us/old"), "old").unwrap();
-    switch_on(&cluster);
+    await_backup(&cluster);
     let (folder, aside) = (cluster.bucket("eu").join("meta/2"), cluster.folder().join("aside"));
     // The group runs on, but cannot write below a file.
     fs::write(&aside, "").unwrap();
@@ -187,7 +185,6 @@ fn nodes_on_old_disks_leave_the_newer_backup_and_its_blobs_alone() {
         cluster.node_data("us-1"),
         cluster.folder().join("image"),
     );
-    switch_on(&cluster);
     cluster.terminate(&node);
     copy_tree(&disk, &image);
     cluster.start_node("us-1");
@@ -231,7 +228,6 @@ fn last_segment_with_an_unknown_key_stops_the_writer_and_a_damaged_one_does_not(
     const KEY_ID_OFFSET: usize = 5;
     let cluster = Cluster::up(in_regions(&["us"]));
     let bucket = cluster.bucket("us");
-    switch_on(&cluster);
     create(&cluster.path("us", "us/file"), &content(1)).unwrap();
     await_backup(&cluster);
     cluster.terminate(&Part::Node("us-1".into()));
@@ -260,7 +256,6 @@ fn last_segment_with_an_unknown_key_stops_the_writer_and_a_damaged_one_does_not(
 #[test]
 fn backup_that_was_deleted_is_reported_and_written_again() {
     let cluster = Cluster::with(in_regions(&["us"]), &[("lag", "\"2s\"")]);
-    switch_on(&cluster);
     let is_reported = || {
         outcome(&cluster, &["backup", "status"])
             .1
@@ -289,7 +284,6 @@ fn rehearsal_takes_no_bucket_of_the_running_cluster() {
         &new_bucket(&cluster, "cloud"),
         "--no-follow",
     ]);
-    switch_on(&cluster);
     let record = |region| cluster.bucket(region).join("meta/buckets");
     eventually("the records", || {
         (exists(&record("us")) && exists(&record("cloud"))).then_some(())
@@ -335,7 +329,6 @@ fn rehearsal_takes_no_bucket_of_the_running_cluster() {
 fn restore_refills_an_empty_bucket_and_brings_back_cache_nodes_tenants_and_certificates() {
     let mut cluster = Cluster::up(in_regions(&["us", "eu"]));
     cluster.globalfs_ok(&["data", "set", "/", "--regions", "us,eu"]);
-    switch_on(&cluster);
     let (address, tenant) = (free_address(), cluster.folder().join("tenant"));
     let add_cache = ["cache", "add", "us-c1", "--region", "us", "--address", &address];
     cluster.globalfs_ok(&add_cache);
@@ -386,7 +379,6 @@ fn restore_refills_an_empty_bucket_and_brings_back_cache_nodes_tenants_and_certi
 #[test]
 fn removed_node_and_lost_region_leave_nothing_unaccounted() {
     let mut cluster = Cluster::up(in_regions(&["us"]));
-    switch_on(&cluster);
     cluster.globalfs_ok(&[
         "region",
         "add",
@@ -458,14 +450,13 @@ fn removed_node_and_lost_region_leave_nothing_unaccounted() {
 #[test]
 fn backup_that_was_switched_off_but_not_deleted_does_not_pass() {
     let cluster = Cluster::up(in_regions(&["us"]));
-    switch_on(&cluster);
     let backup = cluster.bucket("us").join("meta");
     let saved = cluster.folder().join("saved");
     // The writers' temporary files must not come and go during the copy.
     cluster.process(&Part::Node("us-1".into())).signal(Signal::STOP);
     copy_tree(&backup, &saved);
     cluster.process(&Part::Node("us-1".into())).signal(Signal::CONT);
-    cluster.globalfs_ok(&["backup", "off", "--yes"]);
+    cluster.switch_backup_off();
     fs::remove_dir_all(&backup).unwrap();
     fs::rename(&saved, &backup).unwrap();
 

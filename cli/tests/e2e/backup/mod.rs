@@ -90,7 +90,6 @@ fn all_nodes_are_lost_under_load_and_s3_has_every_file_of_ten_seconds_before() {
     let pool = |mount: usize, region: usize| mounts[mount].join(REGIONS[region]).join("pool");
     (0..3).for_each(|region| fs::create_dir(pool(1, region)).unwrap());
     (0..MOVED).for_each(|number| create(&pool(1, 1).join(number.to_string()), &[number; 6000]).unwrap());
-    switch_on(&cluster);
     create(&mounts[1].join("eu/only-in-v1"), &content(2)).unwrap();
     cluster.globalfs_ok(&["snapshot", "create", "/", "v1"]);
     fs::remove_file(mounts[1].join("eu/only-in-v1")).unwrap();
@@ -193,6 +192,7 @@ fn all_nodes_are_lost_under_load_and_s3_has_every_file_of_ten_seconds_before() {
 #[test]
 fn bad_days_of_a_restore_get_an_error_and_change_nothing() {
     let mut cluster = Cluster::up(Options::wan("none").separate().regions(&["us", "eu"]));
+    cluster.switch_backup_off();
     fails(&cluster, &["backup", "verify"], 3, "that the backup was on");
     fails(&cluster, &["backup", "on"], 2, "--key-saved");
     let of_node = cluster.node_data("eu-1").join("../../tls/content.keys");
@@ -284,7 +284,7 @@ fn bad_days_of_a_restore_get_an_error_and_change_nothing() {
     cluster.start_anew();
     assert_eq!(text(&cluster.path("us", "eu/later")), "later");
     assert!(fs::read(cluster.path("us", "eu/large")).unwrap() == Random::new(1).bytes(100_000));
-    cluster.globalfs_ok(&["backup", "off", "--yes"]);
+    cluster.switch_backup_off();
     assert!(
         [&us, &eu]
             .iter()
@@ -299,7 +299,6 @@ fn bad_days_of_a_restore_get_an_error_and_change_nothing() {
 #[test]
 fn restore_keeps_later_groups_quotas_and_inode_numbers_and_can_itself_be_restored() {
     let mut cluster = Cluster::up(Options::wan("none").separate().regions(&["us", "eu"]));
-    switch_on(&cluster);
     cluster.globalfs_ok(&["group", "create", "late", "--on", "eu-1"]);
     cluster.globalfs_ok(&["subvolume", "create", "/team", "--bytes", "1MiB"]);
     cluster.globalfs_ok(&["place", "set", "/team", "--group", "late"]);
@@ -343,7 +342,6 @@ fn restore_keeps_later_groups_quotas_and_inode_numbers_and_can_itself_be_restore
 fn stalled_group_holds_the_backup_and_a_cluster_founded_anew_leaves_it_alone() {
     let settings = [("lag", "\"12s\""), ("stray", "\"1m\""), ("collect", "\"1s\"")];
     let mut cluster = Cluster::with(Options::default().separate(), &settings);
-    switch_on(&cluster);
     create(&cluster.path("us", "us/large"), &Random::new(1).bytes(100_000)).unwrap();
     await_backup(&cluster);
     let stalled = cluster.process(&Part::Node("ap-1".into()));
@@ -365,7 +363,12 @@ fn stalled_group_holds_the_backup_and_a_cluster_founded_anew_leaves_it_alone() {
         .unwrap()
         .set_modified(long_ago)
         .unwrap();
-    cluster.start_anew();
+    let applied = cluster.start_anew_in_part();
+    assert!(
+        applied.status.code() == Some(6)
+            && String::from_utf8_lossy(&applied.stderr).contains("globalfs backup restore"),
+        "{applied:?}"
+    );
     assert!(!exists(&cluster.path("us", "us/large")));
     fails(&cluster, &["backup", "on", "--key-saved"], 9, "globalfs backup restore");
     eventually("the sweep to refuse", || {
@@ -381,7 +384,8 @@ fn stalled_group_holds_the_backup_and_a_cluster_founded_anew_leaves_it_alone() {
 fn group_whose_log_breaks_off_before_the_window_costs_no_other_group() {
     let mut cluster = Cluster::up(Options::wan("none").separate().regions(&["us", "eu"]));
     fs::write(cluster.path("eu", "eu/early"), "early").unwrap();
-    switch_on(&cluster);
+    await_backup(&cluster);
+    // The segment that is lost is a later one than that with the file.
     await_backup(&cluster);
     fs::remove_file(objects(&cluster.bucket("eu"), 2, ".log").pop().unwrap()).unwrap();
     // No command allows so short a window.
@@ -416,7 +420,6 @@ fn group_whose_log_breaks_off_before_the_window_costs_no_other_group() {
 fn policy_of_two_regions_survives_a_failover_and_the_loss_of_one_bucket_with_all_nodes() {
     let mut cluster = Cluster::up(Options::wan("none").separate());
     cluster.globalfs_ok(&["data", "set", "/", "--regions", "us,eu"]);
-    switch_on(&cluster);
     create(&cluster.path("eu", "eu/large"), &Random::new(1).bytes(100_000)).unwrap();
     cluster.globalfs_ok(&["data", "status", "--wait"]);
     cluster.check_digests();

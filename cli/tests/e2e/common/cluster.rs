@@ -5,6 +5,7 @@
 //! folder; `KEEP=1` leaves the folder with its logs. A watchdog ends the mounts when a test takes too long, so that a
 //! request that is never answered fails the test instead of hanging it.
 
+mod defaults;
 pub mod machines;
 
 use std::collections::BTreeMap;

@@ -496,7 +496,7 @@ pub fn workers(cluster: &Cluster, fragile: &[&str], allowed: &'static [i32]) -> 
 /// Two workers on each mount, which expect what is said of its region.
 pub fn workers_that_expect(cluster: &Cluster, random: &mut Random, of: impl Fn(&str) -> Expected) -> Vec<Worker> {
     for home in HOMES {
-        fs::create_dir(cluster.path("us", in_home(home, ""))).unwrap();
+        cluster.create_dir_in_parents_group(&cluster.path("us", in_home(home, "")));
         File::create(cluster.path("us", in_home(home, "log"))).unwrap();
     }
     cluster.sync_all();

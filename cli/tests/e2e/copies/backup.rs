@@ -40,10 +40,9 @@ fn a_stopped_followers_directory_brings_the_volume_back_after_all_disks_are_lost
         cluster.globalfs_ok(&["group", "recover", group, "--from", "eu-1", "--yes"]);
     }
     let _empty = Service::start(&cluster, "us-1", &["node", "--name", "us-1", "--initialise"]);
-    for group in ["global", "us"] {
-        cluster.globalfs_ok(&["group", "add-voter", group, "us-1"]);
+    for group in ["global", "us", "eu"] {
+        cluster.await_role(group, "us-1", "learner");
     }
-    cluster.globalfs_ok(&["place", "apply"]);
     eventually("a complete and clean check", || {
         cluster.globalfs(&["fsck", "--online"]).status.success().then_some(())
     });

@@ -90,6 +90,7 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
         Options::default().separate(),
         &[("collect", "\"1s\""), ("session", "\"10s\"")],
     );
+    cluster.switch_history_off();
     cluster.globalfs_ok(&["data", "set", "/", "--regions", "eu"]);
     let shared = write(&cluster, "us/shared", BLOB);
     fs::write(cluster.path("us", "us/both"), "before").unwrap();
@@ -211,6 +212,7 @@ fn an_old_replica_does_not_pass_for_the_cluster_and_half_a_move_does_not_end_col
         Options::default().separate().no_follow(),
         &[("collect", "\"1s\""), ("session", "\"10s\"")],
     );
+    cluster.switch_history_off();
     cluster.globalfs_ok(&["region", "follow", "ap"]);
     fs::write(cluster.path("eu", "eu/moved"), vec![1; BLOB]).unwrap();
     fs::create_dir(cluster.path("eu", "eu/synced")).unwrap();
@@ -242,10 +244,10 @@ fn an_old_replica_does_not_pass_for_the_cluster_and_half_a_move_does_not_end_col
     let returned = cluster.globalfs(&["region", "return", "eu", "--yes", "--save", saved.to_str().unwrap()]);
     let said = String::from_utf8_lossy(&returned.stderr);
     assert!(
-        returned.status.success() && said.contains("`globalfs group move eu --to eu`"),
+        returned.status.success() && said.contains("the servers move group eu back"),
         "{said}"
     );
-    assert_eq!(said.matches("group move").count(), 1, "{said}");
+    assert_eq!(said.matches("move group").count(), 1, "{said}");
     assert_eq!(text(&saved.join(odd)), "late");
 
     let garbage = cluster.second_mount("ap", &[]).join("ap/garbage");

@@ -100,6 +100,7 @@ fn a_file_that_is_open_on_a_mirror_stays_whole_when_the_source_removes_it() {
         Options::default().separate(),
         &[("collect", "\"1s\""), ("session", "\"10s\"")],
     );
+    cluster.switch_history_off();
     make_mirror(&cluster);
     let content = write(&cluster, "us/open", BLOB);
     write(&cluster, "us/closed", BLOB);

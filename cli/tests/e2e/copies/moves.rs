@@ -85,6 +85,8 @@ fn failover_repairs_and_lists_what_was_left_half_done() {
     cluster.globalfs_ok(&["region", "follow", "ap"]);
     create(&cluster.path("eu", "us/stays"), b"old").unwrap();
     let impatient = cluster.second_mount("us", &["-o", "deadline=3s"]);
+    // A directory that us makes in the root is to live in eu.
+    cluster.globalfs_ok(&["place", "auto", "/", "--off"]);
     cluster.globalfs_ok(&["place", "set", "/", "--group", "eu", "--no-move"]);
     create(&cluster.path("eu", "eu/twice"), b"kept").unwrap();
     cluster.sync_all();

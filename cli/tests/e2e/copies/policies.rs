@@ -170,6 +170,7 @@ fn processes_and_mounts_replicate_at_their_rate_and_a_killed_one_loses_nothing()
         Options::default().separate(),
         &[("replicate", "\"0\""), ("collect", "\"12s\""), ("session", "\"10s\"")],
     );
+    cluster.switch_history_off();
     cluster.globalfs_ok(&["data", "set", "/", "--regions", "ap"]);
     (0..20).for_each(|number| _ = write(&cluster, &format!("us/{number}"), BLOB));
     assert_eq!(total(&json(&cluster, "data status").1, "missing"), 20);

@@ -104,6 +104,7 @@ fn explain_names_the_region_in_which_a_borrowed_bucket_stands() {
 #[test]
 fn removing_a_region_counts_the_copies_and_spares_a_bucket_that_is_shared() {
     let cluster = Cluster::up(Options::wan("none").separate());
+    cluster.switch_history_off();
     for (region, host) in [("sa", "us"), ("edge", "eu")] {
         cluster.globalfs_ok(&[
             "region",
@@ -128,7 +129,6 @@ fn removing_a_region_counts_the_copies_and_spares_a_bucket_that_is_shared() {
         json(&cluster, &format!("region failover us --yes --list {}", list.display())).0,
         Some(6)
     );
-    cluster.globalfs_ok(&["node", "drain", "us-1", "--shrink"]);
     cluster.globalfs_ok(&["node", "remove", "us-1", "--lost"]);
     cluster.globalfs_ok(&["data", "set", "/", "--remove", "us"]);
     let refused = cluster.globalfs(&["region", "remove", "us"]);

@@ -12,6 +12,13 @@ use super::{home, json, refusal};
 use crate::common::cluster::{Cluster, Options, Part, eventually, run_ok};
 use crate::common::files::Random;
 
+/// The rules of `place list`, without the one that a new cluster has on the root.
+fn added_rules(cluster: &Cluster) -> Vec<Value> {
+    let mut rules = json(cluster, "place list")["rules"].as_array().unwrap().clone();
+    rules.retain(|rule| rule["path"] != "/");
+    rules
+}
+
 /// Makes directories until the mount has learned of the rule, and returns the first unit.
 fn first_unit(cluster: &Cluster, region: &str, parent: &str) -> String {
     let mut numbers = 0..;
@@ -30,15 +37,15 @@ fn an_archive_unpacked_below_a_far_rule_sends_the_far_region_no_update_per_file(
         json(&cluster, "place auto /us/work --create --dry-run")["dry_run"],
         true
     );
-    assert_eq!(json(&cluster, "place list")["rules"], json!([]));
+    assert!(added_rules(&cluster).is_empty());
     let groups = json!({ "us": "us", "ap": "ap" });
     assert_eq!(
         json(&cluster, "place auto /us/work --create --regions us,ap")["groups"],
         groups
     );
     assert_eq!(
-        json(&cluster, "place list")["rules"],
-        json!([{ "path": "/us/work", "depth": 1, "groups": groups }])
+        added_rules(&cluster),
+        [json!({ "path": "/us/work", "depth": 1, "groups": groups })]
     );
     cluster.sync_all();
     first_unit(&cluster, "ap", "/us/work");
@@ -162,15 +169,7 @@ fn bad_rules_are_refused_and_that_of_a_removed_directory_is_dropped() {
     cluster.sync_all();
     fs::remove_dir(cluster.path("us", "us/gone")).unwrap();
     cluster.sync_all();
-    let paths = || {
-        Vec::from_iter(
-            json(&cluster, "place list")["rules"]
-                .as_array()
-                .unwrap()
-                .iter()
-                .map(|rule| rule["path"].clone()),
-        )
-    };
+    let paths = || Vec::from_iter(added_rules(&cluster).iter().map(|rule| rule["path"].clone()));
     assert_eq!(paths(), [Value::Null]);
     cluster.globalfs_ok(&["place", "auto", "/eu"]);
     assert_eq!(paths(), ["/eu"]);
@@ -181,9 +180,10 @@ fn a_rule_outlives_the_group_of_its_directory_and_one_of_its_own() {
     let cluster = Cluster::up(Options::default().separate());
     cluster.globalfs_ok(&["place", "auto", "/ap/work", "--create"]);
     cluster.globalfs_ok(&["place", "set", "/ap", "--group", "eu"]);
+    cluster.switch_history_off();
     assert!(cluster.globalfs_ok(&["group", "delete", "ap"]).contains("deleted"));
     let rule = json!({ "path": "/ap/work", "depth": 1, "groups": { "us": "us", "eu": "eu" } });
-    assert_eq!(json(&cluster, "place list")["rules"], json!([rule]));
+    assert_eq!(added_rules(&cluster), [rule]);
     cluster.sync_all();
     fs::create_dir(cluster.path("ap", "ap/work/inherits")).unwrap();
     first_unit(&cluster, "us", "/ap/work");

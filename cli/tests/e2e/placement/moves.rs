@@ -88,6 +88,7 @@ fn files_with_names_in_other_groups_do_not_keep_theirs_from_being_deleted() {
     cluster.sync_all();
     assert_eq!(json(&cluster, "place set /ap --group eu --dry-run")["takes"]["kept"], 1);
     assert_eq!(json(&cluster, "place set /ap --group eu")["kept"], 1);
+    cluster.switch_history_off();
     cluster.globalfs_ok(&["group", "delete", "ap"]);
     cluster.sync_all();
     fs::write(&us, "changed").unwrap();

@@ -157,8 +157,6 @@ fn what_a_tree_had_and_what_is_restored_into_it_outlives_its_first_region() {
     let (orders, mut random) = (cluster.path("us", "orders"), Random::fresh());
     fs::create_dir_all(orders.join("old")).unwrap();
     cluster.sync_all();
-    cluster.globalfs_ok(&["place", "set", "/orders", "--group", "us"]);
-    cluster.sync_all();
     cluster.globalfs_ok(&["subvolume", "create", "/orders/limited", "--bytes", "1MiB"]);
     cluster.sync_all();
     let outside = cluster.path("us", "us/outside");

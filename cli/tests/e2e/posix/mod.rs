@@ -63,7 +63,7 @@ fn places<'a>(cluster: &'a Cluster, test: &str) -> Vec<Place<'a>> {
         let what = format!("/{directory} from {here}, seen by {there}");
         eprintln!("{what}");
         let here = cluster.path(here, &directory);
-        fs::create_dir(&here).unwrap();
+        cluster.create_dir_in_parents_group(&here);
         fs::set_permissions(&here, Permissions::from_mode(0o777)).unwrap();
         Place {
             what,
@@ -79,7 +79,7 @@ fn places<'a>(cluster: &'a Cluster, test: &str) -> Vec<Place<'a>> {
 fn homes(cluster: &Cluster, region: &str, test: &str) -> Vec<PathBuf> {
     let homes = ["us", "eu", ""].map(|parent| cluster.path(region, Path::new(parent).join(test)));
     for home in &homes {
-        fs::create_dir(home).unwrap();
+        cluster.create_dir_in_parents_group(home);
         fs::set_permissions(home, Permissions::from_mode(0o777)).unwrap();
     }
     homes.into()
@@ -627,7 +627,7 @@ fn exclusive_creation_has_one_winner() {
     let cluster = Cluster::up(Options::wan("geo3-fast"));
     for home in ["us", "eu", ""] {
         let directory = format!("{home}/exclusive");
-        fs::create_dir(cluster.path("us", &directory)).unwrap();
+        cluster.create_dir_in_parents_group(&cluster.path("us", &directory));
         cluster.sync_all();
         let barrier = Barrier::new(REGIONS.len());
         let results: Vec<Vec<bool>> = thread::scope(|scope| {

@@ -15,7 +15,7 @@ use net::wan::{Matrix, write_file};
 use rustix::process::Signal;
 use test_tier::HANG;
 
-use super::{Cluster, Part, binary, eventually, run, wait_for_line};
+use super::{Cluster, Part, UNAVAILABLE, binary, eventually, run, wait_for_line};
 
 /// As small as those of `globalfs up`.
 const LIMITS: [(&str, &str); 2] = [("node_memory", "\"128MiB\""), ("client_memory", "\"96MiB\"")];
@@ -166,6 +166,17 @@ impl Cluster {
             self.globalfs(&["place", "apply"]).status.success().then_some(())
         });
         self.start_mounts();
+    }
+
+    /// As [`Cluster::start_anew`], for a cluster that cannot get all its defaults. Returns the result of `place apply`.
+    pub fn start_anew_in_part(&self) -> Output {
+        self.start_nodes(&["--found"]);
+        let output = eventually("the nodes to answer", || {
+            let output = self.globalfs(&["place", "apply"]);
+            (output.status.code() != Some(UNAVAILABLE)).then_some(output)
+        });
+        self.start_mounts();
+        output
     }
 
     /// Starts those of the founding nodes that do not run.
