@@ -330,6 +330,8 @@ pub(crate) fn gs(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
         .with_retry(cloud.retry())
         .with_client_options(cloud.client_options())
         .with_skip_signature(config.anonymous)
+        // Google's bulk delete is part of its JSON API. An endpoint may serve only the XML API, which all else uses.
+        .with_disable_bulk_delete(true)
         .with_http_connector(Connector::new(Protocol::Google, cloud.contents != Contents::Blobs));
     cloud.built(builder.build()).map(Clients::only)
 }
