@@ -11,7 +11,7 @@ release_binary=$CARGO_TARGET_DIR/release/globalfs
 export PYO3_PYTHON=${PYO3_PYTHON:-python3}
 
 # Pinned: a new lint would fail an unchanged commit. ShellCheck is the distribution's.
-clippy_rust_version=1.95.0
+rust_version=$(sed -n 's/^channel = "\(.*\)"$/\1/p' rust-toolchain.toml)
 deny_version=0.19.0
 ruff_version=0.17.8
 mypy_version=2.5.0
@@ -60,7 +60,7 @@ usage() {
 ./x peers regressions --before BINARY
                      run those beside an earlier version, and mark what is slower (options: ./x peers regressions --help)
 ./x copies [OPTIONS] measure copies of file contents to a far mirror (options: ./x copies --help)
-./x package [ARCH]   build a Debian package in dist/; with micromamba also an archive and a wheel for glibc 2.28, and on
+./x package [ARCH]   with micromamba: build a Debian package, an archive and a wheel for glibc 2.28 in dist/, and on
                      amd64 all three for arm64 too, in dist/arm64/; ARCH chooses one of the two
 ./x arm64            as root on amd64: run the formats' tests, a cluster and the released volumes for arm64, emulated
 ./x setup [tests]    only install what building (or ./x ci) needs
@@ -112,8 +112,45 @@ packages() {
   as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${absent[@]}" >/dev/null
 }
 
+# Prints the version of the Rust on the PATH, if any. rustup must not begin a download here, where nobody sees it.
+rust_in_use() { { RUSTUP_AUTO_INSTALL=0 rustc --version 2>/dev/null || true; } | cut -d' ' -f2; }
+
+# Where conda-forge's Rust is kept, for machines on which rustup is missing or cannot download.
+conda_rust=$tools/conda/rust-$rust_version
+
+rustc_of_rustup() { RUSTUP_AUTO_INSTALL=0 rustup which --toolchain "$rust_version" rustc 2>/dev/null || true; }
+
+install_rust() {
+  if command -v rustup >/dev/null; then
+    say "installing Rust $rust_version with rustup (once)"
+    rustup toolchain install "$rust_version" --no-self-update --profile minimal --component clippy,rustfmt >&2 && return 0
+  fi
+  command -v micromamba >/dev/null || return 1
+  say "installing Rust $rust_version from conda-forge (once)"
+  rm -rf "$conda_rust"
+  micromamba create -q -y -p "$conda_rust" -c conda-forge "rust=$rust_version" >&2 && touch "$conda_rust/complete"
+}
+
+# Puts the Rust of rust-toolchain.toml on the PATH. Call it before anything runs cargo or rustc.
+setup_rust() {
+  [ "$(rust_in_use)" != "$rust_version" ] || return 0
+  [ -n "$(rustc_of_rustup)" ] || [ -e "$conda_rust/complete" ] || install_rust || true
+
+  if [ -n "$(rustc_of_rustup)" ]; then
+    # The distribution's Rust may come first on the PATH.
+    PATH=$(dirname "$(rustc_of_rustup)"):$PATH
+  elif [ -e "$conda_rust/complete" ]; then
+    PATH=$conda_rust/bin:$PATH
+  elif [ -n "$(rust_in_use)" ]; then
+    say "Rust $rust_version cannot be installed: trying this machine's $(rust_in_use), whose lints may find other things"
+  else
+    say "Rust $rust_version is missing, and cannot be installed: install rustup or micromamba, and let it reach the network"
+    exit 3
+  fi
+}
+
 setup_build() {
-  command -v cargo >/dev/null || { say "Rust is missing: install it with rustup, then come back"; exit 3; }
+  setup_rust
   # RocksDB's bindings are generated with libclang; its C++ needs a compiler.
   packages g++ pkg-config libclang1-14 libclang-common-14-dev
 }
@@ -158,7 +195,7 @@ build_packages() { # directory
   package=$(packaging/debian/build "$built/globalfs" "$1")
   echo "$package"
 
-  command -v micromamba >/dev/null || { say "no archive and no wheel: their compiler needs micromamba"; return 0; }
+  is_portable || { say "no archive and no wheel: a local build is not portable"; return 0; }
   if [ ! -x "$tools/wheels/bin/maturin" ]; then
     packages python3-venv
     python3 -m venv "$tools/wheels"
@@ -170,6 +207,11 @@ build_packages() { # directory
 # The files for arm64 have a directory of their own, so that patterns such as dist/*.deb match one file.
 package() { # architecture
   local own
+  if [ -z "${GLOBALFS_LOCAL_BUILD:-}" ] && ! is_portable; then
+    say "install micromamba first: the packages' compiler comes from conda-forge. With GLOBALFS_LOCAL_BUILD=1 you get only a" \
+      "Debian package, which needs this machine's libraries"
+    exit 3
+  fi
   setup_build
   own=$(dpkg --print-architecture)
   case ${1:-both} in
@@ -178,7 +220,7 @@ package() { # architecture
     both)
       build_packages dist
       [ "$own" = amd64 ] || return 0
-      command -v micromamba >/dev/null || { say "no packages for arm64: their compiler needs micromamba"; return 0; }
+      is_portable || return 0
       for_arm64 build_packages dist/arm64
       ;;
     *) say "./x package builds for $own and arm64, not for '$1'"; exit 2 ;;
@@ -218,7 +260,20 @@ test_package() { # systemd or kubernetes, pytest's arguments
 
 # Cargo for the dev profile, and for the release profile.
 dev() { RUSTC_WRAPPER=${RUSTC_WRAPPER:-$PWD/.cargo/unoptimised-tests} .cargo/with-rocksdb any cargo "$@"; }
-release() { .cargo/with-old-glibc .cargo/with-rocksdb bundled cargo "$@"; }
+release() { with_release_compiler .cargo/with-rocksdb bundled cargo "$@"; }
+
+# Runs a cargo command with the compiler of the packages, so that what is measured is what is shipped. A machine without
+# micromamba, and one with GLOBALFS_LOCAL_BUILD, builds for itself instead.
+with_release_compiler() {
+  if is_portable; then
+    .cargo/with-old-glibc "$@"
+  else
+    say "building with this machine's compiler: the result may not run on older systems"
+    "$@"
+  fi
+}
+
+is_portable() { [ -z "${GLOBALFS_LOCAL_BUILD:-}" ] && command -v micromamba >/dev/null; }
 
 # The example makes cargo select the features that the tests need.
 build_dev() { dev build "${workspace[@]}" --bin globalfs --example delayed_s3; }
@@ -227,24 +282,11 @@ build_dev() { dev build "${workspace[@]}" --bin globalfs --example delayed_s3; }
 build_release() { packages python3; release build --release --locked -p globalfs -p globalfs-python; }
 
 # By itself, because an example would give the release binary the features of tests.
-build_s3_server() { .cargo/with-old-glibc cargo build --release --locked -p datastore --example delayed_s3; }
-
-# Runs a command with the toolchain of the lints.
-pinned() {
-  if [[ $(rustc --version) = "rustc $clippy_rust_version "* ]]; then
-    "$@"
-  elif rustup run $clippy_rust_version cargo clippy --version >/dev/null 2>&1 ||
-    rustup toolchain install $clippy_rust_version --no-self-update --profile minimal --component clippy,rustfmt; then
-    RUSTUP_TOOLCHAIN=$clippy_rust_version "$@"
-  else
-    say "Rust $clippy_rust_version cannot be installed: linting with $(rustc --version), which may find other things"
-    "$@"
-  fi
-}
+build_s3_server() { with_release_compiler cargo build --release --locked -p datastore --example delayed_s3; }
 
 lint_rust() {
-  pinned cargo fmt --all --check
-  pinned dev clippy --locked --workspace --all-targets --all-features -- -D warnings
+  cargo fmt --all --check
+  dev clippy --locked --workspace --all-targets --all-features -- -D warnings
 }
 
 # Prints the tracked files with this suffix or interpreter, except for those in .config/unlinted-scripts.txt.
@@ -285,7 +327,7 @@ lint_workspace() {
   lint_scripts
   # Tests switch on features that a release lacks, so no other check shows that it compiles.
   dev check --locked -p globalfs -p globalfs-python
-  RUSTDOCFLAGS='-D warnings' pinned dev doc --locked --workspace --no-deps
+  RUSTDOCFLAGS='-D warnings' dev doc --locked --workspace --no-deps
 }
 
 lint() {
@@ -315,7 +357,7 @@ soak() {
     exit 2
   fi
   setup_build
-  .cargo/with-old-glibc cargo build --release --locked -p sim
+  with_release_compiler cargo build --release --locked -p sim
   "$CARGO_TARGET_DIR/release/sim" --journals --fresh --seeds 500
   "$CARGO_TARGET_DIR/release/sim" --buckets --fresh --seeds 500
   "$CARGO_TARGET_DIR/release/sim" --tenants --fresh --seeds 500

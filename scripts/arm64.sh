@@ -8,11 +8,20 @@ arm64_libraries=/usr/aarch64-linux-gnu
 # The end-to-end tests of ./x arm64: a cluster of three regions, and volumes that releases have written on amd64.
 arm64_end_to_end='binary(e2e) and test(/^(causal::effects_|released::volumes::(stopped|killed)_volume_of_the_(first|fifth))/)'
 
+# Adds the standard library for arm64 to the Rust that setup_rust has chosen.
+add_rust_for_arm64() {
+  if [ "$(rustc --print sysroot)" -ef "$conda_rust" ]; then
+    micromamba install -q -y -p "$conda_rust" -c conda-forge "rust-std-$arm64_target=$rust_version" >&2
+  else
+    rustup target add $arm64_target
+  fi
+}
+
 # Runs a function of ./x with everything set up to build and run programs for arm64.
 for_arm64() {
-  command -v micromamba >/dev/null || { say "install micromamba first: the compiler for arm64 comes from conda-forge"; exit 3; }
+  is_portable || { say "the compiler for arm64 comes from conda-forge: install micromamba, and unset GLOBALFS_LOCAL_BUILD"; exit 3; }
   packages binutils-aarch64-linux-gnu qemu-user-static libc6-arm64-cross libgcc-s1-arm64-cross
-  [ -d "$(rustc --print target-libdir --target $arm64_target)" ] || rustup target add $arm64_target
+  [ -d "$(rustc --print target-libdir --target $arm64_target)" ] || add_rust_for_arm64
 
   (
     export CARGO_BUILD_TARGET=$arm64_target

@@ -352,7 +352,7 @@ run_ci() { # nothing, or --slice N
   forget_switches
   check_machine "${unlisted[@]}"
   setup_build
-  pinned cargo fmt --all --check
+  cargo fmt --all --check
   setup_ci
   build_everything
   list_programs
