@@ -30,7 +30,7 @@ pub enum Warm {
 /// The reply of a [`SharedCache`].
 #[derive(Clone, Debug)]
 pub enum SharedData {
-    /// The whole blob. A cache node of an older release sends nothing less.
+    /// The whole blob, if no blocks were asked for.
     Whole(Bytes),
     /// The blocks that were asked for.
     Blocks(BlockTable, Bytes),
@@ -50,7 +50,7 @@ pub type Trial<'a> = dyn Fn() -> BoxFuture<'a, bool> + Sync + 'a;
 /// Asked after the local cache and before the buckets. It is not trusted: its bytes are verified.
 #[async_trait]
 pub trait SharedCache: Send + Sync + 'static {
-    /// The blocks in a range of bytes, or else the whole blob; `None` if the buckets are to be asked.
+    /// The blocks in a range of bytes, or without a range the whole blob; `None` if the buckets are to be asked.
     async fn get(&self, blob: &BlobRef, blocks: Option<Range<u32>>, trial: &Trial<'_>) -> Option<SharedData>;
 
     /// As [`BlobStore::warm`]; `None` while the cache has no members.
@@ -76,7 +76,7 @@ impl StoreInner {
         let asking = self.shared_cache.get()?.get(blob, blocks.clone(), &trial);
         let reply = progress::timeout(self.limits.deadline / 2, asking).await.ok()??;
         let is_right = match &reply {
-            SharedData::Whole(data) => blob.matches(data),
+            SharedData::Whole(data) => blocks.is_none() && blob.matches(data),
             SharedData::Blocks(table, data) => {
                 table.describes(blob) && blocks.is_some_and(|blocks| table.matches(&blocks, data))
             }

@@ -282,39 +282,25 @@ impl StoreInner {
         let shared = timeout_at(deadline, asking).await.ok()?;
         // A cache node does not keep what another cache node has sent: a second copy would waste the shared cache.
         let is_kept_by_peer = shared.is_some() && self.is_cache_node();
-        let (table, data, whole) = match shared {
-            Some(SharedData::Blocks(table, data)) => (Some(table), data, None),
-            Some(SharedData::Whole(whole)) => (
-                Some(BlockTable::of(&whole)),
-                whole.slice(blocks.start as usize..blocks.end as usize),
-                Some(whole),
-            ),
-            None => {
-                let (table, data) = self
-                    .fetches
-                    .record(self.fetch_blocks_from_buckets(blob, &blocks, deadline))
-                    .await?;
-                (table, data, None)
-            }
+        let (table, data) = if let Some(SharedData::Blocks(table, data)) = shared {
+            (Some(table), data)
+        } else {
+            let fetching = self.fetch_blocks_from_buckets(blob, &blocks, deadline);
+            self.fetches.record(fetching).await?
         };
 
         self.history.with(blob, |history| history.table = table);
-        self.usage
-            .lock()
-            .fetched(blob, &whole.as_ref().map_or(blocks.clone(), |_| 0..blob.len_bytes));
+        self.usage.lock().fetched(blob, &blocks);
         let _ = readers.send(data.clone());
+        if is_kept_by_peer {
+            return Some(());
+        }
 
-        let bytes_of = |block: Part| {
-            data.slice((block.start() - blocks.start) as usize..)
-                .slice(..block.len_bytes() as usize)
-        };
-        let parts = match whole {
-            _ if is_kept_by_peer => return Some(()),
-            Some(whole) => vec![(blob.into(), whole)],
-            None => Part::blocks(blob, &blocks)
-                .map(|block| (block, bytes_of(block)))
-                .collect(),
-        };
+        let mut parts = Vec::new();
+        for block in Part::blocks(blob, &blocks) {
+            let start = (block.start() - blocks.start) as usize;
+            parts.push((block, data.slice(start..start + block.len_bytes() as usize)));
+        }
         self.cache_parts(parts, Purpose::Soon).await;
         Some(())
     }

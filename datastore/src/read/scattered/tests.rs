@@ -205,8 +205,8 @@ async fn copy_in_another_bucket_serves_blocks_too() {
 /// How a cache node replies.
 #[derive(Clone, Copy, Debug)]
 enum Node {
-    Current,
-    Released,
+    Correct,
+    WholeBlob,
     WrongBlock,
     WrongTable,
 }
@@ -214,7 +214,7 @@ enum Node {
 #[async_trait]
 impl SharedCache for (Node, BlobStore) {
     async fn get(&self, blob: &BlobRef, blocks: Option<Range<u32>>, _: &crate::Trial<'_>) -> Option<SharedData> {
-        let (Some(blocks), false) = (blocks, matches!(self.0, Node::Released)) else {
+        let (Some(blocks), false) = (blocks, matches!(self.0, Node::WholeBlob)) else {
             return self.1.get(blob, 0..blob.len_bytes).await.ok().map(SharedData::Whole);
         };
         let (table, data) = self.1.get_blocks(blob, blocks).await.ok()?;
@@ -222,7 +222,7 @@ impl SharedCache for (Node, BlobStore) {
         Some(match self.0 {
             Node::WrongBlock => SharedData::Blocks(table, zeros),
             Node::WrongTable => SharedData::Blocks(BlockTable::of(&vec![0; LEN as usize]), zeros),
-            Node::Current | Node::Released => SharedData::Blocks(table, data),
+            Node::Correct | Node::WholeBlob => SharedData::Blocks(table, data),
         })
     }
 
@@ -243,8 +243,8 @@ impl SharedCache for (Node, BlobStore) {
 async fn blocks_from_cache_nodes_are_verified() {
     let stored = Stored::new(None).await;
     for (node, by_node, by_mount) in [
-        (Node::Current, BLOCK_BYTES, 0),
-        (Node::Released, LEN, 0),
+        (Node::Correct, BLOCK_BYTES, 0),
+        (Node::WholeBlob, LEN, BLOCK_BYTES),
         (Node::WrongBlock, BLOCK_BYTES, BLOCK_BYTES),
         (Node::WrongTable, BLOCK_BYTES, BLOCK_BYTES),
     ] {
