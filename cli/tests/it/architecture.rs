@@ -29,12 +29,21 @@ const CRATES: [(&str, &str, &[&str]); 23] = [
     (
         "fs-client",
         "fs-client",
-        &["multicast", "metadata", "net", "datastore", "cluster", "client-core"],
+        &[
+            "multicast",
+            "backoff",
+            "metadata",
+            "net",
+            "datastore",
+            "cluster",
+            "client-core",
+        ],
     ),
     (
         "fs-fuse",
         "fs-client/fuse",
         &[
+            "backoff",
             "multicast",
             "metadata",
             "net",
@@ -85,7 +94,8 @@ const CRATES: [(&str, &str, &[&str]); 23] = [
     ),
 ];
 /// The services and the command line may also use these.
-const BASE: [&str; 7] = [
+const BASE: [&str; 8] = [
+    "backoff",
     "multicast",
     "metadata",
     "net",

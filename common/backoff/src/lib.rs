@@ -9,6 +9,7 @@ use std::time::Duration;
 /// A series of pauses that double up to a limit.
 #[derive(Clone, Debug)]
 pub struct Backoff {
+    first: Duration,
     longest: Duration,
     limit: Duration,
 }
@@ -17,7 +18,16 @@ impl Backoff {
     /// A series that begins with `first`, and grows to `limit`.
     #[must_use]
     pub fn new(first: Duration, limit: Duration) -> Backoff {
-        Backoff { longest: first, limit }
+        Backoff {
+            first,
+            longest: first,
+            limit,
+        }
+    }
+
+    /// Begins the series again, after a success.
+    pub fn reset(&mut self) {
+        self.longest = self.first;
     }
 
     /// The upper bound of the next pause.
@@ -26,7 +36,7 @@ impl Backoff {
         self.longest
     }
 
-    /// The next pause in full, for a caller that waits alone.
+    /// The next pause without jitter.
     pub fn next_full_pause(&mut self) -> Duration {
         let pause = self.longest;
         self.longest = pause.saturating_mul(2).min(self.limit);
@@ -50,12 +60,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_up_to_the_limit() {
+    fn pauses_double_up_to_the_limit_until_a_reset() {
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(50));
         for millis in [10, 20, 40, 50, 50] {
             assert_eq!(backoff.longest(), Duration::from_millis(millis));
             assert_eq!(backoff.next_full_pause(), Duration::from_millis(millis));
         }
+        backoff.reset();
+        assert_eq!(backoff.next_full_pause(), Duration::from_millis(10));
     }
 
     #[test]

@@ -109,7 +109,7 @@ impl Permit<'_> {
         state.failures = 0;
         state.answered = Some(Instant::now());
         state.open_until = None;
-        state.backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+        state.backoff.reset();
     }
 
     /// Records a missing answer or a server error. A timeout (`slow`) is costly and opens the breaker at once, unless

@@ -6,6 +6,7 @@
 
 use std::time::{Duration, Instant};
 
+use backoff::Backoff;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
@@ -31,13 +32,12 @@ pub async fn killed(thread: u32) {
 }
 
 async fn wait_for_ending_signal(thread: u32, signals: fn(u32) -> u64) {
-    let mut pause = LOOK_FIRST;
+    let mut backoff = Backoff::new(LOOK_FIRST, LOOK_LAST);
     loop {
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(backoff.next_full_pause()).await;
         if wants_end(signals(thread)) {
             return;
         }
-        pause = (pause * 2).min(LOOK_LAST);
     }
 }
 

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use backoff::Backoff;
 use bytes::Bytes;
 use client_core::call::NoReply;
 use client_core::session::{ConnectionId, Expect};
@@ -350,7 +351,7 @@ impl Drop for Withdraw<'_> {
 
 /// The link's task: connects, serves the connection and reconnects, until the link is closed or a tenant's access ends.
 async fn run(link: Arc<Link>, dispatcher: Arc<Dispatcher>) {
-    let mut pause = PAUSE_MIN;
+    let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
     loop {
         let (closed, is_wanted) = {
             let state = link.state.lock();
@@ -369,15 +370,14 @@ async fn run(link: Arc<Link>, dispatcher: Arc<Dispatcher>) {
                 let begun = Instant::now();
                 serve(&link, &dispatcher, sender, receiver, connection).await;
                 if begun.elapsed() >= LASTING {
-                    pause = PAUSE_MIN;
+                    backoff.reset();
                     continue;
                 }
                 // A node refuses a client only after the handshake, so a short connection counts as a failure.
             }
             Err(error) => link.become_unreachable(&error),
         }
-        let _slept_or_vouched = tokio::time::timeout(pause, link.vouched.notified()).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        let _slept_or_vouched = tokio::time::timeout(backoff.next_full_pause(), link.vouched.notified()).await;
     }
 }
 

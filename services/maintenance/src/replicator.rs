@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
+use backoff::Backoff;
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::units::ByteSize;
@@ -189,7 +190,8 @@ impl Replicator {
             lasts_ms: CLAIM_LASTS_MAX.min(cluster.timeouts.collect / 4).as_millis().max(1) as u32,
             is_in_target: store.local().0 == direction.target,
         };
-        let (mut reports, mut pause): (Vec<CopyReport>, _) = (Vec::new(), PAUSE_FIRST);
+        let mut reports: Vec<CopyReport> = Vec::new();
+        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         loop {
             // If all copies of the last round have failed, the worker reports them without a new claim, and pauses.
             let failure = reports.first().and_then(|first| first.failure.clone());
@@ -217,8 +219,7 @@ impl Replicator {
                     problem,
                     "cannot copy blobs; see `globalfs data status`"
                 );
-                sleep(pause).await;
-                pause = (pause * 2).min(PAUSE_MAX);
+                sleep(backoff.next_full_pause()).await;
             } else if is_relieved || (tasks.is_empty() && timeout(LINGER, worker.is_due.notified()).await.is_err()) {
                 return Ok(());
             }
@@ -234,7 +235,7 @@ impl Replicator {
             });
             reports = copies.buffer_unordered(BLOBS_AT_ONCE).collect().await;
             if reports.iter().any(|report| report.failure.is_none()) {
-                pause = PAUSE_FIRST;
+                backoff.reset();
             }
         }
     }

@@ -12,6 +12,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use backoff::Backoff;
 use metadata::wire::op::{FsOp, LockKind, LockRange};
 use metadata::wire::outcome::OpError;
 use metadata::wire::read::{ReadAnswer, ReadOp};
@@ -148,7 +149,8 @@ impl Locks<'_> {
         // Makes the request visible to a concurrent close.
         let call = self.state.owners.begin((node.ino, request.owner));
         let mut lock_releases = self.state.releases.watch(node.ino);
-        let (mut pause, mut since) = (POLL_MIN, waiting::since());
+        let mut backoff = Backoff::new(POLL_MIN, POLL_MAX);
+        let mut since = waiting::since();
         let mut refused_since = None;
         loop {
             let released = self.state.owners.released.notified();
@@ -190,8 +192,7 @@ impl Locks<'_> {
             } else if wait.is_none() && !(may_be_closed && elapsed < CLOSING_PATIENCE + self.fs.volume.distance()) {
                 return Err(Errno::EAGAIN);
             } else {
-                let _ = tokio::time::timeout(pause, released).await;
-                pause = (pause * 2).min(POLL_MAX);
+                let _ = tokio::time::timeout(backoff.next_full_pause(), released).await;
             }
             // The group is answering, and a lock may be held for any time: restart the deadline.
             since = Instant::now();

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use backoff::Backoff;
 use cluster::error::ErrorKind;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -113,7 +114,7 @@ pub(crate) async fn keep(
     mut stop: watch::Receiver<Stop>,
     program: Program,
 ) -> Option<PathBuf> {
-    let mut pause = PAUSE_FIRST;
+    let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
     let mut again = false;
     while *stop.borrow_and_update() == Stop::Run {
         let born = Instant::now();
@@ -147,18 +148,16 @@ pub(crate) async fn keep(
             return ended.is_ok_and(|status| !status.success()).then_some(spec.log);
         }
         again = true;
-        pause = if born.elapsed() >= LIFE_LONG {
-            PAUSE_FIRST
-        } else {
-            pause
-        };
+        if born.elapsed() >= LIFE_LONG {
+            backoff.reset();
+        }
+        let pause = backoff.next_full_pause();
         let kind = exit_report(&spec, ended, pause, &program);
         let _ = events.send(Event { child, kind }).await;
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             _ = stop.changed() => return None,
         }
-        pause = (pause * 2).min(PAUSE_MAX);
     }
     None
 }

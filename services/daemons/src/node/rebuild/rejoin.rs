@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use backoff::Backoff;
 use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Node};
 use cluster::error::Result;
@@ -199,7 +200,8 @@ impl Rejoin {
 
 /// Polls until every group has answered or the receiver is dropped.
 async fn ask_all(client: &Client, cluster: &Cluster, me: &Node, sender: &mpsc::Sender<Discovery>) {
-    let (mut answered, mut pause) = (BTreeSet::new(), *PAUSES.start());
+    let mut answered = BTreeSet::new();
+    let mut backoff = Backoff::new(*PAUSES.start(), *PAUSES.end());
     loop {
         // The new disk has no topology, and the file lacks the groups that were created later.
         let topology = topology::fetch(client).await;
@@ -220,8 +222,7 @@ async fn ask_all(client: &Client, cluster: &Cluster, me: &Node, sender: &mpsc::S
             let _nobody_listens = sender.send(Discovery::Done);
             return;
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(*PAUSES.end());
+        tokio::time::sleep(backoff.next_full_pause()).await;
     }
 }
 
