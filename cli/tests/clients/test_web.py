@@ -131,6 +131,17 @@ def test_headers_in_a_presigned_query_count_as_headers(gateway, s3, bucket):
     assert (got["Metadata"], got["TagCount"], got["Body"].read()) == ({"sender": "a b"}, 1, b"hello")
 
 
+def test_large_upload_may_have_headers_in_its_query(gateway, bucket):
+    body = os.urandom(3 * MIB)
+    assert fetch("PUT", presigned(gateway, "PUT", f"/{bucket}/f?x-amz-meta-sender=a"), body)[0] == 200
+    assert read(gateway.s3, bucket, "f") == body
+
+
+def test_operation_id_selects_no_other_operation(gateway, s3, bucket):
+    s3.put_object(Bucket=bucket, Key="f", Body=b"hello")
+    assert outcome(send(gateway, "GET", f"/{bucket}/f?x-id=GetObjectTagging")) == (200, b"hello")
+
+
 def test_checksum_in_a_presigned_query_is_verified_unless_it_is_that_of_nothing(gateway, bucket):
     def put(signed, sent):
         crc = quote(base64.b64encode(zlib.crc32(signed).to_bytes(4, "big")), safe="")
@@ -147,6 +158,7 @@ def test_odd_headers_are_stored_or_ignored(gateway, s3, bucket):
         assert fetch("GET", get)[1][name].encode("latin-1") == value
     renamed = presigned(gateway, "GET", f"/{bucket}/f?response-content-disposition=%C3%A9")
     assert fetch("GET", renamed)[1]["Content-Disposition"].encode("latin-1") == "é".encode()
+    assert fetch("GET", presigned(gateway, "GET", f"/{bucket}/f?response-expires=-1"))[1]["Expires"] == "-1"
     for headers in {"If-Modified-Since": "yesterday"}, {"Range": "bytes=0-1,3-4"}:
         assert fetch("GET", get, None, headers)[::2] == (200, b"hello")
     assert fetch("PUT", put, b"changed", {"If-Unmodified-Since": "yesterday"})[0] == 501
