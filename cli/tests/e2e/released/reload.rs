@@ -350,5 +350,10 @@ fn mount_of_a_released_binary_reloads_into_this_one() {
         );
     }
     program.finish(&cluster);
+    // The layout of this request depends on what the release has negotiated with the kernel.
+    rustix::fs::setxattr(&point, "user.colour", b"blue", rustix::fs::XattrFlags::CREATE).unwrap();
+    let mut colour = [0; 4];
+    rustix::fs::getxattr(&point, "user.colour", &mut colour).unwrap();
+    assert_eq!(&colour, b"blue");
     cluster.globalfs_ok(&["umount", point.to_str().unwrap()]);
 }
