@@ -7,6 +7,7 @@
 
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use rustix::mount::{MountFlags, UnmountFlags};
 use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 
+use crate::mounts::{FS_TYPE, MountEntry};
 use crate::options::MountOptions;
 use crate::session::{FuseSession, Target, serve};
 use crate::{Control, Inherited, Paused, Reloads, check_nosymfollow, mounts};
@@ -30,8 +32,6 @@ use crate::{Control, Inherited, Paused, Reloads, check_nosymfollow, mounts};
 const DEVICE: &str = "/dev/fuse";
 /// The setuid program that mounts and unmounts for users other than root.
 const HELPER: &str = "fusermount3";
-/// The type that `mount` shows.
-const FS_TYPE: &str = "fuse.globalfs";
 /// After an orderly unmount the kernel lets go at once; after a lazy one when the last user is gone.
 const LET_GO_PATIENCE: Duration = Duration::from_secs(2);
 /// How long a new mount waits for a sign of life from a mount that is in its place.
@@ -405,10 +405,8 @@ pub fn unmount(point: &Path, flags: UnmountFlags) -> std::io::Result<()> {
 fn clear_aborted(point: &Path) -> Result<()> {
     // A forced unmount aborts the connection a moment before it removes the mount.
     let until = Instant::now() + LET_GO_PATIENCE;
-    while mounted_at(point)
-        .ok()
-        .flatten()
-        .is_some_and(|mounted| mounted.is_ours_and_dead(point))
+    while let Ok(Some(entry)) = mounts::mounted_at_resolved(point)
+        && is_ours_and_dead(&entry)
     {
         if Instant::now() >= until {
             let why = match unmount(point, UnmountFlags::DETACH) {
@@ -432,16 +430,17 @@ pub fn check_mountpoint(path: &Path) -> Result<()> {
     let fail = |why: String| mountpoint_error(ErrorKind::Conflict, path, why);
     let failed = |error: std::io::Error| mountpoint_error(ErrorKind::Other, path, error);
     let at = locate(path).map_err(failed)?;
-    if let Some(mounted) = mounted_at(&at).map_err(failed)? {
-        if mounted.is_ours() && is_unresponsive(&at) {
+    if let Some(mounted) = mounts::mounted_at_resolved(&at)? {
+        if is_ours(&mounted) && is_unresponsive(&mounted) {
             let problem =
                 "a GlobalFS mount there does not answer; if that lasts, remove it with `globalfs umount --force`";
             return Err(fail(problem.into()));
         }
-        if !mounted.is_ours_and_dead(&at) {
+        if !is_ours_and_dead(&mounted) {
             return Err(fail(format!(
                 "{} ({}) is mounted there already",
-                mounted.source, mounted.fs_type
+                mounted.source.display(),
+                mounted.fs_type
             )));
         }
         tracing::info!(path = %at.display(), "detaching a dead mount");
@@ -460,9 +459,8 @@ pub fn check_mountpoint(path: &Path) -> Result<()> {
 }
 
 /// True if the mount's connection is open, but no process answers it. Any call on such a mount would wait for ever.
-fn is_unresponsive(point: &Path) -> bool {
-    let ask = |entry: mounts::MountEntry| entry.ask(Control::Process, OCCUPANT_TIMEOUT);
-    mounts::ours_at(point).is_ok_and(|entry| ask(entry) == Err(rustix::io::Errno::TIMEDOUT))
+fn is_unresponsive(entry: &MountEntry) -> bool {
+    entry.ask(Control::Process, OCCUPANT_TIMEOUT) == Err(rustix::io::Errno::TIMEDOUT)
 }
 
 /// The absolute path without symlinks. Sends no request to a mount at that path, which may have no process.
@@ -471,63 +469,17 @@ fn locate(path: &Path) -> std::io::Result<PathBuf> {
     std::fs::read_link(format!("/proc/self/fd/{}", found.as_raw_fd()))
 }
 
-#[derive(Debug, PartialEq, Eq)]
-struct MountInfo {
-    source: String,
-    fs_type: String,
+/// True for a GlobalFS mount whose connection has ended.
+fn is_ours_and_dead(entry: &MountEntry) -> bool {
+    // Not stat(2), which the kernel may answer from its cache.
+    is_ours(entry)
+        && rustix::fs::statfs(&entry.point)
+            .is_err_and(|error| matches!(error, rustix::io::Errno::NOTCONN | rustix::io::Errno::CONNABORTED))
 }
 
-impl MountInfo {
-    fn is_ours_and_dead(&self, point: &Path) -> bool {
-        // Not stat(2), which the kernel may answer from its cache.
-        self.is_ours()
-            && rustix::fs::statfs(point)
-                .is_err_and(|error| matches!(error, rustix::io::Errno::NOTCONN | rustix::io::Errno::CONNABORTED))
-    }
-
-    fn is_ours(&self) -> bool {
-        // The helper of some systems leaves the subtype out.
-        self.fs_type == FS_TYPE || (self.fs_type == "fuse" && self.source.starts_with("globalfs"))
-    }
-}
-
-/// The topmost mount at exactly this path.
-fn mounted_at(path: &Path) -> std::io::Result<Option<MountInfo>> {
-    // Paths of other mounts need not be UTF-8.
-    Ok(find_mount(
-        &String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?),
-        path,
-    ))
-}
-
-fn find_mount(mountinfo: &str, path: &Path) -> Option<MountInfo> {
-    let parse = |line: &str| {
-        let (before, after) = line.split_once(" - ")?;
-        let at = unescape(before.split(' ').nth(4)?);
-        let mut after = after.split(' ');
-        let fs_type = after.next()?.to_owned();
-        (at == path.to_string_lossy()).then(|| MountInfo {
-            source: after.next().map(unescape).unwrap_or_default(),
-            fs_type,
-        })
-    };
-    mountinfo.lines().filter_map(parse).next_back()
-}
-
-/// Space, tab, newline and backslash stand as octal numbers in mountinfo.
-fn unescape(field: &str) -> String {
-    let mut plain = String::with_capacity(field.len());
-    let mut rest = field;
-    while let Some(at) = rest.find('\\') {
-        plain.push_str(&rest[..at]);
-        let code = rest
-            .get(at + 1..at + 4)
-            .and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        let (character, skip) = code.map_or(('\\', 1), |code| (char::from(code), 4));
-        plain.push(character);
-        rest = &rest[at + skip..];
-    }
-    plain + rest
+fn is_ours(entry: &MountEntry) -> bool {
+    // The helper of some systems leaves the subtype out.
+    entry.fs_type == FS_TYPE || (entry.fs_type == "fuse" && entry.source.as_bytes().starts_with(b"globalfs"))
 }
 
 #[cfg(test)]
@@ -535,34 +487,18 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    const MOUNTS: &str = "\
-22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/vda1 rw
-40 22 0:36 / /mnt/a\\040b rw,nosuid - fuse.globalfs globalfs rw,user_id=0
-41 40 0:37 / /mnt/a\\040b rw - tmpfs none rw
-42 22 0:38 / /mnt/c rw - fuse globalfs rw
-";
-
     #[test]
-    fn mount_is_found_under_a_name_that_is_no_text() {
-        use std::os::unix::ffi::OsStrExt;
-        let table = b"40 22 0:36 / /mnt/donn\xe9es rw - fuse.globalfs globalfs rw\n";
-        let path = Path::new(std::ffi::OsStr::from_bytes(b"/mnt/donn\xe9es"));
-        assert!(find_mount(&String::from_utf8_lossy(table), path).unwrap().is_ours());
-    }
-
-    #[test]
-    fn mount_is_found_by_its_exact_path_and_the_topmost_counts() {
-        let found = find_mount(MOUNTS, Path::new("/mnt/a b")).unwrap();
-        assert_eq!(
-            found,
-            MountInfo {
-                source: "none".into(),
-                fs_type: "tmpfs".into()
-            }
-        );
-        assert!(!found.is_ours());
-        assert!(find_mount(MOUNTS, Path::new("/mnt/c")).unwrap().is_ours());
-        assert_eq!(find_mount(MOUNTS, Path::new("/mnt")), None);
+    fn mount_is_ours_also_without_its_subtype() {
+        for (kind, expected) in [
+            ("fuse.globalfs eu@/c.toml", true),
+            ("fuse globalfs", true),
+            ("fuse other", false),
+            ("tmpfs globalfs", false),
+        ] {
+            let table = format!("42 22 0:38 / /mnt rw - {kind} rw");
+            let entry = mounts::uppermost(table.as_bytes(), Path::new("/mnt")).unwrap();
+            assert_eq!(is_ours(&entry), expected, "{kind}");
+        }
     }
 
     #[test]

@@ -123,14 +123,30 @@ pub fn parse_source(text: &str) -> Option<(String, PathBuf)> {
 
 /// Everything mounted in this namespace.
 pub fn table() -> anyhow::Result<Vec<MountEntry>> {
-    let text = fs::read("/proc/self/mountinfo").context("/proc/self/mountinfo")?;
-    Ok(text.split(|&byte| byte == b'\n').filter_map(parse_line).collect())
+    Ok(parse_table(&read_table()?).collect())
+}
+
+fn read_table() -> anyhow::Result<Vec<u8>> {
+    fs::read("/proc/self/mountinfo").context("/proc/self/mountinfo")
+}
+
+fn parse_table(text: &[u8]) -> impl DoubleEndedIterator<Item = MountEntry> {
+    text.split(|&byte| byte == b'\n').filter_map(parse_line)
 }
 
 /// The mount at exactly this point, the uppermost if there are several.
 pub fn mounted_at(point: &Path) -> anyhow::Result<Option<MountEntry>> {
-    let point = absolute(point);
-    Ok(table()?.into_iter().rfind(|entry| entry.point == point))
+    mounted_at_resolved(&absolute(point))
+}
+
+/// As [`mounted_at`], for an absolute path without links. Sends no request to any mount.
+pub(crate) fn mounted_at_resolved(point: &Path) -> anyhow::Result<Option<MountEntry>> {
+    Ok(uppermost(&read_table()?, point))
+}
+
+/// The last mount at this point in the text of a mount table.
+pub(crate) fn uppermost(text: &[u8], point: &Path) -> Option<MountEntry> {
+    parse_table(text).rfind(|entry| entry.point == point)
 }
 
 /// As [`mounted_at`], and fails unless it is a GlobalFS mount.
@@ -330,6 +346,25 @@ mod tests {
         );
         assert_eq!(entry.origin().unwrap(), ("eu".into(), PathBuf::from("/etc/x y.toml")));
         assert!(parse_line(b"garbage").is_none());
+    }
+
+    #[test]
+    fn mount_is_found_under_a_name_that_is_no_text() {
+        let text = b"40 22 0:36 / /mnt/donn\xe9es rw - fuse.globalfs globalfs rw\n";
+        let point = PathBuf::from(OsString::from_vec(b"/mnt/donn\xe9es".into()));
+        assert_eq!(uppermost(text, &point).unwrap().fs_type, FS_TYPE);
+    }
+
+    #[test]
+    fn mount_is_found_by_its_exact_path_and_the_uppermost_counts() {
+        let text = br"22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/vda1 rw
+40 22 0:36 / /mnt/a\040b rw,nosuid - fuse.globalfs globalfs rw,user_id=0
+41 40 0:37 / /mnt/a\040b rw - tmpfs none rw
+";
+        let entry = uppermost(text, Path::new("/mnt/a b")).unwrap();
+        assert_eq!(entry.source, "none");
+        assert_eq!(entry.fs_type, "tmpfs");
+        assert_eq!(uppermost(text, Path::new("/mnt")), None);
     }
 
     #[test]
