@@ -10,10 +10,10 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::resource::EnvResourceDetector;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider, Span, SpanData, SpanProcessor};
+use tracing::subscriber::set_global_default;
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::fmt::format::FmtSpan;
 use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
 use crate::args::LogFormat;
@@ -51,14 +51,13 @@ pub fn init(format: LogFormat, default: &str) {
     };
 
     let registry = tracing_subscriber::registry().with(lines.with_filter(filter));
-    // A second call, which only tests make, leaves the first subscriber in place.
+    // A second call, which only tests make, leaves the first subscriber in place. `try_init` would also
+    // pass on the `log` records of libraries, but only with a feature that the tests' dependencies switch on.
     let _ = match tracer() {
-        None => registry.try_init(),
+        None => set_global_default(registry),
         Some(tracer) => {
             let ours = filter_fn(|what| what.is_span() && what.target().starts_with("fs_client"));
-            registry
-                .with(tracing_opentelemetry::layer().with_tracer(tracer).with_filter(ours))
-                .try_init()
+            set_global_default(registry.with(tracing_opentelemetry::layer().with_tracer(tracer).with_filter(ours)))
         }
     };
 }

@@ -14,7 +14,6 @@ use sim_machine::kernel::{self, Machine};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, SubscriberExt};
-use tracing_subscriber::util::SubscriberInitExt;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::job::Job;
@@ -83,7 +82,8 @@ pub fn record(log: Option<Targets>, play: impl FnOnce() -> Checked) {
 
     // The events of steps are needed to interrupt commands, whatever `--log` says.
     let filter = log.unwrap_or_default().with_target(steps::TARGET, Level::DEBUG);
-    tracing_subscriber::registry().with(Logs).with(filter).init();
+    let subscriber = tracing_subscriber::registry().with(Logs).with(filter);
+    tracing::subscriber::set_global_default(subscriber).expect("a process captures its logs only once");
     panic::set_hook(Box::new(|panic| {
         let file = panic.location().map_or("", |location| location.file());
         fail(Failure::new(format!("a panic in {file}"), panic));
