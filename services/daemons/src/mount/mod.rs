@@ -30,10 +30,10 @@ use cluster::error::{ErrorKind, Failure, Result};
 use cluster::process;
 use cluster::units::ByteSize;
 use datastore::{BucketConfig, Cache};
-use fs_client::Cause;
 use fs_client::connect::attachment::Attachment;
 use fs_client::connect::renewal::CertificateWatcher;
 use fs_client::connect::{self, ClientOptions, topology};
+use fs_client::{Cause, Client};
 use fs_fuse::{Mount, MountOptions, mounts};
 use futures::future::OptionFuture;
 use metadata::wire::access::Owners;
@@ -52,6 +52,8 @@ pub use worker::Worker;
 
 /// Limit for unmounting and closing the session after the commit. Shorter than [`fs_client::UNMOUNT_WINDOW`].
 const STOP_TIMEOUT: Duration = Duration::from_secs(9);
+/// How long a mount that cannot start waits for the nodes to tell the reason.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A mount's configuration with all options and defaults resolved.
 #[derive(Debug)]
@@ -389,7 +391,7 @@ async fn start(
                     "the option snapshot= names no snapshot or time of the window that has this directory: see `globalfs snapshot list` and `globalfs history status`",
                 )
             }
-            error => connect::diagnose_silence(mount.client(), connect::client_failure(error)),
+            error => explain_failed_start(mount.client(), &plan.cluster, error).await,
         };
         let unmounted = mount.unmount().await;
         if let Err(error) = unmounted {
@@ -408,4 +410,17 @@ async fn start(
         warnings.extend(participant.await_first_list().await);
     }
     Ok((mount, attachment, warnings))
+}
+
+/// Why the root directory has not answered. The error itself has only an errno.
+async fn explain_failed_start(client: &Client, cluster: &Cluster, error: fs_client::Error) -> Failure {
+    let failure = connect::client_failure(error);
+    if failure.kind == ErrorKind::Unavailable && client.has_heard() {
+        let nodes = health::status::ask(client, cluster, DIAGNOSIS_TIMEOUT).await;
+        let mut statuses = nodes.iter().flat_map(|node| &node.answer);
+        if let Some(obstacle) = statuses.find_map(|status| status.upgrade_obstacle.as_ref()) {
+            return Failure::new(ErrorKind::Unavailable, obstacle.to_string());
+        }
+    }
+    connect::diagnose_silence(client, failure)
 }
