@@ -125,6 +125,7 @@ def upgrade(life: Life) -> None:
     life.cluster.await_replicas()
     for mount in life.cluster.mounts.values():
         mount.insist("reload", mount.point)
+    life.operator.insist("upgrade status")
     life.operator.insist("upgrade finish")
 
 
