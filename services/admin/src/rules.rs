@@ -71,6 +71,11 @@ pub(crate) async fn path_of(client: &Client, rule: &Rule) -> Result<Option<Strin
 
 /// Whether a rule makes a unit of the directory at this path.
 pub(crate) async fn is_unit(client: &Client, cluster: &Cluster, path: &str) -> Result<bool> {
+    // The rule on the root is above the regions' own directories, but has not placed them.
+    if cluster.placements.iter().any(|placement| placement.path == path) {
+        return Ok(false);
+    }
+
     let deepest = cluster.rules.iter().map(|rule| rule.depth).max().unwrap_or(0);
     for (depth, above) in (1..=deepest).zip(Path::new(path).ancestors().skip(1).filter_map(Path::to_str)) {
         let ino = client

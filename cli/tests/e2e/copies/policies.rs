@@ -51,6 +51,15 @@ fn old_and_new_contents_are_copied_and_outlive_their_bucket() {
 }
 
 #[test]
+fn regions_own_directory_stands_for_its_group_and_one_of_the_roots_rule_does_not() {
+    let cluster = Cluster::up(Options::wan("none").separate().regions(&["us", "eu"]));
+    fs::create_dir(cluster.path("eu", "films")).unwrap();
+
+    assert_eq!(json(&cluster, "data set /films --regions us").1["groups"], json!([]));
+    assert_eq!(json(&cluster, "data set /eu --regions us").1["groups"], json!(["eu"]));
+}
+
+#[test]
 fn a_copy_that_fails_is_named_holds_up_no_other_and_is_made_later() {
     let cluster = Cluster::up(Options::default().separate());
     write(&cluster, "us/damaged", BLOB);
