@@ -276,10 +276,13 @@ fn regions_of_a_new_cluster_follow_every_group_while_nodes_come_and_go() {
     // What the mount in ap has never seen is read there without any other region.
     create(&cluster.path("us", "us/file"), b"nearby").unwrap();
     cluster.sync("us", "ap");
+    let written = replica(&cluster, "us-1", "us").unwrap()["applied_index"]
+        .as_u64()
+        .unwrap();
     eventually("the mount in ap to use the learner", || {
         exists(&cluster.path("ap", "us/absent"));
         let learner = replica(&cluster, &in_ap, "us")?;
-        let has_all = learner["applied_index"] == replica(&cluster, "us-1", "us")?["applied_index"];
+        let has_all = learner["applied_index"].as_u64()? >= written;
         (has_all && learner["subscribers"].as_u64()? > 0).then_some(())
     });
     cluster.cut("ap", "*");
@@ -699,19 +702,20 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
         "sa",
         "--bucket",
         cluster.bucket("sa").to_str().unwrap(),
+        "--follow",
     ]);
     cluster.globalfs_ok(&["identity", "issue", "sa"]);
     let address = free_address();
     cluster.globalfs_ok(&["node", "add", "sa-1", "--region", "sa", "--address", &address]);
     let node = start_node(&cluster, "sa-1");
     cluster.globalfs_ok(&["group", "create", "sa", "--on", "sa-1,us-1"]);
-    let of_sa = roles(&[
-        ("sa-1", "voter"),
-        ("us-1", "voter"),
-        ("eu-1", "learner"),
-        ("ap-1", "learner"),
-    ]);
+    // Among four regions, the planner gives a group only the third region that it needs.
+    cluster.await_role("sa", "eu-1", "learner");
+    let of_sa = roles(&[("sa-1", "voter"), ("us-1", "voter"), ("eu-1", "learner")]);
     assert_eq!(cluster.members("sa"), of_sa);
+    cluster.globalfs_ok(&["region", "follow", "ap", "sa"]);
+    let of_sa = cluster.members("sa");
+    assert_eq!(of_sa["ap-1"], "learner");
     for group in ["global", "us", "eu", "ap"] {
         assert_eq!(
             cluster.members(group)["sa-1"],

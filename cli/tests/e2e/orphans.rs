@@ -47,7 +47,12 @@ fn removals_cost_nothing_for_mounts_that_do_not_have_the_file_open() {
     let await_inodes = |count| eventually("removed files to go", || (inodes_used(&dir) == count).then_some(()));
     await_inodes(all);
 
-    let before = commands(&cluster);
+    // Five seconds after its start, the primary of `global` tells each group again what history it must keep.
+    let before = eventually("the group to rest", || {
+        let earlier = commands(&cluster);
+        std::thread::sleep(Duration::from_secs(6));
+        (commands(&cluster) == earlier).then_some(earlier)
+    });
     fs::remove_file(dir.join("open-file")).unwrap();
     fs::remove_dir(dir.join("open-directory")).unwrap();
     (1..20).for_each(|at| fs::remove_file(dir.join(at.to_string())).unwrap());

@@ -41,6 +41,8 @@ fn lag_of_ap(status: &Value) -> f64 {
 #[test]
 fn a_mirror_changes_nothing_and_reads_on_while_its_source_is_cut_off() {
     let cluster = Cluster::with(Options::wan("geo3-fast").separate(), &[("lag", "\"2s\"")]);
+    // Its upkeep adds entries to the log by the clock.
+    cluster.switch_history_off();
     make_mirror(&cluster);
     let content = write(&cluster, "us/file", BLOB);
     await_copies(&cluster);

@@ -38,9 +38,15 @@ impl Cluster {
         fs::create_dir(path).unwrap();
 
         let is_top_level = path.ancestors().nth(2) == Some(&self.mounts());
-        if is_top_level && !is_reference() {
-            self.globalfs_ok(&["place", "set", path.to_str().unwrap(), "--group", "global"]);
+        if !is_top_level || is_reference() {
+            return;
         }
+
+        // A mount on a separate machine has no operator's certificate, so the command gets the path in the volume.
+        let in_volume = Path::new("/").join(path.file_name().unwrap());
+        let mount = path.parent().unwrap();
+        self.globalfs_ok(&["place", "set", in_volume.to_str().unwrap(), "--group", "global"]);
+        self.globalfs_ok(&["sync", mount.to_str().unwrap()]);
     }
 
     /// The role of each member of a group, by node, as `globalfs group list` has them.
