@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 
 use fs_client::connect::{self, ClientOptions};
-use fs_client::{Client, ConnectOptions};
+use fs_client::{Client, ConnectOptions, Errno, GroupId};
 use metadata::wire::protocol::OUTDATED;
+use metadata::wire::read::ReadOp;
 use net::{Endpoint, EndpointConfig};
 use serde_json::Value;
 use test_tier::HANG;
@@ -63,9 +64,12 @@ pub fn older_client_holds_up_the_finish_and_is_refused_afterwards(archive: &str)
 
     json(&cluster, "upgrade finish --force");
     let error = runtime.block_on(older.mkdir("/us/after", 0o755, None)).unwrap_err();
-    assert!(error.to_string().contains(OUTDATED), "{error}");
+    assert_eq!(Errno::from(&error), Errno::EIO, "{error}");
+    // Calls by path only log the reason.
     let newcomer = older_client(&cluster, &runtime);
-    let error = runtime.block_on(newcomer.stat("/us/before")).unwrap_err();
+    let error = runtime
+        .block_on(newcomer.query(GroupId::GLOBAL, ReadOp::Usage))
+        .unwrap_err();
     assert!(error.to_string().contains(OUTDATED), "{error}");
 
     // Clients that are refused already hold up nothing.

@@ -38,21 +38,21 @@ const SECOND: Release = Release {
     level: 4,
     members: 3,
     has_history: false,
-    promises: &[],
+    promises: &["/eu/shared", "group us"],
 };
 const THIRD: Release = Release {
     commit: "6f4ab90",
     level: 5,
     members: 3,
     has_history: true,
-    promises: &[],
+    promises: &["/eu/cloned", "/eu/shared", "group us"],
 };
 const FOURTH: Release = Release {
     commit: "9d3daff1",
     level: 6,
     members: 3,
     has_history: true,
-    promises: &[],
+    promises: &["/eu/cloned", "/eu/shared", "/orders", "group us"],
 };
 const FIFTH: Release = Release {
     commit: "9f7c643c",
