@@ -171,6 +171,8 @@ fn clone_of_the_only_server_sweeps_nothing_that_its_original_has_written() {
 #[test]
 fn first_server_that_is_founded_again_deletes_nothing_of_the_live_cluster() {
     let cluster = Cluster::with(us(1), &[("stray", "\"1m\"")]);
+    // The live cluster's backup would stop the sweep before it has looked at the claim.
+    cluster.switch_backup_off();
     let (blob, _) = old_blob(&cluster);
     for name in ["us-2", "us-3"] {
         cluster.add_node(name, "us");
