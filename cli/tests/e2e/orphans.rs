@@ -27,6 +27,8 @@ fn commands(cluster: &Cluster) -> u64 {
 #[test]
 fn removals_cost_nothing_for_mounts_that_do_not_have_the_file_open() {
     let cluster = Cluster::up(Options::default().no_follow());
+    // With history, each group executes a command of its upkeep every five seconds.
+    cluster.switch_history_off();
     let dir = cluster.path("us", "us");
     for region in REGIONS {
         create(
@@ -47,7 +49,7 @@ fn removals_cost_nothing_for_mounts_that_do_not_have_the_file_open() {
     let await_inodes = |count| eventually("removed files to go", || (inodes_used(&dir) == count).then_some(()));
     await_inodes(all);
 
-    // Five seconds after its start, the primary of `global` tells each group again what history it must keep.
+    // Five seconds after its start, the primary of `global` tells each group once more that it need keep no history.
     let before = eventually("the group to rest", || {
         let earlier = commands(&cluster);
         std::thread::sleep(Duration::from_secs(6));
