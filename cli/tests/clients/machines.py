@@ -22,6 +22,8 @@ from botocore.exceptions import ClientError
 BINARY = Path(os.environ["GLOBALFS_BINARY"])
 REGIONS = ["us", "eu", "ap"]
 MIB = 1 << 20
+# The backup takes a page of it for each segment, which is some MiB in a long session.
+SMALL_BUCKET_BYTES = 32 * MIB
 NODE = ["node", "--audit", "audit.jsonl", "--audit-reads", "--name"]
 # Below those that the kernel and the other tests choose, so a port stays free while its node is down.
 PORTS = itertools.cycle(random.sample(range(5000, 9000), 4000))
@@ -143,7 +145,7 @@ class Gateway:
 
 
 class Cluster:
-    """The bucket of `ap` has 8 MiB."""
+    """The bucket of `ap` is small, so that tests can fill it."""
 
     def __init__(self, root):
         self.root, self.operator, self.mount = root, root / "operator", root / "mount"
@@ -153,7 +155,7 @@ class Cluster:
         buckets = self.root / "buckets/{region}"
         run(BINARY, "init", self.operator, "--regions", ",".join(REGIONS), "--bucket", buckets, *options)
         (self.root / "buckets/ap").mkdir(parents=True, exist_ok=True)
-        run("mount", "-t", "tmpfs", "-o", "size=8m,mode=700", "small", self.root / "buckets/ap")
+        run("mount", "-t", "tmpfs", "-o", f"size={SMALL_BUCKET_BYTES},mode=700", "small", self.root / "buckets/ap")
         config, wan = self.operator / "cluster.toml", self.root / "net.wan"
         wan.write_text(f"regions {' '.join(REGIONS)}\nrtt * * 4ms\n")
         text = re.sub(r"127.0.0.1:\d+", lambda _: f"127.0.0.1:{free_port(socket.SOCK_DGRAM)}", config.read_text())
@@ -305,7 +307,7 @@ class Cluster:
         """That of `ap`."""
         ballast = self.root / "buckets/ap/ballast"
         with fails(errno.ENOSPC):
-            ballast.write_bytes(bytes(9 * MIB))
+            ballast.write_bytes(bytes(SMALL_BUCKET_BYTES + MIB))
         try:
             yield
         finally:

@@ -10,11 +10,13 @@ from machines import (
     MIB,
     PATIENCE,
     SHORT_TIMEOUT,
+    SMALL_BUCKET_BYTES,
     Gateway,
     eventually,
     keys_in,
     read,
     refused,
+    running,
 )
 
 
@@ -51,6 +53,7 @@ def test_no_increment_is_lost_while_the_primary_is_killed(cluster):
                 has_won = wins(s3.put_object, Bucket="shared", Key="counter", Body=new, IfMatch=old["ETag"])
             done.append(new)
 
+    cluster.mounted("/shared").mkdir()
     # Only this group has a quorum without its primary.
     cluster.command("place", "set", "/shared", "--group", "global")
     cluster.mounted("/shared/counter").write_text("0")
@@ -110,14 +113,21 @@ def test_full_quota_keeps_the_old_object(cluster, s3, size):
     assert os.listdir(cluster.mounted(f"/eu/s3/{bucket}")) == ["f"]
 
 
-def test_full_store_keeps_the_old_object_and_gets_its_room_back(cluster, s3, bucket):
-    s3.put_object(Bucket=bucket, Key="f", Body=b"old")
-    with Gateway(cluster, "ap", "--buckets-in", "/eu/s3") as small:
-        with refused(507, "InsufficientStorage"):
-            small.s3.put_object(Bucket=bucket, Key="f", Body=bytes(12 * MIB))
-        assert read(s3, bucket, "f") == b"old"
-        eventually("room", lambda: os.statvfs(cluster.root / "buckets/ap").f_bavail * 4096 > 7 * MIB)
-        small.s3.put_object(Bucket=bucket, Key="f", Body=bytes(2 * MIB))
+def test_full_store_keeps_the_old_object_and_gets_its_room_back(tmp_path):
+    def free_bytes():
+        return os.statvfs(tmp_path / "buckets/ap").f_bavail * 4096
+
+    with running(tmp_path) as cluster:
+        # Both would hold room in the bucket.
+        cluster.switch_history_off()
+        cluster.mounted("/eu").chmod(0o777)
+        with Gateway(cluster, "ap", "--bucket", "small=/eu") as gateway:
+            gateway.s3.put_object(Bucket="small", Key="f", Body=b"old")
+            with refused(507, "InsufficientStorage"):
+                gateway.s3.put_object(Bucket="small", Key="f", Body=bytes(SMALL_BUCKET_BYTES + 4 * MIB))
+            assert cluster.mounted("/eu/f").read_bytes() == b"old"
+            eventually("room", lambda: free_bytes() > SMALL_BUCKET_BYTES - MIB)
+            gateway.s3.put_object(Bucket="small", Key="f", Body=bytes(2 * MIB))
 
 
 @pytest.mark.parametrize("size", [MIB // 2, 5 * MIB])

@@ -216,13 +216,12 @@ def test_region_without_a_cache_node_is_named(cluster, tenant):
 
 def test_full_bucket_behind_a_cache_node(cluster, tenant):
     _, cache = cluster.add_cache("ap-c1", "ap")
-    (filler := cluster.root / "buckets/ap/filler").write_bytes(bytes(7 * MIB))
     with cluster.mounting(f"subvolume={tenant.path}", tenant.machine, "ap") as mount:
         descriptor = os.open(mount / "file", os.O_CREAT | os.O_WRONLY)
-        os.write(descriptor, CONTENT[: 2 * MIB])
-        with fails(errno.ENOSPC):
-            os.fsync(descriptor)
-        filler.unlink()
+        with cluster.with_full_bucket():
+            os.write(descriptor, CONTENT[: 2 * MIB])
+            with fails(errno.ENOSPC):
+                os.fsync(descriptor)
         os.close(descriptor)
     assert cluster.mounted(f"{tenant.path}/file").read_bytes() == CONTENT[: 2 * MIB]
     cluster.command("cache", "remove", "ap-c1")
