@@ -350,6 +350,11 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
     }
 
     let pending = pending?;
+    // Otherwise the planner would give the node a new learner for each one that leaves.
+    roster::note(operator.client, operator.cluster, |roster| {
+        roster.drained.insert(node.name.clone());
+    })
+    .await?;
     for group in followed {
         departure::leave(
             &Operator {
