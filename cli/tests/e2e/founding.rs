@@ -53,6 +53,8 @@ fn up_undoes_a_removal_and_comes_back_from_its_bucket() {
     cluster.kill_all();
     fs::remove_dir_all(cluster.data().join("nodes")).unwrap();
     fs::remove_dir_all(cluster.data().join("cache")).unwrap();
+    let (code, message) = failure(&cluster, &["up", "--data", cluster.data().to_str().unwrap()]);
+    assert!(code == 3 && message.contains("backup restore"), "{code} {message}");
     cluster.globalfs_ok(&["backup", "restore", "--yes"]);
     cluster.start();
     assert_eq!(fs::read(work.join("large")).unwrap(), large);

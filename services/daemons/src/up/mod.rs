@@ -26,6 +26,8 @@ use crate::supervise::layout::Layout;
 use crate::supervise::lock::DataLock;
 use crate::supervise::{ChildState, Supervisor, leftovers};
 
+pub use prepare::continue_after_restore;
+
 /// Mounts wait for all nodes, but not forever: a majority is enough to work.
 const NODES_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the children that are not ready yet are reported.
