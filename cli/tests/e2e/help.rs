@@ -40,6 +40,7 @@ fn manual_pages_and_completions_have_the_commands() {
 #[test]
 fn history_off_asks_only_on_a_terminal() {
     let cluster = Cluster::up(Options::default().regions(&["us"]));
+    cluster.switch_backup_off();
     let json = |line: &str| -> Value {
         serde_json::from_str(&cluster.globalfs_ok(&line.split(' ').chain(["--json"]).collect::<Vec<_>>())).unwrap()
     };

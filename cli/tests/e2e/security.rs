@@ -104,7 +104,7 @@ async fn try_in(address: SocketAddr, node: &str, hello: &[u8], shown: Option<Sho
         Some((chain, key)) => builder.with_client_auth_cert(chain, key).unwrap(),
         None => builder.with_no_client_auth(),
     };
-    config.alpn_protocols = vec![b"globalfs/1".to_vec()];
+    config.alpn_protocols = vec![b"globalfs/9".to_vec()];
     let config = quinn::crypto::rustls::QuicClientConfig::try_from(config).unwrap();
     let mut endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     endpoint.set_default_client_config(quinn::ClientConfig::new(Arc::new(config)));

@@ -137,10 +137,10 @@ async fn stranger_gets_nothing() {
     let cluster = Cluster::new();
     let node = cluster.node("us-1");
     let same_name = ClusterCa::create("test").unwrap();
-    assert_refused(&node, None, b"globalfs/1").await;
-    assert_refused(&node, Some((&same_name, Role::Client)), b"globalfs/1").await;
-    assert_refused(&node, Some((&same_name, Role::Node)), b"globalfs/1").await;
-    assert_refused(&node, Some((&cluster.ca, Role::Client)), b"globalfs/2").await;
+    assert_refused(&node, None, b"globalfs/9").await;
+    assert_refused(&node, Some((&same_name, Role::Client)), b"globalfs/9").await;
+    assert_refused(&node, Some((&same_name, Role::Node)), b"globalfs/9").await;
+    assert_refused(&node, Some((&cluster.ca, Role::Client)), b"globalfs/7").await;
     assert_refused(&node, Some((&cluster.ca, Role::Client)), b"h3").await;
     serve_echo(node.clone());
     assert_still_serves(&cluster, &node).await;
@@ -213,7 +213,7 @@ fn impersonate(ca: &ClusterCa) -> quinn::Endpoint {
             PrivateKeyDer::from_pem_file(&key).unwrap(),
         )
         .unwrap();
-    tls.alpn_protocols = vec![b"globalfs/1".to_vec()];
+    tls.alpn_protocols = vec![b"globalfs/9".to_vec()];
     let crypto = quinn::crypto::rustls::QuicServerConfig::try_from(tls).unwrap();
     quinn::Endpoint::server(quinn::ServerConfig::with_crypto(Arc::new(crypto)), LOCAL).unwrap()
 }
@@ -252,7 +252,7 @@ async fn member_that_sends_garbage_is_dropped_and_harms_nobody() {
         with_hello(&vec![0; 100_000]),
     ];
     for attack in attacks {
-        let intruder = raw(node.local_addr(), Some((&cluster.ca, Role::Client)), b"globalfs/1")
+        let intruder = raw(node.local_addr(), Some((&cluster.ca, Role::Client)), b"globalfs/9")
             .await
             .unwrap();
         let (mut send, mut receive) = intruder.open_bi().await.unwrap();
@@ -267,7 +267,7 @@ async fn member_that_sends_garbage_is_dropped_and_harms_nobody() {
 async fn member_that_opens_everything_and_says_nothing_is_bounded() {
     let cluster = Cluster::new();
     let intrude =
-        async |node: &Endpoint| raw(node.local_addr(), Some((&cluster.ca, Role::Client)), b"globalfs/1").await;
+        async |node: &Endpoint| raw(node.local_addr(), Some((&cluster.ca, Role::Client)), b"globalfs/9").await;
     let patient = cluster.echo("us-1");
     let intruder = intrude(&patient).await.unwrap();
     assert!(
