@@ -38,7 +38,8 @@ fn sync(cluster: &Cluster, path: &Path) {
     cluster.globalfs_ok(&["sync", path.to_str().unwrap()]);
 }
 
-/// The length of all logs together. Every round trip of an update adds an entry.
+/// The length of all logs together. Every round trip of an update adds an entry. So does each second with history on,
+/// which is why the tests that count switch it off.
 fn log_entries(cluster: &Cluster) -> u64 {
     let status = cluster.status();
     let replicas = objects_with(&status, &["group", "applied_index"]);
@@ -75,6 +76,7 @@ const DESCRIBE: &str = "find . -name .git -prune -o -type f -printf '%p %m %T@\\
 #[test]
 fn everyday_work_far_away_takes_fewer_round_trips_than_it_has_files() {
     let cluster = Cluster::up(Options::wan("geo3"));
+    cluster.switch_history_off();
     let (from, far) = (
         sources(&cluster).display(),
         cluster.second_mount("ap", &JOURNALS).join("us"),
@@ -130,6 +132,7 @@ fn everyday_work_far_away_takes_fewer_round_trips_than_it_has_files() {
 #[test]
 fn without_journals_a_copied_file_takes_two_updates() {
     let cluster = Cluster::up(Options::default());
+    cluster.switch_history_off();
     let (from, mount) = (sources(&cluster).display(), cluster.path("us", "us"));
     for (work, made) in [
         (format!("cp -a {from}/tree copy"), "copy"),
