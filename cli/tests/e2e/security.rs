@@ -447,7 +447,12 @@ fn removed_node_is_refused_while_it_runs(cluster: &Cluster, servers: &[Server]) 
     let removed = certificate(cluster, "node.us-2");
     let link = || cluster.status()["nodes"][0]["status"]["peers"]["us-2"].clone();
     eventually("a link to the new node", || (link()["connected"] == true).then_some(()));
-    cluster.globalfs_ok(&["node", "remove", "us-2"]);
+    // The planner gives the new node a standby of each sole voter, and may be doing so just now.
+    eventually("us-2 to be drained and removed", || {
+        cluster.globalfs(&["node", "drain", "us-2"]);
+        let removal = cluster.globalfs(&["node", "remove", "us-2"]);
+        removal.status.success().then_some(())
+    });
     await_refusal(cluster, servers, &removed, "was removed");
     eventually("its link to be dropped", || link().is_null().then_some(()));
     assert!(cluster.nodes().contains_key("us-2"));
