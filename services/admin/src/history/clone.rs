@@ -376,6 +376,7 @@ impl Job<'_> {
             Ok((staging_dir, tree.take_totals()))
         };
         let (staging_dir, totals) = built.await.map_err(|error| self.failure(error))?;
+        self.confirm_changes_of_group(replaced, &totals).await?;
         // A directory that is restored, or that replaces one, brings its own placement. Any other copy must get the
         // data policy of the group in which it appears.
         let takes_group_policy = source.kind != FileKind::Directory || (old.is_none() && plan.source != plan.target);
@@ -443,6 +444,7 @@ impl Job<'_> {
                     .map(|staging_dir| (staging_dir.node(), Some(site.dir.placement))),
             );
         }
+        self.confirm_changes_of_group(replaced, &totals).await?;
         self.protect(&staging_dirs, &totals).await?;
         self.check_lock().await?;
         let undo = self.keep_for_undo(replaced).await?;

@@ -16,11 +16,12 @@ use std::path::{Path, PathBuf};
 use cluster::config::Cluster;
 use cluster::text::escaped;
 use fs_client::fs::{Setting, Visit, Walk};
-use fs_client::{Attr, Bytes, Client, FileKind, InodePolicy, Result};
-
+use fs_client::{Attr, Bytes, Client, FileKind, GroupId, InodePolicy, Result};
 use metadata::wire::access::Access;
+use metadata::wire::types::InodeId;
 
 use super::past::Past;
+use super::tree_copy::Successor;
 use crate::access::tenants_of;
 use crate::spread::surviving_group;
 
@@ -277,7 +278,7 @@ impl Replaced {
     }
 
     /// What goes or changes beside the files, each as a sentence.
-    pub(super) fn losses(&self, cluster: &Cluster, access: &Access) -> Vec<String> {
+    pub(super) fn losses(&self, access: &Access) -> Vec<String> {
         let mut losses = Vec::new();
         if let Some(
             top @ Node {
@@ -293,11 +294,6 @@ impl Replaced {
                 losses.push(format!(
                     "{path} is a directory with {} files, and a single file replaces it",
                     self.files
-                ));
-            } else if !top.stays && source.placement != attr.placement && surviving_group(cluster, attr).is_none() {
-                let [from, to] = [attr, source].map(|dir| cluster.group_name(dir.placement));
-                losses.push(format!(
-                    "{path} leaves group {from} for group {to}, and gets that group's data policy"
                 ));
             }
             if attr.is_subvolume_root() && source.kind == FileKind::Directory {
@@ -327,6 +323,40 @@ impl Replaced {
             losses.extend(tenants_of(access, node.attr.label()).map(loses));
         }
         losses
+    }
+
+    /// One sentence for each subtree whose copy is placed on another group, and so loses its group's data policy. A
+    /// tree under `--survive` is not named, because its copy is moved into its group.
+    pub(super) fn changes_of_group(&self, successors: &[Successor], cluster: &Cluster) -> Vec<String> {
+        let new_placements: HashMap<InodeId, GroupId> = successors
+            .iter()
+            .filter_map(|successor| Some((successor.replaced?, successor.placement)))
+            .collect();
+        let change_at = |node: &Node| {
+            let new_placement = *new_placements.get(&node.attr.ino)?;
+            let is_kept = new_placement == node.attr.placement || surviving_group(cluster, &node.attr).is_some();
+            if is_kept {
+                return None;
+            }
+            Some((node.attr.placement, new_placement))
+        };
+
+        let mut sentences = Vec::new();
+        for node in &self.nodes {
+            let Some((from, to)) = change_at(node) else {
+                continue;
+            };
+            let change_above = node.parent.and_then(|parent| change_at(&self.nodes[parent]));
+            if change_above != Some((from, to)) {
+                sentences.push(format!(
+                    "{} leaves group {} for group {}, and gets that group's data policy",
+                    self.path_of(node),
+                    cluster.group_name(from),
+                    cluster.group_name(to)
+                ));
+            }
+        }
+        sentences
     }
 
     /// One sentence for each directory that goes with settings, because the source has no directory at its path.

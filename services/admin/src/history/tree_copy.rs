@@ -77,6 +77,8 @@ pub(super) struct Totals {
 pub(super) struct Successor {
     pub copy: NodeRef,
     pub source: InodeId,
+    /// The group on which it is placed, as its source was.
+    pub placement: GroupId,
     /// The directory that has its path now.
     pub replaced: Option<InodeId>,
 }
@@ -231,6 +233,7 @@ impl<'a> TreeCopy<'a> {
         let successor = |dir: &Directory<'_>| Successor {
             copy: dir.copy.dir,
             source: dir.source.ino,
+            placement: dir.source.placement,
             replaced: dir.spot.directory().map(|old| old.ino),
         };
         self.totals

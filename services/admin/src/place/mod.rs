@@ -126,7 +126,7 @@ pub async fn create_own_directory(client: &Client, path: &str, group: &Group) ->
 }
 
 /// A new directory is root's, unless this process's user owns the volume and may create it, as after `globalfs up`.
-async fn make_directory(client: &Client, path: &str, placement: Option<GroupId>) -> fs_client::Result<Attr> {
+pub async fn make_directory(client: &Client, path: &str, placement: Option<GroupId>) -> fs_client::Result<Attr> {
     let user = rustix::process::geteuid();
     if !user.is_root() && client.stat("/").await?.uid == user.as_raw() {
         let owner = client.as_user(User::new(user.as_raw(), rustix::process::getegid().as_raw()));

@@ -224,6 +224,8 @@ fn purge(cell: &mut Cell) -> Checked {
         Ok((file, secret))
     };
     bench.operator.must("snapshot delete / before")?;
+    // `purge` refuses to wait for the default window, a day.
+    bench.operator.must("history on --window 1m")?;
 
     let (file, truncated) = upload(&bench.mount)?;
     bench.mount.call(|_| async {

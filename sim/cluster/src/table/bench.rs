@@ -33,6 +33,8 @@ const TIMEOUTS: &str = "election = '2s'\nsession = '15s'\ncollect = '4s'\nstray 
 const CELLS_AT_ONCE: usize = 8;
 /// Mounts learn of new rules and borders within this time.
 const SETTLING: Duration = Duration::from_secs(7);
+/// All replicas apply a committed entry within this time.
+const REPLICATION_DELAY: Duration = Duration::from_millis(500);
 
 pub struct Bench {
     pub fleet: Mutex<Fleet>,
@@ -95,6 +97,9 @@ impl Bench {
         let cells = each(cells, Cell::remember_files);
         self.await_backup()?;
         self.reader.catch_up()?;
+        // The reader has asked the primaries, and never reads an older state again. History keeps even idle logs
+        // growing, so its own region's replicas may still lack the last entry that it has seen.
+        sleep(REPLICATION_DELAY);
 
         note("", "region us dies with its bucket");
         let bucket = self.fleet.lock().buckets[US].clone();

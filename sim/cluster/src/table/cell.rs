@@ -188,7 +188,11 @@ impl<'b> Cell<'b> {
                 "place set /{name} --group us",
                 "data set {tree} --tree --regions us,eu --sync 1",
             ],
-            Kind::Survive => &["place set {tree} --survive us,eu,ap"],
+            // The way to the tree must outlive the writer's region too.
+            Kind::Survive => &[
+                "place set /{name} --group global",
+                "place set {tree} --survive us,eu,ap",
+            ],
             Kind::GroupPolicy => &[
                 "group create {name} --on ap-1",
                 "place set {tree} --group {name}",

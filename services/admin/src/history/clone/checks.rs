@@ -104,7 +104,7 @@ impl Job<'_> {
         }
         let settings = replaced.lost_settings(past, source, cluster).await.map_err(failed)?;
         progress
-            .confirm(replaced.losses(cluster, &access).into_iter().chain(settings))
+            .confirm(replaced.losses(&access).into_iter().chain(settings))
             .await?;
         Ok(replaced)
     }

@@ -23,6 +23,7 @@ use metadata::wire::registry::{Intent, IntentState, Record, Subject};
 use metadata::wire::types::{FileKind, InodeId, NodeRef};
 
 use super::Job;
+use crate::history::replaced::Replaced;
 use crate::history::tree_copy::{COPY, Successor, Totals};
 use crate::promises::{Audit, Enforcer, relocated};
 use crate::spread::vital_region;
@@ -43,6 +44,13 @@ impl Job<'_> {
             .replaced
             .into_iter()
             .chain((self.plan.source == self.plan.target).then_some(successor.source))
+    }
+
+    /// Announces the subtrees that the copy takes out of their groups. This waits for the built copy, because only its
+    /// walk has seen the placement of every directory of the source.
+    pub(super) async fn confirm_changes_of_group(&self, replaced: &Replaced, totals: &Totals) -> Result {
+        let changes = replaced.changes_of_group(&totals.successors, self.cluster);
+        self.progress.confirm(changes).await
     }
 
     /// Protects the copy in each staging directory. Each directory is paired with the group whose policy its copy must
