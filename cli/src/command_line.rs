@@ -221,7 +221,7 @@ pub fn run(cli: Cli) -> Result<Exit> {
         Command::Explain(args) => commands::explain::run(globals, &args),
         Command::Fsck(args) => commands::fsck::run(globals, &args),
         Command::Wan(args) => commands::wan::run(globals, &args),
-        Command::Bench(args) => commands::bench::run(&args),
+        Command::Bench(args) => commands::bench::run(globals, &args),
         Command::Csi(args) => commands::csi::run(&args),
         Command::Man(args) => commands::man::run(&args, Cli::command()),
         Command::Completion(args) => commands::completion::run(&args, Cli::command()),

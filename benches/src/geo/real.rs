@@ -51,6 +51,8 @@ const SETTLE: Duration = Duration::from_millis(500);
 /// The pause before a single-group case. A group reports its progress to others for ten seconds after a request from a
 /// mount that has used them; the simulation starts without that traffic.
 const QUIET: Duration = Duration::from_secs(11);
+/// The time in which a new directory must reach all mounts.
+const APPEARANCE: Duration = Duration::from_secs(10);
 /// Attempts to remove a directory that turns out not to be empty.
 const REMOVE_TRIES: usize = 5;
 
@@ -58,6 +60,9 @@ const REMOVE_TRIES: usize = 5;
 pub struct RealPlan {
     /// One mount per region; its last component is the region's name, which is also its subtree's.
     pub mounts: Vec<PathBuf>,
+    /// The name of a top-level directory that is placed on the group `global`. A mount cannot make one, because the
+    /// root's rule of `place auto` would place it in the mount's region.
+    pub global_subtree: String,
     /// The distances that the cluster emulates, or has.
     pub rtt: String,
     /// Only these operations, if there are any.
@@ -86,6 +91,7 @@ pub fn run(plan: &RealPlan, progress: &Progress) -> Result<Report> {
     let stop = Arc::new(AtomicBool::new(false));
     let _watch = interrupt::watch(stop.clone())?;
     let names = names(plan)?;
+    await_global_subtree(plan)?;
     let (cases, begun) = (cases(plan), Instant::now());
     let mut found = Measurements::new(plan.mounts.len(), &plan.rtt, plan.voters, plan.size);
     found.follow = plan.follow;
@@ -234,6 +240,25 @@ fn names(plan: &RealPlan) -> Result<Vec<String>> {
     Ok(names)
 }
 
+/// Waits until every mount shows the global subtree, which another client has just created.
+fn await_global_subtree(plan: &RealPlan) -> Result<()> {
+    let deadline = Instant::now() + APPEARANCE;
+    for mount in &plan.mounts {
+        let subtree = mount.join(&plan.global_subtree);
+        while !subtree.is_dir() {
+            if Instant::now() >= deadline {
+                let problem = format!(
+                    "--real: {} does not appear: name mounts of the root of one cluster",
+                    subtree.display()
+                );
+                return Err(Failure::new(ErrorKind::InvalidInput, problem));
+            }
+            std::thread::sleep(SETTLE);
+        }
+    }
+    Ok(())
+}
+
 /// The cases to measure, in order.
 fn cases(plan: &RealPlan) -> Vec<Case> {
     let regions = plan.mounts.len();
@@ -380,9 +405,12 @@ impl<'a> Site<'a> {
 
     /// The path through `mount` where `region` works in a group's subtree; `None` is the global group.
     fn folder_of(&self, work: Case, mount: usize, region: usize, group: Option<usize>) -> PathBuf {
-        let at = &self.plan.mounts[mount];
+        let subtree = match group {
+            Some(group) => &self.names[group],
+            None => &self.plan.global_subtree,
+        };
         let own = format!("{}-{}-{region}", self.tag, work.number);
-        group.map_or_else(|| at.join(&own), |group| at.join(&self.names[group]).join(&own))
+        self.plan.mounts[mount].join(subtree).join(own)
     }
 
     /// Returns latencies and operations per second. `settle` is the pause between preparation and measurement.

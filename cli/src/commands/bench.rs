@@ -14,7 +14,7 @@ use serde_json::json;
 use strum::IntoEnumIterator;
 
 use super::{bench_geo, bench_multicast};
-use crate::args::OutputArgs;
+use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
 use crate::output::{DEV_BUILD_NOTE, Table, bold, say, say_all, tell};
 use crate::progress;
@@ -95,13 +95,13 @@ struct FsArgs {
 const THREADS_MAX: usize = 1024;
 
 /// Measures and reports.
-pub fn run(args: &BenchArgs) -> Result<Exit> {
+pub fn run(globals: &Globals, args: &BenchArgs) -> Result<Exit> {
     if let (Some(note), Action::Fs(_) | Action::Multicast(_) | Action::Calibrate(_)) = (DEV_BUILD_NOTE, &args.action) {
         tell!("globalfs: {note}");
     }
     match &args.action {
         Action::Fs(args) => run_fs(args),
-        Action::Geo(args) => bench_geo::run(args),
+        Action::Geo(args) => bench_geo::run(globals, args),
         Action::Multicast(args) => bench_multicast::run(args),
         Action::MulticastMember => bench_multicast::member(),
         Action::Calibrate(args) => bench_geo::calibrate(args),

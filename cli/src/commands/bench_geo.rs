@@ -4,13 +4,20 @@
 //! *calibration* is the table of CPU, network and disk costs that the simulation charges.
 
 use std::io::IsTerminal;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use admin::place;
 use clap::Args;
 use cluster::config::Follow;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
-use cluster::hint;
+use cluster::progress::Progress;
 use cluster::units::{ByteSize, TimeSpan};
+use cluster::{hint, paths, process};
+use fs_client::GroupId;
+use fs_client::connect::{self, ClientOptions};
+use fs_fuse::mounts;
+use geo_bench::costs::Calibration;
 use geo_bench::experiments;
 use geo_bench::geo::calibration::{self, CalibrationPlan};
 use geo_bench::geo::real::{self, RealPlan, RepeatPlan};
@@ -19,10 +26,14 @@ use geo_bench::report::{MEDIAN_TOLERANCE, Report, Section, Validation, compare, 
 use geo_bench::spec::{Experiment, Figure, Op, Ordering, Point, Scope, Sweep};
 use strum::IntoEnumIterator;
 
-use crate::args::OutputArgs;
+use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all};
 use crate::progress;
+use crate::target::Target;
+
+/// How long `--real` waits for the cluster when it creates its directory.
+const CREATION_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Options that conflict with `--experiment` and `--measured`, whose files have these settings.
 const SET_BY_EXPERIMENTS: [&str; 14] = [
@@ -181,7 +192,7 @@ pub struct ReportArgs {
 }
 
 /// Runs experiments and writes the report.
-pub fn run(args: &GeoArgs) -> Result<Exit> {
+pub fn run(globals: &Globals, args: &GeoArgs) -> Result<Exit> {
     let (calibration, measured) = calibration::load(args.calibration.as_deref(), &args.measured)?;
     let progress = progress::on_terminal(!args.quiet && std::io::stderr().is_terminal());
 
@@ -209,20 +220,7 @@ pub fn run(args: &GeoArgs) -> Result<Exit> {
         };
         geo::run(&plan, &progress)?
     } else {
-        let plan = RealPlan {
-            mounts: args.real.clone(),
-            rtt: args.rtt.first().cloned().unwrap_or_default(),
-            ops: ops(args)?,
-            voters: args.voters,
-            follow: !args.no_follow,
-            time: args.duration.0,
-            size: args.size.0 as usize,
-            calibration,
-            out: args.out.clone(),
-            rounds: usize::from(args.rounds),
-            seed: args.seed,
-        };
-        real::run(&plan, &progress)?
+        measure_mounts(globals, args, calibration, &progress)?
     };
 
     say_all(&as_text(&report));
@@ -232,6 +230,52 @@ pub fn run(args: &GeoArgs) -> Result<Exit> {
     } else {
         Exit::Done
     })
+}
+
+/// Runs the workloads on the mounts of `--real`, and then in the simulation.
+fn measure_mounts(globals: &Globals, args: &GeoArgs, calibration: Calibration, progress: &Progress) -> Result<Report> {
+    let plan = RealPlan {
+        mounts: args.real.clone(),
+        global_subtree: format!("globalfs-geo-{}", std::process::id()),
+        rtt: args.rtt.first().cloned().unwrap_or_default(),
+        ops: ops(args)?,
+        voters: args.voters,
+        follow: !args.no_follow,
+        time: args.duration.0,
+        size: args.size.0 as usize,
+        calibration,
+        out: args.out.clone(),
+        rounds: usize::from(args.rounds),
+        seed: args.seed,
+    };
+    let global_subtree = plan.mounts[0].join(&plan.global_subtree);
+    create_on_global(globals, &global_subtree)?;
+
+    let report = real::run(&plan, progress);
+    if let Err(error) = std::fs::remove_dir(&global_subtree) {
+        let path = global_subtree.display();
+        progress.warn(format!("cannot remove {path}: {error}; remove it manually"));
+    }
+    report
+}
+
+/// Creates a directory in a mount, and places it on the group `global`.
+fn create_on_global(globals: &Globals, path: &Path) -> Result {
+    let outside = || {
+        let problem = format!("--real: {} is not in a mount of GlobalFS", path.display());
+        Failure::new(ErrorKind::InvalidInput, problem)
+    };
+    let resolved = paths::resolve(path, false).or_kind_with(ErrorKind::InvalidInput, || path.display().to_string())?;
+    mounts::holding_resolved(&resolved)?.ok_or_else(outside)?;
+
+    let target = Target::find(globals, path)?;
+    let options = ClientOptions::tool(&target.cluster, target.region.as_deref(), CREATION_DEADLINE)?;
+    let creation = connect::with_any_client(&target.cluster, &options, async |client| {
+        let created = place::make_directory(client, &target.path, Some(GroupId::GLOBAL)).await;
+        created.map_err(|error| connect::path_failure(&target.path, error))?;
+        Ok(())
+    });
+    process::runtime()?.block_on(creation)
 }
 
 // The experiments that `--experiment` names, or else one that is made of the other options.
