@@ -99,5 +99,5 @@ def test_path_style_can_be_chosen(store, tmp_path):
     """The mock is also the proxy, so no name is resolved."""
     store.fault = lambda _: error(403, "AccessDenied")
     for option, host in [("--path-style", "s3.localhost"), ("--path-style=false", f"{BUCKET}.s3.localhost")]:
-        copy(store, option, URL, tmp_path, code=1, AWS_ENDPOINT_URL="http://s3.localhost", HTTP_PROXY=store.url)
+        copy(store, option, URL, tmp_path, code=7, AWS_ENDPOINT_URL="http://s3.localhost", HTTP_PROXY=store.url)
         assert store.requests[-1].headers["host"] == host

@@ -155,6 +155,8 @@ fn feed_resumes_without_gap_or_duplicate_and_waits_for_a_group_that_is_down() {
     let app = cluster.path("ap", "eu/app");
     fs::create_dir(&app).unwrap();
     cluster.sync_all();
+    // A new feed may begin up to a second in the past.
+    sleep(Duration::from_secs(2));
     let watcher = Watcher::start(&cluster, &["--cursor", "position"]);
     let created = |numbers: std::ops::Range<u32>| Vec::from_iter(numbers.map(|number| format!("created {number:02}")));
     (0..20).for_each(|number| fs::create_dir(app.join(format!("{number:02}"))).unwrap());

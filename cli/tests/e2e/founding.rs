@@ -74,8 +74,9 @@ fn loss_and_return_of_a_region_take_one_command_each() {
     );
 
     cluster.kill_region("eu");
+    let list = cluster.folder().join("failover.json");
     eventually("the failover", || {
-        let output = cluster.globalfs(&["region", "failover", "eu", "--yes"]);
+        let output = cluster.globalfs(&["region", "failover", "eu", "--yes", "--list", list.to_str().unwrap()]);
         output.status.success().then_some(())
     });
     in_time(|| create(&cluster.path("us", "films/during"), b"during")).unwrap();
