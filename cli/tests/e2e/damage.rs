@@ -331,7 +331,10 @@ fn halted_group_goes_on_by_a_skip_or_from_a_learner_that_has_executed_the_entry(
     fatal.join().unwrap().unwrap_err();
     fs::remove_dir(cluster.path("us", "us/everywhere")).unwrap();
     cluster.check_digests();
-    cluster.globalfs_ok(&["fsck", "--online"]);
+    // A removed inode stays until every session has heard of its removal.
+    eventually("the damaged directory to go", || {
+        cluster.globalfs(&["fsck", "--online"]).status.success().then_some(())
+    });
 
     cluster.stop();
     exhaust_cookies(&cluster, &["us-1"], on_the_voter);

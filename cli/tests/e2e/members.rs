@@ -297,15 +297,19 @@ fn regions_of_a_new_cluster_follow_every_group_while_nodes_come_and_go() {
         serde_json::json!({ "name": "ap", "follow": true, "mirror": false, "missing": ["us"] })
     );
     let file = cluster.data().join("cluster.toml");
-    let following = text(&file);
-    fs::write(&file, following.replace("[[region]]\n", "[[region]]\nfollow = false\n")).unwrap();
+    let silent_on_following = text(&file);
+    let set_follow = |value: bool| {
+        let heading = format!("[[region]]\nfollow = {value}\n");
+        fs::write(&file, silent_on_following.replace("[[region]]\n", &heading)).unwrap();
+    };
+    set_follow(false);
     cluster.globalfs_ok(&["place", "apply"]);
     assert_eq!(
         of_ap(),
         serde_json::json!({ "name": "ap", "follow": false, "mirror": false, "missing": [] })
     );
     assert_eq!(followed(&cluster)[2], ["eu", "ap"]);
-    fs::write(&file, following).unwrap();
+    set_follow(true);
     let said = cluster.globalfs_ok(&["place", "apply"]);
     let in_ap = member_in(&cluster, "ap", "us");
     assert!(said.contains(&format!("{in_ap} is a learner of group us")), "{said}");

@@ -220,6 +220,7 @@ def test_server_still_gets_replicas_after_a_refused_drain(cluster):
     cluster.operator.run("node drain", "us-3", codes=(4,))
 
     cluster.operator.run("group create", "later", "--on", "us-1")
+    cluster.operator.run("group auto", "later")
     eventually("us-3 to vote", lambda: "us-3" in cluster.members("voter")["later"])
 
 

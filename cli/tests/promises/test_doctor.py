@@ -127,7 +127,8 @@ def test_doctor_mends_broken_promises(cluster):
     mend(cluster, "was removed with its promise", "data set")
     shutil.rmtree(cluster.buckets["eu"] / "blobs")
     mend(cluster, "is being repaired", "data status")
-    assert len(list(cluster.buckets["eu"].glob("blobs/*/*"))) == 3
+    # History keeps the three files of the removed tree, so they are copied again too.
+    assert len(list(cluster.buckets["eu"].glob("blobs/*/*"))) == 6
     cluster.lose_bucket("ap")
     mend(cluster, "was emptied or replaced", "region set")
 
