@@ -51,7 +51,7 @@ pub use status::{
     StorageStatus, UnfinishedStatus,
 };
 pub use storage::disk::{Disk, DiskFile, RealDisk};
-pub use storage::folder::{FolderLock, INITIALISE_MARKER};
+pub use storage::folder::{FolderLock, INITIALISE_MARKER, STAMP_FILE};
 pub use storage::row_store;
 
 /// An unpredictable number.

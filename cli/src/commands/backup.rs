@@ -173,7 +173,6 @@ pub fn run(globals: &Globals, args: &BackupArgs) -> Result<Exit> {
             let done = source.read(globals, async |file, plan| {
                 backup::restore(file, plan, *accept_loss, &progress).await
             })?;
-            daemons::up::continue_after_restore(&done.cluster)?;
             print(
                 json,
                 json!(done.findings),

@@ -50,6 +50,8 @@ const INCARNATION: &str = "incarnation ";
 /// Cluster setup leaves a file of this name in each node's data directory, so that the first start takes part in the
 /// founding. That start deletes it, so that a directory emptied later is not mistaken for a founding one.
 pub const INITIALISE_MARKER: &str = "initialise";
+/// The file that says whose data directory this is. A node writes it at its first start.
+pub const STAMP_FILE: &str = "stamp";
 /// The file that records which groups have a replica here.
 pub const HOSTING: &str = "replicas";
 /// The file that caches the groups' memberships.
@@ -203,7 +205,7 @@ impl DataFolder {
 
     /// Reads the disk's incarnation from the stamp, without locking or changing anything.
     pub fn disk_of(path: &Path, stamp: &Stamp) -> Result<Incarnation> {
-        let file = path.join("stamp");
+        let file = path.join(STAMP_FILE);
         let found = fs::read(&file).map_err(Error::file(&file))?;
         let (_, incarnation) = stamp.read(&found).ok_or_else(|| stamp.refused(path, &found))?;
         Ok(incarnation)
@@ -216,7 +218,7 @@ impl DataFolder {
         if format <= self.format.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let path = self.path.join("stamp");
+        let path = self.path.join(STAMP_FILE);
         self.write_stamp(&path, &self.stamp.text(format, self.incarnation))
             .map_err(Error::file(&path))?;
         self.format.store(format, Ordering::Relaxed);
@@ -250,7 +252,7 @@ impl DataFolder {
     }
 
     fn check_stamp(&self, stamp: &Stamp, first_start: FirstStart) -> Result<(u32, Incarnation)> {
-        let path = self.path.join("stamp");
+        let path = self.path.join(STAMP_FILE);
         let marker = self.path.join(INITIALISE_MARKER);
         let found = match fs::read(&path) {
             Ok(found) => stamp.read(&found).ok_or_else(|| stamp.refused(&self.path, &found))?,
@@ -352,7 +354,7 @@ mod tests {
         );
         assert!(open("c", "a", 1).is_ok());
         fs::create_dir(folder.path().join("log")).unwrap();
-        fs::remove_file(folder.path().join("stamp")).unwrap();
+        fs::remove_file(folder.path().join(STAMP_FILE)).unwrap();
         assert!(matches!(open("c", "a", 1), Err(Error::ForeignData { .. })));
     }
 
@@ -406,7 +408,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let open = || DataFolder::open(folder.path(), &stamp("c", "a", 1), FirstStart::NewDisk);
         drop(open().unwrap());
-        let path = folder.path().join("stamp");
+        let path = folder.path().join(STAMP_FILE);
         let now = fs::read_to_string(&path).unwrap();
         for format in [FORMAT - 1, FORMAT_MAX + 1] {
             let other = now.replace(&format!("format {FORMAT}\n"), &format!("format {format}\n"));
@@ -430,7 +432,7 @@ mod tests {
     fn level_raises_the_format_for_good() {
         let folder = tempfile::tempdir().unwrap();
         let open = |first| DataFolder::open(folder.path(), &stamp("c", "a", 1), first).unwrap();
-        let written = || fs::read_to_string(folder.path().join("stamp")).unwrap();
+        let written = || fs::read_to_string(folder.path().join(STAMP_FILE)).unwrap();
         let opened = open(FirstStart::NewDisk);
         opened.note_level(Level::FIRST).unwrap();
         assert!(
@@ -454,7 +456,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let open = || DataFolder::open(folder.path(), &stamp("c", "a", 1), FirstStart::NewDisk);
         drop(open().unwrap());
-        let path = folder.path().join("stamp");
+        let path = folder.path().join(STAMP_FILE);
         let good = fs::read_to_string(&path).unwrap();
         for end in [
             "incarnation 0000000000000000\n",
@@ -476,7 +478,7 @@ mod tests {
         #[test]
         fn folder_with_any_bytes_as_its_stamp_is_refused(bytes in proptest::collection::vec(any::<u8>(), 0..500)) {
             let folder = tempfile::tempdir().unwrap();
-            fs::write(folder.path().join("stamp"), bytes).unwrap();
+            fs::write(folder.path().join(STAMP_FILE), bytes).unwrap();
             let opened = DataFolder::open(folder.path(), &stamp("c", "a", 1), FirstStart::NewDisk);
             let refused = matches!(opened, Err(Error::ForeignData { .. }));
             prop_assert!(refused);

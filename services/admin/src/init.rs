@@ -134,7 +134,7 @@ fn create_with(dir: &Path, plan: &Plan, starts_here: bool, keys: &str) -> Result
     let stamps = plan
         .nodes()
         .into_iter()
-        .map(|(name, _)| dir.join("nodes").join(name).join("stamp"));
+        .map(|(name, _)| dir.join("nodes").join(name).join(partition_replica::STAMP_FILE));
     for path in [file.clone(), tls.clone()].into_iter().chain(stamps) {
         if path.symlink_metadata().is_ok() {
             let problem = format!("{} exists already; nothing was changed", path.display());

@@ -5,6 +5,7 @@
 //! the nodes have switched history and the backup on, and have added the *learners*, replicas without a vote from which
 //! a region reads the groups of other regions.
 
+mod empty_nodes;
 mod prepare;
 
 use std::ffi::OsString;
@@ -25,8 +26,6 @@ use crate::supervise::child::{self, Kind, Spec};
 use crate::supervise::layout::Layout;
 use crate::supervise::lock::DataLock;
 use crate::supervise::{ChildState, Supervisor, leftovers};
-
-pub use prepare::continue_after_restore;
 
 /// Mounts wait for all nodes, but not forever: a majority is enough to work.
 const NODES_TIMEOUT: Duration = Duration::from_secs(10);
@@ -128,11 +127,11 @@ pub fn run(plan: &UpPlan, program: &Program, on_stage: OnStage<'_>) -> Result {
         .enable_all()
         .build()
         .context("starting the runtime")?;
-    let checked = runtime.block_on(prepare::check(&layout, &cluster));
-    let ended = match checked {
-        Ok(()) => runtime.block_on(supervise(plan, program, &layout, &cluster, on_stage)),
-        Err(failure) => Err(failure),
-    };
+    let ended = runtime.block_on(async {
+        prepare::check(&layout, &cluster).await?;
+        empty_nodes::prepare(&cluster, &program.progress).await?;
+        supervise(plan, program, &layout, &cluster, on_stage).await
+    });
     runtime.shutdown_timeout(RUNTIME_END);
     ended
 }

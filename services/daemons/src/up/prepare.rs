@@ -73,47 +73,7 @@ pub fn cluster(layout: &Layout, plan: &UpPlan) -> Result<Cluster> {
     {
         return conflict("--no-follow", "regions without `follow = false`".into());
     }
-    if has_no_data(&cluster) {
-        // Founding the nodes again would show an empty volume, or the old state of an earlier restore.
-        if has_run(layout, &cluster) {
-            let problem = format!(
-                "the nodes' data in {} are gone: put them back, or run `globalfs backup restore --config {} --yes`",
-                layout.data.display(),
-                file.display()
-            );
-            return Err(Failure::new(ErrorKind::Config, problem));
-        }
-        // `globalfs init` wrote the configuration, and no node has run yet.
-        allow_founding(&cluster)?;
-    }
     Ok(cluster)
-}
-
-/// Lets the next `up` found the nodes from a restore that has just been made, if `up` has run the lost cluster in the
-/// same directory. Nodes on other machines get `--found` from their operator instead.
-pub fn continue_after_restore(restored: &Cluster) -> Result {
-    let data = restored.home().0;
-    let layout = Layout {
-        mounts: data.join("mnt"),
-        data,
-    };
-    if has_no_data(restored) && has_run(&layout, restored) {
-        allow_founding(restored)?;
-    }
-    Ok(())
-}
-
-fn has_no_data(cluster: &Cluster) -> bool {
-    cluster.nodes.iter().all(|node| !node.data.exists())
-}
-
-/// Whether `up` has ever started one of the nodes here.
-fn has_run(layout: &Layout, cluster: &Cluster) -> bool {
-    cluster.nodes.iter().any(|node| layout.log(&node.name).exists())
-}
-
-fn allow_founding(cluster: &Cluster) -> Result {
-    init::begin(cluster.nodes.iter().map(|node| node.data.clone()))
 }
 
 /// The distances that `--wan` asks for.
@@ -182,7 +142,6 @@ pub async fn check(layout: &Layout, cluster: &Cluster) -> Result {
     }
     for node in &cluster.nodes {
         cluster.identity(net::Role::Node, &node.name)?;
-        fs::create_dir_all(&node.data).with_context(|| node.data.display().to_string())?;
     }
     Ok(())
 }
