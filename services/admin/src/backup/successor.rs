@@ -13,6 +13,7 @@ use datastore::BucketConfig;
 use multicast::ids::{GroupId, Level, ReplicaId};
 
 use crate::config_file;
+use crate::region::comeback;
 
 /// Regions and groups keep their numbers, which blobs and inodes contain. The nodes are those of the file. `voters` has
 /// the groups whose members have changed since their founding.
@@ -53,9 +54,13 @@ pub(super) fn topology(
             entry.bucket = portable(base, &region.bucket);
         }
         // A lost region is in use again if the file gives it nodes: they are not the nodes that were given up.
-        entry
-            .lost
-            .take_if(|_| !entry.removed && file.nodes.iter().any(|node| node.region == region.name));
+        let has_nodes = file.nodes.iter().any(|node| node.region == region.name);
+        if entry.lost.is_some() && !entry.removed && has_nodes {
+            entry.lost = None;
+            if let Some(roster) = &mut next.roster {
+                comeback::request_moves_back(roster, &known, region);
+            }
+        }
         entry.closing = false;
         // The file may be older than the region's removal.
         for node in next
@@ -132,17 +137,24 @@ pub(super) fn topology(
     Ok(next)
 }
 
-/// What outlasts a restore: the groups whose members an operator has chosen. A roster that lists keys is void, because
+/// What outlasts a restore: the operator's choices of members, and the groups that have yet to move back. A roster that lists keys is void, because
 /// the restore makes a new authority, and the first server writes another.
 fn restored_roster(old: &Roster) -> Option<Roster> {
     if old.admits_by_token() {
         return None;
     }
+    // Every field is named, so that a new one needs a decision here.
     Some(Roster {
         admission: old.admission,
         pinned: old.pinned.clone(),
+        drained: old.drained.clone(),
+        displaced: old.displaced.clone(),
         chores: vec![Chore::RepairQuotas],
-        ..Roster::default()
+        machines: BTreeMap::new(),
+        tokens: BTreeMap::new(),
+        secrets: BTreeMap::new(),
+        retired_keys: BTreeMap::new(),
+        verified: 0,
     })
 }
 
@@ -184,6 +196,9 @@ pub(super) fn configuration(file: &Cluster, cluster: &Cluster, number: u64) -> R
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use cluster::config::roster::Admission;
+    use cluster::config::topology::Lost;
+
     use super::*;
     use crate::init;
 
@@ -223,6 +238,28 @@ mod tests {
         assert_eq!(voters_of_eu(&file, &old, &[4]), "eu-2", "a node of the same region");
         file.groups[2].voters = vec!["us-2".into()];
         assert_eq!(voters_of_eu(&file, &old, &[6]), "us-2", "the operator has edited them");
+    }
+
+    #[test]
+    fn groups_that_a_failover_has_moved_return_after_a_restore() {
+        let (_folder, file, mut old) = founded();
+        old.roster = Some(Roster {
+            admission: Admission::ByHand,
+            displaced: [("us".into(), "us".into())].into(),
+            ..Roster::default()
+        });
+        old.regions[1].lost = Some(Lost {
+            known_until_ns: [("eu".into(), 0)].into(),
+            ..Lost::default()
+        });
+
+        let next = topology(&file, &old, &BTreeMap::new(), 1).unwrap();
+        assert!(next.regions[1].lost.is_none());
+        let displaced = next.roster.unwrap().displaced;
+        assert_eq!(
+            displaced,
+            [("eu".into(), "eu".into()), ("us".into(), "us".into())].into()
+        );
     }
 
     #[test]

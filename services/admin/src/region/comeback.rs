@@ -11,6 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
+use cluster::config::roster::Roster;
 use cluster::config::topology::{KnownLog, Lost, Topology};
 use cluster::config::{Cluster, Node, Region};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
@@ -226,6 +227,13 @@ pub fn displaced_groups<'a>(cluster: &'a Cluster, region: &Region) -> Vec<&'a st
         .iter()
         .filter(|group| group.id != GroupId::GLOBAL && group.survives.is_empty());
     regional.map(|group| group.name.as_str()).filter(was_forced).collect()
+}
+
+/// Leaves it to the servers to move a returning region's [`displaced_groups`] back.
+pub(crate) fn request_moves_back(roster: &mut Roster, cluster: &Cluster, region: &Region) {
+    for group in displaced_groups(cluster, region) {
+        roster.displaced.insert(group.to_owned(), region.name.clone());
+    }
 }
 
 /// The node of the old replica with the newest state, unless the survivor had committed all of that state.
@@ -519,10 +527,7 @@ async fn rejoin<'a>(
 
     let mark = |next: &mut Topology, _| {
         if let Some(roster) = &mut next.roster {
-            let displaced = displaced_groups(operator.cluster, region).into_iter();
-            roster
-                .displaced
-                .extend(displaced.map(|group| (group.to_owned(), region.name.clone())));
+            request_moves_back(roster, operator.cluster, region);
         }
         for entry in next.regions.iter_mut().filter(|entry| entry.name == region.name) {
             entry.lost = None;
