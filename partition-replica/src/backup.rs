@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use metadata::rows::keys::FOREIGN_KIND_MIN;
 use metadata::rows::store::{BatchStore, DigestCheck, Row, Store, WriteSet};
-use multicast::ids::{Ballot, GroupId, LogIndex, ReplicaId};
+use multicast::ids::{Ballot, GroupId, Level, LogIndex, ReplicaId};
 use multicast::{Core, Moment, OrderState};
 
 use crate::error::{Error, Result};
@@ -36,6 +36,8 @@ pub type Sink<'a> = &'a mut dyn FnMut(Rows) -> std::result::Result<(), String>;
 pub struct LogPosition {
     /// The last applied entry.
     pub applied: LogIndex,
+    /// The group's level after that entry.
+    pub level: Level,
     /// The latest moment that the state has closed.
     pub closed: Moment,
     /// The state's current moment: no executed command has a later one.
@@ -59,6 +61,7 @@ impl LogPosition {
         let order = core.order();
         Some(LogPosition {
             applied: order.applied(),
+            level: order.level(),
             closed: order.closed_moment(),
             moment: order.moment(),
             has_unfinished: order.executed_through() < order.applied(),

@@ -362,6 +362,7 @@ async fn upload(
                         times_forced: 0,
                     },
                 ),
+                restored_level(group),
                 move |index, sink| {
                     let _ = index.send(order.applied().0);
                     state.export(order, sink)

@@ -20,13 +20,16 @@ use flate2::write::DeflateEncoder;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use maintenance_core::backup::{self, Content, Lineage, Name};
 use metadata::wire::backup::Quiet;
-use multicast::ids::GroupId;
+use multicast::ids::{GroupId, Level};
 use partition_replica::backup::{Rows, Sink};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
-const VERSION: u8 = 1;
+/// The first byte of an object's content in all releases up to level 8.
+const FIRST_VERSION: u8 = 1;
+/// The last level whose objects have `FIRST_VERSION`.
+const LAST_LEVEL_OF_FIRST_VERSION: Level = Level(8);
 /// No object holds more, whatever its compression.
 const CONTENT_BYTES_MAX: u64 = 256 << 20;
 /// Parts of a checkpoint that are uploaded at once. Each takes about 10 MiB of a node's memory.
@@ -155,11 +158,11 @@ impl Archive {
         self.bucket.delete_named(&names).await.map_err(bucket_failure)
     }
 
-    /// Writes an object, and returns its length.
-    pub(super) async fn put(&self, name: String, value: impl Serialize + Send + 'static) -> Result<u64> {
+    /// Writes an object that only programs which know `level` can read, and returns its length.
+    pub(super) async fn put(&self, name: String, level: Level, value: impl Serialize + Send + 'static) -> Result<u64> {
         let (keys, key, path) = (self.keys.clone(), self.key, name.clone());
         let object = blocking(move || {
-            let mut deflated = DeflateEncoder::new(vec![VERSION], Compression::fast());
+            let mut deflated = DeflateEncoder::new(vec![version_of(level)], Compression::fast());
             deflated
                 .write_all(&postcard::to_allocvec(&value).map_err(anyhow::Error::from)?)
                 .map_err(anyhow::Error::from)?;
@@ -196,7 +199,10 @@ impl Archive {
                 || failure(ErrorKind::Config, &"it needs a newer version of globalfs"),
                 Vec::new(),
             );
-            let deflated = content.strip_prefix(&[VERSION]).ok_or_else(newer)?;
+            let (version, deflated) = content.split_first().ok_or_else(newer)?;
+            if *version > version_of(Level::NEWEST) {
+                return Err(newer());
+            }
             DeflateDecoder::new(deflated)
                 .take(CONTENT_BYTES_MAX)
                 .read_to_end(&mut encoded)
@@ -215,6 +221,7 @@ impl Archive {
     pub async fn put_checkpoint(
         &self,
         (group, lineage): (GroupId, Lineage),
+        level: Level,
         export: impl FnOnce(oneshot::Sender<u64>, Sink<'_>) -> std::result::Result<(), String> + Send + 'static,
     ) -> Result<u64> {
         let ((index_sender, index), (sender, mut receiver)) = (oneshot::channel(), mpsc::channel::<Rows>(1));
@@ -231,7 +238,7 @@ impl Archive {
         };
         let puts = stream::poll_fn(move |context| receiver.poll_recv(context)).map(|rows| {
             parts += 1;
-            self.put(part(parts - 1).to_string(), rows)
+            self.put(part(parts - 1).to_string(), level, rows)
         });
         let uploaded = puts
             .buffered(PUTS_AT_ONCE)
@@ -249,7 +256,7 @@ impl Archive {
                     lineage,
                     content: Content::Manifest { index },
                 };
-                self.put(manifest.to_string(), Manifest { attempt, parts })
+                self.put(manifest.to_string(), level, Manifest { attempt, parts })
                     .await
                     .map(|_| bytes)
             }
@@ -293,13 +300,17 @@ impl Archive {
             Ok(_) | Err(_) => {}
         }
         let document = serde_json::to_vec(record).map_err(anyhow::Error::from)?;
-        self.put(backup::BUCKET_RECORD.to_owned(), document).await.map(drop)
+        self.put(backup::BUCKET_RECORD.to_owned(), Level::FIRST, document)
+            .await
+            .map(drop)
     }
 
     /// Completes restore `number` by writing its topology, from which the restored nodes learn their groups.
     pub async fn put_restore(&self, number: u64, topology: &Topology) -> Result {
         let document = serde_json::to_vec(topology).map_err(anyhow::Error::from)?;
-        self.put(backup::restore_name(number), document).await.map(drop)
+        self.put(backup::restore_name(number), Level::FIRST, document)
+            .await
+            .map(drop)
     }
 
     /// Reads the topology of a complete restore.
@@ -307,6 +318,13 @@ impl Archive {
         let document: Vec<u8> = self.get(backup::restore_name(number)).await?;
         Ok(serde_json::from_slice(&document).map_err(anyhow::Error::from)?)
     }
+}
+
+/// The version of the objects that hold a group's state or log. It rises with each level, because a release that does not
+/// know the level would restore the group, and then run it without that level's rules.
+fn version_of(level: Level) -> u8 {
+    let later_levels = level.0.saturating_sub(LAST_LEVEL_OF_FIRST_VERSION.0);
+    FIRST_VERSION.saturating_add(u8::try_from(later_levels).unwrap_or(u8::MAX))
 }
 
 /// Classifies the error of a bucket.
@@ -322,4 +340,37 @@ pub fn bucket_failure(error: datastore::Error) -> Failure {
 /// Runs work that takes the processor or waits for a disk away from the runtime's workers.
 pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(anyhow::Error::from)?
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[tokio::test]
+    async fn object_is_readable_only_by_programs_that_know_its_level() {
+        let folder = tempfile::tempdir().unwrap();
+        let bucket = Bucket::configure(&BucketConfig::new(format!("file://{}", folder.path().display()))).unwrap();
+        let keys = Keyring::parse(&Keyring::generate()).unwrap();
+        let archive = Archive::new(bucket, keys.clone())
+            .sealed_with(&keys.newest().to_string())
+            .unwrap();
+        let stored_version = async |level: Level| {
+            let name = format!("level-{level}");
+            archive.put(name.clone(), level, 7_u32).await.unwrap();
+            let object = archive.bucket.get_named(&name).await.unwrap().unwrap();
+            keys.open(&name, &object).unwrap()[0]
+        };
+
+        // The release of level 8 reads version 1 only, and must do so until the upgrade is finished.
+        assert_eq!(stored_version(Level(8)).await, 1);
+        assert_eq!(stored_version(Level(9)).await, 2);
+        assert_eq!(archive.get::<u32>("level-8".into()).await.unwrap(), 7);
+        assert_eq!(archive.get::<u32>("level-9".into()).await.unwrap(), 7);
+
+        let unknown = Level(Level::NEWEST.0 + 1);
+        stored_version(unknown).await;
+        let failure = archive.get::<u32>(format!("level-{unknown}")).await.unwrap_err();
+        assert!(failure.message().contains("newer version"), "{}", failure.message());
+    }
 }

@@ -27,6 +27,7 @@ use maintenance_core::fork::{Comparison, Listing};
 use maintenance_core::recovery_point::End;
 use metadata::wire::history::CatalogChange;
 use metadata::wire::op::FsOp;
+use multicast::Level;
 use multicast::ids::{GroupId, LogIndex};
 use multicast::{Moment, Record, Time};
 use parking_lot::Mutex;
@@ -304,17 +305,12 @@ impl Writer {
             (self.chain, self.checkpoint, self.cleanup) = (None, JoinSet::new(), JoinSet::new());
             // The mark outlasts this process, and the entries that have shown the fork.
             if let Some(content) = mark {
-                self.archive
-                    .put(
-                        Name {
-                            group: self.group.id,
-                            lineage,
-                            content,
-                        }
-                        .to_string(),
-                        (),
-                    )
-                    .await?;
+                let name = Name {
+                    group: self.group.id,
+                    lineage,
+                    content,
+                };
+                self.archive.put(name.to_string(), Level::FIRST, ()).await?;
             }
             return Err(forked());
         }
@@ -419,7 +415,7 @@ impl Writer {
                 lineage,
                 content: Content::Segment { first, last },
             };
-            chain.extend(last, self.archive.put(name.to_string(), segment).await?);
+            chain.extend(last, self.archive.put(name.to_string(), position.level, segment).await?);
             self.chain = Some((lineage, chain));
         }
         Ok(())
@@ -505,7 +501,9 @@ fn forked() -> Failure {
 
 async fn write_checkpoint(archive: &Archive, group: LedGroup, lineage: Lineage) -> Result<u64> {
     let runtime = tokio::runtime::Handle::current();
-    let write = archive.put_checkpoint((group.id, lineage), move |index, sink| {
+    // `group.level` dates from the time when this node began to lead.
+    let level = group.position().await.map_or(group.level, |position| position.level);
+    let write = archive.put_checkpoint((group.id, lineage), level, move |index, sink| {
         group.checkpoint(|applied| _ = index.send(applied.0), sink)?;
         // The state may have been read just after a forced change of members, and belong to another log.
         let position = runtime.block_on(group.position());
