@@ -20,6 +20,7 @@ use client_core::session::{ConnectionId, Expect};
 use futures::future::BoxFuture;
 use metadata::wire::codec::{decode_to_client, encode_to_node};
 use metadata::wire::protocol::{CLIENT_CHANNEL_KIND, CLIENT_PROTOCOL_VERSION, Reply, Request, ToClient, ToNode};
+use multicast::ids::{GroupId, Level};
 use net::{ChannelKind, Endpoint, FrameReceiver, FrameSender, TrySendError};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
@@ -32,6 +33,9 @@ use super::keep_alive::now_ms;
 use crate::config::NodeInfo;
 use crate::tenancy::{Tenancy, introduce};
 
+/// Why the client leaves a node of the previous release whose groups are still at the levels of an earlier one.
+const UNFINISHED_UPGRADE: &str = "the node's last upgrade was never finished: run `globalfs upgrade finish` with the \
+                                  release that the nodes run";
 /// The pause between attempts to connect doubles from this up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -456,7 +460,7 @@ async fn serve(
     dispatcher.handle_connected(link, id);
     let why = tokio::select! {
         biased;
-        why = receive(link, dispatcher, id, &mut receiver) => why,
+        why = receive(link, dispatcher, id, &mut receiver, connection.dialect()) => why,
         never = listen(link, dispatcher, &connection) => match never {},
     };
     connection.close("done");
@@ -470,6 +474,7 @@ async fn receive(
     dispatcher: &Arc<Dispatcher>,
     id: ConnectionId,
     receiver: &mut FrameReceiver,
+    dialect: u16,
 ) -> String {
     let mut frames = Vec::with_capacity(BATCH_MAX);
     loop {
@@ -483,7 +488,13 @@ async fn receive(
             match decode_to_client(&frame) {
                 Ok(ToClient::Reply { request, body }) => link.complete(dispatcher, id, request, body),
                 Ok(ToClient::Event(event)) => dispatcher.handle_event(link, id, &event),
-                Ok(ToClient::Levels(levels)) => dispatcher.session.handle_levels(&levels),
+                Ok(ToClient::Levels(levels)) => {
+                    // The first report precedes all replies, so no session is open yet.
+                    if serves_unknown_levels(dialect, &levels) {
+                        return UNFINISHED_UPGRADE.to_owned();
+                    }
+                    dispatcher.session.handle_levels(&levels);
+                }
                 Ok(ToClient::Generations(generations)) => dispatcher.handle_generations(id, &generations),
                 Ok(ToClient::Vouchers(vouchers)) => {
                     link.tenancy.iter().for_each(|tenancy| tenancy.add_vouchers(&vouchers))
@@ -495,6 +506,13 @@ async fn receive(
             return error;
         }
     }
+}
+
+/// Whether a node would execute this client's requests at levels that the client no longer knows. A node of this release
+/// refuses that itself. A single group says nothing, because a replica that is still joining reports the first level.
+fn serves_unknown_levels(dialect: u16, levels: &[(GroupId, Level)]) -> bool {
+    let highest = levels.iter().map(|(_, level)| *level).max();
+    dialect < net::NEWEST_DIALECT && highest.is_some_and(|highest| highest < Level::PREVIOUS)
 }
 
 /// Notices a node that is silent while calls are under way. Never ends.
@@ -617,5 +635,19 @@ impl Link {
         {
             let _ = caller.send(dispatcher.handle_reply(id, expect, reply));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn previous_release_is_left_only_if_none_of_its_groups_has_its_level() {
+        let at = |levels: &[u16]| Vec::from_iter((0..).map(GroupId).zip(levels.iter().copied().map(Level)));
+        assert!(serves_unknown_levels(net::PREVIOUS_DIALECT, &at(&[7, 1])));
+        assert!(!serves_unknown_levels(net::PREVIOUS_DIALECT, &at(&[8, 1])));
+        assert!(!serves_unknown_levels(net::PREVIOUS_DIALECT, &at(&[])));
+        assert!(!serves_unknown_levels(net::NEWEST_DIALECT, &at(&[7, 1])));
     }
 }
