@@ -423,7 +423,7 @@ fn of_machines(
         (
             &chores,
             "the servers have not finished",
-            "Start the servers that are down, or add some to that region.",
+            "Work in a region begins once its servers have answered for a minute: start those that are down, or add some.",
         ),
         (
             &pinned,

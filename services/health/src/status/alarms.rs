@@ -80,6 +80,17 @@ fn awaited_upgrade(nodes: &[NodeReport<'_>]) -> Option<Alarm> {
     })
 }
 
+/// The nodes that `upgrade finish --force` has passed over, and that have come back with the previous release.
+fn outdated_nodes<'a>(nodes: &'a [NodeReport<'_>]) -> Vec<&'a str> {
+    let statuses = || nodes.iter().flat_map(|node| &node.answer);
+    let replicas = statuses().flat_map(|status| &status.groups);
+    let highest_level = replicas.map(|replica| replica.level).max().unwrap_or_default();
+    statuses()
+        .filter(|status| status.newest_level < highest_level)
+        .map(|status| status.name.as_str())
+        .collect()
+}
+
 /// The findings that are not about promises.
 pub(crate) fn of_machines(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<Alarm> {
     list(cluster, nodes, groups, voters::alarms(cluster, groups))
@@ -221,7 +232,16 @@ fn problems(
     }
 
     found.extend(clocks::problems(nodes));
-    let broken = links::describe(&links::broken(nodes), nodes);
+    let outdated = outdated_nodes(nodes);
+    for name in &outdated {
+        found.push((
+            format!("node {name} runs the previous release, so the others refuse it"),
+            "Install the new binary there, and restart the node.",
+        ));
+    }
+    let mut broken = links::broken(nodes);
+    broken.retain(|link| !outdated.contains(&link.nodes.0) && !outdated.contains(&link.nodes.1));
+    let broken = links::describe(&broken, nodes);
     found.extend(
         broken
             .into_iter()

@@ -16,7 +16,7 @@ const UPTIME_MIN_MS: u64 = 5000;
 #[derive(Debug, PartialEq, Eq)]
 pub struct BrokenLink<'a> {
     /// The names of the two nodes.
-    nodes: (&'a str, &'a str),
+    pub(super) nodes: (&'a str, &'a str),
     /// Their regions, in the same order.
     regions: (&'a str, &'a str),
     /// The error that one of them reports.
