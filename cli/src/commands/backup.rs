@@ -129,7 +129,10 @@ pub fn run(globals: &Globals, args: &BackupArgs) -> Result<Exit> {
             args.common.with_client(globals, path, async |client, cluster| {
                 match args.action {
                     Action::On { key_saved, .. } => backup::switch_on(client, cluster, key_saved, &progress).await?,
-                    Action::Off { .. } => backup::switch_off(client, cluster, &progress).await?,
+                    Action::Off { .. } => {
+                        setup::await_history_and_rule(client, cluster).await?;
+                        backup::switch_off(client, cluster, &progress).await?;
+                    }
                     _ => {}
                 }
                 let report = backup::status(client, cluster).await?;

@@ -135,6 +135,9 @@ pub fn run(globals: &Globals, args: &HistoryArgs) -> Result<Exit> {
     let target = Target::find(globals, path)?;
     fs_client::connect::refuse_tenant(&target.cluster)?;
     args.common.with_target(&target, async |client, cluster| {
+        if !matches!(args.action, Action::Status { .. }) {
+            setup::await_history_and_rule(client, cluster).await?;
+        }
         match &args.action {
             Action::On { window, consent, .. } => {
                 history::switch_on(client, cluster, window.map(|span| span.0), &consent.progress(false)).await?

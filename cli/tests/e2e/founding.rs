@@ -29,6 +29,11 @@ fn await_voters(cluster: &Cluster, group: &str, expected: &[&str]) {
     });
 }
 
+fn assert_up_refuses(cluster: &Cluster, advice: &str) {
+    let (code, message) = failure(cluster, &["up", "--data", cluster.data().to_str().unwrap()]);
+    assert!(code == 3 && message.contains(advice), "{code} {message}");
+}
+
 #[test]
 fn up_undoes_a_removal_and_comes_back_from_its_bucket() {
     let mut cluster = Cluster::up(Options::wan("none").regions(&["eu"]));
@@ -51,14 +56,76 @@ fn up_undoes_a_removal_and_comes_back_from_its_bucket() {
 
     await_backup(&cluster);
     cluster.kill_all();
-    fs::remove_dir_all(cluster.data().join("nodes")).unwrap();
-    fs::remove_dir_all(cluster.data().join("cache")).unwrap();
-    let (code, message) = failure(&cluster, &["up", "--data", cluster.data().to_str().unwrap()]);
-    assert!(code == 3 && message.contains("backup restore"), "{code} {message}");
+    for on_the_disk in ["nodes", "cache", "log"] {
+        fs::remove_dir_all(cluster.data().join(on_the_disk)).unwrap();
+    }
+    assert_up_refuses(&cluster, "backup restore");
     cluster.globalfs_ok(&["backup", "restore", "--yes"]);
     cluster.start();
     assert_eq!(fs::read(work.join("large")).unwrap(), large);
     assert_eq!(fs::read(work.join("small")).unwrap(), b"small");
+}
+
+#[test]
+fn up_restores_one_lost_disk_and_never_starts_from_that_restore_again() {
+    let mut cluster = Cluster::up(Options::wan("none").regions(&["us", "eu"]));
+    let nodes = cluster.data().join("nodes");
+    let empty = |name: &str| {
+        fs::remove_dir_all(nodes.join(name)).unwrap();
+        fs::create_dir(nodes.join(name)).unwrap();
+    };
+    create(&cluster.path("us", "us/first"), b"first").unwrap();
+    await_backup(&cluster);
+    cluster.kill_all();
+
+    empty("us-1");
+    cluster.globalfs_ok(&["backup", "restore", "--yes"]);
+    assert_up_refuses(&cluster, "eu-1 still have the data from before the restore");
+    empty("eu-1");
+    cluster.start();
+    assert_eq!(fs::read(cluster.path("eu", "us/first")).unwrap(), b"first");
+
+    await_backup(&cluster);
+    cluster.kill_all();
+    fs::remove_dir_all(&nodes).unwrap();
+    fs::remove_dir_all(cluster.data().join("log")).unwrap();
+    assert_up_refuses(&cluster, "backup restore");
+}
+
+#[test]
+fn defaults_that_are_still_to_come_overrule_no_command() {
+    let mut cluster = Cluster::up(Options::wan("none").separate());
+    cluster.lose_machines();
+    for region in ["us", "eu", "ap"] {
+        fs::remove_dir_all(cluster.bucket(region)).unwrap();
+        fs::create_dir(cluster.bucket(region)).unwrap();
+    }
+
+    // History needs every group, so the defaults wait for `ap`.
+    cluster.found_node("us-1");
+    cluster.found_node("eu-1");
+    let (code, message) = failure(&cluster, &["backup", "off", "--yes"]);
+    assert!(code == 4 && message.contains("nothing was changed"), "{code} {message}");
+
+    cluster.found_node("ap-1");
+    eventually("the backup to be switched off", || {
+        cluster
+            .globalfs(&["backup", "off", "--yes"])
+            .status
+            .success()
+            .then_some(())
+    });
+    cluster.globalfs_ok(&["place", "auto", "/", "--off"]);
+    cluster.globalfs_ok(&["place", "apply"]);
+    assert_eq!(json(&cluster, &["place", "list"])["rules"], serde_json::json!([]));
+    let backup = cluster.globalfs(&["backup", "status", "--json"]).stdout;
+    assert_eq!(
+        serde_json::from_slice::<serde_json::Value>(&backup).unwrap()["on"],
+        false
+    );
+    for node in ["us-1", "eu-1", "ap-1"] {
+        cluster.terminate(&Part::Node(node.into()));
+    }
 }
 
 #[test]

@@ -24,8 +24,7 @@ use tokio::time::timeout;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn no_roster() -> Failure {
-    let problem =
-        "the planner has not begun: see `globalfs status`, and after an upgrade run `globalfs upgrade finish`";
+    let problem = "the planner has not begun: see `globalfs status`, and after an upgrade run `globalfs group auto`";
     Failure::new(ErrorKind::Conflict, problem)
 }
 

@@ -130,7 +130,7 @@ impl Autopilot {
                 cluster = file.with_topology(topology);
             }
 
-            let pause = if *self.leads.borrow() {
+            let pause = if *self.leads.borrow() && cluster.has_planner() {
                 self.round(&cluster, &mut term, began.elapsed()).await
             } else {
                 term = Term::default();
@@ -171,8 +171,7 @@ impl Autopilot {
             ..LayoutReport::default()
         }));
         match written {
-            Ok(true) => BUSY_PAUSE,
-            Ok(false) => IDLE_PAUSE,
+            Ok(()) => BUSY_PAUSE,
             Err(_) => WAITING_PAUSE,
         }
     }

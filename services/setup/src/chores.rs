@@ -119,7 +119,7 @@ async fn apply_defaults(operator: &Operator<'_>) -> Result {
 
 /// Switches the backup on, with the key that the cluster was founded with.
 async fn start_backup(operator: &Operator<'_>) -> Result {
-    // `backup::switch_on` would make a missing key. Only this node would have that one, and be lost together with it.
+    // Switching it on would make a missing key. Only this node would have that one, and be lost together with it.
     let key_file = operator.cluster.key_file();
     if !key_file.exists() {
         let problem = format!(
@@ -129,9 +129,7 @@ async fn start_backup(operator: &Operator<'_>) -> Result {
         return Err(Failure::new(ErrorKind::Config, problem));
     }
 
-    // The command that has written the key has told the operator to save it.
-    let is_key_saved = true;
-    backup::switch_on(operator.client, operator.cluster, is_key_saved, operator.progress).await
+    backup::switch_on_by_default(operator.client, operator.cluster, operator.progress).await
 }
 
 /// Moves a group back to its region, which has returned after a failover. Does nothing if the region is gone again, or

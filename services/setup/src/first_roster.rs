@@ -3,28 +3,29 @@
 //! A new cluster is to be the same whichever command has founded it. So no command applies the defaults: the node that
 //! first leads `global` records them as chores, in the same update that creates the roster.
 //!
-//! A cluster that has run without a planner keeps what its operator has decided. All its groups are *pinned*, which
-//! means that the planner leaves their members alone, and history and the backup stay as they are.
+//! A cluster that has run without a planner gets its roster only when its operator asks for that, because its nodes gain
+//! rights with it. It keeps what its operator has decided. All its groups are *pinned*, which means that the planner
+//! leaves their members alone, and history and the backup stay as they are.
 
 use cluster::config::home::Enrolment;
 use cluster::config::roster::{Admission, Chore, Roster};
 use cluster::config::topology::Topology;
 use cluster::config::{Cluster, Follow, template};
-use cluster::error::Result;
+use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::{client_failure, topology};
 use fs_client::{Client, GroupId};
 use multicast::levels::PLANNER_LEVEL;
 use net::Role;
 
-/// Gives the cluster a roster, unless it has one. `file` is this node's `cluster.toml`. Returns false if that must wait
-/// for `globalfs upgrade finish`.
-pub(crate) async fn write(client: &Client, file: &Cluster) -> Result<bool> {
+/// Gives the cluster a roster, unless it has one. `file` is this machine's `cluster.toml`.
+pub async fn write(client: &Client, file: &Cluster) -> Result {
     let roster = match &file.enrolment {
         Some(own) => with_first_server(file, own)?,
         None => {
             // To a program from before this level, a roster without machines would mean that it must refuse all peers.
             if client.level(GroupId::GLOBAL).await.map_err(client_failure)? < PLANNER_LEVEL {
-                return Ok(false);
+                let problem = "the planner needs the newest level: run `globalfs upgrade finish` first";
+                return Err(Failure::new(ErrorKind::Conflict, problem));
             }
             Roster {
                 admission: Admission::ByHand,
@@ -38,7 +39,7 @@ pub(crate) async fn write(client: &Client, file: &Cluster) -> Result<bool> {
         Ok(())
     })
     .await?;
-    Ok(true)
+    Ok(())
 }
 
 /// The roster that admits only the server on which `globalfs setup` has run.

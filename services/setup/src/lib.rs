@@ -20,7 +20,7 @@ mod chores;
 mod demand;
 mod expiry;
 mod files;
-mod first_roster;
+pub mod first_roster;
 pub mod found;
 pub mod import;
 pub mod join;
@@ -46,7 +46,7 @@ pub use autopilot::Autopilot;
 pub use checks::Site;
 pub use files::STARTING;
 pub use reception::Reception;
-pub use waiting::{await_defaults, await_layout};
+pub use waiting::{await_defaults, await_history_and_rule, await_layout};
 
 /// How long a request to the cluster may wait.
 const DEADLINE: Duration = Duration::from_secs(10);

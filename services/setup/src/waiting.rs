@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use admin::operator::Operator;
+use cluster::config::roster::{Chore, Roster};
 use cluster::config::{self, Cluster};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
-use fs_client::connect::{client_failure, topology};
-use fs_client::{Client, GroupId};
-use multicast::levels::PLANNER_LEVEL;
+use fs_client::Client;
+use fs_client::connect::topology;
 use partition_replica::status::LayoutReport;
 use tokio::time::{Instant, sleep};
 
@@ -56,11 +56,9 @@ pub async fn await_layout(file: &Cluster, progress: &Progress) -> Result<Cluster
 
 /// Waits until a new cluster has its learners, history and the backup. Any other cluster is not waited for.
 pub async fn await_defaults(client: &Client, file: &Cluster, progress: &Progress) -> Result {
-    if client.level(GroupId::GLOBAL).await.map_err(client_failure)? < PLANNER_LEVEL {
-        return Ok(());
-    }
-    let roster = crate::agreed_topology(client).await?.roster;
-    if roster.is_some_and(|roster| !roster.lacks_defaults()) {
+    let cluster = file.clone().with_topology(&crate::agreed_topology(client).await?);
+    let has_defaults = cluster.roster.as_ref().is_some_and(|roster| !roster.lacks_defaults());
+    if has_defaults || !cluster.has_planner() {
         return Ok(());
     }
 
@@ -88,6 +86,27 @@ pub async fn await_defaults(client: &Client, file: &Cluster, progress: &Progress
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Waits until the nodes of a new cluster have switched history on and set the root's rule. A command that changes a
+/// default calls this first, because the nodes would overrule it otherwise. They apply the defaults only once.
+pub async fn await_history_and_rule(client: &Client, cluster: &Cluster) -> Result {
+    let is_pending =
+        |roster: Option<&Roster>| roster.is_none_or(|roster| roster.chores.contains(&Chore::ApplyDefaults));
+    if !cluster.has_planner() || !is_pending(cluster.roster.as_deref()) {
+        return Ok(());
+    }
+
+    let deadline = Instant::now() + DEFAULTS_STALL_MAX;
+    while is_pending(crate::agreed_topology(client).await?.roster.as_ref()) {
+        if Instant::now() >= deadline {
+            let problem = "nothing was changed, because the nodes have not applied a new cluster's defaults yet, and would \
+                           undo this: start all nodes, see `globalfs doctor`, and repeat this command";
+            return Err(Failure::new(ErrorKind::Unavailable, problem));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Follows the planner's reports, and shows each of its steps once.

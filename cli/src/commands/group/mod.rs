@@ -15,7 +15,7 @@ use admin::group::list::members_json;
 use admin::group::membership;
 use admin::operator::{Operator, TargetRole};
 use clap::{Args, Subcommand};
-use cluster::config::Group;
+use cluster::config::{Cluster, Group};
 use cluster::error::Result;
 use cluster::process;
 use cluster::units::TimeSpan;
@@ -24,7 +24,7 @@ use serde_json::json;
 
 use crate::args::{Globals, OutputArgs};
 use crate::exit::Exit;
-use crate::output::say;
+use crate::output::{say, tell};
 use crate::progress::on_terminal;
 use crate::{find, tool};
 
@@ -235,6 +235,10 @@ async fn add(operator: &Operator<'_>, change: &Change, wanted: TargetRole) -> Re
 // `group auto`: lets the servers choose the members again, of one group or of all.
 async fn release(operator: &Operator<'_>, name: Option<&str>, json: bool) -> Result<Exit> {
     let group = name.map(|name| operator.cluster.group(name)).transpose()?;
+    if !operator.cluster.has_planner() {
+        setup::first_roster::write(operator.client, &Cluster::load(&operator.cluster.file)?).await?;
+        tell!("globalfs: the nodes now plan, so their certificates have the rights of `admin`, except in a mirror");
+    }
     admin::roster::release(operator.client, operator.cluster, group).await?;
     match json {
         true => say!("{}", json!({ "schema": 1, "group": name })),

@@ -219,6 +219,9 @@ async fn set_rule(client: &Client, target: &Target, args: &AutoArgs) -> Result<E
         creates: args.create,
         is_dry_run: args.dry_run,
     };
+    if path == "/" && !args.dry_run {
+        setup::await_history_and_rule(client, &target.cluster).await?;
+    }
     let auto::Report { groups, kept_regions } =
         auto::set(client, &target.cluster, &plan, &on_terminal(!args.output.json)).await?;
 

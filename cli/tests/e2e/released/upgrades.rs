@@ -76,6 +76,20 @@ pub fn older_client_holds_up_the_finish_and_is_refused_afterwards(archive: &str)
     json(&cluster, "upgrade finish");
     cluster.globalfs_ok(&["sync", cluster.mount("us").to_str().unwrap()]);
     assert!(cluster.path("us", "us/meanwhile").exists() && !cluster.path("us", "us/after").exists());
+
+    // The nodes get a planner, and the rights that it needs, only when the operator asks for that.
+    let current = || {
+        let file = cluster::config::Cluster::load(&cluster.data().join("cluster.toml")).unwrap();
+        connect::topology::required(&file).unwrap()
+    };
+    cluster.globalfs_ok(&["place", "apply"]);
+    assert!(current().planning_nodes().is_empty());
+    let said = all_that_was_said(&cluster.globalfs(&["group", "auto", "us"]));
+    assert!(said.contains("the rights of `admin`"), "{said}");
+    let planned = eventually("the roster to be known", || {
+        Some(current()).filter(|now| now.is_planned("us"))
+    });
+    assert!(!planned.is_planned("eu") && planned.planning_nodes().contains("us-1"));
 }
 
 /// Some nodes of an archive's cluster. Dropping it ends them, and removes the folder.

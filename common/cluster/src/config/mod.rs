@@ -38,6 +38,7 @@ use metadata::wire::subvolume::Label;
 use metadata::wire::suspension::Suspensions;
 use multicast::Founded;
 use multicast::ids::{GroupId, Level, ReplicaId};
+use multicast::levels::PLANNER_LEVEL;
 use net::wan::Wan;
 use net::{Identity, PeerName, Role, Trust};
 
@@ -402,12 +403,18 @@ impl Cluster {
             .is_some_and(|roster| !roster.pinned.contains(group))
     }
 
+    /// Whether the nodes run a planner, or are about to. In a cluster that an earlier release of `init` has founded, they
+    /// lack the rights for that until the operator asks for one with `globalfs group auto`.
+    pub fn has_planner(&self) -> bool {
+        self.roster.is_some() || self.enrolment.is_some() || self.volume.level >= PLANNER_LEVEL
+    }
+
     /// The nodes whose own certificates have an operator's rights, which the planner needs.
     ///
     /// These are the nodes that could lead `global`, and so decide on everything anyway. A server that has joined by a
     /// token has an operator's certificate instead, and a node that was added to such a cluster by hand never leads.
     pub fn planning_nodes(&self) -> BTreeSet<String> {
-        if self.enrolment.is_some() || self.token_roster().is_some() {
+        if !self.has_planner() || self.enrolment.is_some() || self.token_roster().is_some() {
             return BTreeSet::new();
         }
 

@@ -701,6 +701,8 @@ mod tests {
         let file = file(&["us", "eu", "ap"]);
         let planning = |topology: &Topology| names(file.clone().with_topology(topology).planning_nodes().iter());
         let mut topology = first(&file);
+        assert_eq!(planning(&topology), "", "an upgrade gives no node new rights");
+
         topology.roster = Some(Roster {
             admission: Admission::ByHand,
             ..Roster::default()

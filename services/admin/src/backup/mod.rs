@@ -148,6 +148,34 @@ pub(crate) async fn follow_move(client: &Client, file: &Cluster, bucket: &Bucket
 
 /// Switches the backup on, and history with it, and waits until it can be restored. It can be repeated.
 pub async fn switch_on(client: &Client, cluster: &Cluster, is_key_saved: bool, progress: &Progress) -> Result {
+    let key = prepare(client, cluster, is_key_saved, progress).await?;
+    set_key(client, cluster, Some(key)).await?;
+    await_first(client, cluster, progress).await
+}
+
+/// Does the chore that switches a new cluster's backup on. An operator's `backup off` cancels that chore, also while
+/// this runs.
+pub async fn switch_on_by_default(client: &Client, cluster: &Cluster, progress: &Progress) -> Result {
+    // The command that has written the key has told the operator to save it.
+    let is_key_saved = true;
+    let key = prepare(client, cluster, is_key_saved, progress).await?;
+
+    let set_unless_cancelled = |next: &mut config::topology::Topology, _| {
+        let mut chores = next.roster.iter().flat_map(|roster| &roster.chores);
+        if chores.any(|chore| *chore == Chore::StartBackup) {
+            next.backup_key = Some(key.clone());
+        }
+        Ok(())
+    };
+    let changed = topology::change(client, &Cluster::load(&cluster.file)?, set_unless_cancelled).await?;
+    if changed.backup_key.is_none() {
+        return release_history(client).await;
+    }
+    await_first(client, cluster, progress).await
+}
+
+/// Checks that the nodes can write a backup, and makes history keep what it needs. Returns the id of its key.
+async fn prepare(client: &Client, cluster: &Cluster, is_key_saved: bool, progress: &Progress) -> Result<String> {
     // No key file is created for a cluster that does not answer.
     maintenance::backup::progress(client).await?;
     let file = cluster.key_file();
@@ -205,8 +233,14 @@ pub async fn switch_on(client: &Client, cluster: &Cluster, is_key_saved: bool, p
     history::change(client, CatalogChange::SetBackup(true))
         .await?
         .map_err(history::refused)?;
-    set_key(client, cluster, Some(key)).await?;
-    await_first(client, cluster, progress).await
+    Ok(key)
+}
+
+/// Tells history that no backup needs it.
+async fn release_history(client: &Client) -> Result {
+    history::change(client, CatalogChange::SetBackup(false))
+        .await?
+        .map_err(history::refused)
 }
 
 /// Waits until all groups have a backup, if that is on.
@@ -245,9 +279,7 @@ pub(crate) async fn await_first(client: &Client, cluster: &Cluster, progress: &P
 /// Switches the backup off and deletes it: its blobs would soon be gone anyway. History stays on.
 pub async fn switch_off(client: &Client, cluster: &Cluster, progress: &Progress) -> Result {
     set_key(client, cluster, None).await?;
-    history::change(client, CatalogChange::SetBackup(false))
-        .await?
-        .map_err(history::refused)?;
+    release_history(client).await?;
     let late = late_nodes(client, cluster, &|status| !status.backup.is_on).await;
     if !late.is_empty() {
         progress.warn(format!(
