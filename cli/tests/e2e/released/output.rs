@@ -209,7 +209,8 @@ fn released_fields_and_metrics_are_still_told() {
         "up",
         &fs::read_to_string(cluster.folder().join("up.stdout.log")).unwrap(),
     );
-    // Later it would wait for the deletion of blobs.
+    // `purge` refuses to wait for a day of history. Later it would also wait for the deletion of blobs.
+    cluster.switch_history_off();
     recorded.run(&cluster, "purge", "");
     check_commands_on_files(&cluster, &mut recorded);
     check_administration(&cluster, &mut recorded);
