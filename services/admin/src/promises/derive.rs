@@ -75,6 +75,11 @@ impl Enforcer<'_> {
             return Ok(());
         }
 
+        // The walk happens only once. A replica that is still replaying its log would hide directories from it.
+        for group in &cluster.groups {
+            client.catch_up_with(group.id).await.map_err(client_failure)?;
+        }
+
         let found = &RefCell::new(Vec::new());
         // A directory passes down its path, the intent that governs it, and whether its group is one of `--survive`.
         let look = |visit: Visit<(Arc<str>, Option<Arc<Intent>>, bool)>| async move {
