@@ -261,12 +261,11 @@ fn measure_mounts(globals: &Globals, args: &GeoArgs, calibration: Calibration, p
 
 /// Creates a directory in a mount, and places it on the group `global`.
 fn create_on_global(globals: &Globals, path: &Path) -> Result {
-    let outside = || {
-        let problem = format!("--real: {} is not in a mount of GlobalFS", path.display());
-        Failure::new(ErrorKind::InvalidInput, problem)
-    };
     let resolved = paths::resolve(path, false).or_kind_with(ErrorKind::InvalidInput, || path.display().to_string())?;
-    mounts::holding_resolved(&resolved)?.ok_or_else(outside)?;
+    if mounts::holding_resolved(&resolved)?.is_none() {
+        let problem = format!("--real: {} is not in a mount of GlobalFS", path.display());
+        return Err(Failure::new(ErrorKind::InvalidInput, problem));
+    }
 
     let target = Target::find(globals, path)?;
     let options = ClientOptions::tool(&target.cluster, target.region.as_deref(), CREATION_DEADLINE)?;

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use cluster::config::roster::{Kind, Machine, Roster};
 use cluster::config::topology::Topology;
-use cluster::config::{Cluster, Group, Node};
+use cluster::config::{Cluster, Group, Node, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use fs_client::Client;
 use fs_client::connect::members::Members;
 use fs_client::connect::topology;
 use health::status;
+use multicast::ids::GroupId;
 use multicast::safeguard::Safeguard;
 use net::{Role, Trust};
 use tokio::time::timeout;
@@ -101,6 +102,29 @@ pub async fn release(client: &Client, cluster: &Cluster, group: Option<&Group>) 
         Ok(())
     };
     change(client, cluster, forget).await.map(drop)
+}
+
+/// The groups that the failover has taken from a region. Those that must span regions are left out, because a move
+/// would put all their voters into one.
+pub fn displaced_groups<'a>(cluster: &'a Cluster, region: &Region) -> Vec<&'a str> {
+    let was_forced = |name: &&str| {
+        region
+            .lost
+            .as_ref()
+            .is_some_and(|lost| lost.known_until_ns.contains_key(*name))
+    };
+    let regional = cluster
+        .groups
+        .iter()
+        .filter(|group| group.id != GroupId::GLOBAL && group.survives.is_empty());
+    regional.map(|group| group.name.as_str()).filter(was_forced).collect()
+}
+
+/// Leaves it to the servers to move a returning region's [`displaced_groups`] back.
+pub(crate) fn request_moves_back(roster: &mut Roster, cluster: &Cluster, region: &Region) {
+    for group in displaced_groups(cluster, region) {
+        roster.displaced.insert(group.to_owned(), region.name.clone());
+    }
 }
 
 /// Adds a certificate to the roster, if that lists keys. The certificate was issued into this machine's directory, and

@@ -91,14 +91,12 @@ pub async fn await_defaults(client: &Client, file: &Cluster, progress: &Progress
 /// Waits until the nodes of a new cluster have switched history on and set the root's rule. A command that changes a
 /// default calls this first, because the nodes would overrule it otherwise. They apply the defaults only once.
 pub async fn await_history_and_rule(client: &Client, cluster: &Cluster) -> Result {
-    let is_pending =
-        |roster: Option<&Roster>| roster.is_none_or(|roster| roster.chores.contains(&Chore::ApplyDefaults));
-    if !cluster.has_planner() || !is_pending(cluster.roster.as_deref()) {
+    if !cluster.has_planner() || !lacks_history_or_rule(cluster.roster.as_deref()) {
         return Ok(());
     }
 
     let deadline = Instant::now() + DEFAULTS_STALL_MAX;
-    while is_pending(crate::agreed_topology(client).await?.roster.as_ref()) {
+    while lacks_history_or_rule(crate::agreed_topology(client).await?.roster.as_ref()) {
         if Instant::now() >= deadline {
             let problem = "nothing was changed, because the nodes have not applied a new cluster's defaults yet, and would \
                            undo this: start all nodes, see `globalfs doctor`, and repeat this command";
@@ -107,6 +105,10 @@ pub async fn await_history_and_rule(client: &Client, cluster: &Cluster) -> Resul
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
+}
+
+fn lacks_history_or_rule(roster: Option<&Roster>) -> bool {
+    roster.is_none_or(|roster| roster.chores.contains(&Chore::ApplyDefaults))
 }
 
 /// Follows the planner's reports, and shows each of its steps once.

@@ -59,7 +59,7 @@ pub async fn run(
             "returned": returns,
             "updates": updates,
             "problems": problems,
-            "displaced_groups": comeback::displaced_groups(operator.cluster, region),
+            "displaced_groups": admin::roster::displaced_groups(operator.cluster, region),
         });
         say!("{report}");
     } else {
@@ -110,7 +110,7 @@ fn show(cluster: &Cluster, region: &Region, updates: &[Update], has_returned: bo
 
     tell!("{name} is back: start its mounts. The nodes scrub its bucket and restore its copies; see `globalfs doctor`");
     tell!("if you have taken {name} out of a data policy by hand, add it again with `globalfs data set`");
-    for group in comeback::displaced_groups(cluster, region) {
+    for group in admin::roster::displaced_groups(cluster, region) {
         if cluster.is_planned(group) {
             tell!("the servers move group {group} back");
         } else {

@@ -160,14 +160,15 @@ pub async fn switch_on_by_default(client: &Client, cluster: &Cluster, progress: 
     let is_key_saved = true;
     let key = prepare(client, cluster, is_key_saved, progress).await?;
 
-    let set_unless_cancelled = |next: &mut config::topology::Topology, _| {
+    let file = Cluster::load(&cluster.file)?;
+    let changed = topology::change(client, &file, |next, _| {
         let mut chores = next.roster.iter().flat_map(|roster| &roster.chores);
         if chores.any(|chore| *chore == Chore::StartBackup) {
             next.backup_key = Some(key.clone());
         }
         Ok(())
-    };
-    let changed = topology::change(client, &Cluster::load(&cluster.file)?, set_unless_cancelled).await?;
+    })
+    .await?;
     if changed.backup_key.is_none() {
         return release_history(client).await;
     }

@@ -13,7 +13,7 @@ use datastore::BucketConfig;
 use multicast::ids::{GroupId, Level, ReplicaId};
 
 use crate::config_file;
-use crate::region::comeback;
+use crate::roster::request_moves_back;
 
 /// Regions and groups keep their numbers, which blobs and inodes contain. The nodes are those of the file. `voters` has
 /// the groups whose members have changed since their founding.
@@ -58,7 +58,7 @@ pub(super) fn topology(
         if entry.lost.is_some() && !entry.removed && has_nodes {
             entry.lost = None;
             if let Some(roster) = &mut next.roster {
-                comeback::request_moves_back(roster, &known, region);
+                request_moves_back(roster, &known, region);
             }
         }
         entry.closing = false;

@@ -332,22 +332,21 @@ impl Replaced {
             .iter()
             .filter_map(|successor| Some((successor.replaced?, successor.placement)))
             .collect();
-        let change_at = |node: &Node| {
-            let new_placement = *new_placements.get(&node.attr.ino)?;
-            let is_kept = new_placement == node.attr.placement || surviving_group(cluster, &node.attr).is_some();
-            if is_kept {
-                return None;
-            }
-            Some((node.attr.placement, new_placement))
-        };
 
         let mut sentences = Vec::new();
         for node in &self.nodes {
-            let Some((from, to)) = change_at(node) else {
+            let from = node.attr.placement;
+            let Some(&to) = new_placements.get(&node.attr.ino) else {
                 continue;
             };
-            let change_above = node.parent.and_then(|parent| change_at(&self.nodes[parent]));
-            if change_above != Some((from, to)) {
+            if from == to || surviving_group(cluster, &node.attr).is_some() {
+                continue;
+            }
+
+            let parent = node.parent.map(|parent| &self.nodes[parent].attr);
+            let is_named_above =
+                parent.is_some_and(|parent| parent.placement == from && new_placements.get(&parent.ino) == Some(&to));
+            if !is_named_above {
                 sentences.push(format!(
                     "{} leaves group {} for group {}, and gets that group's data policy",
                     self.path_of(node),

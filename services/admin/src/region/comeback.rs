@@ -11,7 +11,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::config::roster::Roster;
 use cluster::config::topology::{KnownLog, Lost, Topology};
 use cluster::config::{Cluster, Node, Region};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
@@ -27,7 +26,6 @@ use metadata::wire::outcome::OpError;
 use metadata::wire::read::{ReadAnswer, ReadOp};
 use metadata::wire::types::{Attr, FileKind, InodeId, TimeNs};
 use multicast::Membership;
-use multicast::ids::GroupId;
 use multicast::safeguard::Safeguard;
 use partition_replica::status::{GroupStatus, ReplicaRole};
 use serde::Serialize;
@@ -211,29 +209,6 @@ pub async fn run(
         has_returned: returns,
         failure,
     })
-}
-
-/// The groups that the failover has taken from a region. Those that must span regions are left out, because a move
-/// would put all their voters into one.
-pub fn displaced_groups<'a>(cluster: &'a Cluster, region: &Region) -> Vec<&'a str> {
-    let was_forced = |name: &&str| {
-        region
-            .lost
-            .as_ref()
-            .is_some_and(|lost| lost.known_until_ns.contains_key(*name))
-    };
-    let regional = cluster
-        .groups
-        .iter()
-        .filter(|group| group.id != GroupId::GLOBAL && group.survives.is_empty());
-    regional.map(|group| group.name.as_str()).filter(was_forced).collect()
-}
-
-/// Leaves it to the servers to move a returning region's [`displaced_groups`] back.
-pub(crate) fn request_moves_back(roster: &mut Roster, cluster: &Cluster, region: &Region) {
-    for group in displaced_groups(cluster, region) {
-        roster.displaced.insert(group.to_owned(), region.name.clone());
-    }
 }
 
 /// The node of the old replica with the newest state, unless the survivor had committed all of that state.
@@ -527,7 +502,7 @@ async fn rejoin<'a>(
 
     let mark = |next: &mut Topology, _| {
         if let Some(roster) = &mut next.roster {
-            request_moves_back(roster, operator.cluster, region);
+            crate::roster::request_moves_back(roster, operator.cluster, region);
         }
         for entry in next.regions.iter_mut().filter(|entry| entry.name == region.name) {
             entry.lost = None;

@@ -82,10 +82,11 @@ fn awaited_upgrade(nodes: &[NodeReport<'_>]) -> Option<Alarm> {
 
 /// The nodes that `upgrade finish --force` has passed over, and that have come back with the previous release.
 fn outdated_nodes<'a>(nodes: &'a [NodeReport<'_>]) -> Vec<&'a str> {
-    let statuses = || nodes.iter().flat_map(|node| &node.answer);
-    let replicas = statuses().flat_map(|status| &status.groups);
+    let statuses: Vec<_> = nodes.iter().flat_map(|node| &node.answer).collect();
+    let replicas = statuses.iter().flat_map(|status| &status.groups);
     let highest_level = replicas.map(|replica| replica.level).max().unwrap_or_default();
-    statuses()
+    statuses
+        .into_iter()
         .filter(|status| status.newest_level < highest_level)
         .map(|status| status.name.as_str())
         .collect()
