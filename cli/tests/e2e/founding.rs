@@ -59,6 +59,12 @@ fn up_undoes_a_removal_and_comes_back_from_its_bucket() {
     for on_the_disk in ["nodes", "cache", "log"] {
         fs::remove_dir_all(cluster.data().join(on_the_disk)).unwrap();
     }
+    // The first releases wrote no claim.
+    for object in fs::read_dir(cluster.bucket("eu")).unwrap().map(Result::unwrap) {
+        if object.file_name().to_string_lossy().starts_with("globalfs-claim-") {
+            fs::remove_file(object.path()).unwrap();
+        }
+    }
     assert_up_refuses(&cluster, "backup restore");
     cluster.globalfs_ok(&["backup", "restore", "--yes"]);
     cluster.start();

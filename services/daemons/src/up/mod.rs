@@ -128,8 +128,9 @@ pub fn run(plan: &UpPlan, program: &Program, on_stage: OnStage<'_>) -> Result {
         .build()
         .context("starting the runtime")?;
     let ended = runtime.block_on(async {
-        prepare::check(&layout, &cluster).await?;
+        // This comes first, because the check of the buckets marks them as used.
         empty_nodes::prepare(&cluster, &program.progress).await?;
+        prepare::check(&layout, &cluster).await?;
         supervise(plan, program, &layout, &cluster, on_stage).await
     });
     runtime.shutdown_timeout(RUNTIME_END);

@@ -253,14 +253,9 @@ pub async fn prove(client: &Client, cluster: &Cluster, region: &Region) -> Resul
         .await
 }
 
-/// Whether a cluster with this certificate authority has run, as its claim in any bucket shows.
-pub async fn has_claimed_a_bucket(cluster: &Cluster) -> Result<bool> {
-    for region in cluster.regions.iter().filter(|region| region.is_in_use()) {
-        if Claim::of(cluster, region)?.read().await?.is_some() {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+/// Whether nodes with this cluster's certificate authority have claimed a region's bucket.
+pub async fn is_claimed(cluster: &Cluster, region: &Region) -> Result<bool> {
+    Ok(Claim::of(cluster, region)?.read().await?.is_some())
 }
 
 /// A store that has only these buckets; `None` if there are none, or if it cannot be built.
