@@ -16,7 +16,7 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::Context;
 use bytes::Bytes;
-use cluster::config::{Cluster, Group, KEY_FILE, TOOL_CLIENT};
+use cluster::config::{Cluster, Group, KEY_FILE, Region, TOOL_CLIENT};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use datastore::Bucket;
@@ -34,7 +34,7 @@ use net::{CertificateStatus, Role};
 use super::rebuild::{self, Findings, Plan, Rebuilt, rebuild};
 use super::replay::scratch_failure;
 use super::{STATUS_TIMEOUT, freshness, predecessor};
-use crate::{config_file, identity, init};
+use crate::{config_file, identity, init, roster};
 
 /// A finished restore.
 #[derive(Debug)]
@@ -178,6 +178,9 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
             region.name
         ));
     }
+    if cluster.roster.is_none() && rebuilt.lost.token_roster().is_none() {
+        warn_of_displaced_groups(&rebuilt.lost, cluster, progress);
+    }
     let tenants = rebuilt.access.iter().flat_map(|access| &access.tenants);
     let tenants = tenants
         .filter(|(_, tenant)| !tenant.machines.is_empty())
@@ -189,6 +192,22 @@ pub async fn restore(file: &Cluster, plan: &Plan, accepts_loss: bool, progress: 
         old_tls,
         tenants,
     })
+}
+
+/// Names the groups that a failover has taken from a region which is now in use again. Only a planner moves them back.
+fn warn_of_displaced_groups(lost: &Cluster, restored: &Cluster, progress: &Progress) {
+    for region in &lost.regions {
+        if !restored.region(&region.name).is_ok_and(Region::is_in_use) {
+            continue;
+        }
+        for group in roster::displaced_groups(lost, region) {
+            progress.warn(format!(
+                "group {group} still votes outside region {0}: once the nodes run, `globalfs group move {group} --to {0}` \
+                 brings it back",
+                region.name
+            ));
+        }
+    }
 }
 
 /// Claims restore `number` in each bucket. All restores claim the buckets in the same order, so one of them gets all.
