@@ -33,7 +33,7 @@ use super::keep_alive::now_ms;
 use crate::config::NodeInfo;
 use crate::tenancy::{Tenancy, introduce};
 
-/// Why the client leaves a node of the previous release whose groups are still at the levels of an earlier one.
+/// Why the client takes no session from a node of the previous release whose groups are still at the levels of an earlier one.
 const UNFINISHED_UPGRADE: &str = "the node's last upgrade was never finished: run `globalfs upgrade finish` with the \
                                   release that the nodes run";
 /// The pause between attempts to connect doubles from this up to `PAUSE_MAX`.
@@ -477,6 +477,8 @@ async fn receive(
     dialect: u16,
 ) -> String {
     let mut frames = Vec::with_capacity(BATCH_MAX);
+    // The node's first report of levels precedes all replies.
+    let mut has_unknown_levels = false;
     loop {
         match receiver.recv_many(&mut frames, BATCH_MAX).await {
             Ok(0) => return "the node closed the channel".to_owned(),
@@ -486,13 +488,17 @@ async fn receive(
         let mut bad = None;
         for frame in frames.drain(..) {
             match decode_to_client(&frame) {
+                // No update is sent without a session. Commands that only look, such as `status`, go on working.
+                Ok(ToClient::Reply {
+                    request,
+                    body: Reply::Session(_),
+                }) if has_unknown_levels => {
+                    link.complete(dispatcher, id, request, Reply::Invalid(UNFINISHED_UPGRADE.into()));
+                }
                 Ok(ToClient::Reply { request, body }) => link.complete(dispatcher, id, request, body),
                 Ok(ToClient::Event(event)) => dispatcher.handle_event(link, id, &event),
                 Ok(ToClient::Levels(levels)) => {
-                    // The first report precedes all replies, so no session is open yet.
-                    if serves_unknown_levels(dialect, &levels) {
-                        return UNFINISHED_UPGRADE.to_owned();
-                    }
+                    has_unknown_levels = serves_unknown_levels(dialect, &levels);
                     dispatcher.session.handle_levels(&levels);
                 }
                 Ok(ToClient::Generations(generations)) => dispatcher.handle_generations(id, &generations),
@@ -643,7 +649,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn previous_release_is_left_only_if_none_of_its_groups_has_its_level() {
+    fn previous_release_is_refused_only_if_none_of_its_groups_has_its_level() {
         let at = |levels: &[u16]| Vec::from_iter((0..).map(GroupId).zip(levels.iter().copied().map(Level)));
         assert!(serves_unknown_levels(net::PREVIOUS_DIALECT, &at(&[7, 1])));
         assert!(!serves_unknown_levels(net::PREVIOUS_DIALECT, &at(&[8, 1])));

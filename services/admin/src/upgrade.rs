@@ -126,8 +126,14 @@ impl<'a> Survey<'a> {
             .values()
             .find(|status| status.newest_level < Level::NEWEST.0)?;
         // Restarting the nodes one by one would take a cluster below the previous level out of service.
+        let highest_level = older.groups.iter().map(|replica| replica.level).max();
         let problem = match self.awaited_nodes() {
             Some(obstacle) => obstacle.to_string(),
+            None if highest_level.is_some_and(|level| level < Level::PREVIOUS.0) => format!(
+                "the last upgrade of node {} was never finished: run `globalfs upgrade finish` with the release that it \
+                 runs, or stop all nodes and start them with this one",
+                older.name
+            ),
             None => format!(
                 "node {} still runs an older version: install the new one and restart the node",
                 older.name
